@@ -47,6 +47,10 @@ pub const MAX_OPEN_FILES: u16 = 512;
 /// flushed just to let go of it. It bounds both disk use and the time to recover.
 const MIN_TOTAL_WAL_BYTES: u64 = 64 << 20;
 
+/// Flushed files that are merged into the first level together, which rewrites that level; fewer where they are as large as it
+/// is. What compresses well makes files of a MiB or two, and with RocksDB's own 4 a level was rewritten for an eighth of its size.
+const FLUSHES_MERGED_TOGETHER: i32 = 8;
+
 /// The smallest write buffer that makes sense.
 const MIN_WRITE_BUFFER_BYTES: usize = 1 << 20;
 
@@ -145,8 +149,19 @@ impl Settings {
         cf.set_compression_type(DBCompressionType::Lz4);
         // Files are as large as what is flushed into them, and a level that is merged with them holds some.
         let file_bytes = (self.write_buffer_bytes / 2).max(MIN_WRITE_BUFFER_BYTES) as u64;
+        // Request ids are small and come in the order of time: in small files and levels, most are moved down and not rewritten.
+        let file_bytes = match family {
+            Family::RequestIds => file_bytes / 4,
+            _ => file_bytes,
+        };
         cf.set_target_file_size_base(file_bytes);
         cf.set_max_bytes_for_level_base(4 * file_bytes);
+        if matches!(
+            family,
+            Family::Data | Family::RequestIds | Family::OriginLog
+        ) {
+            cf.set_level_zero_file_num_compaction_trigger(FLUSHES_MERGED_TOGETHER);
+        }
         match family {
             // Point reads, also of keys that do not exist (create if absent, a request id seen
             // for the first time): a filter answers those from memory.
