@@ -2,7 +2,7 @@
 //!
 //! Owns the rules by which a replica accepts, merges, expires and forgets ([`fold`]), what it keeps of a
 //! namespace ([`state`], [`layout`], [`conflicts`], [`listing`]), what it concludes from the vectors of the others
-//! ([`reports`]), and what it sends to whom ([`outbox`]). All of it is pure: rows come in through a view,
+//! ([`reports`]), and what it sends to whom ([`outbox`], [`window`]). All of it is pure: rows come in through a view,
 //! time and stamps as arguments, and a batch goes out. Doing it (the loop, the network, the disk) is
 //! [`crate::peer::eventual`]'s. Who wins between two records is [`rdb_types::merge`]'s alone.
 //!
@@ -20,6 +20,7 @@ pub mod listing;
 pub mod outbox;
 pub mod reports;
 pub mod state;
+pub mod window;
 
 #[cfg(test)]
 mod fold_tests;

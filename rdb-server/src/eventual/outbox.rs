@@ -9,8 +9,9 @@
 use rdb_types::{NamespaceId, StoreId, VersionVector};
 use std::collections::BTreeMap;
 
-/// Pushes under way at the same time: while one is being synced there, the next is on its way.
-const WINDOW: usize = 3;
+/// Pushes under way at the same time, however small: enough that a write does not wait for answers from another data centre.
+/// Their bytes are bounded by [`super::window`].
+const WINDOW: usize = 16;
 
 /// What this replica can send of a namespace.
 #[derive(Clone, Copy, Debug)]
@@ -255,15 +256,15 @@ mod tests {
         let pushes: Vec<_> = (1..=WINDOW as u64)
             .map(|last| push(&mut outbox, &up_to(last), NAMESPACE))
             .collect();
-        let held = up_to(9);
+        let held = up_to(99);
         assert!(!outbox.is_open(), "the window is full");
         for (answered, lost) in pushes.iter().enumerate() {
             assert!(!outbox.is_open(), "{answered} answers");
-            assert_eq!(runs(&outbox, &held, false), [(1, WINDOW as u64 + 1, 9)]);
+            assert_eq!(runs(&outbox, &held, false), [(1, WINDOW as u64 + 1, 99)]);
             assert!(!outbox.answered(lost));
         }
         assert!(outbox.is_open());
-        assert_eq!(runs(&outbox, &held, false), [(1, 1, 9)]);
+        assert_eq!(runs(&outbox, &held, false), [(1, 1, 99)]);
     }
 
     /// A report came between and said that it arrived: the answer to the push is not needed.

@@ -1,13 +1,14 @@
 //! Sending to one other replica: entries as they are synced, and a regular question what it has.
 //!
-//! Owns the connection's rhythm: when to ask, when to rest after a failure. What is sent, how much of it at a
-//! time and what again, [`crate::eventual::outbox`] decides; the order on the way is the transport's.
+//! Owns the connection's rhythm: when to ask, when to rest after a failure. What is sent and what again,
+//! [`crate::eventual::outbox`] decides, and how much at a time [`crate::eventual::window`]; the order on the way is the transport's.
 //!
 //! Invariant: only synced entries are read.
 
 use super::{Shared, report_from_wire};
 use crate::eventual::layout;
 use crate::eventual::outbox::{Held, Outbox, Run};
+use crate::eventual::window::Window;
 use crate::peer::damage::ReadOf;
 use crate::room::Level;
 use crate::transport::{Lane, TransportError};
@@ -23,11 +24,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Bytes of entries in one push, at most one entry more: half as many after one that was not answered in time, since the way
-/// there may be too slow for it, and twice as many after one that was.
-const PUSH_BYTES: (usize, usize) = (16 << 10, 512 << 10);
 /// Entries in one push.
-const PUSH_ENTRIES: usize = 4096;
+const PUSH_ENTRIES: usize = 1024;
 /// How long sending rests after a push that took all there was. What is synced meanwhile goes out together: a push,
 /// and the batch and the sync that it makes at the other store, cost the same for one write and for a hundred.
 const GATHER: Duration = Duration::from_millis(10);
@@ -44,6 +42,7 @@ const REST: (Duration, Duration) = (Duration::from_millis(50), Duration::from_se
 enum Answer {
     Pushed {
         runs: Vec<Run>,
+        bytes: usize,
         reply: Result<peer_response::Body, TransportError>,
     },
     Reports {
@@ -61,7 +60,7 @@ pub(super) async fn run(shared: Arc<Shared>, to: StoreId) {
         next: NamespaceId(0),
         rest: REST.0,
         resting: None,
-        push_bytes: PUSH_BYTES.1,
+        window: Window::default(),
     };
     let mut synced = shared.synced.subscribe();
     let mut answers: FuturesUnordered<BoxFuture<'static, Answer>> = FuturesUnordered::new();
@@ -91,7 +90,7 @@ pub(super) async fn run(shared: Arc<Shared>, to: StoreId) {
             biased;
             () = shared.stop.cancelled() => return,
             Some(answer) = answers.next(), if !answers.is_empty() => match answer {
-                Answer::Pushed { runs, reply } => link.pushed(&runs, reply),
+                Answer::Pushed { runs, bytes, reply } => link.pushed(&runs, bytes, reply),
                 Answer::Reports { asked, reply } => {
                     asking = false;
                     ask_at = asked.max(Instant::now() - ASK_EVERY) + ASK_EVERY;
@@ -125,8 +124,7 @@ struct Link {
     rest: Duration,
     /// Nothing is pushed until then.
     resting: Option<Instant>,
-    /// See [`PUSH_BYTES`].
-    push_bytes: usize,
+    window: Window,
 }
 
 impl Link {
@@ -201,12 +199,16 @@ impl Link {
         }
     }
 
-    fn pushed(&mut self, runs: &[Run], reply: Result<peer_response::Body, TransportError>) {
-        self.push_bytes = match &reply {
-            Ok(_) => self.push_bytes * 2,
-            Err(_) => self.push_bytes / 2,
+    fn pushed(
+        &mut self,
+        runs: &[Run],
+        bytes: usize,
+        reply: Result<peer_response::Body, TransportError>,
+    ) {
+        match &reply {
+            Ok(_) => self.window.answered(bytes),
+            Err(_) => self.window.failed(bytes),
         }
-        .clamp(PUSH_BYTES.0, PUSH_BYTES.1);
         if let Ok(peer_response::Body::PushOrigins(reply)) = reply {
             for part in &reply.vectors {
                 let namespace = NamespaceId(part.namespace_id);
@@ -226,18 +228,22 @@ impl Link {
             self.rest = REST.0;
         } else {
             self.resting = Some(Instant::now() + self.rest);
-            self.rest = (self.rest * 2).min(REST.1);
+            // Once for all that were under way together.
+            if self.outbox.is_open() {
+                self.rest = (self.rest * 2).min(REST.1);
+            }
         }
     }
 
     fn may_push(&self) -> bool {
-        self.resting.is_none() && self.outbox.is_open()
+        self.resting.is_none() && self.outbox.is_open() && self.window.is_open()
     }
 
     /// The next push, if there is something to send.
     fn push(&mut self) -> Option<BoxFuture<'static, Answer>> {
         let shared = self.shared.clone();
         let served = shared.served();
+        let push_bytes = self.window.push_bytes();
         let after = served.range(self.next..);
         let order: Vec<_> = after
             .chain(served.range(..self.next))
@@ -245,7 +251,7 @@ impl Link {
             .collect();
         let (mut runs, mut wire, mut bytes, mut count) = (Vec::new(), Vec::new(), 0, 0);
         for (namespace, served) in order {
-            if bytes >= self.push_bytes || count >= PUSH_ENTRIES {
+            if bytes >= push_bytes || count >= PUSH_ENTRIES {
                 break;
             }
             let durable = shared.durable_state(namespace);
@@ -262,8 +268,7 @@ impl Link {
                 })
             };
             for run in wanted {
-                let Some((entries, size, last)) =
-                    self.read(run, self.push_bytes.saturating_sub(bytes))
+                let Some((entries, size, last)) = self.read(run, push_bytes.saturating_sub(bytes))
                 else {
                     continue;
                 };
@@ -283,7 +288,8 @@ impl Link {
             return None;
         }
         self.outbox.sent(&runs);
-        if bytes < self.push_bytes && count < PUSH_ENTRIES {
+        self.window.sent(bytes);
+        if bytes < push_bytes && count < PUSH_ENTRIES {
             self.resting = Some(Instant::now() + GATHER);
         }
         let push = peer_request::Body::PushOrigins(raft::PushOrigins {
@@ -294,6 +300,7 @@ impl Link {
         Some(Box::pin(async move {
             Answer::Pushed {
                 runs,
+                bytes,
                 reply: reply.await,
             }
         }))
