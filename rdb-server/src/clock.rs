@@ -560,11 +560,7 @@ impl StoreClock {
         let bound_ms = bound_ms.max(*made);
         *made = bound_ms;
         let mut batch = WriteBatch::new();
-        batch.put(
-            Family::Region,
-            layout::row("clock"),
-            bound_ms.to_be_bytes().to_vec(),
-        );
+        batch.put(Family::Region, layout::row("clock"), bound_ms.to_be_bytes());
         (bound_ms, batch)
     }
 

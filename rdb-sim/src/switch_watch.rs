@@ -18,7 +18,7 @@ use crate::store::Process;
 use crate::switched_clients::{SWITCHED, SwitchedLedger};
 use crate::trace::Trace;
 use crate::workload::number_of;
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use parking_lot::Mutex;
 use prost::Message;
 use rdb_proto::convert;
@@ -138,9 +138,9 @@ impl SwitchWatch {
     }
 
     /// An entry is about to be written to an origin's log, with `before` as what the replica holds.
-    fn entry(&self, store: StoreId, before: &dyn View, key: &Bytes, value: &Bytes) -> Option<()> {
+    fn entry(&self, store: StoreId, before: &dyn View, key: &[u8], value: &[u8]) -> Option<()> {
         let (region, namespace, dot) = own::entry_of(key)?;
-        let entry = OriginEntry::decode(value.clone()).ok()?;
+        let entry = OriginEntry::decode(value).ok()?;
         if entry.filler_from > 0 {
             return Some(());
         }
@@ -164,9 +164,9 @@ impl SwitchWatch {
         store: StoreId,
         (region, namespace): (RegionId, NamespaceId),
         before: &dyn View,
-        row: &Bytes,
+        row: &[u8],
     ) -> Result<(), StorageError> {
-        let Some(new) = read(row.clone()) else {
+        let Some(new) = read(row) else {
             return Ok(());
         };
         let key = layout::region_namespace(region, namespace);
@@ -464,7 +464,7 @@ impl SwitchWatch {
     }
 }
 
-fn read(row: Bytes) -> Option<NamespaceState> {
+fn read(row: impl Buf) -> Option<NamespaceState> {
     NamespaceState::from_row(&RegionNamespaceRow::decode(row).ok()?)
 }
 
@@ -595,7 +595,7 @@ impl Engine for Watched {
                 value,
             } = op
                 && key.get(..8) == Some(&[0; 8])
-                && let Ok(mark) = InstallMark::decode(value.clone())
+                && let Ok(mark) = InstallMark::decode(value)
                 && let Some(region) = installed(key, &mark)
             {
                 self.watch.replaced(self.store, region, self);
@@ -631,13 +631,13 @@ impl Engine for Watched {
 }
 
 /// The region that the mark of an installation is of; `None`: it is another row.
-fn installed(key: &Bytes, mark: &InstallMark) -> Option<RegionId> {
+fn installed(key: &[u8], mark: &InstallMark) -> Option<RegionId> {
     mark.meta.as_ref()?;
     let region = RegionId(mark.slot & !(1 << 63));
     (*key == rdb_server::layout_store::installing(region)).then_some(region)
 }
 
-fn region_of(key: &Bytes) -> Option<RegionId> {
+fn region_of(key: &[u8]) -> Option<RegionId> {
     let id = key.get(..8)?.try_into().ok().map(u64::from_be_bytes)?;
     (id > 0).then_some(RegionId(id))
 }

@@ -97,7 +97,7 @@ fn put(number: u64) -> WriteBatch {
     let key = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) % KEYS;
     batch.put(
         Family::Data,
-        key.to_be_bytes().to_vec(),
+        key.to_be_bytes(),
         vec![number as u8; VALUE_BYTES],
     );
     batch

@@ -41,18 +41,14 @@ fn main() -> Result<(), Box<dyn Error>> {
             .map(|index| ((number * 31 + index).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8)
             .collect();
         let mut batch = WriteBatch::new();
-        batch.put(
-            Family::RaftLog,
-            number.to_be_bytes().to_vec(),
-            value.clone(),
-        );
+        batch.put(Family::RaftLog, number.to_be_bytes(), value.clone());
         engine.write(&batch)?;
         let mut batch = WriteBatch::new();
         batch.put(Family::Data, key, value);
-        batch.put(Family::RaftState, "applied", number.to_be_bytes().to_vec());
+        batch.put(Family::RaftState, "applied", number.to_be_bytes());
         if number % 1_000 == 0 {
             let kept = number.saturating_sub(5_000).to_be_bytes().to_vec();
-            batch.delete_range(Family::RaftLog, 0_u64.to_be_bytes().to_vec(), kept);
+            batch.delete_range(Family::RaftLog, 0_u64.to_be_bytes(), kept);
         }
         engine.write(&batch)?;
         if number % 100 == 0 {

@@ -3,10 +3,11 @@
 //! Owns the list of operations of one atomic write. Does not know an engine: each engine
 //! translates the list itself.
 //!
+//! Keys and values are copied into one buffer. A batch is filled on one thread and dropped on another, and
+//! freeing another thread's memory row by row costs more than the copy.
+//!
 //! Invariant: the operations take effect in the order in which they were added, so within
 //! one batch a later operation on a key wins over an earlier one.
-
-use bytes::Bytes;
 
 use crate::Family;
 
@@ -15,51 +16,64 @@ use crate::Family;
 const OP_OVERHEAD_BYTES: usize = 16;
 
 /// One operation of a [`WriteBatch`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Op {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Op<'a> {
     /// Sets a key, whether or not it was there.
     Put {
         /// The keyspace.
         family: Family,
         /// The key.
-        key: Bytes,
+        key: &'a [u8],
         /// Its new value.
-        value: Bytes,
+        value: &'a [u8],
     },
     /// Removes a key; no error if it was not there.
     Delete {
         /// The keyspace.
         family: Family,
         /// The key.
-        key: Bytes,
+        key: &'a [u8],
     },
     /// Removes every key in `[start, end)`; never empty, see [`WriteBatch::delete_range`].
     DeleteRange {
         /// The keyspace.
         family: Family,
         /// The first key that goes.
-        start: Bytes,
+        start: &'a [u8],
         /// The first key that stays.
-        end: Bytes,
+        end: &'a [u8],
     },
 }
 
-impl Op {
-    fn size_bytes(&self) -> usize {
-        OP_OVERHEAD_BYTES
-            + match self {
-                Op::Put { key, value, .. } => key.len() + value.len(),
-                Op::Delete { key, .. } => key.len(),
-                Op::DeleteRange { start, end, .. } => start.len() + end.len(),
-            }
+impl Op<'_> {
+    /// The keyspace that it changes.
+    pub fn family(&self) -> Family {
+        let (Op::Put { family, .. } | Op::Delete { family, .. } | Op::DeleteRange { family, .. }) =
+            self;
+        *family
     }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    Put,
+    Delete,
+    DeleteRange,
+}
+
+/// An operation without its two byte strings, which follow those of the one before it in the buffer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Header {
+    kind: Kind,
+    family: Family,
+    lengths: [usize; 2],
 }
 
 /// Operations that take effect together, in order, or not at all.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WriteBatch {
-    ops: Vec<Op>,
-    size_bytes: usize,
+    headers: Vec<Header>,
+    buffer: Vec<u8>,
 }
 
 impl WriteBatch {
@@ -68,21 +82,22 @@ impl WriteBatch {
         Self::default()
     }
 
+    /// Makes room for so many more operations, and bytes of their keys and values.
+    pub fn reserve(&mut self, ops: usize, bytes: usize) {
+        self.headers.reserve(ops);
+        self.buffer.reserve(bytes);
+    }
+
     /// Sets `key` to `value`.
-    pub fn put(&mut self, family: Family, key: impl Into<Bytes>, value: impl Into<Bytes>) {
-        self.push(Op::Put {
-            family,
-            key: key.into(),
-            value: value.into(),
-        });
+    pub fn put(&mut self, family: Family, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
+        let (key, value) = (key.as_ref(), value.as_ref());
+        self.push(Op::Put { family, key, value });
     }
 
     /// Removes `key`; no error if it is not there.
-    pub fn delete(&mut self, family: Family, key: impl Into<Bytes>) {
-        self.push(Op::Delete {
-            family,
-            key: key.into(),
-        });
+    pub fn delete(&mut self, family: Family, key: impl AsRef<[u8]>) {
+        let key = key.as_ref();
+        self.push(Op::Delete { family, key });
     }
 
     /// Removes every key in `[start, end_exclusive)`. An empty or inverted range removes
@@ -90,51 +105,80 @@ impl WriteBatch {
     pub fn delete_range(
         &mut self,
         family: Family,
-        start: impl Into<Bytes>,
-        end_exclusive: impl Into<Bytes>,
+        start: impl AsRef<[u8]>,
+        end_exclusive: impl AsRef<[u8]>,
     ) {
-        let (start, end) = (start.into(), end_exclusive.into());
-        // RocksDB's behaviour for an inverted range is undefined in a batch, so none is ever
-        // handed to an engine.
-        if start < end {
-            self.push(Op::DeleteRange { family, start, end });
-        }
+        let (start, end) = (start.as_ref(), end_exclusive.as_ref());
+        self.push(Op::DeleteRange { family, start, end });
+    }
+
+    /// Adds an operation behind all others, as the method of its name does.
+    pub fn push(&mut self, op: Op<'_>) {
+        let (kind, first, second) = match op {
+            Op::Put { key, value, .. } => (Kind::Put, key, value),
+            Op::Delete { key, .. } => (Kind::Delete, key, &[][..]),
+            // RocksDB's behaviour for an inverted range is undefined in a batch, so none is ever
+            // handed to an engine.
+            Op::DeleteRange { start, end, .. } if start >= end => return,
+            Op::DeleteRange { start, end, .. } => (Kind::DeleteRange, start, end),
+        };
+        self.headers.push(Header {
+            kind,
+            family: op.family(),
+            lengths: [first.len(), second.len()],
+        });
+        self.buffer.reserve(first.len() + second.len());
+        self.buffer.extend_from_slice(first);
+        self.buffer.extend_from_slice(second);
     }
 
     /// How many operations there are.
     pub fn len(&self) -> usize {
-        self.ops.len()
+        self.headers.len()
     }
 
     /// Whether there is no operation.
     pub fn is_empty(&self) -> bool {
-        self.ops.is_empty()
+        self.headers.is_empty()
     }
 
     /// Bytes of all keys and values plus a fixed amount per operation: about what the batch
     /// takes in the write-ahead log.
     pub fn size_bytes(&self) -> usize {
-        self.size_bytes
+        self.buffer.len() + self.headers.len() * OP_OVERHEAD_BYTES
     }
 
     /// Moves all operations of `other` behind those of `self`; `other` is empty afterwards.
     pub fn append(&mut self, other: &mut WriteBatch) {
-        if self.ops.is_empty() {
-            std::mem::swap(&mut self.ops, &mut other.ops);
+        if self.is_empty() {
+            std::mem::swap(self, other);
         } else {
-            self.ops.append(&mut other.ops);
+            self.headers.append(&mut other.headers);
+            self.buffer.append(&mut other.buffer);
         }
-        self.size_bytes += std::mem::take(&mut other.size_bytes);
     }
 
     /// The operations, in the order in which they take effect.
-    pub fn ops(&self) -> impl ExactSizeIterator<Item = &Op> {
-        self.ops.iter()
+    pub fn ops(&self) -> impl ExactSizeIterator<Item = Op<'_>> {
+        let mut rest = &self.buffer[..];
+        self.headers.iter().map(move |header| {
+            let (family, [first, second]) = (header.family, header.lengths);
+            let own;
+            (own, rest) = rest.split_at(first + second);
+            match (header.kind, own.split_at(first)) {
+                (Kind::Put, (key, value)) => Op::Put { family, key, value },
+                (Kind::Delete, (key, _)) => Op::Delete { family, key },
+                (Kind::DeleteRange, (start, end)) => Op::DeleteRange { family, start, end },
+            }
+        })
     }
+}
 
-    fn push(&mut self, op: Op) {
-        self.size_bytes += op.size_bytes();
-        self.ops.push(op);
+impl<'a> FromIterator<Op<'a>> for WriteBatch {
+    fn from_iter<I: IntoIterator<Item = Op<'a>>>(ops: I) -> WriteBatch {
+        let mut batch = WriteBatch::new();
+        ops.into_iter().for_each(|op| batch.push(op));
+        batch
     }
 }
 

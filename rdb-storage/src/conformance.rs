@@ -345,11 +345,7 @@ fn what_was_synced_survives(subject: &mut dyn Subject) {
     write(&*engine, &batch);
     let mut batch = WriteBatch::new();
     batch.delete(Family::Data, "b");
-    batch.delete_range(
-        Family::RaftLog,
-        0_u64.to_be_bytes().to_vec(),
-        90_u64.to_be_bytes().to_vec(),
-    );
+    batch.delete_range(Family::RaftLog, 0_u64.to_be_bytes(), 90_u64.to_be_bytes());
     write(&*engine, &batch);
     engine.sync().expect("syncing does not fail");
     drop(engine);

@@ -65,20 +65,21 @@ impl Families {
         for op in batch.ops() {
             match op {
                 Op::Put { family, key, value } => {
-                    let (value, damaged) = (value.clone(), false);
+                    let (value, damaged) = (Bytes::copy_from_slice(value), false);
                     let cell = Cell { value, damaged };
-                    self.map_mut(*family).insert(key.clone(), cell);
+                    self.map_mut(family)
+                        .insert(Bytes::copy_from_slice(key), cell);
                 }
                 Op::Delete { family, key } => {
-                    self.map_mut(*family).remove(key);
+                    self.map_mut(family).remove(key);
                 }
                 Op::DeleteRange { family, start, end } => {
                     let doomed: Vec<Bytes> = self
-                        .map(*family)
-                        .range::<Bytes, _>(start..end)
+                        .map(family)
+                        .range::<[u8], _>((Bound::Included(start), Bound::Excluded(end)))
                         .map(|(key, _)| key.clone())
                         .collect();
-                    let map = self.map_mut(*family);
+                    let map = self.map_mut(family);
                     for key in doomed {
                         map.remove(&key);
                     }
@@ -176,6 +177,8 @@ struct State {
     current: Families,
     durable: Families,
     unsynced: VecDeque<WriteBatch>,
+    /// How many of them the sync covers that has begun.
+    syncing: Option<usize>,
     fail_next_sync: bool,
     sync_failed: bool,
     full: bool,
@@ -207,6 +210,7 @@ impl MemoryEngine {
             state.durable.apply(&batch);
         }
         state.current = state.durable.clone();
+        state.syncing = None;
         state.fail_next_sync = false;
         state.sync_failed = false;
     }
@@ -219,6 +223,18 @@ impl MemoryEngine {
     /// What a crash that keeps nothing unsynced would leave, as it is now.
     pub fn durable(&self) -> Arc<dyn View> {
         Arc::new(self.state.read().durable.clone())
+    }
+
+    /// The next sync begins now, as one that takes time does: it leaves out what is written from here on.
+    pub fn begin_sync(&self) {
+        let mut state = self.state.write();
+        state.syncing = Some(state.unsynced.len());
+    }
+
+    /// How many of the unsynced batches, the oldest, the next sync covers.
+    pub fn syncing_batches(&self) -> usize {
+        let state = self.state.read();
+        state.syncing.unwrap_or(state.unsynced.len())
     }
 
     /// Makes the next sync fail. Afterwards syncs succeed again but make nothing durable, until
@@ -322,6 +338,7 @@ impl Engine for MemoryEngine {
         let mut state = self.state.write();
         let state = &mut *state;
         state.syncs += 1;
+        let covered = state.syncing.take().unwrap_or(state.unsynced.len());
         if std::mem::take(&mut state.fail_next_sync) {
             state.sync_failed = true;
             return Err(StorageError::Io {
@@ -330,7 +347,7 @@ impl Engine for MemoryEngine {
             });
         }
         if !state.sync_failed {
-            for batch in state.unsynced.drain(..) {
+            for batch in state.unsynced.drain(..covered) {
                 state.durable.apply(&batch);
             }
         }
@@ -361,6 +378,24 @@ impl Engine for MemoryEngine {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn what_is_written_during_a_sync_waits_for_the_next_one() {
+        let engine = MemoryEngine::new();
+        let write = |key: &str| {
+            let mut batch = WriteBatch::new();
+            batch.put(Family::Data, key, "v");
+            engine.write(&batch).unwrap();
+        };
+        let is_durable = |key: &[u8]| engine.durable().get(Family::Data, key).unwrap().is_some();
+        write("before");
+        engine.begin_sync();
+        write("during");
+        engine.sync().unwrap();
+        assert!(is_durable(b"before") && !is_durable(b"during"));
+        engine.sync().unwrap();
+        assert!(is_durable(b"during"));
+    }
 
     #[test]
     fn a_flipped_bit_is_an_error_until_it_is_overwritten_or_mended() {

@@ -235,21 +235,17 @@ impl Engine for RocksEngine {
         self.database
             .has_room_for("writing a batch", batch.size_bytes())?;
         let mut rocks = rocksdb::WriteBatch::with_capacity_bytes(batch.size_bytes());
-        // The handles of a batch's operations are nearly always that of the one before.
-        let mut last: Option<(Family, &ColumnFamily)> = None;
-        for op in batch.ops() {
-            let (Op::Put { family, .. }
-            | Op::Delete { family, .. }
-            | Op::DeleteRange { family, .. }) = op;
-            let handle = match last {
-                Some((last_family, handle)) if last_family == *family => handle,
-                _ => self.database.handle(*family)?,
-            };
-            last = Some((*family, handle));
-            match op {
-                Op::Put { key, value, .. } => rocks.put_cf(handle, key, value),
-                Op::Delete { key, .. } => rocks.delete_cf(handle, key),
-                Op::DeleteRange { start, end, .. } => rocks.delete_range_cf(handle, start, end),
+        // Family by family: the order matters only inside of one, and RocksDB has one table in the processor's cache at a time.
+        let mut ops: Vec<Op<'_>> = batch.ops().collect();
+        ops.sort_by_key(|op| op.family().index());
+        for of_family in ops.chunk_by(|one, next| one.family() == next.family()) {
+            let handle = self.database.handle(of_family[0].family())?;
+            for op in of_family {
+                match op {
+                    Op::Put { key, value, .. } => rocks.put_cf(handle, key, value),
+                    Op::Delete { key, .. } => rocks.delete_cf(handle, key),
+                    Op::DeleteRange { start, end, .. } => rocks.delete_range_cf(handle, start, end),
+                }
             }
         }
         // `DB::write` uses the default options: into the log, without a sync.

@@ -116,7 +116,7 @@ impl Fatal {
     }
 }
 
-fn put(key: impl Into<bytes::Bytes>) -> WriteBatch {
+fn put(key: impl AsRef<[u8]>) -> WriteBatch {
     let mut batch = WriteBatch::new();
     batch.put(Family::Data, key, "value");
     batch
@@ -268,7 +268,7 @@ fn batches_take_effect_in_the_order_of_submission() {
             scope.spawn(move || {
                 for number in 0..PUTS {
                     let mut batch = WriteBatch::new();
-                    batch.put(Family::Data, vec![writer], number.to_be_bytes().to_vec());
+                    batch.put(Family::Data, vec![writer], number.to_be_bytes());
                     let (to, engine) = (to.clone(), Arc::clone(&engine));
                     let durability = match number % 3 {
                         0 => Durability::Synced,

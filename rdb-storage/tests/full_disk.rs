@@ -111,7 +111,7 @@ fn put(engine: &RocksEngine, number: u32, bytes: usize) -> Result<(), StorageErr
     .take(bytes)
     .collect();
     for family in [Family::RaftLog, Family::Data] {
-        batch.put(family, number.to_be_bytes().to_vec(), value.clone());
+        batch.put(family, number.to_be_bytes(), value.clone());
     }
     engine.write(&batch)
 }
@@ -286,10 +286,10 @@ fn what_was_deleted_is_given_back_when_it_is_asked_for() {
         // Point by point, and in one range: as data goes, and a log. What is left is every tenth.
         let mut batch = WriteBatch::new();
         for number in (0..written).filter(|number| number % 10 > 0) {
-            batch.delete(Family::Data, number.to_be_bytes().to_vec());
+            batch.delete(Family::Data, number.to_be_bytes());
         }
         let (start, end) = (0_u32.to_be_bytes(), written.to_be_bytes());
-        batch.delete_range(Family::RaftLog, start.to_vec(), end.to_vec());
+        batch.delete_range(Family::RaftLog, start, end);
         engine.write(&batch).expect("deletes are small");
         engine.sync().expect("there is room");
         engine.reclaim(&|| true).expect("nothing is done");

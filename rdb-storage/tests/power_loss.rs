@@ -41,11 +41,11 @@ fn write_for_ever(path: &Path) {
     loop {
         let mut batch = WriteBatch::new();
         let key = number.to_be_bytes();
-        batch.put(Family::RaftLog, key.to_vec(), vec![7; 700]);
-        batch.put(Family::Data, vec![(number % 100) as u8], key.to_vec());
+        batch.put(Family::RaftLog, key, vec![7; 700]);
+        batch.put(Family::Data, vec![(number % 100) as u8], key);
         if number.is_multiple_of(64) {
             let kept = number.saturating_sub(500).to_be_bytes();
-            batch.delete_range(Family::RaftLog, 0_u64.to_be_bytes().to_vec(), kept.to_vec());
+            batch.delete_range(Family::RaftLog, 0_u64.to_be_bytes(), kept);
         }
         let durability = match number % 4 {
             0 => Durability::Synced,

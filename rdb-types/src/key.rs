@@ -44,6 +44,11 @@ impl GlobalKey {
         &self.0
     }
 
+    /// The stored form, without a second owner.
+    pub fn into_bytes(self) -> Bytes {
+        self.0
+    }
+
     /// The first global key of a namespace.
     pub fn namespace_start(namespace: NamespaceId) -> Bytes {
         GlobalKey::new(namespace, &[]).0

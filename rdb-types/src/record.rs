@@ -66,7 +66,9 @@ pub enum RecordError {
 impl Record {
     /// The stored form.
     pub fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(FIXED_BYTES + 8 + self.value.len());
+        // To the byte: with room to spare, freezing allocates once more.
+        let expiry_bytes = if self.expires_at_ms != 0 { 8 } else { 0 };
+        let mut out = BytesMut::with_capacity(FIXED_BYTES + expiry_bytes + self.value.len());
         out.put_u8(FORMAT);
         let expires = if self.expires_at_ms != 0 { EXPIRES } else { 0 };
         out.put_u8(expires | if self.tombstone { TOMBSTONE } else { 0 });

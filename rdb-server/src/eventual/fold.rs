@@ -22,26 +22,31 @@ use super::state::{EventualState, write_ids};
 use crate::error::{Error, Outcome};
 use crate::history::change::{At, Change, Kind as Happened};
 use crate::region::layout as rows;
-use crate::region::request_ids::{Asked, IdTable, Known, fingerprint};
+use crate::region::request_ids::{Asked, FreshIds, IdTable, Known, fingerprint};
 use bytes::Bytes;
+use foldhash::HashMap;
 use prost::Message;
 use rdb_proto::convert::{vector, vector_to_wire};
 use rdb_proto::raft::write_op::Kind;
 use rdb_proto::raft::write_result::Applied;
 use rdb_proto::raft::{OriginEntry, WriteOp};
 use rdb_storage::{Family, StorageError, View, WriteBatch};
+use rdb_types::key::PREFIX_BYTES;
 use rdb_types::merge::{Winner, winner};
 use rdb_types::{
     Dot, Epoch, GlobalKey, NamespaceId, Reason, Record, RegionId, RequestId, Stamp, StoreId,
     VersionVector,
 };
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Own numbers that are reserved at a time: readers, and clients of relaxed namespaces, know them before the sync.
 pub const RESERVED_NUMBERS: u64 = 1 << 16;
 
 /// Records that are read at once, before they are changed one by one.
 pub const READ_TOGETHER: usize = 128;
+
+/// About what the rows of one write take beside its key and value.
+const ROWS_BYTES: usize = 256;
 
 /// What became of an entry of another replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,8 +80,8 @@ pub struct Fold<'a> {
     /// Records that the batch changes.
     fresh: HashMap<GlobalKey, Option<Record>>,
     /// Those that were read together for what comes next.
-    read: HashMap<GlobalKey, Option<Record>>,
-    fresh_ids: BTreeMap<Bytes, Bytes>,
+    read: HashMap<Bytes, Option<Record>>,
+    fresh_ids: FreshIds,
     fresh_entries: HashMap<(NamespaceId, Dot), Bytes>,
     conflicts: ConflictChanges,
     touched: BTreeSet<NamespaceId>,
@@ -118,10 +123,10 @@ impl<'a> Fold<'a> {
             ids,
             log_ids: None,
             batch: WriteBatch::new(),
-            fresh: HashMap::new(),
-            read: HashMap::new(),
-            fresh_ids: BTreeMap::new(),
-            fresh_entries: HashMap::new(),
+            fresh: HashMap::default(),
+            read: HashMap::default(),
+            fresh_ids: FreshIds::default(),
+            fresh_entries: HashMap::default(),
             conflicts: ConflictChanges::default(),
             touched: BTreeSet::new(),
             ids_changed: false,
@@ -141,19 +146,29 @@ impl<'a> Fold<'a> {
         self.states.entry(namespace).or_insert_with(state);
     }
 
+    /// Makes room for so many writes, with so many bytes of keys and values, so that nothing is moved as the batch grows.
+    pub fn expect(&mut self, writes: usize, bytes: usize) {
+        // An entry, a record and an answer; the first two hold key and value.
+        self.batch
+            .reserve(3 * writes, 2 * bytes + writes * ROWS_BYTES);
+        self.fresh.reserve(writes);
+        self.fresh_ids.reserve(writes);
+        self.fresh_entries.reserve(writes);
+        self.changes.reserve(writes);
+    }
+
     /// Reads the records of these keys at once, so that each need not be read by itself. They are held until the next ones
     /// are: at most [`READ_TOGETHER`], however little what replaces them weighs.
     ///
     /// # Errors
     /// Reading failed, or a record is damaged.
-    pub fn prefetch(&mut self, keys: BTreeSet<GlobalKey>) -> Result<(), StorageError> {
+    pub fn prefetch(&mut self, keys: impl Iterator<Item = GlobalKey>) -> Result<(), StorageError> {
         self.read.clear();
-        let wanted: Vec<GlobalKey> = keys
-            .into_iter()
-            .filter(|key| !self.fresh.contains_key(key))
-            .collect();
-        let stored: Vec<Bytes> = wanted.iter().map(|key| key.as_bytes().clone()).collect();
-        let found = self.view.multi_get(Family::Data, &stored)?;
+        let wanted = keys.filter(|key| !self.fresh.contains_key(key));
+        let mut wanted: Vec<Bytes> = wanted.map(GlobalKey::into_bytes).collect();
+        wanted.sort_unstable();
+        wanted.dedup();
+        let found = self.view.multi_get(Family::Data, &wanted)?;
         for (key, stored) in wanted.into_iter().zip(found) {
             let record = stored.map(|stored| self.decode(stored)).transpose()?;
             self.read.insert(key, record);
@@ -176,7 +191,11 @@ impl<'a> Fold<'a> {
     }
 
     fn record(&self, global: &GlobalKey) -> Result<Option<Record>, StorageError> {
-        if let Some(record) = self.fresh.get(global).or_else(|| self.read.get(global)) {
+        if let Some(record) = self
+            .fresh
+            .get(global)
+            .or_else(|| self.read.get(global.as_bytes()))
+        {
             return Ok(record.clone());
         }
         let stored = self.view.get(Family::Data, global.as_bytes())?;
@@ -228,7 +247,7 @@ impl<'a> Fold<'a> {
                     region: self.region,
                     ..asked
                 };
-                let found = log_ids.look_up(self.view, &BTreeMap::new(), of_log, u64::MAX)?;
+                let found = log_ids.look_up(self.view, &FreshIds::default(), of_log, u64::MAX)?;
                 match found {
                     Ok(Known::New) => {}
                     Ok(Known::Answered(applied)) => return Ok(Ok(applied)),
@@ -312,7 +331,7 @@ impl<'a> Fold<'a> {
         // The stamp is beyond all that was applied here (the caller's duty): it wins. Should it not, it
         // loses here as it does everywhere else.
         if winner(current.as_ref(), &record) == Winner::Incoming {
-            self.replace(&global, current, Some(record));
+            self.replace(global, current, Some(record));
         }
         self.reserve(namespace, 0);
         let applied = answer(&entry);
@@ -440,7 +459,7 @@ impl<'a> Fold<'a> {
     fn log(&mut self, namespace: NamespaceId, dot: Dot, encoded: Bytes) {
         let key = layout::entry(self.region, namespace, dot);
         let bytes = (key.len() + encoded.len()) as u64;
-        self.batch.put(Family::OriginLog, key, encoded.clone());
+        self.batch.put(Family::OriginLog, key, &encoded);
         self.fresh_entries.insert((namespace, dot), encoded);
         if let Some(state) = self.change(namespace) {
             state.vector.raise(dot.origin, dot.sequence);
@@ -450,6 +469,7 @@ impl<'a> Fold<'a> {
     }
 
     fn turn_ids(&mut self, now: Stamp, retention_ms: u64) {
+        // Also where nothing turns: the batch of a repeated request is not empty, so its answer waits for a sync as the first does.
         self.ids_changed = true;
         let region = layout::beside(self.region);
         self.ids
@@ -479,7 +499,7 @@ impl<'a> Fold<'a> {
             let keys = records
                 .iter()
                 .map(|(key, _)| GlobalKey::new(namespace, key));
-            self.prefetch(keys.collect())?;
+            self.prefetch(keys)?;
             for (key, record) in std::mem::replace(&mut records, rest) {
                 self.largest = self.largest.max(record.stamp);
                 if let Some(state) = self.change(namespace) {
@@ -559,7 +579,7 @@ impl<'a> Fold<'a> {
                 if let Some(current) = unseen {
                     self.conflict(namespace, key, current, &incoming, OVERTAKEN)?;
                 }
-                self.replace(&global, current, Some(incoming));
+                self.replace(global, current, Some(incoming));
             }
             Winner::Current => {
                 if let Some(current) = &current {
@@ -577,9 +597,9 @@ impl<'a> Fold<'a> {
     }
 
     /// Replaces the record of a key: row, counts, digest, indexes.
-    fn replace(&mut self, global: &GlobalKey, old: Option<Record>, new: Option<Record>) {
+    fn replace(&mut self, global: GlobalKey, old: Option<Record>, new: Option<Record>) {
         let (region, namespace) = (self.region, global.namespace());
-        let key = global.user_key();
+        let key = &global.as_bytes()[PREFIX_BYTES..];
         self.touched.insert(namespace);
         let Some(state) = self.states.get_mut(&namespace) else {
             return;
@@ -597,24 +617,24 @@ impl<'a> Fold<'a> {
                 dot: conflicts::dot(record),
                 buried_ms: 0,
             };
-            let change = Change::new(happened, &key, record, state.last_seal, at);
+            let change = Change::new(happened, key, record, state.last_seal, at);
             self.changes.push((namespace, change));
         }
         for (record, counts) in [(&old, false), (&new, true)] {
             let Some(record) = record else { continue };
             let live = state.is_live(record);
             if live && counts {
-                state.digest.add(&key, record);
+                state.digest.add(key, record);
                 state.keys += 1;
-                state.bytes += record.size_bytes(&key);
+                state.bytes += record.size_bytes(key);
             } else if live {
-                state.digest.remove(&key, record);
+                state.digest.remove(key, record);
                 state.keys = state.keys.saturating_sub(1);
-                state.bytes = state.bytes.saturating_sub(record.size_bytes(&key));
+                state.bytes = state.bytes.saturating_sub(record.size_bytes(key));
             }
             let index = if live && record.expires_at_ms > 0 {
                 Some((
-                    rows::expiring(region, record.expires_at_ms, global),
+                    rows::expiring(region, record.expires_at_ms, &global),
                     Bytes::new(),
                 ))
             } else if live {
@@ -634,10 +654,10 @@ impl<'a> Fold<'a> {
         match &new {
             Some(new) => self
                 .batch
-                .put(Family::Data, global.as_bytes().clone(), new.encode()),
-            None => self.batch.delete(Family::Data, global.as_bytes().clone()),
+                .put(Family::Data, global.as_bytes(), new.encode()),
+            None => self.batch.delete(Family::Data, global.as_bytes()),
         }
-        self.fresh.insert(global.clone(), new);
+        self.fresh.insert(global, new);
     }
 
     /// Ends the batch.

@@ -63,15 +63,39 @@ pub struct Own {
     pub expired_through_ms: u64,
 }
 
+/// A user's key and a value in one piece of memory: every write is kept, and few are ever told to a watch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Pair {
+    joined: Bytes,
+    key_bytes: usize,
+}
+
+impl Pair {
+    fn new(key: &[u8], value: &[u8]) -> Pair {
+        Pair {
+            joined: [key, value].concat().into(),
+            key_bytes: key.len(),
+        }
+    }
+
+    /// The key.
+    pub fn key(&self) -> &[u8] {
+        &self.joined[..self.key_bytes]
+    }
+
+    /// Key and value.
+    pub fn split(mut self) -> (Bytes, Bytes) {
+        (self.joined.split_to(self.key_bytes), self.joined)
+    }
+}
+
 /// A change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
     /// What happened.
     pub kind: Kind,
-    /// The user's key.
-    pub key: Bytes,
-    /// Of a put.
-    pub value: Bytes,
+    /// The key, and the value of a put.
+    pub pair: Pair,
     /// Of the record, of the deletion, or of the record that expired.
     pub version: u64,
     /// The region's, once it had happened; 0 in an eventual time.
@@ -95,13 +119,12 @@ impl Change {
     /// whole messages, and a history must not keep those.
     pub fn new(kind: Kind, key: &[u8], record: &Record, since: Epoch, at: At) -> Change {
         let value = match kind {
-            Kind::Put => Bytes::copy_from_slice(&record.value),
-            Kind::Delete | Kind::Expire => Bytes::new(),
+            Kind::Put => &record.value[..],
+            Kind::Delete | Kind::Expire => &[],
         };
         Change {
             kind,
-            key: Bytes::copy_from_slice(key),
-            value,
+            pair: Pair::new(key, value),
             version: record.stamp.0,
             revision: record.revision,
             create_revision: record.create_revision,
@@ -123,6 +146,6 @@ impl Change {
 
     /// What it costs to keep.
     pub fn bytes(&self) -> usize {
-        self.key.len() + self.value.len() + size_of::<Change>()
+        self.pair.joined.len() + size_of::<Change>()
     }
 }

@@ -263,7 +263,7 @@ impl Ring {
             }
             let number = self.first + at as u64;
             if cursor.from.wants(change) {
-                if told.contains(&change.key[..]) {
+                if told.contains(change.pair.key()) {
                     cursor.overtaken.insert(number);
                 }
             } else if matches!(
@@ -273,7 +273,7 @@ impl Ring {
                     buried_ms: 0
                 }
             ) {
-                told.insert(&change.key);
+                told.insert(change.pair.key());
             }
         }
         Some(cursor)
@@ -327,7 +327,7 @@ impl Ring {
             if !live && (!cursor.from.wants(change) || cursor.overtaken.contains(&number)) {
                 continue;
             }
-            if keys.has(&change.key) {
+            if keys.has(change.pair.key()) {
                 bytes += change.bytes();
                 piece.changes.push(change.clone());
             }

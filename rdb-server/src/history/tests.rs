@@ -474,10 +474,10 @@ proptest! {
                 let next = applied.get(store(*origin));
                 let Some(change) = log.get(next as usize) else { continue };
                 applied.raise(store(*origin), next + 1);
-                let standing = there.get(&change.key).copied().unwrap_or(0);
+                let standing = there.get(change.pair.key()).copied().unwrap_or(0);
                 let wins = change.version > standing;
                 if wins {
-                    there.insert(change.key.clone(), change.version);
+                    there.insert(Bytes::copy_from_slice(change.pair.key()), change.version);
                     ring.push(change.clone());
                 }
                 let own = Own { vector: applied.clone(), expired_through_ms: 0 };
@@ -489,7 +489,7 @@ proptest! {
             loop {
                 let piece = ring.look(&mut cursor, &all(), head(0, 0)).unwrap();
                 for change in &piece.changes {
-                    seen.insert(change.key.clone(), change.version);
+                    seen.insert(Bytes::copy_from_slice(change.pair.key()), change.version);
                 }
                 if !piece.more {
                     break;

@@ -51,7 +51,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use writer::Job;
 
-/// Jobs that may wait; those of clients are bounded by operations and bytes, too.
+/// Jobs that may wait; those of clients are bounded by operations and bytes, too, and pushes by bytes.
 const INBOX: usize = 4096;
 /// Bytes of rows in one page of the conflict log, at most one row more.
 const CONFLICT_PAGE_BYTES: usize = 256 << 10;
@@ -163,6 +163,11 @@ struct Shared {
     held: Mutex<BTreeMap<(NamespaceId, StoreId), Hold>>,
     sender: mpsc::Sender<Job>,
     load: Load,
+    /// What other stores have pushed, apart from what clients wait for. A sender's window does not bound it: a push that is given
+    /// up there and sent again still waits here.
+    pushed: Load,
+    /// The comparison that is being answered for each other replica.
+    comparing: Mutex<BTreeMap<StoreId, Load>>,
     started: Instant,
     stop: CancellationToken,
 }
@@ -229,6 +234,8 @@ impl Eventual {
             held: Mutex::default(),
             sender,
             load,
+            pushed: Load::new(INBOX),
+            comparing: Mutex::default(),
             started: Instant::now(),
             stop,
         });
@@ -417,13 +424,16 @@ impl Eventual {
         match request {
             peer_request::Body::PushOrigins(push) => {
                 let (reply, answer) = oneshot::channel();
-                let sent = shared.sender.try_send(Job::Push {
+                let slots = shared.pushed.take(1, push.encoded_len()).ok();
+                let job = slots.map(|slots| Job::Push {
                     from,
                     runs: push.runs,
                     reply,
+                    _slots: slots,
                 });
+                let sent = job.and_then(|job| shared.sender.try_send(job).ok());
                 Ok(Box::pin(async move {
-                    sent.map_err(|_| overloaded())?;
+                    sent.ok_or_else(overloaded)?;
                     answer
                         .await
                         .unwrap_or_else(|_| Err(leaving()))
@@ -442,7 +452,7 @@ impl Eventual {
                 Ok(peer_response::Body::Reports(shared.own_reports()))
             })),
             peer_request::Body::CompareRange(compare) => Ok(Box::pin(async move {
-                let reply = copy::compare(shared, compare).await?;
+                let reply = copy::compare(shared, from, compare).await?;
                 Ok(peer_response::Body::CompareRange(reply))
             })),
             peer_request::Body::ReadConflicts(read) => {

@@ -13,7 +13,7 @@ use super::dropping;
 use super::expiring;
 use super::layout;
 use super::meta;
-use super::request_ids::{Asked, Known, fingerprint};
+use super::request_ids::{Asked, FreshIds, Known, fingerprint};
 use super::state::{NamespaceState, RegionState};
 use crate::error::{Error, Outcome};
 use crate::eventual::EventualState;
@@ -46,7 +46,7 @@ pub struct Applier<'a> {
     batch: WriteBatch,
     /// Records that entries of this batch wrote (`None`: deleted), by global key.
     fresh: BTreeMap<GlobalKey, Option<Record>>,
-    fresh_ids: BTreeMap<Bytes, Bytes>,
+    fresh_ids: FreshIds,
     touched: BTreeSet<NamespaceId>,
     /// This replica's own rows of namespaces that it owns in this batch: those that are strong, or were when
     /// it began.
@@ -67,7 +67,7 @@ impl<'a> Applier<'a> {
             view,
             batch: WriteBatch::new(),
             fresh: BTreeMap::new(),
-            fresh_ids: BTreeMap::new(),
+            fresh_ids: FreshIds::default(),
             touched: BTreeSet::new(),
             own: BTreeMap::new(),
             conflicts: ConflictChanges::default(),
@@ -433,7 +433,7 @@ impl<'a> Applier<'a> {
         match &new {
             Some(new) => {
                 self.batch
-                    .put(Family::Data, global.as_bytes().clone(), new.encode());
+                    .put(Family::Data, global.as_bytes(), new.encode());
                 if new.expires_at_ms != 0 {
                     self.batch.put(
                         Family::Expiry,
@@ -444,7 +444,7 @@ impl<'a> Applier<'a> {
             }
             // Also a dead record of an eventual time that is not swept yet: it would hide the note of this removal.
             None if old.is_some() || self.state.unswept.contains(&namespace) => {
-                self.batch.delete(Family::Data, global.as_bytes().clone());
+                self.batch.delete(Family::Data, global.as_bytes());
             }
             None => {}
         }

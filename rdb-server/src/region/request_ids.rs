@@ -15,7 +15,6 @@ use prost::Message;
 use rdb_proto::raft::{self, write_result::Applied};
 use rdb_storage::{Family, StorageError, View, WriteBatch};
 use rdb_types::{NamespaceId, Reason, RegionId, RequestId, Stamp};
-use std::collections::BTreeMap;
 use xxhash_rust::xxh3::Xxh3;
 
 /// Ids in one generation at most. Some 70 bytes each on disk; two generations are kept.
@@ -33,6 +32,9 @@ pub struct IdTable {
     /// An id that was made at or before this time may have been forgotten.
     pub forgotten_through_ms: u64,
 }
+
+/// The rows that a batch under way adds to the table, by their keys.
+pub type FreshIds = foldhash::HashMap<Bytes, raft::RequestIdRow>;
 
 /// What is known about an id.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -118,7 +120,7 @@ impl IdTable {
     pub fn knows(
         &self,
         view: &dyn View,
-        fresh: &BTreeMap<Bytes, Bytes>,
+        fresh: &FreshIds,
         (region, namespace): (RegionId, NamespaceId),
         id: &[u8],
     ) -> Result<bool, StorageError> {
@@ -135,7 +137,7 @@ impl IdTable {
     pub fn look_up(
         &self,
         view: &dyn View,
-        fresh: &BTreeMap<Bytes, Bytes>,
+        fresh: &FreshIds,
         asked: Asked<'_>,
         retention_ms: u64,
     ) -> Result<Result<Known, Error>, StorageError> {
@@ -144,12 +146,13 @@ impl IdTable {
         } = asked;
         for generation in self.remembered() {
             let key = asked.key(generation);
-            let stored = match fresh.get(&key) {
-                Some(row) => Some(row.clone()),
-                None => view.get(Family::RequestIds, &key)?,
+            let row = match fresh.get(&key) {
+                Some(row) => *row,
+                None => match view.get(Family::RequestIds, &key)? {
+                    Some(stored) => row(region, stored)?,
+                    None => continue,
+                },
             };
-            let Some(stored) = stored else { continue };
-            let row = row(region, stored)?;
             if row.fingerprint != asked.fingerprint {
                 return Ok(Err(Error::invalid(
                     "request_id",
@@ -181,7 +184,7 @@ impl IdTable {
     pub fn remember(
         &mut self,
         batch: &mut WriteBatch,
-        fresh: &mut BTreeMap<Bytes, Bytes>,
+        fresh: &mut FreshIds,
         asked: Asked<'_>,
         applied: Applied,
     ) {
@@ -191,8 +194,7 @@ impl IdTable {
             applied: Some(applied),
             stamp: asked.now.0,
         };
-        let row = Bytes::from(row.encode_to_vec());
-        batch.put(Family::RequestIds, key.clone(), row.clone());
+        batch.put(Family::RequestIds, &key, row.encode_to_vec());
         fresh.insert(key, row);
         self.count += 1;
     }

@@ -492,11 +492,12 @@ fn event(change: Change) -> watch_response::Event {
         Kind::Delete => Type::Delete,
         Kind::Expire => Type::Expire,
     };
+    let (key, value) = change.pair.split();
     watch_response::Event {
         r#type: kind as i32,
         kv: Some(KeyValue {
-            key: change.key,
-            value: change.value,
+            key,
+            value,
             version: change.version,
             revision: change.revision,
             create_revision: change.create_revision,

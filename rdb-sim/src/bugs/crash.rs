@@ -5,7 +5,7 @@ use bytes::Bytes;
 use prost::Message;
 use rdb_proto::raft::{RegionRow, Voters};
 use rdb_server::region::layout;
-use rdb_storage::{Engine, Family, KeyRange, MemoryEngine, Op, View, WriteBatch};
+use rdb_storage::{Engine, Family, KeyRange, MemoryEngine, View, WriteBatch};
 use rdb_types::StoreId;
 
 /// Spoils a disk after a crash. `next`: the first batch that was lost.
@@ -14,15 +14,7 @@ pub(super) fn spoil(bug: Bug, store: StoreId, disk: &MemoryEngine, next: Option<
     match bug {
         Bug::TornBatch => {
             let Some(next) = next else { return };
-            for op in next.ops().take(next.ops().len() / 2) {
-                match op.clone() {
-                    Op::Put { family, key, value } => batch.put(family, key, value),
-                    Op::Delete { family, key } => batch.delete(family, key),
-                    Op::DeleteRange { family, start, end } => {
-                        batch.delete_range(family, start, end);
-                    }
-                }
-            }
+            batch = next.ops().take(next.len() / 2).collect();
         }
         Bug::TailCutAtRestart => {
             let mut last: Option<Bytes> = None;

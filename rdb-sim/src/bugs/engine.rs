@@ -43,7 +43,7 @@ impl Lying {
     }
 
     /// Whether an operation reaches the disk.
-    fn passes(&self, op: &Op) -> bool {
+    fn passes(&self, op: Op<'_>) -> bool {
         match (self.bug, op) {
             (
                 Bug::VoteNotPersisted,
@@ -53,7 +53,8 @@ impl Lying {
                     value,
                 },
             ) if key.ends_with(b"vote") => {
-                self.votes.lock().insert(key.clone(), value.clone());
+                let [key, value] = [key, value].map(Bytes::copy_from_slice);
+                self.votes.lock().insert(key, value);
                 false
             }
             (
@@ -77,9 +78,10 @@ impl Lying {
 
     /// Whether something of the same log stays before `start`: then it is the end that is cut off, and
     /// else the front.
-    fn cuts_an_end(&self, start: &Bytes) -> bool {
+    fn cuts_an_end(&self, start: &[u8]) -> bool {
+        let start = Bytes::copy_from_slice(start);
         let region = start.slice(..8.min(start.len()));
-        let before = KeyRange::new(region, start.clone());
+        let before = KeyRange::new(region, start);
         self.real
             .scan(Family::RaftLog, &before, false)
             .next()
@@ -104,7 +106,7 @@ impl View for Lying {
         }
         Box::new(all.map(move |item| {
             let (key, value) = item?;
-            let read = super::switching::read(bug, family, key.clone(), value);
+            let read = super::switching::read(bug, family, &key, value);
             Ok((key, read))
         }))
     }
@@ -112,14 +114,7 @@ impl View for Lying {
 
 impl Engine for Lying {
     fn write(&self, batch: &WriteBatch) -> Result<(), StorageError> {
-        let mut passed = WriteBatch::new();
-        for op in batch.ops().filter(|op| self.passes(op)) {
-            match op.clone() {
-                Op::Put { family, key, value } => passed.put(family, key, value),
-                Op::Delete { family, key } => passed.delete(family, key),
-                Op::DeleteRange { family, start, end } => passed.delete_range(family, start, end),
-            }
-        }
+        let mut passed: WriteBatch = batch.ops().filter(|op| self.passes(*op)).collect();
         if let Some(rewritten) = super::eventual::rewrite(self.bug, self.store, &self.real, &passed)
         {
             passed = rewritten;
@@ -134,10 +129,12 @@ impl Engine for Lying {
     }
 
     fn sync(&self) -> Result<(), StorageError> {
+        let left_out = self.real.unsynced_batches() - self.real.syncing_batches();
         let skips = {
             let unsynced = self.unsynced.lock();
             let of_store = unsynced.get(&self.store).map(Vec::as_slice);
             let of_store = of_store.unwrap_or_default();
+            let of_store = &of_store[..of_store.len().saturating_sub(left_out)];
             super::eventual::skips_sync(self.bug, of_store)
                 || super::switching::skips_sync(self.bug, of_store)
         };
@@ -145,7 +142,9 @@ impl Engine for Lying {
             return Ok(());
         }
         self.real.sync()?;
-        self.unsynced.lock().remove(&self.store);
+        if let Some(unsynced) = self.unsynced.lock().get_mut(&self.store) {
+            unsynced.drain(..unsynced.len().saturating_sub(self.real.unsynced_batches()));
+        }
         Ok(())
     }
 

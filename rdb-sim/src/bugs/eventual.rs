@@ -24,18 +24,20 @@ pub(super) fn rewrite(
     batch: &WriteBatch,
 ) -> Option<WriteBatch> {
     match bug {
-        Bug::TombstoneDroppedEarly => Some(map(batch, |op| match op {
-            Op::Put {
-                family: Family::Data,
-                key,
-                value,
-            } if is_eventual(&value, |record| record.tombstone) => Op::Delete {
-                family: Family::Data,
-                key,
-            },
-            op => op,
-        })),
-        Bug::FarFutureStampMerged => Some(map(batch, |op| far_ahead(store, op))),
+        Bug::TombstoneDroppedEarly => Some(batch.ops().map(without_tombstone).collect()),
+        Bug::FarFutureStampMerged => {
+            let mut changed = WriteBatch::new();
+            for op in batch.ops() {
+                if let Op::Put { family, key, value } = op
+                    && let Some(value) = far_ahead(store, family, value)
+                {
+                    changed.put(family, key, value);
+                } else {
+                    changed.push(op);
+                }
+            }
+            Some(changed)
+        }
         Bug::CopyWipesOwnWrites => {
             // What puts a copy or a snapshot in place removes a whole range first.
             let replaces = batch.ops().any(|op| match op {
@@ -59,7 +61,7 @@ pub(super) fn rewrite(
                     wiped.delete(Family::Data, key);
                 }
             }
-            wiped.append(&mut map(batch, |op| op));
+            wiped.append(&mut batch.clone());
             Some(wiped)
         }
         _ => None,
@@ -67,81 +69,48 @@ pub(super) fn rewrite(
 }
 
 /// Whether a record of an eventual namespace is such a one.
-fn is_eventual(value: &Bytes, is_such: impl Fn(&Record) -> bool) -> bool {
-    Record::decode(value.clone()).is_ok_and(|record| record.origin_sequence > 0 && is_such(&record))
+fn is_eventual(value: &[u8], is_such: impl Fn(&Record) -> bool) -> bool {
+    Record::decode(Bytes::copy_from_slice(value))
+        .is_ok_and(|record| record.origin_sequence > 0 && is_such(&record))
 }
 
-fn far_ahead(store: StoreId, op: Op) -> Op {
-    let others = |stamp: u64| Stamp(stamp).store().is_some_and(|origin| origin != store);
+fn without_tombstone(op: Op<'_>) -> Op<'_> {
     match op {
         Op::Put {
-            family: Family::OriginLog,
+            family: family @ Family::Data,
             key,
             value,
-        } => {
-            let value = match OriginEntry::decode(value.clone()) {
-                Ok(mut entry)
-                    if entry.sequence.is_multiple_of(FAR_AHEAD) && others(entry.stamp) =>
-                {
-                    entry.stamp += HOUR;
-                    entry.encode_to_vec().into()
-                }
-                _ => value,
-            };
-            Op::Put {
-                family: Family::OriginLog,
-                key,
-                value,
-            }
-        }
-        Op::Put {
-            family: Family::Data,
-            key,
-            value,
-        } => {
-            let value = match Record::decode(value.clone()) {
-                Ok(mut record)
-                    if record.origin_sequence > 0
-                        && record.origin_sequence.is_multiple_of(FAR_AHEAD)
-                        && others(record.stamp.0) =>
-                {
-                    record.stamp.0 += HOUR;
-                    record.encode()
-                }
-                _ => value,
-            };
-            Op::Put {
-                family: Family::Data,
-                key,
-                value,
-            }
-        }
+        } if is_eventual(value, |record| record.tombstone) => Op::Delete { family, key },
         op => op,
     }
 }
 
-fn map(batch: &WriteBatch, change: impl Fn(Op) -> Op) -> WriteBatch {
-    let mut mapped = WriteBatch::new();
-    for op in batch.ops() {
-        match change(op.clone()) {
-            Op::Put { family, key, value } => mapped.put(family, key, value),
-            Op::Delete { family, key } => mapped.delete(family, key),
-            Op::DeleteRange { family, start, end } => mapped.delete_range(family, start, end),
+/// A row with its stamp an hour ahead; `None`: it stays as it is.
+fn far_ahead(store: StoreId, family: Family, value: &[u8]) -> Option<Bytes> {
+    let moved = |sequence: u64, stamp: u64| {
+        let of_another = Stamp(stamp).store().is_some_and(|origin| origin != store);
+        (of_another && sequence > 0 && sequence.is_multiple_of(FAR_AHEAD)).then(|| stamp + HOUR)
+    };
+    match family {
+        Family::OriginLog => {
+            let mut entry = OriginEntry::decode(value).ok()?;
+            entry.stamp = moved(entry.sequence, entry.stamp)?;
+            Some(entry.encode_to_vec().into())
         }
+        Family::Data => {
+            let mut record = Record::decode(Bytes::copy_from_slice(value)).ok()?;
+            record.stamp.0 = moved(record.origin_sequence, record.stamp.0)?;
+            Some(record.encode())
+        }
+        _ => None,
     }
-    mapped
 }
 
 /// Whether a sync of these batches is left out: entries of origin logs, and nothing of Raft's.
 pub(super) fn skips_sync(bug: Bug, unsynced: &[WriteBatch]) -> bool {
     let touches = |wanted: &[Family]| {
         let mut ops = unsynced.iter().flat_map(WriteBatch::ops);
-        ops.any(|op| {
-            let (Op::Put { family, .. }
-            | Op::Delete { family, .. }
-            | Op::DeleteRange { family, .. }) = op;
-            wanted.contains(family)
-        })
+        ops.any(|op| wanted.contains(&op.family()))
     };
     bug == Bug::UnsyncedEntrySent
         && touches(&[Family::OriginLog])

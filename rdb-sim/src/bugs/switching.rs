@@ -14,7 +14,7 @@ use rdb_types::{Mode, NamespaceId, RegionId, StoreId};
 use std::collections::BTreeMap;
 
 /// A change of a namespace's row in a region, in a batch.
-fn step(op: &Op) -> Option<(RegionId, NamespaceId, RegionNamespaceRow)> {
+fn step(op: Op<'_>) -> Option<(RegionId, NamespaceId, RegionNamespaceRow)> {
     let Op::Put {
         family: Family::Region,
         key,
@@ -27,12 +27,12 @@ fn step(op: &Op) -> Option<(RegionId, NamespaceId, RegionNamespaceRow)> {
     if key.len() != 12 || region == 0 {
         return None;
     }
-    let row = RegionNamespaceRow::decode(value.clone()).ok()?;
+    let row = RegionNamespaceRow::decode(value).ok()?;
     Some((RegionId(region), rows::namespace_of(key)?, row))
 }
 
 /// Whether an operation reaches the disk.
-pub(super) fn passes(bug: Bug, op: &Op) -> bool {
+pub(super) fn passes(bug: Bug, op: Op<'_>) -> bool {
     match (bug, op) {
         (
             Bug::LateWritesDropped,
@@ -41,7 +41,7 @@ pub(super) fn passes(bug: Bug, op: &Op) -> bool {
                 value,
                 ..
             },
-        ) => !ConflictRow::decode(value.clone()).is_ok_and(|row| row.set_aside),
+        ) => !ConflictRow::decode(value).is_ok_and(|row| row.set_aside),
         _ => true,
     }
 }
@@ -54,24 +54,16 @@ pub(super) fn rewrite(bug: Bug, batch: &WriteBatch) -> Option<WriteBatch> {
             let installs = batch.ops().any(|op| {
                 matches!(op, Op::Put { family: Family::Region, key, .. } if key.get(..8) == Some(&[0; 8]))
             });
-            installs.then(|| {
-                kept(batch, |op| {
-                    !matches!(
-                        op,
-                        Op::DeleteRange {
-                            family: Family::Data,
-                            ..
-                        }
-                    )
-                })
-            })
+            let clears =
+                |op: &Op<'_>| matches!(op, Op::DeleteRange { .. }) && op.family() == Family::Data;
+            installs.then(|| batch.ops().filter(|op| !clears(op)).collect())
         }
         Bug::IdsForgottenAtSeal => {
             let sealed: Vec<_> = batch.ops().filter_map(step).collect();
             let sealed = sealed.into_iter().filter(|(_, _, row)| {
                 row.mode == rdb_proto::convert::mode_to_wire(Mode::Strong) && !row.fences.is_empty()
             });
-            let mut more = kept(batch, |_| true);
+            let mut more = batch.clone();
             for (region, namespace, _) in sealed {
                 for generation in 0..4 {
                     let region = layout::beside(region);
@@ -88,26 +80,10 @@ pub(super) fn rewrite(bug: Bug, batch: &WriteBatch) -> Option<WriteBatch> {
     }
 }
 
-fn kept(batch: &WriteBatch, keeps: impl Fn(&Op) -> bool) -> WriteBatch {
-    let mut passed = WriteBatch::new();
-    for op in batch.ops().filter(|op| keeps(op)) {
-        match op.clone() {
-            Op::Put { family, key, value } => passed.put(family, key, value),
-            Op::Delete { family, key } => passed.delete(family, key),
-            Op::DeleteRange { family, start, end } => passed.delete_range(family, start, end),
-        }
-    }
-    passed
-}
-
 /// Whether a sync of these batches is left out: those that begin a seal, and nothing of Raft's.
 pub(super) fn skips_sync(bug: Bug, unsynced: &[WriteBatch]) -> bool {
     let ops = || unsynced.iter().flat_map(WriteBatch::ops);
-    let of_raft = |op: &Op| {
-        let (Op::Put { family, .. } | Op::Delete { family, .. } | Op::DeleteRange { family, .. }) =
-            op;
-        matches!(family, Family::RaftLog | Family::RaftState)
-    };
+    let of_raft = |op: Op<'_>| matches!(op.family(), Family::RaftLog | Family::RaftState);
     bug == Bug::ReportBeforeSync
         && ops()
             .filter_map(step)
@@ -116,16 +92,16 @@ pub(super) fn skips_sync(bug: Bug, unsynced: &[WriteBatch]) -> bool {
 }
 
 /// What a restart reads: that a seal was begun is forgotten.
-pub(super) fn read(bug: Bug, family: Family, key: Bytes, value: Bytes) -> Bytes {
+pub(super) fn read(bug: Bug, family: Family, key: &[u8], value: Bytes) -> Bytes {
     if bug != Bug::BeginForgottenAtRestart || family != Family::Region {
         return value;
     }
     let op = Op::Put {
         family,
         key,
-        value: value.clone(),
+        value: &value,
     };
-    match step(&op) {
+    match step(op) {
         Some((_, _, row)) if row.sealing.is_some() => RegionNamespaceRow {
             sealing: None,
             ..row

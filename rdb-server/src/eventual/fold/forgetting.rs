@@ -193,7 +193,7 @@ impl Fold<'_> {
                     self.batch
                         .put(Family::Expiry, rows::removed(self.region, &global), note);
                 }
-                self.replace(&global, Some(record), None);
+                self.replace(global, Some(record), None);
                 if let Some(state) = self.change(namespace) {
                     state.raise_floor(settled);
                 }

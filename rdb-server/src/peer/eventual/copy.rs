@@ -13,14 +13,17 @@
 //! - while a copy is under way the replica counts as partial; it is done when its vector says all that
 //!   was merged.
 
+mod asking;
+
 use super::Shared;
 use super::writer::Job;
 use crate::error::Error;
 use crate::eventual::EventualState;
+use crate::peer::load::Load;
 use crate::region::layout::data_range;
 use crate::room::Level;
 use crate::tasks;
-use crate::transport::{Lane, TransportError};
+use crate::transport::Lane;
 use bytes::Bytes;
 use rdb_proto::convert::{vector, vector_to_wire};
 use rdb_proto::raft::{
@@ -29,7 +32,6 @@ use rdb_proto::raft::{
 use rdb_storage::{Durability, Family, KeyRange, StorageError, View, WriteBatch};
 use rdb_types::{Digest, GlobalKey, NamespaceId, Reason, StoreId, VersionVector};
 use std::sync::Arc;
-use std::time::Duration;
 
 /// Records in one range that is compared, at most.
 const RANGE_RECORDS: u64 = 512;
@@ -39,8 +41,6 @@ const RANGE_BYTES: usize = 1 << 20;
 const RANGES: usize = 64;
 /// Bytes of records in one answer, at most one record more.
 const REPLY_BYTES: usize = 1 << 20;
-/// How long an answer may take: at first, and when the same is asked again, so that a slow way is no copy without an end.
-const PATIENCE: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(60)];
 
 /// What taking a copy came to.
 #[derive(Clone, Copy, Debug, Default)]
@@ -60,9 +60,10 @@ fn held(shared: &Shared, namespace: NamespaceId) -> KeyRange {
     KeyRange { start, end }
 }
 
-/// Answers another replica's comparison.
+/// Answers another replica's comparison, one at a time: where the disk here is slow, it asks again meanwhile.
 pub(super) async fn compare(
     shared: Arc<Shared>,
+    from: StoreId,
     request: CompareRange,
 ) -> Result<CompareRangeReply, Error> {
     let namespace = NamespaceId(request.namespace_id);
@@ -74,6 +75,16 @@ pub(super) async fn compare(
         )
         .with("epoch", epoch.unwrap_or(0)));
     }
+    let turn = {
+        let mut comparing = shared.comparing.lock();
+        comparing.entry(from).or_insert(Load::new(1)).take(1, 0)
+    };
+    let _turn = turn.map_err(|_| {
+        Error::new(
+            Reason::Overloaded,
+            "an earlier comparison is still being read",
+        )
+    })?;
     let view = shared.core.engine.snapshot();
     // The vector of this very moment: a record beyond it would count on one side and not on the other.
     let state = EventualState::load(shared.region, namespace, view.as_ref())?;
@@ -232,7 +243,11 @@ pub(super) async fn take(
             epoch: served.epoch.0,
             ranges,
         });
-        let reply = match ask(shared, from, request).await {
+        let call = |request, patience| {
+            let transport = &shared.core.transport;
+            transport.call(from, Lane::Bulk, shared.region, request, patience)
+        };
+        let reply = match asking::ask(request, call).await {
             Ok(peer_response::Body::CompareRange(reply)) => reply,
             Ok(_) => return Err(Error::new(Reason::NotReady, "it answered something else")),
             Err(error) => return Err(Error::new(Reason::NotReady, error.to_string())),
@@ -267,21 +282,6 @@ pub(super) async fn take(
         if is_done {
             return Ok(came);
         }
-    }
-}
-
-async fn ask(
-    shared: &Shared,
-    from: StoreId,
-    request: peer_request::Body,
-) -> Result<peer_response::Body, TransportError> {
-    let call = |request, patience| {
-        let transport = &shared.core.transport;
-        transport.call(from, Lane::Bulk, shared.region, request, patience)
-    };
-    match call(request.clone(), PATIENCE[0]).await {
-        Err(TransportError::NoAnswer { .. }) => call(request, PATIENCE[1]).await,
-        reply => reply,
     }
 }
 

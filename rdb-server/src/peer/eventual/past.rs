@@ -10,11 +10,10 @@ use crate::error::{Error, Outcome};
 use crate::eventual::layout;
 use crate::eventual::state::load_ids;
 use crate::peer::quorum::QuorumWatch;
-use crate::region::request_ids::{Asked, IdTable, Known, fingerprint};
+use crate::region::request_ids::{Asked, FreshIds, IdTable, Known, fingerprint};
 use rdb_proto::raft::{WriteOp, WriteResult, write_result};
 use rdb_storage::Engine;
 use rdb_types::{NamespaceId, Reason, RegionId, RequestId, Stamp};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The answers of a namespace.
@@ -74,7 +73,7 @@ impl PastAnswers {
                 id: &id,
                 now: Stamp::ZERO,
             };
-            ids.look_up(self.engine.as_ref(), &BTreeMap::new(), asked, u64::MAX)
+            ids.look_up(self.engine.as_ref(), &FreshIds::default(), asked, u64::MAX)
         };
         let outcome = match look_up(&self.ids, layout::beside(self.region))? {
             Ok(Known::Answered(applied)) => write_result::Outcome::Applied(applied),

@@ -32,8 +32,9 @@ use tokio::sync::{mpsc, oneshot};
 
 /// Jobs in one batch at most.
 const JOBS_PER_BATCH: usize = 1024;
-/// Bytes of one batch at which no further job is taken into it.
-const BATCH_BYTES: usize = 4 << 20;
+/// Bytes of one batch at which no further job is taken into it. A larger one saves no sync, which batches share; it
+/// falls out of the processor's cache, and clients wait for all of it.
+const BATCH_BYTES: usize = 96 << 10;
 
 /// Answers that wait for a sync, or the sync that waits for them.
 #[derive(Default)]
@@ -216,6 +217,8 @@ async fn do_batch(shared: &Arc<Shared>, ids: &mut IdTable, jobs: Vec<Job>) -> Re
     // No namespace goes to the region's log, or comes from it, before this can be read.
     let _owner = shared.core.cell.own().await;
     let count: u64 = jobs.iter().map(Job::writes).sum();
+    let records = jobs.iter().map(Job::records).sum();
+    let bytes = jobs.iter().map(Job::bytes).sum();
     // What others wrote comes first: a write that is accepted in the same batch says that it has seen it,
     // so its stamp has to be beyond.
     let is_write = |job: &Job| matches!(job, Job::Writes { .. });
@@ -223,6 +226,7 @@ async fn do_batch(shared: &Arc<Shared>, ids: &mut IdTable, jobs: Vec<Job>) -> Re
     let engine = shared.core.engine.clone();
     let mut fold = Fold::new(shared.core.me, shared.region, engine.as_ref(), *ids);
     fold.knowing(shared.core.cell.with(|summary| summary.ids));
+    fold.expect(records, bytes);
     let mut round = Round {
         shared,
         fold: &mut fold,
@@ -268,7 +272,7 @@ async fn do_batch(shared: &Arc<Shared>, ids: &mut IdTable, jobs: Vec<Job>) -> Re
     }
     let converged = round.converged;
     let folded = fold.finish();
-    if folded.batch.is_empty() {
+    if folded.batch.is_empty() && !answers.iter().any(|it| it.needs_earlier_sync(shared)) {
         for answer in answers {
             answer.send(shared);
         }

@@ -32,6 +32,7 @@ pub(in crate::peer::eventual) enum Job {
         from: StoreId,
         runs: Vec<OriginRun>,
         reply: Reply<PushOriginsReply>,
+        _slots: Slots,
     },
     /// Records of a copy. `of` is what the other had applied, `beyond` what may be among them besides; `whole` ends the
     /// copy: all of that is here.
@@ -111,6 +112,16 @@ impl Job {
             | Job::Reserve { .. }
             | Job::Seal { .. }
             | Job::RemoveConflicts { .. } => 0,
+        }
+    }
+
+    /// How many writes it brings, of clients or of other stores.
+    pub(super) fn records(&self) -> usize {
+        match self {
+            Job::Writes { ops, .. } => ops.len(),
+            Job::Push { runs, .. } => runs.iter().map(|run| run.entries.len()).sum(),
+            Job::Copied { records, .. } => records.len(),
+            _ => 0,
         }
     }
 
@@ -204,6 +215,14 @@ impl Answer {
             }
             (job, _) => job.refuse(&leaving()),
         }
+    }
+
+    /// Whether it has to wait for a sync although it changed nothing: another store has brought the same a moment before, and
+    /// the synced vector would tell its sender that it was lost.
+    pub(super) fn needs_earlier_sync(&self, shared: &Shared) -> bool {
+        let is_unsynced =
+            |of: &NamespaceId| shared.state(*of).vector != shared.durable_state(*of).vector;
+        matches!(&self.came, Came::Push(namespaces) if namespaces.iter().any(is_unsynced))
     }
 
     /// Whether it need not wait for the sync.

@@ -164,7 +164,7 @@ impl Round<'_, '_> {
             if nth.is_multiple_of(READ_TOGETHER) {
                 let next = ops[nth..].iter().take(READ_TOGETHER);
                 let keys = next.map(|op| GlobalKey::new(namespace, &op.key));
-                self.fold.prefetch(keys.collect())?;
+                self.fold.prefetch(keys)?;
             }
             let outcome = match self.admit(op, namespace, served) {
                 Err(error) => Err(error),
@@ -308,10 +308,14 @@ impl Round<'_, '_> {
         let Some(origin) = StoreId::new(u64::from(run.origin)) else {
             return Ok(Err(Error::invalid("origin", "that is not a store")));
         };
+        let state = self.fold.state(namespace);
+        let have = state.map_or(0, |state| state.vector.get(origin));
         let mut entries = Vec::with_capacity(run.entries.len());
         for encoded in &run.entries {
             match OriginEntry::decode(encoded.clone()) {
-                Ok(entry) => entries.push((entry, encoded.clone())),
+                // Another store brought it first: nothing is read for it.
+                Ok(entry) if entry.sequence <= have => {}
+                Ok(entry) => entries.push((entry, encoded)),
                 Err(error) => return Ok(Err(Error::invalid("entries", error.to_string()))),
             }
         }
@@ -321,17 +325,11 @@ impl Round<'_, '_> {
                 let next = entries[nth..].iter().take(READ_TOGETHER);
                 let written = next.filter(|(entry, _)| entry.filler_from == 0);
                 let keys = written.map(|(entry, _)| GlobalKey::new(namespace, &entry.key));
-                self.fold.prefetch(keys.collect())?;
+                self.fold.prefetch(keys)?;
             }
             if origin == self.shared.core.me {
-                let own = self
-                    .fold
-                    .state(namespace)
-                    .map_or(0, |state| state.vector.get(origin));
-                if entry.sequence > own {
-                    self.forgotten(from, namespace, entry.sequence, own);
-                }
-                continue;
+                self.forgotten(from, namespace, entry.sequence, have);
+                break;
             }
             let stamp = Stamp(entry.stamp);
             if entry.filler_from == 0 {
@@ -348,10 +346,13 @@ impl Round<'_, '_> {
                     break;
                 }
             }
-            match self
-                .fold
-                .merge(namespace, origin, entry, encoded.clone(), retention_ms)?
-            {
+            match self.fold.merge(
+                namespace,
+                origin,
+                entry,
+                Bytes::clone(encoded),
+                retention_ms,
+            )? {
                 Merged::Applied if entry.filler_from == 0 => {
                     self.converged.entry(namespace).or_default().push(stamp);
                 }
