@@ -121,7 +121,8 @@ impl Disk {
         self.chance.lock().random_range(0..=unsynced)
     }
 
-    async fn take(&self, most_us: u64) {
+    async fn take(&self, most_us: fn(&Orders) -> u64) {
+        let most_us = most_us(&self.orders.lock());
         let us = self.chance.lock().random_range(0..=most_us);
         sleep(Duration::from_micros(us)).await;
     }
@@ -160,6 +161,34 @@ impl Disk {
         }
     }
 
+    /// Writes what comes while a sync is under way, as the second thread of a real committer does, until there is no room.
+    /// Ends only where the store stops. During every other sync it does nothing: that thread may not get its turn.
+    async fn write_meanwhile(
+        &self,
+        driver: &mut CommitDriver,
+        behind: &mut Option<WrittenGroup>,
+        held: &mut Option<Group>,
+    ) {
+        let gets_turn = self.chance.lock().random_bool(0.5);
+        while gets_turn
+            && held.is_none()
+            && let Some(group) = driver.next_group().await
+        {
+            match (driver.try_write(group), behind.as_mut()) {
+                (Ok(Some(written)), Some(earlier)) => earlier.join(written),
+                (Ok(written), None) => *behind = written,
+                (Ok(None), Some(_)) => {}
+                (Err(group), _) => *held = Some(group),
+            }
+            // Whoever waited for the write alone is answered first.
+            self.take(|orders| orders.write_us).await;
+            if self.stops(Point::BeforeSync) {
+                return;
+            }
+        }
+        pending().await
+    }
+
     /// Does the committer's work. `stop` is called when the store is to stop at a point; nothing of the
     /// store goes on after it returns.
     pub async fn drive(
@@ -169,31 +198,51 @@ impl Disk {
         trace: Trace,
         stop: impl Fn(Point),
     ) {
+        let halt = async |point| {
+            stop(point);
+            pending::<()>().await;
+        };
         let meet = async |point| {
             if self.stops(point) {
-                stop(point);
-                pending::<()>().await;
+                halt(point).await;
             }
         };
-        while let Some(group) = driver.next_group().await {
-            let orders = *self.orders.lock();
-            meet(Point::BeforeWrite).await;
-            self.take(orders.write_us).await;
-            let Some(written) = self.write(store, &mut driver, group, &trace).await else {
-                trace.note(format_args!("store {store}: a write was refused"));
-                continue;
+        // Written during the last sync, which did not cover it.
+        let mut behind: Option<WrittenGroup> = None;
+        // Taken during the last sync, and there was no room for it.
+        let mut held: Option<Group> = None;
+        loop {
+            let written = match behind.take() {
+                Some(written) => written,
+                None => {
+                    if held.is_none() {
+                        held = driver.next_group().await;
+                    }
+                    let Some(group) = held.take() else { return };
+                    meet(Point::BeforeWrite).await;
+                    self.take(|orders| orders.write_us).await;
+                    let Some(written) = self.write(store, &mut driver, group, &trace).await else {
+                        trace.note(format_args!("store {store}: a write was refused"));
+                        continue;
+                    };
+                    written
+                }
             };
             meet(Point::BeforeSync).await;
             if written.needs_sync() {
-                self.take(orders.sync_us).await;
+                self.engine.begin_sync();
+                tokio::select! {
+                    biased;
+                    () = self.take(|orders| orders.sync_us) => {}
+                    () = self.write_meanwhile(&mut driver, &mut behind, &mut held) => halt(Point::BeforeSync).await,
+                }
                 trace.note(format_args!("store {store}: sync"));
             }
             // Between a sync and its answer there is no await in a driver: the crash comes before the
             // callbacks by coming before the sync that is made all the same.
             if self.stops(Point::BeforeAnswer) {
                 let _ = rdb_storage::Engine::sync(self.engine.as_ref());
-                stop(Point::BeforeAnswer);
-                pending::<()>().await;
+                halt(Point::BeforeAnswer).await;
             }
             driver.sync(written);
             meet(Point::AfterAnswer).await;

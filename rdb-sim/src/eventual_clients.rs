@@ -66,7 +66,12 @@ impl EventualLedger {
         }
     }
 
-    /// A store crashed.
+    /// The clock of a store jumps or drifts.
+    pub fn clock_goes_wrong(&self) {
+        self.shared.lock().writes.clock_goes_wrong();
+    }
+
+    /// A store crashed, and lost something that it had written.
     pub fn crashed(&self, store: StoreId) {
         let at_ms = self.trace.now_ms();
         self.shared.lock().writes.crashed(store, at_ms);
@@ -242,6 +247,9 @@ impl EventualClient {
                         .contains(&(store, at.0, at.1[0]));
                     let full = self.is_full(store);
                     let verdict = accepted::check(store, &refusal.reason, served, full);
+                    let right = self.ledger.with_writes(Writes::clocks_are_right);
+                    let verdict =
+                        verdict.and(accepted::despite_clock(store, &refusal.reason, right));
                     self.ledger.findings.check(accepted::NAME, verdict);
                 }
             }

@@ -260,11 +260,6 @@ impl EventualWatch {
                             continue;
                         }
                     };
-                    if let Some(name) = names.get(&namespace) {
-                        for (key, record) in &rows {
-                            found.insert((*store, (*name, key.clone())), record.clone());
-                        }
-                    }
                     let live: BTreeMap<Bytes, Record> = rows
                         .into_iter()
                         .filter(|(_, record)| {
@@ -272,6 +267,11 @@ impl EventualWatch {
                                 && (record.expires_at_ms == 0 || record.expires_at_ms > through_ms)
                         })
                         .collect();
+                    if let Some(name) = names.get(&namespace) {
+                        for (key, record) in &live {
+                            found.insert((*store, (*name, key.clone())), record.clone());
+                        }
+                    }
                     match all.get(&place) {
                         None => {
                             all.insert(place, (*store, live));
@@ -495,10 +495,14 @@ fn different(
 }
 
 impl Tap for EventualWatch {
-    fn request(&self, letter: &mut Letter) -> Option<Answer> {
+    // Not when it arrives: a sync takes less time than the way.
+    fn leaves(&self, letter: &Letter) {
         if let peer_request::Body::PushOrigins(push) = &letter.body {
             self.sent(letter, push);
         }
+    }
+
+    fn request(&self, _: &mut Letter) -> Option<Answer> {
         None
     }
 

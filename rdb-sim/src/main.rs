@@ -73,6 +73,8 @@ enum Command {
         #[command(flatten)]
         size: Size,
     },
+    /// Measure how many times real time three stores run at 200 strong writes a second, without faults.
+    Speed,
     /// Leave out faults of a failing seed as long as it still fails.
     Shrink {
         /// The seed.
@@ -102,7 +104,7 @@ enum Command {
         /// Simulated seconds of faults.
         #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..=86_400))]
         seconds: u64,
-        /// Operations a second.
+        /// Operations a second, if answers took no time.
         #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..=5_000))]
         rate: u64,
         /// Print every event to standard error.
@@ -144,7 +146,7 @@ struct Size {
     /// Simulated seconds of faults.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
-    /// Operations a second.
+    /// Operations a second, if answers took no time.
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..=5_000))]
     rate: u64,
     /// Clients of strong namespaces alone, and no switches.
@@ -241,11 +243,12 @@ fn command(command: Command) -> std::io::Result<ExitCode> {
             noted?;
             let (real, simulated) = (began.elapsed(), found.simulated);
             println!(
-                "{} seeds from {first}, {} failed; {} switches of a region done, {} seals given up; {:.0} s simulated in {:.1} s, {:.0} times real time",
+                "{} seeds from {first}, {} failed; {} switches of a region done, {} seals given up, {} snapshots; {:.0} s simulated in {:.1} s, {:.0} times real time",
                 found.seeds,
                 found.failed.len(),
                 found.switches,
                 found.aborted,
+                found.snapshots,
                 simulated.as_secs_f64(),
                 real.as_secs_f64(),
                 simulated.as_secs_f64() / real.as_secs_f64().max(0.001)
@@ -260,6 +263,12 @@ fn command(command: Command) -> std::io::Result<ExitCode> {
                 );
             }
             Ok(code(found.failed.is_empty() && enough))
+        }
+        Command::Speed => {
+            let began = Instant::now();
+            let report = run(&RunOptions::steady())?;
+            print(&report, began.elapsed());
+            Ok(code(report.violations.is_empty()))
         }
         Command::Shrink { seed, runs, size } => {
             Ok(code(say_smallest(&size.options(seed), runs, &size)?))

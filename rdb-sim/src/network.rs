@@ -74,6 +74,8 @@ pub struct Letter {
 
 /// Looks at what passes, and may change it.
 pub trait Tap: Send + Sync {
+    /// A request leaves its store.
+    fn leaves(&self, _letter: &Letter) {}
     /// A request arrives. `Some`: it is answered with this instead of being delivered.
     fn request(&self, letter: &mut Letter) -> Option<Answer>;
     /// An answer leaves the store that was asked. `letter` is the request.
@@ -471,6 +473,9 @@ impl Transport for SimTransport {
             region,
             body,
         };
+        for tap in &self.network.0.taps {
+            tap.leaves(&letter);
+        }
         let event = Event::Request {
             letter,
             deadline,

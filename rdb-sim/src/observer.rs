@@ -11,7 +11,7 @@ use crate::trace::Trace;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
-use rdb_proto::raft::{self, peer_request};
+use rdb_proto::raft::{self, peer_request, peer_response};
 use rdb_server::peer::Peer;
 use rdb_server::region::state::NamespaceState;
 use rdb_server::store::StoreCore;
@@ -32,6 +32,7 @@ struct Seen {
     applied: applied::Applied,
     digests: digests::Digests,
     present: sane_time::Present,
+    snapshots: usize,
     /// How far any store knew each region's log to be committed.
     known_committed: BTreeMap<RegionId, u64>,
     /// For each replica, up to where its log was compared.
@@ -57,6 +58,8 @@ pub struct Looked {
     pub entries: usize,
     /// Digests at an index.
     pub digests: usize,
+    /// Snapshots that a follower said it had put in place.
+    pub snapshots: usize,
 }
 
 impl Observer {
@@ -76,6 +79,7 @@ impl Observer {
             leaders: seen.leaders.count(),
             entries: seen.committed.count(),
             digests: seen.digests.count(),
+            snapshots: seen.snapshots,
         }
     }
 
@@ -269,5 +273,9 @@ impl Tap for Observer {
         None
     }
 
-    fn answer(&self, _: &Letter, _: &mut Answer) {}
+    fn answer(&self, _: &Letter, answer: &mut Answer) {
+        if let Ok(peer_response::Body::SnapshotChunk(reply)) = answer {
+            self.seen.lock().snapshots += usize::from(reply.installed);
+        }
+    }
 }

@@ -28,6 +28,8 @@ pub struct Searched {
     pub switches: u64,
     /// Seals that were given up.
     pub aborted: u64,
+    /// Snapshots that were put in place.
+    pub snapshots: usize,
     /// Runs in which something did not hold.
     pub failed: Vec<Report>,
 }
@@ -54,6 +56,7 @@ pub fn search(
         searched.simulated += Duration::from_millis(report.simulated_ms);
         searched.switches += report.switches.opened + report.switches.sealed;
         searched.aborted += report.switches.aborted;
+        searched.snapshots += report.looked.snapshots;
         let go_on = each(&report);
         if !report.violations.is_empty() {
             searched.failed.push(report);

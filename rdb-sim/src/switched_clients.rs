@@ -153,6 +153,11 @@ impl SwitchedLedger {
         new
     }
 
+    /// The clock of a store jumps or drifts.
+    pub fn clock_goes_wrong(&self) {
+        self.shared.lock().writes.clock_goes_wrong();
+    }
+
     /// Judges with all that clients did.
     pub fn with<T>(&self, judge: impl FnOnce(&[Acked], &Writes, &[Served]) -> T) -> T {
         let mut shared = self.shared.lock();

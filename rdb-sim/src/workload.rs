@@ -24,7 +24,7 @@ use rdb_types::{RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Request;
 
 /// Registers that are in use at the same time. They change over time, so that histories stay short
@@ -237,6 +237,21 @@ impl Client {
                 82..97 => self.read_stale().await,
                 _ => self.scan().await,
             }
+        }
+    }
+
+    /// Puts a new key every `pace`, from a moment of its own on, until `until`.
+    pub async fn only_write(mut self, until: Instant, pace: Duration) {
+        let mut due = Instant::now() + pace.mul_f64(self.chance.random());
+        while due < until {
+            sleep_until(due).await;
+            self.put_once().await;
+            due += pace;
+        }
+        // A history of registers in which nothing was read is refused as no proof.
+        for _ in 0..REGISTERS {
+            self.write().await;
+            self.read().await;
         }
     }
 
@@ -592,7 +607,7 @@ async fn insist<T: Send + 'static>(
 /// It does not.
 pub async fn probe(door: &Door, ledger: &Ledger, store: StoreId) -> Result<(), Refusal> {
     for namespace in [REGISTER_NAMESPACE, PUTS_NAMESPACE] {
-        // At both ends of the key space, so that every region is asked.
+        // At both ends of the key space, so that each of its regions is asked.
         for at in [0, u64::MAX / 2] {
             let value = ledger.value();
             let register = at + (1 << 40) + u64::from(store.get());
@@ -615,8 +630,29 @@ pub async fn probe(door: &Door, ledger: &Ledger, store: StoreId) -> Result<(), R
     Ok(())
 }
 
+/// Deletes a key that nobody uses at either end of a namespace, to see whether `store` takes writes in all its regions.
+///
+/// # Errors
+/// It does not until `give_up`.
+pub async fn takes_writes(
+    door: &Door,
+    store: StoreId,
+    namespace: &str,
+    give_up: Instant,
+) -> Result<(), Refusal> {
+    for key in ["a", "z"] {
+        let message = kv::DeleteRequest {
+            namespace: namespace.to_owned(),
+            key: key.into(),
+            ..Default::default()
+        };
+        insist(door, store, give_up, || delete(message.clone())).await?;
+    }
+    Ok(())
+}
+
 /// The key of a register: even ones begin with another letter than odd ones, so that they lie in
-/// different regions.
+/// different regions where their namespace is cut.
 pub(crate) fn key(number: u64) -> Bytes {
     let letter = if number.is_multiple_of(2) { 'b' } else { 'y' };
     format!("{letter}{number}").into()

@@ -2,17 +2,20 @@
 //!
 //! Owns the order of a run and everything in it. Pure in this sense: what comes out follows from
 //! [`RunOptions`] and from nothing else. What a fault does is in `world/faults.rs`, what must hold in the end in
-//! `world/verdict.rs`.
+//! `world/verdict.rs`, how stores are configured in `world/setup.rs`.
 
 mod faults;
+mod setup;
 mod verdict;
+
+pub use setup::Layout;
 
 use crate::aim::Aim;
 use crate::ballot::Ballot;
 use crate::bugs::{Bug, Bugs};
 use crate::clock::MachineClock;
 use crate::door::Door;
-use crate::eventual_clients::{self, EventualClient, EventualLedger};
+use crate::eventual_clients::{EventualClient, EventualLedger};
 use crate::eventual_watch::{EventualLooked, EventualWatch};
 use crate::invariants::{Findings, Violation, liveness, no_panic, stays_up};
 use crate::network::{Network, Tap};
@@ -20,14 +23,14 @@ use crate::observer::{Looked, Observer};
 use crate::plan::{Keep, Planned, plan};
 use crate::store::{Ended, SimStore};
 use crate::switch_watch::{SwitchWatch, Switches};
-use crate::switched_clients::{self, SwitchedClient, SwitchedLedger};
+use crate::switched_clients::{SwitchedClient, SwitchedLedger};
 use crate::trace::Trace;
-use crate::workload::{self, Client, Ledger, Tally};
+use crate::workload::{Client, Ledger, Tally};
 use futures::FutureExt;
-use rdb_server::config::{ByteSize, Config, NamespaceConfig, SplitKey};
+use rdb_server::config::Config;
 use rdb_server::store::StartError;
 use rdb_storage::StorageError;
-use rdb_types::{Durability, Mode, StoreId};
+use rdb_types::StoreId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -50,6 +53,8 @@ pub struct RunOptions {
     pub seed: u64,
     /// The faults; `None`: those that follow from the seed.
     pub plan: Option<Vec<Planned>>,
+    /// The regions; `None`: those that follow from the seed.
+    pub layout: Option<Layout>,
     /// A rule that is broken on purpose.
     pub bug: Option<Bug>,
     /// Numbers of the plan's faults that are left out.
@@ -58,8 +63,10 @@ pub struct RunOptions {
     pub stores: u64,
     /// Clients.
     pub clients: u64,
-    /// Operations a second, of all clients together, while nothing is broken.
+    /// Operations a second, of all clients together, if answers took no time.
     pub rate: u64,
+    /// They do nothing but write, and keep to that rate.
+    pub only_writes: bool,
     /// Clients of eventual namespaces, and their operations a second.
     pub eventual: (u64, u64),
     /// Clients of the namespace that is switched, and their operations a second.
@@ -76,15 +83,29 @@ impl RunOptions {
         RunOptions {
             seed,
             plan: None,
+            layout: None,
             bug: None,
             without: BTreeSet::new(),
             stores: 3,
             clients: 8,
             rate: 200,
+            only_writes: false,
             eventual: (5, 150),
             switched: (4, 80),
             fault_s: 60,
             print: false,
+        }
+    }
+
+    /// The run by which the simulator's speed is measured: strong writes at the usual rate, and nothing else. A fault would make
+    /// it look faster, since stores that are down do no work.
+    pub fn steady() -> RunOptions {
+        RunOptions {
+            plan: Some(Vec::new()),
+            only_writes: true,
+            eventual: (0, 1),
+            switched: (0, 1),
+            ..RunOptions::new(1)
         }
     }
 }
@@ -199,13 +220,7 @@ impl World {
         let stores = ids.iter().map(|id| {
             let clock = MachineClock::new(began);
             let seed = seed ^ u64::from(id.get()).wrapping_mul(0x5702);
-            let tune = |config: &mut Config| {
-                tune(config, options.eventual.0 + options.switched.0 == 0);
-                // Who was away for a moment is behind the logs, and takes a copy.
-                if options.seed.is_multiple_of(4) {
-                    config.limits.origin_log = ByteSize::from_bytes(2 << 10);
-                }
-            };
+            let tune = |config: &mut Config| setup::tune(config, options);
             (*id, SimStore::new(*id, seed, clock, &peers, tune))
         });
         let stores: BTreeMap<StoreId, SimStore> = stores.collect();
@@ -270,7 +285,10 @@ impl World {
                 self.ledger.clone(),
                 self.ids.clone(),
             );
-            clients.spawn(client.run(until, pace));
+            match self.options.only_writes {
+                true => clients.spawn(client.only_write(until, pace)),
+                false => clients.spawn(client.run(until, pace)),
+            };
         }
         let (count, rate) = self.options.eventual;
         let pace = Duration::from_secs(count) / (rate.max(1) as u32);
@@ -473,51 +491,13 @@ impl World {
             Keep::Everything => Some(usize::MAX),
             Keep::Some => None,
         };
-        self.eventual_ledger.crashed(id);
+        let unsynced = store.disk.engine.unsynced_batches();
         let kept = store.crash(&self.network, &self.trace, keep).await;
+        if kept < unsynced {
+            self.eventual_ledger.crashed(id);
+        }
         self.bugs.crashed(id, &store.disk.engine, kept);
         self.due.insert(id, Instant::now() + down);
         self.restarts += 1;
     }
-}
-
-/// What simulated stores are configured to: as shipped, but for what would make rare things too rare. `only_strong`: with one
-/// data region, too, and no other namespaces.
-fn tune(config: &mut Config, only_strong: bool) {
-    // Ids follow the names: the eventual namespaces come first, then those of strong clients, then
-    // the one that is switched.
-    for (name, mode, durability) in [
-        (
-            eventual_clients::RELAXED,
-            Mode::Eventual,
-            Durability::Relaxed,
-        ),
-        (eventual_clients::SYNCED, Mode::Eventual, Durability::Sync),
-        (workload::PUTS_NAMESPACE, Mode::Strong, Durability::Sync),
-        (workload::REGISTER_NAMESPACE, Mode::Strong, Durability::Sync),
-        (switched_clients::SWITCHED, Mode::Strong, Durability::Sync),
-    ] {
-        let namespace = NamespaceConfig {
-            mode: Some(mode),
-            durability,
-            ..NamespaceConfig::default()
-        };
-        config.namespaces.insert(name.to_owned(), namespace);
-    }
-    config.raft.snapshot_after = 300;
-    config.consistency.request_timeout = workload::ATTEMPT;
-    if only_strong {
-        let used = [workload::PUTS_NAMESPACE, workload::REGISTER_NAMESPACE];
-        config
-            .namespaces
-            .retain(|name, _| used.contains(&name.as_str()));
-        return;
-    }
-    // Four data regions, a namespace of each kind cut in two, and snapshots after hundreds of entries
-    // instead of thousands.
-    let split = |namespace_id| SplitKey {
-        namespace_id,
-        key: b"m".to_vec(),
-    };
-    config.cluster.bootstrap_split = vec![split(2), split(4), split(5)];
 }

@@ -70,6 +70,19 @@ fn invariants_hold_with_three_stores_and_with_five() {
 }
 
 #[test]
+fn speed_is_measured_at_the_rate_that_it_names() {
+    let options = RunOptions {
+        fault_s: 8,
+        ..RunOptions::steady()
+    };
+    let report = run(&options).unwrap();
+    assert!(report.violations.is_empty(), "{:?}", report.violations);
+    // Ten seconds, with the two before faults would begin.
+    let writes = report.tally.acknowledged;
+    assert!((1_950..2_100).contains(&writes), "{writes}");
+}
+
+#[test]
 fn a_broken_rule_is_caught() {
     let limits = Limits {
         seeds: 5,

@@ -5,7 +5,7 @@
 )]
 
 use rdb_sim::plan::{Ask, Driving, Fault, Keep, Planned, Shape, Step};
-use rdb_sim::world::{Report, RunOptions, run};
+use rdb_sim::world::{Layout, Report, RunOptions, run};
 use rdb_types::StoreId;
 use std::collections::BTreeSet;
 
@@ -36,6 +36,24 @@ fn tell_to(usual: RunOptions, name: &str, seconds: u64, faults: Vec<(u64, Fault)
     report
 }
 
+/// Of the simulator itself: it cut namespaces by ids that left `default` out, so no switch ever had two regions to change.
+#[test]
+fn the_switched_namespace_lies_in_as_many_regions_as_the_layout_says() {
+    for (layout, regions) in [
+        (Layout::OneRegion, 1),
+        (Layout::TwoRegions, 2),
+        (Layout::FourRegions, 2),
+    ] {
+        let options = RunOptions {
+            layout: Some(layout),
+            ..RunOptions::new(1)
+        };
+        let switch = (3_000, Fault::Switch(store(1), Ask::Eventual));
+        let report = tell_to(options, "one switch", 3, vec![switch]);
+        assert_eq!(report.switches.opened, regions, "{layout:?}");
+    }
+}
+
 /// The only piece of a snapshot was sent into a cut, and its sender waited for the answer as long as an
 /// installation may take: minutes, in which the replica stood still. Found by seeds 1213 and 1391.
 #[test]
@@ -49,7 +67,7 @@ fn a_snapshot_that_was_lost_in_a_cut_is_sent_again_after_the_heal() {
         down_ms: 5_000,
         keep: Keep::Some,
     };
-    tell(
+    let report = tell(
         "a snapshot lost in a cut",
         25,
         vec![
@@ -58,6 +76,7 @@ fn a_snapshot_that_was_lost_in_a_cut_is_sent_again_after_the_heal() {
             (27_000, Fault::Cuts(Shape::Whole, BTreeSet::new())),
         ],
     );
+    assert!(report.looked.snapshots > 0);
 }
 
 /// Whatever links are cut, as long as some store reaches a majority in both directions, some leader is

@@ -18,9 +18,29 @@ pub fn check(store: StoreId, reason: &str, served_before: bool, full: bool) -> R
     Ok(())
 }
 
+/// A store refused an eventual write for this reason. `clocks_are_right`: none has ever jumped or drifted.
+///
+/// # Errors
+/// It blames a clock all the same.
+pub fn despite_clock(store: StoreId, reason: &str, clocks_are_right: bool) -> Result<(), String> {
+    if reason == "CLOCK_SKEW" && clocks_are_right {
+        return Err(format!(
+            "store {store} says {reason}, and all clocks are right"
+        ));
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn blaming_a_right_clock_is_seen() {
+        let one = StoreId::new(1).unwrap();
+        assert!(despite_clock(one, "CLOCK_SKEW", true).is_err());
+        assert!(despite_clock(one, "CLOCK_SKEW", false).is_ok());
+    }
 
     #[test]
     fn needing_a_quorum_is_seen() {

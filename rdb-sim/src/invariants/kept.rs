@@ -2,7 +2,7 @@
 //! and a key that was deleted, and not written later by stamp, stays absent.
 //!
 //! Owns what clients did to each key, and the verdict on what a replica holds under it in the end. Under
-//! relaxed durability a write may be gone if its store crashed soon after it was acknowledged.
+//! relaxed durability a write may be gone if its store lost unsynced writes soon after it was acknowledged.
 
 use bytes::Bytes;
 use rdb_types::{Record, Stamp, StoreId};
@@ -15,8 +15,10 @@ pub const RESURRECTED: &str = "no resurrection";
 
 /// How long after its acknowledgement a relaxed write may not be synced yet, in milliseconds.
 const RELAXED_MS: u64 = 10_000;
-/// How far the clocks that expiry goes by may be from the simulated time, in milliseconds: drift, skew.
-const EXPIRY_SLACK_MS: u64 = 15_000;
+/// How far the clocks that expiry goes by may be from the simulated time, in milliseconds: once one has drifted or jumped,
+/// and while all are right.
+const WRONG_CLOCKS_MS: u64 = 15_000;
+const RIGHT_CLOCKS_MS: u64 = 1_000;
 
 /// A namespace and a key of it.
 pub type At = (&'static str, Bytes);
@@ -62,7 +64,7 @@ impl Write {
 
     /// Whether the key may be absent because of this write: as of `now_ms` (Unix).
     fn hides(&self, now_ms: u64) -> bool {
-        let expired = |stamp: Stamp| stamp.unix_ms() + self.ttl_ms < now_ms + EXPIRY_SLACK_MS;
+        let expired = |stamp: Stamp| stamp.unix_ms() + self.ttl_ms < now_ms;
         self.value.is_none() || (self.ttl_ms > 0 && self.stamp().is_none_or(expired))
     }
 }
@@ -74,6 +76,7 @@ pub struct Writes {
     /// Listed as set aside, and not lost.
     set_aside: BTreeSet<(At, Stamp)>,
     crashes: BTreeMap<StoreId, Vec<u64>>,
+    wrong_clocks: bool,
 }
 
 impl Writes {
@@ -91,7 +94,25 @@ impl Writes {
         }
     }
 
-    /// A store crashed.
+    /// The clock of a store jumps or drifts.
+    pub fn clock_goes_wrong(&mut self) {
+        self.wrong_clocks = true;
+    }
+
+    /// Whether none ever did.
+    pub fn clocks_are_right(&self) -> bool {
+        !self.wrong_clocks
+    }
+
+    fn slack_ms(&self) -> u64 {
+        if self.wrong_clocks {
+            WRONG_CLOCKS_MS
+        } else {
+            RIGHT_CLOCKS_MS
+        }
+    }
+
+    /// A store crashed, and lost something that it had written.
     pub fn crashed(&mut self, store: StoreId, at_ms: u64) {
         self.crashes.entry(store).or_default().push(at_ms);
     }
@@ -139,7 +160,7 @@ impl Writes {
                 write.ended != Ended::Refused
                     && write.began_ms <= upto_ms
                     && write.stamp().is_none_or(|stamp| stamp >= than)
-                    && write.hides(now_ms)
+                    && write.hides(now_ms + self.slack_ms())
             })
         })
     }
@@ -193,6 +214,11 @@ impl Writes {
             if written.peek().is_none() {
                 return Err((NAME, format!("{shown} holds {value}, which nobody wrote")));
             }
+            let is_over = record.expires_at_ms + RIGHT_CLOCKS_MS < now_ms;
+            if is_over && !self.wrong_clocks && written.clone().all(|write| write.ttl_ms > 0) {
+                let why = format!("{shown} holds {value} beyond its time to live");
+                return Err((RESURRECTED, why));
+            }
             // A repeat of what was set aside is a write of its own.
             let explains = |write: &Write| match write.ended {
                 Ended::Refused => false,
@@ -231,7 +257,9 @@ impl Writes {
                     ),
                 ))
             }
-            None if !newest.hides(now_ms) && !self.hidden_after(at, stamp, now_ms, u64::MAX) => {
+            None if !newest.hides(now_ms + self.slack_ms())
+                && !self.hidden_after(at, stamp, now_ms, u64::MAX) =>
+            {
                 Err((
                     NAME,
                     format!(
@@ -287,6 +315,29 @@ mod tests {
         writes.began(at.clone(), gone);
         assert_eq!(check(&writes, None), Ok(()));
         assert_eq!(check(&writes, Some(&second)), Err(RESURRECTED));
+    }
+
+    #[test]
+    fn what_expires_too_early_or_never_is_seen_while_clocks_are_right() {
+        let at: At = ("open", Bytes::from_static(b"k"));
+        let write = Write {
+            ttl_ms: 5_000,
+            ..acknowledged(Some(1), 0)
+        };
+        let expires_at_ms = write.stamp().unwrap().unix_ms() + write.ttl_ms;
+        let record = Record {
+            expires_at_ms,
+            ..record(&write)
+        };
+        let mut writes = Writes::default();
+        writes.began(at.clone(), write);
+        let passes = |writes: &Writes, now_ms| {
+            [Some((&record, 1)), None].map(|found| writes.check(&at, found, now_ms).is_ok())
+        };
+        assert_eq!(passes(&writes, expires_at_ms - 2_000), [true, false]);
+        assert_eq!(passes(&writes, expires_at_ms + 2_000), [false, true]);
+        writes.clock_goes_wrong();
+        assert_eq!(passes(&writes, expires_at_ms - 2_000), [true, true]);
     }
 
     #[test]

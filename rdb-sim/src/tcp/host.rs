@@ -96,9 +96,9 @@ impl Host {
         config.store.id = id.get();
         let peer = |id: &StoreId| (id.get(), format!("{}:{PORT}", name_of(*id)));
         config.cluster.peers = ids.iter().map(peer).collect::<BTreeMap<_, _>>();
-        // As in the other mode: two data regions, and snapshots after hundreds of entries.
+        // Two data regions: the namespace that clients write to first, and so create, is cut. Snapshots after hundreds of entries.
         config.cluster.bootstrap_split = vec![SplitKey {
-            namespace_id: 1,
+            namespace_id: rdb_types::NamespaceId::DEFAULT.0 + 1,
             key: b"m".to_vec(),
         }];
         config.raft.snapshot_after = 300;

@@ -19,6 +19,10 @@ use tokio::time::Instant;
 
 impl World {
     pub(super) async fn inflict(&mut self, fault: &Fault) {
+        if matches!(fault, Fault::ClockJump(..) | Fault::ClockDrift(..)) {
+            self.eventual_ledger.clock_goes_wrong();
+            self.switched_ledger.clock_goes_wrong();
+        }
         match fault {
             Fault::Cuts(_, cut) => self.network.set_cuts(cut.clone()),
             Fault::Weather(weather) => self.network.set_weather(*weather),

@@ -4,10 +4,17 @@
 
 use super::{LOOK, World};
 use crate::door::Refusal;
+use crate::eventual_clients::{RELAXED, SYNCED};
 use crate::eventual_watch::EventualLooked;
+use crate::invariants::kept::Writes;
 use crate::invariants::{convergence, done_or_undone, linearizable, liveness};
+use crate::store::SimStore;
 use crate::switch_watch::SwitchWatch;
+use crate::switched_clients::SWITCHED;
 use crate::workload;
+use rdb_server::eventual::layout;
+use rdb_storage::{Family, View};
+use rdb_types::NamespaceId;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -28,6 +35,7 @@ impl World {
             // What the last calls wrote may be held, too.
             eventual.held = self.converge().await.held;
         }
+        self.tell().await;
         self.settle(eventual.held == 0).await;
         let (running, sane) = (self.door.running(), self.far_ahead.len() < 2);
         let disks = self.stores.iter();
@@ -43,7 +51,43 @@ impl World {
             .with_writes(|writes| writes.acknowledged());
         let verdict = linearizable::check(&self.ledger.calls());
         self.findings.check(linearizable::NAME, verdict);
+        // Last, since no ledger knows of it. A wrong clock is a reason to refuse.
+        if self.eventual_ledger.with_writes(Writes::clocks_are_right) {
+            self.write_everywhere().await;
+        }
         eventual
+    }
+
+    /// Waits until no store holds writes that were set aside and that the others were not told of.
+    async fn tell(&mut self) {
+        let give_up = Instant::now() + Duration::from_millis(liveness::WITHIN_MS);
+        while self.stores.values().any(has_untold) && Instant::now() < give_up {
+            self.live_until(Instant::now() + LOOK).await;
+        }
+    }
+
+    /// Every store has to take writes in each region of the namespaces that are not always strong.
+    async fn write_everywhere(&self) {
+        let give_up = Instant::now() + Duration::from_millis(liveness::WITHIN_MS);
+        let (eventual, switched) = (self.options.eventual.0, self.options.switched.0);
+        let namespaces = [
+            (RELAXED, eventual),
+            (SYNCED, eventual),
+            (SWITCHED, switched),
+        ];
+        for (namespace, _) in namespaces.into_iter().filter(|(_, clients)| *clients > 0) {
+            for id in &self.ids {
+                let taken = workload::takes_writes(&self.door, *id, namespace, give_up).await;
+                let verdict = taken.map_err(
+                    |Refusal {
+                         reason, message, ..
+                     }| {
+                        format!("store {id} takes no write to {namespace}: {reason}: {message}")
+                    },
+                );
+                self.findings.check(liveness::NAME, verdict);
+            }
+        }
     }
 
     /// Waits until the last switch has ended.
@@ -179,4 +223,19 @@ impl World {
                 .compare(&self.door.running(), &self.eventual_ledger, sane);
         }
     }
+}
+
+fn has_untold(store: &SimStore) -> bool {
+    let Some(process) = store.process() else {
+        return false;
+    };
+    let tables = process.core.namespaces().tables();
+    let Some(switched) = tables.namespace(SWITCHED) else {
+        return false;
+    };
+    process.core.manager().data_peers().iter().any(|peer| {
+        let untold = layout::all_untold(peer.id(), NamespaceId(switched.id));
+        let mut rows = store.disk.engine.scan(Family::Conflicts, &untold, false);
+        rows.next().is_some()
+    })
 }

@@ -1,0 +1,73 @@
+//! What simulated stores are configured to: as shipped, but for what would make rare things too rare.
+//!
+//! Owns the namespaces of a run and the regions that they lie in. Knows nothing of faults.
+
+use super::RunOptions;
+use crate::eventual_clients::{RELAXED, SYNCED};
+use crate::switched_clients::SWITCHED;
+use crate::workload::{ATTEMPT, PUTS_NAMESPACE, REGISTER_NAMESPACE};
+use rdb_server::config::{ByteSize, Config, NamespaceConfig, SplitKey};
+use rdb_types::{Durability, Mode, NamespaceId};
+
+/// How the namespaces lie in data regions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Layout {
+    /// All in one, as shipped: what a switch does to a replica, it does beside every other namespace.
+    OneRegion,
+    /// So, but for half of the namespace that is switched.
+    TwoRegions,
+    /// An eventual namespace is cut in two, the strong one that is scanned, and the one that is switched.
+    FourRegions,
+}
+
+impl Layout {
+    fn of(seed: u64) -> Layout {
+        [Layout::OneRegion, Layout::TwoRegions, Layout::FourRegions][(seed % 3) as usize]
+    }
+
+    /// The namespaces in whose middle a region ends.
+    fn cut(self) -> &'static [&'static str] {
+        match self {
+            Layout::OneRegion => &[],
+            Layout::TwoRegions => &[SWITCHED],
+            Layout::FourRegions => &[SYNCED, PUTS_NAMESPACE, SWITCHED],
+        }
+    }
+}
+
+/// Configures a store for a run. With strong clients alone there are no other namespaces, and one data region.
+pub(super) fn tune(config: &mut Config, options: &RunOptions) {
+    // Who was away for a second is behind the log, and gets a snapshot; or only after many.
+    config.raft.snapshot_after = if options.seed % 5 < 2 { 40 } else { 300 };
+    config.consistency.request_timeout = ATTEMPT;
+    // Who was away for a moment is behind the logs, and takes a copy.
+    if options.seed.is_multiple_of(4) {
+        config.limits.origin_log = ByteSize::from_bytes(2 << 10);
+    }
+    let mut declare = |name: &str, mode, durability| {
+        let namespace = NamespaceConfig {
+            mode: Some(mode),
+            durability,
+            ..NamespaceConfig::default()
+        };
+        config.namespaces.insert(name.to_owned(), namespace);
+    };
+    declare(PUTS_NAMESPACE, Mode::Strong, Durability::Sync);
+    declare(REGISTER_NAMESPACE, Mode::Strong, Durability::Sync);
+    if options.eventual.0 + options.switched.0 == 0 {
+        return;
+    }
+    declare(RELAXED, Mode::Eventual, Durability::Relaxed);
+    declare(SYNCED, Mode::Eventual, Durability::Sync);
+    declare(SWITCHED, Mode::Strong, Durability::Sync);
+    let layout = options.layout.unwrap_or(Layout::of(options.seed));
+    // Ids follow the names, behind that of `default`. Keys begin with `b` or `y`.
+    config.cluster.bootstrap_split = (NamespaceId::DEFAULT.0 + 1..)
+        .zip(config.namespaces.keys())
+        .filter(|(_, name)| layout.cut().contains(&name.as_str()))
+        .map(|(namespace_id, _)| SplitKey {
+            namespace_id,
+            key: b"m".to_vec(),
+        })
+        .collect();
+}

@@ -1,0 +1,175 @@
+//! What one store answers of an eventual namespace while its disk is behind.
+#![allow(
+    clippy::unwrap_used,
+    reason = "a test may stop at what it did not expect"
+)]
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use prost::Message;
+use rdb_proto::convert::vector;
+use rdb_proto::kv::{PutRequest, kv_server::Kv};
+use rdb_proto::raft::{
+    CompareRange, OriginEntry, OriginRun, PushOrigins, peer_request, peer_response,
+};
+use rdb_server::config::NamespaceConfig;
+use rdb_server::error::Error;
+use rdb_server::transport::PeerHandler;
+use rdb_sim::{
+    aim::Aim, bugs::Bugs, clock::MachineClock, door::Door, invariants::Findings, network::Network,
+    store::SimStore, switch_watch::SwitchWatch, trace::Trace,
+};
+use rdb_storage::{Family, View};
+use rdb_types::{GlobalKey, Mode, NamespaceId, Reason, RegionId, Stamp, StoreId};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
+
+/// The namespace after `default`.
+const CART: (&str, NamespaceId) = ("cart", NamespaceId(2));
+/// A second at most.
+const SLOW_US: u64 = 1_000_000;
+
+/// A cluster of one that has taken a write, and the stamp of that.
+async fn serving(seed: u64) -> (SimStore, Stamp) {
+    let trace = Trace::new(false);
+    let (id, clock) = (StoreId::new(1).unwrap(), MachineClock::new(Instant::now()));
+    let peers = [(1, "store-1".to_owned())].into();
+    let mut store = SimStore::new(id, seed, clock, &peers, |config| {
+        let eventual = NamespaceConfig {
+            mode: Some(Mode::Eventual),
+            ..NamespaceConfig::default()
+        };
+        config.namespaces.insert(CART.0.to_owned(), eventual);
+    });
+    let network = Network::new(seed, trace.clone(), Vec::new());
+    let aim = Arc::new(Aim::new(Door::new(seed)));
+    let switches = SwitchWatch::new(Findings::default(), trace.clone(), aim);
+    let (ended, _) = tokio::sync::mpsc::channel(1);
+    let started = store.start(&network, &Bugs::new(None), &switches, &trace, &ended);
+    started.unwrap();
+    sleep(Duration::from_secs(5)).await;
+    let stamp = put(&store, "first").await.unwrap();
+    (store, stamp)
+}
+
+/// A client writes, with the key for a request id.
+fn put(store: &SimStore, key: &'static str) -> JoinHandle<Stamp> {
+    let process = store.process().unwrap().clone();
+    let request = tonic::Request::new(PutRequest {
+        namespace: CART.0.to_owned(),
+        key: key.into(),
+        request_id: key.into(),
+        ..PutRequest::default()
+    });
+    let put = async move { Stamp(process.kv.put(request).await.unwrap().into_inner().version) };
+    process.tasks.spawn(put)
+}
+
+/// The first write of store 2 is brought. The answer: how many of that store's writes are here for good.
+fn push(store: &SimStore, at: Stamp, value_bytes: usize) -> BoxFuture<'static, Result<u64, Error>> {
+    let origin = StoreId::new(2).unwrap();
+    let entry = OriginEntry {
+        sequence: 1,
+        stamp: Stamp::pack(at.unix_ms(), 0, origin).0,
+        epoch: 1,
+        key: "pushed".into(),
+        value: vec![0; value_bytes].into(),
+        ..OriginEntry::default()
+    };
+    let push = peer_request::Body::PushOrigins(PushOrigins {
+        runs: vec![OriginRun {
+            namespace_id: CART.1.0,
+            epoch: 1,
+            origin: 2,
+            entries: vec![entry.encode_to_vec().into()],
+        }],
+        growing: true,
+    });
+    let manager = store.process().unwrap().core.manager();
+    let answer = manager.handle(origin, RegionId(2), push, Duration::from_secs(60));
+    Box::pin(async move {
+        match answer.await? {
+            peer_response::Body::PushOrigins(reply) => {
+                Ok(vector(&reply.vectors[0].vector).unwrap().get(origin))
+            }
+            other => panic!("{other:?}"),
+        }
+    })
+}
+
+fn holds(disk: &dyn View, key: &str) -> bool {
+    let key = GlobalKey::new(CART.1, key.as_bytes());
+    disk.get(Family::Data, key.as_bytes()).unwrap().is_some()
+}
+
+/// Waits for the moment at which a key can be read, and a crash would lose it.
+async fn written_not_synced(store: &SimStore, key: &str) {
+    let (disk, began) = (&store.disk.engine, Instant::now());
+    while !holds(disk.as_ref(), key) {
+        assert!(began.elapsed().as_secs() < 10, "{key} is not written");
+        sleep(Duration::from_millis(1)).await;
+    }
+    assert!(!holds(disk.durable().as_ref(), key));
+}
+
+/// After a heal the origin and a relay bring the same. The second was answered at once, with a vector from before the first: its
+/// sender took that for a loss, rested, and sent all again.
+#[tokio::test(start_paused = true)]
+async fn what_two_stores_bring_is_acknowledged_to_both() {
+    let (store, now) = serving(1).await;
+    store.disk.order(|orders| orders.sync_us = SLOW_US);
+    let first = push(&store, now, 1);
+    written_not_synced(&store, "pushed").await;
+    assert_eq!(push(&store, now, 1).await.unwrap(), 1);
+    assert!(holds(store.disk.engine.durable().as_ref(), "pushed"));
+    assert_eq!(first.await.unwrap(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_repeated_write_is_not_acknowledged_before_the_first_is_synced() {
+    let (store, _) = serving(2).await;
+    store.disk.order(|orders| orders.sync_us = SLOW_US);
+    let first = put(&store, "twice");
+    written_not_synced(&store, "twice").await;
+    let repeated = put(&store, "twice").await.unwrap();
+    assert!(holds(store.disk.engine.durable().as_ref(), "twice"));
+    assert_eq!(first.await.unwrap(), repeated);
+}
+
+/// A sender gives a push up after two seconds and sends it again. All of them stayed in the queue of a writer that waited for its
+/// disk: 4,096, of any size.
+#[tokio::test(start_paused = true)]
+async fn pushes_that_wait_for_the_writer_are_bounded_in_bytes() {
+    let (store, now) = serving(3).await;
+    // Nothing is awaited, so the writer takes none of them.
+    let waiting = (0..100).position(|_| {
+        let answer = push(&store, now, 1 << 20).now_or_never();
+        answer.is_some_and(|answer| answer.unwrap_err().reason == Reason::Overloaded)
+    });
+    assert_eq!(waiting, Some(63));
+    put(&store, "of a client").await.unwrap();
+    assert_eq!(push(&store, now, 1 << 20).await.unwrap(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_comparison_that_is_asked_for_again_meanwhile_is_read_once() {
+    let (store, _) = serving(4).await;
+    let process = store.process().unwrap();
+    let compare = |from| {
+        let question = peer_request::Body::CompareRange(CompareRange {
+            namespace_id: CART.1.0,
+            epoch: 1,
+            ranges: Vec::new(),
+        });
+        let (from, patience) = (StoreId::new(from).unwrap(), Duration::from_secs(60));
+        let manager = process.core.manager();
+        process
+            .tasks
+            .enter(manager.handle(from, RegionId(2), question, patience))
+    };
+    let (first, again, of_another) = futures::join!(compare(2), compare(2), compare(3));
+    assert_eq!(again.unwrap_err().reason, Reason::Overloaded);
+    first.and(of_another).and(compare(2).await).unwrap();
+}
