@@ -3,6 +3,7 @@
 //! Owns reading their histograms. Pure: the text of `/metrics` in, a bound out.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 /// Counts of a histogram, by the upper bound of their bucket, in seconds.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -49,6 +50,13 @@ impl Buckets {
         )
     }
 
+    /// Counts those of `more` in.
+    pub fn add(&mut self, more: &Buckets) {
+        for (bound, count) in &more.0 {
+            *self.0.entry(*bound).or_default() += count;
+        }
+    }
+
     /// How many writes were counted.
     pub fn count(&self) -> u64 {
         self.0.values().next_back().copied().unwrap_or(0)
@@ -61,6 +69,19 @@ impl Buckets {
         (wanted > 0)
             .then(|| found.map(|(bound, _)| f64::from_bits(*bound)))
             .flatten()
+    }
+}
+
+impl fmt::Display for Buckets {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Some(half), Some(most)) = (self.quantile(0.5), self.quantile(0.99)) else {
+            return f.write_str("none");
+        };
+        let (count, half, most) = (self.count(), half * 1e3, most * 1e3);
+        write!(
+            f,
+            "{count}, half within {half:.0} ms, 99 of 100 within {most:.0} ms"
+        )
     }
 }
 

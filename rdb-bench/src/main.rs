@@ -344,10 +344,12 @@ async fn eventual(
             None
         }
     };
-    let before = Buckets::of(&whole.metrics().await?, "eventual");
+    let counted = async || Ok::<_, BenchError>(Buckets::of(&whole.metrics().await?, "eventual"));
+    let mut converged = vec![Buckets::default(); plan.workloads.len()];
     let mut samples = Vec::new();
     for round in 1..=plan.rounds {
-        for &workload in &plan.workloads {
+        for (&workload, converged) in plan.workloads.iter().zip(&mut converged) {
+            let before = counted().await?;
             samples.push(tell(run::measure(&whole, &plan, workload, round).await?));
             samples.push(tell(
                 run::measure(&namespace, &plan, workload, round).await?,
@@ -356,9 +358,10 @@ async fn eventual(
             if let Some(redis) = &redis {
                 samples.push(tell(run::measure(redis, &plan, workload, round).await?));
             }
+            // Only now: the writes that took longest arrived after their measurement had ended.
+            converged.add(&counted().await?.since(&before));
         }
     }
-    let converged = Buckets::of(&whole.metrics().await?, "eventual").since(&before);
     let told = |target: &dyn Fn() -> (Kind, String, Vec<u64>)| {
         let (kind, version, resident_end_bytes) = target();
         Measured {
@@ -395,18 +398,10 @@ async fn eventual(
         processors: std::thread::available_parallelism().map_or(0, usize::from),
     };
     println!("\n{}", report::table(&all));
-    let bound = |part| {
-        converged.quantile(part).map_or_else(
-            || "unknown".to_owned(),
-            |seconds| format!("{:.1} ms", seconds * 1e3),
-        )
-    };
-    println!(
-        "\neventual writes applied elsewhere: {}, half within {}, 99 of 100 within {} (upper bounds of buckets)",
-        converged.count(),
-        bound(0.5),
-        bound(0.99)
-    );
+    println!("\neventual writes applied elsewhere (upper bounds of buckets):");
+    for (workload, converged) in all.plan.workloads.iter().zip(converged) {
+        println!("  {workload}: {converged}");
+    }
     let path = report::write(&all, results, "eventual")?;
     println!("written to {}", path.display());
     Ok(())

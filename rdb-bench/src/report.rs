@@ -87,16 +87,19 @@ pub fn table(results: &Results) -> String {
         text += &format!("\n\n{}", trimmed(&mut table, 1..));
     }
     for target in &results.targets {
-        text += &format!(
-            "\n\n{} {}: {} keys of {} bytes loaded in {:.1} s; resident memory of each process then {}, at the end {}",
-            target.kind,
-            target.version,
-            results.plan.keys,
-            results.plan.value_bytes,
-            target.load_seconds,
-            mebibytes(&target.resident_loaded_bytes),
-            mebibytes(&target.resident_end_bytes)
-        );
+        let loaded = match &target.resident_loaded_bytes[..] {
+            [] => "resident memory of each process".to_owned(),
+            resident => format!(
+                "{} keys of {} bytes loaded in {:.1} s; resident memory of each process then {},",
+                results.plan.keys,
+                results.plan.value_bytes,
+                target.load_seconds,
+                mebibytes(resident)
+            ),
+        };
+        let (kind, version) = (target.kind, &target.version);
+        let at_end = mebibytes(&target.resident_end_bytes);
+        text += &format!("\n\n{kind} {version}: {loaded} at the end {at_end}");
     }
     text
 }

@@ -49,6 +49,8 @@ pub struct ClusterOptions {
     pub parent: PathBuf,
     /// Which network.
     pub network: network::Kind,
+    /// Whether each store gets a file system that can be filled. All that is written to one is written twice: it lies in a file.
+    pub own_disks: bool,
 }
 
 /// A cluster. Fields are dropped in this order: processes, disks, network, directory.
@@ -77,7 +79,10 @@ impl Cluster {
         let mounts: Vec<PathBuf> = (1..=STORES)
             .map(|id| dir.join(format!("disk-{id}")))
             .collect();
-        let disks = Disks::mount(&mounts);
+        let disks = match options.own_disks {
+            true => Disks::mount(&mounts),
+            false => Err("none is filled".to_owned()),
+        };
         // A store that loses its harness ends with it, also when that is killed with -9.
         let leash = ["setpriv", "--pdeathsig", "KILL", "--"].map(str::to_owned);
         let leashed = place::command("setpriv --pdeathsig KILL -- true").is_ok();

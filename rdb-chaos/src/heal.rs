@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep};
 
 const NAMESPACE: &str = "healed";
 /// Callers of each side.
-const CALLERS: usize = 64;
+const CALLERS: usize = 256;
 /// One of so many keys is written on both sides; the others on one.
 const SHARED: u64 = 10;
 /// Until a write, or a page of the last scan, is answered; machines are busy.

@@ -183,6 +183,7 @@ impl On {
             program,
             parent: self.dir,
             network: self.network,
+            own_disks: true,
         })
     }
 }
@@ -238,7 +239,10 @@ async fn healed(args: Heal) -> Result<bool, ChaosError> {
         value_bytes: args.value_bytes as usize,
         within: Duration::from_secs(args.within.into()),
         resident_mib: args.resident_mib,
-        cluster: args.on.options()?,
+        cluster: ClusterOptions {
+            own_disks: false,
+            ..args.on.options()?
+        },
     };
     match heal(&options, &|line| println!("{line}")).await {
         Ok(healed) => {
