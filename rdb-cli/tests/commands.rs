@@ -178,6 +178,10 @@ fn what_is_not_well_formed_is_exit_code_2_and_nothing_on_stdout() {
 fn a_refused_flag_is_called_by_its_name() {
     let cases: &[(&[&str], &str)] = &[
         (&["put", "k", "v", "--ttl", "-5s"], "--ttl"),
+        (
+            &["ns", "create", "n", "--conflict-log", "0"],
+            "switched off",
+        ),
         (&["get", "k", "--timeout", "-5s"], "--timeout"),
         (&["ns", "create", "n", "--max-lag", "-5s"], "--max-lag"),
         (&["get", "k", "--endpoints", ""], "it is empty"),

@@ -33,9 +33,15 @@ fn duration_or_none(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// As the configuration has them.
-fn size(text: &str) -> Result<ByteSize, String> {
-    ByteSize::parse(text).ok_or_else(|| "say 512KiB, 64MiB, 1GiB, or a number of bytes".to_owned())
+/// As the configuration has sizes. On the wire 0 is a bound that was never named.
+fn log_size(text: &str) -> Result<ByteSize, &'static str> {
+    match ByteSize::parse(text) {
+        None => Err("say 512KiB, 64MiB, 1GiB, or a number of bytes"),
+        Some(size) if size.as_bytes() == 0 => {
+            Err("the conflict log cannot be switched off; say 1KiB to keep next to nothing")
+        }
+        Some(size) => Ok(size),
+    }
 }
 
 /// As [`mode_parser`].
@@ -105,7 +111,7 @@ pub(crate) struct PolicyArgs {
     #[arg(long, value_name = "DURATION", value_parser = duration_or_none, allow_hyphen_values = true)]
     max_lag: Option<Duration>,
     /// Bound of an eventual namespace's conflict log, per region: 512KiB, 1GiB, bytes; 64MiB where it was never named
-    #[arg(long, value_name = "SIZE", value_parser = size)]
+    #[arg(long, value_name = "SIZE", value_parser = log_size)]
     conflict_log: Option<ByteSize>,
 }
 
