@@ -18,7 +18,7 @@ use crate::error::{Error, Outcome};
 use crate::layout_store as layout;
 use parking_lot::Mutex;
 use rdb_storage::{Committer, Durability, Engine, Family, StorageError, WriteBatch};
-use rdb_types::stamp::{ClockWait, STAMPS_PER_MS};
+use rdb_types::stamp::ClockWait;
 use rdb_types::{HybridClock, Reason, Stamp, StoreId};
 use skew::{Readings, Skew, Verdict};
 use std::sync::Arc;
@@ -535,14 +535,15 @@ impl StoreClock {
                     self.raise_ahead(now_ms);
                     return Ok(stamp);
                 }
-                Err(ClockWait::Bound) => {
+                Err(ClockWait::Bound(stamp)) => {
                     let (bound_ms, committed) = {
                         let mut made = self.made.lock();
-                        let (bound_ms, batch) = self.next_bound(&mut made, now_ms, count);
+                        let (bound_ms, batch) = self.next_bound(&mut made, now_ms);
                         (bound_ms, self.committer.commit(batch, Durability::Synced))
                     };
                     committed.await?;
                     self.hybrid.lock().raise_bound(bound_ms);
+                    return Ok(stamp);
                 }
                 Err(ClockWait::Ahead { wait_ms }) => {
                     tokio::time::sleep(Duration::from_millis(wait_ms)).await
@@ -552,9 +553,9 @@ impl StoreClock {
     }
 
     /// `now_ms`: the physical time that stamps bear, if they do: a wrong one must not become a bound,
-    /// above which the next start goes on. There is room for `count` stamps below it.
-    fn next_bound(&self, made: &mut u64, now_ms: Option<u64>, count: u64) -> (u64, WriteBatch) {
-        let window_ms = self.window_ms(now_ms) + count / STAMPS_PER_MS;
+    /// above which the next start goes on. All that is reserved lies below it.
+    fn next_bound(&self, made: &mut u64, now_ms: Option<u64>) -> (u64, WriteBatch) {
+        let window_ms = self.window_ms(now_ms);
         let now_ms = now_ms.unwrap_or_default();
         let bound_ms = self.hybrid.lock().next_bound_ms(now_ms, window_ms);
         let bound_ms = bound_ms.max(*made);
@@ -583,7 +584,7 @@ impl StoreClock {
         }
         let clock = Arc::clone(self);
         let mut made = self.made.lock();
-        let (bound_ms, batch) = self.next_bound(&mut made, now_ms, 0);
+        let (bound_ms, batch) = self.next_bound(&mut made, now_ms);
         let done = move |result: Result<(), StorageError>| {
             if result.is_ok() {
                 clock.hybrid.lock().raise_bound(bound_ms);

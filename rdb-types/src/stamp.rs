@@ -120,8 +120,9 @@ impl fmt::Debug for Stamp {
 /// Why no stamp can be given out now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClockWait {
-    /// The persisted bound is used up: persist a higher one with [`HybridClock::raise_bound`] first.
-    Bound,
+    /// The persisted bound is used up: the stamps from this one on are reserved, and may be used once the bound of
+    /// [`HybridClock::next_bound_ms`] is durable. Asked for anew then, they might lie beyond that one, too.
+    Bound(Stamp),
     /// The clock is this many milliseconds further ahead of physical time than it may run.
     Ahead {
         /// Milliseconds until it may go on.
@@ -193,11 +194,7 @@ impl HybridClock {
                 wait_ms: borrowed_ms - allowed_ms,
             });
         }
-        if last >= self.bound_tick {
-            return Err(ClockWait::Bound);
-        }
-        self.last_tick = last;
-        Ok(Stamp::from_tick(first, self.store))
+        self.take(first, last)
     }
 
     /// Reserves the `count` smallest stamps beyond the last one and returns the first: for a store whose
@@ -205,12 +202,18 @@ impl HybridClock {
     pub fn reserve_next(&mut self, count: u64) -> Result<Stamp, ClockWait> {
         let first = self.last_tick + 1;
         let last = first + count.max(1) - 1;
-        if last >= self.bound_tick {
-            return Err(ClockWait::Bound);
-        }
-        self.last_tick = last;
+        let taken = self.take(first, last);
         self.forgive();
-        Ok(Stamp::from_tick(first, self.store))
+        taken
+    }
+
+    fn take(&mut self, first_tick: u64, last_tick: u64) -> Result<Stamp, ClockWait> {
+        self.last_tick = last_tick;
+        let first = Stamp::from_tick(first_tick, self.store);
+        if last_tick >= self.bound_tick {
+            return Err(ClockWait::Bound(first));
+        }
+        Ok(first)
     }
 
     /// What was given out until now counts as no borrowing: physical time was set back, or played no part.
@@ -319,10 +322,14 @@ mod tests {
     #[test]
     fn nothing_is_given_out_at_or_above_the_bound() {
         let mut clock = HybridClock::new(store(1), 0, 500);
-        assert_eq!(clock.reserve(NOW, 1), Err(ClockWait::Bound));
+        let at = |ms| Stamp::pack(ms, 0, store(1));
+        assert_eq!(clock.reserve(NOW, 1), Err(ClockWait::Bound(at(NOW))));
         clock.raise_bound(clock.next_bound_ms(NOW, 3));
-        assert!(clock.reserve(NOW, 1).is_ok());
-        assert_eq!(clock.reserve(NOW + 3, 1), Err(ClockWait::Bound));
+        assert_eq!(clock.reserve(NOW, 1), Ok(at(NOW).next()));
+        assert_eq!(
+            clock.reserve(NOW + 3, 1),
+            Err(ClockWait::Bound(at(NOW + 3)))
+        );
     }
 
     #[test]
@@ -345,9 +352,9 @@ mod tests {
             let stamp = loop {
                 match clock.reserve(now_ms, 1) {
                     Ok(stamp) => break stamp,
-                    Err(ClockWait::Bound) => {
+                    Err(ClockWait::Bound(stamp)) => {
                         bound_ms = clock.next_bound_ms(now_ms, 500);
-                        clock.raise_bound(bound_ms);
+                        break stamp;
                     }
                     Err(ClockWait::Ahead { wait_ms }) => now_ms += wait_ms,
                 }
@@ -367,7 +374,11 @@ mod tests {
         // A second of ticks, four times what may be borrowed.
         clock.reserve_next(4096 * 1000).unwrap();
         assert!(clock.reserve(NOW, 1).is_ok());
-        assert_eq!(clock.reserve_next(4096 * 100_000), Err(ClockWait::Bound));
+        let next = clock.last().next();
+        assert_eq!(
+            clock.reserve_next(4096 * 100_000),
+            Err(ClockWait::Bound(next))
+        );
     }
 
     #[test]

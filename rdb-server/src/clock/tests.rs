@@ -99,6 +99,31 @@ fn ahead(by_ms: i64) -> u64 {
     NOW.saturating_add_signed(by_ms)
 }
 
+/// A bound lies half a second ahead. Where its sync took longer, time had passed it, and the next one was written, and the next:
+/// a store with a slow disk stamped nothing at all. Found by seed 6000279 of 15 s.
+#[tokio::test]
+async fn a_stamp_waits_for_one_sync_however_long_that_takes() {
+    let Place { hands, engine, .. } = clock_at(NOW);
+    let (committer, mut disk) = Committer::manual(engine.clone(), Box::new(|_| {}));
+    let skew = Duration::from_millis(500);
+    let clock =
+        StoreClock::open(store(1), hands.clone(), engine.as_ref(), committer, skew).unwrap();
+    clock.joined(1);
+    let place = Place {
+        hands,
+        engine,
+        clock,
+    };
+    let mut stamp = std::pin::pin!(place.clock.stamp_writes(1));
+    assert!(futures::poll!(&mut stamp).is_pending());
+    place.hands.monotonic_ms.fetch_add(2_000, Ordering::Relaxed);
+    place.clock.observe(Stamp::pack(NOW + 2_000, 0, store(2)));
+    let group = disk.try_group().unwrap();
+    disk.run(group);
+    let stamp = futures::FutureExt::now_or_never(stamp).unwrap().unwrap();
+    assert!((NOW..place.bound_ms()).contains(&stamp.unix_ms()));
+}
+
 #[tokio::test]
 async fn a_store_alone_believes_itself() {
     let place = clock_at(NOW);
