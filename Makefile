@@ -56,10 +56,10 @@ api-check: setup ## schemathesis against the HTTP port of a fresh store (docs/te
 upgrade-check: setup ## upgrade a running cluster of the previous wire minor, store by store (OLD=directory of some other build)
 	scripts/upgrade-check.sh $(OLD)
 
-sim: sim-three sim-others ## the simulator over fixed seeds, with five stores and over gRPC, too (SEEDS=n, default 125; MINUTES=n at most, default 8)
+sim: sim-three sim-others ## the simulator over fixed seeds, with five stores and over gRPC, too (SEEDS=n, default 270; MINUTES=n at most, default 8)
 
 sim-three: setup
-	$(call run,rdb-sim) search --first 1 --seeds $(or $(SEEDS),125) --seconds 15 --minutes $(or $(MINUTES),8) $(if $(SEEDS),,--at-least-seeds 100 --at-least-switches 2000)
+	$(call run,rdb-sim) search --first 1 --seeds $(or $(SEEDS),270) --seconds 15 --minutes $(or $(MINUTES),8) $(if $(SEEDS),,--at-least-seeds 100 --at-least-switches 1000)
 
 sim-others: setup
 	$(call run,rdb-sim) search --first 1 --seeds 10 --stores 5 --seconds 15 --minutes $(or $(MINUTES),8)

@@ -67,7 +67,7 @@ enum Command {
         /// A search that ran fewer seeds has failed, too.
         #[arg(long, default_value_t = 1)]
         at_least_seeds: u64,
-        /// A search in which fewer regions changed their mode has failed, too.
+        /// A search in which the namespace changed its mode less often has failed, too.
         #[arg(long, default_value_t = 0)]
         at_least_switches: u64,
         #[command(flatten)]
@@ -243,7 +243,7 @@ fn command(command: Command) -> std::io::Result<ExitCode> {
             noted?;
             let (real, simulated) = (began.elapsed(), found.simulated);
             println!(
-                "{} seeds from {first}, {} failed; {} switches of a region done, {} seals given up, {} snapshots; {:.0} s simulated in {:.1} s, {:.0} times real time",
+                "{} seeds from {first}, {} failed; {} switches done, {} seals given up, {} snapshots; {:.0} s simulated in {:.1} s, {:.0} times real time",
                 found.seeds,
                 found.failed.len(),
                 found.switches,

@@ -2,7 +2,7 @@
 //!
 //! Owns where a search stands, so that the next one goes on behind it. Knows nothing of what a run does.
 
-use crate::world::{Report, RunOptions, run};
+use crate::world::{Layout, Report, RunOptions, run};
 use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
@@ -24,7 +24,7 @@ pub struct Searched {
     pub seeds: u64,
     /// Simulated time of all of them.
     pub simulated: Duration,
-    /// Regions that became strong or eventual, in all of them.
+    /// Switches of the namespace, in all of them: changes of its regions, by how many it has.
     pub switches: u64,
     /// Seals that were given up.
     pub aborted: u64,
@@ -54,7 +54,8 @@ pub fn search(
         let report = run(&options)?;
         searched.seeds += 1;
         searched.simulated += Duration::from_millis(report.simulated_ms);
-        searched.switches += report.switches.opened + report.switches.sealed;
+        let changes = report.switches.opened + report.switches.sealed;
+        searched.switches += changes / Layout::of(report.seed).regions();
         searched.aborted += report.switches.aborted;
         searched.snapshots += report.looked.snapshots;
         let go_on = each(&report);

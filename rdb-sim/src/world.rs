@@ -53,8 +53,6 @@ pub struct RunOptions {
     pub seed: u64,
     /// The faults; `None`: those that follow from the seed.
     pub plan: Option<Vec<Planned>>,
-    /// The regions; `None`: those that follow from the seed.
-    pub layout: Option<Layout>,
     /// A rule that is broken on purpose.
     pub bug: Option<Bug>,
     /// Numbers of the plan's faults that are left out.
@@ -83,7 +81,6 @@ impl RunOptions {
         RunOptions {
             seed,
             plan: None,
-            layout: None,
             bug: None,
             without: BTreeSet::new(),
             stores: 3,
@@ -137,6 +134,8 @@ pub struct Report {
     pub voted: u64,
     /// Writes of the switched namespace that were acknowledged: as strong, as eventual.
     pub switched_acknowledged: (usize, usize),
+    /// Regions in which they were.
+    pub switched_regions: usize,
     /// Eventual writes that each store acknowledged in each simulated second.
     pub eventual_by_second: BTreeMap<(StoreId, u64), u64>,
 }
@@ -356,6 +355,10 @@ impl World {
             switches: self.switches.switches(),
             voted: self.ballot.voted(),
             switched_acknowledged: self.switched_ledger.acknowledged(),
+            switched_regions: self.switched_ledger.with(|acked, _, _| {
+                let regions: BTreeSet<_> = acked.iter().map(|write| write.region).collect();
+                regions.len()
+            }),
             eventual_by_second: self.eventual_ledger.by_second(),
         }
     }

@@ -36,21 +36,15 @@ fn tell_to(usual: RunOptions, name: &str, seconds: u64, faults: Vec<(u64, Fault)
     report
 }
 
-/// Of the simulator itself: it cut namespaces by ids that left `default` out, so no switch ever had two regions to change.
+/// Of the simulator itself: it cut namespaces by ids that left `default` out, so all keys of the switched one lay in one region.
 #[test]
 fn the_switched_namespace_lies_in_as_many_regions_as_the_layout_says() {
-    for (layout, regions) in [
-        (Layout::OneRegion, 1),
-        (Layout::TwoRegions, 2),
-        (Layout::FourRegions, 2),
-    ] {
-        let options = RunOptions {
-            layout: Some(layout),
-            ..RunOptions::new(1)
-        };
+    for (seed, with_keys) in [(3, 1), (4, 2), (5, 2)] {
+        let layout = Layout::of(seed);
         let switch = (3_000, Fault::Switch(store(1), Ask::Eventual));
-        let report = tell_to(options, "one switch", 3, vec![switch]);
-        assert_eq!(report.switches.opened, regions, "{layout:?}");
+        let report = tell_of(seed, "one switch", 3, vec![switch]);
+        assert_eq!(report.switched_regions, with_keys, "{layout:?}");
+        assert_eq!(report.switches.opened, layout.regions(), "{layout:?}");
     }
 }
 

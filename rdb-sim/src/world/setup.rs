@@ -21,8 +21,14 @@ pub enum Layout {
 }
 
 impl Layout {
-    fn of(seed: u64) -> Layout {
+    /// That of a run.
+    pub fn of(seed: u64) -> Layout {
         [Layout::OneRegion, Layout::TwoRegions, Layout::FourRegions][(seed % 3) as usize]
+    }
+
+    /// Data regions. A switch goes through all of them, also those that hold no key of its namespace.
+    pub fn regions(self) -> u64 {
+        self.cut().len() as u64 + 1
     }
 
     /// The namespaces in whose middle a region ends.
@@ -60,7 +66,7 @@ pub(super) fn tune(config: &mut Config, options: &RunOptions) {
     declare(RELAXED, Mode::Eventual, Durability::Relaxed);
     declare(SYNCED, Mode::Eventual, Durability::Sync);
     declare(SWITCHED, Mode::Strong, Durability::Sync);
-    let layout = options.layout.unwrap_or(Layout::of(options.seed));
+    let layout = Layout::of(options.seed);
     // Ids follow the names, behind that of `default`. Keys begin with `b` or `y`.
     config.cluster.bootstrap_split = (NamespaceId::DEFAULT.0 + 1..)
         .zip(config.namespaces.keys())
