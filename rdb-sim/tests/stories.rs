@@ -73,6 +73,19 @@ fn a_snapshot_that_was_lost_in_a_cut_is_sent_again_after_the_heal() {
     assert!(report.looked.snapshots > 0);
 }
 
+/// A push came while a snapshot was written and not yet synced, and was answered with the snapshot's vector. The moment is a
+/// millisecond long, so this is the whole run that met it.
+#[test]
+fn a_push_in_the_middle_of_a_snapshot_is_told_nothing_unsynced() {
+    let options = RunOptions {
+        fault_s: 15,
+        ..RunOptions::new(3839)
+    };
+    let report = run(&options).unwrap();
+    assert!(report.violations.is_empty(), "{:?}", report.violations);
+    assert!(report.looked.snapshots > 0);
+}
+
 /// Whatever links are cut, as long as some store reaches a majority in both directions, some leader is
 /// found within ten seconds, and kept.
 #[test]

@@ -196,10 +196,18 @@ impl Answer {
             (Job::Push { reply, .. }, Came::Push(namespaces)) => {
                 let vectors = namespaces
                     .into_iter()
-                    .map(|namespace| NamespaceVector {
-                        namespace_id: namespace.0,
-                        epoch: shared.serves(namespace).map_or(0, |served| served.epoch.0),
-                        vector: vector_to_wire(&shared.durable_state(namespace).vector),
+                    .map(|namespace| {
+                        // The rows of one that is not served may be those of a snapshot, and not synced yet.
+                        let told = shared.serves(namespace).map(|served| {
+                            let vector = vector_to_wire(&shared.durable_state(namespace).vector);
+                            (served.epoch.0, vector)
+                        });
+                        let (epoch, vector) = told.unwrap_or_default();
+                        NamespaceVector {
+                            namespace_id: namespace.0,
+                            epoch,
+                            vector,
+                        }
                     })
                     .collect();
                 drop(reply.send(Ok(PushOriginsReply { vectors })));
