@@ -18,8 +18,6 @@ pub const EPOCH_UNIX_MS: u64 = 1_704_067_200_000;
 
 const STORE_BITS: u32 = 10;
 const COUNTER_BITS: u32 = 12;
-/// Stamps that a store can give out in a millisecond without borrowing from the next.
-pub const STAMPS_PER_MS: u64 = 1 << COUNTER_BITS;
 /// The largest tick (milliseconds and counter) that a stamp can hold.
 const MAX_TICK: u64 = u64::MAX >> STORE_BITS;
 

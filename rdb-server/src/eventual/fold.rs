@@ -45,6 +45,9 @@ pub const RESERVED_NUMBERS: u64 = 1 << 16;
 /// Records that are read at once, before they are changed one by one.
 pub const READ_TOGETHER: usize = 128;
 
+/// Writes that room is made for beforehand, at most: the count comes from the wire, where millions of empty entries fit a message.
+const EXPECTED_WRITES: usize = 4096;
+
 /// About what the rows of one write take beside its key and value.
 const ROWS_BYTES: usize = 256;
 
@@ -148,6 +151,7 @@ impl<'a> Fold<'a> {
 
     /// Makes room for so many writes, with so many bytes of keys and values, so that nothing is moved as the batch grows.
     pub fn expect(&mut self, writes: usize, bytes: usize) {
+        let writes = writes.min(EXPECTED_WRITES);
         // An entry, a record and an answer; the first two hold key and value.
         self.batch
             .reserve(3 * writes, 2 * bytes + writes * ROWS_BYTES);
