@@ -203,8 +203,9 @@ impl Client {
             if failure.kind == ErrorKind::Refused {
                 node.refused(now);
             }
-            if eventual && failure.is_of_this_store() {
-                node.unfit(now);
+            let write_hangs = hangs && call.short && call.safety.is_write();
+            if eventual && (failure.is_of_this_store() || write_hangs) {
+                node.unfit(now, now.duration_since(began));
                 self.endpoints().leave(call.namespace, position);
             }
             if failure.is_network() || hangs {

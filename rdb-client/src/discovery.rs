@@ -8,6 +8,7 @@
 use crate::batch::MAX_ANSWER_BYTES;
 use crate::client::{Client, with_deadline};
 use crate::error::ErrorKind;
+use crate::failure::Failure;
 use crate::node::Node;
 use crate::options::ReadOptions;
 use bytes::Bytes;
@@ -97,7 +98,7 @@ impl Client {
         let deadline = deadline.min(Instant::now() + ASKED);
         let nodes = self.endpoints().all();
         let asked = nodes.iter().map(|node| async move {
-            let receipt = probe(node, namespace, deadline).await?.receipt?;
+            let receipt = probe(node, namespace, deadline).await.ok()?.receipt?;
             self.learned().note(namespace, &receipt);
             Some(())
         });
@@ -116,7 +117,13 @@ impl Client {
             return;
         };
         let nodes = self.endpoints().all();
-        let measured = nodes.iter().map(|node| probe(node, namespace, deadline));
+        let measured = nodes.iter().map(async |node| {
+            let answer = probe(node, namespace, deadline).await;
+            // How near it was when it last answered would bring calls back to it.
+            if answer.is_err_and(|failure| failure.kind != ErrorKind::Refused) {
+                node.unfit(Instant::now(), Duration::ZERO);
+            }
+        });
         futures::future::join_all(measured).await;
         for namespace in &eventual {
             self.endpoints().prefer_nearest(namespace, Instant::now());
@@ -170,9 +177,13 @@ async fn status_of(node: &Arc<Node>, deadline: Instant) -> Option<ClusterStatusR
 }
 
 /// Measures an answer: a read of what the store itself has, of a key that nobody writes.
-async fn probe(node: &Arc<Node>, namespace: &str, deadline: Instant) -> Option<kv::GetResponse> {
+async fn probe(
+    node: &Arc<Node>,
+    namespace: &str,
+    deadline: Instant,
+) -> Result<kv::GetResponse, Failure> {
     // Before the clock starts, so that making a connection is not part of it.
-    node.connection(deadline).await.ok()?;
+    node.connection(deadline).await?;
     let request = kv::GetRequest {
         namespace: namespace.to_owned(),
         key: Bytes::from_static(b"\0"),
@@ -193,7 +204,7 @@ async fn probe(node: &Arc<Node>, namespace: &str, deadline: Instant) -> Option<k
     if answered {
         node.measured(began.elapsed());
     }
-    answer.ok()
+    answer
 }
 
 /// What a client wants to know of a cluster.
@@ -306,5 +317,21 @@ mod tests {
             map.leaders,
             [("default".to_owned(), "s2:1".to_owned())].into()
         );
+    }
+
+    /// Regression: every three seconds all calls went back to it.
+    #[tokio::test]
+    async fn a_store_that_does_not_answer_is_not_as_near_as_it_was() {
+        let client = Client::new(crate::ClientOptions::new(["127.0.0.1:1"])).unwrap();
+        let receipt = kv::Receipt {
+            mode: kv::Mode::Eventual as i32,
+            epoch: 1,
+            ..Default::default()
+        };
+        client.learned().note("n", &receipt);
+        let node = client.endpoints().node(0).unwrap();
+        node.measured(Duration::from_millis(1));
+        client.measure(Instant::now() + TIMEOUT).await;
+        assert_eq!(node.distance(Instant::now()), None);
     }
 }

@@ -19,6 +19,8 @@ use tokio::time::Instant;
 const MAX_ENDPOINTS: usize = 128;
 /// Namespaces whose preference is remembered; more begin anew, at the first endpoint.
 const MAX_NAMESPACES: usize = 4096;
+/// How far an endpoint counts that was not measured: behind all that were, and before those that are unfit.
+const UNMEASURED: Duration = Duration::from_secs(3600);
 
 pub(crate) struct Endpoints {
     state: RwLock<State>,
@@ -59,7 +61,8 @@ impl Endpoints {
         let state = self.state.read();
         let preferred = state.preferred.get(namespace).copied();
         let distance = |at: usize| match nearest {
-            true => state.nodes[at].distance(now).unwrap_or(Duration::MAX),
+            true if state.nodes[at].is_unfit(now) => Duration::MAX,
+            true => state.nodes[at].answer_time().unwrap_or(UNMEASURED),
             false => Duration::ZERO,
         };
         let avoided_until = |at: usize| state.nodes[at].avoided_until(now);

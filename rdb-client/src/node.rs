@@ -60,6 +60,8 @@ pub(crate) struct Node {
 
 /// For how long a store that refused what every store of an eventual namespace may take counts as far away.
 const UNFIT: Duration = Duration::from_secs(10);
+/// Or so many times as long as a write hung there: only a write tells that a disk hangs, and trying takes a small part of the time.
+const UNFIT_PER_LOST: u32 = 30;
 
 /// What calls have seen of it lately.
 #[derive(Clone, Copy, Default)]
@@ -144,16 +146,22 @@ impl Node {
         (health.avoided_until, health.answered) = (None, Some(now));
     }
 
-    /// It refused an eventual write for a reason of its own: its clock, its disk, its data.
-    pub(crate) fn unfit(&self, now: Instant) {
-        self.health.lock().unfit_until = Some(now + UNFIT);
+    /// It refused an eventual write for a reason of its own (its clock, its disk, its data), or gave no answer. `lost`: how long
+    /// a caller waited to find that out.
+    pub(crate) fn unfit(&self, now: Instant, lost: Duration) {
+        let until = now + UNFIT.max(UNFIT_PER_LOST * lost);
+        let mut health = self.health.lock();
+        health.unfit_until = health.unfit_until.max(Some(until));
+    }
+
+    /// Whether calls that every store could take are better off at any other.
+    pub(crate) fn is_unfit(&self, now: Instant) -> bool {
+        self.health.lock().unfit_until > Some(now)
     }
 
     /// How near it is for calls that every store could take; `None`: not measured, or it takes none just now.
     pub(crate) fn distance(&self, now: Instant) -> Option<Duration> {
-        let unfit_until = self.health.lock().unfit_until;
-        let fit = unfit_until.is_none_or(|until| until <= now);
-        self.answer_time().filter(|_| fit)
+        self.answer_time().filter(|_| !self.is_unfit(now))
     }
 
     /// For how long it may say nothing to anybody before somebody else is asked, where that is no loss.
