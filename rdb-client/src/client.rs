@@ -229,6 +229,7 @@ impl Client {
         self.inner.learned.note(namespace, receipt);
         if let Some(session) = &self.session {
             session.note(namespace, receipt, &asked.session);
+            session.saw(namespace, receipt.hidden_version);
         }
     }
 

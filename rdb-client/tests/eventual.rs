@@ -166,6 +166,35 @@ async fn a_store_that_answers_nobody_is_left_at_once_by_all_but_its_writes() {
     assert!(net.asked().iter().all(|store| store == "a"));
 }
 
+/// Regression: half a second after each write that had hung until its deadline, the next one went to the same store.
+#[tokio::test(start_paused = true)]
+async fn a_store_whose_writes_hang_is_left_for_long() {
+    let (net, client) = told().await;
+    net.script("a", [Act::Hang]);
+    assert_eq!(put(&client).await.unwrap_err().outcome, Outcome::Unknown);
+    for _ in 0..60 {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        put(&client).await.unwrap();
+        assert_eq!(net.asked().last().unwrap(), "b");
+    }
+}
+
+/// Regression: what a session wrote at another store could lose to a deletion that it had read.
+#[tokio::test(start_paused = true)]
+async fn a_session_writes_after_the_deletions_that_it_has_read() {
+    let (net, client) = told().await;
+    let session = client.session();
+    let hidden_version = 1 << 40;
+    net.serve_as(Receipt {
+        hidden_version,
+        ..receipt(2, &[(1, 1)])
+    });
+    session.get("n", "k", ReadOptions::default()).await.unwrap();
+    put(&session).await.unwrap();
+    let last = net.seen().pop().unwrap().op;
+    assert!(matches!(last, Op::Put(put) if put.after_version == hidden_version));
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_session_hands_back_all_that_its_answers_have_seen() {
     let (net, client) = told().await;

@@ -182,6 +182,7 @@ impl Router {
             revision,
             staleness_bound_ms,
             session: token.encode(),
+            hidden_version: 0,
         }
     }
 
@@ -288,11 +289,13 @@ impl Router {
         if let Some(record) = &stored {
             look.token.saw(record, look.since);
         }
-        let record = stored.filter(|record| !record.tombstone && !record.is_expired(now));
-        Ok(Found {
-            record,
-            receipt: self.receipt(&place, &look.token, settled.staleness_ms),
-        })
+        let mut record = stored;
+        let hidden = record.take_if(|record| record.tombstone || record.is_expired(now));
+        let receipt = Receipt {
+            hidden_version: hidden.map_or(0, |hidden| hidden.stamp.0),
+            ..self.receipt(&place, &look.token, settled.staleness_ms)
+        };
+        Ok(Found { record, receipt })
     }
 
     /// The answers, with the refusal of [`Self::created_again`] in the place of those that a namespace is gone.

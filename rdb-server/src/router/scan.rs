@@ -196,7 +196,8 @@ impl Reading {
                 self.parts.push_front(Part { range, ..part });
             }
             // Also an empty page: its reader hears that the scan goes on, and this side whether he is there.
-            if !entries.is_empty() || self.parts.is_empty() || has_rest {
+            let has_seen = !entries.is_empty() || receipt.hidden_version > 0;
+            if has_seen || self.parts.is_empty() || has_rest {
                 return Ok(Some(kv::ScanResponse {
                     entries,
                     receipt: Some(receipt),
@@ -253,6 +254,7 @@ impl Reading {
             // was seen to be gone.
             token.saw(&record, part.since.filter(|_| part.tells(&record)));
             if !is_there {
+                page.receipt.hidden_version = page.receipt.hidden_version.max(record.stamp.0);
                 continue;
             }
             let Some(global) = GlobalKey::from_bytes(key.clone()) else {
