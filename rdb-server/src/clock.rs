@@ -393,16 +393,19 @@ impl StoreClock {
     }
 
     /// The hybrid clock's present time, in milliseconds since the Unix epoch: the largest stamp seen, or
-    /// physical time. For a store that is off, physical time is what the others make of it.
+    /// [`StoreClock::corrected_ms`].
     pub fn hybrid_ms(&self) -> u64 {
+        self.last_ms().max(self.corrected_ms())
+    }
+
+    /// Physical time, in milliseconds since the Unix epoch; for a store that is off, what the others make of it. For telling ages.
+    pub fn corrected_ms(&self) -> u64 {
         let compared = self.compared.lock();
         let wrong_by_ms = match compared.standing {
             Standing::Off(Skew(ms)) => ms,
             _ => 0,
         };
-        let offset_ms = compared.offset_ms.saturating_sub(wrong_by_ms);
-        drop(compared);
-        self.last_ms().max(self.unix_ms_at(offset_ms))
+        self.unix_ms_at(compared.offset_ms.saturating_sub(wrong_by_ms))
     }
 
     fn last_ms(&self) -> u64 {

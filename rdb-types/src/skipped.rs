@@ -36,10 +36,10 @@ impl Skipped {
         }
     }
 
-    /// Forgets what the logs do not hold any more.
-    pub fn forget(&mut self, truncated: &VersionVector) {
+    /// Forgets the pieces that all replicas have passed.
+    pub fn forget(&mut self, settled: &VersionVector) {
         self.0
-            .retain(|(origin, _), last| *last > truncated.get(*origin));
+            .retain(|(origin, _), last| *last > settled.get(*origin));
     }
 
     /// How many writes there are beyond `after`, up to `through`.

@@ -546,7 +546,6 @@ impl<'a> Fold<'a> {
             }
         }
         if let Some(state) = self.change(namespace) {
-            state.skipped.forget(&state.truncated);
             state.estimate_log(entries);
             state.settle_partial();
         }
@@ -585,6 +584,8 @@ impl<'a> Fold<'a> {
                 }
                 self.replace(global, current, Some(incoming));
             }
+            // A copy brings again what was here before, and was judged when it was overwritten.
+            Winner::Current if self.was_applied(namespace, &incoming, &source) => {}
             Winner::Current => {
                 if let Some(current) = &current {
                     match self.stored_saw(namespace, current, &incoming)? {

@@ -352,3 +352,37 @@ fn of_many_conflicts_at_once_the_newest_stay() {
     let oldest = rows.map(|row| Stamp(row.stamp)).min().unwrap();
     assert_eq!(oldest, stamp(800 - state.conflicts, 2));
 }
+
+/// A replica that was away seemed to lack tens of thousands of writes, once the logs were shortened beyond a restart.
+#[test]
+fn what_was_skipped_is_known_until_all_have_passed_it() {
+    let replica = Replica::new(1);
+    replica.batch(|fold| {
+        fold.fill(NAMESPACE, 1000);
+        accept(fold, &put("k", 0), stamp(0, 1));
+    });
+    replica.batch(|fold| assert!(fold.shorten(NAMESPACE, 0).unwrap()));
+    let state = replica.state();
+    assert_eq!(state.truncated, state.vector);
+    assert_eq!(
+        state.skipped.writes(&VersionVector::new(), &state.vector),
+        1
+    );
+    replica.batch(|fold| assert!(fold.forget(NAMESPACE, &state.vector).unwrap()));
+    assert_eq!(replica.state().skipped.iter().count(), 0);
+}
+
+/// It was listed as a conflict once the log was gone, and `restore --if-untouched` wrote it over the newer value.
+#[test]
+fn what_was_overwritten_here_is_no_conflict_when_a_copy_brings_it_again() {
+    let replica = Replica::new(3);
+    replica.batch(|fold| merge(fold, 1, 1, "k", 0));
+    let (old, of) = (replica.record("k").unwrap(), replica.state().vector);
+    replica.batch(|fold| accept(fold, &put("k", 0), stamp(10, 3)));
+    replica.batch(|fold| fold.truncate(NAMESPACE, &replica.state().vector));
+    replica.batch(|fold| {
+        let merged = fold.merge_copied(NAMESPACE, [("k".into(), old)], &of, &VersionVector::new());
+        assert!(merged.unwrap());
+    });
+    assert_eq!(replica.state().conflicts, 0);
+}

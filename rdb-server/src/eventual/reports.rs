@@ -19,6 +19,9 @@ use tokio::time::Instant;
 /// Two reports this far apart that show no progress mean that nobody brings the missing writes.
 const STALLED: Duration = Duration::from_millis(400);
 
+/// An origin whose last report is so much older than another replica's is taken to send nothing.
+const SILENT: Duration = Duration::from_secs(2);
+
 /// A replica that was not heard of for so long is not counted on.
 pub const RECENT: Duration = Duration::from_secs(5);
 
@@ -37,7 +40,7 @@ pub struct Report {
     pub partial: bool,
     /// Up to which number the log of each origin is gone there.
     pub truncated: VersionVector,
-    /// Numbers in the logs there that no write stands behind.
+    /// Numbers that no write stands behind.
     pub skipped: Skipped,
 }
 
@@ -171,6 +174,13 @@ impl Reports {
         self.0.remove(&namespace);
     }
 
+    /// Forgets what was said before a seal: of the writes that it named, those that are not here were set aside.
+    pub fn sealed(&mut self, namespace: NamespaceId, last_seal: Epoch) {
+        if let Some(of) = self.0.get_mut(&namespace) {
+            of.heard.retain(|_, heard| heard.report.epoch >= last_seal);
+        }
+    }
+
     /// What a replica said last.
     pub fn of(&self, namespace: NamespaceId, store: StoreId) -> Option<&Report> {
         Some(&self.0.get(&namespace)?.heard.get(&store)?.report)
@@ -228,20 +238,6 @@ impl Reports {
         Some(caught_up.meet)
     }
 
-    /// Everything that any replica is known to have.
-    pub fn known(&self, namespace: NamespaceId, own: &VersionVector) -> VersionVector {
-        let mut known = own.clone();
-        for heard in self
-            .0
-            .get(&namespace)
-            .into_iter()
-            .flat_map(|of| of.heard.values())
-        {
-            known.join(&heard.report.vector);
-        }
-        known
-    }
-
     /// How far another replica is behind, as it said last; `None`: it never reported.
     pub fn lag(
         &self,
@@ -255,7 +251,12 @@ impl Reports {
         if let Some((vector, _)) = &heard.acknowledged {
             has.join(vector);
         }
-        Some(lag_of(&has, &self.known(namespace, own), skipped))
+        let (mut known, mut skipped) = (own.clone(), skipped.clone());
+        for heard in self.0.get(&namespace)?.heard.values() {
+            known.join(&heard.report.vector);
+            skipped.join(&heard.report.skipped);
+        }
+        Some(lag_of(&has, &known, &skipped))
     }
 
     /// Says how far this replica is, which ends the chases that it has caught up with.
@@ -288,20 +289,21 @@ impl Reports {
             .try_fold(Duration::ZERO, |oldest, age| Some(oldest.max(age?)))
     }
 
-    /// Whether nobody brings a replica the writes of an origin that it misses and this one has.
-    pub fn is_stalled(
+    /// Whether nobody else brings a replica the writes of an origin that it misses and this one has: it makes no progress, or the
+    /// origin has fallen silent. Then its progress is the relay's own, and no reason to pause.
+    pub fn needs_relay(
         &self,
         namespace: NamespaceId,
         store: StoreId,
         origin: StoreId,
         own: &VersionVector,
     ) -> bool {
-        let heard = self.0.get(&namespace).and_then(|of| of.heard.get(&store));
-        heard.is_some_and(|heard| {
-            let now = heard.report.vector.get(origin);
-            now < own.get(origin)
-                && heard.before.0.get(origin) == now
-                && heard.at.saturating_duration_since(heard.before.1) >= STALLED
+        let heard_of = |store| self.0.get(&namespace)?.heard.get(&store);
+        heard_of(store).is_some_and(|heard| {
+            let has = heard.report.vector.get(origin);
+            let stands = heard.before.0.get(origin) == has && heard.at >= heard.before.1 + STALLED;
+            let is_silent = heard_of(origin).is_none_or(|origin| heard.at >= origin.at + SILENT);
+            has < own.get(origin) && (stands || is_silent)
         })
     }
 
@@ -519,6 +521,26 @@ mod tests {
     }
 
     #[test]
+    fn nobody_lags_by_what_another_replica_skipped_or_a_seal_set_aside() {
+        let (mut reports, now) = (Reports::default(), Instant::now());
+        let mut restarted = report(&[(3, 1002)]);
+        restarted.skipped.add(store(3), 1, 1000);
+        reports.heard(NAMESPACE, store(3), restarted, 0, now);
+        let later = Report {
+            epoch: Epoch(4),
+            ..report(&[])
+        };
+        reports.heard(NAMESPACE, store(2), later, 0, now);
+        let lag = |reports: &Reports| {
+            let lag = reports.lag(NAMESPACE, store(2), &vector(&[]), &Skipped::default());
+            lag.unwrap().writes
+        };
+        assert_eq!(lag(&reports), 2);
+        reports.sealed(NAMESPACE, Epoch(3));
+        assert_eq!(lag(&reports), 0);
+    }
+
+    #[test]
     fn numbers_that_were_skipped_are_no_writes() {
         let mut skipped = Skipped::default();
         skipped.add(store(1), 6, 1000);
@@ -584,14 +606,17 @@ mod tests {
         let at = |ms| began + Duration::from_millis(ms);
         let own = vector(&[(1, 5), (3, 5)]);
         let stalled = |reports: &Reports, origin| {
-            reports.is_stalled(NAMESPACE, store(2), store(origin), &own)
+            reports.needs_relay(NAMESPACE, store(2), store(origin), &own)
         };
+        reports.heard(NAMESPACE, store(1), report(&[(1, 5)]), 0, at(0));
         reports.heard(NAMESPACE, store(2), report(&[(1, 1), (3, 5)]), 0, at(0));
         assert!(!stalled(&reports, 1));
         reports.heard(NAMESPACE, store(2), report(&[(1, 1), (3, 5)]), 0, at(500));
         assert!(stalled(&reports, 1) && !stalled(&reports, 3));
         reports.heard(NAMESPACE, store(2), report(&[(1, 2), (3, 5)]), 0, at(1000));
         assert!(!stalled(&reports, 1));
+        reports.heard(NAMESPACE, store(2), report(&[(1, 3), (3, 5)]), 0, at(2000));
+        assert!(stalled(&reports, 1), "its origin says nothing any more");
     }
 
     #[test]

@@ -47,7 +47,7 @@ pub struct EventualState {
     /// Own numbers that may have been lost before this start, or set aside by the last seal, are skipped. Not stored: it is to be
     /// found out anew by each start, and true only once the batch that did it was written.
     pub accounted_for: bool,
-    /// Numbers in the logs that no write stands behind.
+    /// Numbers that no write stands behind, until all replicas have passed them.
     pub skipped: Skipped,
     /// Writes in the conflict log.
     pub conflicts: u64,

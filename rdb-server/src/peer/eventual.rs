@@ -325,7 +325,7 @@ impl Eventual {
     /// What this replica says of its eventual namespaces.
     pub fn reports(&self) -> Vec<raft::NamespaceReport> {
         let now = Instant::now();
-        let now_ms = self.0.core.clock.unix_ms();
+        let now_ms = self.0.core.clock.corrected_ms();
         let held = self.held();
         self.0
             .served()

@@ -98,6 +98,19 @@ async fn a_store_with_a_clock_an_hour_ahead_harms_nobody() {
             reads(&cluster, reader, "k", value).await;
         }
     }
+    // What expires is gone there, too, though no later stamp tells it the time.
+    let brief = kv::PutRequest {
+        key: "k".into(),
+        ttl_ms: 1000,
+        ..Default::default()
+    };
+    let right = Plain::on(&cluster, 0).await.namespace("cart");
+    right.put_as(brief).await.unwrap();
+    eventually(PATIENT, "it has expired at store 3", async || {
+        let found = wrong.get("k").await.map_err(|status| status.to_string())?;
+        text(&found).map_or(Ok(()), Err)
+    })
+    .await;
 }
 
 /// Its process is new, its machine is not: what was agreed on the time holds, and what it takes is newer than what the

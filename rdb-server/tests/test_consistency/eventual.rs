@@ -351,6 +351,49 @@ async fn both_sides_of_a_cut_outgrow_their_logs_and_take_copies_of_each_other() 
     .await;
 }
 
+/// Regression: what had lost while a replica was away was not on its disk after a copy, and went with the others.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn conflicts_come_along_with_a_copy() {
+    let mut cluster = Cluster::start_meshed(3, &["--origin-log", "64KiB"]).await;
+    let id = create(&cluster, Policies::default()).await;
+    let (one, two) = (at(&cluster, 0).await, at(&cluster, 1).await);
+    cluster.kill(2);
+    cluster.mesh().isolate(1);
+    // More than a page of conflicts.
+    let large = "x".repeat(8192);
+    for number in 0..50 {
+        for store in [&one, &two] {
+            store.put(&format!("k{number}"), &large).await.unwrap();
+        }
+    }
+    cluster.mesh().heal();
+    eventually(PATIENT, "both list what lost", async || {
+        let found = [
+            report(&cluster, 0, id).await?.conflicts,
+            report(&cluster, 1, id).await?.conflicts,
+        ];
+        (found == [50; 2]).then_some(()).ok_or(format!("{found:?}"))
+    })
+    .await;
+    cluster.restart(2).await;
+    cluster.says(2, "the copy is complete").await;
+    assert_eq!(agree(&cluster, id).await[2].conflicts, 50);
+}
+
+/// Who has read that a key is gone is told what a write has to come after.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_read_tells_the_version_of_the_deletion_that_it_met() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    create(&cluster, Policies::default()).await;
+    // So that the tombstone stays.
+    cluster.kill(2);
+    let one = at(&cluster, 0).await;
+    let deleted = one.delete("k", "").await.unwrap();
+    let read = one.get("k").await.unwrap();
+    assert_eq!((read.found, read.version), (false, 0));
+    assert_eq!(read.receipt.unwrap().hidden_version, deleted.version);
+}
+
 /// The newest write wins, so a session's next one is newer than what it has seen, whichever store takes it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_comes_after_what_its_session_has_seen() {

@@ -31,9 +31,49 @@ impl Fold<'_> {
         }
         match source {
             Source::Entry { seen } => seen.has(dot),
-            // Who had both has judged them, and lists what lost.
+            // Who had both has judged them, and what it lists comes along.
             Source::Copy { of } => of.has(dot),
         }
+    }
+
+    /// Whether a copy brings a write that this replica had applied before.
+    pub(super) fn was_applied(
+        &self,
+        namespace: NamespaceId,
+        incoming: &Record,
+        source: &Source<'_>,
+    ) -> bool {
+        matches!(source, Source::Copy { .. }) && self.has(namespace, conflicts::dot(incoming))
+    }
+
+    fn has(&self, namespace: NamespaceId, write: Option<Dot>) -> bool {
+        let state = self.states.get(&namespace);
+        state
+            .zip(write)
+            .is_some_and(|(state, dot)| state.vector.has(dot))
+    }
+
+    /// Takes over conflicts that the donor of a copy has found: its records do not tell what lost to them. Before
+    /// [`Fold::copied`]. Those stay out that this replica has judged itself, and may have restored or pushed out since, and
+    /// those beyond `brought`, which it will judge.
+    ///
+    /// # Errors
+    /// Reading failed.
+    pub fn adopt_conflicts(
+        &mut self,
+        namespace: NamespaceId,
+        rows: &[ConflictRow],
+        brought: &VersionVector,
+    ) -> Result<(), StorageError> {
+        // What was set aside comes by the region's log.
+        for row in rows.iter().filter(|row| !row.set_aside) {
+            let writes = [conflicts::loser(row), conflicts::victor(row)];
+            let is_judged = writes.iter().all(|write| self.has(namespace, *write));
+            if !is_judged && writes.iter().flatten().all(|write| brought.has(*write)) {
+                self.list(namespace, row.clone())?;
+            }
+        }
+        Ok(())
     }
 
     /// Whether the writer of `stored`, a record or conflict that is here, had seen `other`. `None`: its
@@ -143,9 +183,14 @@ impl Fold<'_> {
         winner: &Record,
         reason: &str,
     ) -> Result<(), StorageError> {
+        self.list(namespace, conflicts::row(key, loser, winner, reason))
+    }
+
+    /// Puts a write that lost into the conflict log, unless it was restored or overwritten in sequence.
+    fn list(&mut self, namespace: NamespaceId, row: ConflictRow) -> Result<(), StorageError> {
         let (place, id) = (
             (layout::beside(self.region), namespace),
-            conflicts::restore_id(loser.stamp),
+            conflicts::restore_id(Stamp(row.stamp)),
         );
         if self
             .ids
@@ -154,12 +199,11 @@ impl Fold<'_> {
             // It was restored where it was known first.
             return Ok(());
         }
-        let row = conflicts::row(key, loser, winner, reason);
         let there = self
             .conflicts
-            .of_key(self.view, self.region, namespace, key)?;
+            .of_key(self.view, self.region, namespace, &row.key)?;
         // A write in the log already may have overwritten this one in sequence.
-        if let Some(dot) = conflicts::dot(loser) {
+        if let Some(dot) = conflicts::loser(&row) {
             for later in there.iter().filter(|later| later.stamp > row.stamp) {
                 if let Some(later) = conflicts::loser(later)
                     && self.dot_saw(namespace, later, dot)? == Some(true)

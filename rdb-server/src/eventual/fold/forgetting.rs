@@ -203,6 +203,14 @@ impl Fold<'_> {
         }
         if all {
             self.truncate(namespace, settled);
+            // Not with the logs, which may go sooner: who is away would seem to lack these numbers.
+            let is_passed = |(origin, _, last)| last <= settled.get(origin);
+            let state = self.states.get(&namespace);
+            if state.is_some_and(|state| state.skipped.iter().any(is_passed))
+                && let Some(state) = self.change(namespace)
+            {
+                state.skipped.forget(settled);
+            }
         }
         Ok(all)
     }
@@ -248,7 +256,6 @@ impl Fold<'_> {
             }
             if let Some(state) = self.change(namespace) {
                 state.truncated.raise(*origin, *last);
-                state.skipped.forget(&state.truncated);
             }
         }
         !gone.is_empty()

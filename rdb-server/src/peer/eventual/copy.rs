@@ -1,8 +1,8 @@
 //! Comparing ranges with another replica and taking over what differs.
 //!
-//! One way for three needs: a replica that is so far behind that no log goes back to where it is, one
-//! whose data was found to differ, and `verify`. The one that wants to know says, range by range, what it
-//! has; the other answers with the records of the ranges that differ. Nobody keeps anything for the
+//! One way for two needs: a replica that is so far behind that no log goes back to where it is, and one
+//! whose data was found to differ. The one that wants to know says, range by range, what it
+//! has; the other answers with the records of the ranges that differ, and in the end with its conflicts. Nobody keeps anything for the
 //! other in between, and memory is bounded by a message.
 //!
 //! Invariants:
@@ -16,7 +16,7 @@
 mod asking;
 
 use super::Shared;
-use super::writer::Job;
+use super::writer::{Job, Piece};
 use crate::error::Error;
 use crate::eventual::EventualState;
 use crate::peer::load::Load;
@@ -27,10 +27,11 @@ use crate::transport::Lane;
 use bytes::Bytes;
 use rdb_proto::convert::{vector, vector_to_wire};
 use rdb_proto::raft::{
-    CompareRange, CompareRangeReply, RangeDigest, StoredRecord, peer_request, peer_response,
+    CompareRange, CompareRangeReply, RangeDigest, ReadConflicts, StoredRecord, peer_request,
+    peer_response,
 };
 use rdb_storage::{Durability, Family, KeyRange, StorageError, View, WriteBatch};
-use rdb_types::{Digest, GlobalKey, NamespaceId, Reason, StoreId, VersionVector};
+use rdb_types::{Digest, Epoch, GlobalKey, NamespaceId, Reason, StoreId, VersionVector};
 use std::sync::Arc;
 
 /// Records in one range that is compared, at most.
@@ -225,6 +226,12 @@ pub(super) async fn take(
         return Ok(Copied::default());
     };
     let range = held(shared, namespace);
+    let taking = Taking {
+        shared,
+        from,
+        namespace,
+        epoch: served.epoch,
+    };
     let mut came = Copied::default();
     let mut start: Option<Bytes> = None;
     let mut whole: Option<VersionVector> = None;
@@ -243,14 +250,8 @@ pub(super) async fn take(
             epoch: served.epoch.0,
             ranges,
         });
-        let call = |request, patience| {
-            let transport = &shared.core.transport;
-            transport.call(from, Lane::Bulk, shared.region, request, patience)
-        };
-        let reply = match asking::ask(request, call).await {
-            Ok(peer_response::Body::CompareRange(reply)) => reply,
-            Ok(_) => return Err(Error::new(Reason::NotReady, "it answered something else")),
-            Err(error) => return Err(Error::new(Reason::NotReady, error.to_string())),
+        let peer_response::Body::CompareRange(reply) = taking.ask(request).await? else {
+            return Err(something_else());
         };
         let read = |parts| {
             vector(parts).ok_or_else(|| Error::invalid("vector", "it names a store that cannot be"))
@@ -266,23 +267,76 @@ pub(super) async fn take(
         let whole = whole.get_or_insert_with(|| of.clone());
         came.records += reply.records.len() as u64;
         start = if reply.more { Some(reply.resume) } else { next };
-        let done = start.is_none().then(|| whole.clone());
-        let is_done = done.is_some();
-        shared
-            .do_job(|answer| Job::Copied {
-                namespace,
-                epoch: served.epoch,
-                records: reply.records,
+        let mut brought = of.clone();
+        brought.join(&beyond);
+        let records = reply.records;
+        taking
+            .merge(Piece::Records {
+                records,
                 of,
                 beyond,
-                whole: done,
-                reply: answer,
             })
             .await?;
-        if is_done {
+        if start.is_none() {
+            taking.conflicts(&brought).await?;
+            taking.merge(Piece::Whole(whole.clone())).await?;
             return Ok(came);
         }
     }
+}
+
+/// The two ends of a copy: the donor, and the writer here.
+struct Taking<'s> {
+    shared: &'s Shared,
+    from: StoreId,
+    namespace: NamespaceId,
+    epoch: Epoch,
+}
+
+impl Taking<'_> {
+    async fn ask(&self, request: peer_request::Body) -> Result<peer_response::Body, Error> {
+        let (transport, region) = (&self.shared.core.transport, self.shared.region);
+        let call =
+            |request, patience| transport.call(self.from, Lane::Bulk, region, request, patience);
+        let answer = asking::ask(request, call).await;
+        answer.map_err(|error| Error::new(Reason::NotReady, error.to_string()))
+    }
+
+    async fn merge(&self, piece: Piece) -> Result<(), Error> {
+        let job = |reply| Job::Copied {
+            namespace: self.namespace,
+            epoch: self.epoch,
+            piece,
+            reply,
+        };
+        self.shared.do_job(job).await
+    }
+
+    /// Takes over the donor's conflict log. Behind its records: what lost to one of those is in it by now.
+    async fn conflicts(&self, brought: &VersionVector) -> Result<(), Error> {
+        let mut after = None;
+        loop {
+            let request = peer_request::Body::ReadConflicts(ReadConflicts {
+                namespace_id: self.namespace.0,
+                prefix: Bytes::new(),
+                limit: u32::MAX,
+                after,
+            });
+            let peer_response::Body::ReadConflicts(page) = self.ask(request).await? else {
+                return Err(something_else());
+            };
+            let (rows, brought) = (page.rows, brought.clone());
+            self.merge(Piece::Conflicts { rows, brought }).await?;
+            after = page.last.filter(|_| page.more);
+            if after.is_none() {
+                return Ok(());
+            }
+        }
+    }
+}
+
+fn something_else() -> Error {
+    Error::new(Reason::NotReady, "it answered something else")
 }
 
 #[cfg(test)]

@@ -32,6 +32,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
         shared: shared.clone(),
         links: BTreeMap::new(),
         copying: None,
+        first: NamespaceId(0),
         damaged: BTreeSet::new(),
         said: BTreeMap::new(),
     };
@@ -47,7 +48,8 @@ pub(super) async fn run(shared: Arc<Shared>) {
             continue;
         }
         keeper.link(&shared.others());
-        for (namespace, served) in served {
+        let (first, served) = (keeper.first, &served);
+        for (&namespace, &served) in served.range(first..).chain(served.range(..first)) {
             if let Err(error) = keeper.keep(namespace, served).await {
                 tracing::debug!(region = shared.region.0, namespace = shared.name_of(namespace), namespace_id = namespace.0, %error, "not kept now");
             }
@@ -59,6 +61,8 @@ struct Keeper {
     shared: Arc<Shared>,
     links: BTreeMap<StoreId, JoinHandle<()>>,
     copying: Option<JoinHandle<()>>,
+    /// Where a turn begins: behind the namespace of the last copy, so that one whose copies fail keeps no other from its own.
+    first: NamespaceId,
     /// Namespaces in which something that expired, or was deleted, cannot be read.
     damaged: BTreeSet<NamespaceId>,
     /// When the log last said that a replica misses its objective.
@@ -88,15 +92,19 @@ impl Keeper {
         let (applied_index, others) = shared.applied();
         let settled = {
             let mut reports = shared.reports.lock();
+            reports.sealed(namespace, served.last_seal);
             reports.applied(namespace, &shared.state(namespace).vector);
             others.and_then(|others| reports.settled(namespace, &own, applied_index, &others))
         };
-        // A clock that is off buries nothing.
-        let now_ms = shared.core.clock.stamping_ms();
+        // A clock that is off buries nothing by itself, and follows the others.
+        let clock = &shared.core.clock;
+        let (own_ms, is_off) = (clock.stamping_ms(), clock.off().is_some());
+        let believed_ms = if is_off { clock.hybrid_ms() } else { own_ms };
         let expired_elsewhere_ms = {
             let reports = shared.reports.lock();
-            reports.expired_through_ms(namespace, served.epoch, now_ms)
+            reports.expired_through_ms(namespace, served.epoch, believed_ms)
         };
+        let now_ms = own_ms.max(expired_elsewhere_ms);
         loop {
             // What cannot be read cannot be buried or dropped; its logs are kept short all the same, and other jobs of a batch
             // are not refused with that again and again.
@@ -228,6 +236,7 @@ impl Keeper {
             }
             (None, None) => return,
         };
+        self.first = NamespaceId(namespace.0.wrapping_add(1));
         self.copying = Some(tasks::spawn(async move {
             match copy::take(&shared, namespace, from, is_partial).await {
                 Ok(came) => tracing::info!(

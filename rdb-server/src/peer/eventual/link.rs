@@ -264,7 +264,8 @@ impl Link {
             let wanted = {
                 let reports = shared.reports.lock();
                 self.outbox.runs(namespace, shared.core.me, held, |origin| {
-                    origin != self.to && reports.is_stalled(namespace, self.to, origin, held.vector)
+                    origin != self.to
+                        && reports.needs_relay(namespace, self.to, origin, held.vector)
                 })
             };
             for run in wanted {

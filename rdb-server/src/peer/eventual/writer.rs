@@ -20,7 +20,7 @@ use crate::eventual::{EventualState, Fold};
 use crate::peer::damage::ReadOf;
 use crate::region::request_ids::IdTable;
 use job::Answer;
-pub(super) use job::{Job, SealWork};
+pub(super) use job::{Job, Piece, SealWork};
 use parking_lot::Mutex;
 use rdb_storage::{Durability, StorageError, WriteBatch};
 use rdb_types::{Epoch, NamespaceId, Stamp};
@@ -345,7 +345,7 @@ async fn do_batch(shared: &Arc<Shared>, ids: &mut IdTable, jobs: Vec<Job>) -> Re
         *batches += 1;
         true
     });
-    let now_ms = shared.core.clock.unix_ms();
+    let now_ms = shared.core.clock.corrected_ms();
     for (namespace, stamps) in converged {
         let ages = stamps
             .iter()

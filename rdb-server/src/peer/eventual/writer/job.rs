@@ -11,7 +11,7 @@ use crate::peer::load::Slots;
 use bytes::Bytes;
 use rdb_proto::convert::vector_to_wire;
 use rdb_proto::raft::{
-    NamespaceVector, OriginRun, PushOriginsReply, StoredRecord, WriteOp, WriteResult,
+    ConflictRow, NamespaceVector, OriginRun, PushOriginsReply, StoredRecord, WriteOp, WriteResult,
 };
 use rdb_types::{Epoch, NamespaceId, Stamp, StoreId, VersionVector};
 use std::collections::BTreeSet;
@@ -34,16 +34,12 @@ pub(in crate::peer::eventual) enum Job {
         reply: Reply<PushOriginsReply>,
         _slots: Slots,
     },
-    /// Records of a copy. `of` is what the other had applied, `beyond` what may be among them besides; `whole` ends the
-    /// copy: all of that is here.
+    /// A piece of a copy.
     Copied {
         namespace: NamespaceId,
         /// In which epoch it was asked for: what was under way across a switch is not merged.
         epoch: Epoch,
-        records: Vec<StoredRecord>,
-        of: VersionVector,
-        beyond: VersionVector,
-        whole: Option<VersionVector>,
+        piece: Piece,
         reply: Reply<()>,
     },
     /// Regular duties: bury what expired, forget what is settled, keep the logs short.
@@ -80,6 +76,23 @@ pub(in crate::peer::eventual) enum Job {
     },
 }
 
+/// What a copy brings, in this order.
+pub(in crate::peer::eventual) enum Piece {
+    /// Records. `of` is what the other had applied, `beyond` what may be among them besides.
+    Records {
+        records: Vec<StoredRecord>,
+        of: VersionVector,
+        beyond: VersionVector,
+    },
+    /// Conflicts that the other lists, and up to where writes may have been among the records.
+    Conflicts {
+        rows: Vec<ConflictRow>,
+        brought: VersionVector,
+    },
+    /// The end: all of this is here.
+    Whole(VersionVector),
+}
+
 /// Work for a seal.
 pub(in crate::peer::eventual) enum SealWork {
     /// None: what was under way before it is done when it is answered.
@@ -103,7 +116,11 @@ impl Job {
                 .iter()
                 .flat_map(|run| run.entries.iter().map(Bytes::len))
                 .sum(),
-            Job::Copied { records, .. } => records.iter().map(|record| record.record.len()).sum(),
+            Job::Copied { piece, .. } => match piece {
+                Piece::Records { records, .. } => records.iter().map(|it| it.record.len()).sum(),
+                Piece::Conflicts { rows, .. } => rows.iter().map(|row| row.value.len()).sum(),
+                Piece::Whole(_) => 0,
+            },
             Job::Seal {
                 work: SealWork::Gather { entries, .. },
                 ..
@@ -120,7 +137,10 @@ impl Job {
         match self {
             Job::Writes { ops, .. } => ops.len(),
             Job::Push { runs, .. } => runs.iter().map(|run| run.entries.len()).sum(),
-            Job::Copied { records, .. } => records.len(),
+            Job::Copied {
+                piece: Piece::Records { records, .. },
+                ..
+            } => records.len(),
             _ => 0,
         }
     }

@@ -8,7 +8,7 @@
 //! - an entry whose stamp is wild holds its origin's stream and touches neither clock nor disk.
 
 use super::super::{Hold, Served, Shared, leaving};
-use super::job::{Came, Job, SealWork};
+use super::job::{Came, Job, Piece, SealWork};
 use crate::error::{Error, Outcome};
 use crate::eventual::fold::READ_TOGETHER;
 use crate::eventual::{Fold, Merged, conflicts};
@@ -68,17 +68,26 @@ impl Round<'_, '_> {
             Job::Copied {
                 namespace,
                 epoch,
-                records,
-                of,
-                beyond,
-                whole,
+                piece,
                 ..
             } => {
                 let served = self.enter_open(*namespace);
                 if served.is_none_or(|served| served.epoch != *epoch) {
                     return Ok(Err(self.switching(*namespace)));
                 }
-                self.copied(*namespace, records, (of, beyond), whole.as_ref())
+                let merged = match piece {
+                    Piece::Records {
+                        records,
+                        of,
+                        beyond,
+                    } => self.copied(*namespace, records, (of, beyond))?,
+                    Piece::Conflicts { rows, brought } => {
+                        Ok(self.fold.adopt_conflicts(*namespace, rows, brought)?)
+                    }
+                    Piece::Whole(whole) => self.end_copy(*namespace, whole),
+                };
+                self.bound_conflicts(*namespace)?;
+                Ok(merged.map(|()| Came::Done))
             }
             Job::Keep {
                 namespace,
@@ -486,8 +495,7 @@ impl Round<'_, '_> {
         namespace: NamespaceId,
         records: &[StoredRecord],
         (of, beyond): (&VersionVector, &VersionVector),
-        whole: Option<&VersionVector>,
-    ) -> Result<Result<Came, Error>, StorageError> {
+    ) -> Result<Result<(), Error>, StorageError> {
         let mut decoded = Vec::with_capacity(records.len());
         for stored in records {
             let global = GlobalKey::new(namespace, &stored.key);
@@ -517,19 +525,18 @@ impl Round<'_, '_> {
                 "the copy is from before a tombstone was dropped here: a newer one is asked for",
             )));
         }
-        if let Some(whole) = whole {
-            let me = self.shared.core.me;
-            let own = self
-                .fold
-                .state(namespace)
-                .map_or(0, |state| state.vector.get(me));
-            if whole.get(me) > own {
-                self.forgotten(me, namespace, whole.get(me), own);
-                return Ok(Err(leaving()));
-            }
-            self.fold.copied(namespace, whole);
+        Ok(Ok(()))
+    }
+
+    fn end_copy(&mut self, namespace: NamespaceId, whole: &VersionVector) -> Result<(), Error> {
+        let me = self.shared.core.me;
+        let state = self.fold.state(namespace);
+        let own = state.map_or(0, |state| state.vector.get(me));
+        if whole.get(me) > own {
+            self.forgotten(me, namespace, whole.get(me), own);
+            return Err(leaving());
         }
-        self.bound_conflicts(namespace)?;
-        Ok(Ok(Came::Done))
+        self.fold.copied(namespace, whole);
+        Ok(())
     }
 }
