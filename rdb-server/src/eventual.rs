@@ -1,7 +1,7 @@
 //! Eventual namespaces, decided without doing: every replica accepts writes, the newest stamp wins.
 //!
 //! Owns the rules by which a replica accepts, merges, expires and forgets ([`fold`]), what it keeps of a
-//! namespace ([`state`], [`layout`], [`conflicts`], [`listing`]), what it concludes from the vectors of the others
+//! namespace ([`state`], [`layout`], [`conflicts`], [`listing`], [`checkpoints`]), what it concludes from the vectors of the others
 //! ([`reports`]), and what it sends to whom ([`outbox`], [`window`]). All of it is pure: rows come in through a view,
 //! time and stamps as arguments, and a batch goes out. Doing it (the loop, the network, the disk) is
 //! [`crate::peer::eventual`]'s. Who wins between two records is [`rdb_types::merge`]'s alone.
@@ -13,6 +13,7 @@
 //! - vector, digest, records and logs change in one atomic batch;
 //! - nothing leaves a store before it is synced: no entry, no vector, no range.
 
+pub mod checkpoints;
 pub mod conflicts;
 pub mod fold;
 pub mod layout;

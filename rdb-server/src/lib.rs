@@ -22,6 +22,7 @@
 //! | [`service_manager`] | what systemd is told |
 
 pub mod admin_service;
+pub mod checkpoint;
 pub mod clock;
 pub mod cluster;
 pub mod config;

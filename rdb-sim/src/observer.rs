@@ -146,6 +146,12 @@ impl Observer {
             let verdict = seen.digests.seen(region, index, namespace, digest, store);
             self.findings.check(digests::NAME, verdict);
         }
+        let checkpoints = peer.cell().with(|summary| summary.checkpoints.clone());
+        for ((namespace, _), taken) in checkpoints.iter() {
+            let (index, digest) = (taken.applied_index, taken.digest);
+            let verdict = seen.digests.seen(region, index, *namespace, digest, store);
+            self.findings.check(digests::NAME, verdict);
+        }
         // What a snapshot replaced may lie in the log until it is purged, a moment later. Then all that is
         // left is compared again.
         let now_ms = self.trace.now_ms();

@@ -36,6 +36,11 @@ impl Digest {
         self.0 = self.0.wrapping_sub(Self::of(key, record));
     }
 
+    /// Takes the records of one digest out, and counts those of another in.
+    pub fn replace(&mut self, old: Digest, new: Digest) {
+        self.0 = self.0.wrapping_sub(old.0).wrapping_add(new.0);
+    }
+
     /// Counts a stored record in, byte for byte: for comparing what two replicas keep, tombstones and
     /// all. Never mixed with [`Digest::add`].
     pub fn add_stored(&mut self, key: &[u8], record: &[u8]) {

@@ -133,7 +133,7 @@ fn tell(name: &str, cut: &Cut, patience: Duration) -> ExitCode {
             let why = if away {
                 "a store does not answer: start it again, or check the network to it"
             } else {
-                "replicas have not applied the same writes yet: give it more time (--timeout), or a moment without writes"
+                "replicas have not applied the same writes yet: give it more time (--timeout); `flaredb status` shows who is behind"
             };
             exit::note(&format!(
                 "flaredb: the replicas of {name} could not be compared within {patience:?}: {why}"

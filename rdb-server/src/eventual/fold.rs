@@ -1,7 +1,8 @@
 //! What a write does to a replica of an eventual namespace: from (state, write) to (rows, answer).
 //!
 //! Owns acceptance (stamp, number, request id) and merging of what other replicas accepted; expiry and the
-//! dropping of tombstones and logs are `fold/forgetting.rs`, the finding of conflicts `fold/causality.rs`. Knows nothing of who waits or who is
+//! dropping of tombstones and logs are `fold/forgetting.rs`, the finding of conflicts `fold/causality.rs`,
+//! copies `fold/copies.rs`. Knows nothing of who waits or who is
 //! told: it collects rows in a [`WriteBatch`] that the caller writes as a whole, and the states that are
 //! true once it was written.
 //!
@@ -14,8 +15,10 @@
 //!   sequence is not.
 
 mod causality;
+mod copies;
 mod forgetting;
 
+use super::checkpoints::Checkpoints;
 use super::conflicts::{self, ConflictChanges};
 use super::layout;
 use super::state::{EventualState, write_ids};
@@ -87,6 +90,7 @@ pub struct Fold<'a> {
     fresh_ids: FreshIds,
     fresh_entries: HashMap<(NamespaceId, Dot), Bytes>,
     conflicts: ConflictChanges,
+    checkpoints: Checkpoints,
     touched: BTreeSet<NamespaceId>,
     ids_changed: bool,
     largest: Stamp,
@@ -103,6 +107,8 @@ pub struct Folded {
     pub states: BTreeMap<NamespaceId, EventualState>,
     /// Where the table of request ids stands.
     pub ids: IdTable,
+    /// For the next batch, if this one is written.
+    pub checkpoints: Checkpoints,
     /// The largest stamp that was applied.
     pub largest: Stamp,
     /// Conflicts that were found.
@@ -131,6 +137,7 @@ impl<'a> Fold<'a> {
             fresh_ids: FreshIds::default(),
             fresh_entries: HashMap::default(),
             conflicts: ConflictChanges::default(),
+            checkpoints: Checkpoints::default(),
             touched: BTreeSet::new(),
             ids_changed: false,
             largest: Stamp::ZERO,
@@ -144,9 +151,15 @@ impl<'a> Fold<'a> {
         self.log_ids = Some(log_ids);
     }
 
+    /// Goes on with the checkpoints of the batch before.
+    pub fn resume(&mut self, checkpoints: Checkpoints) {
+        self.checkpoints = checkpoints;
+    }
+
     /// Brings a namespace in as it was before this batch. Everything below needs it.
     pub fn with(&mut self, namespace: NamespaceId, state: impl FnOnce() -> EventualState) {
-        self.states.entry(namespace).or_insert_with(state);
+        let state = self.states.entry(namespace).or_insert_with(state);
+        self.checkpoints.enter(namespace, state);
     }
 
     /// Makes room for so many writes, with so many bytes of keys and values, so that nothing is moved as the batch grows.
@@ -326,8 +339,10 @@ impl<'a> Fold<'a> {
             origin: self.me,
             sequence,
         };
-        self.log(namespace, dot, entry.encode_to_vec().into());
         let record = record_of(&entry);
+        self.checkpoints
+            .write(&global, state, current.as_ref(), (dot, &record));
+        self.log(namespace, dot, entry.encode_to_vec().into());
         self.largest = self.largest.max(stamp);
         if let Some(state) = self.change(namespace) {
             state.last_stamp = state.last_stamp.max(stamp);
@@ -377,12 +392,16 @@ impl<'a> Fold<'a> {
             origin,
             sequence: entry.sequence,
         };
-        self.log(namespace, dot, encoded);
         if entry.filler_from > 0 {
+            self.log(namespace, dot, encoded);
             self.skip(namespace, origin, (first, entry.sequence));
             return Ok(Merged::Applied);
         }
-        let record = record_of(entry);
+        let (global, record) = (GlobalKey::new(namespace, &entry.key), record_of(entry));
+        let current = self.record(&global)?;
+        self.checkpoints
+            .write(&global, state, current.as_ref(), (dot, &record));
+        self.log(namespace, dot, encoded);
         self.largest = self.largest.max(record.stamp);
         let mut now = record.stamp;
         if let Some(state) = self.change(namespace) {
@@ -408,7 +427,12 @@ impl<'a> Fold<'a> {
             self.remove_conflict(namespace, &entry.key, restored)?;
         }
         let seen = vector(&entry.seen).unwrap_or_default();
-        self.merge_record(namespace, &entry.key, record, Source::Entry { seen: &seen })?;
+        self.merge_record(
+            (global, current),
+            &entry.key,
+            record,
+            Source::Entry { seen: &seen },
+        )?;
         Ok(Merged::Applied)
     }
 
@@ -455,6 +479,14 @@ impl<'a> Fold<'a> {
     }
 
     fn skip(&mut self, namespace: NamespaceId, origin: StoreId, (first, last): (u64, u64)) {
+        self.checkpoints.skip(
+            namespace,
+            Dot {
+                origin,
+                sequence: first,
+            },
+            last,
+        );
         if let Some(state) = self.change(namespace) {
             state.skipped.add(origin, first, last);
         }
@@ -480,85 +512,14 @@ impl<'a> Fold<'a> {
             .turn_over(&mut self.batch, region, now, retention_ms);
     }
 
-    /// Merges records of a copy. `of` is what the replica that they come from had applied, and `beyond` what may be among
-    /// them besides. `false`: that is behind the floor, and nothing was merged. Here and not when they arrive: a tombstone
-    /// may be dropped in between.
-    ///
-    /// # Errors
-    /// Reading failed, or what was read is damaged.
-    pub fn merge_copied(
-        &mut self,
-        namespace: NamespaceId,
-        records: impl IntoIterator<Item = (Bytes, Record)>,
-        of: &VersionVector,
-        beyond: &VersionVector,
-    ) -> Result<bool, StorageError> {
-        let state = self.states.get(&namespace);
-        if state.is_none_or(|state| !state.may_merge(of)) {
-            return Ok(false);
-        }
-        let mut records: Vec<_> = records.into_iter().collect();
-        while !records.is_empty() {
-            let rest = records.split_off(records.len().min(READ_TOGETHER));
-            let keys = records
-                .iter()
-                .map(|(key, _)| GlobalKey::new(namespace, key));
-            self.prefetch(keys)?;
-            for (key, record) in std::mem::replace(&mut records, rest) {
-                self.largest = self.largest.max(record.stamp);
-                if let Some(state) = self.change(namespace) {
-                    state.last_stamp = state.last_stamp.max(record.stamp);
-                    state.partial.join(of);
-                    state.partial.join(beyond);
-                    state.settle_partial();
-                }
-                self.merge_record(namespace, &key, record, Source::Copy { of })?;
-            }
-        }
-        Ok(true)
-    }
-
-    /// Ends a copy: everything up to `of` has been merged.
-    pub fn copied(&mut self, namespace: NamespaceId, of: &VersionVector) {
-        let region = self.region;
-        let Some(state) = self.states.get(&namespace) else {
-            return;
-        };
-        let entries = state.log_entries();
-        let ahead: Vec<(StoreId, u64)> = of
-            .iter()
-            .filter(|(origin, sequence)| *sequence > state.vector.get(*origin))
-            .collect();
-        if let Some(state) = self.change(namespace).filter(|_| !ahead.is_empty()) {
-            // Answers do not come along.
-            let last_ms = state.last_stamp.unix_ms();
-            state.unanswered_through_ms = state.unanswered_through_ms.max(last_ms);
-        }
-        for (origin, sequence) in ahead {
-            // The log of this origin is one piece up to its end; what the copy brought is not in it.
-            let gone = layout::entries(region, namespace, origin, 0, sequence);
-            if let Some(end) = gone.end {
-                self.batch.delete_range(Family::OriginLog, gone.start, end);
-            }
-            if let Some(state) = self.change(namespace) {
-                state.truncated.raise(origin, sequence);
-                state.vector.raise(origin, sequence);
-            }
-        }
-        if let Some(state) = self.change(namespace) {
-            state.estimate_log(entries);
-            state.settle_partial();
-        }
-    }
-
     fn merge_record(
         &mut self,
-        namespace: NamespaceId,
+        (global, current): (GlobalKey, Option<Record>),
         key: &Bytes,
         incoming: Record,
         source: Source<'_>,
     ) -> Result<(), StorageError> {
-        let global = GlobalKey::new(namespace, key);
+        let namespace = global.namespace();
         // It expired here, and was dropped, as it will be where it comes from.
         let is_over = conflicts::dot(&incoming).is_none()
             && self
@@ -568,7 +529,6 @@ impl<'a> Fold<'a> {
         if is_over {
             return Ok(());
         }
-        let current = self.record(&global)?;
         let unseen = current
             .as_ref()
             .filter(|current| !self.incoming_saw(current, &incoming, &source));
@@ -670,7 +630,10 @@ impl<'a> Fold<'a> {
         let touched = std::mem::take(&mut self.touched);
         self.states
             .retain(|namespace, _| touched.contains(namespace));
-        for (namespace, state) in &self.states {
+        for (namespace, state) in &mut self.states {
+            if let Some(checkpoint) = self.checkpoints.of(*namespace) {
+                state.checkpoint = Some(checkpoint.clone());
+            }
             state.write_row(self.region, *namespace, &mut self.batch);
         }
         if self.ids_changed {
@@ -680,6 +643,7 @@ impl<'a> Fold<'a> {
             batch: self.batch,
             states: self.states,
             ids: self.ids,
+            checkpoints: self.checkpoints,
             largest: self.largest,
             conflicts: self.found,
             changes: self.changes,

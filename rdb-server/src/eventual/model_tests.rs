@@ -4,7 +4,9 @@
 //! Every schedule is drawn by proptest; time is a number. What holds here holds for the rules alone; that
 //! they are kept under crashes is the simulator's to show.
 
+use super::checkpoints::Checkpoints;
 use super::*;
+use crate::checkpoint::{Checkpoint, due_ms};
 use crate::region::request_ids::IdTable;
 use proptest::prelude::*;
 use prost::Message;
@@ -75,6 +77,7 @@ struct Replica {
     engine: MemoryEngine,
     state: EventualState,
     ids: IdTable,
+    checkpoints: Checkpoints,
     reports: Reports,
 }
 
@@ -82,6 +85,7 @@ impl Replica {
     fn fold<T>(&mut self, run: impl FnOnce(&mut Fold<'_>) -> T) -> T {
         let mut fold = Fold::new(self.me, REGION, &self.engine, self.ids);
         let state = self.state.clone();
+        fold.resume(std::mem::take(&mut self.checkpoints));
         fold.with(NAMESPACE, || state);
         let came = run(&mut fold);
         let folded = fold.finish();
@@ -89,7 +93,7 @@ impl Replica {
         if let Some(state) = folded.states.get(&NAMESPACE) {
             self.state = state.clone();
         }
-        self.ids = folded.ids;
+        (self.ids, self.checkpoints) = (folded.ids, folded.checkpoints);
         came
     }
 
@@ -102,6 +106,7 @@ impl Replica {
             partial: !self.state.partial.is_empty(),
             truncated: self.state.truncated.clone(),
             skipped: self.state.skipped.clone(),
+            checkpoint: self.state.checkpoint.clone(),
         }
     }
 
@@ -149,6 +154,7 @@ impl World {
             engine: MemoryEngine::new(),
             state: EventualState::default(),
             ids: IdTable::default(),
+            checkpoints: Checkpoints::default(),
             reports: Reports::default(),
         };
         World {
@@ -278,6 +284,34 @@ impl World {
         }
     }
 
+    /// The checkpoint of these writes at this time, from what was accepted alone.
+    fn checkpoint(&self, at_ms: u64, vector: &VersionVector) -> Checkpoint {
+        let mut checkpoint = Checkpoint {
+            at_ms,
+            vector: vector.clone(),
+            ..Checkpoint::default()
+        };
+        for writes in self.accepted.values() {
+            let newest = writes
+                .iter()
+                .rfind(|(stamp, entry)| entry.sequence <= vector.get(stamp.store().unwrap()));
+            if let Some((stamp, entry)) = newest
+                && !entry.deletion
+                && !(1..at_ms).contains(&entry.expires_at_ms)
+            {
+                let record = Record {
+                    stamp: *stamp,
+                    expires_at_ms: entry.expires_at_ms,
+                    value: entry.value.clone(),
+                    ..Record::default()
+                };
+                checkpoint.digest.add(&entry.key, &record);
+                checkpoint.keys += 1;
+            }
+        }
+        checkpoint
+    }
+
     /// Everybody hears everything, by log where there is one; else each takes the copies that the rules let it take.
     fn heal(&mut self) {
         self.now_ms += 10_000;
@@ -338,6 +372,17 @@ proptest! {
         }
     }
 
+    #[test]
+    fn a_checkpoint_is_of_the_writes_that_it_names(steps in prop::collection::vec(step(), 20..120)) {
+        let mut world = World::new();
+        for step in &steps {
+            world.step(step);
+            for told in world.replicas.iter().filter_map(|it| it.state.checkpoint.as_ref()) {
+                prop_assert_eq!(told, &world.checkpoint(told.at_ms, &told.vector));
+            }
+        }
+    }
+
     /// Reloaded from its rows, a replica is what it was.
     #[test]
     fn the_rows_say_all(steps in prop::collection::vec(step(), 1..60)) {
@@ -347,7 +392,7 @@ proptest! {
         }
         for replica in &world.replicas {
             let stored = EventualState::load(REGION, NAMESPACE, &replica.engine).unwrap();
-            prop_assert_eq!(&stored, &replica.state);
+            prop_assert_eq!(stored, EventualState { checkpoint: None, ..replica.state.clone() });
             let range = layout::conflicts(REGION, NAMESPACE);
             let rows = replica.engine.scan(Family::Conflicts, &range, false).count();
             prop_assert_eq!(rows as u64, replica.state.conflicts);
@@ -405,4 +450,37 @@ proptest! {
 #[test]
 fn a_vector_that_was_never_written_is_empty() {
     assert_eq!(EventualState::default().vector, VersionVector::new());
+}
+
+#[test]
+fn replicas_that_never_hold_the_same_meet_at_a_checkpoint() {
+    let mut world = World::new();
+    let all_write = |world: &mut World, key| {
+        for at in 0..REPLICAS {
+            world.step(&Step::Write {
+                at,
+                key,
+                delete: false,
+                ttl: 0,
+            });
+        }
+    };
+    // Six rounds before the checkpoint and one write, and two behind it; nobody has heard anybody.
+    (0..7).for_each(|round| all_write(&mut world, round % 4));
+    for to in 0..REPLICAS {
+        for from in 0..REPLICAS {
+            world.push(from, to, store(from), usize::MAX);
+        }
+        all_write(&mut world, 2);
+        world.step(&Step::Expire { at: to });
+    }
+    let before = [(store(0), 7), (store(1), 6), (store(2), 6)];
+    let expected = world.checkpoint(due_ms(world.now_ms), &before.into_iter().collect());
+    assert_ne!(
+        world.replicas[0].state.vector,
+        world.replicas[1].state.vector
+    );
+    for replica in &world.replicas {
+        assert_eq!(replica.state.checkpoint.as_ref(), Some(&expected));
+    }
 }

@@ -11,6 +11,7 @@
 //!   own vector has caught up with since: so nothing older than it can still be under way to here. ("All
 //!   have seen the tombstone" is not enough: an older write may be.)
 
+use crate::checkpoint::Checkpoint;
 use rdb_types::{Digest, Epoch, NamespaceId, Skipped, StoreId, VersionVector};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -42,6 +43,8 @@ pub struct Report {
     pub truncated: VersionVector,
     /// Numbers that no write stands behind.
     pub skipped: Skipped,
+    /// The last one that was taken.
+    pub checkpoint: Option<Checkpoint>,
 }
 
 /// How far a replica is behind.
@@ -58,6 +61,8 @@ struct Heard {
     report: Report,
     /// What it says was answered with a copy or a repair, which the next report tells of.
     acted_on: bool,
+    /// Checkpoints up to this time (Unix) may be from before that copy or repair.
+    mended_ms: u64,
     applied_index: u64,
     at: Instant,
     /// An older vector, and when it was reported.
@@ -116,6 +121,7 @@ impl Reports {
                 chasing: old.chasing.or(Some(chasing)),
                 fresh_as_of: old.fresh_as_of,
                 acknowledged: old.acknowledged.filter(|(_, at)| *at > asked),
+                mended_ms: old.mended_ms,
                 acted_on: false,
                 report,
                 applied_index,
@@ -126,6 +132,7 @@ impl Reports {
                 chasing: Some(chasing),
                 fresh_as_of: None,
                 acknowledged: None,
+                mended_ms: 0,
                 acted_on: false,
                 report,
                 applied_index,
@@ -341,7 +348,7 @@ impl Reports {
             .map(|(store, report)| (store, report.partial))
     }
 
-    /// A replica that says it holds the same writes and shows another digest: one of the two is damaged.
+    /// A replica that shows another digest of the same writes, now or at a checkpoint: one of the two is damaged.
     pub fn differing(&self, namespace: NamespaceId, own: &Report) -> Option<StoreId> {
         if own.partial {
             return None;
@@ -351,12 +358,18 @@ impl Reports {
             .iter()
             .find(|(_, heard)| {
                 let report = &heard.report;
-                !heard.acted_on
-                    && report.epoch == own.epoch
-                    && !report.partial
-                    && report.vector == own.vector
+                if heard.acted_on || report.epoch != own.epoch || report.partial {
+                    return false;
+                }
+                if report.vector == own.vector
                     && report.expired_through_ms == own.expired_through_ms
-                    && report.digest != own.digest
+                {
+                    return report.digest != own.digest;
+                }
+                let both = own.checkpoint.as_ref().zip(report.checkpoint.as_ref());
+                both.is_some_and(|(own, theirs)| {
+                    own.at_ms > heard.mended_ms && own.contradicts(theirs)
+                })
             })
             .map(|(store, _)| *store)
     }
@@ -373,11 +386,12 @@ impl Reports {
             .unwrap_or(0)
     }
 
-    /// What a replica said of a namespace was answered with a copy or a repair: only its next report may ask for another.
-    pub fn acted_on(&mut self, namespace: NamespaceId, store: StoreId) {
+    /// What a replica said of a namespace was answered with a copy or a repair: only its next report may ask for another, and only a
+    /// checkpoint later than `now_ms` (Unix).
+    pub fn acted_on(&mut self, namespace: NamespaceId, store: StoreId, now_ms: u64) {
         let of = self.0.get_mut(&namespace);
         if let Some(heard) = of.and_then(|of| of.heard.get_mut(&store)) {
-            heard.acted_on = true;
+            (heard.acted_on, heard.mended_ms) = (true, now_ms);
         }
     }
 }
@@ -591,7 +605,7 @@ mod tests {
         };
         reports.heard(NAMESPACE, store(2), differs.clone(), 0, now);
         assert_eq!(reports.differing(NAMESPACE, &own), Some(store(2)));
-        reports.acted_on(NAMESPACE, store(2));
+        reports.acted_on(NAMESPACE, store(2), 0);
         assert_eq!(reports.differing(NAMESPACE, &own), None);
         let lag = reports.lag(NAMESPACE, store(2), &own.vector, &Skipped::default());
         assert_eq!(lag.unwrap().writes, 0);
@@ -636,6 +650,34 @@ mod tests {
         // Who has not seen what this replica dropped a tombstone at may bring back what it deleted.
         let beyond = vector(&[(4, 1)]);
         assert_eq!(reports.copy_from(NAMESPACE, &own, &beyond, now), None);
+    }
+
+    #[test]
+    fn replicas_that_are_never_at_one_place_are_compared_at_each_checkpoint_once() {
+        let (mut reports, now) = (Reports::default(), Instant::now());
+        let at = |at_ms, last, digest| Report {
+            checkpoint: Some(Checkpoint {
+                at_ms,
+                vector: vector(&[(1, last)]),
+                digest: Digest(digest),
+                ..Checkpoint::default()
+            }),
+            ..report(&[(1, 9)])
+        };
+        let own = Report {
+            vector: vector(&[(1, 8)]),
+            ..at(2000, 5, 7)
+        };
+        let differs = |reports: &mut Reports, theirs| {
+            reports.heard(NAMESPACE, store(2), theirs, 0, now);
+            reports.differing(NAMESPACE, &own).is_some()
+        };
+        for harmless in [at(2000, 5, 7), at(2000, 4, 6), at(4000, 5, 6)] {
+            assert!(!differs(&mut reports, harmless));
+        }
+        assert!(differs(&mut reports, at(2000, 5, 6)));
+        reports.acted_on(NAMESPACE, store(2), 2500);
+        assert!(!differs(&mut reports, at(2000, 5, 6)));
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! replica's own: two replicas differ in it while writes are under way.
 
 use super::layout;
+use crate::checkpoint::Checkpoint;
 use crate::region::request_ids::IdTable;
 use bytes::Bytes;
 use prost::Message;
@@ -63,6 +64,8 @@ pub struct EventualState {
     /// Requests that were made up to this time (Unix) may have been answered in an eventual time where this replica does not
     /// know: its data came from another one, and answers do not come along. 0: none.
     pub unanswered_through_ms: u64,
+    /// The last one that was taken. Not stored.
+    pub checkpoint: Option<Checkpoint>,
 }
 
 impl EventualState {
@@ -166,6 +169,7 @@ impl EventualState {
             log_bytes: row.log_bytes,
             last_stamp: Stamp(row.last_stamp),
             unanswered_through_ms: row.unanswered_through_ms,
+            checkpoint: None,
         })
     }
 
@@ -284,6 +288,7 @@ mod tests {
             log_bytes: 500,
             last_stamp: Stamp(12_345),
             unanswered_through_ms: 11,
+            checkpoint: None,
         };
         let (engine, mut batch) = (MemoryEngine::new(), WriteBatch::new());
         state.write_row(RegionId(2), NamespaceId(3), &mut batch);

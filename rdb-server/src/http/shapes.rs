@@ -3,11 +3,13 @@
 //! Owns names and forms. Fields have the names of the proto files and of `flaredb -o json`; numbers of 64 bits are
 //! strings, since many readers of JSON keep 53 bits of a number. Knows nothing of requests.
 
+mod replication;
+
 use super::bytes::text_or_base64;
 use rdb_proto::{admin, convert, kv, raft};
+pub(super) use replication::{RegionReplication, Replication};
 use serde::de::value::MapAccessDeserializer;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
 use utoipa::ToSchema;
@@ -514,98 +516,6 @@ impl From<raft::Plan> for Plan {
             clock_skew_us: it.clock_skew_us.into(),
             stops_working: it.stops_working,
             starts_working: it.starts_working,
-        }
-    }
-}
-
-/// Who holds what of a namespace.
-#[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Replication {
-    pub(super) regions: Vec<RegionReplication>,
-}
-
-/// One region of it.
-#[derive(Debug, Serialize, ToSchema)]
-pub(super) struct RegionReplication {
-    region_id: Digits,
-    /// 0: none is known.
-    leader: u32,
-    quorum: bool,
-    mode: &'static str,
-    replicas: Vec<Replica>,
-}
-
-/// One replica of it.
-#[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Replica {
-    store_id: u32,
-    reachable: bool,
-    /// Age; -1: never, since the stores that answer were started.
-    last_contact_ms: Digits,
-    lag_writes: Digits,
-    lag_ms: Digits,
-    /// From an origin to the last of its writes that is here.
-    vector: BTreeMap<u32, Digits>,
-    applied_index: Digits,
-    /// Hexadecimal.
-    digest: String,
-    epoch: Digits,
-    keys: Digits,
-    expired_through_ms: Digits,
-    partial: bool,
-    conflicts: Digits,
-    conflicts_dropped: Digits,
-    held: Vec<Held>,
-}
-
-/// An origin whose writes wait: they are stamped further ahead than any clock may be.
-#[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Held {
-    origin: u32,
-    held_ms: Digits,
-    ahead_ms: Digits,
-}
-
-impl From<raft::RegionStatus> for RegionReplication {
-    fn from(it: raft::RegionStatus) -> RegionReplication {
-        RegionReplication {
-            region_id: it.region_id.into(),
-            leader: it.leader,
-            quorum: it.quorum,
-            mode: mode_name(it.mode),
-            replicas: it.replicas.into_iter().map(Replica::from).collect(),
-        }
-    }
-}
-
-impl From<raft::ReplicaStatus> for Replica {
-    fn from(it: raft::ReplicaStatus) -> Replica {
-        let vector = it.vector.into_iter();
-        let held = it.held.into_iter();
-        Replica {
-            store_id: it.store_id,
-            reachable: it.reachable,
-            last_contact_ms: it.last_contact_ms.into(),
-            lag_writes: it.lag_writes.into(),
-            lag_ms: it.lag_ms.into(),
-            vector: vector
-                .map(|(origin, sequence)| (origin, sequence.into()))
-                .collect(),
-            applied_index: it.applied_index.into(),
-            digest: it.digest.iter().map(|byte| format!("{byte:02x}")).collect(),
-            epoch: it.epoch.into(),
-            keys: it.keys.into(),
-            expired_through_ms: it.expired_through_ms.into(),
-            partial: it.partial,
-            conflicts: it.conflicts.into(),
-            conflicts_dropped: it.conflicts_dropped.into(),
-            held: held
-                .map(|held| Held {
-                    origin: held.origin,
-                    held_ms: held.held_ms.into(),
-                    ahead_ms: held.ahead_ms.into(),
-                })
-                .collect(),
         }
     }
 }

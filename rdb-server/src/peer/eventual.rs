@@ -24,6 +24,7 @@ mod writer;
 use super::damage::Damage;
 use super::load::Load;
 use super::quorum::QuorumWatch;
+use crate::checkpoint::Checkpoint;
 use crate::clock::StoreClock;
 use crate::config::LiveConfig;
 use crate::error::{Ending, Error, Outcome};
@@ -349,6 +350,7 @@ impl Eventual {
                     partial: !state.partial.is_empty(),
                     held: held_streams(&held, namespace, now),
                     sealing: !served.open,
+                    checkpoint: state.checkpoint.as_ref().map(Checkpoint::to_wire),
                     ..Default::default()
                 })
             })
@@ -595,6 +597,7 @@ impl Shared {
             partial: !state.partial.is_empty(),
             truncated: state.truncated.clone(),
             skipped: state.skipped.clone(),
+            checkpoint: state.checkpoint.clone(),
         }
     }
 
@@ -614,6 +617,7 @@ impl Shared {
                     partial: report.partial,
                     truncated: vector_to_wire(&report.truncated),
                     skipped: skipped_to_wire(&report.skipped),
+                    checkpoint: report.checkpoint.as_ref().map(Checkpoint::to_wire),
                 })
             })
             .collect();
@@ -675,6 +679,7 @@ fn report_from_wire(wire: &raft::EventualReport) -> Option<(NamespaceId, Report)
         partial: wire.partial,
         truncated: vector(&wire.truncated)?,
         skipped: skipped(&wire.skipped)?,
+        checkpoint: wire.checkpoint.as_ref().and_then(Checkpoint::from_wire),
     };
     Some((NamespaceId(wire.namespace_id), report))
 }

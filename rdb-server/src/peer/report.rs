@@ -3,6 +3,7 @@
 //! Owns the reports. Changes nothing, and asks nobody.
 
 use super::Peer;
+use crate::checkpoint::Checkpoint;
 use openraft::async_runtime::WatchReceiver;
 use rdb_proto::{convert, raft};
 use rdb_types::{Mode, NamespaceId, StoreId};
@@ -52,6 +53,10 @@ impl Peer {
                     digest: state.digest.to_bytes().to_vec().into(),
                     keys: state.keys,
                     bytes: state.bytes,
+                    checkpoint: summary
+                        .checkpoints
+                        .get(&(*id, state.epoch))
+                        .map(Checkpoint::to_wire),
                     ..Default::default()
                 })
                 .collect()

@@ -149,6 +149,7 @@ impl<'s> Region<'s> {
             conflicts: namespace.conflicts,
             conflicts_dropped: namespace.conflicts_dropped,
             held: namespace.held,
+            checkpoint: namespace.checkpoint,
         }
     }
 }

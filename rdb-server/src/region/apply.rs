@@ -157,6 +157,7 @@ impl<'a> Applier<'a> {
 
     /// Applies one command. `Err` is the disk's or a defect of ours, never the caller's.
     pub fn command(&mut self, command: &raft::Command) -> Result<CommandOutcome, StorageError> {
+        let before = self.state.last_stamp;
         let answer = match &command.kind {
             Some(command::Kind::Writes(writes)) => Answer::Writes(self.writes(writes)?),
             Some(command::Kind::Tick(tick)) => self.tick(Stamp(tick.stamp))?,
@@ -200,6 +201,7 @@ impl<'a> Applier<'a> {
             Some(command::Kind::RemoveSetAside(remove)) => self.remove_set_aside(remove)?,
             None => return Err(newer("command")),
         };
+        self.state.take_checkpoints(before);
         Ok(CommandOutcome {
             outcome: Some(answer),
         })

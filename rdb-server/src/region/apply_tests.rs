@@ -524,6 +524,7 @@ proptest! {
         }
         prop_assert_eq!(answers, batched);
         prop_assert_eq!(&one.state.namespaces, &many.state.namespaces);
+        prop_assert_eq!(&one.state.checkpoints, &many.state.checkpoints);
         prop_assert_eq!(one.recount(), many.recount());
         prop_assert_eq!(one.expiry_rows(), many.expiry_rows());
     }

@@ -137,6 +137,7 @@ impl SummaryCell {
                 }
             }
             summary.meta.clone_from(&state.meta);
+            summary.checkpoints.clone_from(&state.checkpoints);
         }
         // Last, so that a watch which began before this is told.
         let gone = touched.iter();

@@ -7,6 +7,7 @@ use super::layout;
 use super::meta::MetaState;
 use super::request_ids::IdTable;
 use super::switching::Members;
+use crate::checkpoint::{Checkpoint, due_ms};
 use crate::raft::wire;
 use crate::raft::{LogId, StoredMembership};
 use bytes::Bytes;
@@ -264,7 +265,12 @@ pub struct RegionState {
     pub unswept: BTreeSet<NamespaceId>,
     /// In the meta region, what its rows say.
     pub meta: Option<Arc<MetaState>>,
+    /// The last ones that were taken. Not stored.
+    pub checkpoints: StrongCheckpoints,
 }
+
+/// Checkpoints of a region's strong namespaces, by the epochs in which they were taken.
+pub type StrongCheckpoints = Arc<BTreeMap<(NamespaceId, Epoch), Checkpoint>>;
 
 /// The largest stamp that was applied to a region as of a view: what it calls the present.
 ///
@@ -297,7 +303,32 @@ impl RegionState {
             dropped: BTreeMap::new(),
             unswept: BTreeSet::new(),
             meta: is_meta.then(Arc::default),
+            checkpoints: Arc::default(),
         }
+    }
+
+    /// Takes checkpoints if the last entry has brought the region's time, which was `before`, to when they are due: at the same
+    /// entry on every replica.
+    pub fn take_checkpoints(&mut self, before: Stamp) {
+        let at_ms = due_ms(self.last_stamp.unix_ms());
+        if at_ms <= before.unix_ms() {
+            return;
+        }
+        let strong = self
+            .namespaces
+            .iter()
+            .filter(|(_, state)| state.mode == Mode::Strong);
+        let taken = strong.map(|(namespace, state)| {
+            let checkpoint = Checkpoint {
+                at_ms,
+                vector: VersionVector::new(),
+                applied_index: self.applied.map_or(0, |id| id.index),
+                digest: state.digest,
+                keys: state.keys,
+            };
+            ((*namespace, state.epoch), checkpoint)
+        });
+        self.checkpoints = Arc::new(taken.collect());
     }
 
     /// The region's id.
@@ -423,6 +454,7 @@ impl RegionState {
             ids: self.ids,
             unswept: !self.unswept.is_empty(),
             meta: self.meta.clone(),
+            checkpoints: self.checkpoints.clone(),
             installs: 0,
             replacing: BTreeSet::new(),
             fresh_copy: None,
@@ -464,6 +496,8 @@ pub struct Summary {
     pub unswept: bool,
     /// In the meta region, what its rows say.
     pub meta: Option<Arc<MetaState>>,
+    /// The last ones that were taken.
+    pub checkpoints: StrongCheckpoints,
     /// Grows when a snapshot begins to replace the data, and again when it has: odd in between. Rows that
     /// were read are to be believed only if this was even before and is the same after.
     pub installs: u64,

@@ -374,3 +374,31 @@ async fn a_strong_namespace_says_how_far_its_replicas_are() {
         assert_eq!(replica.digest.len(), 16);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replicas_show_equal_checkpoints_while_all_of_them_take_writes() {
+    for mode in ["cart=eventual", "cart=strong"] {
+        let cluster = Cluster::start(3, &["--namespace-mode", mode]).await;
+        let mut writers = tokio::task::JoinSet::new();
+        for store in 0..3 {
+            let cart = Plain::on(&cluster, store).await.namespace("cart");
+            writers.spawn(async move {
+                for number in (0..20).cycle() {
+                    // One that is refused changes nothing in what is looked for.
+                    let _ = cart.put(&format!("k{number}"), "v").await;
+                }
+            });
+        }
+        eventually(CONVERGED, mode, async || {
+            let replicas = replication(&cluster, 0).await?.replicas;
+            let first = replicas[0].checkpoint.clone().unwrap_or_default();
+            let is_met = replicas
+                .iter()
+                .all(|it| it.checkpoint.as_ref() == Some(&first) && it.digest != first.digest);
+            (is_met && first.keys == 20)
+                .then_some(())
+                .ok_or(format!("{replicas:?}"))
+        })
+        .await;
+    }
+}

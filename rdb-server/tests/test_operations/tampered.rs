@@ -76,12 +76,7 @@ async fn a_disk_that_is_wrong_is_counted_and_mended_or_held() {
         Plain::on(&cluster, WRONG).await,
     );
     cart.put("kept", "v").await.unwrap();
-    eventually(PATIENT, "all have it", async || {
-        let found = there.namespace("cart").get("kept").await;
-        let found = found.map_err(|status| status.to_string())?.found;
-        found.then_some(()).ok_or_else(|| "not yet".to_owned())
-    })
-    .await;
+    has_kept(&there.namespace("cart")).await;
     cluster.mesh().isolate(WRONG);
     there.namespace("logs").put("late", "v").await.unwrap();
     cluster.kill(WRONG);
@@ -102,10 +97,53 @@ async fn a_disk_that_is_wrong_is_counted_and_mended_or_held() {
     moves(&cluster, &[0, 1], "flaredb_held_streams", &held).await;
     let name = "flaredb_replica_repairs_total";
     moves(&cluster, &[0, 1, 2], name, &[("namespace", "cart")]).await;
-    eventually(PATIENT, "the record is back", async || {
-        let found = there.namespace("cart").get("kept").await;
-        let found = text(&found.map_err(|status| status.to_string())?);
-        found.map(drop).ok_or_else(|| "not yet".to_owned())
+    has_kept(&there.namespace("cart")).await;
+}
+
+/// Regression: replicas were compared only when their vectors happened to be equal, which under load is never.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_disk_that_is_wrong_is_mended_while_all_stores_take_writes() {
+    let mut cluster = Cluster::start(3, &["--namespace-mode", "cart=eventual"]).await;
+    let mut carts = Vec::new();
+    for store in 0..3 {
+        carts.push(Plain::on(&cluster, store).await.namespace("cart"));
+    }
+    carts[0].put("kept", "v").await.unwrap();
+    has_kept(&carts[WRONG]).await;
+    let id = cluster
+        .client()
+        .describe_namespace("cart")
+        .await
+        .unwrap()
+        .id;
+    cluster.kill(WRONG);
+    let db = cluster.node(WRONG).data_dir().join("db");
+    lose(
+        &RocksEngine::open(&db, RocksOptions::default()).unwrap(),
+        NamespaceId(id),
+        "kept",
+    );
+    let mut writers = tokio::task::JoinSet::new();
+    for cart in carts.clone() {
+        writers.spawn(async move {
+            for number in (0..50).cycle() {
+                if cart.put(&format!("k{number}"), "v").await.is_err() {
+                    tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+                }
+            }
+        });
+    }
+    cluster.restart(WRONG).await;
+    has_kept(&carts[WRONG]).await;
+}
+
+async fn has_kept(cart: &Plain) {
+    eventually(PATIENT, "the record is there", async || {
+        let found = cart
+            .get("kept")
+            .await
+            .map_err(|status| status.to_string())?;
+        text(&found).map(drop).ok_or_else(|| "not yet".to_owned())
     })
     .await;
 }

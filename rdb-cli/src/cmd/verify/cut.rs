@@ -2,21 +2,15 @@
 //!
 //! Pure. Two digests of an eventual namespace can be compared where vector and expiry are equal: both
 //! come from one state of the replica. A strong one reports its digest and how far it has applied one
-//! after the other, so those are compared only where nothing moved between two looks; or, since a region's log goes on for
-//! other namespaces, where no digest moved while all replicas went beyond what any had applied.
+//! after the other, so those are compared only where nothing moved between two looks. While writes go on neither
+//! happens, and the replicas' checkpoints are compared instead.
 //!
-//! Invariant: `Equal` is said only when every replica was reached and compared.
+//! Invariant: `Equal` is said only when every replica was reached and compared, with all that any had at the first look.
 
 use rdb_proto::raft::{RegionStatus, ReplicaStatus};
 use rdb_proto::{convert, raft};
 use rdb_types::Mode;
 use std::collections::BTreeMap;
-
-/// After so many looks without a change, digests that differ are of one state. Fewer say no more than that two replicas hold
-/// the same: a key that comes and goes brings back the digest from before, so that each look may meet another moment.
-const STEADY_APART: u32 = 10;
-/// After so many, equal ones are.
-const STEADY_EQUAL: u32 = 2;
 
 /// What a comparison came to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,8 +88,8 @@ pub(crate) struct Region {
     came: Came,
     /// Nothing moved since the look before.
     still: bool,
-    /// For so many looks no digest has changed, though the log may have gone on.
-    steady: u32,
+    /// What each replica said when it was first reached in its present epoch.
+    first: Vec<ReplicaStatus>,
 }
 
 /// What a replica has to have in common with another to be compared.
@@ -112,43 +106,49 @@ struct Applied<'r> {
 
 impl Region {
     fn of(status: RegionStatus, before: Option<&Region>) -> Region {
+        let before = before.filter(|before| before.mode == status.mode);
+        let first = status.replicas.iter().map(|now| {
+            let mut known = before.into_iter().flat_map(|before| &before.first);
+            let known = known
+                .find(|it| it.reachable && (it.store_id, it.epoch) == (now.store_id, now.epoch));
+            known.unwrap_or(now).clone()
+        });
         let mut region = Region {
             id: status.region_id,
             mode: status.mode,
+            first: first.collect(),
             replicas: status.replicas,
             came: Came::Apart,
             still: false,
-            steady: 0,
         };
-        let before = before.filter(|before| before.mode == region.mode);
         region.still = before.is_some_and(|before| same(before, &region));
-        region.steady = before
-            .filter(|before| is_steady(before, &region))
-            .map_or(0, |before| before.steady + 1);
         region.came = region.compare();
-        region
+        match region.came {
+            Came::Apart => region.at_checkpoint().unwrap_or(region),
+            Came::Equal | Came::Different => region,
+        }
+    }
+
+    /// As of the replicas' checkpoints, where these tell more than the present.
+    fn at_checkpoint(&self) -> Option<Region> {
+        let then = |replica| at_checkpoint(replica, &self.first, self.is_eventual());
+        let mut region = Region {
+            replicas: self.replicas.iter().map(then).collect::<Option<_>>()?,
+            still: true,
+            ..self.clone()
+        };
+        region.came = region.compare();
+        (region.came != Came::Apart).then_some(region)
     }
 
     fn is_eventual(&self) -> bool {
         convert::mode(self.mode) == Some(Mode::Eventual)
     }
 
-    /// Whether digests tell of one state of a strong namespace, wherever the region's log is.
-    fn is_settled(&self) -> bool {
-        let reached = self.replicas.iter().filter(|replica| replica.reachable);
-        let mut digests: Vec<&[u8]> = reached.map(|replica| &replica.digest[..]).collect();
-        digests.dedup();
-        let looks = match digests.len() {
-            1 => STEADY_EQUAL,
-            _ => STEADY_APART,
-        };
-        !self.is_eventual() && self.steady >= looks
-    }
-
     fn applied<'r>(&self, replica: &'r ReplicaStatus) -> Applied<'r> {
         Applied {
             epoch: replica.epoch,
-            index: match self.is_eventual() || self.is_settled() {
+            index: match self.is_eventual() {
                 true => 0,
                 false => replica.applied_index,
             },
@@ -189,7 +189,7 @@ impl Region {
     }
 
     fn is_of_one_moment(&self) -> bool {
-        self.is_eventual() || self.still || self.is_settled()
+        self.is_eventual() || self.still
     }
 
     /// Whether what a replica says of its digest is of one moment, and of all that it holds.
@@ -252,19 +252,33 @@ fn same(before: &Region, now: &Region) -> bool {
         .eq(now.replicas.iter().map(of))
 }
 
-/// Whether each replica that is reached holds what it held before, and has applied by now what any had then.
-fn is_steady(before: &Region, now: &Region) -> bool {
-    let reached = |region: &Region| -> BTreeMap<u32, (u64, Vec<u8>)> {
-        let replicas = region.replicas.iter().filter(|replica| replica.reachable);
-        let of = |it: &ReplicaStatus| (it.store_id, (it.applied_index, it.digest.to_vec()));
-        replicas.map(of).collect()
+/// A replica as of its checkpoint, if that has all in it that any of `first` had applied.
+fn at_checkpoint(
+    replica: &ReplicaStatus,
+    first: &[ReplicaStatus],
+    is_eventual: bool,
+) -> Option<ReplicaStatus> {
+    if !replica.reachable {
+        return Some(replica.clone());
+    }
+    let checkpoint = replica.checkpoint.as_ref()?;
+    let parts = checkpoint.vector.iter();
+    let then = ReplicaStatus {
+        vector: parts.map(|part| (part.origin, part.sequence)).collect(),
+        applied_index: checkpoint.applied_index,
+        expired_through_ms: checkpoint.at_ms,
+        digest: checkpoint.digest.clone(),
+        keys: checkpoint.keys,
+        ..replica.clone()
     };
-    let (before, now) = (reached(before), reached(now));
-    let furthest = before.values().map(|(applied, _)| *applied).max();
-    before.keys().eq(now.keys())
-        && now.iter().all(|(store, (applied, digest))| {
-            Some(*applied) >= furthest && before[store].1 == *digest
-        })
+    let covers = |first: &ReplicaStatus| match is_eventual {
+        true => first
+            .vector
+            .iter()
+            .all(|(origin, last)| then.vector.get(origin) >= Some(last)),
+        false => then.applied_index >= first.applied_index,
+    };
+    first.iter().all(covers).then_some(then)
 }
 
 #[cfg(test)]
@@ -377,39 +391,39 @@ mod tests {
         assert_eq!(states, [State::Different, State::Different, State::Behind]);
     }
 
-    /// Regression: while other namespaces of the region were written, one that nobody wrote could not be compared.
     #[test]
-    fn a_strong_namespace_is_compared_while_the_log_goes_on_for_others() {
-        let looks = |count: u64, digests: [u8; 2]| {
-            let mut cut: Option<Cut> = None;
-            for at in 0..count {
-                let replicas = [
-                    replica(1, 9 + 10 * at, digests[0]),
-                    replica(2, 5 + 10 * at, digests[1]),
-                ];
+    fn while_writes_go_on_checkpoints_are_compared_that_hold_all_of_the_first_look() {
+        for mode in [Mode::Strong, Mode::Eventual] {
+            let first = came(mode, &[replica(1, 9, 1), replica(2, 5, 2)], false);
+            let later = |checkpoints: [(u64, u8); 2]| {
+                let now = [replica(1, 29, 3), replica(2, 25, 4)].into_iter();
+                let replicas =
+                    now.zip(checkpoints)
+                        .map(|(now, (sequence, digest))| ReplicaStatus {
+                            checkpoint: Some(raft::Checkpoint {
+                                vector: vec![raft::VectorPart {
+                                    origin: 1,
+                                    sequence,
+                                }],
+                                applied_index: sequence,
+                                digest: vec![digest; 16].into(),
+                                ..Default::default()
+                            }),
+                            ..now
+                        });
                 let region = RegionStatus {
                     region_id: 2,
-                    mode: convert::mode_to_wire(Mode::Strong),
-                    replicas: replicas
-                        .map(|it| ReplicaStatus {
-                            vector: Default::default(),
-                            ..it
-                        })
-                        .to_vec(),
+                    mode: convert::mode_to_wire(mode),
+                    replicas: replicas.collect(),
                     ..Default::default()
                 };
-                cut = Some(Cut::of(vec![region], cut.as_ref()));
-            }
-            let cut = cut.expect("a look");
-            (
-                cut.came,
-                cut.regions[0].state_of(&cut.regions[0].replicas[0]),
-            )
-        };
-        assert_eq!(looks(2, [7, 7]), (Came::Apart, State::Behind));
-        assert_eq!(looks(3, [7, 7]), (Came::Equal, State::Equal));
-        assert_eq!(looks(10, [7, 8]), (Came::Apart, State::Behind));
-        assert_eq!(looks(11, [7, 8]), (Came::Different, State::Different));
+                Cut::of(vec![region], Some(&first)).came
+            };
+            assert_eq!(later([(9, 7), (9, 7)]), Came::Equal, "{mode}");
+            assert_eq!(later([(9, 7), (9, 8)]), Came::Different, "{mode}");
+            assert_eq!(later([(9, 7), (10, 8)]), Came::Apart, "{mode}");
+            assert_eq!(later([(8, 7), (8, 7)]), Came::Apart, "{mode}: too old");
+        }
     }
 
     #[test]

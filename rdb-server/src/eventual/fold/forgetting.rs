@@ -34,6 +34,14 @@ impl Fold<'_> {
         namespace: NamespaceId,
         through_ms: u64,
     ) -> Result<bool, StorageError> {
+        let all = self.bury_due(namespace, through_ms)?;
+        if all && self.checkpoints.buried(namespace, through_ms) {
+            self.touched.insert(namespace);
+        }
+        Ok(all)
+    }
+
+    fn bury_due(&mut self, namespace: NamespaceId, through_ms: u64) -> Result<bool, StorageError> {
         let Some(state) = self.states.get(&namespace) else {
             return Ok(true);
         };
@@ -69,6 +77,7 @@ impl Fold<'_> {
         let Some(reached) = due.last().map(|(at_ms, _)| *at_ms) else {
             return Ok(true);
         };
+        self.checkpoints.before(namespace, state, reached);
         for (at_ms, global) in due {
             let current = self.record(&global)?;
             match current {
@@ -90,10 +99,10 @@ impl Fold<'_> {
     /// Takes up to where another replica says that it has buried all, once [`Fold::expire`] has been through up to there: two that
     /// hold the same then say the same, also where a record was overwritten in the one before it expired and in the other after.
     pub fn expired_elsewhere(&mut self, namespace: NamespaceId, through_ms: u64) {
-        let state = self.states.get(&namespace);
-        if state.is_some_and(|state| state.expired_through_ms < through_ms)
-            && let Some(state) = self.change(namespace)
-        {
+        let state = self.states.get_mut(&namespace);
+        if let Some(state) = state.filter(|state| state.expired_through_ms < through_ms) {
+            self.checkpoints.before(namespace, state, through_ms);
+            self.touched.insert(namespace);
             state.expired_through_ms = through_ms;
         }
     }
@@ -103,6 +112,9 @@ impl Fold<'_> {
     fn bury(&mut self, global: &GlobalKey, record: &Record) {
         let (region, namespace) = (self.region, global.namespace());
         let key = global.user_key();
+        if let Some(state) = self.states.get(&namespace) {
+            self.checkpoints.bury(global, state, record);
+        }
         self.batch.delete(
             Family::Expiry,
             rows::expiring(region, record.expires_at_ms, global),

@@ -252,7 +252,8 @@ impl Keeper {
                 }
             }
             // What it said before is answered by now.
-            shared.reports.lock().acted_on(namespace, from);
+            let now_ms = shared.core.clock.hybrid_ms();
+            shared.reports.lock().acted_on(namespace, from, now_ms);
         }));
     }
 }

@@ -14,6 +14,7 @@ mod round;
 
 use super::{Shared, leaving};
 use crate::error::{Error, Outcome};
+use crate::eventual::checkpoints::Checkpoints;
 use crate::eventual::fold::RESERVED_NUMBERS;
 use crate::eventual::state::load_ids;
 use crate::eventual::{EventualState, Fold};
@@ -85,14 +86,23 @@ impl AtSync {
     }
 }
 
+/// What one batch leaves for the next.
+struct Carried {
+    ids: IdTable,
+    checkpoints: Checkpoints,
+}
+
 /// The task. Ends with the region.
 pub(super) async fn run(shared: Arc<Shared>, mut inbox: mpsc::Receiver<Job>) {
-    let mut ids = match load_ids(shared.region, shared.core.engine.as_ref()) {
-        Ok(ids) => ids,
+    let mut carried = match load_ids(shared.region, shared.core.engine.as_ref()) {
+        Ok(ids) => Carried {
+            ids,
+            checkpoints: Checkpoints::default(),
+        },
         Err(error) => return stop_store(&shared, &error.to_string()),
     };
     for namespace in shared.served().into_keys() {
-        if let Err(error) = do_batch(&shared, &mut ids, vec![look(namespace)]).await {
+        if let Err(error) = do_batch(&shared, &mut carried, vec![look(namespace)]).await {
             return stop_store(&shared, &error);
         }
     }
@@ -121,10 +131,10 @@ pub(super) async fn run(shared: Arc<Shared>, mut inbox: mpsc::Receiver<Job>) {
                     *written_to.entry(namespace).or_default() += job.writes();
                 }
             }
-            if let Err(error) = reserve(&shared, &mut ids, written_to).await {
+            if let Err(error) = reserve(&shared, &mut carried, written_to).await {
                 return stop_store(&shared, &error);
             }
-            if let Err(error) = do_batch(&shared, &mut ids, batch).await {
+            if let Err(error) = do_batch(&shared, &mut carried, batch).await {
                 return stop_store(&shared, &error);
             }
         }
@@ -144,7 +154,7 @@ fn refuse_all(inbox: &mut mpsc::Receiver<Job>) {
 /// that, and a very large batch; others find room.
 async fn reserve(
     shared: &Arc<Shared>,
-    ids: &mut IdTable,
+    carried: &mut Carried,
     written_to: BTreeMap<NamespaceId, u64>,
 ) -> Result<(), String> {
     let lacking = written_to
@@ -160,7 +170,7 @@ async fn reserve(
     if jobs.is_empty() {
         return Ok(());
     }
-    do_batch(shared, ids, jobs).await?;
+    do_batch(shared, carried, jobs).await?;
     let committer = &shared.core.committer;
     // What fails here fails the writes, too.
     let _ = committer
@@ -213,7 +223,11 @@ fn stop_store(shared: &Shared, why: &str) {
 }
 
 /// Does everything in `jobs` in one batch. `Err`: this store may not go on.
-async fn do_batch(shared: &Arc<Shared>, ids: &mut IdTable, jobs: Vec<Job>) -> Result<(), String> {
+async fn do_batch(
+    shared: &Arc<Shared>,
+    carried: &mut Carried,
+    jobs: Vec<Job>,
+) -> Result<(), String> {
     // No namespace goes to the region's log, or comes from it, before this can be read.
     let _owner = shared.core.cell.own().await;
     let count: u64 = jobs.iter().map(Job::writes).sum();
@@ -224,7 +238,8 @@ async fn do_batch(shared: &Arc<Shared>, ids: &mut IdTable, jobs: Vec<Job>) -> Re
     let is_write = |job: &Job| matches!(job, Job::Writes { .. });
     let (writes, others): (Vec<_>, Vec<_>) = jobs.into_iter().partition(is_write);
     let engine = shared.core.engine.clone();
-    let mut fold = Fold::new(shared.core.me, shared.region, engine.as_ref(), *ids);
+    let mut fold = Fold::new(shared.core.me, shared.region, engine.as_ref(), carried.ids);
+    fold.resume(std::mem::take(&mut carried.checkpoints));
     fold.knowing(shared.core.cell.with(|summary| summary.ids));
     fold.expect(records, bytes);
     let mut round = Round {
@@ -273,6 +288,7 @@ async fn do_batch(shared: &Arc<Shared>, ids: &mut IdTable, jobs: Vec<Job>) -> Re
     let converged = round.converged;
     let folded = fold.finish();
     if folded.batch.is_empty() && !answers.iter().any(|it| it.needs_earlier_sync(shared)) {
+        carried.checkpoints = folded.checkpoints;
         for answer in answers {
             answer.send(shared);
         }
@@ -328,7 +344,7 @@ async fn do_batch(shared: &Arc<Shared>, ids: &mut IdTable, jobs: Vec<Job>) -> Re
         }
         Err(_) => return Err("the committer has gone".to_owned()),
     }
-    *ids = folded.ids;
+    (carried.ids, carried.checkpoints) = (folded.ids, folded.checkpoints);
     let counters = &shared.core.counters;
     for (namespace, state) in &states {
         // What the bounds pushed out was found all the same.
