@@ -114,6 +114,7 @@ impl Scan {
         self.asked.clone_from(&read);
         let request = self.rest.request(&self.options, read);
         let call = Call::read("scan", &self.rest.namespace, Some(timeout));
+        let (client, namespace, asked) = (&self.client, &self.rest.namespace, &self.asked);
         let begun = self
             .client
             .run(call, |node, deadline, _| {
@@ -136,7 +137,9 @@ impl Scan {
                     while first.as_ref().is_some_and(|page| page.entries.is_empty())
                         && let Some(next) = page(&node, &mut stream, deadline).await?
                     {
-                        first = Some(next);
+                        // What it met deleted was seen all the same.
+                        let passed = first.replace(next).and_then(|page| page.receipt);
+                        client.note_read(namespace, passed.as_ref(), asked);
                     }
                     Ok(((node, stream), first))
                 }

@@ -386,3 +386,30 @@ fn what_was_overwritten_here_is_no_conflict_when_a_copy_brings_it_again() {
     });
     assert_eq!(replica.state().conflicts, 0);
 }
+
+#[test]
+fn a_conflict_of_a_donor_is_taken_over_unless_it_is_judged_here() {
+    let vector = |of_donor| VersionVector::from_iter([(store(3), 1), (store(1), of_donor)]);
+    for (story, had, brought, own_writes, listed) in [
+        ("it is news", 0, 1, 1, 1),
+        ("both writes were here", 1, 1, 1, 0),
+        ("the winner is still to come", 0, 0, 1, 0),
+        ("it was overwritten here in sequence", 0, 1, 2, 0),
+    ] {
+        let replica = Replica::new(3);
+        for nth in 0..own_writes {
+            replica.batch(|fold| accept(fold, &put("k", 0), stamp(20 * nth, 3)));
+        }
+        let [loser, winner] = [stamp(0, 3), stamp(10, 1)].map(|stamp| Record {
+            stamp,
+            origin_sequence: 1,
+            ..Record::default()
+        });
+        let rows = [conflicts::row(&"k".into(), &loser, &winner, "")];
+        replica.batch(|fold| {
+            fold.adopt_conflicts(NAMESPACE, &rows, &vector(had), &vector(brought))
+                .unwrap()
+        });
+        assert_eq!(replica.state().conflicts, listed, "{story}");
+    }
+}

@@ -61,8 +61,6 @@ struct Heard {
     report: Report,
     /// What it says was answered with a copy or a repair, which the next report tells of.
     acted_on: bool,
-    /// Checkpoints up to this time (Unix) may be from before that copy or repair.
-    mended_ms: u64,
     applied_index: u64,
     at: Instant,
     /// An older vector, and when it was reported.
@@ -88,6 +86,8 @@ struct Round {
 struct Of {
     heard: BTreeMap<StoreId, Heard>,
     round: Option<Round>,
+    /// Checkpoints up to this time (Unix) may be from before the last copy or repair.
+    mended_ms: u64,
     /// The first write of an origin that a replica lacks, by its number, when that was accepted (Unix time), and since when it
     /// was seen to be lacking.
     lacking: BTreeMap<(StoreId, StoreId), (u64, u64, Instant)>,
@@ -121,7 +121,6 @@ impl Reports {
                 chasing: old.chasing.or(Some(chasing)),
                 fresh_as_of: old.fresh_as_of,
                 acknowledged: old.acknowledged.filter(|(_, at)| *at > asked),
-                mended_ms: old.mended_ms,
                 acted_on: false,
                 report,
                 applied_index,
@@ -132,7 +131,6 @@ impl Reports {
                 chasing: Some(chasing),
                 fresh_as_of: None,
                 acknowledged: None,
-                mended_ms: 0,
                 acted_on: false,
                 report,
                 applied_index,
@@ -353,8 +351,8 @@ impl Reports {
         if own.partial {
             return None;
         }
-        let heard = &self.0.get(&namespace)?.heard;
-        heard
+        let of = self.0.get(&namespace)?;
+        of.heard
             .iter()
             .find(|(_, heard)| {
                 let report = &heard.report;
@@ -368,7 +366,7 @@ impl Reports {
                 }
                 let both = own.checkpoint.as_ref().zip(report.checkpoint.as_ref());
                 both.is_some_and(|(own, theirs)| {
-                    own.at_ms > heard.mended_ms && own.contradicts(theirs)
+                    own.at_ms > of.mended_ms && own.contradicts(theirs)
                 })
             })
             .map(|(store, _)| *store)
@@ -389,9 +387,10 @@ impl Reports {
     /// What a replica said of a namespace was answered with a copy or a repair: only its next report may ask for another, and only a
     /// checkpoint later than `now_ms` (Unix).
     pub fn acted_on(&mut self, namespace: NamespaceId, store: StoreId, now_ms: u64) {
-        let of = self.0.get_mut(&namespace);
-        if let Some(heard) = of.and_then(|of| of.heard.get_mut(&store)) {
-            (heard.acted_on, heard.mended_ms) = (true, now_ms);
+        if let Some(of) = self.0.get_mut(&namespace)
+            && let Some(heard) = of.heard.get_mut(&store)
+        {
+            (heard.acted_on, of.mended_ms) = (true, now_ms);
         }
     }
 }

@@ -40,9 +40,10 @@ pub(crate) async fn assert_replicas_agree(cluster: &Cluster, region: u64) {
                 report
                     .namespaces
                     .sort_by_key(|namespace| namespace.namespace_id);
-                // What a leader knows of the others is no part of its copy.
+                // What a leader knows of the others is no part of its copy, nor is what a restart forgets.
                 for namespace in &mut report.namespaces {
                     namespace.lags.clear();
+                    namespace.checkpoint = None;
                 }
                 let plain = Plain::on(cluster, store).await;
                 let scan = plain

@@ -80,17 +80,24 @@ fn replicas(answer: &ClusterStatusResponse, namespace: u32) -> Vec<Replica> {
             replica.conflicts += report.conflicts;
             replica.conflicts_dropped += report.conflicts_dropped;
             replica.held.extend(report.held.iter().cloned());
-            replica.differs |= reports.values().any(|other| {
-                vectors.get(&replica.store) == Some(&vector(&other.vector).unwrap_or_default())
-                    && other.expired_through_ms == report.expired_through_ms
-                    && !other.partial
-                    && !report.partial
-                    && other.epoch == report.epoch
-                    && other.digest != report.digest
-            });
+            replica.differs |= reports.values().any(|other| differ(report, other));
         }
     }
     replicas.into_values().collect()
+}
+
+/// Whether two replicas made other data of the same writes: now, or else at their checkpoints.
+fn differ(one: &NamespaceReport, other: &NamespaceReport) -> bool {
+    if one.partial || other.partial || one.epoch != other.epoch {
+        return false;
+    }
+    if (&one.vector, one.expired_through_ms) == (&other.vector, other.expired_through_ms) {
+        return one.digest != other.digest;
+    }
+    let both = one.checkpoint.as_ref().zip(other.checkpoint.as_ref());
+    both.is_some_and(|(one, other)| {
+        (one.at_ms, &one.vector) == (other.at_ms, &other.vector) && one.digest != other.digest
+    })
 }
 
 /// The namespace's objective for lag; 0: none.
@@ -191,6 +198,20 @@ mod tests {
             seen(vec![Some(report(9, 7, &[])), None]),
             [(Some(0), 0, false), (None, 0, false)]
         );
+    }
+
+    #[test]
+    fn different_data_at_a_checkpoint_is_told() {
+        let at = |last, digest| NamespaceReport {
+            checkpoint: Some(rdb_proto::raft::Checkpoint {
+                digest: vec![digest; 16].into(),
+                ..Default::default()
+            }),
+            ..report(last, 7, &[])
+        };
+        assert!(differ(&at(8, 1), &at(9, 2)));
+        assert!(!differ(&at(8, 1), &at(9, 1)));
+        assert!(!differ(&at(9, 1), &at(9, 2)), "it was mended since");
     }
 
     #[test]

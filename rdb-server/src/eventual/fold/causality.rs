@@ -12,7 +12,7 @@ use prost::Message;
 use rdb_proto::convert::vector;
 use rdb_proto::raft::{ConflictRow, OriginEntry};
 use rdb_storage::{Family, StorageError};
-use rdb_types::{Dot, NamespaceId, Record, Stamp, VersionVector};
+use rdb_types::{Dot, GlobalKey, NamespaceId, Record, Stamp, VersionVector};
 
 impl Fold<'_> {
     /// Whether the writer of `incoming` had seen `current`, which is older.
@@ -43,19 +43,14 @@ impl Fold<'_> {
         incoming: &Record,
         source: &Source<'_>,
     ) -> bool {
-        matches!(source, Source::Copy { .. }) && self.has(namespace, conflicts::dot(incoming))
+        let here = self.states.get(&namespace).zip(conflicts::dot(incoming));
+        matches!(source, Source::Copy { .. })
+            && here.is_some_and(|(state, dot)| state.vector.has(dot))
     }
 
-    fn has(&self, namespace: NamespaceId, write: Option<Dot>) -> bool {
-        let state = self.states.get(&namespace);
-        state
-            .zip(write)
-            .is_some_and(|(state, dot)| state.vector.has(dot))
-    }
-
-    /// Takes over conflicts that the donor of a copy has found: its records do not tell what lost to them. Before
-    /// [`Fold::copied`]. Those stay out that this replica has judged itself, and may have restored or pushed out since, and
-    /// those beyond `brought`, which it will judge.
+    /// Takes over conflicts that the donor of a copy has found: its records do not tell what lost to them. Those stay out that
+    /// this replica `had` both writes of before, and may have restored or pushed out since; and those beyond `brought`, which it
+    /// will judge itself.
     ///
     /// # Errors
     /// Reading failed.
@@ -63,15 +58,28 @@ impl Fold<'_> {
         &mut self,
         namespace: NamespaceId,
         rows: &[ConflictRow],
+        had: &VersionVector,
         brought: &VersionVector,
     ) -> Result<(), StorageError> {
         // What was set aside comes by the region's log.
         for row in rows.iter().filter(|row| !row.set_aside) {
-            let writes = [conflicts::loser(row), conflicts::victor(row)];
-            let is_judged = writes.iter().all(|write| self.has(namespace, *write));
-            if !is_judged && writes.iter().flatten().all(|write| brought.has(*write)) {
-                self.list(namespace, row.clone())?;
+            let Some((loser, victor)) = conflicts::loser(row).zip(conflicts::victor(row)) else {
+                continue;
+            };
+            let has_both = |vector: &VersionVector| vector.has(loser) && vector.has(victor);
+            if has_both(had) || !has_both(brought) {
+                continue;
             }
+            // The donor takes it off its list when it hears of what stands here ([`Fold::supersede`]).
+            let standing = self.record(&GlobalKey::new(namespace, &row.key))?;
+            if let Some(standing) = standing.as_ref().and_then(conflicts::dot)
+                && !brought.has(standing)
+                && self.dot_saw(namespace, standing, loser)? == Some(true)
+                && self.dot_saw(namespace, standing, victor)? == Some(false)
+            {
+                continue;
+            }
+            self.list(namespace, row.clone())?;
         }
         Ok(())
     }

@@ -18,12 +18,12 @@ mod asking;
 use super::Shared;
 use super::writer::{Job, Piece};
 use crate::error::Error;
-use crate::eventual::EventualState;
+use crate::eventual::{EventualState, conflicts};
 use crate::peer::load::Load;
 use crate::region::layout::data_range;
 use crate::room::Level;
 use crate::tasks;
-use crate::transport::Lane;
+use crate::transport::{Lane, TransportError};
 use bytes::Bytes;
 use rdb_proto::convert::{vector, vector_to_wire};
 use rdb_proto::raft::{
@@ -31,7 +31,7 @@ use rdb_proto::raft::{
     peer_response,
 };
 use rdb_storage::{Durability, Family, KeyRange, StorageError, View, WriteBatch};
-use rdb_types::{Digest, Epoch, GlobalKey, NamespaceId, Reason, StoreId, VersionVector};
+use rdb_types::{Digest, Epoch, GlobalKey, NamespaceId, Reason, Record, StoreId, VersionVector};
 use std::sync::Arc;
 
 /// Records in one range that is compared, at most.
@@ -42,6 +42,15 @@ const RANGE_BYTES: usize = 1 << 20;
 const RANGES: usize = 64;
 /// Bytes of records in one answer, at most one record more.
 const REPLY_BYTES: usize = 1 << 20;
+
+/// Why another replica's records are wanted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Need {
+    /// Writes are missing that are in no log. `of_partial`: the donor said that it is taking a copy itself.
+    Copy { of_partial: bool },
+    /// The same writes made other data. What is not here yet stays out: it comes by the logs, with all that its entry says.
+    Repair,
+}
 
 /// What taking a copy came to.
 #[derive(Clone, Copy, Debug, Default)]
@@ -214,13 +223,13 @@ fn ranges(
     Ok((found, None))
 }
 
-/// Takes over from another replica what differs there. When it returns, everything is merged that the
-/// other had when it began. `is_partial`: it said that it is taking a copy itself.
+/// Takes over from another replica what differs there. When a copy returns, everything is merged that the
+/// other had when it began.
 pub(super) async fn take(
     shared: &Arc<Shared>,
     namespace: NamespaceId,
     from: StoreId,
-    is_partial: bool,
+    need: Need,
 ) -> Result<Copied, Error> {
     let Some(served) = shared.serves(namespace) else {
         return Ok(Copied::default());
@@ -232,6 +241,7 @@ pub(super) async fn take(
         namespace,
         epoch: served.epoch,
     };
+    let had = shared.state(namespace).vector.clone();
     let mut came = Copied::default();
     let mut start: Option<Bytes> = None;
     let mut whole: Option<VersionVector> = None;
@@ -256,20 +266,27 @@ pub(super) async fn take(
         let read = |parts| {
             vector(parts).ok_or_else(|| Error::invalid("vector", "it names a store that cannot be"))
         };
-        let (of, beyond) = (read(&reply.vector)?, read(&reply.beyond)?);
+        let (mut of, mut beyond) = (read(&reply.vector)?, read(&reply.beyond)?);
         // It is done by now, or an earlier build that does not say what is beyond: its next report tells.
-        if is_partial && whole.is_none() && beyond.is_empty() {
+        if need == (Need::Copy { of_partial: true }) && whole.is_none() && beyond.is_empty() {
             return Err(Error::new(Reason::NotReady, "its own copy has just ended"));
         }
         if shared.serves(namespace) != Some(served) || reply.epoch != served.epoch.0 {
             return Err(Error::new(Reason::StaleEpoch, "the namespace was switched"));
         }
         let whole = whole.get_or_insert_with(|| of.clone());
-        came.records += reply.records.len() as u64;
+        let mut records = reply.records;
+        if need == Need::Repair {
+            (of, beyond) = (
+                of.meet(&shared.state(namespace).vector),
+                VersionVector::new(),
+            );
+            records.retain(|stored| !is_beyond(stored, &of));
+        }
+        came.records += records.len() as u64;
         start = if reply.more { Some(reply.resume) } else { next };
         let mut brought = of.clone();
         brought.join(&beyond);
-        let records = reply.records;
         taking
             .merge(Piece::Records {
                 records,
@@ -278,11 +295,19 @@ pub(super) async fn take(
             })
             .await?;
         if start.is_none() {
-            taking.conflicts(&brought).await?;
-            taking.merge(Piece::Whole(whole.clone())).await?;
+            if need != Need::Repair {
+                taking.conflicts(&had, &brought).await?;
+                taking.merge(Piece::Whole(whole.clone())).await?;
+            }
             return Ok(came);
         }
     }
+}
+
+/// Whether a record is of a write that a vector lacks. One that cannot be read is refused where it is merged.
+fn is_beyond(stored: &StoredRecord, vector: &VersionVector) -> bool {
+    let record = Record::decode(stored.record.clone());
+    record.is_ok_and(|record| conflicts::dot(&record).is_some_and(|dot| !vector.has(dot)))
 }
 
 /// The two ends of a copy: the donor, and the writer here.
@@ -299,7 +324,10 @@ impl Taking<'_> {
         let call =
             |request, patience| transport.call(self.from, Lane::Bulk, region, request, patience);
         let answer = asking::ask(request, call).await;
-        answer.map_err(|error| Error::new(Reason::NotReady, error.to_string()))
+        answer.map_err(|error| match error {
+            TransportError::Refused(refusal) => refusal,
+            error => Error::new(Reason::NotReady, error.to_string()),
+        })
     }
 
     async fn merge(&self, piece: Piece) -> Result<(), Error> {
@@ -313,7 +341,7 @@ impl Taking<'_> {
     }
 
     /// Takes over the donor's conflict log. Behind its records: what lost to one of those is in it by now.
-    async fn conflicts(&self, brought: &VersionVector) -> Result<(), Error> {
+    async fn conflicts(&self, had: &VersionVector, brought: &VersionVector) -> Result<(), Error> {
         let mut after = None;
         loop {
             let request = peer_request::Body::ReadConflicts(ReadConflicts {
@@ -322,11 +350,19 @@ impl Taking<'_> {
                 limit: u32::MAX,
                 after,
             });
-            let peer_response::Body::ReadConflicts(page) = self.ask(request).await? else {
-                return Err(something_else());
+            let page = match self.ask(request).await {
+                Ok(peer_response::Body::ReadConflicts(page)) => page,
+                Ok(_) => return Err(something_else()),
+                // It would say so for ever, and the data is all here.
+                Err(error) if error.reason == Reason::Corruption => {
+                    let (namespace, from) = (self.shared.name_of(self.namespace), self.from.get());
+                    tracing::warn!(region = self.shared.region.0, namespace, from, %error, "not all conflicts came with the copy");
+                    return Ok(());
+                }
+                Err(error) => return Err(error),
             };
-            let (rows, brought) = (page.rows, brought.clone());
-            self.merge(Piece::Conflicts { rows, brought }).await?;
+            let (rows, had, brought) = (page.rows, had.clone(), brought.clone());
+            self.merge(Piece::Conflicts { rows, had, brought }).await?;
             after = page.last.filter(|_| page.more);
             if after.is_none() {
                 return Ok(());
@@ -343,7 +379,6 @@ fn something_else() -> Error {
 mod tests {
     use super::*;
     use rdb_storage::{Engine, MemoryEngine};
-    use rdb_types::Record;
 
     const NAMESPACE: NamespaceId = NamespaceId(7);
 

@@ -43,6 +43,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
             () = tokio::time::sleep(TURN) => {}
         }
         shared.forget_dropped();
+        keeper.copying.take_if(|(_, task)| task.is_finished());
         let served = shared.served();
         if served.is_empty() {
             continue;
@@ -60,7 +61,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
 struct Keeper {
     shared: Arc<Shared>,
     links: BTreeMap<StoreId, JoinHandle<()>>,
-    copying: Option<JoinHandle<()>>,
+    copying: Option<(NamespaceId, JoinHandle<()>)>,
     /// Where a turn begins: behind the namespace of the last copy, so that one whose copies fail keeps no other from its own.
     first: NamespaceId,
     /// Namespaces in which something that expired, or was deleted, cannot be read.
@@ -96,6 +97,9 @@ impl Keeper {
             reports.applied(namespace, &shared.state(namespace).vector);
             others.and_then(|others| reports.settled(namespace, &own, applied_index, &others))
         };
+        // Each tombstone that is dropped makes what is on its way from the donor too old.
+        let settled =
+            settled.filter(|_| self.copying.as_ref().is_none_or(|(of, _)| *of != namespace));
         // A clock that is off buries nothing by itself, and follows the others.
         let clock = &shared.core.clock;
         let (own_ms, is_off) = (clock.stamping_ms(), clock.off().is_some());
@@ -188,11 +192,7 @@ impl Keeper {
 
     /// Takes a copy where the logs do not go back far enough, or where data differs that should not.
     fn mend(&mut self, namespace: NamespaceId, served: Served) {
-        if self
-            .copying
-            .as_ref()
-            .is_some_and(|task| !task.is_finished())
-        {
+        if self.copying.is_some() {
             return;
         }
         let shared = self.shared.clone();
@@ -211,8 +211,8 @@ impl Keeper {
             (behind, reports.differing(namespace, &own))
         };
         let (region, name) = (shared.region.0, shared.name_of(namespace));
-        let (from, is_partial) = match (behind, differing) {
-            (Some((from, is_partial)), _) => {
+        let (from, need) = match (behind, differing) {
+            (Some((from, of_partial)), _) => {
                 tracing::info!(
                     region,
                     namespace = name,
@@ -220,7 +220,7 @@ impl Keeper {
                     from = from.get(),
                     "what is missing here is in no log any more: taking a copy"
                 );
-                (from, is_partial)
+                (from, copy::Need::Copy { of_partial })
             }
             (None, Some(from)) => {
                 tracing::error!(
@@ -232,13 +232,13 @@ impl Keeper {
                     "two replicas have seen the same writes and hold different data, which is a defect or a damaged disk: comparing ranges and merging"
                 );
                 shared.core.counters.repaired(namespace);
-                (from, false)
+                (from, copy::Need::Repair)
             }
             (None, None) => return,
         };
         self.first = NamespaceId(namespace.0.wrapping_add(1));
-        self.copying = Some(tasks::spawn(async move {
-            match copy::take(&shared, namespace, from, is_partial).await {
+        let task = tasks::spawn(async move {
+            match copy::take(&shared, namespace, from, need).await {
                 Ok(came) => tracing::info!(
                     region,
                     namespace = name,
@@ -254,6 +254,7 @@ impl Keeper {
             // What it said before is answered by now.
             let now_ms = shared.core.clock.hybrid_ms();
             shared.reports.lock().acted_on(namespace, from, now_ms);
-        }));
+        });
+        self.copying = Some((namespace, task));
     }
 }

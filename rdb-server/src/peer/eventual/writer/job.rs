@@ -84,9 +84,10 @@ pub(in crate::peer::eventual) enum Piece {
         of: VersionVector,
         beyond: VersionVector,
     },
-    /// Conflicts that the other lists, and up to where writes may have been among the records.
+    /// Conflicts that the other lists; what was here before the copy, and up to where writes may have been among the records.
     Conflicts {
         rows: Vec<ConflictRow>,
+        had: VersionVector,
         brought: VersionVector,
     },
     /// The end: all of this is here.

@@ -81,8 +81,8 @@ impl Round<'_, '_> {
                         of,
                         beyond,
                     } => self.copied(*namespace, records, (of, beyond))?,
-                    Piece::Conflicts { rows, brought } => {
-                        Ok(self.fold.adopt_conflicts(*namespace, rows, brought)?)
+                    Piece::Conflicts { rows, had, brought } => {
+                        Ok(self.fold.adopt_conflicts(*namespace, rows, had, brought)?)
                     }
                     Piece::Whole(whole) => self.end_copy(*namespace, whole),
                 };
