@@ -540,7 +540,11 @@ impl<'a> Fold<'a> {
             Winner::Same => {}
             Winner::Incoming => {
                 if let Some(current) = unseen {
-                    self.conflict(namespace, key, current, &incoming, OVERTAKEN)?;
+                    let reason = match source {
+                        Source::Entry { .. } => OVERTAKEN,
+                        Source::Copy { .. } => COPIED,
+                    };
+                    self.conflict(namespace, key, current, &incoming, reason)?;
                 }
                 self.replace(global, current, Some(incoming));
             }
@@ -669,6 +673,7 @@ impl EventualState {
 
 const OVERTAKEN: &str = "a newer write that had not seen it won";
 const LATE: &str = "it arrived after a newer write that had not seen it";
+const COPIED: &str = "a newer write won, in a copy of a replica that lacked this one: whether its writer had seen it is not known";
 const UNKNOWN: &str =
     "it arrived after a newer write whose log entry is gone: whether that had seen it is not known";
 

@@ -10,7 +10,7 @@ use crate::checkpoint::{Checkpoint, due_ms};
 use crate::region::request_ids::IdTable;
 use proptest::prelude::*;
 use prost::Message;
-use rdb_proto::raft::{OriginEntry, WriteOp, write_op};
+use rdb_proto::raft::{ConflictRow, OriginEntry, WriteOp, write_op};
 use rdb_storage::{Engine, Family, KeyRange, MemoryEngine, View};
 use rdb_types::stamp::EPOCH_UNIX_MS;
 use rdb_types::{Epoch, GlobalKey, NamespaceId, Record, RegionId, Stamp, StoreId, VersionVector};
@@ -125,6 +125,11 @@ impl Replica {
         let mut records = self.records();
         records.retain(|_, record| self.state.is_live(record));
         records
+    }
+
+    fn conflicts(&self) -> Vec<ConflictRow> {
+        let rows = listing::listed(&self.engine, REGION, NAMESPACE, None);
+        rows.map(Result::unwrap).collect()
     }
 
     fn entries(&self, origin: StoreId, first: u64) -> Vec<(OriginEntry, bytes::Bytes)> {
@@ -253,9 +258,17 @@ impl World {
         // Own writes that are missing at the other end survive, and what was forgotten here does not come back.
         let records = self.replicas[from].records().into_iter();
         let records = records.take(broken.unwrap_or(usize::MAX));
+        let (rows, had) = (
+            self.replicas[from].conflicts(),
+            self.replicas[to].state.vector.clone(),
+        );
+        let mut brought = of.clone();
+        brought.join(&beyond);
         self.replicas[to].fold(|fold| {
             let merged = fold.merge_copied(NAMESPACE, records, &of, &beyond);
             if merged.unwrap() && broken.is_none() {
+                fold.adopt_conflicts(NAMESPACE, &rows, &had, &brought)
+                    .unwrap();
                 fold.copied(NAMESPACE, &of);
             }
         });
@@ -312,6 +325,14 @@ impl World {
         checkpoint
     }
 
+    /// Writes that are not the newest of their key, and that no other write of it had seen.
+    fn lost_unseen(&self) -> impl Iterator<Item = &OriginEntry> {
+        self.accepted.values().flat_map(|writes| {
+            let lost = writes.values().rev().skip(1);
+            lost.filter(|lost| !writes.values().any(|later| saw(later, lost)))
+        })
+    }
+
     /// Everybody hears everything, by log where there is one; else each takes the copies that the rules let it take.
     fn heal(&mut self) {
         self.now_ms += 10_000;
@@ -336,6 +357,11 @@ impl World {
             self.step(&Step::Expire { at });
         }
     }
+}
+
+fn saw(later: &OriginEntry, earlier: &OriginEntry) -> bool {
+    let seen = rdb_proto::convert::vector(&later.seen).unwrap();
+    seen.get(Stamp(earlier.stamp).store().unwrap()) >= earlier.sequence
 }
 
 proptest! {
@@ -399,6 +425,40 @@ proptest! {
         }
     }
 
+    /// Whichever way writes took, by logs or by copies that were done in one piece.
+    #[test]
+    fn what_lost_unseen_is_listed_by_all(steps in prop::collection::vec(step(), 1..80)) {
+        let mut world = World::new();
+        for step in steps.iter().filter(|step| !matches!(step, Step::BrokenCopy { .. })) {
+            world.step(step);
+        }
+        world.heal();
+        for replica in &world.replicas {
+            let rows = replica.conflicts();
+            for lost in world.lost_unseen() {
+                prop_assert!(rows.iter().any(|row| row.stamp == lost.stamp), "{} lacks {lost:?}", replica.me);
+            }
+        }
+    }
+
+    #[test]
+    fn what_lost_unseen_is_listed_somewhere_though_copies_break(steps in prop::collection::vec(step(), 1..80)) {
+        let mut world = World::new();
+        for step in &steps {
+            world.step(step);
+        }
+        world.heal();
+        let rows: Vec<_> = world.replicas.iter().flat_map(Replica::conflicts).collect();
+        for lost in world.lost_unseen() {
+            prop_assert!(rows.iter().any(|row| row.stamp == lost.stamp), "nobody lists {lost:?}");
+        }
+        // And a row that is not sure of its winner says so.
+        for row in rows.iter().filter(|row| !row.reason.ends_with("is not known")) {
+            let writes = &world.accepted[&row.key[0]];
+            prop_assert!(!saw(&writes[&Stamp(row.winner_stamp)], &writes[&Stamp(row.stamp)]), "{row:?}");
+        }
+    }
+
     /// Where everything is brought before the next write, nothing is concurrent, and nothing conflicts.
     #[test]
     fn writes_in_sequence_never_conflict(writes in prop::collection::vec((0..REPLICAS, 0u8..2, any::<bool>()), 1..20)) {
@@ -436,12 +496,7 @@ proptest! {
         world.heal();
         let lost = *world.accepted[&1].range(..Stamp::pack(u64::MAX, 0, store(0))).rev().nth(theirs as usize).unwrap().0;
         for replica in &world.replicas {
-            let range = layout::conflicts(REGION, NAMESPACE);
-            let rows: Vec<_> = replica
-                .engine
-                .scan(Family::Conflicts, &range, false)
-                .map(|item| conflicts::decode(REGION, item.unwrap().1).unwrap().stamp)
-                .collect();
+            let rows: Vec<_> = replica.conflicts().iter().map(|row| row.stamp).collect();
             prop_assert_eq!(rows, vec![lost.0]);
         }
     }
