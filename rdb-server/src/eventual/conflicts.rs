@@ -12,7 +12,7 @@ use bytes::Bytes;
 use prost::Message;
 use rdb_proto::raft::ConflictRow;
 use rdb_storage::{Family, StorageError, View, WriteBatch};
-use rdb_types::{Dot, NamespaceId, Record, RegionId, Stamp, StoreId};
+use rdb_types::{Dot, NamespaceId, Record, RegionId, Stamp, StoreId, VersionVector};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashSet};
 
@@ -90,6 +90,13 @@ pub fn victor(row: &ConflictRow) -> Option<Dot> {
         origin: StoreId::new(u64::from(row.winner_origin))?,
         sequence: row.winner_sequence,
     })
+}
+
+/// Whether a vector has both writes of a row: the one that lost, and the one that it lost to.
+pub fn is_within(row: &ConflictRow, vector: &VersionVector) -> bool {
+    [loser(row), victor(row)]
+        .iter()
+        .all(|write| write.is_some_and(|dot| vector.has(dot)))
 }
 
 /// What a batch knows of the logs of a region: rows that it changed, over those that it read.

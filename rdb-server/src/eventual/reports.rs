@@ -11,6 +11,7 @@
 //!   own vector has caught up with since: so nothing older than it can still be under way to here. ("All
 //!   have seen the tombstone" is not enough: an older write may be.)
 
+use super::EventualState;
 use crate::checkpoint::Checkpoint;
 use rdb_types::{Digest, Epoch, NamespaceId, Skipped, StoreId, VersionVector};
 use std::collections::{BTreeMap, BTreeSet};
@@ -243,25 +244,23 @@ impl Reports {
         Some(caught_up.meet)
     }
 
-    /// How far another replica is behind, as it said last; `None`: it never reported.
-    pub fn lag(
-        &self,
-        namespace: NamespaceId,
-        store: StoreId,
-        own: &VersionVector,
-        skipped: &Skipped,
-    ) -> Option<Lag> {
-        let heard = self.0.get(&namespace)?.heard.get(&store)?;
-        let mut has = heard.report.vector.clone();
-        if let Some((vector, _)) = &heard.acknowledged {
-            has.join(vector);
-        }
-        let (mut known, mut skipped) = (own.clone(), skipped.clone());
-        for heard in self.0.get(&namespace)?.heard.values() {
+    /// How far another replica is behind all that any is known to have: as it said last, or at most, where it never reported.
+    pub fn lag(&self, namespace: NamespaceId, store: StoreId, own: &EventualState) -> Lag {
+        let (mut known, mut skipped) = (own.vector.clone(), own.skipped.clone());
+        let mut has = own.settled.clone();
+        for (from, heard) in self.0.get(&namespace).into_iter().flat_map(|of| &of.heard) {
             known.join(&heard.report.vector);
             skipped.join(&heard.report.skipped);
+            if *from == store {
+                has.join(&heard.report.vector);
+                if let Some((vector, _)) = &heard.acknowledged {
+                    has.join(vector);
+                }
+            }
         }
-        Some(lag_of(&has, &known, &skipped))
+        // Whoever brought them here, it has its own.
+        has.raise(store, known.get(store));
+        lag_of(&has, &known, &skipped)
     }
 
     /// Says how far this replica is, which ends the chases that it has caught up with.
@@ -416,7 +415,7 @@ pub fn is_lost<'r>(
 }
 
 /// What a replica with this vector lacks of what is known.
-pub fn lag_of(vector: &VersionVector, known: &VersionVector, skipped: &Skipped) -> Lag {
+fn lag_of(vector: &VersionVector, known: &VersionVector, skipped: &Skipped) -> Lag {
     Lag {
         writes: skipped.writes(vector, known),
         first_missing: known
@@ -446,6 +445,13 @@ mod tests {
             epoch: Epoch(1),
             vector: vector(parts),
             ..Report::default()
+        }
+    }
+
+    fn holding(vector: &VersionVector) -> EventualState {
+        EventualState {
+            vector: vector.clone(),
+            ..EventualState::default()
         }
     }
 
@@ -516,21 +522,34 @@ mod tests {
         let own = vector(&[(1, 5)]);
         reports.heard(NAMESPACE, store(2), report(&[(1, 2)]), 0, now);
         reports.heard(NAMESPACE, store(3), report(&[(3, 4)]), 0, now);
-        let none = Skipped::default();
-        let lag_of = |reports: &Reports, of| reports.lag(NAMESPACE, store(of), &own, &none);
-        let lag = lag_of(&reports, 2).unwrap();
+        let lag_of = |reports: &Reports, of| reports.lag(NAMESPACE, store(of), &holding(&own));
+        let lag = lag_of(&reports, 2);
         assert_eq!(lag.writes, 7);
         assert_eq!(lag.first_missing, vector(&[(1, 3), (3, 1)]));
-        assert_eq!(lag_of(&reports, 4), None);
+        assert_eq!(lag_of(&reports, 4).writes, 9);
         // What was acknowledged since counts, until a later report says what is there.
         let later = now + Duration::from_millis(10);
         reports.acknowledged(NAMESPACE, store(2), vector(&[(1, 5)]), later);
-        assert_eq!(lag_of(&reports, 2).unwrap().writes, 4);
+        assert_eq!(lag_of(&reports, 2).writes, 4);
         reports.heard(NAMESPACE, store(2), report(&[(1, 3)]), 0, now);
-        assert_eq!(lag_of(&reports, 2).unwrap().writes, 4);
+        assert_eq!(lag_of(&reports, 2).writes, 4);
         let later = later + Duration::from_millis(10);
         reports.heard(NAMESPACE, store(2), report(&[(1, 3)]), 0, later);
-        assert_eq!(lag_of(&reports, 2).unwrap().writes, 6);
+        assert_eq!(lag_of(&reports, 2).writes, 6);
+    }
+
+    #[test]
+    fn who_never_reported_has_what_was_settled_and_its_own_however_short_the_logs_are() {
+        let all = vector(&[(1, 105), (3, 30)]);
+        let own = EventualState {
+            settled: vector(&[(1, 5)]),
+            truncated: all.clone(),
+            ..holding(&all)
+        };
+        assert_eq!(
+            Reports::default().lag(NAMESPACE, store(3), &own).writes,
+            100
+        );
     }
 
     #[test]
@@ -545,8 +564,8 @@ mod tests {
         };
         reports.heard(NAMESPACE, store(2), later, 0, now);
         let lag = |reports: &Reports| {
-            let lag = reports.lag(NAMESPACE, store(2), &vector(&[]), &Skipped::default());
-            lag.unwrap().writes
+            let lag = reports.lag(NAMESPACE, store(2), &EventualState::default());
+            lag.writes
         };
         assert_eq!(lag(&reports), 2);
         reports.sealed(NAMESPACE, Epoch(3));
@@ -606,8 +625,8 @@ mod tests {
         assert_eq!(reports.differing(NAMESPACE, &own), Some(store(2)));
         reports.acted_on(NAMESPACE, store(2), 0);
         assert_eq!(reports.differing(NAMESPACE, &own), None);
-        let lag = reports.lag(NAMESPACE, store(2), &own.vector, &Skipped::default());
-        assert_eq!(lag.unwrap().writes, 0);
+        let lag = reports.lag(NAMESPACE, store(2), &holding(&own.vector));
+        assert_eq!(lag.writes, 0);
         let later = now + Duration::from_millis(250);
         reports.heard(NAMESPACE, store(2), differs, 0, later);
         assert_eq!(reports.differing(NAMESPACE, &own), Some(store(2)));

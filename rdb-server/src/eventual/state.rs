@@ -27,6 +27,8 @@ pub struct EventualState {
     pub vector: VersionVector,
     /// Up to which number the log of each origin is gone.
     pub truncated: VersionVector,
+    /// What all replicas were last known to have: where one stands at least that has said nothing since this store's start.
+    pub settled: VersionVector,
     /// Of the live records.
     pub digest: Digest,
     /// Live records.
@@ -153,6 +155,7 @@ impl EventualState {
             last_seal: Epoch(row.last_seal),
             vector: read(&row.vector)?,
             truncated: read(&row.truncated)?,
+            settled: read(row.settled.as_ref().map_or(&row.truncated, |it| &it.vector))?,
             digest: Digest::from_bytes(&row.digest).ok_or_else(|| damaged("no digest"))?,
             keys: row.keys,
             bytes: row.bytes,
@@ -208,6 +211,9 @@ impl EventualState {
             epoch: self.epoch.0,
             vector: vector_to_wire(&self.vector),
             truncated: vector_to_wire(&self.truncated),
+            settled: Some(raft::Settled {
+                vector: vector_to_wire(&self.settled),
+            }),
             digest: Bytes::copy_from_slice(&self.digest.to_bytes()),
             keys: self.keys,
             bytes: self.bytes,
@@ -273,6 +279,7 @@ mod tests {
             last_seal: Epoch(2),
             vector: at(9),
             truncated: at(4),
+            settled: at(2),
             digest: Digest(77),
             keys: 2,
             bytes: 30,

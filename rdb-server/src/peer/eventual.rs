@@ -28,7 +28,7 @@ use crate::checkpoint::Checkpoint;
 use crate::clock::StoreClock;
 use crate::config::LiveConfig;
 use crate::error::{Ending, Error, Outcome};
-use crate::eventual::{EventualState, Report, Reports, listing::listed};
+use crate::eventual::{EventualState, Report, Reports, conflicts, listing::listed};
 use crate::region::machine::SummaryCell;
 use crate::region::state::NamespaceState;
 use crate::room::Rooms;
@@ -37,7 +37,7 @@ use crate::transport::SharedTransport;
 use crate::watch;
 use parking_lot::{Mutex, RwLock};
 use prost::Message;
-use rdb_proto::convert::{skipped_to_wire, vector_to_wire};
+use rdb_proto::convert::{skipped, skipped_to_wire, vector, vector_to_wire};
 use rdb_proto::raft::{self, RegionDescriptor, WriteOp, WriteResult};
 use rdb_proto::raft::{peer_request, peer_response};
 use rdb_storage::{Committer, Engine};
@@ -367,6 +367,8 @@ impl Eventual {
         let after = read.after.as_ref();
         let after = after.map(|after| (Stamp(after.stamp), &after.key[..]));
         let namespace = NamespaceId(read.namespace_id);
+        let judged = vector(&read.judged)
+            .ok_or_else(|| Error::invalid("judged", "it names a store that cannot be"))?;
         // Of one moment: rows go from one list to another.
         let view = self.0.core.engine.snapshot();
         let mut page = raft::ReadConflictsReply::default();
@@ -383,7 +385,7 @@ impl Eventual {
                 stamp: row.stamp,
                 key: row.key.clone(),
             });
-            if row.key.starts_with(&read.prefix) {
+            if row.key.starts_with(&read.prefix) && !conflicts::is_within(&row, &judged) {
                 bytes += row.encoded_len();
                 page.rows.push(row);
             }
@@ -670,7 +672,6 @@ fn overloaded() -> Error {
 
 /// Reads a report of another store; `None` where it makes no sense.
 fn report_from_wire(wire: &raft::EventualReport) -> Option<(NamespaceId, Report)> {
-    use rdb_proto::convert::{skipped, vector};
     let report = Report {
         epoch: Epoch(wire.epoch),
         vector: vector(&wire.vector)?,

@@ -122,7 +122,9 @@ impl<'s> Region<'s> {
                 let (known, skipped) = &self.known;
                 skipped.writes(&own, known)
             }
-            (None, _) => seen.clone().map(|lag| lag.writes).max().unwrap_or(0),
+            // A replica loses nothing, so who knows of more that it has knows better.
+            (None, true) => seen.clone().map(|lag| lag.writes).min().unwrap_or(0),
+            (None, false) => seen.clone().map(|lag| lag.writes).max().unwrap_or(0),
         };
         let lag_ms = if lag_writes == 0 {
             0
@@ -262,7 +264,7 @@ mod tests {
             .collect();
         assert_eq!(
             seen,
-            [(true, 1, 8, 0), (true, 3, 5, 1), (false, 9, 900, 60)]
+            [(true, 1, 8, 0), (true, 3, 5, 1), (false, 5, 900, 60)]
         );
         assert_eq!(regions[0].replicas[1].vector, [(1, 7), (2, 4)].into());
     }

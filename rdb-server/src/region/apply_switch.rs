@@ -63,6 +63,7 @@ impl Applier<'_> {
             epoch: state.epoch,
             last_seal: state.last_seal(),
             truncated: vector.clone(),
+            settled: vector.clone(),
             floor: vector.clone(),
             vector,
             digest: state.digest,

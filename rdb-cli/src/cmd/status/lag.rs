@@ -66,7 +66,8 @@ fn replicas(answer: &ClusterStatusResponse, namespace: u32) -> Vec<Replica> {
             let seen = seen.filter(|lag| lag.store_id == replica.store);
             let writes = match vectors.get(&replica.store) {
                 Some(own) => Some(skipped.writes(own, &known)),
-                None => seen.clone().map(|lag| lag.writes).max(),
+                // A replica loses nothing, so who knows of more that it has knows better.
+                None => seen.clone().map(|lag| lag.writes).min(),
             };
             if writes.is_some_and(|writes| writes > 0) {
                 let oldest_ms = seen.map(|lag| lag.oldest_ms).max();

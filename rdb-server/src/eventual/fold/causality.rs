@@ -66,8 +66,7 @@ impl Fold<'_> {
             let Some((loser, victor)) = conflicts::loser(row).zip(conflicts::victor(row)) else {
                 continue;
             };
-            let has_both = |vector: &VersionVector| vector.has(loser) && vector.has(victor);
-            if has_both(had) || !has_both(brought) {
+            if conflicts::is_within(row, had) || !conflicts::is_within(row, brought) {
                 continue;
             }
             // The donor takes it off its list when it hears of what stands here ([`Fold::supersede`]).

@@ -215,12 +215,12 @@ impl Fold<'_> {
         }
         if all {
             self.truncate(namespace, settled);
-            // Not with the logs, which may go sooner: who is away would seem to lack these numbers.
-            let is_passed = |(origin, _, last)| last <= settled.get(origin);
             let state = self.states.get(&namespace);
-            if state.is_some_and(|state| state.skipped.iter().any(is_passed))
+            if state.is_some_and(|state| !state.settled.covers(settled))
                 && let Some(state) = self.change(namespace)
             {
+                state.settled.join(settled);
+                // Not with the logs, which may go sooner: who is away would seem to lack these numbers.
                 state.skipped.forget(settled);
             }
         }

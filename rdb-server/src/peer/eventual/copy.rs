@@ -349,6 +349,7 @@ impl Taking<'_> {
                 prefix: Bytes::new(),
                 limit: u32::MAX,
                 after,
+                judged: vector_to_wire(had),
             });
             let page = match self.ask(request).await {
                 Ok(peer_response::Body::ReadConflicts(page)) => page,

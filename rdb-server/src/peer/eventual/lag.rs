@@ -4,7 +4,7 @@
 //! [`crate::eventual::reports`] concludes from what the others say.
 
 use super::Shared;
-use crate::eventual::reports::{RECENT, lag_of};
+use crate::eventual::reports::RECENT;
 use crate::eventual::{EventualState, layout};
 use prost::Message;
 use rdb_proto::raft;
@@ -26,13 +26,13 @@ impl Shared {
             .into_iter()
             .map(|store| {
                 let age = reports.age(namespace, store, now);
-                // Of a store that has said nothing since this one began, it is not known what it has of what all have to
-                // have before it goes.
-                let skipped = &state.skipped;
-                let lag = reports.lag(namespace, store, &state.vector, skipped);
-                let lag = lag.unwrap_or_else(|| lag_of(&state.truncated, &state.vector, skipped));
+                let lag = reports.lag(namespace, store, state);
+                // Right after a start nobody has had the time to say what it has.
                 let running = now.saturating_duration_since(self.started);
-                let longest_ms = age.map_or(running.as_millis() as u64, |_| u64::MAX);
+                let longest_ms = match age.is_none() && running < RECENT {
+                    true => running.as_millis() as u64,
+                    false => u64::MAX,
+                };
                 // Each store is told at once what the others have of its own writes, and of those of another one only four
                 // times a second: it speaks for that where nobody else does.
                 let is_silent = |origin| {
@@ -47,6 +47,9 @@ impl Shared {
                     .into_iter()
                     .filter_map(|(origin, sequence)| {
                         let logged_ms = self.accepted_ms(namespace, origin, sequence, state);
+                        // One that is in no log here is no younger than the newest.
+                        let is_gone = lag.writes > 0 && sequence <= state.truncated.get(origin);
+                        let logged_ms = logged_ms.or(is_gone.then(|| state.last_stamp.unix_ms()));
                         let (store, first) = ((store, origin), (sequence, logged_ms));
                         reports.lacking_since(namespace, store, first, now)
                     })

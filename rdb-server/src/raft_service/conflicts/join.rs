@@ -103,6 +103,7 @@ impl Listing {
         after: Option<ConflictPlace>,
     ) -> impl Future<Output = Result<ReadConflictsReply, String>> + use<> {
         let read = peer_request::Body::ReadConflicts(ReadConflicts {
+            judged: Vec::new(),
             namespace_id: self.namespace.0,
             prefix: self.prefix.clone(),
             limit: PAGE_ROWS,
