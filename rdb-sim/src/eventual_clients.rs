@@ -18,7 +18,6 @@ use parking_lot::Mutex;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use rdb_proto::kv;
-use rdb_server::room::Level;
 use rdb_server::session::SessionToken;
 use rdb_types::{Stamp, StoreId};
 use std::collections::btree_map::Entry;
@@ -54,6 +53,8 @@ struct Shared {
     served: BTreeSet<(StoreId, &'static str, u8)>,
     by_second: BTreeMap<(StoreId, u64), u64>,
     next_value: u64,
+    /// Until when a disk was last full; `u64::MAX`: it is.
+    full_until_ms: BTreeMap<StoreId, u64>,
 }
 
 impl EventualLedger {
@@ -75,6 +76,23 @@ impl EventualLedger {
     pub fn crashed(&self, store: StoreId) {
         let at_ms = self.trace.now_ms();
         self.shared.lock().writes.crashed(store, at_ms);
+    }
+
+    /// The disk of a store is full from now on, or is not.
+    pub fn set_full(&self, store: StoreId, full: bool) {
+        let now_ms = self.trace.now_ms();
+        let mut shared = self.shared.lock();
+        let until_ms = shared.full_until_ms.entry(store).or_default();
+        *until_ms = if full {
+            u64::MAX
+        } else {
+            now_ms.min(*until_ms)
+        };
+    }
+
+    /// Whether it was full at any moment since then.
+    fn was_full(&self, store: StoreId, since_ms: u64) -> bool {
+        self.shared.lock().full_until_ms.get(&store) > Some(&since_ms)
     }
 
     /// Judges with all that clients did.
@@ -180,13 +198,6 @@ impl EventualClient {
         (namespace, format!("{letter}{number}").into())
     }
 
-    /// Whether the disk of a store was full a moment ago.
-    fn is_full(&self, store: StoreId) -> bool {
-        let running = self.door.running();
-        let mut running = running.iter().filter(|(id, _)| *id == store);
-        running.any(|(_, process)| process.core.manager().context().rooms.own() != Level::Ample)
-    }
-
     async fn attempt<T: Send + 'static>(
         &mut self,
         store: StoreId,
@@ -245,7 +256,7 @@ impl EventualClient {
                         .lock()
                         .served
                         .contains(&(store, at.0, at.1[0]));
-                    let full = self.is_full(store);
+                    let full = self.ledger.was_full(store, sent_ms);
                     let verdict = accepted::check(store, &refusal.reason, served, full);
                     let right = self.ledger.with_writes(Writes::clocks_are_right);
                     let verdict =

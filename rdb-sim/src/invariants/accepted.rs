@@ -6,7 +6,7 @@ use rdb_types::StoreId;
 /// Its name.
 pub const NAME: &str = "eventual writes are accepted alone";
 
-/// A store refused an eventual write for this reason. `full`: its disk was full at that time.
+/// A store refused an eventual write for this reason. `full`: its disk was full while the write was under way.
 ///
 /// # Errors
 /// The reason is that it reaches no others.

@@ -71,6 +71,7 @@ impl World {
             Fault::Full(id, full) => {
                 if let Some(store) = self.stores.get(id) {
                     store.disk.engine.set_full(*full);
+                    self.eventual_ledger.set_full(*id, *full);
                 }
             }
             Fault::SlowDisk(id, us) => self.on_disk(*id, |orders| orders.sync_us = *us),
@@ -223,6 +224,7 @@ impl World {
         let mut with_failed_sync = Vec::new();
         for (id, store) in &self.stores {
             store.disk.engine.set_full(false);
+            self.eventual_ledger.set_full(*id, false);
             store.disk.order(|orders| *orders = Orders::FAIR);
             if store.disk.engine.is_failing() {
                 with_failed_sync.push(*id);
