@@ -1,7 +1,7 @@
-//! What the documents tell people to type is typed here: every block of the quickstart and of the README, in their
-//! order, and the script that verifies a cluster. With the real programs, on ports and in a directory of their own.
+//! Runs the shell examples of the quickstart and of [`PAGES`] in order, and `scripts/verify-raft.sh`.
+//! They use the real programs, with their own ports and directory.
 //!
-//! Invariant: a command of the README is run, or stands in [`LEFT_OUT`] with the reason.
+//! Invariant: every command on those pages is run, or is listed in [`LEFT_OUT`] with the reason.
 #![allow(
     clippy::unwrap_used,
     reason = "a test may stop at what it did not expect"
@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::Mutex;
 
-/// Seconds after which a script hangs: on a machine that does much else, too.
-const PATIENCE: &str = "300";
+/// Long enough for a heavily loaded machine.
+const TIMEOUT_SECONDS: &str = "300";
 
 fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -33,7 +33,13 @@ fn programs() -> PathBuf {
     directory.to_owned()
 }
 
-/// A script and all that it started, which end with it.
+/// `PATH`, with this build's programs first.
+fn search_path() -> String {
+    let inherited = std::env::var("PATH").unwrap_or_default();
+    format!("{}:{inherited}", programs().display())
+}
+
+/// A running script. Dropping it kills its process group.
 struct Script(Option<Child>);
 
 impl Script {
@@ -143,23 +149,15 @@ fn every_command_of_the_quickstart_does_what_it_says() {
     let mut script = "trap 'echo \"failed: $BASH_COMMAND\" >&2' ERR\n".to_owned();
     let mut run = 0;
     for block in blocks(&text) {
-        // How it is built is what brought this test here; `make demo` is a step of CI.
-        if block.heading != "Build, and see it work" {
-            script.push_str(&block.commands);
-            run += 1;
-        }
+        script.push_str(&block.commands);
+        run += 1;
     }
     assert!(run >= 7, "{run} blocks");
     let home = tempfile::tempdir().unwrap();
-    let path = format!(
-        "{}:{}",
-        programs().display(),
-        std::env::var("PATH").unwrap_or_default()
-    );
     let mut bash = Command::new("timeout");
-    bash.args([PATIENCE, "bash", "-c", &script]);
+    bash.args([TIMEOUT_SECONDS, "bash", "-c", &script]);
     bash.current_dir(&home)
-        .env("PATH", path)
+        .env("PATH", search_path())
         .env("HOME", home.path());
     let (output, told) = Script::start(&mut bash).end();
     assert!(output.status.success(), "{told}");
@@ -182,20 +180,20 @@ fn every_command_of_the_quickstart_does_what_it_says() {
     assert!(healthy, "it does not say healthy: {told}");
 }
 
-/// Commands of the README that are not run here, each as it stands there (without a comment), and why.
+/// The pages whose examples run as one shell session.
+const PAGES: [&str; 3] = ["README.md", "docs/install.md", "docs/cli.md"];
+
+/// Commands on those pages that are not run here (without their comments), and why.
 const LEFT_OUT: &[(&str, &str)] = &[
     ("make demo", "a step of .ci/run"),
     ("make test", "it runs this test"),
-    (
-        "git clone https://github.com/flaredb/flaredb && cd flaredb",
-        "this is a clone",
-    ),
+    ("make install", "this build's programs are on PATH instead"),
     (
         "make deb",
         "scripts/test-deb.sh, which installs what it makes in a chroot",
     ),
     (
-        "sudo apt install ./target/debian/flaredb_0.1.0-1_amd64.deb",
+        "sudo apt install ./target/debian/flaredb_*.deb",
         "scripts/test-deb.sh",
     ),
     ("sudoedit /etc/flaredb/flaredb.toml", "scripts/test-deb.sh"),
@@ -211,10 +209,11 @@ const LEFT_OUT: &[(&str, &str)] = &[
     ),
 ];
 
-/// What the README has people do between its blocks, in words: below which heading, the command, and what that runs.
+/// Steps given in prose after a section's blocks: the heading, the command, and the script that it runs.
 const IN_WORDS: &[(&str, &str, &str)] = &[
     // Its ports are those of the cluster.
     ("The first put", "make down", "scripts/down.sh"),
+    ("Without installing", "make down", "scripts/down.sh"),
 ];
 
 /// A watch never ends by itself: in front of one, this ends it once it has told something.
@@ -238,13 +237,15 @@ fn without_comment(line: &str) -> &str {
 }
 
 #[test]
-fn every_command_of_the_readme_does_what_it_says() {
-    let text = std::fs::read_to_string(repository().join("README.md")).unwrap();
+fn every_command_of_the_manual_does_what_it_says() {
+    let text = PAGES
+        .map(|page| std::fs::read_to_string(repository().join(page)).unwrap())
+        .concat();
     for (command, why) in LEFT_OUT {
         let mut lines = text.lines();
         assert!(
             lines.any(|line| without_comment(line) == *command),
-            "{command:?} is not in the README any more ({why})"
+            "{command:?} is no longer in {PAGES:?} ({why})"
         );
     }
     let (stores, probes) = free_ports();
@@ -292,13 +293,13 @@ fn every_command_of_the_readme_does_what_it_says() {
         .replace("127.0.0.1:5005", &format!("127.0.0.1:{stores}"))
         .replace("127.0.0.1:5006", &format!("127.0.0.1:{probes}"));
     let home = tempfile::tempdir().unwrap();
-    std::fs::create_dir(home.path().join("target")).unwrap();
-    std::os::unix::fs::symlink(programs(), home.path().join("target/debug")).unwrap();
     let mut bash = Command::new("timeout");
-    bash.args([PATIENCE, "bash", "-c", &script]);
+    bash.args([TIMEOUT_SECONDS, "bash", "-c", &script]);
     // The ports that are everybody's defaults may be somebody's here.
     bash.current_dir(&home)
+        .env("PATH", search_path())
         .env("HOME", home.path())
+        .env("RDB_SERVER", programs().join("rdb-server"))
         .env("FLAREDB_STORE__ADDR", format!("127.0.0.1:{stores}1"))
         .env("FLAREDB_STORE__HTTP_ADDR", format!("127.0.0.1:{probes}1"))
         .env("FLAREDB_ENDPOINTS", format!("127.0.0.1:{stores}1"));
@@ -330,7 +331,7 @@ fn every_command_of_the_readme_does_what_it_says() {
 #[test]
 fn verify_raft_passes_on_this_build() {
     let mut verify = Command::new("timeout");
-    verify.arg(PATIENCE);
+    verify.arg(TIMEOUT_SECONDS);
     verify.arg(repository().join("scripts/verify-raft.sh"));
     verify.env("FLAREDB_BIN", programs());
     let (output, told) = Script::start(&mut verify).end();
