@@ -1,4 +1,4 @@
-# What each alert is for: when it comes, and when it does not. Run by scripts/check-deploy.sh (promtool test rules).
+# When each alert fires, and when it does not. Run by scripts/check-deploy.sh (promtool test rules).
 rule_files:
   - flaredb.rules.yml
 
@@ -24,10 +24,10 @@ tests:
               job: 'flaredb'
               severity: 'critical'
             exp_annotations:
-              summary: 's1:50061 does not answer'
-              description: 'The store at s1:50061 has not answered its scrapes for a minute.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbstoredown
-  # FlareDBStoreSilent: nothing is heard of store 3, which others may well hear.
+              summary: 's1:50061 is down'
+              description: 'Scrapes of s1:50061 have failed for a minute.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbstoredown
+  # FlareDBStoreSilent: one store loses contact with store 3.
   - interval: 1m
     input_series:
       - series: 'flaredb_store_contact_age_seconds{instance="s1:50061",job="flaredb",store="3"}'
@@ -47,9 +47,9 @@ tests:
               store: '3'
               severity: 'warning'
             exp_annotations:
-              summary: 's1:50061 hears nothing of store 3'
-              description: 'The store at s1:50061 last heard of store 3 3m 0s ago: that store is down, or the network between the two is.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbstoresilent
+              summary: 's1:50061 cannot reach store 3'
+              description: 's1:50061 last heard from store 3 3m 0s ago. That store or the network is down.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbstoresilent
   # FlareDBStoreRestarting: three starts in half an hour; one is no alert.
   - interval: 1m
     input_series:
@@ -70,9 +70,9 @@ tests:
               severity: 'warning'
             exp_annotations:
               summary: 's1:50061 keeps restarting'
-              description: 'The store at s1:50061 was started 3 times in half an hour.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbstorerestarting
-  # FlareDBQuorumLost: region 2 is lost at every store, region 1 only at one. Another cluster is well.
+              description: 's1:50061 restarted 3 times in 30 minutes.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbstorerestarting
+  # FlareDBQuorumLost: region 2 is lost at every store, region 1 only at one. Another cluster is healthy.
   - interval: 1m
     input_series:
       - series: 'flaredb_quorum_available{instance="t1:50061",job="flaredb-staging",region="2"}'
@@ -98,8 +98,8 @@ tests:
               severity: 'critical'
             exp_annotations:
               summary: 'Region 2 has no quorum'
-              description: 'No store knows a leader of region 2 that a majority follows: writes and linearizable reads of strong namespaces are refused.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbquorumlost
+              description: 'Region 2 has no leader with a quorum. Strong writes and linearizable reads are rejected.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbquorumlost
   # FlareDBStoreCutOff: this store alone has no quorum.
   - interval: 1m
     input_series:
@@ -124,9 +124,9 @@ tests:
               region: '2'
               severity: 'warning'
             exp_annotations:
-              summary: 's1:50061 is cut off from the quorum of region 2'
-              description: 'Other stores have a quorum of region 2, and the store at s1:50061 is not in touch with it: it refuses strong writes, and its replicas fall behind.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbstorecutoff
+              summary: 's1:50061 is partitioned from region 2'
+              description: 's1:50061 cannot reach the quorum of region 2. It rejects strong writes and is falling behind.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbstorecutoff
   # FlareDBWritesRefused: requests are refused from the fifth minute on.
   - interval: 1m
     input_series:
@@ -146,9 +146,9 @@ tests:
               job: 'flaredb'
               severity: 'warning'
             exp_annotations:
-              summary: 'Requests to bank are refused for want of a quorum'
-              description: '1 requests a second to namespace bank are answered with NO_QUORUM.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbwritesrefused
+              summary: 'Requests to bank fail with NO_QUORUM'
+              description: '1 requests per second to namespace bank fail with NO_QUORUM.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbwritesrefused
   # FlareDBSlowRequests: half of them take two seconds or longer.
   - interval: 1m
     input_series:
@@ -175,10 +175,10 @@ tests:
               job: 'flaredb'
               severity: 'warning'
             exp_annotations:
-              summary: 'Put takes long in strong namespaces'
-              description: 'The slowest hundredth of Put in strong namespaces takes 3.152s or longer.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbslowrequests
-  # FlareDBInternalErrors: damage is met; what is not found is no error.
+              summary: 'Put is slow in strong namespaces'
+              description: 'The p99 latency of Put in strong namespaces is 3.152s.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbslowrequests
+  # FlareDBInternalErrors: DATA_LOSS fires, NOT_FOUND does not.
   - interval: 1m
     input_series:
       - series: 'flaredb_requests_total{instance="s1:50061",job="flaredb",method="Get",namespace="bank",code="DATA_LOSS"}'
@@ -199,17 +199,17 @@ tests:
               job: 'flaredb'
               severity: 'critical'
             exp_annotations:
-              summary: 'Get in bank is answered with DATA_LOSS'
-              description: 'Requests are answered with DATA_LOSS, which stands for damaged data (DATA_LOSS) or a defect of FlareDB.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbinternalerrors
-  # FlareDBInternalErrors: a single burst, between two looks. Its series begins with all of it.
+              summary: 'Get in bank fails with DATA_LOSS'
+              description: 'Requests fail with DATA_LOSS, which indicates corruption (DATA_LOSS) or a bug.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbinternalerrors
+  # FlareDBInternalErrors: a single burst, between two scrapes, so the series starts above zero.
   - interval: 1m
     input_series:
       - series: 'flaredb_requests_total{instance="s1:50061",job="flaredb",method="Put",namespace="bank",code="INTERNAL"}'
         values: '_x20 40x40'
       - series: 'up{instance="s1:50061",job="flaredb"}'
         values: '1x60'
-      # Not looked at for a while: what it had counted before is no news.
+      # After a gap in scrapes, old counts do not fire.
       - series: 'flaredb_requests_total{instance="s2:50061",job="flaredb",method="Get",namespace="cart",code="INTERNAL"}'
         values: '40x5 _x15 40x40'
       - series: 'up{instance="s2:50061",job="flaredb"}'
@@ -228,9 +228,9 @@ tests:
               job: 'flaredb'
               severity: 'critical'
             exp_annotations:
-              summary: 'Put in bank is answered with INTERNAL'
-              description: 'Requests are answered with INTERNAL, which stands for damaged data (DATA_LOSS) or a defect of FlareDB.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbinternalerrors
+              summary: 'Put in bank fails with INTERNAL'
+              description: 'Requests fail with INTERNAL, which indicates corruption (DATA_LOSS) or a bug.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbinternalerrors
       - eval_time: 30m
         alertname: FlareDBInternalErrors
         exp_alerts: []
@@ -255,18 +255,18 @@ tests:
               job: 'flaredb'
               severity: 'warning'
             exp_annotations:
-              summary: 's1:50061 sheds load'
-              description: 'The store at s1:50061 refuses requests or connections because one of its limits is reached.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredboverloaded
+              summary: 's1:50061 is shedding load'
+              description: 's1:50061 has reached a limit and rejects requests or connections.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredboverloaded
           - exp_labels:
               instance: 's2:50061'
               job: 'flaredb'
               severity: 'warning'
             exp_annotations:
-              summary: 's2:50061 sheds load'
-              description: 'The store at s2:50061 refuses requests or connections because one of its limits is reached.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredboverloaded
-  # FlareDBLagOverObjective: behind by more than max_lag is told, by less is not, and without an objective nothing is.
+              summary: 's2:50061 is shedding load'
+              description: 's2:50061 has reached a limit and rejects requests or connections.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredboverloaded
+  # FlareDBLagOverObjective: fires only if max_lag is set and exceeded.
   - interval: 1m
     input_series:
       - series: 'flaredb_replication_lag_seconds{instance="s1:50061",job="flaredb",namespace="cart",store="3"}'
@@ -293,9 +293,9 @@ tests:
               store: '3'
               severity: 'warning'
             exp_annotations:
-              summary: 'Store 3 is behind in cart by more than max_lag'
-              description: 'As s1:50061 sees it, the oldest write of namespace cart that store 3 lacks is 16s old, more than the namespace''s max_lag.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredblagoverobjective
+              summary: 'Store 3 exceeds max_lag in cart'
+              description: 's1:50061 reports that store 3 is 16s behind in namespace cart.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredblagoverobjective
   # FlareDBFollowerBehind: a follower is far behind.
   - interval: 1m
     input_series:
@@ -316,8 +316,8 @@ tests:
               severity: 'warning'
             exp_annotations:
               summary: 'Store 3 is far behind in region 2'
-              description: 'Store 3 lacks 20k entries of the log of region 2.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbfollowerbehind
+              description: 'Store 3 is 20k log entries behind in region 2.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbfollowerbehind
   # FlareDBApplyBehind: what is committed is not applied.
   - interval: 1m
     input_series:
@@ -338,10 +338,10 @@ tests:
               region: '2'
               severity: 'warning'
             exp_annotations:
-              summary: 's1:50061 applies more slowly than is written'
-              description: '50k committed entries of region 2 wait to be applied at s1:50061.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbapplybehind
-  # FlareDBConflictsRising: one a second, all the time; the few after a cut are no alert.
+              summary: 's1:50061 has an apply backlog'
+              description: 's1:50061 has not applied 50k committed entries of region 2.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbapplybehind
+  # FlareDBConflictsRising: a steady rate fires, a few after a partition do not.
   - interval: 1m
     input_series:
       - series: 'flaredb_conflicts_total{instance="s1:50061",job="flaredb",namespace="cart"}'
@@ -360,10 +360,10 @@ tests:
               job: 'flaredb'
               severity: 'warning'
             exp_annotations:
-              summary: 'Writes to cart keep losing to concurrent ones'
-              description: '1 writes a second to namespace cart lose to a concurrent write of the same key at another store.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbconflictsrising
-  # FlareDBConflictsDropped: some are pushed out.
+              summary: 'Conflicts are frequent in cart'
+              description: '1 writes per second to namespace cart lose to concurrent writes.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbconflictsrising
+  # FlareDBConflictsDropped: some are dropped.
   - interval: 1m
     input_series:
       - series: 'flaredb_conflicts_dropped_total{instance="s1:50061",job="flaredb",namespace="cart"}'
@@ -382,9 +382,9 @@ tests:
               job: 'flaredb'
               severity: 'warning'
             exp_annotations:
-              summary: 'Conflicts of cart are pushed out of the log'
-              description: 'Writes that lost to concurrent ones were pushed out of the conflict log of namespace cart and cannot be restored any more.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbconflictsdropped
+              summary: 'The conflict log of cart is overflowing'
+              description: 'Conflicts in namespace cart were dropped and cannot be restored.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbconflictsdropped
   # FlareDBReplicasDiffer: a repair.
   - interval: 1m
     input_series:
@@ -403,10 +403,10 @@ tests:
               namespace: 'cart'
               severity: 'critical'
             exp_annotations:
-              summary: 'Replicas of cart held different data'
-              description: 's1:50061 found that another replica of namespace cart had seen the same writes and held different data. It repairs that by itself; the cause is a damaged disk or a defect.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbreplicasdiffer
-  # FlareDBModeMismatch: a store disagrees; a moment of it is no alert.
+              summary: 'Replicas of cart diverged'
+              description: 's1:50061 found a replica of namespace cart with the same writes but different data. Repair is automatic. The cause is corruption or a bug.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbreplicasdiffer
+  # FlareDBModeMismatch: a store disagrees; a brief mismatch does not fire.
   - interval: 1m
     input_series:
       - series: 'flaredb_namespace_mode_mismatch{instance="s1:50061",job="flaredb",namespace="cart"}'
@@ -428,16 +428,16 @@ tests:
               severity: 'warning'
             exp_annotations:
               summary: 'A store disagrees about the mode of cart'
-              description: 'A store declares another mode of namespace cart than the cluster''s, or has not applied it.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbmodemismatch
-  # FlareDBSwitchStuck: under way for more than a minute.
+              description: 'A store declares a different mode for namespace cart, or has not applied the current one.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbmodemismatch
+  # FlareDBSwitchStuck: running for more than a minute.
   - interval: 1m
     input_series:
       - series: 'flaredb_mode_switch_under_way_seconds{instance="s1:50061",job="flaredb",namespace="cart",from="eventual",to="strong"}'
         values: '_ 10 70 130'
       - series: 'flaredb_mode_switch_under_way_seconds{instance="s2:50061",job="flaredb",namespace="cart",from="eventual",to="strong"}'
         values: '_ 5 65 125'
-      # One that is cut off has not heard of the end, and says nothing of the cluster.
+      # A partitioned store missed the end of the switch and is ignored.
       - series: 'flaredb_mode_switch_under_way_seconds{instance="s3:50061",job="flaredb",namespace="old",from="eventual",to="strong"}'
         values: '_ 500 560 620'
       - series: 'flaredb_quorum_available{instance="s1:50061",job="flaredb",region="1"}'
@@ -460,10 +460,10 @@ tests:
               job: 'flaredb'
               severity: 'warning'
             exp_annotations:
-              summary: 'The switch of cart to strong does not end'
-              description: 'Namespace cart has been switching from eventual to strong (or back) for 2m 10s.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbswitchstuck
-  # FlareDBSwitchAborted: the first one that is given up, and nothing of those that are done.
+              summary: 'The switch of cart to strong is stuck'
+              description: 'Namespace cart has been switching from eventual to strong, or rolling back, for 2m 10s.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbswitchstuck
+  # FlareDBSwitchAborted: the first abort fires, completed switches do not.
   - interval: 1m
     input_series:
       - series: 'flaredb_mode_switches_total{instance="s1:50061",job="flaredb",namespace="cart",from="eventual",to="strong",outcome="aborted"}'
@@ -488,9 +488,9 @@ tests:
               outcome: 'aborted'
               severity: 'warning'
             exp_annotations:
-              summary: 'A switch of cart to strong was given up'
-              description: 'The switch of namespace cart from eventual to strong was given up or cancelled, and undone.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbswitchaborted
+              summary: 'A switch of cart to strong was aborted'
+              description: 'The switch of namespace cart from eventual to strong timed out or was cancelled.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbswitchaborted
       - eval_time: 50m
         alertname: FlareDBSwitchAborted
         exp_alerts: []
@@ -513,9 +513,9 @@ tests:
               job: 'flaredb'
               severity: 'critical'
             exp_annotations:
-              summary: 'The clock of s1:50061 is off'
-              description: 'A majority of the stores is against the clock of s1:50061: it refuses eventual writes and gives its lead away.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbclockoff
+              summary: 'The clock of s1:50061 is skewed'
+              description: 'The clock of s1:50061 disagrees with a majority. The store rejects eventual writes and gives up leadership.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbclockoff
   # FlareDBClockDrifting: 300 of 500 ms, either way.
   - interval: 1m
     input_series:
@@ -539,9 +539,9 @@ tests:
               job: 'flaredb'
               severity: 'warning'
             exp_annotations:
-              summary: 'The clock of s1:50061 drifts'
-              description: 'The clock of s1:50061 is 300 ms from the others, more than half of what max_clock_skew allows.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbclockdrifting
+              summary: 'The clock of s1:50061 is drifting'
+              description: 'The clock of s1:50061 is off by 300 ms, more than half of max_clock_skew.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbclockdrifting
   # FlareDBStreamHeld: the writes of store 3 wait here.
   - interval: 1m
     input_series:
@@ -561,9 +561,9 @@ tests:
               store: '3'
               severity: 'critical'
             exp_annotations:
-              summary: 'Writes of store 3 to cart are held'
-              description: 's1:50061 holds back the writes of store 3 to namespace cart: they are stamped further ahead than any clock may be.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbstreamheld
+              summary: 'Writes from store 3 to cart are held'
+              description: 's1:50061 is holding writes from store 3 to namespace cart because their timestamps are in the future.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbstreamheld
   # FlareDBClockRejections: writes are refused.
   - interval: 1m
     input_series:
@@ -584,9 +584,9 @@ tests:
               job: 'flaredb'
               severity: 'warning'
             exp_annotations:
-              summary: 'Writes to cart are refused because a clock is off'
-              description: 's1:50061 refuses writes to namespace cart, or holds those of another store, because a clock is off.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbclockrejections
+              summary: 'Clock skew blocks writes to cart'
+              description: 's1:50061 rejects or holds writes to namespace cart because of clock skew.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbclockrejections
   # FlareDBDiskFilling: 8 % is left.
   - interval: 1m
     input_series:
@@ -611,8 +611,8 @@ tests:
               severity: 'warning'
             exp_annotations:
               summary: 'The disk of s1:50061 is filling'
-              description: 'Only 8% of the file system of s1:50061''s data directory is free.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbdiskfilling
+              description: 'Only 8% of the data file system of s1:50061 is free.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbdiskfilling
   # FlareDBDiskNearlyFull: 2 % is left.
   - interval: 1m
     input_series:
@@ -637,8 +637,8 @@ tests:
               severity: 'critical'
             exp_annotations:
               summary: 'The disk of s1:50061 is nearly full'
-              description: 'Only 2% of the file system of s1:50061''s data directory is free. With less than storage.reserve left the store takes no more data.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbdisknearlyfull
+              description: 'Only 2% of the data file system of s1:50061 is free. Puts are rejected below storage.reserve.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbdisknearlyfull
   # FlareDBDiskFull: less than the reserve is left.
   - interval: 1m
     input_series:
@@ -659,8 +659,8 @@ tests:
               severity: 'critical'
             exp_annotations:
               summary: 'The disk of s1:50061 is full'
-              description: 's1:50061 has less room than storage.reserve: it refuses data (NO_SPACE), reads and deletes go on. Level 1; at 2 it falls behind the other stores.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbdiskfull
+              description: 'Free space on s1:50061 is below storage.reserve (level 1). Puts can fail with NO_SPACE. At level 2 the store also falls behind.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbdiskfull
   # FlareDBDiskFullSoon: 350 of 1000 are left, and 20 less each hour; the other store's are as they were.
   - interval: 1m
     input_series:
@@ -685,8 +685,8 @@ tests:
               severity: 'warning'
             exp_annotations:
               summary: 'The disk of s1:50061 will be full within a day'
-              description: 'At the pace of the last six hours the file system of s1:50061''s data directory is full within a day.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbdiskfullsoon
+              description: 'At the rate of the last six hours, the data file system of s1:50061 will be full within a day.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbdiskfullsoon
   # FlareDBDataDamaged: one read is enough.
   - interval: 1m
     input_series:
@@ -707,9 +707,9 @@ tests:
               region: '2'
               severity: 'critical'
             exp_annotations:
-              summary: 'Stored data of s1:50061 is damaged'
-              description: 'Reads of region 2 at s1:50061 found bytes that are not what was written.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbdatadamaged
+              summary: 'Data on s1:50061 is corrupt'
+              description: 'A read of region 2 on s1:50061 found corrupt data.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbdatadamaged
   # FlareDBStorageErrors: one error is enough, for an hour.
   - interval: 1m
     input_series:
@@ -728,8 +728,8 @@ tests:
               severity: 'critical'
             exp_annotations:
               summary: 'The storage engine of s1:50061 reports errors'
-              description: 'Work in the background of the storage engine of s1:50061 failed within the last hour.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbstorageerrors
+              description: 'A flush or compaction failed on s1:50061 within the last hour.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbstorageerrors
   # FlareDBFilesRunningOut: 850 of 1000.
   - interval: 1m
     input_series:
@@ -753,6 +753,6 @@ tests:
               job: 'flaredb'
               severity: 'warning'
             exp_annotations:
-              summary: 's1:50061 has nearly all files open that it may'
-              description: '850 files and connections are open at s1:50061, four fifths of its limit or more.'
-              runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbfilesrunningout
+              summary: 's1:50061 is running out of file descriptors'
+              description: 's1:50061 has 850 open file descriptors, over 80% of its limit.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbfilesrunningout

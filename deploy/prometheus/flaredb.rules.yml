@@ -1,6 +1,5 @@
-# Alert rules for FlareDB: a breach of each promise has one. Checked by scripts/check-deploy.sh (promtool), and by a test that
-# needs no promtool: each metric is one that a store exports, each runbook a section of docs/operations.md.
-# Severities: critical is to be looked at now, at any hour; warning within the day.
+# Alert rules for FlareDB, checked by scripts/check-deploy.sh.
+# Runbook links point at the manual installed by the Debian package. Change the prefix if you host docs/ elsewhere.
 groups:
   - name: flaredb-availability
     rules:
@@ -10,26 +9,26 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: '{{ $labels.instance }} does not answer'
-          description: 'The store at {{ $labels.instance }} has not answered its scrapes for a minute.'
-          runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbstoredown
+          summary: '{{ $labels.instance }} is down'
+          description: 'Scrapes of {{ $labels.instance }} have failed for a minute.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbstoredown
       - alert: FlareDBStoreSilent
         expr: 'flaredb_store_contact_age_seconds > 15'
         for: 1m
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }} hears nothing of store {{ $labels.store }}'
-          description: 'The store at {{ $labels.instance }} last heard of store {{ $labels.store }} {{ $value | humanizeDuration }} ago: that store is down, or the network between the two is.'
-          runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbstoresilent
+          summary: '{{ $labels.instance }} cannot reach store {{ $labels.store }}'
+          description: '{{ $labels.instance }} last heard from store {{ $labels.store }} {{ $value | humanizeDuration }} ago. That store or the network is down.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbstoresilent
       - alert: FlareDBStoreRestarting
         expr: 'resets(flaredb_uptime_seconds[30m]) > 2'
         labels:
           severity: warning
         annotations:
           summary: '{{ $labels.instance }} keeps restarting'
-          description: 'The store at {{ $labels.instance }} was started {{ $value }} times in half an hour.'
-          runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbstorerestarting
+          description: '{{ $labels.instance }} restarted {{ $value }} times in 30 minutes.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbstorerestarting
       - alert: FlareDBQuorumLost
         expr: 'max by (job, region) (flaredb_quorum_available) == 0'
         for: 30s
@@ -37,8 +36,8 @@ groups:
           severity: critical
         annotations:
           summary: 'Region {{ $labels.region }} has no quorum'
-          description: 'No store knows a leader of region {{ $labels.region }} that a majority follows: writes and linearizable reads of strong namespaces are refused.'
-          runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbquorumlost
+          description: 'Region {{ $labels.region }} has no leader with a quorum. Strong writes and linearizable reads are rejected.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbquorumlost
       - alert: FlareDBStoreCutOff
         expr: |-
           flaredb_quorum_available == 0
@@ -47,27 +46,27 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }} is cut off from the quorum of region {{ $labels.region }}'
-          description: 'Other stores have a quorum of region {{ $labels.region }}, and the store at {{ $labels.instance }} is not in touch with it: it refuses strong writes, and its replicas fall behind.'
-          runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbstorecutoff
+          summary: '{{ $labels.instance }} is partitioned from region {{ $labels.region }}'
+          description: '{{ $labels.instance }} cannot reach the quorum of region {{ $labels.region }}. It rejects strong writes and is falling behind.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbstorecutoff
       - alert: FlareDBWritesRefused
         expr: 'sum by (job, namespace) (rate(flaredb_quorum_rejections_total[5m])) > 0'
         for: 2m
         labels:
           severity: warning
         annotations:
-          summary: 'Requests to {{ $labels.namespace }} are refused for want of a quorum'
-          description: '{{ $value | humanize }} requests a second to namespace {{ $labels.namespace }} are answered with NO_QUORUM.'
-          runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbwritesrefused
+          summary: 'Requests to {{ $labels.namespace }} fail with NO_QUORUM'
+          description: '{{ $value | humanize }} requests per second to namespace {{ $labels.namespace }} fail with NO_QUORUM.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbwritesrefused
       - alert: FlareDBSlowRequests
         expr: 'histogram_quantile(0.99, sum by (job, le, method, mode) (rate(flaredb_request_seconds_bucket[10m]))) > 1'
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.method }} takes long in {{ $labels.mode }} namespaces'
-          description: 'The slowest hundredth of {{ $labels.method }} in {{ $labels.mode }} namespaces takes {{ $value | humanizeDuration }} or longer.'
-          runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbslowrequests
+          summary: '{{ $labels.method }} is slow in {{ $labels.mode }} namespaces'
+          description: 'The p99 latency of {{ $labels.method }} in {{ $labels.mode }} namespaces is {{ $value | humanizeDuration }}.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbslowrequests
       - alert: FlareDBInternalErrors
         expr: |-
           sum by (job, namespace, method, code) (
@@ -79,9 +78,9 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: '{{ $labels.method }} in {{ $labels.namespace }} is answered with {{ $labels.code }}'
-          description: 'Requests are answered with {{ $labels.code }}, which stands for damaged data (DATA_LOSS) or a defect of FlareDB.'
-          runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbinternalerrors
+          summary: '{{ $labels.method }} in {{ $labels.namespace }} fails with {{ $labels.code }}'
+          description: 'Requests fail with {{ $labels.code }}, which indicates corruption (DATA_LOSS) or a bug.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbinternalerrors
       - alert: FlareDBOverloaded
         expr: |-
           sum by (job, instance) (rate(flaredb_requests_total{code="RESOURCE_EXHAUSTED"}[5m])) > 0
@@ -90,9 +89,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }} sheds load'
-          description: 'The store at {{ $labels.instance }} refuses requests or connections because one of its limits is reached.'
-          runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredboverloaded
+          summary: '{{ $labels.instance }} is shedding load'
+          description: '{{ $labels.instance }} has reached a limit and rejects requests or connections.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredboverloaded
   - name: flaredb-replication
     rules:
       - alert: FlareDBLagOverObjective
@@ -104,9 +103,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: 'Store {{ $labels.store }} is behind in {{ $labels.namespace }} by more than max_lag'
-          description: 'As {{ $labels.instance }} sees it, the oldest write of namespace {{ $labels.namespace }} that store {{ $labels.store }} lacks is {{ $value | humanizeDuration }} old, more than the namespace''s max_lag.'
-          runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredblagoverobjective
+          summary: 'Store {{ $labels.store }} exceeds max_lag in {{ $labels.namespace }}'
+          description: '{{ $labels.instance }} reports that store {{ $labels.store }} is {{ $value | humanizeDuration }} behind in namespace {{ $labels.namespace }}.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredblagoverobjective
       - alert: FlareDBFollowerBehind
         expr: 'flaredb_raft_follower_lag_entries > 10000'
         for: 5m
@@ -114,42 +113,42 @@ groups:
           severity: warning
         annotations:
           summary: 'Store {{ $labels.store }} is far behind in region {{ $labels.region }}'
-          description: 'Store {{ $labels.store }} lacks {{ $value | humanize }} entries of the log of region {{ $labels.region }}.'
-          runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbfollowerbehind
+          description: 'Store {{ $labels.store }} is {{ $value | humanize }} log entries behind in region {{ $labels.region }}.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbfollowerbehind
       - alert: FlareDBApplyBehind
         expr: 'flaredb_raft_commit_index - flaredb_raft_applied_index > 10000'
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }} applies more slowly than is written'
-          description: '{{ $value | humanize }} committed entries of region {{ $labels.region }} wait to be applied at {{ $labels.instance }}.'
-          runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbapplybehind
+          summary: '{{ $labels.instance }} has an apply backlog'
+          description: '{{ $labels.instance }} has not applied {{ $value | humanize }} committed entries of region {{ $labels.region }}.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbapplybehind
       - alert: FlareDBConflictsRising
         expr: 'max by (job, namespace) (rate(flaredb_conflicts_total[10m])) > 0.1'
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: 'Writes to {{ $labels.namespace }} keep losing to concurrent ones'
-          description: '{{ $value | humanize }} writes a second to namespace {{ $labels.namespace }} lose to a concurrent write of the same key at another store.'
-          runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbconflictsrising
+          summary: 'Conflicts are frequent in {{ $labels.namespace }}'
+          description: '{{ $value | humanize }} writes per second to namespace {{ $labels.namespace }} lose to concurrent writes.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbconflictsrising
       - alert: FlareDBConflictsDropped
         expr: 'max by (job, namespace) (increase(flaredb_conflicts_dropped_total[15m])) > 0'
         labels:
           severity: warning
         annotations:
-          summary: 'Conflicts of {{ $labels.namespace }} are pushed out of the log'
-          description: 'Writes that lost to concurrent ones were pushed out of the conflict log of namespace {{ $labels.namespace }} and cannot be restored any more.'
-          runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbconflictsdropped
+          summary: 'The conflict log of {{ $labels.namespace }} is overflowing'
+          description: 'Conflicts in namespace {{ $labels.namespace }} were dropped and cannot be restored.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbconflictsdropped
       - alert: FlareDBReplicasDiffer
         expr: 'increase(flaredb_replica_repairs_total[15m]) > 0'
         labels:
           severity: critical
         annotations:
-          summary: 'Replicas of {{ $labels.namespace }} held different data'
-          description: '{{ $labels.instance }} found that another replica of namespace {{ $labels.namespace }} had seen the same writes and held different data. It repairs that by itself; the cause is a damaged disk or a defect.'
-          runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbreplicasdiffer
+          summary: 'Replicas of {{ $labels.namespace }} diverged'
+          description: '{{ $labels.instance }} found a replica of namespace {{ $labels.namespace }} with the same writes but different data. Repair is automatic. The cause is corruption or a bug.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbreplicasdiffer
   - name: flaredb-modes
     rules:
       - alert: FlareDBModeMismatch
@@ -159,8 +158,8 @@ groups:
           severity: warning
         annotations:
           summary: 'A store disagrees about the mode of {{ $labels.namespace }}'
-          description: 'A store declares another mode of namespace {{ $labels.namespace }} than the cluster''s, or has not applied it.'
-          runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbmodemismatch
+          description: 'A store declares a different mode for namespace {{ $labels.namespace }}, or has not applied the current one.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbmodemismatch
       - alert: FlareDBSwitchStuck
         expr: |-
           max by (job, namespace, from, to) (
@@ -173,9 +172,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: 'The switch of {{ $labels.namespace }} to {{ $labels.to }} does not end'
-          description: 'Namespace {{ $labels.namespace }} has been switching from {{ $labels.from }} to {{ $labels.to }} (or back) for {{ $value | humanizeDuration }}.'
-          runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbswitchstuck
+          summary: 'The switch of {{ $labels.namespace }} to {{ $labels.to }} is stuck'
+          description: 'Namespace {{ $labels.namespace }} has been switching from {{ $labels.from }} to {{ $labels.to }}, or rolling back, for {{ $value | humanizeDuration }}.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbswitchstuck
       - alert: FlareDBSwitchAborted
         expr: |-
           increase(flaredb_mode_switches_total{outcome="aborted"}[15m]) > 0
@@ -184,9 +183,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: 'A switch of {{ $labels.namespace }} to {{ $labels.to }} was given up'
-          description: 'The switch of namespace {{ $labels.namespace }} from {{ $labels.from }} to {{ $labels.to }} was given up or cancelled, and undone.'
-          runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbswitchaborted
+          summary: 'A switch of {{ $labels.namespace }} to {{ $labels.to }} was aborted'
+          description: 'The switch of namespace {{ $labels.namespace }} from {{ $labels.from }} to {{ $labels.to }} timed out or was cancelled.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbswitchaborted
   - name: flaredb-machine
     rules:
       - alert: FlareDBClockOff
@@ -195,36 +194,36 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: 'The clock of {{ $labels.instance }} is off'
-          description: 'A majority of the stores is against the clock of {{ $labels.instance }}: it refuses eventual writes and gives its lead away.'
-          runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbclockoff
+          summary: 'The clock of {{ $labels.instance }} is skewed'
+          description: 'The clock of {{ $labels.instance }} disagrees with a majority. The store rejects eventual writes and gives up leadership.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbclockoff
       - alert: FlareDBClockDrifting
         expr: 'abs(flaredb_clock_skew_ms) > 0.5 * flaredb_clock_max_skew_ms'
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: 'The clock of {{ $labels.instance }} drifts'
-          description: 'The clock of {{ $labels.instance }} is {{ $value }} ms from the others, more than half of what max_clock_skew allows.'
-          runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbclockdrifting
+          summary: 'The clock of {{ $labels.instance }} is drifting'
+          description: 'The clock of {{ $labels.instance }} is off by {{ $value }} ms, more than half of max_clock_skew.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbclockdrifting
       - alert: FlareDBStreamHeld
         expr: 'flaredb_held_streams > 0'
         for: 30s
         labels:
           severity: critical
         annotations:
-          summary: 'Writes of store {{ $labels.store }} to {{ $labels.namespace }} are held'
-          description: '{{ $labels.instance }} holds back the writes of store {{ $labels.store }} to namespace {{ $labels.namespace }}: they are stamped further ahead than any clock may be.'
-          runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbstreamheld
+          summary: 'Writes from store {{ $labels.store }} to {{ $labels.namespace }} are held'
+          description: '{{ $labels.instance }} is holding writes from store {{ $labels.store }} to namespace {{ $labels.namespace }} because their timestamps are in the future.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbstreamheld
       - alert: FlareDBClockRejections
         expr: 'sum by (job, namespace, instance) (rate(flaredb_clock_skew_rejections_total[5m])) > 0'
         for: 1m
         labels:
           severity: warning
         annotations:
-          summary: 'Writes to {{ $labels.namespace }} are refused because a clock is off'
-          description: '{{ $labels.instance }} refuses writes to namespace {{ $labels.namespace }}, or holds those of another store, because a clock is off.'
-          runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbclockrejections
+          summary: 'Clock skew blocks writes to {{ $labels.namespace }}'
+          description: '{{ $labels.instance }} rejects or holds writes to namespace {{ $labels.namespace }} because of clock skew.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbclockrejections
       - alert: FlareDBDiskFilling
         expr: 'flaredb_storage_free_bytes / flaredb_storage_total_bytes < 0.10'
         for: 5m
@@ -232,8 +231,8 @@ groups:
           severity: warning
         annotations:
           summary: 'The disk of {{ $labels.instance }} is filling'
-          description: 'Only {{ $value | humanizePercentage }} of the file system of {{ $labels.instance }}''s data directory is free.'
-          runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbdiskfilling
+          description: 'Only {{ $value | humanizePercentage }} of the data file system of {{ $labels.instance }} is free.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbdiskfilling
       - alert: FlareDBDiskNearlyFull
         expr: 'flaredb_storage_free_bytes / flaredb_storage_total_bytes < 0.03'
         for: 1m
@@ -241,8 +240,8 @@ groups:
           severity: critical
         annotations:
           summary: 'The disk of {{ $labels.instance }} is nearly full'
-          description: 'Only {{ $value | humanizePercentage }} of the file system of {{ $labels.instance }}''s data directory is free. With less than storage.reserve left the store takes no more data.'
-          runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbdisknearlyfull
+          description: 'Only {{ $value | humanizePercentage }} of the data file system of {{ $labels.instance }} is free. Puts are rejected below storage.reserve.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbdisknearlyfull
       - alert: FlareDBDiskFull
         expr: 'flaredb_storage_room_level > 0'
         for: 10s
@@ -250,8 +249,8 @@ groups:
           severity: critical
         annotations:
           summary: 'The disk of {{ $labels.instance }} is full'
-          description: '{{ $labels.instance }} has less room than storage.reserve: it refuses data (NO_SPACE), reads and deletes go on. Level {{ $value }}; at 2 it falls behind the other stores.'
-          runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbdiskfull
+          description: 'Free space on {{ $labels.instance }} is below storage.reserve (level {{ $value }}). Puts can fail with NO_SPACE. At level 2 the store also falls behind.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbdiskfull
       - alert: FlareDBDiskFullSoon
         expr: |-
           predict_linear(flaredb_storage_free_bytes[6h], 24 * 3600) < 0
@@ -261,30 +260,30 @@ groups:
           severity: warning
         annotations:
           summary: 'The disk of {{ $labels.instance }} will be full within a day'
-          description: 'At the pace of the last six hours the file system of {{ $labels.instance }}''s data directory is full within a day.'
-          runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbdiskfullsoon
+          description: 'At the rate of the last six hours, the data file system of {{ $labels.instance }} will be full within a day.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbdiskfullsoon
       - alert: FlareDBDataDamaged
         expr: 'flaredb_storage_damaged_reads_total > 0'
         labels:
           severity: critical
         annotations:
-          summary: 'Stored data of {{ $labels.instance }} is damaged'
-          description: 'Reads of region {{ $labels.region }} at {{ $labels.instance }} found bytes that are not what was written.'
-          runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbdatadamaged
+          summary: 'Data on {{ $labels.instance }} is corrupt'
+          description: 'A read of region {{ $labels.region }} on {{ $labels.instance }} found corrupt data.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbdatadamaged
       - alert: FlareDBStorageErrors
         expr: 'increase(flaredb_storage_background_errors_total[1h]) > 0'
         labels:
           severity: critical
         annotations:
           summary: 'The storage engine of {{ $labels.instance }} reports errors'
-          description: 'Work in the background of the storage engine of {{ $labels.instance }} failed within the last hour.'
-          runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbstorageerrors
+          description: 'A flush or compaction failed on {{ $labels.instance }} within the last hour.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbstorageerrors
       - alert: FlareDBFilesRunningOut
         expr: 'flaredb_process_open_files > 0.8 * flaredb_process_max_files'
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }} has nearly all files open that it may'
-          description: '{{ $value }} files and connections are open at {{ $labels.instance }}, four fifths of its limit or more.'
-          runbook_url: https://github.com/flaredb/flaredb/blob/main/docs/operations.md#flaredbfilesrunningout
+          summary: '{{ $labels.instance }} is running out of file descriptors'
+          description: '{{ $labels.instance }} has {{ $value }} open file descriptors, over 80% of its limit.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbfilesrunningout

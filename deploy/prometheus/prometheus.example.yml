@@ -1,4 +1,4 @@
-# How Prometheus finds FlareDB's stores, and its alert rules. The rules and the dashboard go by the job's name.
+# Example Prometheus configuration for a local three-store cluster.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
@@ -7,8 +7,8 @@ rule_files:
   - flaredb.rules.yml
 
 scrape_configs:
-  # A job for each cluster, with a name that begins with flaredb (flaredb-staging): the regions of all clusters have the same
-  # numbers, and the rules tell clusters apart by their jobs.
+  # Use one job per cluster, with a name that starts with flaredb (flaredb-staging). The rules and the dashboard
+  # distinguish clusters by job.
   - job_name: flaredb
     metrics_path: /metrics
     static_configs:

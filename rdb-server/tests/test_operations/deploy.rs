@@ -1,5 +1,4 @@
-//! The files of `deploy/` and the operator's page name what there is: needs no promtool (scripts/check-deploy.sh runs
-//! that where there is one).
+//! Checks that `deploy/`, the manual and the metric catalog agree. `scripts/check-deploy.sh` runs the rules' own tests.
 
 use crate::story::CONTRACT;
 use rdb_server::metrics::catalog::{CATALOG, Exported};
@@ -9,7 +8,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-const RUNBOOK: &str = "https://github.com/flaredb/flaredb/blob/main/docs/operations.md#";
+const RUNBOOK: &str = "file:///usr/share/doc/flaredb/docs/alerts.md#";
 
 fn read(path: &str) -> String {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
@@ -146,7 +145,7 @@ fn every_alert_has_a_test_and_a_runbook_and_every_runbook_an_alert() {
     for key in ["severity", "summary", "description"] {
         assert_eq!(all_of(&rules, key).len(), alerts.len(), "{key}");
     }
-    let page = read("docs/operations.md");
+    let page = read("docs/alerts.md");
     let sections: BTreeSet<&str> = page
         .lines()
         .filter_map(|line| line.strip_prefix("### "))
@@ -154,14 +153,11 @@ fn every_alert_has_a_test_and_a_runbook_and_every_runbook_an_alert() {
         .collect();
     let named: BTreeSet<&str> = alerts.iter().copied().collect();
     assert_eq!(named.len(), alerts.len(), "an alert twice");
-    assert_eq!(
-        sections, named,
-        "sections of docs/operations.md, and alerts"
-    );
+    assert_eq!(sections, named, "sections of docs/alerts.md, and alerts");
     for section in &sections {
         let text = page.split(&format!("### {section}\n")).nth(1).unwrap();
         let text = text.split("\n### ").next().unwrap();
-        for part in ["**Means**", "**Look at**", "**Do**"] {
+        for part in ["**Meaning**", "**Check**", "**Action**"] {
             assert!(text.contains(part), "no {part} in {section}");
         }
     }
@@ -172,17 +168,17 @@ fn every_alert_has_a_test_and_a_runbook_and_every_runbook_an_alert() {
 }
 
 #[test]
-fn the_operators_page_lists_every_metric() {
-    let listed = names(&read("docs/operations.md"));
+fn the_monitoring_page_lists_every_metric() {
+    let listed = names(&read("docs/monitoring.md"));
     let missing: Vec<_> = CATALOG
         .iter()
         .filter(|it| !listed.contains(it.name))
         .map(|it| it.name)
         .collect();
-    assert!(missing.is_empty(), "not in docs/operations.md: {missing:?}");
+    assert!(missing.is_empty(), "not in docs/monitoring.md: {missing:?}");
     let unknown: Vec<_> = listed
         .into_iter()
         .filter(|name| !series().contains(name) && !CATALOG.iter().any(|it| it.name == *name))
         .collect();
-    assert!(unknown.is_empty(), "docs/operations.md names {unknown:?}");
+    assert!(unknown.is_empty(), "docs/monitoring.md names {unknown:?}");
 }
