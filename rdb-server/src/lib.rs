@@ -5,8 +5,8 @@
 //! | [`store`] | what a store is made of, without its ports |
 //! | [`server`] | its ports, and the order in which it starts and stops |
 //! | [`config`] | every key of the configuration |
-//! | [`kv_service`], [`raft_service`], [`admin_service`], [`http`] | the edges: decode, validate, decide nothing |
-//! | [`grpc_edge`] | what gRPC would answer by itself, in our words and in time |
+//! | [`frontend`], [`raft_service`] | gRPC and HTTP: decode, call the API, encode |
+//! | [`api`] | every operation once: validation, admission, deadlines, request metrics |
 //! | [`modes`] | how far a switch of modes is, when it is over, and which stores disagree |
 //! | [`router`], [`namespace`], [`session`] | from names and keys to regions, and back to one answer |
 //! | [`peer_manager`], [`peer`] | the replicas of this store; a region's writes, reads and quorum |
@@ -21,7 +21,7 @@
 //! | [`error`], [`metrics`], [`logging`] | refusals, numbers, logs |
 //! | [`service_manager`] | what systemd is told |
 
-pub mod admin_service;
+pub mod api;
 pub mod checkpoint;
 pub mod clock;
 pub mod cluster;
@@ -29,21 +29,18 @@ pub mod config;
 pub mod contacts;
 pub mod error;
 pub mod eventual;
-pub mod grpc_edge;
+mod frontend;
 pub mod history;
 pub mod host;
-pub mod http;
-pub mod kv_service;
 pub mod layout_store;
 pub mod logging;
 pub mod metrics;
 pub mod modes;
 pub mod namespace;
-pub mod open_files;
 pub mod peer;
 pub mod peer_manager;
 pub mod raft;
-pub mod raft_service;
+mod raft_service;
 pub mod region;
 pub mod room;
 pub mod router;

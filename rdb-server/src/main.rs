@@ -8,8 +8,7 @@
 use clap::Parser;
 use rdb_server::config::{self, Cli, LogConfig, LogFormat};
 use rdb_server::logging::{self, LogLevel};
-use rdb_server::open_files;
-use rdb_server::server::{NewConfig, Store, StoreOptions};
+use rdb_server::server::{NewConfig, Store, StoreOptions, open_files};
 use rdb_server::service_manager;
 use std::pin::pin;
 use std::process::ExitCode;

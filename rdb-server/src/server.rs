@@ -1,7 +1,7 @@
 //! A store and its ports, and the order in which they start and stop.
 //!
 //! Owns what a process has: the data directory, the ports, the HTTP services. The gRPC services and the
-//! dialling of other stores are [`edges`]'; what a store does behind them is [`crate::store`]'s. Start: bind the ports (nothing is
+//! dialling of other stores are [`front_ends`]'; what a store does behind them is [`crate::store`]'s. Start: bind the ports (nothing is
 //! touched when one is in use), open the data directory, the engine and the clock, serve; the store joins
 //! its cluster in the background. Stop: hand over what is led, serve on for `shutdown_delay`, end the streams, stop
 //! the regions, finish what the committer holds.
@@ -11,14 +11,16 @@
 //!
 //! What callers wait for is boxed: a bare future would have each program that starts a store compile all of it once more.
 
-mod belongs;
 mod disk;
-mod edges;
+mod front_ends;
+pub mod open_files;
+mod task_scope;
 
 use crate::clock::{PhysicalClock, SystemClock};
 use crate::config::{Config, LiveConfig};
 use crate::error::{Ending, Error};
-use crate::http;
+use crate::frontend::http;
+pub use crate::frontend::http::{CONNECTIONS as HTTP_MAX_CONNECTIONS, IDLE as HTTP_IDLE_TIMEOUT};
 use crate::logging::LogLevel;
 use crate::peer_manager::PeerManager;
 pub use crate::store::StartError;
@@ -27,13 +29,12 @@ pub use crate::store::reload::{NewConfig, ReadConfig, Reloaded};
 use crate::tasks::Tasks;
 use crate::transport::grpc::Tcp;
 use disk::open_disk;
-pub use edges::{Edges, WrapTransport};
+pub use front_ends::{FrontEnds, WrapTransport};
 use futures::future::BoxFuture;
 use rdb_storage::OnFatal;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -49,6 +50,9 @@ const DRAIN: Duration = Duration::from_secs(2);
 const REGIONS: Duration = Duration::from_secs(10);
 /// How long the last answers of the probes may take.
 const LAST_ANSWERS: Duration = Duration::from_millis(500);
+
+/// An alias of [`FrontEnds`], for compatibility with release 0.1.0.
+pub type Edges = FrontEnds;
 
 /// What a store is started with.
 pub struct StoreOptions {
@@ -89,7 +93,7 @@ impl StoreOptions {
 pub struct Store {
     addr: SocketAddr,
     http_addr: SocketAddr,
-    edges: Arc<Edges>,
+    front_ends: Arc<FrontEnds>,
     life: JoinHandle<()>,
     tasks: JoinSet<()>,
     stop: CancellationToken,
@@ -146,18 +150,18 @@ impl Store {
             address,
             http_address: http_addr.to_string(),
         };
-        let edges = Edges::open(setup, Arc::new(Tcp), wrap_transport)?;
+        let front_ends = FrontEnds::open(setup, Arc::new(Tcp), wrap_transport)?;
         if let Some(read) = read_config {
-            edges.core().reloader().reads(read);
+            front_ends.core().reloader().reads(read);
         }
         if let Some(level) = log_level {
-            edges.core().reloader().logs_at(level);
+            front_ends.core().reloader().logs_at(level);
         }
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
-        edges.serve(&mut tasks, listener, &stop);
-        let (routes, halt) = (edges.http(), stop.clone());
-        let accepted = http::Bounded::new(http_listener, edges.core().config().clone());
+        front_ends.serve(&mut tasks, listener, &stop);
+        let (routes, halt) = (front_ends.http(), stop.clone());
+        let accepted = http::Bounded::new(http_listener, front_ends.core().config().clone());
         tasks.spawn(async move {
             let served =
                 axum::serve(accepted, routes).with_graceful_shutdown(halt.cancelled_owned());
@@ -165,13 +169,13 @@ impl Store {
                 tracing::error!(%error, "the HTTP port is closed");
             }
         });
-        let (fatal, life) = (edges.core().failure(), edges.core().start());
-        let cluster = edges.core().config().load().cluster.name.clone();
-        tracing::info!(store = edges.core().me().get(), %addr, %http_addr, cluster, "listening");
+        let (fatal, life) = (front_ends.core().failure(), front_ends.core().start());
+        let cluster = front_ends.core().config().load().cluster.name.clone();
+        tracing::info!(store = front_ends.core().me().get(), %addr, %http_addr, cluster, "listening");
         Ok(Store {
             addr,
             http_addr,
-            edges,
+            front_ends,
             life,
             tasks,
             stop,
@@ -192,17 +196,17 @@ impl Store {
 
     /// Whether requests can be served.
     pub fn ready(&self) -> bool {
-        self.edges.probes().ready()
+        self.front_ends.health().ready()
     }
 
     /// What keeps it from being ready, in one line.
     pub fn missing(&self) -> Option<String> {
-        self.edges.probes().missing()
+        self.front_ends.health().missing()
     }
 
     /// The regions of this store.
     pub fn manager(&self) -> &Arc<PeerManager> {
-        self.edges.core().manager()
+        self.front_ends.core().manager()
     }
 
     /// Resolves when the store finds that it may not go on.
@@ -220,7 +224,7 @@ impl Store {
     /// # Errors
     /// It is not taken up.
     pub fn reload(&self) -> Result<Reloaded, Error> {
-        self.edges.core().reloader().reload()
+        self.front_ends.core().reloader().reload()
     }
 
     /// Says that it leaves, gives away what it leads, and serves on for `shutdown_delay`, so that whoever balances load
@@ -230,13 +234,13 @@ impl Store {
     }
 
     async fn give_away(&self) {
-        let core = self.edges.core();
+        let core = self.front_ends.core();
         let delay = core.config().load().store.shutdown_delay;
         if delay.is_zero() {
             return;
         }
         let until = Instant::now() + delay;
-        self.edges.probes().leaving.store(true, Ordering::Release);
+        self.front_ends.health().begin_shutdown();
         core.manager().hand_over(HAND_OVER).await;
         tokio::time::sleep_until(until).await;
     }
@@ -247,32 +251,32 @@ impl Store {
     }
 
     async fn end(mut self) {
-        self.edges.probes().leaving.store(true, Ordering::Release);
+        self.front_ends.health().begin_shutdown();
         // Where it gave its leads away before, it may have been elected again.
-        self.edges.core().manager().hand_over(HAND_OVER).await;
+        self.front_ends.core().manager().hand_over(HAND_OVER).await;
         self.life.abort();
         // Before the port's other server ends: at no moment does nobody answer.
         let (answered, mut probes) = (CancellationToken::new(), JoinSet::new());
         serve_last(
             &mut probes,
-            (self.probed, self.edges.core().config().clone()),
-            self.edges.last_http(),
+            (self.probed, self.front_ends.core().config().clone()),
+            self.front_ends.last_http(),
             answered.clone(),
         );
         self.stop.cancel();
-        self.edges.close();
+        self.front_ends.close();
         let drained = async { while self.tasks.join_next().await.is_some() {} };
         if tokio::time::timeout(DRAIN, drained).await.is_err() {
             tracing::info!("some streams did not end by themselves and are cut");
         }
         self.tasks.shutdown().await;
         // A region whose disk has no room waits for its writes, and the committer gives them back only below.
-        let regions = self.edges.core().manager().shutdown();
+        let regions = self.front_ends.core().manager().shutdown();
         if tokio::time::timeout(REGIONS, regions).await.is_err() {
             tracing::warn!("a region still waits for the disk, and is ended with the process");
         }
-        self.edges.hang_up();
-        let committer = self.edges.core().committer().clone();
+        self.front_ends.hang_up();
+        let committer = self.front_ends.core().committer().clone();
         // Waits for the disk, so not here.
         let _ = tokio::task::spawn_blocking(move || committer.shutdown()).await;
         answered.cancel();
@@ -280,7 +284,7 @@ impl Store {
         // What did not end by then is cut.
         let _ = tokio::time::timeout(LAST_ANSWERS, answers).await;
         probes.shutdown().await;
-        self.edges.core().tasks().abort_all();
+        self.front_ends.core().tasks().abort_all();
     }
 }
 

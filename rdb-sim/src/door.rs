@@ -8,17 +8,15 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
-use rdb_server::kv_service::KvService;
+use rdb_server::api::{Api, ApiError, ApiResult};
 use rdb_types::StoreId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
-use tonic::Status;
-use tonic_types::StatusExt;
 
 /// A call of the service, which is given it when the call arrives.
-pub type Operation<T> = Box<dyn FnOnce(KvService) -> BoxFuture<'static, Result<T, Status>> + Send>;
+pub type Operation<T> = Box<dyn FnOnce(Arc<Api>) -> BoxFuture<'static, ApiResult<T>> + Send>;
 
 /// Why an operation brought no answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -96,7 +94,7 @@ impl Door {
                 said: false,
             });
         };
-        let call = process.tasks.spawn(operation(process.kv));
+        let call = process.tasks.spawn(operation(process.api));
         let silence = |why: &str| Refusal {
             reason: why.to_owned(),
             message: String::new(),
@@ -111,19 +109,17 @@ impl Door {
                 if lost {
                     return Err(silence("the answer was lost"));
                 }
-                answer.map_err(|status| refusal(&status))
+                answer.map_err(refusal)
             }
         }
     }
 }
 
-fn refusal(status: &Status) -> Refusal {
-    let details = status.get_error_details();
-    let info = details.error_info();
-    let outcome = info.and_then(|info| info.metadata.get("outcome"));
+fn refusal(ApiError { error, .. }: ApiError) -> Refusal {
+    let outcome = error.metadata.get("outcome");
     Refusal {
-        reason: info.map_or_else(|| format!("{status:?}"), |info| info.reason.clone()),
-        message: status.message().to_owned(),
+        reason: error.reason.as_str().to_owned(),
+        message: error.message,
         maybe_applied: outcome.is_none_or(|outcome| outcome != "not_applied"),
         said: true,
     }

@@ -10,8 +10,8 @@ use crate::network::{Endpoint, Network};
 use crate::switch_watch::SwitchWatch;
 use crate::trace::Trace;
 use parking_lot::Mutex;
+use rdb_server::api::Api;
 use rdb_server::config::Config;
-use rdb_server::kv_service::KvService;
 use rdb_server::raft::MemorySpool;
 use rdb_server::store::reload::NewConfig;
 use rdb_server::store::{self, StoreCore, StoreSetup};
@@ -61,7 +61,7 @@ pub struct Process {
     /// The store.
     pub core: Arc<StoreCore>,
     /// What its clients talk to.
-    pub kv: KvService,
+    pub api: Arc<Api>,
     /// What it runs.
     pub tasks: Tasks,
     /// Whether it has ended.
@@ -214,11 +214,11 @@ impl SimStore {
                 failed(Ended::Failed);
             }
         });
-        let kv = KvService::new(core.router(), core.config().clone(), core.metrics().clone());
+        let api = Api::new(&core);
         trace.note(format_args!("store {id}: start"));
         self.process = Some(Process {
             core,
-            kv,
+            api,
             tasks,
             pulled,
             stop: Arc::new(stop),

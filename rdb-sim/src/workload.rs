@@ -18,14 +18,14 @@ use parking_lot::Mutex;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use rdb_check::{Call, Op, Outcome, Recorder};
-use rdb_proto::kv::{self, Consistency, compare_and_swap_request::Change, kv_server::Kv};
+use rdb_proto::kv::{self, Consistency, compare_and_swap_request::Change};
+use rdb_server::api::{Caller, RequestContext};
 use rdb_server::session::SessionToken;
 use rdb_types::{RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
-use tonic::Request;
 
 /// Registers that are in use at the same time. They change over time, so that histories stay short
 /// enough to be judged.
@@ -703,34 +703,30 @@ fn scan_of(namespace: &str) -> kv::ScanRequest {
     }
 }
 
+fn context() -> RequestContext {
+    RequestContext::new(Caller::Local, None)
+}
+
 pub(crate) fn get(message: kv::GetRequest) -> Operation<kv::GetResponse> {
-    Box::new(move |kv| async move { Ok(kv.get(Request::new(message)).await?.into_inner()) }.boxed())
+    Box::new(move |api| async move { api.get(&context(), message).await }.boxed())
 }
 
 pub(crate) fn put(message: kv::PutRequest) -> Operation<kv::PutResponse> {
-    Box::new(move |kv| async move { Ok(kv.put(Request::new(message)).await?.into_inner()) }.boxed())
+    Box::new(move |api| async move { api.put(&context(), message).await }.boxed())
 }
 
 pub(crate) fn delete(message: kv::DeleteRequest) -> Operation<kv::DeleteResponse> {
-    Box::new(move |kv| {
-        async move { Ok(kv.delete(Request::new(message)).await?.into_inner()) }.boxed()
-    })
+    Box::new(move |api| async move { api.delete(&context(), message).await }.boxed())
 }
 
 pub(crate) fn swap(message: kv::CompareAndSwapRequest) -> Operation<kv::CompareAndSwapResponse> {
-    Box::new(move |kv| {
-        async move {
-            let answer = kv.compare_and_swap(Request::new(message)).await?;
-            Ok(answer.into_inner())
-        }
-        .boxed()
-    })
+    Box::new(move |api| async move { api.compare_and_swap(&context(), message).await }.boxed())
 }
 
 pub(crate) fn scan(message: kv::ScanRequest) -> Operation<Vec<kv::ScanResponse>> {
-    Box::new(move |kv| {
+    Box::new(move |api| {
         async move {
-            let mut pages = kv.scan(Request::new(message)).await?.into_inner();
+            let mut pages = api.scan(&context(), message, None).await?;
             let mut read = Vec::new();
             while let Some(page) = pages.next().await {
                 read.push(page?);

@@ -8,10 +8,11 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use prost::Message;
 use rdb_proto::convert::vector;
-use rdb_proto::kv::{PutRequest, kv_server::Kv};
+use rdb_proto::kv::PutRequest;
 use rdb_proto::raft::{
     CompareRange, OriginEntry, OriginRun, PushOrigins, peer_request, peer_response,
 };
+use rdb_server::api::{Caller, RequestContext};
 use rdb_server::config::NamespaceConfig;
 use rdb_server::error::Error;
 use rdb_server::transport::PeerHandler;
@@ -57,13 +58,14 @@ async fn serving(seed: u64) -> (SimStore, Stamp) {
 /// A client writes, with the key for a request id.
 fn put(store: &SimStore, key: &'static str) -> JoinHandle<Stamp> {
     let process = store.process().unwrap().clone();
-    let request = tonic::Request::new(PutRequest {
+    let request = PutRequest {
         namespace: CART.0.to_owned(),
         key: key.into(),
         request_id: key.into(),
         ..PutRequest::default()
-    });
-    let put = async move { Stamp(process.kv.put(request).await.unwrap().into_inner().version) };
+    };
+    let context = RequestContext::new(Caller::Local, None);
+    let put = async move { Stamp(process.api.put(&context, request).await.unwrap().version) };
     process.tasks.spawn(put)
 }
 

@@ -112,7 +112,7 @@ async fn the_http_port_has_a_bound_and_lets_go_of_silent_connections() {
     let cluster = Cluster::start(1, &[]).await;
     let port = cluster.http_addr(0);
     let mut silent = Vec::new();
-    for _ in 0..rdb_server::http::CONNECTIONS {
+    for _ in 0..rdb_server::server::HTTP_MAX_CONNECTIONS {
         silent.push(TcpStream::connect(port).await.unwrap());
     }
     // Nobody leaves, and every probe gets in all the same, long before the silent ones are too old: each
@@ -122,10 +122,10 @@ async fn the_http_port_has_a_bound_and_lets_go_of_silent_connections() {
         let answer = http::get(port, "/livez").await.unwrap();
         assert_eq!(answer.status, 200);
     }
-    assert!(began.elapsed() < rdb_server::http::IDLE / 2);
+    assert!(began.elapsed() < rdb_server::server::HTTP_IDLE_TIMEOUT / 2);
     let mut answer = Vec::new();
     let end = silent[0].read_to_end(&mut answer);
-    let end = tokio::time::timeout(rdb_server::http::IDLE / 2, end).await;
+    let end = tokio::time::timeout(rdb_server::server::HTTP_IDLE_TIMEOUT / 2, end).await;
     assert!(end.is_ok(), "the idlest is held open");
     Plain::on(&cluster, 0).await.put("k", "v").await.unwrap();
     drop(silent);

@@ -15,7 +15,7 @@ use crate::trace::Trace;
 use rdb_server::clock::{PhysicalClock, Uptime};
 use rdb_server::config::{Config, SplitKey};
 use rdb_server::raft::MemorySpool;
-use rdb_server::server::Edges;
+use rdb_server::server::FrontEnds;
 use rdb_server::store::{self, StoreSetup};
 use rdb_server::tasks::{Blocking, Tasks};
 use rdb_storage::Committer;
@@ -190,7 +190,7 @@ impl Host {
         let (seen, bug) = (observer.clone(), self.common.bug);
         let wrap: rdb_server::server::WrapTransport =
             Box::new(move |me, inner| Watched::new(me, inner, seen, bug));
-        let edges = tasks.within(|| Edges::open(setup, cable, Some(wrap)))?;
+        let edges = tasks.within(|| FrontEnds::open(setup, cable, Some(wrap)))?;
         let port = Port::bind(PORT, trace.clone())
             .await
             .map_err(|error| store::StartError::Disk(format!("port {PORT}: {error}")))?;

@@ -1,0 +1,131 @@
+//! Operations on the cluster and on this store.
+
+use super::{Api, ApiResult, Operation, RequestContext};
+use crate::config::KeyChange;
+use crate::error::Error;
+use crate::store::clocks;
+use rdb_proto::admin;
+use rdb_types::{RegionId, StoreId};
+
+impl Api {
+    /// Reports all stores, regions and namespaces. Uses local metadata, so it needs no quorum.
+    pub(crate) async fn cluster_status(
+        &self,
+        context: &RequestContext,
+    ) -> ApiResult<admin::ClusterStatusResponse> {
+        let work = |_| async move {
+            let tables = self.namespaces.tables();
+            let statuses = self.stores.statuses(&tables).await;
+            let stores = statuses
+                .into_iter()
+                .map(|(store, status)| {
+                    let row = tables.stores.get(&store).and_then(|row| row.member.clone());
+                    let (status, error) = match status {
+                        Ok(status) => (Some(status), String::new()),
+                        Err(error) => (None, error),
+                    };
+                    admin::StoreSummary {
+                        member: row,
+                        reachable: status.is_some(),
+                        error,
+                        status,
+                    }
+                })
+                .collect();
+            let cluster = tables.cluster.clone().unwrap_or_default();
+            Ok(admin::ClusterStatusResponse {
+                cluster_id: cluster.cluster_id,
+                stores,
+                regions: cluster.regions,
+                namespaces: tables.namespaces.values().cloned().collect(),
+                answered_by: u32::from(self.store_id.get()),
+            })
+        };
+        self.run(context, Operation::ClusterStatus, None, work)
+            .await
+    }
+
+    /// Transfers leadership of one region, or of all regions that this store leads.
+    pub(crate) async fn transfer_leader(
+        &self,
+        context: &RequestContext,
+        request: &admin::TransferLeaderRequest,
+    ) -> ApiResult<admin::TransferLeaderResponse> {
+        let work = |_| async move {
+            let to = match request.to_store {
+                0 => None,
+                id => Some(StoreId::new(u64::from(id)).ok_or_else(|| {
+                    Error::invalid("to_store", format!("{id} is not a store id"))
+                })?),
+            };
+            let peers = match request.region_id {
+                0 => self.manager.peers(),
+                id => vec![self.manager.peer(RegionId(id)).ok_or_else(|| {
+                    Error::invalid("region_id", format!("there is no region {id} here"))
+                })?],
+            };
+            let mut regions = Vec::new();
+            for peer in &peers {
+                if peer.transfer_leader(to).await? {
+                    regions.push(peer.id().0);
+                }
+            }
+            if regions.is_empty() {
+                let elsewhere = peers.iter().find_map(|peer| peer.led_elsewhere());
+                let nobody =
+                    || Error::invalid("to_store", "no other store could lead these regions");
+                return Err(elsewhere.unwrap_or_else(nobody));
+            }
+            Ok(admin::TransferLeaderResponse { regions })
+        };
+        self.run(context, Operation::TransferLeader, None, work)
+            .await
+    }
+
+    /// Reloads this store's configuration.
+    pub(crate) async fn reload(
+        &self,
+        context: &RequestContext,
+    ) -> ApiResult<admin::ReloadResponse> {
+        let work = |_| async move {
+            let reloaded = self.reloader.reload()?;
+            let lines = |changes: &[KeyChange]| changes.iter().map(KeyChange::to_string).collect();
+            Ok(admin::ReloadResponse {
+                store_id: u32::from(self.store_id.get()),
+                changed: lines(&reloaded.changed),
+                waiting: lines(&reloaded.waiting),
+                warnings: reloaded.warnings,
+            })
+        };
+        self.run(context, Operation::Reload, None, work).await
+    }
+
+    /// Sets the log filter of this process.
+    pub(crate) async fn set_log_level(
+        &self,
+        context: &RequestContext,
+        level: &str,
+    ) -> ApiResult<admin::SetLogLevelResponse> {
+        let work = |_| async move {
+            let (before, level) = self.reloader.set_log_level(level)?;
+            Ok(admin::SetLogLevelResponse {
+                store_id: u32::from(self.store_id.get()),
+                before,
+                level,
+            })
+        };
+        self.run(context, Operation::SetLogLevel, None, work).await
+    }
+
+    /// Advances the clock to the requested time.
+    pub(crate) async fn advance_clock(
+        &self,
+        context: &RequestContext,
+        request: &admin::AdvanceClockRequest,
+    ) -> ApiResult<()> {
+        let work = |deadline| async move {
+            clocks::advance(&self.manager, request.to_unix_ms, deadline).await
+        };
+        self.run(context, Operation::AdvanceClock, None, work).await
+    }
+}

@@ -1,0 +1,146 @@
+//! Lists and restores writes that lost a conflict.
+//!
+//! Every replica detects conflicts independently and keeps its own log. A listing reads the logs of
+//! all reachable replicas page by page and merges them by id.
+//!
+//! Invariant: a listing holds at most one page per replica in memory.
+
+mod id;
+mod merge;
+mod restore;
+
+use super::{Api, ApiError, ApiResult, ApiStream, Operation, RequestContext};
+use crate::error::{Error, Outcome};
+use crate::stores::Stores;
+use bytes::Bytes;
+use futures::StreamExt;
+use id::ConflictId;
+use merge::{Joined, Listing};
+use rdb_proto::raft::{self, NamespaceRow};
+use rdb_types::{NamespaceId, RegionId, StoreId};
+use restore::Selection;
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long a replica may take for a page, or to remove rows.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// Rows in a page.
+const PAGE_ROWS: u32 = 512;
+impl Api {
+    /// Streams the conflicts of a namespace. Also returns the stores whose logs are missing.
+    pub(crate) async fn list_conflicts(
+        &self,
+        context: &RequestContext,
+        request: &raft::ListConflictsRequest,
+    ) -> ApiResult<(ApiStream<raft::Conflict>, BTreeSet<StoreId>)> {
+        let work = |deadline| async move {
+            let logs = self.conflict_logs(&request.namespace, deadline).await?;
+            let (listing, missing) = logs.list(request.prefix.clone()).await?;
+            let limit = match request.limit {
+                0 => usize::MAX,
+                limit => limit as usize,
+            };
+            let rows = futures::stream::try_unfold(listing, async |mut listing| {
+                let row = listing.next().await.map_err(ApiError::idempotent)?;
+                Ok(row.map(|row| (to_wire(row), listing)))
+            });
+            Ok((rows.take(limit).boxed(), missing))
+        };
+        self.run(
+            context,
+            Operation::ListConflicts,
+            Some(&request.namespace),
+            work,
+        )
+        .await
+    }
+
+    /// Writes the selected conflicts again as new writes.
+    pub(crate) async fn restore_conflicts(
+        &self,
+        context: &RequestContext,
+        request: &raft::RestoreConflictRequest,
+    ) -> ApiResult<raft::RestoreConflictResponse> {
+        let work = |deadline| async move {
+            let selection = match (request.id.as_str(), request.all, request.prefix.is_empty()) {
+                ("", true, true) | ("", false, false) => Selection::Prefix(request.prefix.clone()),
+                (id, false, true) if !id.is_empty() => Selection::One(id),
+                _ => {
+                    let text = "give exactly one of: a conflict id, a key prefix, or `all`";
+                    return Err(Error::invalid("id", text).outcome(Outcome::NotApplied));
+                }
+            };
+            let logs = self.conflict_logs(&request.namespace, deadline).await?;
+            logs.restore(&self.router, selection, request.if_untouched, deadline)
+                .await
+        };
+        self.run(
+            context,
+            Operation::RestoreConflict,
+            Some(&request.namespace),
+            work,
+        )
+        .await
+    }
+
+    async fn conflict_logs(&self, name: &str, deadline: Instant) -> Result<Conflicts, Error> {
+        let namespace = self.find_namespace(name, deadline).await?;
+        let tables = self.namespaces.tables();
+        let regions = tables.cluster.iter().flat_map(|cluster| &cluster.regions);
+        let regions = regions.map(|region| RegionId(region.id));
+        Ok(Conflicts {
+            namespace,
+            regions: regions.filter(|region| *region != RegionId::META).collect(),
+            members: tables.stores.keys().copied().collect(),
+            stores: self.stores.clone(),
+        })
+    }
+}
+
+/// The conflict logs of one namespace, on all stores.
+#[derive(Clone)]
+struct Conflicts {
+    namespace: NamespaceRow,
+    regions: Vec<RegionId>,
+    members: Vec<StoreId>,
+    stores: Stores,
+}
+
+impl Conflicts {
+    fn id(&self) -> NamespaceId {
+        NamespaceId(self.namespace.id)
+    }
+
+    /// Begins to read all logs at once: the listing, and the stores whose logs are not in it.
+    ///
+    /// # Errors
+    /// No replica answers.
+    async fn list(&self, prefix: Bytes) -> Result<(Listing, BTreeSet<StoreId>), Error> {
+        let places = self.regions.iter().flat_map(|region| {
+            let stores = self.members.iter();
+            stores.map(move |store| (*region, *store))
+        });
+        Listing::open(self.stores.clone(), self.id(), prefix, places.collect()).await
+    }
+}
+
+/// A row as users see it.
+fn to_wire(row: Joined) -> raft::Conflict {
+    let id = ConflictId::of(&row).to_string();
+    let Joined { row, stores, .. } = row;
+    raft::Conflict {
+        id,
+        key: row.key,
+        value: row.value,
+        deletion: row.deletion,
+        version: row.stamp,
+        winner_version: row.winner_stamp,
+        set_aside: row.set_aside,
+        reason: row.reason,
+        stores: stores
+            .into_iter()
+            .map(|store| u32::from(store.get()))
+            .collect(),
+    }
+}

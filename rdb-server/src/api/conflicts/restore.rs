@@ -1,0 +1,405 @@
+//! Restores writes that lost a conflict.
+//!
+//! Invariants:
+//! - A restored write is an ordinary new write. Its conflict row is removed only after that write
+//!   is acknowledged.
+//! - In a strong namespace, `if_untouched` overwrites only the version that it checked.
+
+use super::id::ConflictId;
+use super::merge::Joined;
+use super::{Conflicts, PATIENCE};
+use crate::error::{Error, Outcome};
+use crate::eventual::conflicts;
+use crate::router::{Router, Written};
+use crate::transport::Lane;
+use bytes::Bytes;
+use rdb_proto::raft::{
+    self, ConflictPlace, ConflictRow, RestoreConflictResponse, WriteOp, peer_request,
+    peer_response, write_op,
+};
+use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason, Record, RegionId, Stamp, StoreId};
+use std::collections::BTreeMap;
+use tokio::time::Instant;
+
+/// Writes that are restored together at most.
+const RESTORED_TOGETHER: usize = 256;
+/// Bytes of them, at most one write more: they become one entry of a region's log.
+const RESTORED_BYTES: usize = 1 << 20;
+/// Warnings of one restore; more say the same.
+const WARNINGS: usize = 20;
+
+/// Which lost writes are restored.
+pub(super) enum Selection<'a> {
+    /// The one of this id.
+    One(&'a str),
+    /// All of keys that begin so.
+    Prefix(Bytes),
+}
+
+impl Conflicts {
+    /// Makes new writes of those that lost.
+    ///
+    /// # Errors
+    /// The id is none, or a write was refused.
+    pub(super) async fn restore(
+        &self,
+        router: &Router,
+        selection: Selection<'_>,
+        if_untouched: bool,
+        deadline: Instant,
+    ) -> Result<RestoreConflictResponse, Error> {
+        let (only, prefix) = match selection {
+            Selection::One(id) => {
+                let id = ConflictId::parse(id)?;
+                (Some(id.clone()), id.key)
+            }
+            Selection::Prefix(prefix) => (None, prefix),
+        };
+        let (mut listing, missing) = self.list(prefix).await?;
+        let mut restore = Restore {
+            of: self,
+            router,
+            if_untouched,
+            deadline,
+            came: RestoreConflictResponse::default(),
+            own: BTreeMap::new(),
+            not_removed: BTreeMap::new(),
+        };
+        let (mut chosen, mut bytes) = (Vec::<Joined>::new(), 0);
+        while let Some(row) = listing.next().await? {
+            if only.as_ref().is_some_and(|id| !id.names(&row)) {
+                continue;
+            }
+            // What is written on top of another has to know that one's version.
+            let is_again = if_untouched && chosen.iter().any(|of| of.row.key == row.row.key);
+            if is_again || chosen.len() == RESTORED_TOGETHER || bytes >= RESTORED_BYTES {
+                restore.rows(std::mem::take(&mut chosen)).await?;
+                bytes = 0;
+            }
+            bytes += row.row.key.len() + row.row.value.len();
+            chosen.push(row);
+            if only.is_some() {
+                break;
+            }
+        }
+        restore.rows(chosen).await?;
+        let mut came = restore.came;
+        if only.is_some() && came.restored + came.skipped == 0 {
+            return Err(Error::new(
+                Reason::InvalidArgument,
+                "no replica that answers lists this conflict: it was restored, or pushed out by the bound of the log; `flaredb conflicts` lists what is there",
+            )
+            .with("field", "id")
+            .outcome(Outcome::NotApplied));
+        }
+        let silent = missing
+            .into_iter()
+            .map(|store| (store, "it does not answer".to_owned()));
+        for (store, why) in silent.chain(restore.not_removed) {
+            warn(
+                &mut came.warnings,
+                format!(
+                    "store {store} may still list what was restored ({why}); restored again, it would be written again"
+                ),
+            );
+        }
+        Ok(came)
+    }
+}
+
+fn warn(warnings: &mut Vec<String>, text: String) {
+    if warnings.len() < WARNINGS {
+        warnings.push(text);
+    }
+}
+
+/// A restore under way.
+struct Restore<'r> {
+    of: &'r Conflicts,
+    router: &'r Router,
+    if_untouched: bool,
+    deadline: Instant,
+    came: RestoreConflictResponse,
+    /// What it wrote to each key, if it has to know: of several writes to one key the next ones are judged by what
+    /// stood there before the first.
+    own: BTreeMap<(RegionId, Bytes), Own>,
+    /// Stores that did not remove their rows, and why.
+    not_removed: BTreeMap<StoreId, String>,
+}
+
+/// What stands under a key, as a restore has to know it.
+#[derive(Default)]
+struct Standing {
+    /// But for what the restore wrote.
+    before: Option<Record>,
+    /// With that; 0: nothing stands there.
+    version: Stamp,
+    /// The restore wrote it.
+    is_own: bool,
+}
+
+/// What a restore wrote to a key last.
+struct Own {
+    /// What stood there before it wrote at all.
+    before: Option<Record>,
+    version: Stamp,
+    deletion: bool,
+}
+
+impl Restore<'_> {
+    async fn rows(&mut self, rows: Vec<Joined>) -> Result<(), Error> {
+        let mut chosen = Vec::with_capacity(rows.len());
+        for row in rows {
+            let compares = self.if_untouched && self.is_strong(row.region)?;
+            let standing = self.standing(&row, compares)?;
+            match self.op(&row, &standing, compares)? {
+                Ok(op) => {
+                    if let Some(again) = self.applied_since(&row)? {
+                        let id = ConflictId::of(&row);
+                        warn(
+                            &mut self.came.warnings,
+                            format!(
+                                "{id}: its request was sent again since, and applied as version {}: restored, it takes effect twice",
+                                again.0
+                            ),
+                        );
+                    }
+                    chosen.push((row, op, standing.before));
+                }
+                Err(why) => {
+                    self.came.skipped += 1;
+                    let id = ConflictId::of(&row);
+                    warn(&mut self.came.warnings, format!("{id} is skipped: {why}"));
+                }
+            }
+        }
+        let ops: Vec<_> = chosen.iter().map(|(_, op, _)| (op.clone(), 0)).collect();
+        let lost = |op: &WriteOp, written: &Written| {
+            use write_op::Kind::{CasDelete, CasPut};
+            matches!(op.kind(), CasPut | CasDelete) && !written.applied.swapped
+        };
+        let name = &self.of.namespace.name;
+        let written = self.router.write(name, ops, self.deadline).await;
+        let mut done: BTreeMap<RegionId, Vec<ConflictPlace>> = BTreeMap::new();
+        let mut refused = None;
+        for ((row, op, before), written) in chosen.into_iter().zip(written) {
+            match written {
+                Ok(written) if lost(&op, &written) => {
+                    self.came.skipped += 1;
+                    let id = ConflictId::of(&row);
+                    let text = format!("{id} is skipped: the key was written meanwhile");
+                    warn(&mut self.came.warnings, text);
+                }
+                Ok(written) => {
+                    self.came.restored += 1;
+                    if self.if_untouched {
+                        let own = Own {
+                            before,
+                            version: Stamp(written.applied.version),
+                            deletion: row.row.deletion,
+                        };
+                        self.own.insert((row.region, row.row.key.clone()), own);
+                    }
+                    done.entry(row.region).or_default().push(ConflictPlace {
+                        stamp: row.row.stamp,
+                        key: row.row.key,
+                    });
+                }
+                // An earlier restore of it was applied, with more of its time to live left: the id names this write alone.
+                // (One that compares may have lost.)
+                Err(error)
+                    if matches!(op.kind(), write_op::Kind::Put | write_op::Kind::Delete)
+                        && error
+                            .metadata
+                            .get("field")
+                            .is_some_and(|of| of == "request_id") =>
+                {
+                    self.came.restored += 1;
+                    done.entry(row.region).or_default().push(ConflictPlace {
+                        stamp: row.row.stamp,
+                        key: row.row.key,
+                    });
+                }
+                Err(error) => refused = Some(error),
+            }
+        }
+        // What was restored leaves the logs, whatever became of the others.
+        for (region, rows) in done {
+            self.remove(region, rows).await;
+        }
+        match refused {
+            Some(error) if self.came.restored == 0 => Err(error),
+            Some(error) => {
+                let message = format!(
+                    "{}; {} writes were applied before that, and asked again it goes on with the others",
+                    error.message, self.came.restored
+                );
+                // A part of it was: whoever repeats it unasked would count only the rest.
+                Err(Error { message, ..error }.outcome(Outcome::Unknown))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// The version under which the request of a write that was set aside has been applied since, as far as
+    /// this store knows.
+    fn applied_since(&self, row: &Joined) -> Result<Option<Stamp>, Error> {
+        let id = &row.row.request_id;
+        if id.is_empty() {
+            return Ok(None);
+        }
+        let applied = self.router.peer(row.region)?.applied_at(self.of.id(), id)?;
+        Ok(applied.filter(|stamp| stamp.0 != row.row.stamp))
+    }
+
+    fn is_strong(&self, region: RegionId) -> Result<bool, Error> {
+        let peer = self.router.peer(region)?;
+        Ok(peer.cell().with(|summary| {
+            let state = summary.namespaces.get(&self.of.id());
+            state.is_some_and(|state| state.mode == Mode::Strong)
+        }))
+    }
+
+    /// What stands under the key of a row; asked for only where it counts. `compares`: whoever else writes there makes the
+    /// next write lose.
+    fn standing(&self, row: &Joined, compares: bool) -> Result<Standing, Error> {
+        if !self.if_untouched {
+            return Ok(Standing::default());
+        }
+        let (key, namespace) = (&row.row.key, self.of.id());
+        let global = GlobalKey::new(namespace, key);
+        let peer = self.router.peer(row.region)?;
+        let standing = peer.standing(namespace, global.as_bytes())?;
+        let own = self.own.get(&(row.region, key.clone()));
+        // This replica may not have applied all of that yet: what is no newer is nobody else's.
+        let own = own.filter(|own| match &standing {
+            _ if compares => true,
+            Some(record) => record.stamp <= own.version,
+            None => own.deletion,
+        });
+        // Nobody looks at its value.
+        let standing = standing.map(|record| Record {
+            value: Bytes::new(),
+            ..record
+        });
+        Ok(match own {
+            Some(own) => Standing {
+                before: own.before.clone(),
+                version: if own.deletion {
+                    Stamp::ZERO
+                } else {
+                    own.version
+                },
+                is_own: true,
+            },
+            None => Standing {
+                version: standing.as_ref().map_or(Stamp::ZERO, |record| record.stamp),
+                before: standing,
+                is_own: false,
+            },
+        })
+    }
+
+    /// The write that restores a row, or why there is none. `compares`: only over the version that stands there.
+    fn op(
+        &self,
+        row: &Joined,
+        standing: &Standing,
+        compares: bool,
+    ) -> Result<Result<WriteOp, String>, Error> {
+        let Joined { region, row, .. } = row;
+        // What this restore has written over was judged then.
+        if self.if_untouched
+            && !(standing.is_own && row.set_aside)
+            && let Some(why) = self.touched(*region, self.of.id(), row, standing.before.as_ref())?
+        {
+            return Ok(Err(why.to_owned()));
+        }
+        let now_ms = self.router.unix_ms();
+        let ttl_ms = match row.expires_at_ms {
+            0 => 0,
+            at if at > now_ms => i64::try_from(at - now_ms).unwrap_or(i64::MAX),
+            _ => return Ok(Err("it has expired".to_owned())),
+        };
+        // A stamp names one write for ever: asked twice of one store, it is restored once.
+        let mut request_id = conflicts::restore_id(Stamp(row.stamp));
+        let mut expected_version = 0;
+        let kind = match (row.deletion, compares) {
+            (true, true) => write_op::Kind::CasDelete,
+            (true, false) => write_op::Kind::Delete,
+            (false, true) => write_op::Kind::CasPut,
+            (false, false) => write_op::Kind::Put,
+        };
+        if compares {
+            expected_version = standing.version.0;
+            request_id += &format!("/{expected_version:016x}");
+        }
+        Ok(Ok(WriteOp {
+            kind: kind as i32,
+            key: row.key.clone(),
+            value: row.value.clone(),
+            ttl_ms,
+            expected_version,
+            request_id: request_id.into(),
+            ..WriteOp::default()
+        }))
+    }
+
+    async fn remove(&mut self, region: RegionId, rows: Vec<ConflictPlace>) {
+        let asked = self.of.members.iter().map(|store| {
+            let remove = peer_request::Body::RemoveConflicts(raft::RemoveConflicts {
+                namespace_id: self.of.namespace.id,
+                rows: rows.clone(),
+            });
+            let stores = &self.of.stores;
+            async move {
+                let answer = stores.ask(*store, Lane::Bulk, region, remove, PATIENCE);
+                (*store, answer.await)
+            }
+        });
+        for (store, answer) in futures::future::join_all(asked).await {
+            let why = match answer {
+                Ok(peer_response::Body::RemoveConflicts(_)) => continue,
+                Ok(_) => "it answered something else".to_owned(),
+                Err(why) => why,
+            };
+            self.not_removed.entry(store).or_insert(why);
+        }
+    }
+
+    /// What was, or may have been, written to a key, as far as this store knows, since what stood there won over this
+    /// write, or since the seal that set it aside. In words; `None`: nothing.
+    fn touched(
+        &self,
+        region: RegionId,
+        namespace: NamespaceId,
+        row: &ConflictRow,
+        standing: Option<&Record>,
+    ) -> Result<Option<&'static str>, Error> {
+        let peer = self.router.peer(region)?;
+        let why = match standing {
+            Some(_) => "the key was written since",
+            None => {
+                "the key was deleted since, or may have been: to restore it all the same, name it by its id, without if_untouched"
+            }
+        };
+        // Others may have heard of it long after the seal, with something newer in its place. A row of an earlier
+        // build does not say of which epoch it is.
+        if row.set_aside && row.epoch > 0 {
+            let own = peer.eventual().state(namespace);
+            let removed = match standing {
+                Some(_) => None,
+                None => peer.removed_in(&GlobalKey::new(namespace, &row.key))?,
+            };
+            let is_touched = peer.cell().with(|summary| {
+                summary.namespaces.get(&namespace).is_none_or(|state| {
+                    let left_out = (Epoch(row.epoch), Stamp(row.stamp));
+                    state.is_touched_since(left_out, standing, removed, &own.floor)
+                })
+            });
+            return Ok(is_touched.then_some(why));
+        }
+        let version = standing.map_or(Stamp::ZERO, |record| record.stamp);
+        Ok((version != Stamp(row.winner_stamp)).then_some(why))
+    }
+}

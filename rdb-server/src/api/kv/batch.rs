@@ -1,0 +1,257 @@
+//! The batch stream: many operations per message, and many messages in flight.
+//!
+//! Invariants:
+//! - Every operation of an accepted message gets exactly one result, under its own id, before the
+//!   stream ends.
+//! - No message is read while [`BATCH_WINDOW`] groups of the stream are in flight.
+
+use super::group::{Group, GroupKey, OpResult, namespace_of, operation_of};
+use crate::api::{Api, ApiError, MAX_TIMEOUT, Operation, RequestContext};
+use crate::error::{Error, Outcome};
+use crate::metrics::Timed;
+use futures::future::BoxFuture;
+use futures::stream::{BoxStream, FuturesUnordered};
+use futures::{FutureExt, Stream, StreamExt};
+use rdb_proto::kv::{self, batch_response};
+use rdb_types::Reason;
+use std::collections::{BTreeMap, BTreeSet};
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tokio_stream::wrappers::ReceiverStream;
+
+/// Reading pauses at this many groups in flight. The groups of one message may exceed it.
+const BATCH_WINDOW: usize = 64;
+
+/// The most operations in one message. Millions of empty ones would fit, and each needs a result.
+const MAX_OPERATIONS: usize = 1 << 17;
+
+impl Api {
+    /// Executes a stream of batch messages. An error in `requests` ends the response stream after
+    /// the results of all earlier messages.
+    ///
+    /// Each operation carries its own timeout and session; only the context's caller applies.
+    pub(crate) fn batch<E: From<ApiError> + Send + 'static>(
+        self: Arc<Self>,
+        context: RequestContext,
+        mut requests: impl Stream<Item = Result<kv::BatchRequest, E>> + Send + Unpin + 'static,
+    ) -> BoxStream<'static, Result<kv::BatchResponse, E>> {
+        let (responses, reader) = mpsc::channel(BATCH_WINDOW);
+        tokio::spawn(async move {
+            let mut work = FuturesUnordered::new();
+            let mut open = true;
+            let mut end = None;
+            while open || !work.is_empty() {
+                tokio::select! {
+                    // Responses go first. They cannot starve reading, which produces them.
+                    biased;
+                    Some(response) = work.next(), if !work.is_empty() => {
+                        // A join error means that the runtime is shutting down.
+                        let Ok(response) = response else { return };
+                        if responses.send(Ok(response)).await.is_err() {
+                            return;
+                        }
+                    }
+                    message = requests.next(), if open && work.len() < BATCH_WINDOW => match message {
+                        Some(Ok(message)) if message.also.len() >= MAX_OPERATIONS => {
+                            end = Some(too_many(message.also.len() + 1).into());
+                            open = false;
+                        }
+                        // Spawned, so that one message does not wait for another's disk I/O.
+                        Some(Ok(message)) => {
+                            work.extend(self.split(&context, message).into_iter().map(tokio::spawn));
+                        }
+                        Some(Err(error)) => {
+                            end = Some(error);
+                            open = false;
+                        }
+                        None => open = false,
+                    },
+                }
+            }
+            if let Some(error) = end {
+                let _ = responses.send(Err(error)).await; // the reader may be gone
+            }
+        });
+        ReceiverStream::new(reader).boxed()
+    }
+
+    /// Splits a message into groups. Each future produces the response message of one group.
+    fn split(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        mut message: kv::BatchRequest,
+    ) -> Vec<BoxFuture<'static, kv::BatchResponse>> {
+        let mut rejected = Vec::new();
+        let mut groups: BTreeMap<GroupKey, Group> = BTreeMap::new();
+        let also = std::mem::take(&mut message.also);
+        for request in std::iter::once(message).chain(also) {
+            let id = request.id;
+            let labels = request
+                .op
+                .as_ref()
+                .map(|op| (operation_of(op).name(), namespace_of(op).to_owned()));
+            let timeout_ms = request.timeout_ms.min(MAX_TIMEOUT.as_millis() as u64);
+            let validated = match request.op {
+                Some(op) => self.validate(op),
+                None => {
+                    let text = "the operation is empty or unknown to this store; upgrade the store";
+                    Err(Error::invalid("op", text).outcome(Outcome::NotApplied))
+                }
+            };
+            match validated {
+                Err(error) => {
+                    let (method, namespace) = labels.unwrap_or(("Batch", String::new()));
+                    Timed::start(&self.metrics, method, &namespace).done(Some(&error));
+                    rejected.push((id, Err(ApiError::new(error, false))));
+                }
+                // Timeouts are rounded up to 100 ms so that similar ones share a group.
+                Ok(op) => op.join(&mut groups, id, timeout_ms.div_ceil(100) * 100),
+            }
+        }
+        let mut work = Vec::new();
+        if !rejected.is_empty() {
+            work.push(async move { response_of(rejected) }.boxed());
+        }
+        for (key, group) in groups {
+            let context = RequestContext::new(context.caller.clone(), None);
+            work.push(self.clone().execute_group(context, key, group).boxed());
+        }
+        work
+    }
+
+    async fn execute_group(
+        self: Arc<Self>,
+        mut context: RequestContext,
+        key: GroupKey,
+        group: Group,
+    ) -> kv::BatchResponse {
+        let started = Instant::now();
+        context.deadline =
+            (key.timeout_ms > 0).then(|| started + Duration::from_millis(key.timeout_ms));
+        let (operations, pending) = (group.operations(), group.pending());
+        let kinds: BTreeSet<Operation> = operations.iter().copied().collect();
+        // Admission runs once per kind of operation in the group, not once per operation.
+        let admit = |_, kind: &Operation| self.admit(&context, *kind, Some(&key.namespace));
+        let admitted = kinds.iter().try_fold(started, admit);
+        let results = match admitted {
+            Ok(deadline) => catch_panic(pending, group.execute(&self.router, deadline)).await,
+            Err(error) => {
+                let reject = |(id, _)| (id, Err(ApiError::new(error.clone(), false)));
+                pending.into_iter().map(reject).collect()
+            }
+        };
+        // Every operation is counted. The group's latency is recorded once per kind.
+        for kind in kinds {
+            let errors = results
+                .iter()
+                .zip(&operations)
+                .filter(|(_, operation)| **operation == kind)
+                .map(|((_, result), _)| result.as_ref().err().map(|failed| &failed.error));
+            Timed::since(&self.metrics, kind.name(), &key.namespace, started).done_all(errors);
+        }
+        response_of(results)
+    }
+}
+
+fn too_many(count: usize) -> ApiError {
+    let text = format!(
+        "{count} operations in one message; the limit is {MAX_OPERATIONS}: send them in several messages"
+    );
+    ApiError::new(
+        Error::invalid("also", text).outcome(Outcome::NotApplied),
+        false,
+    )
+}
+
+/// The id of an operation in flight and, for a write, whether it has a request id.
+type Pending = (u64, Option<bool>);
+
+impl Group {
+    fn pending(&self) -> Vec<Pending> {
+        match self {
+            Group::Reads { ids, .. } => ids.iter().map(|id| (*id, None)).collect(),
+            Group::Writes { ids, ops, .. } => {
+                let has_ids = ops.iter().map(|(op, _)| Some(!op.request_id.is_empty()));
+                ids.iter().copied().zip(has_ids).collect()
+            }
+        }
+    }
+}
+
+/// Turns a panic in `work` into an error for each of its operations, so the stream continues.
+async fn catch_panic(
+    pending: Vec<Pending>,
+    work: impl Future<Output = Vec<OpResult>>,
+) -> Vec<OpResult> {
+    // Nothing that `work` holds is used after a panic.
+    if let Ok(results) = AssertUnwindSafe(work).catch_unwind().await {
+        return results;
+    }
+    let failed = |(id, write): Pending| {
+        let error = match write {
+            None => Error::new(
+                Reason::NotReady,
+                "this store failed at the read, its log says where; try again, and please report this",
+            ),
+            Some(_) => Error::new(
+                Reason::OutcomeUnknown,
+                "this store failed at the write, its log says where; whether it was applied is not known: please report this",
+            )
+            .outcome(Outcome::Unknown),
+        };
+        (id, Err(ApiError::new(error, write.unwrap_or(true))))
+    };
+    pending.into_iter().map(failed).collect()
+}
+
+fn response_of(results: Vec<OpResult>) -> kv::BatchResponse {
+    let mut responses = results.into_iter().map(|(id, result)| {
+        let result = result.unwrap_or_else(|failed| {
+            batch_response::Result::Failure(failed.error.to_failure(failed.idempotent))
+        });
+        kv::BatchResponse {
+            id,
+            result: Some(result),
+            also: Vec::new(),
+        }
+    });
+    let first = responses.next().unwrap_or_default();
+    kv::BatchResponse {
+        also: responses.collect(),
+        ..first
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_panic_is_answered_to_each_operation_under_its_own_id() {
+        let pending = vec![(7, None), (9, Some(true)), (11, Some(false))];
+        let response =
+            response_of(catch_panic(pending, async { panic!("a broken invariant") }).await);
+        let results: Vec<_> = std::iter::once(&response).chain(&response.also).collect();
+        let said: Vec<_> = results
+            .iter()
+            .map(|result| match &result.result {
+                Some(batch_response::Result::Failure(failure)) => {
+                    let outcome = failure.metadata.get("outcome").map(String::as_str);
+                    (result.id, outcome, failure.retry_after_ms > 0)
+                }
+                other => panic!("{other:?}"),
+            })
+            .collect();
+        assert_eq!(
+            said,
+            [
+                (7, None, true),
+                (9, Some("unknown"), true),
+                (11, Some("unknown"), false)
+            ]
+        );
+    }
+}

@@ -1,0 +1,279 @@
+//! Groups single-key operations by namespace and kind, and executes a group in one router call.
+
+use crate::api::{ApiError, ApiResult, Operation};
+use crate::router::{Found, Read, Router, Written};
+use rdb_proto::kv::{self, batch_request, batch_response};
+use rdb_proto::raft::{WriteOp, write_op::Kind};
+use std::collections::BTreeMap;
+use tokio::time::Instant;
+
+/// The id of an operation and its result.
+pub(super) type OpResult = (u64, ApiResult<batch_response::Result>);
+
+/// What the operations of a group have in common. Their results are sent together, so the key
+/// separates operations that may wait for different things.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct GroupKey {
+    pub(super) namespace: String,
+    /// 0 selects the default timeout.
+    pub(super) timeout_ms: u64,
+    writes: bool,
+    /// Reads that may have to ask the leader.
+    barrier: bool,
+    /// Reads that may have to wait for what their session has seen.
+    session: bool,
+}
+
+pub(super) enum Validated {
+    Read {
+        namespace: String,
+        read: Read,
+    },
+    Write {
+        namespace: String,
+        op: WriteOp,
+        seen_epoch: u64,
+    },
+}
+
+pub(super) enum Group {
+    Reads {
+        namespace: String,
+        ids: Vec<u64>,
+        reads: Vec<Read>,
+    },
+    Writes {
+        namespace: String,
+        ids: Vec<u64>,
+        ops: Vec<(WriteOp, u64)>,
+    },
+}
+
+impl Validated {
+    pub(super) fn into_group(self) -> Group {
+        match self {
+            Validated::Read { namespace, read } => Group::Reads {
+                namespace,
+                ids: vec![0],
+                reads: vec![read],
+            },
+            Validated::Write {
+                namespace,
+                op,
+                seen_epoch,
+            } => Group::Writes {
+                namespace,
+                ids: vec![0],
+                ops: vec![(op, seen_epoch)],
+            },
+        }
+    }
+
+    pub(super) fn join(self, groups: &mut BTreeMap<GroupKey, Group>, id: u64, timeout_ms: u64) {
+        match self {
+            Validated::Read { namespace, read } => {
+                let key = GroupKey {
+                    namespace: namespace.clone(),
+                    timeout_ms,
+                    writes: false,
+                    barrier: read.options.consistency != kv::Consistency::Stale as i32,
+                    session: !read.options.session.is_empty(),
+                };
+                let group = groups.entry(key).or_insert_with(|| Group::Reads {
+                    namespace,
+                    ids: Vec::new(),
+                    reads: Vec::new(),
+                });
+                if let Group::Reads { ids, reads, .. } = group {
+                    ids.push(id);
+                    reads.push(read);
+                }
+            }
+            Validated::Write {
+                namespace,
+                op,
+                seen_epoch,
+            } => {
+                let key = GroupKey {
+                    namespace: namespace.clone(),
+                    timeout_ms,
+                    writes: true,
+                    barrier: false,
+                    session: false,
+                };
+                let group = groups.entry(key).or_insert_with(|| Group::Writes {
+                    namespace,
+                    ids: Vec::new(),
+                    ops: Vec::new(),
+                });
+                if let Group::Writes { ids, ops, .. } = group {
+                    ids.push(id);
+                    ops.push((op, seen_epoch));
+                }
+            }
+        }
+    }
+}
+
+pub(super) fn operation_of(op: &batch_request::Op) -> Operation {
+    match op {
+        batch_request::Op::Get(_) => Operation::Get,
+        batch_request::Op::Put(_) => Operation::Put,
+        batch_request::Op::Delete(_) => Operation::Delete,
+        batch_request::Op::CompareAndSwap(_) => Operation::CompareAndSwap,
+    }
+}
+
+impl Group {
+    /// Executes the operations and returns their results in the same order.
+    pub(super) async fn execute(self, router: &Router, deadline: Instant) -> Vec<OpResult> {
+        match self {
+            Group::Reads {
+                namespace,
+                ids,
+                reads,
+            } => {
+                let found = router.read(&namespace, reads, deadline).await.into_iter();
+                let results =
+                    found.map(|found| found.map(read_response).map_err(ApiError::idempotent));
+                ids.into_iter().zip(results).collect()
+            }
+            Group::Writes {
+                namespace,
+                ids,
+                ops,
+            } => {
+                let kinds: Vec<_> = ops
+                    .iter()
+                    .map(|(op, _)| (op.kind(), !op.request_id.is_empty()))
+                    .collect();
+                let written = router.write(&namespace, ops, deadline).await.into_iter();
+                let results = written
+                    .zip(kinds)
+                    .map(|(written, (kind, has_id))| match written {
+                        Ok(written) => Ok(write_response(kind, &written)),
+                        Err(error) => Err(ApiError::new(error, has_id)),
+                    });
+                ids.into_iter().zip(results).collect()
+            }
+        }
+    }
+
+    /// The kind of each operation, in order.
+    pub(super) fn operations(&self) -> Vec<Operation> {
+        match self {
+            Group::Reads { reads, .. } => vec![Operation::Get; reads.len()],
+            Group::Writes { ops, .. } => ops
+                .iter()
+                .map(|(op, _)| match Kind::try_from(op.kind) {
+                    Ok(Kind::Delete) => Operation::Delete,
+                    Ok(Kind::CasPut | Kind::CasDelete) => Operation::CompareAndSwap,
+                    Ok(Kind::Put) | Err(_) => Operation::Put,
+                })
+                .collect(),
+        }
+    }
+}
+
+pub(super) fn namespace_of(op: &batch_request::Op) -> &str {
+    match op {
+        batch_request::Op::Get(get) => &get.namespace,
+        batch_request::Op::Put(put) => &put.namespace,
+        batch_request::Op::Delete(delete) => &delete.namespace,
+        batch_request::Op::CompareAndSwap(cas) => &cas.namespace,
+    }
+}
+
+fn read_response(found: Found) -> batch_response::Result {
+    let receipt = Some(found.receipt);
+    batch_response::Result::Get(match found.record {
+        None => kv::GetResponse {
+            receipt,
+            ..Default::default()
+        },
+        Some(record) => kv::GetResponse {
+            found: true,
+            value: record.value,
+            version: record.stamp.0,
+            expires_at_ms: i64::try_from(record.expires_at_ms).unwrap_or(i64::MAX),
+            receipt,
+        },
+    })
+}
+
+fn write_response(kind: Kind, written: &Written) -> batch_response::Result {
+    let (applied, receipt) = (written.applied, Some(written.receipt.clone()));
+    match kind {
+        Kind::Put => batch_response::Result::Put(kv::PutResponse {
+            version: applied.version,
+            receipt,
+        }),
+        Kind::Delete => batch_response::Result::Delete(kv::DeleteResponse {
+            existed: applied.existed,
+            version: applied.version,
+            receipt,
+        }),
+        Kind::CasPut | Kind::CasDelete => {
+            let new_version = if applied.swapped && kind == Kind::CasPut {
+                applied.version
+            } else {
+                0
+            };
+            let current_version = if applied.swapped { 0 } else { applied.version };
+            batch_response::Result::CompareAndSwap(kv::CompareAndSwapResponse {
+                success: applied.swapped,
+                current_version,
+                new_version,
+                receipt,
+            })
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: how long an operation may take was doubled, and a stale read whose caller had not said it got a millisecond.
+    #[test]
+    fn what_is_worked_on_together_has_the_time_that_was_asked_for() {
+        let mut groups = BTreeMap::new();
+        let read = |consistency: kv::Consistency, session: &'static [u8]| Validated::Read {
+            namespace: "n".to_owned(),
+            read: Read {
+                key: "k".into(),
+                options: kv::ReadOptions {
+                    consistency: consistency as i32,
+                    session: session.into(),
+                    ..Default::default()
+                },
+            },
+        };
+        let write = || Validated::Write {
+            namespace: "n".to_owned(),
+            op: WriteOp::default(),
+            seen_epoch: 0,
+        };
+        read(kv::Consistency::Stale, b"").join(&mut groups, 1, 0);
+        read(kv::Consistency::Stale, b"token").join(&mut groups, 2, 0);
+        read(kv::Consistency::Default, b"").join(&mut groups, 3, 500);
+        read(kv::Consistency::Linearizable, b"").join(&mut groups, 4, 500);
+        write().join(&mut groups, 5, 500);
+        write().join(&mut groups, 6, 500);
+        let together: Vec<(u64, Vec<u64>)> = groups
+            .into_iter()
+            .map(|(together, group)| match group {
+                Group::Reads { ids, .. } | Group::Writes { ids, .. } => (together.timeout_ms, ids),
+            })
+            .collect();
+        assert_eq!(
+            together,
+            [
+                (0, vec![1]),
+                (0, vec![2]),
+                (500, vec![3, 4]),
+                (500, vec![5, 6])
+            ]
+        );
+    }
+}

@@ -1,0 +1,214 @@
+//! Validates key-value requests and converts them to the router's types.
+
+use super::group::Validated;
+use crate::api::Api;
+use crate::error::{Error, Outcome};
+use crate::history::ring::Keys;
+use crate::router::watch::WatchSpec;
+use crate::router::{Patience, Read, ScanSpec};
+use crate::session;
+use bytes::Bytes;
+use rdb_proto::kv::{self, batch_request, compare_and_swap_request};
+use rdb_proto::raft::{WriteOp, write_op::Kind};
+use rdb_types::key::prefix_end;
+use rdb_types::namespace::MAX_TTL_MS;
+use rdb_types::request_id;
+use std::time::Duration;
+
+fn check_len(field: &str, bytes: &[u8], limit: u64) -> Result<(), Error> {
+    if bytes.len() as u64 > limit {
+        return Err(Error::over_limit(field, limit, bytes.len() as u64));
+    }
+    Ok(())
+}
+
+impl Api {
+    /// The size limit of a value, so that a front end can stop reading an oversized one.
+    pub(crate) fn max_value_bytes(&self) -> u64 {
+        self.config.load().limits.max_value.as_bytes()
+    }
+
+    /// Checks `key` against the size limit of a key. The error names `field`.
+    pub(crate) fn check_key_len(&self, field: &str, key: &[u8]) -> Result<(), Error> {
+        check_len(field, key, self.config.load().limits.max_key.as_bytes())
+    }
+
+    fn check_key(&self, key: &[u8]) -> Result<(), Error> {
+        if key.is_empty() {
+            return Err(Error::invalid(
+                "key",
+                "the key is empty; a key has at least one byte",
+            ));
+        }
+        self.check_key_len("key", key)
+    }
+
+    /// Checks all read options, including those that the namespace's mode ignores.
+    fn check_read(options: &kv::ReadOptions) -> Result<(), Error> {
+        if kv::Consistency::try_from(options.consistency).is_err() {
+            return Err(Error::invalid(
+                "consistency",
+                format!(
+                    "{} is no consistency that this store knows: 0 is the namespace's own, 1 linearizable, 2 stale; if a newer client sent it, upgrade this store",
+                    options.consistency
+                ),
+            ));
+        }
+        if !options.session.is_empty() {
+            session::decode(&options.session)?;
+        }
+        Ok(())
+    }
+
+    fn write_op(
+        &self,
+        kind: Kind,
+        key: Bytes,
+        value: Bytes,
+        ttl_ms: i64,
+        request_id: Bytes,
+    ) -> Result<WriteOp, Error> {
+        let checked = self.check_key(&key).and_then(|()| {
+            check_len("value", &value, self.max_value_bytes())?;
+            if ttl_ms < 0 {
+                return Err(Error::invalid(
+                    "ttl_ms",
+                    format!(
+                        "ttl_ms is {ttl_ms}; it is the milliseconds until the key expires, or 0"
+                    ),
+                ));
+            }
+            if ttl_ms > MAX_TTL_MS {
+                return Err(Error::invalid(
+                    "ttl_ms",
+                    format!("ttl_ms is {ttl_ms}; the limit is {MAX_TTL_MS} (100 years)"),
+                )
+                .with("limit", MAX_TTL_MS));
+            }
+            check_len("request_id", &request_id, request_id::MAX_BYTES as u64)
+        });
+        checked.map_err(|error| error.outcome(Outcome::NotApplied))?;
+        Ok(WriteOp {
+            kind: kind as i32,
+            key,
+            value,
+            ttl_ms,
+            request_id: request_id::of_client(request_id),
+            ..WriteOp::default()
+        })
+    }
+
+    pub(super) fn validate(&self, op: batch_request::Op) -> Result<Validated, Error> {
+        match op {
+            batch_request::Op::Get(get) => {
+                self.check_key(&get.key)?;
+                let options = get.read.unwrap_or_default();
+                Self::check_read(&options)?;
+                Ok(Validated::Read {
+                    namespace: get.namespace,
+                    read: Read {
+                        key: get.key,
+                        options,
+                    },
+                })
+            }
+            batch_request::Op::Put(put) => {
+                let mut op =
+                    self.write_op(Kind::Put, put.key, put.value, put.ttl_ms, put.request_id)?;
+                op.epoch = put.only_epoch;
+                op.after_version = put.after_version;
+                Ok(Validated::Write {
+                    namespace: put.namespace,
+                    op,
+                    seen_epoch: put.seen_epoch,
+                })
+            }
+            batch_request::Op::Delete(delete) => {
+                let mut op =
+                    self.write_op(Kind::Delete, delete.key, Bytes::new(), 0, delete.request_id)?;
+                op.epoch = delete.only_epoch;
+                op.after_version = delete.after_version;
+                Ok(Validated::Write {
+                    namespace: delete.namespace,
+                    op,
+                    seen_epoch: delete.seen_epoch,
+                })
+            }
+            batch_request::Op::CompareAndSwap(cas) => {
+                let (kind, value) = match cas.change {
+                    Some(compare_and_swap_request::Change::Value(value)) => (Kind::CasPut, value),
+                    Some(compare_and_swap_request::Change::Delete(true)) => {
+                        (Kind::CasDelete, Bytes::new())
+                    }
+                    Some(compare_and_swap_request::Change::Delete(false)) | None => {
+                        return Err(Error::invalid(
+                            "change",
+                            "compare_and_swap needs a value to write, or delete = true",
+                        )
+                        .outcome(Outcome::NotApplied));
+                    }
+                };
+                let mut op = self.write_op(kind, cas.key, value, cas.ttl_ms, cas.request_id)?;
+                op.expected_version = cas.expected_version;
+                Ok(Validated::Write {
+                    namespace: cas.namespace,
+                    op,
+                    seen_epoch: cas.seen_epoch,
+                })
+            }
+        }
+    }
+
+    pub(super) fn validate_scan(
+        &self,
+        scan: kv::ScanRequest,
+        page_timeout: Option<Duration>,
+    ) -> Result<ScanSpec, Error> {
+        let options = scan.read.unwrap_or_default();
+        Self::check_read(&options)?;
+        let by_prefix = !scan.prefix.is_empty();
+        if by_prefix && !(scan.start.is_empty() && scan.end.is_empty()) {
+            return Err(Error::invalid(
+                "prefix",
+                "give a prefix, or start and end, not both",
+            ));
+        }
+        // The successor of the longest key is one byte longer than that key.
+        let limit = self.config.load().limits.max_key.as_bytes() + 1;
+        check_len("start", &scan.start, limit)?;
+        check_len("end", &scan.end, limit)?;
+        check_len("prefix", &scan.prefix, limit)?;
+        let (start, end) = if by_prefix {
+            let end = prefix_end(&scan.prefix);
+            (scan.prefix, end)
+        } else {
+            (scan.start, (!scan.end.is_empty()).then_some(scan.end))
+        };
+        Ok(ScanSpec {
+            start,
+            end,
+            limit: scan.limit as usize,
+            reverse: scan.reverse,
+            keys_only: scan.keys_only,
+            options,
+            patience: page_timeout.map(Patience).unwrap_or_default(),
+        })
+    }
+
+    pub(super) fn validate_watch(&self, watch: kv::WatchRequest) -> Result<WatchSpec, Error> {
+        self.check_key_len("key", &watch.key)?;
+        self.check_key_len("prefix", &watch.prefix)?;
+        if !watch.key.is_empty() && !watch.prefix.is_empty() {
+            return Err(Error::invalid("prefix", "give a key or a prefix, not both"));
+        }
+        let keys = match watch.key.is_empty() {
+            true => Keys::Prefix(watch.prefix),
+            false => Keys::One(watch.key),
+        };
+        Ok(WatchSpec {
+            keys,
+            from_revision: watch.from_revision,
+            session: watch.session,
+        })
+    }
+}

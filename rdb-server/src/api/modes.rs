@@ -1,0 +1,64 @@
+//! Operations on consistency modes: show them ([`listing`]), switch them ([`switching`]) and
+//! predict the effect of a switch ([`dry_run`]).
+
+mod dry_run;
+mod listing;
+mod switching;
+
+use super::namespaces::find_row;
+use super::{Api, ApiResult, ApiStream, Operation, RequestContext};
+use rdb_proto::raft;
+use switching::Switching;
+
+impl Api {
+    /// Reports the mode of a namespace and the stores that disagree with it.
+    pub(crate) async fn get_mode(
+        &self,
+        context: &RequestContext,
+        name: &str,
+    ) -> ApiResult<raft::NamespaceMode> {
+        let work = |deadline| async move {
+            let tables = self.namespaces.refresh_or_own(deadline).await?;
+            let row = find_row(&tables, name)?;
+            let statuses = self.stores.statuses(&tables).await;
+            Ok(listing::of(row, &tables, &statuses, self.router.unix_ms()))
+        };
+        self.run(context, Operation::GetMode, Some(name), work)
+            .await
+    }
+
+    /// Like [`Api::get_mode`], for all namespaces.
+    pub(crate) async fn list_namespace_modes(
+        &self,
+        context: &RequestContext,
+    ) -> ApiResult<Vec<raft::NamespaceMode>> {
+        let work = |deadline| async move {
+            let tables = self.namespaces.refresh_or_own(deadline).await?;
+            let statuses = self.stores.statuses(&tables).await;
+            let now_ms = self.router.unix_ms();
+            let rows = tables.namespaces.values().filter(|row| !row.deleted);
+            Ok(rows
+                .map(|row| listing::of(row, &tables, &statuses, now_ms))
+                .collect())
+        };
+        self.run(context, Operation::ListNamespaceModes, None, work)
+            .await
+    }
+
+    /// Starts, cancels or plans a switch. The deadline covers recording the request. With `wait`,
+    /// the stream reports progress until the switch ends.
+    pub(crate) async fn update_namespace_mode(
+        &self,
+        context: &RequestContext,
+        request: &raft::UpdateNamespaceModeRequest,
+    ) -> ApiResult<ApiStream<raft::ModeChange>> {
+        let work = |deadline| async move { Switching::new(self).update(request, deadline).await };
+        self.run(
+            context,
+            Operation::UpdateNamespaceMode,
+            Some(&request.namespace),
+            work,
+        )
+        .await
+    }
+}

@@ -1,0 +1,221 @@
+//! Namespace operations: create, update, delete, describe, list and replication status.
+
+use super::{Api, ApiResult, Operation, RequestContext, replication};
+use crate::error::{Error, Outcome};
+use crate::modes;
+use crate::region::meta::modes::under_way;
+use crate::region::meta::{self, MetaState};
+use rdb_proto::convert;
+use rdb_proto::raft::{self, NamespaceRow};
+use rdb_types::{Mode, NamespaceId, NamespaceName, Policies, RegionId};
+use std::collections::BTreeMap;
+use tokio::time::Instant;
+
+impl Api {
+    /// Creates a namespace. Succeeds if it already exists with the same mode and policies.
+    pub(crate) async fn create_namespace(
+        &self,
+        context: &RequestContext,
+        request: &raft::CreateNamespaceRequest,
+    ) -> ApiResult<raft::Namespace> {
+        let work = |deadline| async move {
+            // The state machine validates too, but an invalid request should never reach the log.
+            let name = explicit_name(&request.name)?;
+            let policies = policies_of(request.policies.as_ref()).map_err(not_applied)?;
+            if request.mode != 0 && convert::mode(request.mode).is_none() {
+                let text = format!("{} is not a mode: 1 is strong, 2 eventual", request.mode);
+                return Err(not_applied(Error::invalid("mode", text)));
+            }
+            let command = raft::CreateNamespaceCommand {
+                name: name.as_str().to_owned(),
+                mode: request.mode,
+                // Defaults are stored explicitly so that descriptions show them.
+                policies: Some(convert::policies_to_wire(&policies)),
+                from_default: false,
+            };
+            let row = self.namespaces.create(command, deadline).await?;
+            for peer in self.manager.data_peers() {
+                // Lets the response count the local regions. The namespace exists either way.
+                let _ = peer.barrier(deadline).await;
+            }
+            Ok(self.describe(&row))
+        };
+        self.run(
+            context,
+            Operation::CreateNamespace,
+            Some(&request.name),
+            work,
+        )
+        .await
+    }
+
+    /// Replaces the policies of a namespace.
+    pub(crate) async fn update_namespace(
+        &self,
+        context: &RequestContext,
+        name: &str,
+        policies: Option<&raft::Policies>,
+    ) -> ApiResult<raft::Namespace> {
+        let work = |deadline| async move {
+            let policies = policies_of(policies).map_err(not_applied)?;
+            let row = self.namespaces.update(name, &policies, deadline).await?;
+            Ok(self.describe(&row))
+        };
+        self.run(context, Operation::UpdateNamespace, Some(name), work)
+            .await
+    }
+
+    /// Deletes a namespace and its data.
+    pub(crate) async fn delete_namespace(
+        &self,
+        context: &RequestContext,
+        name: &str,
+    ) -> ApiResult<()> {
+        let work = |deadline| async move {
+            explicit_name(name)?;
+            self.namespaces.delete(name, deadline).await?;
+            Ok(())
+        };
+        self.run(context, Operation::DeleteNamespace, Some(name), work)
+            .await
+    }
+
+    /// Describes a namespace from up-to-date metadata.
+    pub(crate) async fn describe_namespace(
+        &self,
+        context: &RequestContext,
+        name: &str,
+    ) -> ApiResult<raft::Namespace> {
+        let work = |deadline| async move {
+            let tables = self.namespaces.refresh(deadline).await?;
+            Ok(self.describe(find_row(&tables, name)?))
+        };
+        self.run(context, Operation::DescribeNamespace, Some(name), work)
+            .await
+    }
+
+    /// Describes all namespaces from up-to-date metadata.
+    pub(crate) async fn list_namespaces(
+        &self,
+        context: &RequestContext,
+    ) -> ApiResult<Vec<raft::Namespace>> {
+        let work = |deadline| async move {
+            let tables = self.namespaces.refresh(deadline).await?;
+            let rows = tables.namespaces.values().filter(|row| !row.deleted);
+            Ok(rows.map(|row| self.describe(row)).collect())
+        };
+        self.run(context, Operation::ListNamespaces, None, work)
+            .await
+    }
+
+    /// Reports every replica of a namespace. Needs no quorum, because it is used in outages.
+    pub(crate) async fn replication_status(
+        &self,
+        context: &RequestContext,
+        name: &str,
+    ) -> ApiResult<Vec<raft::RegionStatus>> {
+        let work = |deadline| async move {
+            let row = self.find_namespace(name, deadline).await?;
+            let tables = self.namespaces.tables();
+            let statuses = self.stores.statuses(&tables).await;
+            let cluster = tables.cluster.clone().unwrap_or_default();
+            let age = |store| self.stores.contact_age(store);
+            Ok(replication::of(&row, &cluster.regions, &statuses, age))
+        };
+        self.run(context, Operation::ReplicationStatus, Some(name), work)
+            .await
+    }
+
+    /// A namespace as this store sees it. Counts are those of this replica.
+    fn describe(&self, row: &NamespaceRow) -> raft::Namespace {
+        let (mut keys, mut bytes, mut regions) = (0, 0, 0);
+        for peer in self.manager.data_peers() {
+            let namespace = NamespaceId(row.id);
+            let counted = peer.cell().with(|summary| {
+                let state = summary.namespaces.get(&namespace)?;
+                Some((state.mode, state.keys, state.bytes))
+            });
+            let Some((mode, strong_keys, strong_bytes)) = counted else {
+                continue;
+            };
+            let (its_keys, its_bytes) = match mode {
+                Mode::Strong => (strong_keys, strong_bytes),
+                Mode::Eventual => {
+                    let state = peer.eventual().state(namespace);
+                    (state.keys, state.bytes)
+                }
+            };
+            keys += its_keys;
+            bytes += its_bytes;
+            regions += 1;
+        }
+        raft::Namespace {
+            id: row.id,
+            name: row.name.clone(),
+            mode: row.mode,
+            state: modes::state(under_way(row), &self.regions(row)) as i32,
+            // The round trip fills in defaults that an older row omits.
+            policies: Some(
+                convert::policies(row.policies.as_ref())
+                    .map(|policies| convert::policies_to_wire(&policies))
+                    .unwrap_or_else(|_| row.policies.clone().unwrap_or_default()),
+            ),
+            keys,
+            bytes,
+            regions,
+        }
+    }
+
+    /// The regions of a namespace as this store has them.
+    fn regions(&self, row: &NamespaceRow) -> BTreeMap<RegionId, modes::RegionView> {
+        let peers = self.manager.data_peers();
+        let ids: Vec<_> = peers.iter().map(|peer| peer.id()).collect();
+        let own: Vec<_> = peers.iter().map(|peer| peer.report()).collect();
+        modes::regions(NamespaceId(row.id), &ids, &own)
+    }
+
+    /// Looks up a namespace, in the local metadata first.
+    pub(super) async fn find_namespace(
+        &self,
+        name: &str,
+        deadline: Instant,
+    ) -> Result<NamespaceRow, Error> {
+        let found = self.namespaces.find(name, deadline).await;
+        found.map_err(|mut error| {
+            error.metadata.remove("outcome");
+            error
+        })
+    }
+}
+
+/// Looks up a namespace in `tables`.
+pub(super) fn find_row<'t>(tables: &'t MetaState, name: &str) -> Result<&'t NamespaceRow, Error> {
+    let name = NamespaceName::of_request(name)
+        .map_err(|error| Error::invalid("namespace", error.to_string()))?;
+    tables.namespace(name.as_str()).ok_or_else(|| {
+        let mut error = meta::not_found(name.as_str());
+        error.metadata.remove("outcome");
+        error
+    })
+}
+
+/// Parses a name that must be spelled out: the empty name does not mean `default` here.
+fn explicit_name(name: &str) -> Result<NamespaceName, Error> {
+    NamespaceName::parse(name)
+        .map_err(|error| not_applied(Error::invalid("name", error.to_string())))
+}
+
+/// Validates the policies of a request and fills in the defaults.
+fn policies_of(wire: Option<&raft::Policies>) -> Result<Policies, Error> {
+    let policies = convert::policies(wire).map_err(|(field, why)| Error::invalid(field, why))?;
+    policies.check().map_err(|error| {
+        let field = format!("policies.{}", error.field);
+        let text = format!("policies.{error}");
+        Error::invalid(&field, text).with("limit", error.limit)
+    })?;
+    Ok(policies)
+}
+
+fn not_applied(error: Error) -> Error {
+    error.outcome(Outcome::NotApplied)
+}

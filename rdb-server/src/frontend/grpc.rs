@@ -1,0 +1,39 @@
+//! The gRPC front end: the `Kv`, `Admin` and health services, and their middleware.
+//!
+//! The namespace and mode endpoints are in [`crate::raft_service`].
+
+mod admin;
+mod health;
+mod kv;
+mod middleware;
+mod receive_budget;
+
+pub(crate) use admin::AdminService;
+pub(crate) use health::report_health;
+pub(crate) use kv::KvService;
+pub(crate) use middleware::{ClientLayer, accept};
+
+use crate::api::{ApiError, ApiResult, ApiStream};
+use futures::TryStreamExt;
+use futures::stream::ErrInto;
+use tonic::{Response, Status};
+
+/// The result of a gRPC handler.
+pub(crate) type Reply<T> = Result<Response<T>, Status>;
+
+/// An API stream with its errors converted to gRPC statuses.
+pub(crate) type ReplyStream<T> = ErrInto<ApiStream<T>, Status>;
+
+pub(crate) fn reply<T>(result: ApiResult<T>) -> Reply<T> {
+    Ok(Response::new(result?))
+}
+
+pub(crate) fn reply_stream<T>(result: ApiResult<ApiStream<T>>) -> Reply<ReplyStream<T>> {
+    Ok(Response::new(result?.err_into()))
+}
+
+impl From<ApiError> for Status {
+    fn from(failed: ApiError) -> Status {
+        failed.error.to_status(failed.idempotent)
+    }
+}

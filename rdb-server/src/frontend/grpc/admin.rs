@@ -1,0 +1,52 @@
+//! The `Admin` gRPC service.
+
+use super::{Reply, accept, reply};
+use crate::api::Api;
+use rdb_proto::admin::{self, admin_server::Admin};
+use std::sync::Arc;
+use tonic::{Request, Response};
+
+pub(crate) struct AdminService {
+    pub(crate) api: Arc<Api>,
+}
+
+#[tonic::async_trait]
+impl Admin for AdminService {
+    async fn cluster_status(
+        &self,
+        request: Request<admin::ClusterStatusRequest>,
+    ) -> Reply<admin::ClusterStatusResponse> {
+        let (context, _) = accept(request);
+        reply(self.api.cluster_status(&context).await)
+    }
+
+    async fn transfer_leader(
+        &self,
+        request: Request<admin::TransferLeaderRequest>,
+    ) -> Reply<admin::TransferLeaderResponse> {
+        let (context, request) = accept(request);
+        reply(self.api.transfer_leader(&context, &request).await)
+    }
+
+    async fn reload(&self, request: Request<admin::ReloadRequest>) -> Reply<admin::ReloadResponse> {
+        let (context, _) = accept(request);
+        reply(self.api.reload(&context).await)
+    }
+
+    async fn set_log_level(
+        &self,
+        request: Request<admin::SetLogLevelRequest>,
+    ) -> Reply<admin::SetLogLevelResponse> {
+        let (context, request) = accept(request);
+        reply(self.api.set_log_level(&context, &request.level).await)
+    }
+
+    async fn advance_clock(
+        &self,
+        request: Request<admin::AdvanceClockRequest>,
+    ) -> Reply<admin::AdvanceClockResponse> {
+        let (context, request) = accept(request);
+        self.api.advance_clock(&context, &request).await?;
+        Ok(Response::new(admin::AdvanceClockResponse {}))
+    }
+}

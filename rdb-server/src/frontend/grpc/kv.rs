@@ -1,0 +1,77 @@
+//! The `Kv` gRPC service.
+
+use super::middleware::convert_decode_error;
+use super::{Reply, ReplyStream, accept, reply, reply_stream};
+use crate::api::Api;
+use futures::TryStreamExt;
+use futures::stream::BoxStream;
+use rdb_proto::kv::{self, kv_server::Kv};
+use std::sync::Arc;
+use tonic::{Request, Response, Status, Streaming};
+
+pub(crate) struct KvService {
+    pub(crate) api: Arc<Api>,
+    /// The decoder's message size limit, for error messages.
+    pub(crate) max_request_bytes: u64,
+}
+
+#[tonic::async_trait]
+impl Kv for KvService {
+    async fn get(&self, request: Request<kv::GetRequest>) -> Reply<kv::GetResponse> {
+        let (context, request) = accept(request);
+        reply(self.api.get(&context, request).await)
+    }
+
+    async fn put(&self, request: Request<kv::PutRequest>) -> Reply<kv::PutResponse> {
+        let (context, request) = accept(request);
+        reply(self.api.put(&context, request).await)
+    }
+
+    async fn delete(&self, request: Request<kv::DeleteRequest>) -> Reply<kv::DeleteResponse> {
+        let (context, request) = accept(request);
+        reply(self.api.delete(&context, request).await)
+    }
+
+    async fn compare_and_swap(
+        &self,
+        request: Request<kv::CompareAndSwapRequest>,
+    ) -> Reply<kv::CompareAndSwapResponse> {
+        let (context, request) = accept(request);
+        reply(self.api.compare_and_swap(&context, request).await)
+    }
+
+    type ScanStream = ReplyStream<kv::ScanResponse>;
+
+    async fn scan(&self, request: Request<kv::ScanRequest>) -> Reply<Self::ScanStream> {
+        let (context, request) = accept(request);
+        reply_stream(self.api.scan(&context, request, None).await)
+    }
+
+    type WatchStream = ReplyStream<kv::WatchResponse>;
+
+    async fn watch(&self, request: Request<kv::WatchRequest>) -> Reply<Self::WatchStream> {
+        let (context, request) = accept(request);
+        reply_stream(self.api.watch(&context, request).await)
+    }
+
+    type BatchStream = BoxStream<'static, Result<kv::BatchResponse, Status>>;
+
+    async fn batch(
+        &self,
+        request: Request<Streaming<kv::BatchRequest>>,
+    ) -> Reply<Self::BatchStream> {
+        let (context, requests) = accept(request);
+        let limit = self.max_request_bytes;
+        let requests = requests.map_err(move |status| end_of_batch(status, limit));
+        Ok(Response::new(self.api.clone().batch(context, requests)))
+    }
+}
+
+/// The status that ends a batch stream when its next message cannot be read.
+fn end_of_batch(status: Status, max_request_bytes: u64) -> Status {
+    let Some(mut error) = convert_decode_error(&status, max_request_bytes) else {
+        return status;
+    };
+    error.message += ". The stream ends here; each earlier message has its own response";
+    error.to_status(false)
+}

@@ -1,0 +1,92 @@
+//! Bytes in addresses and in JSON.
+//!
+//! Owns percent-encoding, both ways, and the one rule for JSON: what is UTF-8 stands there as text, all else
+//! as base64 under a name that says so. Knows nothing of keys and values.
+
+use crate::error::Error;
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str};
+
+/// Everything except the unreserved characters of RFC 3986.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~');
+
+/// Decodes percent-encoding. `plus_is_space`: as in a form, that is in a query.
+///
+/// # Errors
+/// A percent sign without two hexadecimal digits, named with `field`.
+pub(super) fn percent_decode(field: &str, text: &str, plus_is_space: bool) -> Result<Bytes, Error> {
+    // The library passes a malformed escape through, which would silently address another key.
+    let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    if !text.split('%').skip(1).all(is_escape) {
+        let text = format!(
+            "{field} is not percent-encoded: % must be followed by two hexadecimal digits; write a literal % as %25"
+        );
+        return Err(Error::invalid(field, text));
+    }
+    // `form_urlencoded` would corrupt binary keys: it replaces bytes that are not UTF-8.
+    Ok(match plus_is_space {
+        true => percent_decode_str(&text.replace('+', " ")).collect(),
+        false => percent_decode_str(text).collect(),
+    })
+}
+
+/// As [`percent_decode`], for what has to be text.
+///
+/// # Errors
+/// As there, or it is not UTF-8.
+pub(super) fn percent_decode_text(
+    field: &str,
+    text: &str,
+    plus_is_space: bool,
+) -> Result<String, Error> {
+    let bytes = percent_decode(field, text, plus_is_space)?;
+    String::from_utf8(bytes.into())
+        .map_err(|_| Error::invalid(field, format!("{field} is not UTF-8 text")))
+}
+
+/// Percent-encodes all but what every part of an address may hold.
+pub(super) fn percent_encode(bytes: &[u8]) -> String {
+    percent_encoding::percent_encode(bytes, ESCAPED).to_string()
+}
+
+/// Bytes as two fields of a JSON object, of which one is there: as text, or as base64.
+pub(super) fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
+    match std::str::from_utf8(bytes) {
+        Ok(text) => (Some(text.to_owned()), None),
+        Err(_) => (None, Some(BASE64_STANDARD.encode(bytes))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn what_is_no_percent_encoding_is_refused_with_the_field() {
+        for text in ["%", "%4", "%zz", "a%", "%%41", "%+1"] {
+            let error = percent_decode("key", text, false).unwrap_err();
+            assert_eq!(error.metadata["field"], "key", "{text}");
+        }
+        assert_eq!(
+            &percent_decode("key", "a%2Fb+", false).unwrap()[..],
+            b"a/b+"
+        );
+        assert_eq!(&percent_decode("key", "a+b%2B", true).unwrap()[..], b"a b+");
+        assert!(percent_decode_text("ns", "%FF", false).is_err());
+    }
+
+    proptest! {
+        #[test]
+        fn every_key_survives_its_way_through_an_address(key in any::<Vec<u8>>(), form in any::<bool>()) {
+            let decoded = percent_decode("key", &percent_encode(&key), form).unwrap();
+            prop_assert_eq!(&decoded[..], &key[..]);
+        }
+    }
+}

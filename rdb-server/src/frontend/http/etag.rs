@@ -1,0 +1,156 @@
+//! Entity tags and the `If-Match` and `If-None-Match` headers. The ETag of a key is its version in
+//! quotes.
+
+use super::request::Call;
+use crate::error::Error;
+use axum::http::{HeaderName, header};
+
+/// The tag of a version.
+pub(super) fn etag(version: u64) -> String {
+    format!("\"{version}\"")
+}
+
+/// What a write expects to be there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Expected {
+    Anything,
+    /// Some version, whichever: the key is there.
+    Something,
+    /// 0: nothing.
+    Version(u64),
+}
+
+impl Expected {
+    pub(super) fn of(call: &Call) -> Result<Expected, Error> {
+        let if_match = call.header(&header::IF_MATCH)?;
+        let if_none_match = call.header(&header::IF_NONE_MATCH)?;
+        match (if_match, if_none_match) {
+            (None, None) => Ok(Expected::Anything),
+            (None, Some("*")) => Ok(Expected::Version(0)),
+            (None, Some(_)) => Err(Error::invalid(
+                "If-None-Match",
+                "If-None-Match of a write is *: it is done only where the key is not there",
+            )),
+            // What it would be compared with depends on when it comes: a repeat would be another request.
+            (Some("*"), None) if !call.request_id()?.is_empty() => Err(Error::invalid(
+                "If-Match",
+                "If-Match: * does not go with FlareDB-Request-Id: name the version that the ETag has",
+            )),
+            (Some("*"), None) => Ok(Expected::Something),
+            (Some(tag), None) => version_of(tag).map(Expected::Version).ok_or_else(|| {
+                Error::invalid(
+                    "If-Match",
+                    format!(
+                        "If-Match is {tag:?}; it is * or one version in quotes, as the header ETag of an answer has it: \"123\""
+                    ),
+                )
+            }),
+            (Some(_), Some(_)) => Err(Error::invalid(
+                "If-None-Match",
+                "If-Match and If-None-Match do not go together in one write",
+            )),
+        }
+    }
+}
+
+/// The version that a strong tag names, written as [`etag`] writes it. A shell eats quotes, and a number without
+/// them can mean nothing else.
+fn version_of(tag: &str) -> Option<u64> {
+    let digits = match tag.strip_prefix('"') {
+        Some(quoted) => quoted.strip_suffix('"')?,
+        None => tag,
+    };
+    let version: u64 = digits.parse().ok()?;
+    (version.to_string() == digits).then_some(version)
+}
+
+/// Tags of a header on a read: any, or these.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Tags {
+    Any,
+    /// Whether it is weak (`W/`), and what stands between the quotes.
+    These(Vec<(bool, String)>),
+}
+
+impl Tags {
+    /// The tags of a header, if it was given.
+    pub(super) fn of(call: &Call, name: &HeaderName) -> Result<Option<Tags>, Error> {
+        let Some(list) = call.header_list(name)? else {
+            return Ok(None);
+        };
+        Tags::parse(&list).map(Some).ok_or_else(|| {
+            Error::invalid(
+                name.as_str(),
+                format!(
+                    "{name} is {list:?}; it is * or versions in quotes, as the header ETag has them"
+                ),
+            )
+        })
+    }
+
+    fn parse(list: &str) -> Option<Tags> {
+        if list.trim() == "*" {
+            return Some(Tags::Any);
+        }
+        let tags = list.split(',').map(|tag| {
+            let tag = tag.trim();
+            let (weak, tag) = match tag.strip_prefix("W/") {
+                Some(tag) => (true, tag),
+                None => (false, tag),
+            };
+            let is_bare = !weak && !tag.is_empty() && tag.bytes().all(|byte| byte.is_ascii_digit());
+            let inside = match is_bare {
+                true => tag,
+                false => tag.strip_prefix('"')?.strip_suffix('"')?,
+            };
+            (!inside.contains(['"', ' '])).then(|| (weak, inside.to_owned()))
+        });
+        tags.collect::<Option<Vec<_>>>().map(Tags::These)
+    }
+
+    /// Whether they name a version; `weak`: weak tags count, too.
+    pub(super) fn name(&self, version: u64, weak: bool) -> bool {
+        let version = version.to_string();
+        match self {
+            Tags::Any => true,
+            Tags::These(tags) => tags
+                .iter()
+                .any(|(is_weak, tag)| (weak || !is_weak) && *tag == version),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tag_is_a_version_in_quotes_and_nothing_else() {
+        assert_eq!(version_of(&etag(u64::MAX)), Some(u64::MAX));
+        assert_eq!(version_of("5"), Some(5), "without its quotes");
+        for tag in [
+            "\"5",
+            "\"\"",
+            "\"+5\"",
+            "\"05\"",
+            "W/\"5\"",
+            "*",
+            "\"5\", \"6\"",
+        ] {
+            assert_eq!(version_of(tag), None, "{tag}");
+        }
+    }
+
+    #[test]
+    fn lists_of_tags_are_compared_weakly_or_strongly() {
+        let names = |list, version, weak| Tags::parse(list).unwrap().name(version, weak);
+        assert!(names("\"4\", W/\"5\"", 5, true));
+        assert!(!names("\"4\", W/\"5\"", 5, false));
+        assert!(names("*", 5, false));
+        assert!(!names("\"15\",\"another-server's\"", 5, true));
+        assert!(names("4, 5", 5, false), "without their quotes");
+        for garbage in ["", "W/5", "\"5", "\"4\",", "*, \"5\""] {
+            assert_eq!(Tags::parse(garbage), None, "{garbage:?}");
+        }
+    }
+}

@@ -1,0 +1,218 @@
+//! Namespaces: list, create, describe, change, delete; and who holds what of one.
+
+use super::openapi::Refusals;
+use super::problem::{Document, Problem};
+use super::request::Call;
+use super::types::namespaces::{Namespace, NamespaceChange, NamespaceList, NewNamespace};
+use super::types::replication::Replication;
+use crate::api::Api;
+use axum::Json;
+use axum::extract::{Request, State};
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use rdb_proto::raft;
+use std::sync::Arc;
+
+/// List namespaces
+#[utoipa::path(
+    get,
+    path = "/v1/namespaces",
+    tag = "namespaces",
+    operation_id = "list_namespaces",
+    responses((status = 200, description = "All namespaces", body = NamespaceList), Refusals)
+)]
+pub(super) async fn list(
+    State(api): State<Arc<Api>>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let call = Call::plain_read(&api, request)?;
+    let found = api.list_namespaces(&call.context()).await?;
+    let namespaces = found.into_iter().map(Namespace::from).collect();
+    Ok(Json(NamespaceList { namespaces }).into_response())
+}
+
+/// Create a namespace
+///
+/// Creating one that is there with the same mode and policies does no harm.
+#[utoipa::path(
+    post,
+    path = "/v1/namespaces",
+    tag = "namespaces",
+    operation_id = "create_namespace",
+    request_body(content = NewNamespace, content_type = "application/json"),
+    responses(
+        (status = 201, description = "It is there", body = Namespace, headers(("Location" = String, description = "Its address"))),
+        (status = 413, description = "The body is too large", body = Document, content_type = "application/problem+json"),
+        (status = 415, description = "The body is not said to be JSON", body = Document, content_type = "application/problem+json"),
+        Refusals,
+    )
+)]
+pub(super) async fn create(
+    State(api): State<Arc<Api>>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let mut call = Call::plain_write(&api, request)?;
+    let new: NewNamespace = call.json().await?;
+    let message = raft::CreateNamespaceRequest {
+        name: new.name,
+        mode: new.mode.map_or(0, i32::from),
+        policies: Some(
+            new.policies
+                .unwrap_or_default()
+                .0
+                .on(raft::Policies::default()),
+        ),
+    };
+    let made = api.create_namespace(&call.context(), &message).await?;
+    let location = HeaderValue::try_from(format!("/v1/namespaces/{}", made.name));
+    let mut response = (StatusCode::CREATED, Json(Namespace::from(made))).into_response();
+    if let Ok(location) = location {
+        response.headers_mut().insert(header::LOCATION, location);
+    }
+    Ok(response)
+}
+
+/// Describe a namespace
+#[utoipa::path(
+    get,
+    path = "/v1/namespaces/{ns}",
+    tag = "namespaces",
+    operation_id = "describe_namespace",
+    params(super::openapi::NamespacePath),
+    responses(
+        (status = 200, description = "The namespace", body = Namespace),
+        (status = 404, description = "No such namespace", body = Document, content_type = "application/problem+json"),
+        Refusals,
+    )
+)]
+pub(super) async fn describe(
+    State(api): State<Arc<Api>>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let call = Call::plain_read(&api, request)?;
+    Ok(Json(Namespace::from(
+        api.describe_namespace(&call.context(), &call.namespace)
+            .await?,
+    ))
+    .into_response())
+}
+
+/// Replace a namespace's policies
+///
+/// Those that are not given get their defaults. The mode is changed at `/mode`.
+#[utoipa::path(
+    put,
+    path = "/v1/namespaces/{ns}",
+    tag = "namespaces",
+    operation_id = "replace_policies",
+    params(super::openapi::NamespacePath),
+    request_body(content = NamespaceChange, content_type = "application/json"),
+    responses(
+        (status = 200, description = "The namespace as it is now", body = Namespace),
+        (status = 404, description = "No such namespace", body = Document, content_type = "application/problem+json"),
+        (status = 413, description = "The body is too large", body = Document, content_type = "application/problem+json"),
+        (status = 415, description = "The body is not said to be JSON", body = Document, content_type = "application/problem+json"),
+        Refusals,
+    )
+)]
+pub(super) async fn replace(
+    State(api): State<Arc<Api>>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let mut call = Call::plain_write(&api, request)?;
+    let change: NamespaceChange = call.json().await?;
+    let policies = change.policies.0.on(raft::Policies::default());
+    update(&api, &call, policies).await
+}
+
+/// Change some of a namespace's policies
+///
+/// Those that are not given stay as they are: they are read, changed and written, so of two callers at once one
+/// may undo the other's change.
+#[utoipa::path(
+    patch,
+    path = "/v1/namespaces/{ns}",
+    tag = "namespaces",
+    operation_id = "change_policies",
+    params(super::openapi::NamespacePath),
+    request_body(content = NamespaceChange, content_type = "application/json"),
+    responses(
+        (status = 200, description = "The namespace as it is now", body = Namespace),
+        (status = 404, description = "No such namespace", body = Document, content_type = "application/problem+json"),
+        (status = 413, description = "The body is too large", body = Document, content_type = "application/problem+json"),
+        (status = 415, description = "The body is not said to be JSON", body = Document, content_type = "application/problem+json"),
+        Refusals,
+    )
+)]
+pub(super) async fn change(
+    State(api): State<Arc<Api>>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let mut call = Call::plain_write(&api, request)?;
+    let change: NamespaceChange = call.json().await?;
+    let now = api
+        .describe_namespace(&call.context(), &call.namespace)
+        .await?;
+    let policies = change.policies.0.on(now.policies.unwrap_or_default());
+    update(&api, &call, policies).await
+}
+
+async fn update(api: &Api, call: &Call, policies: raft::Policies) -> Result<Response, Problem> {
+    let updated = api
+        .update_namespace(&call.context(), &call.namespace, Some(&policies))
+        .await?;
+    Ok(Json(Namespace::from(updated)).into_response())
+}
+
+/// Delete a namespace
+///
+/// With all that is in it, for good. A write does not bring its name back; creating it does. One that is being
+/// switched is not deleted, nor is `default`.
+#[utoipa::path(
+    delete,
+    path = "/v1/namespaces/{ns}",
+    tag = "namespaces",
+    operation_id = "delete_namespace",
+    params(super::openapi::NamespacePath),
+    responses(
+        (status = 204, description = "It is gone"),
+        (status = 404, description = "No such namespace", body = Document, content_type = "application/problem+json"),
+        Refusals,
+    )
+)]
+pub(super) async fn delete(
+    State(api): State<Arc<Api>>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let call = Call::plain_write(&api, request)?;
+    api.delete_namespace(&call.context(), &call.namespace)
+        .await?;
+    Ok(StatusCode::NO_CONTENT.into_response())
+}
+
+/// Who holds what of a namespace
+///
+/// Works without a quorum.
+#[utoipa::path(
+    get,
+    path = "/v1/namespaces/{ns}/replication",
+    tag = "namespaces",
+    operation_id = "replication",
+    params(super::openapi::NamespacePath),
+    responses(
+        (status = 200, description = "Its replicas", body = Replication),
+        (status = 404, description = "No such namespace", body = Document, content_type = "application/problem+json"),
+        Refusals,
+    )
+)]
+pub(super) async fn replication(
+    State(api): State<Arc<Api>>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let call = Call::plain_read(&api, request)?;
+    let regions = api
+        .replication_status(&call.context(), &call.namespace)
+        .await?;
+    let regions = regions.into_iter().map(Into::into).collect();
+    Ok(Json(Replication { regions }).into_response())
+}

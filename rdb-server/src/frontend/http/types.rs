@@ -1,0 +1,137 @@
+//! JSON documents: what the messages of gRPC look like here.
+//!
+//! Owns names and forms. Fields have the names of the proto files and of `flaredb -o json`; numbers of 64 bits are
+//! strings, since many readers of JSON keep 53 bits of a number. Knows nothing of requests.
+
+pub(super) mod cluster;
+pub(super) mod conflicts;
+pub(super) mod kv;
+pub(super) mod modes;
+pub(super) mod namespaces;
+pub(super) mod replication;
+
+use rdb_proto::kv::Mode as WireMode;
+use rdb_proto::{convert, raft};
+use serde::de::value::MapAccessDeserializer;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::marker::PhantomData;
+use utoipa::ToSchema;
+
+/// A number of 64 bits, as decimal text.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+#[schema(value_type = String, pattern = "^-?[0-9]{1,20}$", example = "42")]
+pub(crate) struct Digits(String);
+
+impl From<u64> for Digits {
+    fn from(number: u64) -> Digits {
+        Digits(number.to_string())
+    }
+}
+
+impl From<i64> for Digits {
+    fn from(number: i64) -> Digits {
+        Digits(number.to_string())
+    }
+}
+
+/// A mode, as users write it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Mode {
+    /// Linearizable.
+    Strong,
+    /// Every replica takes writes.
+    Eventual,
+}
+
+impl From<Mode> for i32 {
+    fn from(mode: Mode) -> i32 {
+        match mode {
+            Mode::Strong => WireMode::Strong as i32,
+            Mode::Eventual => WireMode::Eventual as i32,
+        }
+    }
+}
+
+/// `strong`, `eventual`; `unspecified` where none is meant, and so is one of a newer store.
+pub(super) fn mode_name(wire: i32) -> &'static str {
+    convert::mode(wire).map_or("unspecified", |mode| mode.as_str())
+}
+
+fn state_name(wire: i32) -> &'static str {
+    match raft::State::try_from(wire) {
+        Ok(raft::State::Stable) => "stable",
+        Ok(raft::State::Switching) => "switching",
+        Ok(raft::State::Sealing) => "sealing",
+        Ok(raft::State::Unspecified) | Err(_) => "unspecified",
+    }
+}
+
+/// A JSON object, and nothing else: serde takes an array for a struct, too, by the order of its fields.
+#[derive(Debug, Default)]
+pub(crate) struct Object<T>(pub(super) T);
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Object<T>, D::Error> {
+        struct Visitor<T>(PhantomData<T>);
+        impl<'de, T: Deserialize<'de>> serde::de::Visitor<'de> for Visitor<T> {
+            type Value = Object<T>;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("an object")
+            }
+
+            fn visit_map<A: serde::de::MapAccess<'de>>(
+                self,
+                map: A,
+            ) -> Result<Object<T>, A::Error> {
+                T::deserialize(MapAccessDeserializer::new(map)).map(Object)
+            }
+        }
+        deserializer.deserialize_map(Visitor(PhantomData))
+    }
+}
+
+/// A number of 64 bits in a request: a JSON number, or decimal text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Number(pub(super) u64);
+
+impl<'de> Deserialize<'de> for Number {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Number, D::Error> {
+        struct Visitor;
+        impl serde::de::Visitor<'_> for Visitor {
+            type Value = Number;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("a number that is not negative, or one as text")
+            }
+
+            fn visit_u64<E: serde::de::Error>(self, number: u64) -> Result<Number, E> {
+                Ok(Number(number))
+            }
+
+            /// To JSON, 5.0 is the number 5.
+            fn visit_f64<E: serde::de::Error>(self, number: f64) -> Result<Number, E> {
+                const EXACT: f64 = (1u64 << 53) as f64;
+                if number.fract() == 0.0 && (0.0..=EXACT).contains(&number) {
+                    return Ok(Number(number as u64));
+                }
+                Err(E::invalid_value(
+                    serde::de::Unexpected::Float(number),
+                    &self,
+                ))
+            }
+
+            fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<Number, E> {
+                let digits = text.bytes().all(|byte| byte.is_ascii_digit());
+                digits
+                    .then(|| text.parse().ok())
+                    .flatten()
+                    .map(Number)
+                    .ok_or_else(|| E::invalid_value(serde::de::Unexpected::Str(text), &self))
+            }
+        }
+        deserializer.deserialize_any(Visitor)
+    }
+}

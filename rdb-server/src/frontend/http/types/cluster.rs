@@ -1,0 +1,126 @@
+//! JSON types for the cluster status.
+
+use super::{Digits, mode_name};
+use rdb_proto::admin;
+use serde::Serialize;
+use utoipa::ToSchema;
+
+/// The cluster as the store that answers sees it.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Cluster {
+    cluster_id: String,
+    answered_by: u32,
+    stores: Vec<Store>,
+    regions: Vec<Region>,
+    namespaces: Vec<ClusterNamespace>,
+}
+
+/// A store.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Store {
+    store_id: u32,
+    address: String,
+    reachable: bool,
+    /// Why it could not be reached.
+    error: String,
+    /// Absent of a store that could not be reached, as all that follows.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    version: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    uptime_ms: Option<Digits>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    http_address: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    clock_off: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    clock_skew_ms: Option<Digits>,
+}
+
+/// A region, and what its replicas say.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Region {
+    region_id: Digits,
+    replicas: Vec<RegionReplica>,
+}
+
+/// What a store says of its replica.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct RegionReplica {
+    store_id: u32,
+    /// Whom it knows as the leader; 0: none.
+    leader: u32,
+    term: Digits,
+    applied_index: Digits,
+    commit_index: Digits,
+    quorum: bool,
+}
+
+/// A namespace, as the cluster's tables have it.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct ClusterNamespace {
+    id: u32,
+    name: String,
+    mode: &'static str,
+    target: &'static str,
+}
+
+impl From<admin::ClusterStatusResponse> for Cluster {
+    fn from(it: admin::ClusterStatusResponse) -> Cluster {
+        let regions = it.regions.iter().map(|region| Region {
+            region_id: region.id.into(),
+            replicas: replicas_of(region.id, &it.stores),
+        });
+        let rows = it.namespaces.iter().filter(|row| !row.deleted);
+        Cluster {
+            cluster_id: it.cluster_id.clone(),
+            answered_by: it.answered_by,
+            regions: regions.collect(),
+            namespaces: rows
+                .map(|row| ClusterNamespace {
+                    id: row.id,
+                    name: row.name.clone(),
+                    mode: mode_name(row.mode),
+                    target: mode_name(row.target),
+                })
+                .collect(),
+            stores: it.stores.into_iter().map(Store::from).collect(),
+        }
+    }
+}
+
+fn replicas_of(region: u64, stores: &[admin::StoreSummary]) -> Vec<RegionReplica> {
+    let statuses = stores.iter().filter_map(|store| store.status.as_ref());
+    statuses
+        .filter_map(|status| {
+            let mut reports = status.regions.iter();
+            let report = reports.find(|report| report.region_id == region)?;
+            Some(RegionReplica {
+                store_id: status.member.as_ref().map_or(0, |member| member.store_id),
+                leader: report.leader,
+                term: report.term.into(),
+                applied_index: report.applied_index.into(),
+                commit_index: report.commit_index.into(),
+                quorum: report.quorum,
+            })
+        })
+        .collect()
+}
+
+impl From<admin::StoreSummary> for Store {
+    fn from(it: admin::StoreSummary) -> Store {
+        let member = it.member.unwrap_or_default();
+        let status = it.status;
+        let clock = status.as_ref().and_then(|status| status.clock);
+        Store {
+            store_id: member.store_id,
+            address: member.address,
+            reachable: it.reachable,
+            error: it.error,
+            uptime_ms: status.as_ref().map(|status| status.uptime_ms.into()),
+            http_address: status.as_ref().map(|status| status.http_address.clone()),
+            version: status.map(|status| status.version),
+            clock_off: clock.map(|clock| clock.off),
+            clock_skew_ms: clock.and_then(|clock| clock.skew_ms).map(Digits::from),
+        }
+    }
+}

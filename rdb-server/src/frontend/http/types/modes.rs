@@ -1,0 +1,147 @@
+//! JSON types for modes and mode switches.
+
+use super::{Digits, Mode, Number, mode_name, state_name};
+use rdb_proto::raft;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// The mode of a namespace, and who disagrees.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct NamespaceMode {
+    namespace: String,
+    #[schema(example = "strong")]
+    mode: &'static str,
+    /// Where a switch goes; else the mode.
+    #[schema(example = "strong")]
+    target: &'static str,
+    epoch: Digits,
+    #[schema(example = "stable")]
+    state: &'static str,
+    from_default: bool,
+    mismatched: bool,
+    /// What disagrees, in words.
+    mismatch: String,
+    /// What became of the last switch, where it was given up or cancelled; else empty.
+    given_up: String,
+    stores: Vec<StoreMode>,
+}
+
+/// A namespace's mode at one store.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct StoreMode {
+    store_id: u32,
+    /// `unspecified`: its configuration says nothing.
+    declared: &'static str,
+    applied: &'static str,
+    epoch: Digits,
+    reachable: bool,
+    /// Unix time; 0: it is not mismatched.
+    mismatched_since_ms: Digits,
+}
+
+impl From<raft::NamespaceMode> for NamespaceMode {
+    fn from(it: raft::NamespaceMode) -> NamespaceMode {
+        NamespaceMode {
+            namespace: it.namespace,
+            mode: mode_name(it.mode),
+            target: mode_name(it.target),
+            epoch: it.epoch.into(),
+            state: state_name(it.state),
+            from_default: it.from_default,
+            mismatched: it.mismatched,
+            mismatch: it.mismatch,
+            given_up: it.given_up,
+            stores: it.stores.into_iter().map(StoreMode::from).collect(),
+        }
+    }
+}
+
+impl From<raft::StoreMode> for StoreMode {
+    fn from(it: raft::StoreMode) -> StoreMode {
+        StoreMode {
+            store_id: it.store_id,
+            declared: mode_name(it.declared),
+            applied: mode_name(it.applied),
+            epoch: it.epoch.into(),
+            reachable: it.reachable,
+            mismatched_since_ms: it.mismatched_since_ms.into(),
+        }
+    }
+}
+
+/// The mode that a namespace shall have.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ModeTarget {
+    pub(crate) mode: Mode,
+    /// Stores without which a namespace may become strong; what only they hold is set aside.
+    #[serde(default)]
+    #[schema(required = false, value_type = Vec<u32>)]
+    pub(crate) accept_missing: Vec<Number>,
+}
+
+/// How far a switch is.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct ModeChange {
+    state: &'static str,
+    /// In force now.
+    mode: &'static str,
+    epoch: Digits,
+    /// recorded, draining, sealing, installing, undoing, done
+    step: String,
+    remaining_writes: Digits,
+    regions_done: u32,
+    regions_total: u32,
+    write_pause_us: Digits,
+    /// Stores that it waits for now.
+    waiting_for: Vec<u32>,
+    why: String,
+}
+
+impl From<raft::ModeChange> for ModeChange {
+    fn from(it: raft::ModeChange) -> ModeChange {
+        ModeChange {
+            state: state_name(it.state),
+            mode: mode_name(it.mode),
+            epoch: it.epoch.into(),
+            step: it.step,
+            remaining_writes: it.remaining_writes.into(),
+            regions_done: it.regions_done,
+            regions_total: it.regions_total,
+            write_pause_us: it.write_pause_us.into(),
+            waiting_for: it.waiting_for,
+            why: it.why,
+        }
+    }
+}
+
+/// What a switch would do.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Plan {
+    would_succeed: bool,
+    /// Why it would not.
+    obstacles: Vec<String>,
+    unreachable_stores: Vec<u32>,
+    writes_to_exchange: Digits,
+    estimated_write_pause_us: Digits,
+    conflicts: Digits,
+    clock_skew_us: Digits,
+    stops_working: Vec<String>,
+    starts_working: Vec<String>,
+}
+
+impl From<raft::Plan> for Plan {
+    fn from(it: raft::Plan) -> Plan {
+        Plan {
+            would_succeed: it.would_succeed,
+            obstacles: it.obstacles,
+            unreachable_stores: it.unreachable_stores,
+            writes_to_exchange: it.writes_to_exchange.into(),
+            estimated_write_pause_us: it.estimated_write_pause_us.into(),
+            conflicts: it.conflicts.into(),
+            clock_skew_us: it.clock_skew_us.into(),
+            stops_working: it.stops_working,
+            starts_working: it.starts_working,
+        }
+    }
+}

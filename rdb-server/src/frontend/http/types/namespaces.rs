@@ -1,0 +1,128 @@
+//! JSON types for namespaces and their policies.
+
+use super::{Digits, Mode, Number, Object, mode_name, state_name};
+use rdb_proto::raft;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// When an eventual write is acknowledged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Durability {
+    /// Once it is synced.
+    Sync,
+    /// Once it is written.
+    Relaxed,
+}
+
+/// Policies in a request. Each that is not given, or null, keeps its value (PATCH) or gets its default (POST, PUT).
+#[derive(Clone, Debug, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct PoliciesChange {
+    durability: Option<Durability>,
+    /// Replication lag in milliseconds that is still good; 0: no objective.
+    #[schema(value_type = Option<u64>, maximum = 2_592_000_000u64)]
+    max_lag_ms: Option<Number>,
+    /// How long a key lives that is written without `ttl_ms`; 0: for ever.
+    #[schema(value_type = Option<u64>, maximum = 3_162_240_000_000u64)]
+    ttl_ms: Option<Number>,
+    /// Room for writes that lost a conflict; 0: the default.
+    #[schema(value_type = Option<u64>, maximum = 1_099_511_627_776u64)]
+    conflict_log_bytes: Option<Number>,
+}
+
+impl PoliciesChange {
+    /// These policies, changed.
+    pub(crate) fn on(&self, old: raft::Policies) -> raft::Policies {
+        let signed = |new: Option<Number>, old: i64| {
+            new.map_or(old, |number| i64::try_from(number.0).unwrap_or(i64::MAX))
+        };
+        raft::Policies {
+            durability: match self.durability {
+                None => old.durability,
+                Some(Durability::Sync) => "sync".to_owned(),
+                Some(Durability::Relaxed) => "relaxed".to_owned(),
+            },
+            max_lag_ms: signed(self.max_lag_ms, old.max_lag_ms),
+            ttl_ms: signed(self.ttl_ms, old.ttl_ms),
+            conflict_log_bytes: self
+                .conflict_log_bytes
+                .map_or(old.conflict_log_bytes, |number| number.0),
+        }
+    }
+}
+
+/// A namespace to be.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct NewNamespace {
+    /// 1 to 64 of `a-z 0-9 _ . -`, starting with a letter.
+    #[schema(pattern = "^[a-z][a-z0-9_.-]{0,63}$", max_length = 64)]
+    pub(crate) name: String,
+    /// Absent: the cluster's default mode.
+    pub(crate) mode: Option<Mode>,
+    #[schema(value_type = Option<PoliciesChange>)]
+    pub(crate) policies: Option<Object<PoliciesChange>>,
+}
+
+/// What of a namespace is to be changed.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct NamespaceChange {
+    #[schema(value_type = PoliciesChange)]
+    pub(crate) policies: Object<PoliciesChange>,
+}
+
+/// Policies in force.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Policies {
+    /// sync or relaxed
+    #[schema(example = "sync")]
+    durability: String,
+    max_lag_ms: Digits,
+    ttl_ms: Digits,
+    conflict_log_bytes: Digits,
+}
+
+/// A namespace. Counts are those of the store that answers.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Namespace {
+    id: u32,
+    name: String,
+    #[schema(example = "strong")]
+    mode: &'static str,
+    /// stable, switching or sealing
+    #[schema(example = "stable")]
+    state: &'static str,
+    policies: Policies,
+    keys: Digits,
+    bytes: Digits,
+    regions: u32,
+}
+
+impl From<raft::Namespace> for Namespace {
+    fn from(it: raft::Namespace) -> Namespace {
+        let policies = it.policies.unwrap_or_default();
+        Namespace {
+            id: it.id,
+            name: it.name,
+            mode: mode_name(it.mode),
+            state: state_name(it.state),
+            policies: Policies {
+                durability: policies.durability,
+                max_lag_ms: policies.max_lag_ms.into(),
+                ttl_ms: policies.ttl_ms.into(),
+                conflict_log_bytes: policies.conflict_log_bytes.into(),
+            },
+            keys: it.keys.into(),
+            bytes: it.bytes.into(),
+            regions: it.regions,
+        }
+    }
+}
+
+/// All namespaces.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct NamespaceList {
+    pub(crate) namespaces: Vec<Namespace>,
+}

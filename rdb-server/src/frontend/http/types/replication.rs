@@ -1,0 +1,134 @@
+//! The JSON of a namespace's replication: regions, their replicas, and what each holds.
+//!
+//! Owns these shapes alone; how numbers and modes are written is [`super`]'s.
+
+use super::{Digits, mode_name};
+use rdb_proto::raft;
+use serde::Serialize;
+use std::collections::BTreeMap;
+use utoipa::ToSchema;
+
+/// Who holds what of a namespace.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Replication {
+    pub(crate) regions: Vec<RegionReplication>,
+}
+
+/// One region of it.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct RegionReplication {
+    region_id: Digits,
+    /// 0: none is known.
+    leader: u32,
+    quorum: bool,
+    mode: &'static str,
+    replicas: Vec<Replica>,
+}
+
+/// One replica of it.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Replica {
+    store_id: u32,
+    reachable: bool,
+    /// Age; -1: never, since the stores that answer were started.
+    last_contact_ms: Digits,
+    lag_writes: Digits,
+    lag_ms: Digits,
+    /// From an origin to the last of its writes that is here.
+    vector: BTreeMap<u32, Digits>,
+    applied_index: Digits,
+    /// Hexadecimal.
+    digest: String,
+    epoch: Digits,
+    keys: Digits,
+    expired_through_ms: Digits,
+    partial: bool,
+    conflicts: Digits,
+    conflicts_dropped: Digits,
+    held: Vec<Held>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    checkpoint: Option<Checkpoint>,
+}
+
+/// What a replica held as of a time that all of them stop at. Digests can be compared where `at_ms`, `vector` and `applied_index` are equal.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Checkpoint {
+    at_ms: Digits,
+    vector: BTreeMap<u32, Digits>,
+    applied_index: Digits,
+    /// Hexadecimal.
+    digest: String,
+    keys: Digits,
+}
+
+impl From<raft::Checkpoint> for Checkpoint {
+    fn from(it: raft::Checkpoint) -> Checkpoint {
+        let parts = it.vector.into_iter();
+        Checkpoint {
+            at_ms: it.at_ms.into(),
+            vector: parts
+                .map(|part| (part.origin, part.sequence.into()))
+                .collect(),
+            applied_index: it.applied_index.into(),
+            digest: hexadecimal(&it.digest),
+            keys: it.keys.into(),
+        }
+    }
+}
+
+fn hexadecimal(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// An origin whose writes wait: they are stamped further ahead than any clock may be.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Held {
+    origin: u32,
+    held_ms: Digits,
+    ahead_ms: Digits,
+}
+
+impl From<raft::RegionStatus> for RegionReplication {
+    fn from(it: raft::RegionStatus) -> RegionReplication {
+        RegionReplication {
+            region_id: it.region_id.into(),
+            leader: it.leader,
+            quorum: it.quorum,
+            mode: mode_name(it.mode),
+            replicas: it.replicas.into_iter().map(Replica::from).collect(),
+        }
+    }
+}
+
+impl From<raft::ReplicaStatus> for Replica {
+    fn from(it: raft::ReplicaStatus) -> Replica {
+        let vector = it.vector.into_iter();
+        let held = it.held.into_iter();
+        Replica {
+            store_id: it.store_id,
+            reachable: it.reachable,
+            last_contact_ms: it.last_contact_ms.into(),
+            lag_writes: it.lag_writes.into(),
+            lag_ms: it.lag_ms.into(),
+            vector: vector
+                .map(|(origin, sequence)| (origin, sequence.into()))
+                .collect(),
+            applied_index: it.applied_index.into(),
+            digest: hexadecimal(&it.digest),
+            checkpoint: it.checkpoint.map(Checkpoint::from),
+            epoch: it.epoch.into(),
+            keys: it.keys.into(),
+            expired_through_ms: it.expired_through_ms.into(),
+            partial: it.partial,
+            conflicts: it.conflicts.into(),
+            conflicts_dropped: it.conflicts_dropped.into(),
+            held: held
+                .map(|held| Held {
+                    origin: held.origin,
+                    held_ms: held.held_ms.into(),
+                    ahead_ms: held.ahead_ms.into(),
+                })
+                .collect(),
+        }
+    }
+}

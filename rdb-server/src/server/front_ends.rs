@@ -1,0 +1,157 @@
+//! A store and its gRPC edges: the services behind its port, and the way to the other stores.
+//!
+//! Owns which services there are and how they are set up. How a connection is accepted ([`Listen`]) and
+//! dialled ([`Dial`]) comes as an argument; the ports themselves, the disk and the process are not its
+//! business, so a simulator runs this very code over a network of its own.
+//!
+//! Invariant: what a service does belongs to the store ([`crate::tasks`]), and ends with it.
+
+use super::task_scope::BelongsLayer;
+use crate::api::{Api, Health};
+use crate::frontend::grpc::{AdminService, ClientLayer, KvService, report_health};
+use crate::frontend::http;
+use crate::raft_service::{self, ModeService};
+use crate::store::{StartError, StoreCore, StoreSetup};
+use crate::transport::SharedTransport;
+use crate::transport::grpc::{
+    Dial, GrpcOptions, GrpcTransport, Incoming, Listen, PeerService, Places,
+};
+use rdb_proto::admin::admin_server::AdminServer;
+use rdb_proto::kv::kv_server::KvServer;
+use rdb_proto::raft::raft_service_server::RaftServiceServer;
+use rdb_types::StoreId;
+use std::sync::Arc;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+/// Wraps the transport of a store, to inject faults.
+pub type WrapTransport = Box<dyn FnOnce(StoreId, SharedTransport) -> SharedTransport + Send>;
+
+/// A store and what connects it to others.
+pub struct FrontEnds {
+    core: Arc<StoreCore>,
+    grpc: Arc<GrpcTransport>,
+    options: GrpcOptions,
+    peer_service: Arc<PeerService>,
+    places: Arc<Places>,
+    api: Arc<Api>,
+}
+
+impl FrontEnds {
+    /// Puts a store and its edges together. Nothing is dialled or served yet. `wrap` puts something
+    /// between the store and its network.
+    ///
+    /// # Errors
+    /// The store cannot be opened.
+    pub fn open(
+        setup: StoreSetup,
+        dial: Arc<dyn Dial>,
+        wrap: Option<WrapTransport>,
+    ) -> Result<Arc<FrontEnds>, StartError> {
+        let options = raft_service::peer_options(&setup.config);
+        let mut dialler = None;
+        let core = StoreCore::open(setup, |me, cluster| {
+            let grpc = GrpcTransport::with_dial(me, cluster.clone(), options.clone(), dial);
+            dialler = Some(grpc.clone());
+            match wrap {
+                Some(wrap) => wrap(me, grpc),
+                None => grpc,
+            }
+        })?;
+        let Some(grpc) = dialler else {
+            return Err(StartError::Disk("the store was not given a network".into()));
+        };
+        let peer_service = raft_service::peer_service(&core, &options);
+        let places = Places::new(core.config().load().limits.max_connections as usize);
+        core.metrics().attach(core.manager(), places.clone());
+        let api = Api::new(&core);
+        Ok(Arc::new(FrontEnds {
+            core,
+            grpc,
+            options,
+            peer_service,
+            places,
+            api,
+        }))
+    }
+
+    /// The store behind them.
+    pub fn core(&self) -> &Arc<StoreCore> {
+        &self.core
+    }
+
+    pub(super) fn health(&self) -> &Health {
+        self.api.health()
+    }
+
+    /// The routes of the HTTP port. They call the services that gRPC calls.
+    pub fn http(&self) -> axum::Router {
+        let belongs = BelongsLayer::new(self.core.tasks().clone());
+        http::routes(self.api.clone()).layer(belongs)
+    }
+
+    /// What the HTTP port still answers while the store ends.
+    pub fn last_http(&self) -> axum::Router {
+        let belongs = BelongsLayer::new(self.core.tasks().clone());
+        http::last_routes(self.api.clone()).layer(belongs)
+    }
+
+    /// Ends the streams of other stores, and watches, which never end by themselves.
+    pub fn close(&self) {
+        self.core.manager().watches().close();
+        self.peer_service.close();
+    }
+
+    /// Ends the connections to other stores.
+    pub fn hang_up(&self) {
+        self.grpc.shutdown();
+    }
+
+    /// Serves gRPC to whom `listener` accepts, until `stop`, in `tasks`.
+    pub fn serve<L: Listen>(&self, tasks: &mut JoinSet<()>, listener: L, stop: &CancellationToken) {
+        let core = &self.core;
+        let config = core.config().load();
+        let limits = &config.limits;
+        let max_request = limits.max_request.as_bytes() as usize;
+        let api = || self.api.clone();
+        let kv = KvServer::new(KvService {
+            api: api(),
+            max_request_bytes: max_request as u64,
+        })
+        .max_decoding_message_size(max_request)
+        .max_encoding_message_size(usize::MAX);
+        let modes = RaftServiceServer::new(ModeService { api: api() })
+            .max_decoding_message_size(max_request)
+            .max_encoding_message_size(usize::MAX);
+        let admin =
+            AdminServer::new(AdminService { api: api() }).max_decoding_message_size(max_request);
+        let (health_reporter, health) = tonic_health::server::health_reporter();
+        let reflection = || {
+            tonic_reflection::server::Builder::configure()
+                .register_encoded_file_descriptor_set(rdb_proto::DESCRIPTORS)
+                .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+        };
+        let incoming = Incoming::new(listener, self.places.clone());
+        let server = self
+            .options
+            .server()
+            .max_concurrent_streams(Some(1024))
+            .layer(ClientLayer::new(max_request as u64))
+            .layer(BelongsLayer::new(core.tasks().clone()))
+            .add_service(health)
+            .add_optional_service(reflection().build_v1().ok())
+            .add_optional_service(reflection().build_v1alpha().ok())
+            .add_service(self.peer_service.server())
+            .add_service(kv)
+            .add_service(modes)
+            .add_service(admin)
+            .serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
+        tasks.spawn(async move {
+            if let Err(error) = server.await {
+                tracing::error!(%error, "the gRPC port is closed");
+            }
+        });
+        let (health, stop) = (self.health().clone(), stop.clone());
+        tasks.spawn(report_health(health_reporter, health, stop));
+    }
+}
