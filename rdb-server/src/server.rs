@@ -1,15 +1,16 @@
-//! A store and its ports, and the order in which they start and stop.
+//! Runs a store: listeners, startup and shutdown. This is also the API for embedding one.
 //!
-//! Owns what a process has: the data directory, the ports, the HTTP services. The gRPC services and the
-//! dialling of other stores are [`front_ends`]'; what a store does behind them is [`crate::store`]'s. Start: bind the ports (nothing is
-//! touched when one is in use), open the data directory, the engine and the clock, serve; the store joins
-//! its cluster in the background. Stop: hand over what is led, serve on for `shutdown_delay`, end the streams, stop
-//! the regions, finish what the committer holds.
+//! Startup binds the ports first, so a port conflict leaves the data directory untouched. It then
+//! opens the data directory, engine and clock, and starts serving. The store joins its cluster in
+//! the background.
 //!
-//! Invariant: from the moment on that a store is told to end, `/readyz` says so, and it is answered until nothing else is left to
-//! do: whoever balances load looks there, and an address that is not there tells less.
+//! Shutdown transfers leadership, keeps serving for `shutdown_delay`, closes the streams, stops the
+//! regions and flushes the committer.
 //!
-//! What callers wait for is boxed: a bare future would have each program that starts a store compile all of it once more.
+//! Invariant: `/readyz` reports the shutdown from its start until the last step, because that tells
+//! a load balancer more than a closed port does.
+//!
+//! The public futures are boxed so that each embedding program does not compile them again.
 
 mod disk;
 mod front_ends;
@@ -20,7 +21,9 @@ use crate::clock::{PhysicalClock, SystemClock};
 use crate::config::{Config, LiveConfig};
 use crate::error::{Ending, Error};
 use crate::frontend::http;
-pub use crate::frontend::http::{CONNECTIONS as HTTP_MAX_CONNECTIONS, IDLE as HTTP_IDLE_TIMEOUT};
+pub use crate::frontend::http::{
+    IDLE_TIMEOUT as HTTP_IDLE_TIMEOUT, MAX_CONNECTIONS as HTTP_MAX_CONNECTIONS,
+};
 use crate::logging::LogLevel;
 use crate::peer_manager::PeerManager;
 pub use crate::store::StartError;
@@ -43,18 +46,18 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// How long a leaving store tries to hand over what it leads.
-const HAND_OVER: Duration = Duration::from_secs(2);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long its open streams may take to end.
-const DRAIN: Duration = Duration::from_secs(2);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long its regions may take to end.
-const REGIONS: Duration = Duration::from_secs(10);
+const REGION_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the last answers of the probes may take.
-const LAST_ANSWERS: Duration = Duration::from_millis(500);
+const PROBE_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// An alias of [`FrontEnds`], for compatibility with release 0.1.0.
 pub type Edges = FrontEnds;
 
-/// What a store is started with.
+/// Options for [`Store::start`].
 pub struct StoreOptions {
     /// Checked configuration.
     pub config: Config,
@@ -64,16 +67,16 @@ pub struct StoreOptions {
     pub on_fatal: OnFatal,
     /// Ports that are bound already, client port first; else those of the configuration are bound.
     pub listeners: Option<(TcpListener, TcpListener)>,
-    /// Puts something between the store and its network.
+    /// Wraps the peer transport, for fault injection.
     pub wrap_transport: Option<WrapTransport>,
-    /// Where a new configuration is read from; none: it is never read again.
+    /// Reads the configuration on reload. `None` disables reloading.
     pub read_config: Option<ReadConfig>,
-    /// The level of the process's log; none: it is not this store's to change.
+    /// Controls the process's log filter. With `None` the store cannot change it.
     pub log_level: Option<Arc<LogLevel>>,
 }
 
 impl StoreOptions {
-    /// The real clock, the real network; a disk that fails ends nothing but is logged.
+    /// Uses the system clock and network. A fatal disk error is only logged.
     pub fn new(config: Config) -> StoreOptions {
         StoreOptions {
             config,
@@ -97,8 +100,8 @@ pub struct Store {
     life: JoinHandle<()>,
     tasks: JoinSet<()>,
     stop: CancellationToken,
-    /// The HTTP port once more, for the probes: its connections are let go of before it is.
-    probed: std::net::TcpListener,
+    /// A second handle to the HTTP port, which serves the probes during shutdown.
+    probe_listener: std::net::TcpListener,
     fatal: watch::Receiver<Option<Ending>>,
 }
 
@@ -133,8 +136,8 @@ impl Store {
             .local_addr()
             .map_err(|error| StartError::Disk(error.to_string()))?;
 
-        let (http_listener, probed) =
-            twice(http_listener).map_err(|error| StartError::Disk(error.to_string()))?;
+        let (http_listener, probe_listener) =
+            duplicate(http_listener).map_err(|error| StartError::Disk(error.to_string()))?;
 
         let disk = open_disk(&config, on_fatal)?;
         let address = if config.store.addr.port() == 0 {
@@ -161,7 +164,8 @@ impl Store {
         let mut tasks = JoinSet::new();
         front_ends.serve(&mut tasks, listener, &stop);
         let (routes, halt) = (front_ends.http(), stop.clone());
-        let accepted = http::Bounded::new(http_listener, front_ends.core().config().clone());
+        let accepted =
+            http::BoundedListener::new(http_listener, front_ends.core().config().clone());
         tasks.spawn(async move {
             let served =
                 axum::serve(accepted, routes).with_graceful_shutdown(halt.cancelled_owned());
@@ -179,17 +183,17 @@ impl Store {
             life,
             tasks,
             stop,
-            probed,
+            probe_listener,
             fatal,
         })
     }
 
-    /// Where clients and stores dial.
+    /// The gRPC address, for clients and other stores.
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
 
-    /// Where probes and metrics are.
+    /// The HTTP address.
     pub fn http_addr(&self) -> SocketAddr {
         self.http_addr
     }
@@ -209,7 +213,7 @@ impl Store {
         self.front_ends.core().manager()
     }
 
-    /// Resolves when the store finds that it may not go on.
+    /// Resolves when the store hits a fatal error.
     pub async fn failed(&self) -> Ending {
         let mut fatal = self.fatal.clone();
         match fatal.wait_for(Option::is_some).await {
@@ -219,21 +223,21 @@ impl Store {
         }
     }
 
-    /// Reads the configuration again; the log says what came of it. What is wrong with it changes nothing.
+    /// Reloads the configuration and logs the result.
     ///
     /// # Errors
-    /// It is not taken up.
+    /// The new configuration is unreadable or invalid. The old one stays in force.
     pub fn reload(&self) -> Result<Reloaded, Error> {
         self.front_ends.core().reloader().reload()
     }
 
-    /// Says that it leaves, gives away what it leads, and serves on for `shutdown_delay`, so that whoever balances load
-    /// sends no more by the time of [`Store::shutdown`].
+    /// Reports the store as unready, transfers leadership and keeps serving for `shutdown_delay`,
+    /// so that load balancers stop sending requests before [`Store::shutdown`].
     pub fn leave(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.give_away())
+        Box::pin(self.prepare_shutdown())
     }
 
-    async fn give_away(&self) {
+    async fn prepare_shutdown(&self) {
         let core = self.front_ends.core();
         let delay = core.config().load().store.shutdown_delay;
         if delay.is_zero() {
@@ -241,11 +245,11 @@ impl Store {
         }
         let until = Instant::now() + delay;
         self.front_ends.health().begin_shutdown();
-        core.manager().hand_over(HAND_OVER).await;
+        core.manager().hand_over(TRANSFER_TIMEOUT).await;
         tokio::time::sleep_until(until).await;
     }
 
-    /// Ends in order.
+    /// Shuts down gracefully.
     pub fn shutdown(self) -> BoxFuture<'static, ()> {
         Box::pin(self.end())
     }
@@ -253,67 +257,74 @@ impl Store {
     async fn end(mut self) {
         self.front_ends.health().begin_shutdown();
         // Where it gave its leads away before, it may have been elected again.
-        self.front_ends.core().manager().hand_over(HAND_OVER).await;
+        self.front_ends
+            .core()
+            .manager()
+            .hand_over(TRANSFER_TIMEOUT)
+            .await;
         self.life.abort();
         // Before the port's other server ends: at no moment does nobody answer.
-        let (answered, mut probes) = (CancellationToken::new(), JoinSet::new());
-        serve_last(
+        let (stop_probes, mut probes) = (CancellationToken::new(), JoinSet::new());
+        serve_probes(
             &mut probes,
-            (self.probed, self.front_ends.core().config().clone()),
+            (self.probe_listener, self.front_ends.core().config().clone()),
             self.front_ends.last_http(),
-            answered.clone(),
+            stop_probes.clone(),
         );
         self.stop.cancel();
         self.front_ends.close();
         let drained = async { while self.tasks.join_next().await.is_some() {} };
-        if tokio::time::timeout(DRAIN, drained).await.is_err() {
-            tracing::info!("some streams did not end by themselves and are cut");
+        if tokio::time::timeout(DRAIN_TIMEOUT, drained).await.is_err() {
+            tracing::info!("closing streams that did not finish in time");
         }
         self.tasks.shutdown().await;
         // A region whose disk has no room waits for its writes, and the committer gives them back only below.
         let regions = self.front_ends.core().manager().shutdown();
-        if tokio::time::timeout(REGIONS, regions).await.is_err() {
-            tracing::warn!("a region still waits for the disk, and is ended with the process");
+        if tokio::time::timeout(REGION_STOP_TIMEOUT, regions)
+            .await
+            .is_err()
+        {
+            tracing::warn!("a region is still waiting for the disk and will stop with the process");
         }
         self.front_ends.hang_up();
         let committer = self.front_ends.core().committer().clone();
         // Waits for the disk, so not here.
         let _ = tokio::task::spawn_blocking(move || committer.shutdown()).await;
-        answered.cancel();
+        stop_probes.cancel();
         let answers = async { while probes.join_next().await.is_some() {} };
         // What did not end by then is cut.
-        let _ = tokio::time::timeout(LAST_ANSWERS, answers).await;
+        let _ = tokio::time::timeout(PROBE_DRAIN_TIMEOUT, answers).await;
         probes.shutdown().await;
         self.front_ends.core().tasks().abort_all();
     }
 }
 
-/// A port and, for later, the same port once more.
-fn twice(listener: TcpListener) -> io::Result<(TcpListener, std::net::TcpListener)> {
+/// Returns two handles to the same listening socket.
+fn duplicate(listener: TcpListener) -> io::Result<(TcpListener, std::net::TcpListener)> {
     let first = listener.into_std()?;
     let second = first.try_clone()?;
     Ok((TcpListener::from_std(first)?, second))
 }
 
-/// Answers what is left to be answered, until `answered`.
-fn serve_last(
+/// Serves the shutdown routes until `stop_probes` is cancelled.
+fn serve_probes(
     tasks: &mut JoinSet<()>,
     (port, config): (std::net::TcpListener, LiveConfig),
     routes: axum::Router,
-    answered: CancellationToken,
+    stop_probes: CancellationToken,
 ) {
     let port = match TcpListener::from_std(port) {
         Ok(port) => port,
         Err(error) => {
-            tracing::warn!(%error, "the probes are not answered while this store ends");
+            tracing::warn!(%error, "cannot serve the probes during shutdown");
             return;
         }
     };
     tasks.spawn(async move {
-        let served = axum::serve(http::Bounded::new(port, config), routes)
-            .with_graceful_shutdown(answered.cancelled_owned());
+        let served = axum::serve(http::BoundedListener::new(port, config), routes)
+            .with_graceful_shutdown(stop_probes.cancelled_owned());
         if let Err(error) = served.await {
-            tracing::warn!(%error, "the probes are not answered while this store ends");
+            tracing::warn!(%error, "cannot serve the probes during shutdown");
         }
     });
 }

@@ -15,7 +15,7 @@ use crate::stores::Stores;
 use bytes::Bytes;
 use futures::StreamExt;
 use id::ConflictId;
-use merge::{Joined, Listing};
+use merge::{Listing, MergedRow};
 use rdb_proto::raft::{self, NamespaceRow};
 use rdb_types::{NamespaceId, RegionId, StoreId};
 use restore::Selection;
@@ -24,7 +24,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long a replica may take for a page, or to remove rows.
-const PATIENCE: Duration = Duration::from_secs(5);
+const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Rows in a page.
 const PAGE_ROWS: u32 = 512;
 impl Api {
@@ -84,12 +84,12 @@ impl Api {
         .await
     }
 
-    async fn conflict_logs(&self, name: &str, deadline: Instant) -> Result<Conflicts, Error> {
+    async fn conflict_logs(&self, name: &str, deadline: Instant) -> Result<ConflictLogs, Error> {
         let namespace = self.find_namespace(name, deadline).await?;
         let tables = self.namespaces.tables();
         let regions = tables.cluster.iter().flat_map(|cluster| &cluster.regions);
         let regions = regions.map(|region| RegionId(region.id));
-        Ok(Conflicts {
+        Ok(ConflictLogs {
             namespace,
             regions: regions.filter(|region| *region != RegionId::META).collect(),
             members: tables.stores.keys().copied().collect(),
@@ -100,14 +100,14 @@ impl Api {
 
 /// The conflict logs of one namespace, on all stores.
 #[derive(Clone)]
-struct Conflicts {
+struct ConflictLogs {
     namespace: NamespaceRow,
     regions: Vec<RegionId>,
     members: Vec<StoreId>,
     stores: Stores,
 }
 
-impl Conflicts {
+impl ConflictLogs {
     fn id(&self) -> NamespaceId {
         NamespaceId(self.namespace.id)
     }
@@ -126,9 +126,9 @@ impl Conflicts {
 }
 
 /// A row as users see it.
-fn to_wire(row: Joined) -> raft::Conflict {
+fn to_wire(row: MergedRow) -> raft::Conflict {
     let id = ConflictId::of(&row).to_string();
-    let Joined { row, stores, .. } = row;
+    let MergedRow { row, stores, .. } = row;
     raft::Conflict {
         id,
         key: row.key,

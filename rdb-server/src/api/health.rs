@@ -88,30 +88,32 @@ impl Check {
     }
 }
 
-/// What is wrong with the store's clock. Not a problem of being ready: strong namespaces are served all
-/// the same, and a store that other stores serve better for is known by `CLOCK_SKEW`.
+/// A clock problem is only a warning: strong namespaces still work, and `CLOCK_SKEW` tells clients
+/// to send eventual writes to another store.
 fn clock_warning(clock: &StoreClock) -> Option<String> {
     match clock.standing() {
         Standing::Fine => None,
-        Standing::Unconfirmed(_) => Some("no majority of the stores was asked yet".to_owned()),
+        Standing::Unconfirmed(_) => {
+            Some("not yet compared with a majority of the stores".to_owned())
+        }
         Standing::Off(skew) => Some(format!(
-            "{skew}: eventual writes are refused; set the machine's clock right (NTP)"
+            "{skew}: eventual writes are rejected; correct the machine's clock (NTP)"
         )),
     }
 }
 
-/// Whom a store without a cluster waits for.
-fn alone(cluster: &Cluster) -> Option<String> {
+/// What the store is waiting for, if it has not joined a cluster.
+fn membership_problem(cluster: &Cluster) -> Option<String> {
     if cluster.plan().is_some() {
         return None;
     }
     let waits = match cluster.next_step() {
         Ok(Step::Ask { missing, planner }) if missing.is_empty() => {
-            format!("it waits for store {planner} to begin one")
+            format!("waiting for store {planner} to bootstrap one")
         }
         Ok(Step::Ask { missing, .. }) => {
             let missing: Vec<String> = missing.iter().map(u32::to_string).collect();
-            format!("it waits for an answer of store {}", missing.join(", "))
+            format!("waiting for a response from store {}", missing.join(", "))
         }
         Ok(_) => "it is joining one".to_owned(),
         Err(error) => error.message,
@@ -154,7 +156,7 @@ impl Health {
     }
 
     fn checks(&self) -> Vec<Check> {
-        let mut checks = vec![Check::new("cluster", alone(&self.cluster))];
+        let mut checks = vec![Check::new("cluster", membership_problem(&self.cluster))];
         if self.leaving.load(Ordering::Acquire) {
             let problem = "this store is shutting down".to_owned();
             checks.push(Check::new("leaving", Some(problem)));
@@ -162,7 +164,7 @@ impl Health {
         let initialised = self.namespaces.tables().cluster.is_some();
         checks.push(Check::new(
             "tables",
-            (!initialised).then(|| "the cluster's tables are not here yet".into()),
+            (!initialised).then(|| "the cluster metadata has not arrived yet".into()),
         ));
         // Regions are opened one after the other when the store joins: all of them, or it is not ready.
         let planned = self.cluster.plan().map_or(0, |plan| plan.regions.len());
@@ -175,11 +177,11 @@ impl Health {
             let damage = peer.damage().first();
             let eventual = damage.is_some();
             let problem = if let Some(damage) = damage {
-                Some(format!("its data on this disk is damaged: {damage}"))
+                Some(format!("its data on this disk is corrupt: {damage}"))
             } else if !peer.quorum().available() {
                 Some(peer.quorum().lost(None).message)
             } else if !peer.quorum().confirmed() {
-                Some("no leader with a quorum was heard of since the start".into())
+                Some("no contact with a leader that has a quorum since startup".into())
             } else {
                 peer.behind()
             };
@@ -212,10 +214,10 @@ impl Health {
     }
 }
 
-/// Something worth a line that makes no store unready.
+/// Information or a warning that does not affect readiness.
 pub(crate) struct Note {
     pub(crate) name: &'static str,
-    /// What is fine, where that is worth saying; else what is not.
+    /// Optional detail if all is well, otherwise the warning.
     pub(crate) text: Result<String, String>,
 }
 
@@ -229,7 +231,7 @@ fn readable(bytes: u64) -> String {
 }
 
 impl Health {
-    /// What is worth a warning, whoever asks.
+    /// The notes that need no disk I/O.
     fn warnings(&self) -> Vec<Note> {
         let clock = match clock_warning(&self.manager.context().clock) {
             None => Ok(String::new()),
@@ -263,18 +265,18 @@ impl Health {
             return Ok(String::new());
         }
         Err(format!(
-            "a store disagrees with the cluster: {}; the cluster's mode counts, and `flaredb ns modes` says what to do",
+            "a store disagrees with the cluster: {}; the cluster's mode applies, and `flaredb ns modes` shows what to do",
             disagree.join(", ")
         ))
     }
 
-    /// What the disk says of itself. Waits for the disk.
+    /// The storage engine's status. Blocks on disk I/O.
     fn storage(&self) -> Vec<Note> {
         let stats = self.manager.context().engine.stats();
         let storage = match stats.background_errors {
             0 => Ok(format!("{} on disk", readable(stats.disk_bytes))),
             errors => Err(format!(
-                "the engine had {errors} errors in the background since the start; the log names them"
+                "{errors} background errors in the storage engine since startup; see the log"
             )),
         };
         vec![Note {
@@ -283,33 +285,32 @@ impl Health {
         }]
     }
 
-    /// The room on the disk. Waits for the disk.
+    /// The free disk space. Blocks on disk I/O.
     fn disk_space(&self) -> Note {
         let context = self.manager.context();
         let text = match context.reserve.space() {
             None => Ok(
-                "no bound is known: the data is in memory, or the file system does not say"
-                    .to_owned(),
+                "no known limit: the data is in memory, or the file system reports none".to_owned(),
             ),
             Some(space) => {
                 let kept = kept_bytes(context.reserve_bytes, space.total_bytes);
                 // What the reserve file holds is free to the store: it gives it up when it needs it.
                 let seen = format!(
-                    "{} free, {} in the reserve file; with less than {} together data is refused",
+                    "{} free, {} in the reserve file; writes are rejected when the sum is below {}",
                     readable(space.free_bytes),
                     readable(context.reserve.held_bytes()),
                     readable(kept)
                 );
                 match context.rooms.own() {
                     _ if context.rooms.stalled() => Err(format!(
-                        "the disk is full ({seen}), and a write found no room: nothing is written until there is some; make room on it"
+                        "the disk is full ({seen}) and a write has stalled: all writes are blocked; free some disk space"
                     )),
                     Level::Ample => Ok(seen),
                     Level::Short => Err(format!(
-                        "the disk is full ({seen}): data is refused (NO_SPACE), deletes and reads go on; delete what is not needed, or make room on it"
+                        "the disk is full ({seen}): writes are rejected (NO_SPACE), deletes and reads still work; delete keys or free some disk space"
                     )),
                     Level::Out => Err(format!(
-                        "the disk is full and its reserve is used ({seen}): data is refused (NO_SPACE), and what other stores send is held back; make room on it"
+                        "the disk is full and its reserve is used ({seen}): writes are rejected (NO_SPACE) and replication to this store is paused; free some disk space"
                     )),
                 }
             }

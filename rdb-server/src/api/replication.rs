@@ -1,9 +1,8 @@
-//! Who holds what of a namespace: one answer out of what all stores that can be reached say.
+//! Combines the reports of all reachable stores into the replication status of a namespace. Does no
+//! I/O.
 //!
-//! Pure. Owns the joining of reports; knows nothing of how they were fetched.
-//!
-//! Invariants: a replica that answers is as far behind as its own vector says, measured against all that
-//! any replica has; what is said of one that does not answer is what the others last heard of it.
+//! Invariant: the lag of a reachable replica is its own version vector measured against the union
+//! of all vectors. An unreachable replica is described by what the others last heard from it.
 
 use rdb_proto::convert::{self, known, vector};
 use rdb_proto::raft::{

@@ -1,21 +1,18 @@
-//! The HTTP port: the JSON gateway, its OpenAPI document, and the probes.
+//! The HTTP front end: the JSON API, its OpenAPI document and the probes.
 //!
-//! Owns the routes, and what a request and an answer look like in HTTP. Decides nothing: every route makes the
-//! same message that a gRPC client would send, calls the same service with it, in this process, and writes down
-//! what came back. So limits, deadlines, request ids, sessions, metrics and refusals are those of gRPC.
+//! Every route calls [`Api`], so limits, request ids, sessions, metrics and errors match gRPC.
 //!
-//! | File | Owns |
+//! | Module | Purpose |
 //! |---|---|
-//! | `call.rs` | a request: address, parameters, headers, body, deadline |
-//! | `kv.rs`, `listing.rs` | keys and values; many of them, streamed |
-//! | `namespaces.rs`, `modes.rs`, `conflicts.rs`, `cluster.rs` | what people and tools ask |
-//! | `shapes.rs`, `bytes.rs`, `query.rs` | JSON documents; bytes in addresses and in JSON; parameters |
-//! | `problem.rs` | refusals |
-//! | `openapi.rs` | the document that describes all this, and the page that shows it |
-//! | `probes.rs`, `accept.rs` | `/livez`, `/readyz`, `/metrics`; connections |
+//! | [`kv`], [`scan`], [`namespaces`], [`modes`], [`conflicts`], [`cluster`] | the `/v1` handlers |
+//! | [`probes`], [`openapi`] | health, metrics and API documentation |
+//! | [`request`], [`query`], [`etag`], [`encoding`] | request parsing |
+//! | [`types`], [`problem`] | JSON request, response and error bodies |
+//! | [`listener`] | connection limits |
 //!
-//! Invariants: no value of a client is ever served as something that a browser would run; what was refused
-//! here never reached a service, and a change that was is `not_applied`.
+//! Invariants:
+//! - A stored value is never served with a content type that a browser would execute.
+//! - A write that is rejected before it reaches the API is `not_applied`.
 
 mod cluster;
 mod conflicts;
@@ -33,8 +30,8 @@ mod request;
 mod scan;
 mod types;
 
-pub(crate) use listener::Bounded;
-pub use listener::{CONNECTIONS, IDLE};
+pub(crate) use listener::BoundedListener;
+pub use listener::{IDLE_TIMEOUT, MAX_CONNECTIONS};
 
 use crate::api::Api;
 use crate::error::Error;
@@ -90,25 +87,24 @@ pub(crate) fn routes(api: Arc<Api>) -> Router {
         .method_not_allowed_fallback(async |request: Request| {
             Problem::no_method(request.method().as_str(), request.uri().path())
         })
-        .layer(middleware::map_response(safe))
+        .layer(middleware::map_response(forbid_sniffing))
 }
 
-/// What is left of them while the store ends: the probes, for who has to see that it leaves. All else is refused, and was
-/// not applied.
-pub(crate) fn last_routes(api: Arc<Api>) -> Router {
+/// The routes during shutdown: the probes still respond, and everything else is rejected.
+pub(crate) fn shutdown_routes(api: Arc<Api>) -> Router {
     probes::routes()
         .with_state(api)
         .fallback(async || {
-            Problem::refused(Error::new(
+            Problem::rejected(Error::new(
                 Reason::NotReady,
-                "this store is shutting down: ask another one",
+                "this store is shutting down: use another store",
             ))
         })
-        .layer(middleware::map_response(safe))
+        .layer(middleware::map_response(forbid_sniffing))
 }
 
-/// Whatever is answered is what its Content-Type says, whoever wrote it.
-async fn safe(mut response: Response) -> Response {
+/// Tells browsers to trust the Content-Type, because clients control the content.
+async fn forbid_sniffing(mut response: Response) -> Response {
     let nosniff = HeaderValue::from_static("nosniff");
     let headers = response.headers_mut();
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, nosniff);

@@ -1,6 +1,4 @@
-//! A store's disk as it is found at the start.
-//!
-//! Owns opening it. Knows nothing of what runs on it, and does not judge what it holds.
+//! Opens the data directory, disk reserve and storage engine at startup.
 
 use super::StartError;
 use crate::config::{Config, EngineKind};
@@ -36,10 +34,10 @@ pub(super) fn open_disk(config: &Config, on_fatal: OnFatal) -> Result<Disk, Star
             let reserve_bytes = config.storage.reserve.as_bytes();
             make_room_to_start(&reserve, reserve_bytes).map_err(|error| {
                 StartError::Disk(format!(
-                    "the disk is full, and its reserve cannot be given up: {error}"
+                    "the disk is full, and its reserve cannot be released: {error}"
                 ))
             })?;
-            let options = fitting(&reserve, reserve_bytes);
+            let options = options_for_reserve(&reserve, reserve_bytes);
             let engine: Arc<dyn Engine> =
                 Arc::new(RocksEngine::open(&data_dir.db_path(), options)?);
             data_dir.mark_initialised()?;
@@ -70,7 +68,7 @@ const SMALLEST_BUFFERS_BYTES: u64 = 4 << 20;
 
 /// Memory budgets with which everything that is in memory can be written out within the reserve, and a compaction (a
 /// file is as large as half of the buffers, and rewritten with the ten below it) fits in beside it.
-fn fitting(reserve: &dyn Reserve, reserve_bytes: u64) -> RocksOptions {
+fn options_for_reserve(reserve: &dyn Reserve, reserve_bytes: u64) -> RocksOptions {
     let mut options = RocksOptions::default();
     let kept = reserve
         .space()

@@ -1,12 +1,12 @@
-//! A store and its gRPC edges: the services behind its port, and the way to the other stores.
+//! Connects a store to its gRPC services, HTTP routes and peer transport.
 //!
-//! Owns which services there are and how they are set up. How a connection is accepted ([`Listen`]) and
-//! dialled ([`Dial`]) comes as an argument; the ports themselves, the disk and the process are not its
-//! business, so a simulator runs this very code over a network of its own.
+//! Accepting ([`Listen`]) and dialling ([`Dial`]) are arguments, so the simulator runs this code
+//! over its own network.
 //!
-//! Invariant: what a service does belongs to the store ([`crate::tasks`]), and ends with it.
+//! Invariant: every task that a handler spawns through the store's task registry ends with the
+//! store.
 
-use super::task_scope::BelongsLayer;
+use super::task_scope::TaskScopeLayer;
 use crate::api::{Api, Health};
 use crate::frontend::grpc::{AdminService, ClientLayer, KvService, report_health};
 use crate::frontend::http;
@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 /// Wraps the transport of a store, to inject faults.
 pub type WrapTransport = Box<dyn FnOnce(StoreId, SharedTransport) -> SharedTransport + Send>;
 
-/// A store and what connects it to others.
+/// A store with its front ends and peer transport.
 pub struct FrontEnds {
     core: Arc<StoreCore>,
     grpc: Arc<GrpcTransport>,
@@ -38,8 +38,7 @@ pub struct FrontEnds {
 }
 
 impl FrontEnds {
-    /// Puts a store and its edges together. Nothing is dialled or served yet. `wrap` puts something
-    /// between the store and its network.
+    /// Opens the store without dialling or serving anything. `wrap` wraps its peer transport.
     ///
     /// # Errors
     /// The store cannot be opened.
@@ -84,16 +83,16 @@ impl FrontEnds {
         self.api.health()
     }
 
-    /// The routes of the HTTP port. They call the services that gRPC calls.
+    /// The routes of the HTTP port.
     pub fn http(&self) -> axum::Router {
-        let belongs = BelongsLayer::new(self.core.tasks().clone());
-        http::routes(self.api.clone()).layer(belongs)
+        let scope = TaskScopeLayer::new(self.core.tasks().clone());
+        http::routes(self.api.clone()).layer(scope)
     }
 
-    /// What the HTTP port still answers while the store ends.
+    /// The routes of the HTTP port during shutdown.
     pub fn last_http(&self) -> axum::Router {
-        let belongs = BelongsLayer::new(self.core.tasks().clone());
-        http::last_routes(self.api.clone()).layer(belongs)
+        let scope = TaskScopeLayer::new(self.core.tasks().clone());
+        http::shutdown_routes(self.api.clone()).layer(scope)
     }
 
     /// Ends the streams of other stores, and watches, which never end by themselves.
@@ -107,7 +106,7 @@ impl FrontEnds {
         self.grpc.shutdown();
     }
 
-    /// Serves gRPC to whom `listener` accepts, until `stop`, in `tasks`.
+    /// Serves gRPC on `listener` in `tasks` until `stop` is cancelled.
     pub fn serve<L: Listen>(&self, tasks: &mut JoinSet<()>, listener: L, stop: &CancellationToken) {
         let core = &self.core;
         let config = core.config().load();
@@ -137,7 +136,7 @@ impl FrontEnds {
             .server()
             .max_concurrent_streams(Some(1024))
             .layer(ClientLayer::new(max_request as u64))
-            .layer(BelongsLayer::new(core.tasks().clone()))
+            .layer(TaskScopeLayer::new(core.tasks().clone()))
             .add_service(health)
             .add_optional_service(reflection().build_v1().ok())
             .add_optional_service(reflection().build_v1alpha().ok())

@@ -1,8 +1,6 @@
-//! Whatever a service does for a caller belongs to its store.
+//! Middleware that runs handlers and their response streams inside the store's [`Tasks`] scope.
 //!
-//! Owns the layer that makes it so: the tasks that a handler starts end with the store, and its random
-//! numbers and its waiting for the disk are the store's ([`crate::tasks`]), in the call and in the stream
-//! of its answers. Knows nothing of what is served.
+//! Tasks that a handler spawns then end with the store, and use its RNG and blocking pool.
 
 use crate::tasks::Tasks;
 use futures::future::BoxFuture;
@@ -13,24 +11,24 @@ use tonic::codegen::Bytes;
 use tonic::codegen::http::{Request, Response};
 use tower::{Layer, Service};
 
-/// Puts [`Belongs`] around a service.
+/// Puts [`TaskScope`] around a service.
 #[derive(Clone)]
-pub(super) struct BelongsLayer {
+pub(super) struct TaskScopeLayer {
     tasks: Tasks,
 }
 
-impl BelongsLayer {
+impl TaskScopeLayer {
     /// For the store with these tasks.
-    pub(super) fn new(tasks: Tasks) -> BelongsLayer {
-        BelongsLayer { tasks }
+    pub(super) fn new(tasks: Tasks) -> TaskScopeLayer {
+        TaskScopeLayer { tasks }
     }
 }
 
-impl<S> Layer<S> for BelongsLayer {
-    type Service = Belongs<S>;
+impl<S> Layer<S> for TaskScopeLayer {
+    type Service = TaskScope<S>;
 
-    fn layer(&self, inner: S) -> Belongs<S> {
-        Belongs {
+    fn layer(&self, inner: S) -> TaskScope<S> {
+        TaskScope {
             inner,
             tasks: self.tasks.clone(),
         }
@@ -39,16 +37,16 @@ impl<S> Layer<S> for BelongsLayer {
 
 /// A service that does all its work as a part of the store.
 #[derive(Clone)]
-pub(super) struct Belongs<S> {
+pub(super) struct TaskScope<S> {
     inner: S,
     tasks: Tasks,
 }
 
-impl<S, B, R> Service<Request<B>> for Belongs<S>
+impl<S, B, R> Service<Request<B>> for TaskScope<S>
 where
     S: Service<Request<B>, Response = Response<R>>,
     S::Future: Send + 'static,
-    R: Whole,
+    R: BoxedBody,
 {
     type Response = Response<R>;
     type Error = S::Error;
@@ -63,36 +61,36 @@ where
         let call = tasks.within(|| self.inner.call(request));
         Box::pin(async move {
             let response = tasks.enter(call).await?;
-            Ok(response.map(|body| R::whole(Answers { body, tasks })))
+            Ok(response.map(|body| R::wrap(ScopedBody { body, tasks })))
         })
     }
 }
 
-/// What is answered, made as a part of the store.
-pub(super) struct Answers<R> {
+/// A response body that is polled inside the scope.
+pub(super) struct ScopedBody<R> {
     body: R,
     tasks: Tasks,
 }
 
-/// The body of an edge's answers, which holds any other: gRPC's and HTTP's are two types.
-pub(super) trait Whole: http_body::Body<Data = Bytes> + Unpin + Sized {
-    /// Puts such a body into one of its own kind.
-    fn whole(answers: Answers<Self>) -> Self;
+/// A type-erased response body. tonic and axum each have their own.
+pub(super) trait BoxedBody: http_body::Body<Data = Bytes> + Unpin + Sized {
+    /// Erases the type of a scoped body.
+    fn wrap(body: ScopedBody<Self>) -> Self;
 }
 
-impl Whole for Body {
-    fn whole(answers: Answers<Body>) -> Body {
-        Body::new(answers)
+impl BoxedBody for Body {
+    fn wrap(body: ScopedBody<Body>) -> Body {
+        Body::new(body)
     }
 }
 
-impl Whole for axum::body::Body {
-    fn whole(answers: Answers<axum::body::Body>) -> axum::body::Body {
-        axum::body::Body::new(answers)
+impl BoxedBody for axum::body::Body {
+    fn wrap(body: ScopedBody<axum::body::Body>) -> axum::body::Body {
+        axum::body::Body::new(body)
     }
 }
 
-impl<R: http_body::Body<Data = Bytes> + Unpin> http_body::Body for Answers<R> {
+impl<R: http_body::Body<Data = Bytes> + Unpin> http_body::Body for ScopedBody<R> {
     type Data = Bytes;
     type Error = R::Error;
 
@@ -147,12 +145,12 @@ mod tests {
                 Ok::<_, Infallible>(Response::new(Body::new(Starts)))
             }
         });
-        let mut service = BelongsLayer::new(store.clone()).layer(handler);
+        let mut service = TaskScopeLayer::new(store.clone()).layer(handler);
         let response = service.call(Request::new(())).await.unwrap();
         assert_eq!(store.count(), 2, "before the answers are read");
-        let mut answers = response.into_body();
+        let mut body = response.into_body();
         let end =
-            poll_fn(|context| http_body::Body::poll_frame(Pin::new(&mut answers), context)).await;
+            poll_fn(|context| http_body::Body::poll_frame(Pin::new(&mut body), context)).await;
         assert!(end.is_none());
         assert_eq!(store.count(), 3);
         store.abort_all();

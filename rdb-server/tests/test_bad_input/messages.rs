@@ -286,7 +286,7 @@ async fn messages_of_another_version_or_of_none() {
                 .is(Code::Unimplemented, "UNIMPLEMENTED")
                 .outcome("not_applied");
             assert!(
-                refusal.message.contains("does not know that call"),
+                refusal.message.contains("does not implement that method"),
                 "{refusal:?}"
             );
             assert!(!refusal.message.contains("compress"), "{refusal:?}");

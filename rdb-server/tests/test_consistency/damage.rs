@@ -133,7 +133,7 @@ async fn a_store_that_reads_damaged_data_says_so_and_leads_no_more() {
     assert!(
         ready
             .body
-            .contains("[-] region 2: its data on this disk is damaged"),
+            .contains("[-] region 2: its data on this disk is corrupt"),
         "{}",
         ready.body
     );

@@ -422,7 +422,7 @@ async fn the_late_writes_of_a_store_left_behind_are_set_aside_and_can_be_restore
         .await;
     let restored = restored.unwrap().into_inner();
     assert_eq!(restored.restored, 1);
-    let warned = |warning: &String| warning.contains("its request was sent again since");
+    let warned = |warning: &String| warning.contains("its request was retried");
     assert!(restored.warnings.iter().any(warned), "{restored:?}");
     // That another key is deleted meanwhile says nothing of these.
     one.put("another", "v").await.unwrap();
@@ -649,7 +649,7 @@ async fn a_store_that_slept_through_a_switch_sneaks_nothing_in() {
         .is(Code::Unavailable, "MODE_CHANGED")
         .outcome("not_applied");
 
-    let says = format!("store {} does not answer, and by its last answer", away + 1);
+    let says = format!("store {} is unreachable, and in its last report", away + 1);
     let odd = settles(
         &cluster,
         leader,

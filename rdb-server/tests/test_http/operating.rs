@@ -187,7 +187,7 @@ async fn a_mode_is_planned_switched_and_seen_to_be_switched() {
         let problem = switch("", &body).send().await.invalid("accept_missing");
         let said = problem["detail"].as_str().unwrap();
         assert!(
-            said.contains(&format!("{number} is no store's id")),
+            said.contains(&format!("{number} is not a store id")),
             "{said}"
         );
         assert_eq!(problem["outcome"], "not_applied");

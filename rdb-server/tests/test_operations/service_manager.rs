@@ -85,7 +85,7 @@ async fn a_store_that_waits_for_the_others_is_up_and_says_for_whom_it_waits() {
     cluster.node_mut(0).set_env(vec![manager.env()]);
     cluster.launch(0);
     manager.until(|line| line == "READY=1").await;
-    let waits = "it waits for an answer of store 2, 3";
+    let waits = "waiting for a response from store 2, 3";
     manager
         .until(|line| line.starts_with("STATUS=not ready: cluster: ") && line.contains(waits))
         .await;

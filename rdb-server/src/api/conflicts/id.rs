@@ -1,6 +1,6 @@
-//! What a conflict is called: region, stamp and key of the write that lost, in a form to be typed.
+//! The textual id of a conflict: the region, timestamp and key of the losing write.
 
-use super::merge::Joined;
+use super::merge::MergedRow;
 use crate::error::{Error, Outcome};
 use bytes::Bytes;
 use rdb_types::{RegionId, Stamp};
@@ -16,7 +16,7 @@ pub(super) struct ConflictId {
 }
 
 impl ConflictId {
-    pub(super) fn of(row: &Joined) -> ConflictId {
+    pub(super) fn of(row: &MergedRow) -> ConflictId {
         ConflictId {
             region: row.region,
             stamp: Stamp(row.row.stamp),
@@ -25,7 +25,7 @@ impl ConflictId {
     }
 
     /// Whether this is the row's id.
-    pub(super) fn names(&self, row: &Joined) -> bool {
+    pub(super) fn names(&self, row: &MergedRow) -> bool {
         *self == ConflictId::of(row)
     }
 
@@ -43,7 +43,7 @@ impl ConflictId {
         read().ok_or_else(|| {
             Error::invalid(
                 "id",
-                "that is not the id of a conflict; ListConflicts (`flaredb conflicts`) says the ids",
+                "invalid conflict id; ListConflicts (`flaredb conflicts`) shows the ids",
             )
             .outcome(Outcome::NotApplied)
         })

@@ -1,12 +1,12 @@
-//! Conflict logs of several replicas, read side by side as one.
+//! Merges the conflict logs of several replicas into one listing.
 //!
-//! Owns the pages and their order. Each log stands in the order of stamp and key, region by region; the
-//! listing does too, and a row that several replicas have comes once.
+//! Each log is sorted by region, timestamp and key, and so is the listing. A row that several
+//! replicas hold appears once.
 //!
-//! Invariant: a row comes only when every log has been read up to it, so that it names all replicas that
-//! list it.
+//! Invariant: a row is returned only after every log has been read up to it, so it names all
+//! replicas that hold it.
 
-use super::{PAGE_ROWS, PATIENCE};
+use super::{PAGE_ROWS, PEER_TIMEOUT};
 use crate::error::Error;
 use crate::stores::Stores;
 use crate::transport::Lane;
@@ -19,7 +19,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 /// A conflict, and the replicas that list it.
 #[derive(Clone, Debug)]
-pub(crate) struct Joined {
+pub(super) struct MergedRow {
     pub(super) region: RegionId,
     /// As the replica says that knows the newest winner.
     pub(super) row: ConflictRow,
@@ -27,7 +27,7 @@ pub(crate) struct Joined {
 }
 
 /// All conflicts of a namespace, in order.
-pub(crate) struct Listing {
+pub(super) struct Listing {
     stores: Stores,
     namespace: NamespaceId,
     prefix: Bytes,
@@ -56,7 +56,7 @@ impl Listing {
         stores: Stores,
         namespace: NamespaceId,
         prefix: Bytes,
-        places: Vec<(RegionId, StoreId)>,
+        replicas: Vec<(RegionId, StoreId)>,
     ) -> Result<(Listing, BTreeSet<StoreId>), Error> {
         let mut listing = Listing {
             stores,
@@ -64,7 +64,7 @@ impl Listing {
             prefix,
             logs: Vec::new(),
         };
-        let asked = places.iter().map(|(region, store)| {
+        let asked = replicas.iter().map(|(region, store)| {
             let page = listing.page(*region, *store, None);
             async move { (*region, *store, page.await) }
         });
@@ -90,7 +90,7 @@ impl Listing {
         if listing.logs.is_empty() {
             return Err(Error::new(
                 Reason::NotReady,
-                format!("no replica gives its conflict log: {why_not}; try again"),
+                format!("no replica returned its conflict log: {why_not}; try again"),
             ));
         }
         Ok((listing, missing))
@@ -112,11 +112,11 @@ impl Listing {
         let stores = self.stores.clone();
         async move {
             match stores
-                .ask(store, Lane::Bulk, region, read, PATIENCE)
+                .ask(store, Lane::Bulk, region, read, PEER_TIMEOUT)
                 .await?
             {
                 peer_response::Body::ReadConflicts(page) => Ok(page),
-                _ => Err("it answered something else".to_owned()),
+                _ => Err("unexpected response".to_owned()),
             }
         }
     }
@@ -125,7 +125,7 @@ impl Listing {
     ///
     /// # Errors
     /// A replica does not answer any more.
-    pub(crate) async fn next(&mut self) -> Result<Option<Joined>, Error> {
+    pub(super) async fn next(&mut self) -> Result<Option<MergedRow>, Error> {
         for at in 0..self.logs.len() {
             while self.logs[at].rows.is_empty()
                 && let Some(after) = self.logs[at].after.take()
@@ -135,7 +135,9 @@ impl Listing {
                 let page = page.map_err(|why| {
                     Error::new(
                         Reason::NotReady,
-                        format!("store {store} stopped giving its conflict log: {why}; ask again"),
+                        format!(
+                            "reading the conflict log of store {store} failed: {why}; try again"
+                        ),
                     )
                 })?;
                 self.logs[at].take(page);
@@ -146,13 +148,13 @@ impl Listing {
 }
 
 /// Takes the first row out of all logs that have it.
-fn first(logs: &mut [Log]) -> Option<Joined> {
+fn first(logs: &mut [Log]) -> Option<MergedRow> {
     let place = |log: &Log| {
         let row = log.rows.front()?;
         Some((log.region, row.stamp, row.key.clone()))
     };
     let at = logs.iter().filter_map(place).min()?;
-    let mut joined: Option<Joined> = None;
+    let mut merged: Option<MergedRow> = None;
     for log in logs {
         if place(log).as_ref() != Some(&at) {
             continue;
@@ -160,23 +162,23 @@ fn first(logs: &mut [Log]) -> Option<Joined> {
         let Some(row) = log.rows.pop_front() else {
             continue;
         };
-        match &mut joined {
+        match &mut merged {
             None => {
-                joined = Some(Joined {
+                merged = Some(MergedRow {
                     region: log.region,
                     row,
                     stores: vec![log.store],
                 });
             }
-            Some(joined) => {
-                joined.stores.push(log.store);
-                if row.winner_stamp > joined.row.winner_stamp {
-                    joined.row = row;
+            Some(merged) => {
+                merged.stores.push(log.store);
+                if row.winner_stamp > merged.row.winner_stamp {
+                    merged.row = row;
                 }
             }
         }
     }
-    joined
+    merged
 }
 
 #[cfg(test)]
@@ -209,10 +211,10 @@ mod tests {
             log(3, 1, vec![row(1, "z", 2)]),
         ];
         let mut seen = Vec::new();
-        while let Some(joined) = first(&mut logs) {
-            let stores: Vec<u16> = joined.stores.iter().map(|store| store.get()).collect();
-            let winner = joined.row.winner_stamp;
-            seen.push((joined.region.0, joined.row.stamp, winner, stores));
+        while let Some(merged) = first(&mut logs) {
+            let stores: Vec<u16> = merged.stores.iter().map(|store| store.get()).collect();
+            let winner = merged.row.winner_stamp;
+            seen.push((merged.region.0, merged.row.stamp, winner, stores));
         }
         assert_eq!(
             seen,

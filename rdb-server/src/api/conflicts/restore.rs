@@ -6,8 +6,8 @@
 //! - In a strong namespace, `if_untouched` overwrites only the version that it checked.
 
 use super::id::ConflictId;
-use super::merge::Joined;
-use super::{Conflicts, PATIENCE};
+use super::merge::MergedRow;
+use super::{ConflictLogs, PEER_TIMEOUT};
 use crate::error::{Error, Outcome};
 use crate::eventual::conflicts;
 use crate::router::{Router, Written};
@@ -22,11 +22,11 @@ use std::collections::BTreeMap;
 use tokio::time::Instant;
 
 /// Writes that are restored together at most.
-const RESTORED_TOGETHER: usize = 256;
+const BATCH_WRITES: usize = 256;
 /// Bytes of them, at most one write more: they become one entry of a region's log.
-const RESTORED_BYTES: usize = 1 << 20;
+const BATCH_BYTES: usize = 1 << 20;
 /// Warnings of one restore; more say the same.
-const WARNINGS: usize = 20;
+const MAX_WARNINGS: usize = 20;
 
 /// Which lost writes are restored.
 pub(super) enum Selection<'a> {
@@ -36,7 +36,7 @@ pub(super) enum Selection<'a> {
     Prefix(Bytes),
 }
 
-impl Conflicts {
+impl ConflictLogs {
     /// Makes new writes of those that lost.
     ///
     /// # Errors
@@ -61,18 +61,18 @@ impl Conflicts {
             router,
             if_untouched,
             deadline,
-            came: RestoreConflictResponse::default(),
+            response: RestoreConflictResponse::default(),
             own: BTreeMap::new(),
             not_removed: BTreeMap::new(),
         };
-        let (mut chosen, mut bytes) = (Vec::<Joined>::new(), 0);
+        let (mut chosen, mut bytes) = (Vec::<MergedRow>::new(), 0);
         while let Some(row) = listing.next().await? {
             if only.as_ref().is_some_and(|id| !id.names(&row)) {
                 continue;
             }
             // What is written on top of another has to know that one's version.
             let is_again = if_untouched && chosen.iter().any(|of| of.row.key == row.row.key);
-            if is_again || chosen.len() == RESTORED_TOGETHER || bytes >= RESTORED_BYTES {
+            if is_again || chosen.len() == BATCH_WRITES || bytes >= BATCH_BYTES {
                 restore.rows(std::mem::take(&mut chosen)).await?;
                 bytes = 0;
             }
@@ -83,63 +83,63 @@ impl Conflicts {
             }
         }
         restore.rows(chosen).await?;
-        let mut came = restore.came;
-        if only.is_some() && came.restored + came.skipped == 0 {
+        let mut response = restore.response;
+        if only.is_some() && response.restored + response.skipped == 0 {
             return Err(Error::new(
                 Reason::InvalidArgument,
-                "no replica that answers lists this conflict: it was restored, or pushed out by the bound of the log; `flaredb conflicts` lists what is there",
+                "no reachable replica lists this conflict: it was restored or evicted from the full log; `flaredb conflicts` lists the current ones",
             )
             .with("field", "id")
             .outcome(Outcome::NotApplied));
         }
         let silent = missing
             .into_iter()
-            .map(|store| (store, "it does not answer".to_owned()));
+            .map(|store| (store, "it is unreachable".to_owned()));
         for (store, why) in silent.chain(restore.not_removed) {
             warn(
-                &mut came.warnings,
+                &mut response.warnings,
                 format!(
-                    "store {store} may still list what was restored ({why}); restored again, it would be written again"
+                    "store {store} may still list the restored conflicts ({why}); restoring them again would repeat the writes"
                 ),
             );
         }
-        Ok(came)
+        Ok(response)
     }
 }
 
 fn warn(warnings: &mut Vec<String>, text: String) {
-    if warnings.len() < WARNINGS {
+    if warnings.len() < MAX_WARNINGS {
         warnings.push(text);
     }
 }
 
-/// A restore under way.
+/// A restore in progress.
 struct Restore<'r> {
-    of: &'r Conflicts,
+    of: &'r ConflictLogs,
     router: &'r Router,
     if_untouched: bool,
     deadline: Instant,
-    came: RestoreConflictResponse,
+    response: RestoreConflictResponse,
     /// What it wrote to each key, if it has to know: of several writes to one key the next ones are judged by what
     /// stood there before the first.
-    own: BTreeMap<(RegionId, Bytes), Own>,
+    own: BTreeMap<(RegionId, Bytes), OwnWrite>,
     /// Stores that did not remove their rows, and why.
     not_removed: BTreeMap<StoreId, String>,
 }
 
-/// What stands under a key, as a restore has to know it.
+/// The current state of a key.
 #[derive(Default)]
-struct Standing {
-    /// But for what the restore wrote.
+struct KeyState {
+    /// The record, ignoring this restore's own writes.
     before: Option<Record>,
-    /// With that; 0: nothing stands there.
+    /// The version, including this restore's own writes; 0 if the key is absent.
     version: Stamp,
     /// The restore wrote it.
     is_own: bool,
 }
 
 /// What a restore wrote to a key last.
-struct Own {
+struct OwnWrite {
     /// What stood there before it wrote at all.
     before: Option<Record>,
     version: Stamp,
@@ -147,7 +147,7 @@ struct Own {
 }
 
 impl Restore<'_> {
-    async fn rows(&mut self, rows: Vec<Joined>) -> Result<(), Error> {
+    async fn rows(&mut self, rows: Vec<MergedRow>) -> Result<(), Error> {
         let mut chosen = Vec::with_capacity(rows.len());
         for row in rows {
             let compares = self.if_untouched && self.is_strong(row.region)?;
@@ -157,9 +157,9 @@ impl Restore<'_> {
                     if let Some(again) = self.applied_since(&row)? {
                         let id = ConflictId::of(&row);
                         warn(
-                            &mut self.came.warnings,
+                            &mut self.response.warnings,
                             format!(
-                                "{id}: its request was sent again since, and applied as version {}: restored, it takes effect twice",
+                                "{id}: its request was retried and applied as version {}, so with this restore it takes effect twice",
                                 again.0
                             ),
                         );
@@ -167,9 +167,12 @@ impl Restore<'_> {
                     chosen.push((row, op, standing.before));
                 }
                 Err(why) => {
-                    self.came.skipped += 1;
+                    self.response.skipped += 1;
                     let id = ConflictId::of(&row);
-                    warn(&mut self.came.warnings, format!("{id} is skipped: {why}"));
+                    warn(
+                        &mut self.response.warnings,
+                        format!("{id} is skipped: {why}"),
+                    );
                 }
             }
         }
@@ -185,15 +188,15 @@ impl Restore<'_> {
         for ((row, op, before), written) in chosen.into_iter().zip(written) {
             match written {
                 Ok(written) if lost(&op, &written) => {
-                    self.came.skipped += 1;
+                    self.response.skipped += 1;
                     let id = ConflictId::of(&row);
                     let text = format!("{id} is skipped: the key was written meanwhile");
-                    warn(&mut self.came.warnings, text);
+                    warn(&mut self.response.warnings, text);
                 }
                 Ok(written) => {
-                    self.came.restored += 1;
+                    self.response.restored += 1;
                     if self.if_untouched {
-                        let own = Own {
+                        let own = OwnWrite {
                             before,
                             version: Stamp(written.applied.version),
                             deletion: row.row.deletion,
@@ -214,7 +217,7 @@ impl Restore<'_> {
                             .get("field")
                             .is_some_and(|of| of == "request_id") =>
                 {
-                    self.came.restored += 1;
+                    self.response.restored += 1;
                     done.entry(row.region).or_default().push(ConflictPlace {
                         stamp: row.row.stamp,
                         key: row.row.key,
@@ -228,11 +231,11 @@ impl Restore<'_> {
             self.remove(region, rows).await;
         }
         match refused {
-            Some(error) if self.came.restored == 0 => Err(error),
+            Some(error) if self.response.restored == 0 => Err(error),
             Some(error) => {
                 let message = format!(
-                    "{}; {} writes were applied before that, and asked again it goes on with the others",
-                    error.message, self.came.restored
+                    "{}; {} writes were applied before the error; retry to restore the rest",
+                    error.message, self.response.restored
                 );
                 // A part of it was: whoever repeats it unasked would count only the rest.
                 Err(Error { message, ..error }.outcome(Outcome::Unknown))
@@ -243,7 +246,7 @@ impl Restore<'_> {
 
     /// The version under which the request of a write that was set aside has been applied since, as far as
     /// this store knows.
-    fn applied_since(&self, row: &Joined) -> Result<Option<Stamp>, Error> {
+    fn applied_since(&self, row: &MergedRow) -> Result<Option<Stamp>, Error> {
         let id = &row.row.request_id;
         if id.is_empty() {
             return Ok(None);
@@ -262,9 +265,9 @@ impl Restore<'_> {
 
     /// What stands under the key of a row; asked for only where it counts. `compares`: whoever else writes there makes the
     /// next write lose.
-    fn standing(&self, row: &Joined, compares: bool) -> Result<Standing, Error> {
+    fn standing(&self, row: &MergedRow, compares: bool) -> Result<KeyState, Error> {
         if !self.if_untouched {
-            return Ok(Standing::default());
+            return Ok(KeyState::default());
         }
         let (key, namespace) = (&row.row.key, self.of.id());
         let global = GlobalKey::new(namespace, key);
@@ -283,7 +286,7 @@ impl Restore<'_> {
             ..record
         });
         Ok(match own {
-            Some(own) => Standing {
+            Some(own) => KeyState {
                 before: own.before.clone(),
                 version: if own.deletion {
                     Stamp::ZERO
@@ -292,7 +295,7 @@ impl Restore<'_> {
                 },
                 is_own: true,
             },
-            None => Standing {
+            None => KeyState {
                 version: standing.as_ref().map_or(Stamp::ZERO, |record| record.stamp),
                 before: standing,
                 is_own: false,
@@ -303,11 +306,11 @@ impl Restore<'_> {
     /// The write that restores a row, or why there is none. `compares`: only over the version that stands there.
     fn op(
         &self,
-        row: &Joined,
-        standing: &Standing,
+        row: &MergedRow,
+        standing: &KeyState,
         compares: bool,
     ) -> Result<Result<WriteOp, String>, Error> {
-        let Joined { region, row, .. } = row;
+        let MergedRow { region, row, .. } = row;
         // What this restore has written over was judged then.
         if self.if_untouched
             && !(standing.is_own && row.set_aside)
@@ -353,22 +356,22 @@ impl Restore<'_> {
             });
             let stores = &self.of.stores;
             async move {
-                let answer = stores.ask(*store, Lane::Bulk, region, remove, PATIENCE);
+                let answer = stores.ask(*store, Lane::Bulk, region, remove, PEER_TIMEOUT);
                 (*store, answer.await)
             }
         });
         for (store, answer) in futures::future::join_all(asked).await {
             let why = match answer {
                 Ok(peer_response::Body::RemoveConflicts(_)) => continue,
-                Ok(_) => "it answered something else".to_owned(),
+                Ok(_) => "unexpected response".to_owned(),
                 Err(why) => why,
             };
             self.not_removed.entry(store).or_insert(why);
         }
     }
 
-    /// What was, or may have been, written to a key, as far as this store knows, since what stood there won over this
-    /// write, or since the seal that set it aside. In words; `None`: nothing.
+    /// Explains how the key was, or may have been, modified since this write lost or was
+    /// quarantined. Returns `None` if this store knows of no modification.
     fn touched(
         &self,
         region: RegionId,
@@ -380,7 +383,7 @@ impl Restore<'_> {
         let why = match standing {
             Some(_) => "the key was written since",
             None => {
-                "the key was deleted since, or may have been: to restore it all the same, name it by its id, without if_untouched"
+                "the key was deleted since, or may have been: to restore it anyway, select it by id without if_untouched"
             }
         };
         // Others may have heard of it long after the seal, with something newer in its place. A row of an earlier

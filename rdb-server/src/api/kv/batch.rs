@@ -194,11 +194,11 @@ async fn catch_panic(
         let error = match write {
             None => Error::new(
                 Reason::NotReady,
-                "this store failed at the read, its log says where; try again, and please report this",
+                "internal error during the read; try again, and please report this with the store's log",
             ),
             Some(_) => Error::new(
                 Reason::OutcomeUnknown,
-                "this store failed at the write, its log says where; whether it was applied is not known: please report this",
+                "internal error during the write, which may have been applied; please report this with the store's log",
             )
             .outcome(Outcome::Unknown),
         };

@@ -49,7 +49,7 @@ impl Api {
             return Err(Error::invalid(
                 "consistency",
                 format!(
-                    "{} is no consistency that this store knows: 0 is the namespace's own, 1 linearizable, 2 stale; if a newer client sent it, upgrade this store",
+                    "unknown consistency {}: 0 is the namespace's default, 1 linearizable, 2 stale; if a newer client sent it, upgrade this store",
                     options.consistency
                 ),
             ));
@@ -74,7 +74,7 @@ impl Api {
                 return Err(Error::invalid(
                     "ttl_ms",
                     format!(
-                        "ttl_ms is {ttl_ms}; it is the milliseconds until the key expires, or 0"
+                        "ttl_ms is {ttl_ms}; it must be the milliseconds until the key expires, or 0"
                     ),
                 ));
             }

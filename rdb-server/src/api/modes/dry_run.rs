@@ -1,10 +1,8 @@
-//! What a switch would do, told without doing it.
+//! Predicts the effect of a mode switch from metadata and store reports. Does no I/O.
 //!
-//! Pure. Owns the reading of rows and reports for a dry run. What it says is of the moment: writes go on
-//! while it is put together.
+//! The result is an estimate, because writes continue while it is computed.
 //!
-//! Invariant: whatever it is given, it changes nothing; would_succeed holds exactly where there are no
-//! obstacles.
+//! Invariant: `would_succeed` is true exactly when there are no obstacles.
 
 use crate::config::ByteSize;
 use crate::eventual::conflicts;
@@ -18,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// What each store said of itself, or why it did not, and how long that took.
-pub(super) type Answers = BTreeMap<StoreId, (Result<StoreStatus, String>, Duration)>;
+pub(super) type TimedStatuses = BTreeMap<StoreId, (Result<StoreStatus, String>, Duration)>;
 
 /// Between the last write that an eventual namespace takes and the first that the strong one does, one
 /// thing follows another: the beginning is committed, every replica says what it holds, every replica
@@ -29,7 +27,7 @@ const SYNC: Duration = Duration::from_millis(2);
 
 /// Writes that stores exchange in a second at least, on a busy machine of two cores. More than fit into the time of a switch
 /// have to be exchanged before it.
-const EXCHANGED_A_SECOND: u64 = 10_000;
+const MIN_WRITES_PER_SECOND: u64 = 10_000;
 
 /// What is asked for, and what is known.
 pub(super) struct DryRun<'a> {
@@ -45,7 +43,7 @@ pub(super) struct DryRun<'a> {
 
 impl DryRun<'_> {
     /// The plan.
-    pub(super) fn plan(&self, answers: &Answers) -> Plan {
+    pub(super) fn plan(&self, answers: &TimedStatuses) -> Plan {
         let regions: Vec<_> = data_regions(self.tables.cluster.as_ref())
             .into_iter()
             .map(|id| Region::of(self.row, id, answers))
@@ -75,7 +73,7 @@ impl DryRun<'_> {
                 let exchanged = |region: &Region<'_>| region.to_exchange(self.accept_missing);
                 plan.writes_to_exchange = regions.iter().map(exchanged).sum();
                 plan.estimated_write_pause_us = self.pause(answers).as_micros() as u64;
-                plan.stops_working.extend(self.set_aside());
+                plan.stops_working.extend(self.quarantine_warning());
             }
             plan.obstacles = self.obstacles(&regions, &unreachable);
         }
@@ -87,7 +85,7 @@ impl DryRun<'_> {
         !under_way(self.row) && self.row.mode == convert::mode_to_wire(self.target)
     }
 
-    fn pause(&self, answers: &Answers) -> Duration {
+    fn pause(&self, answers: &TimedStatuses) -> Duration {
         let taking_part = answers.iter().filter(|(store, (status, _))| {
             status.is_ok() && !self.accept_missing.contains(&u32::from(store.get()))
         });
@@ -96,14 +94,14 @@ impl DryRun<'_> {
     }
 
     /// What becomes of the writes that a store has alone which may be missing.
-    fn set_aside(&self) -> Option<String> {
+    fn quarantine_warning(&self) -> Option<String> {
         let stores: Vec<_> = self.accept_missing.iter().map(u32::to_string).collect();
         let policies = self.row.policies.as_ref();
         let bound = conflicts::bound_bytes(policies.map_or(0, |of| of.conflict_log_bytes));
         let bound = ByteSize::from_bytes(bound);
         (!stores.is_empty()).then(|| {
             format!(
-                "writes that only store {} has: they are set aside when it is back, to be restored; of what is beyond {bound} (conflict_log) only the number is kept",
+                "writes that only store {} has: they are quarantined when it returns and can be restored; those beyond {bound} (conflict_log) are only counted",
                 stores.join(" or ")
             )
         })
@@ -122,8 +120,7 @@ impl DryRun<'_> {
             found.push(error.message);
         }
         if !self.meta_quorum {
-            found
-                .push("the meta region has no quorum, so that nothing can be asked for".to_owned());
+            found.push("the meta region has no quorum, so no switch can be requested".to_owned());
         }
         for region in regions {
             if !region.reports.values().any(|report| report.quorum) {
@@ -145,7 +142,7 @@ impl DryRun<'_> {
             let why = why.strip_prefix(&known).unwrap_or(why);
             let or = match majority {
                 true => format!(
-                    ", or go on without it (`--accept-missing {without}`) and have what only it holds set aside"
+                    ", or proceed without it (`--accept-missing {without}`) and quarantine the writes that only it holds"
                 ),
                 false => String::new(),
             };
@@ -156,9 +153,9 @@ impl DryRun<'_> {
         for region in regions {
             found.extend(region.obstacles(takes_part));
             let writes = region.to_exchange(self.accept_missing);
-            if writes > EXCHANGED_A_SECOND.saturating_mul(self.timeout.as_secs().max(1)) {
+            if writes > MIN_WRITES_PER_SECOND.saturating_mul(self.timeout.as_secs().max(1)) {
                 found.push(format!(
-                    "{writes} writes are still to be exchanged in region {}, too many for the time that a switch takes at most (switch_timeout): wait until `flaredb status` shows less lag",
+                    "{writes} writes are still to be exchanged in region {}, too many to finish within switch_timeout: wait until `flaredb status` shows less lag",
                     region.id
                 ));
             }
@@ -171,11 +168,11 @@ impl DryRun<'_> {
 fn differences(target: Mode) -> (Vec<String>, Vec<String>) {
     let strong = [
         "compare-and-swap",
-        "linearizable reads: what was acknowledged is what every later read sees",
+        "linearizable reads: every read sees all writes acknowledged before it",
     ];
     let eventual = [
-        "writes at a store that is cut off from the majority",
-        "reads of the newest data that such a store has, without asking for stale ones",
+        "writes at a store that is partitioned from the majority",
+        "reads from such a store without requesting stale consistency",
     ];
     let [strong, eventual] = [strong, eventual].map(|of| of.map(str::to_owned).to_vec());
     match target {
@@ -193,7 +190,7 @@ struct Region<'a> {
 }
 
 impl<'a> Region<'a> {
-    fn of(row: &NamespaceRow, id: RegionId, answers: &'a Answers) -> Region<'a> {
+    fn of(row: &NamespaceRow, id: RegionId, answers: &'a TimedStatuses) -> Region<'a> {
         let mut region = Region {
             id,
             reports: BTreeMap::new(),
@@ -251,14 +248,18 @@ impl<'a> Region<'a> {
             }
             let id = self.id;
             if report.fresh_copy_needed || report.partial {
-                let verb = if report.partial { "takes" } else { "waits for" };
+                let verb = if report.partial {
+                    "is receiving"
+                } else {
+                    "is waiting for"
+                };
                 found.push(format!(
-                    "store {store} {verb} a fresh copy of region {id}: ask again once it has it"
+                    "store {store} {verb} a snapshot resync of region {id}: retry when it is complete"
                 ));
             }
             for held in &report.held {
                 found.push(format!(
-                    "store {store} holds back the writes of store {} in region {id}: they are stamped {} ms ahead",
+                    "store {store} holds back the writes of store {} in region {id}: their timestamps are {} ms ahead",
                     held.origin, held.ahead_ms
                 ));
             }
@@ -341,7 +342,7 @@ mod tests {
         })
     }
 
-    fn answers(said: [Result<StoreStatus, String>; 3]) -> Answers {
+    fn answers(said: [Result<StoreStatus, String>; 3]) -> TimedStatuses {
         let stores = (1..).filter_map(StoreId::new);
         let took = (1..).map(Duration::from_millis);
         stores.zip(said.into_iter().zip(took)).collect()
@@ -351,7 +352,7 @@ mod tests {
         Err("store 3 cannot be reached: connection refused".into())
     }
 
-    fn plan(tables: &MetaState, target: Mode, missing: &[u32], answers: &Answers) -> Plan {
+    fn plan(tables: &MetaState, target: Mode, missing: &[u32], answers: &TimedStatuses) -> Plan {
         let before = tables.clone();
         let asked = DryRun {
             row: tables.namespace("logs").unwrap(),
@@ -408,9 +409,9 @@ mod tests {
         );
         assert_eq!(without.unreachable_stores, [3]);
         let said = |plan: &Plan| plan.stops_working.join("\n");
-        assert!(!said(&with_it).contains("set aside"));
+        assert!(!said(&with_it).contains("quarantined"));
         assert!(
-            said(&without).contains("only store 3 has: they are set aside")
+            said(&without).contains("only store 3 has: they are quarantined")
                 && said(&without).contains("beyond 64MiB"),
             "{}",
             said(&without)
@@ -442,7 +443,10 @@ mod tests {
             says(has([1, 1, 1]), 0),
         ]);
         let waits = plan(&tables(2), Mode::Strong, &[], &behind);
-        assert!(waits.obstacles[0].contains("store 2 takes"), "{waits:?}");
+        assert!(
+            waits.obstacles[0].contains("store 2 is receiving"),
+            "{waits:?}"
+        );
         assert!(waits.obstacles[1].contains("499999 writes"), "{waits:?}");
         let mut switching = tables(2);
         let ask = SetTarget {

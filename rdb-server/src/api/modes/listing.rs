@@ -1,10 +1,8 @@
-//! Which mode a namespace has, and which stores declare or apply another: a row of the listing.
+//! Builds the mode report of a namespace, including the stores that declare or apply another mode.
+//! Does no I/O.
 //!
-//! Pure. Owns the words for what disagrees; knows nothing of how the reports were fetched. What counts as a
-//! mismatch is [`crate::modes::mismatch`]'s.
-//!
-//! Invariant: what a store declares is known of one that cannot be reached, too: the cluster's tables have
-//! its last word. What it applies is known as far as a store that looks after it has heard it.
+//! Invariant: an unreachable store is still reported. Its declared mode comes from the cluster
+//! metadata, and its applied mode from the last report that a monitoring store received.
 
 use crate::api::replication::Statuses;
 use crate::modes::mismatch::Has;
@@ -36,7 +34,7 @@ pub(super) fn of(
     let (mut stores, mut disagree, mut declared_otherwise) = (Vec::new(), Vec::new(), false);
     for (store, status) in statuses {
         let id = u32::from(store.get());
-        let last_word = tables.stores.get(store).map(|row| &row.declared[..]);
+        let last_declared = tables.stores.get(store).map(|row| &row.declared[..]);
         let known = known(id);
         let since = known.map(|known| known.since_ms);
         let (has, applies) = match status {
@@ -48,14 +46,14 @@ pub(super) fn of(
             }
             Err(_) => {
                 let has = Has {
-                    declared: declared_mode(last_word.unwrap_or_default(), &row.name),
+                    declared: declared_mode(last_declared.unwrap_or_default(), &row.name),
                     applied: known.map_or(0, |known| known.applied),
                     epoch: known.map_or(0, |known| known.epoch),
                     ..Has::default()
                 };
                 let applies = known.filter(|known| !known.applies.is_empty());
                 let applies = applies.map(|known| {
-                    format!("does not answer, and by its last answer {}", known.applies)
+                    format!("is unreachable, and in its last report {}", known.applies)
                 });
                 (has, applies)
             }
@@ -90,7 +88,7 @@ pub(super) fn of(
         state: state(under_way(row), &views) as i32,
         from_default: row.from_default,
         mismatched: !disagree.is_empty(),
-        mismatch: words(row, &stores, &disagree, declared_otherwise),
+        mismatch: describe_mismatch(row, &stores, &disagree, declared_otherwise),
         stores,
         given_up: given_up(row),
     }
@@ -101,7 +99,7 @@ fn given_up(row: &NamespaceRow) -> String {
     let end = row.last_switch.as_ref().filter(|end| !end.done);
     end.map_or_else(String::new, |end| {
         format!(
-            "the last switch, to {}, was given up: {}",
+            "the last switch, to {}, was aborted: {}",
             text_of(end.to),
             end.why
         )
@@ -116,7 +114,7 @@ fn aged(text: String, since_ms: i64, now_ms: i64) -> String {
     }
 }
 
-fn words(
+fn describe_mismatch(
     row: &NamespaceRow,
     stores: &[StoreMode],
     disagree: &[String],
@@ -139,14 +137,14 @@ fn words(
         Some(end) => {
             let (asked, why) = (text_of(end.to), &end.why);
             text.push_str(&format!(
-                "; the last switch, to {asked}, was given up ({why}), and its votes with it: `flaredb ns set-mode {name} {asked}` asks for it again"
+                "; the last switch, to {asked}, was aborted ({why}) and its votes were cleared: `flaredb ns set-mode {name} {asked}` retries it"
             ));
         }
         None => match stores.iter().all(|it| it.declared == stores[0].declared) {
-            false => text.push_str(", which counts until the files agree"),
+            false => text.push_str(", which applies until the files agree"),
             // A changed declaration is a vote, and this one has not changed.
             true => text.push_str(&format!(
-                ", as was asked for: ask for {0} (`flaredb ns set-mode {name} {0}`), or have the files say {1}",
+                ", as requested: switch to {0} (`flaredb ns set-mode {name} {0}`), or declare {1} in the configuration files",
                 text_of(stores[0].declared),
                 text_of(row.mode)
             )),
@@ -279,7 +277,7 @@ mod tests {
         assert!(mode.mismatched);
         assert_eq!(
             mode.mismatch,
-            "store 1 declares eventual, store 3 declares eventual; the cluster serves strong, which counts until \
+            "store 1 declares eventual, store 3 declares eventual; the cluster serves strong, which applies until \
              the files agree; 2 of 3 stores vote for eventual by a changed declaration, and not yet store 2: the last vote, or \
              `flaredb ns set-mode logs eventual`, starts the switch"
         );
@@ -315,13 +313,13 @@ mod tests {
         let mode = listed(&tables, [says(), says(), says()]);
         assert_eq!(
             mode.given_up,
-            "the last switch, to eventual, was given up: store 1 did not answer"
+            "the last switch, to eventual, was aborted: store 1 did not answer"
         );
         assert_eq!(
             mode.mismatch,
             "store 1 declares eventual, store 2 declares eventual, store 3 declares eventual; the cluster serves \
-             strong; the last switch, to eventual, was given up (store 1 did not answer), and its votes with it: \
-             `flaredb ns set-mode logs eventual` asks for it again"
+             strong; the last switch, to eventual, was aborted (store 1 did not answer) and its votes were cleared: \
+             `flaredb ns set-mode logs eventual` retries it"
         );
     }
 
@@ -345,7 +343,7 @@ mod tests {
         );
         assert_eq!(
             mode.mismatch,
-            "store 3 does not answer, and by its last answer applies strong (epoch 3 of region 2, where the cluster is at \
+            "store 3 is unreachable, and in its last report applies strong (epoch 3 of region 2, where the cluster is at \
              5) (for 8 s); the cluster serves strong"
         );
         let of_it = &mode.stores[2];

@@ -1,11 +1,11 @@
-//! UpdateNamespaceMode: a switch asked for, watched, cancelled, or only planned.
+//! Starts, cancels and plans mode switches, and streams their progress.
 //!
-//! Owns the words between a caller and a switch. Once the target is in the cluster's tables the switch
-//! needs nobody: the regions take their steps, the leader of the meta region ends it. Whoever watches only
-//! looks at the tables and at what stores report, so any store can be asked, and a caller that goes away
-//! changes nothing.
+//! Once the target is in the cluster metadata, a switch runs without its caller: each region takes
+//! its steps and the meta region's leader completes it. A watcher only reads metadata and store
+//! reports, so any store can serve it and a disconnect changes nothing.
 //!
-//! Invariants: a dry run writes nothing; a call that was answered `done` saw every region there.
+//! Invariants: a dry run writes nothing, and `done` is reported only after every region has
+//! switched.
 
 use super::dry_run::{self, DryRun};
 use crate::api::namespaces::find_row;
@@ -34,16 +34,17 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
-/// Between two looks.
-const PERIOD: Duration = Duration::from_millis(50);
-/// For a switch that was given up to be undone, before its caller is told: so that he can ask again.
-const UNDOING: Duration = Duration::from_secs(2);
-/// For all replicas to get where their region is, so that the pause of each counts.
-const ALL_THERE: Duration = Duration::from_millis(500);
-/// Beyond switch_timeout, twice: there and back. Who waits longer is told to look again.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// Messages that a slow reader may leave lying.
-const UNREAD: usize = 16;
+/// How often a watcher polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long to wait for an aborted switch to be undone before reporting it, so that the caller can
+/// retry at once.
+const UNDO_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long to wait for all replicas to catch up, so that each one's write pause is counted.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
+/// A watcher gives up after twice `switch_timeout` (the switch and its undo) plus this.
+const WATCH_GRACE: Duration = Duration::from_secs(30);
+/// Progress messages buffered for a slow reader.
+const CHANNEL_CAPACITY: usize = 16;
 
 /// Asks for switches and watches them.
 #[derive(Clone)]
@@ -68,7 +69,7 @@ impl Switching {
         request: &UpdateNamespaceModeRequest,
         deadline: Instant,
     ) -> Result<ApiStream<ModeChange>, Error> {
-        let set = checked(request)?;
+        let set = validate(request)?;
         if request.dry_run {
             let change = self.dry_run(&set, deadline).await?;
             return Ok(futures::stream::iter([Ok(change)]).boxed());
@@ -78,7 +79,7 @@ impl Switching {
             let views = self.views(&row, &self.namespaces.tables(), &[]);
             return Ok(futures::stream::iter([Ok(progress(&row, &views))]).boxed());
         }
-        let (changes, receiver) = mpsc::channel(UNREAD);
+        let (changes, receiver) = mpsc::channel(CHANNEL_CAPACITY);
         let watcher = Watcher {
             switching: self.clone(),
             id: NamespaceId(row.id),
@@ -143,7 +144,7 @@ impl Switching {
         regions(NamespaceId(row.id), &expected, own.iter().chain(others))
     }
 
-    fn asking(&self) -> BoxFuture<'static, Vec<RegionReport>> {
+    fn fetch_reports(&self) -> BoxFuture<'static, Vec<RegionReport>> {
         let (stores, tables) = (self.stores.clone(), self.namespaces.tables());
         async move {
             let statuses = stores.statuses(&tables).await.into_values();
@@ -157,7 +158,7 @@ impl Switching {
 }
 
 /// The request as the cluster's tables take it.
-fn checked(request: &UpdateNamespaceModeRequest) -> Result<SetTarget, Error> {
+fn validate(request: &UpdateNamespaceModeRequest) -> Result<SetTarget, Error> {
     let refused =
         |field: &str, text: String| Error::invalid(field, text).outcome(Outcome::NotApplied);
     let name = NamespaceName::of_request(&request.namespace)
@@ -168,7 +169,7 @@ fn checked(request: &UpdateNamespaceModeRequest) -> Result<SetTarget, Error> {
             (!request.accept_missing.is_empty(), "accept_missing"),
         ];
         if let Some((_, field)) = odd.into_iter().find(|(set, _)| *set) {
-            let text = format!("a switch is cancelled or asked for: {field} goes with the latter");
+            let text = format!("{field} cannot be combined with cancel");
             return Err(refused(field, text));
         }
     } else if convert::mode(request.mode).is_none() {
@@ -223,25 +224,25 @@ fn progress(row: &NamespaceRow, views: &BTreeMap<RegionId, RegionView>) -> ModeC
 
 /// What became of an attempt, as far as the tables say.
 #[derive(Debug, PartialEq)]
-enum Fate {
+enum AttemptState {
     /// It goes on, under this number.
-    Goes(u64),
+    Running(u64),
     /// All regions have followed.
     Done,
     /// It was given up or cancelled.
     Aborted(SwitchEnd),
 }
 
-fn fate(row: &NamespaceRow, attempt: u64) -> Fate {
+fn attempt_state(row: &NamespaceRow, attempt: u64) -> AttemptState {
     if row.attempt < attempt {
         // This store has not heard of it yet.
-        return Fate::Goes(attempt);
+        return AttemptState::Running(attempt);
     }
     match &row.last_switch {
-        Some(end) if end.attempt >= attempt && !end.done => Fate::Aborted(end.clone()),
-        _ if row.settled_attempt >= attempt => Fate::Done,
+        Some(end) if end.attempt >= attempt && !end.done => AttemptState::Aborted(end.clone()),
+        _ if row.settled_attempt >= attempt => AttemptState::Done,
         // Another one joined with more stores missing: it is the same switch.
-        _ => Fate::Goes(row.attempt),
+        _ => AttemptState::Running(row.attempt),
     }
 }
 
@@ -253,7 +254,7 @@ fn aborted(row: &NamespaceRow, end: &SwitchEnd, without: &[u32], members: usize)
     let next: BTreeSet<u32> = end.waiting_for.iter().chain(without).copied().collect();
     let next: Vec<String> = next.iter().map(u32::to_string).collect();
     let undone = if being_undone(row) {
-        format!("what was done of it is being undone; the namespace is {from} when that is done")
+        format!("it is being undone, after which the namespace is {from}")
     } else {
         format!("the namespace is {from} as before")
     };
@@ -265,19 +266,19 @@ fn aborted(row: &NamespaceRow, end: &SwitchEnd, without: &[u32], members: usize)
         };
         let stores = stores.join(", ");
         hint = format!(
-            "; ask again once {noun} {stores} {are} there and {have} caught up (`flaredb status`)"
+            "; retry once {noun} {stores} {are} reachable and {have} caught up (`flaredb status`)"
         );
         // A switch without a majority would be refused.
         if next.len() * 2 < members {
             hint.push_str(&format!(
-                ", or, where that will not be soon, go on without, which sets aside what only {stores} {have}: `flaredb ns \
+                ", or proceed now and quarantine the writes that only {noun} {stores} {have}: `flaredb ns \
                  set-mode {name} {to} --accept-missing {}`",
                 next.join(" --accept-missing ")
             ));
         }
     }
     let text = format!(
-        "the switch of {name} from {from} to {to} was given up: {}; {undone}{hint}",
+        "the switch of {name} from {from} to {to} was aborted: {}; {undone}{hint}",
         end.why
     );
     Error::new(Reason::SwitchAborted, text)
@@ -310,7 +311,7 @@ impl Watcher {
             let config = self.switching.manager.context().config.load();
             config.consistency.switch_timeout
         };
-        let until = Instant::now() + timeout * 2 + PATIENCE;
+        let until = Instant::now() + timeout * 2 + WATCH_GRACE;
         let sender = self.changes.clone();
         let ended = tokio::select! {
             biased;
@@ -318,7 +319,8 @@ impl Watcher {
             ended = tokio::time::timeout_at(until, self.watch(asked)) => ended,
         };
         if ended.is_err() {
-            let text = "the switch is still under way; it goes on, and `flaredb ns modes` shows where it is";
+            let text =
+                "the switch is still in progress and continues; `flaredb ns modes` shows its state";
             let error = Error::new(Reason::DeadlineExceeded, text).outcome(Outcome::Unknown);
             // An error means that nobody listens any more.
             let _ = sender.send(Err(ApiError::idempotent(error))).await;
@@ -327,7 +329,7 @@ impl Watcher {
 
     async fn watch(&mut self, asked: NamespaceRow) {
         let mut row = asked;
-        let mut asking = self.switching.asking();
+        let mut fetch_reports = self.switching.fetch_reports();
         let mut ask_at = Instant::now();
         let mut aborted_at = None;
         loop {
@@ -340,35 +342,35 @@ impl Watcher {
                 row = known.clone();
             }
             let views = self.switching.views(&row, &tables, &self.others);
-            match fate(&row, self.attempt) {
-                Fate::Goes(attempt) => {
+            match attempt_state(&row, self.attempt) {
+                AttemptState::Running(attempt) => {
                     self.attempt = attempt;
                     self.without.clone_from(&row.accept_missing);
-                    self.tell(progress(&row, &views)).await;
+                    self.report(progress(&row, &views)).await;
                 }
-                Fate::Done => return self.done(&row).await,
-                Fate::Aborted(end) => {
+                AttemptState::Done => return self.done(&row).await,
+                AttemptState::Aborted(end) => {
                     let since = *aborted_at.get_or_insert_with(Instant::now);
-                    if !under_way(&row) || since.elapsed() >= UNDOING {
+                    if !under_way(&row) || since.elapsed() >= UNDO_TIMEOUT {
                         return self.aborted(&row, &end, &views).await;
                     }
-                    self.tell(progress(&row, &views)).await;
+                    self.report(progress(&row, &views)).await;
                 }
             }
             tokio::select! {
                 biased;
-                others = &mut asking, if ask_at <= Instant::now() => {
+                others = &mut fetch_reports, if ask_at <= Instant::now() => {
                     self.others = others;
-                    asking = self.switching.asking();
-                    ask_at = Instant::now() + PERIOD;
+                    fetch_reports = self.switching.fetch_reports();
+                    ask_at = Instant::now() + POLL_INTERVAL;
                 }
-                () = self.switching.namespaces.changed(index, PERIOD) => {}
+                () = self.switching.namespaces.changed(index, POLL_INTERVAL) => {}
             }
         }
     }
 
     /// Tells the caller what is new.
-    async fn tell(&mut self, change: ModeChange) {
+    async fn report(&mut self, change: ModeChange) {
         if self.last.as_ref() != Some(&change) {
             self.last = Some(change.clone());
             // An error means that nobody listens any more; that ends this watcher, too.
@@ -381,7 +383,7 @@ impl Watcher {
         let began = Instant::now();
         let tables = self.switching.namespaces.tables();
         let views = loop {
-            let others = self.switching.asking().await;
+            let others = self.switching.fetch_reports().await;
             let views = regions(
                 self.id,
                 &data_regions(tables.cluster.as_ref()),
@@ -390,10 +392,10 @@ impl Watcher {
             let all_there = views
                 .values()
                 .all(|view| view.replicas_there == view.replicas);
-            if all_there || began.elapsed() >= ALL_THERE {
+            if all_there || began.elapsed() >= CATCH_UP_TIMEOUT {
                 break views;
             }
-            tokio::time::sleep(PERIOD).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         };
         let change = ModeChange {
             step: "done".to_owned(),
@@ -401,7 +403,7 @@ impl Watcher {
             write_pause_us: write_pause_us(self.target, &views),
             ..progress(row, &views)
         };
-        self.tell(change).await;
+        self.report(change).await;
     }
 
     async fn aborted(
@@ -415,7 +417,7 @@ impl Watcher {
             waiting_for: end.waiting_for.clone(),
             ..progress(row, views)
         };
-        self.tell(change).await;
+        self.report(change).await;
         let members = self.switching.namespaces.tables().stores.len();
         let error = ApiError::idempotent(aborted(row, end, &self.without, members));
         let _ = self.changes.send(Err(error)).await;
@@ -466,48 +468,52 @@ mod tests {
 
     #[test]
     fn what_became_of_an_attempt() {
-        for (row, attempt, fate_of_it) in [
+        for (row, attempt, expected) in [
             // The tables here do not know of it yet.
-            (row(EVENTUAL, EVENTUAL, 3, 3), 4, Fate::Goes(4)),
-            (row(EVENTUAL, STRONG, 4, 3), 4, Fate::Goes(4)),
+            (row(EVENTUAL, EVENTUAL, 3, 3), 4, AttemptState::Running(4)),
+            (row(EVENTUAL, STRONG, 4, 3), 4, AttemptState::Running(4)),
             // What failed before is no matter of this one.
             (
                 with(row(EVENTUAL, STRONG, 4, 3), end(2, false)),
                 4,
-                Fate::Goes(4),
+                AttemptState::Running(4),
             ),
             // Somebody joined, with a store missing.
-            (row(EVENTUAL, STRONG, 5, 3), 4, Fate::Goes(5)),
-            (with(row(STRONG, STRONG, 4, 4), end(4, true)), 4, Fate::Done),
+            (row(EVENTUAL, STRONG, 5, 3), 4, AttemptState::Running(5)),
+            (
+                with(row(STRONG, STRONG, 4, 4), end(4, true)),
+                4,
+                AttemptState::Done,
+            ),
             // And back again already.
             (
                 with(row(STRONG, EVENTUAL, 5, 4), end(4, true)),
                 4,
-                Fate::Done,
+                AttemptState::Done,
             ),
             (
                 with(row(EVENTUAL, EVENTUAL, 5, 3), end(4, false)),
                 4,
-                Fate::Aborted(end(4, false)),
+                AttemptState::Aborted(end(4, false)),
             ),
             (
                 with(row(EVENTUAL, EVENTUAL, 5, 5), end(4, false)),
                 4,
-                Fate::Aborted(end(4, false)),
+                AttemptState::Aborted(end(4, false)),
             ),
             // Who cancelled watches the way back.
             (
                 with(row(EVENTUAL, EVENTUAL, 5, 3), end(4, false)),
                 5,
-                Fate::Goes(5),
+                AttemptState::Running(5),
             ),
             (
                 with(row(EVENTUAL, EVENTUAL, 5, 5), end(4, false)),
                 5,
-                Fate::Done,
+                AttemptState::Done,
             ),
         ] {
-            assert_eq!(fate(&row, attempt), fate_of_it, "{row:?}");
+            assert_eq!(attempt_state(&row, attempt), expected, "{row:?}");
         }
     }
 
@@ -530,7 +536,10 @@ mod tests {
         // Without both there would be no majority.
         let error = aborted(&row, &end(4, false), &[2], 3);
         assert!(!error.message.contains("--accept-missing"), "{error}");
-        assert!(error.message.contains("once store 3 is there"), "{error}");
+        assert!(
+            error.message.contains("once store 3 is reachable"),
+            "{error}"
+        );
     }
 
     #[test]
@@ -583,10 +592,10 @@ mod tests {
             cancel,
             ..Default::default()
         };
-        assert!(checked(&request(EVENTUAL, false)).is_ok());
-        assert!(checked(&request(0, true)).is_ok());
+        assert!(validate(&request(EVENTUAL, false)).is_ok());
+        assert!(validate(&request(0, true)).is_ok());
         let field = |request: UpdateNamespaceModeRequest| {
-            let error = checked(&request).unwrap_err();
+            let error = validate(&request).unwrap_err();
             assert_eq!(error.metadata["outcome"], "not_applied");
             error.metadata["field"].clone()
         };

@@ -1,16 +1,16 @@
-//! Where gRPC itself answers a client: in our words, and in time.
+//! Middleware that enforces gRPC timeouts and converts tonic's errors to FlareDB errors.
 //!
-//! Owns the layer between tonic and the services of clients. tonic refuses what it cannot decode, and
-//! calls whose time is over, with a bare status: no reason, no outcome, nothing to do next. This layer
-//! reads the caller's deadline when the headers come, answers before tonic's own timer does, and puts
-//! tonic's refusals into the words of [`Error`]. A call on a connection for which no client's place was
-//! left is refused here, too; and what clients send at once is bounded ([`arriving`]). Knows the names of the services and
-//! nothing of what they do.
+//! tonic rejects undecodable and timed-out calls with a bare status that has no reason, outcome or
+//! remedy. This layer reads the timeout from the headers, responds before tonic's timer fires, and
+//! rewrites bare statuses as an [`Error`]. It also rejects calls on connections over the limit, and
+//! applies the [`ReceiveBudget`].
 //!
-//! Invariants: what was refused before a service had the request is `not_applied`; a write that a
-//! service had and did not answer in time is `unknown`; the stream between stores passes untouched.
+//! Invariants:
+//! - A call rejected before a handler accepted it is `not_applied`.
+//! - A write that times out after a handler accepted it is `unknown`.
+//! - The peer stream passes through unchanged.
 
-use super::receive_budget::{ARRIVING_BYTES, Arriving};
+use super::receive_budget::{RECEIVE_BUDGET_BYTES, ReceiveBudget};
 use crate::api::{Caller, MAX_TIMEOUT, RequestContext};
 use crate::error::{Error, Outcome};
 use crate::transport::grpc::{Kind, Place};
@@ -30,9 +30,9 @@ use tonic::{Code, Status};
 use tower::{Layer, Service};
 
 /// How long a message may take to arrive: what has come of it is held meanwhile.
-const LONGEST_ARRIVAL: Duration = Duration::from_secs(30);
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The services whose answers are put into our words.
+/// The client-facing services.
 const SERVICES: [&str; 3] = [
     kv_server::SERVICE_NAME,
     raft_service_server::SERVICE_NAME,
@@ -53,13 +53,13 @@ const READS: [&str; 10] = [
     "ClusterStatus",
 ];
 
-/// When a call came, and how long its caller waits: an extension of the request.
+/// A request extension shared between the middleware and the handler.
 #[derive(Clone, Debug)]
-struct Arrival {
-    /// When a service has to answer at the latest; `None`: the caller did not say.
-    answer_by: Option<Instant>,
-    /// Whether a service has it.
-    began: Arc<AtomicBool>,
+struct CallState {
+    /// `None` if the caller set no timeout.
+    deadline: Option<Instant>,
+    /// Whether a handler has accepted the call.
+    accepted: Arc<AtomicBool>,
 }
 
 /// Splits a request into its context and message. Every handler must call this first: from here
@@ -67,9 +67,9 @@ struct Arrival {
 ///
 /// The deadline is slightly earlier than the caller's, so that the API's more specific error wins.
 pub(crate) fn accept<T>(request: tonic::Request<T>) -> (RequestContext, T) {
-    let deadline = request.extensions().get::<Arrival>().and_then(|arrival| {
-        arrival.began.store(true, Ordering::Release);
-        arrival.answer_by
+    let deadline = request.extensions().get::<CallState>().and_then(|state| {
+        state.accepted.store(true, Ordering::Release);
+        state.deadline
     });
     (
         RequestContext::new(Caller::Grpc, deadline),
@@ -81,7 +81,7 @@ pub(crate) fn accept<T>(request: tonic::Request<T>) -> (RequestContext, T) {
 #[derive(Clone, Debug)]
 pub(crate) struct ClientLayer {
     max_request_bytes: u64,
-    arriving: Arriving,
+    budget: ReceiveBudget,
 }
 
 impl ClientLayer {
@@ -89,7 +89,7 @@ impl ClientLayer {
     pub(crate) fn new(max_request_bytes: u64) -> ClientLayer {
         ClientLayer {
             max_request_bytes,
-            arriving: Arriving::new(ARRIVING_BYTES),
+            budget: ReceiveBudget::new(RECEIVE_BUDGET_BYTES),
         }
     }
 }
@@ -101,7 +101,7 @@ impl<S> Layer<S> for ClientLayer {
         ClientMiddleware {
             inner,
             max_request_bytes: self.max_request_bytes,
-            arriving: self.arriving.clone(),
+            budget: self.budget.clone(),
         }
     }
 }
@@ -111,7 +111,7 @@ impl<S> Layer<S> for ClientLayer {
 pub(crate) struct ClientMiddleware<S> {
     inner: S,
     max_request_bytes: u64,
-    arriving: Arriving,
+    budget: ReceiveBudget,
 }
 
 impl<S> Service<Request<Body>> for ClientMiddleware<S>
@@ -130,7 +130,7 @@ where
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let path = request.uri().path();
-        let Some(method) = our_method(path) else {
+        let Some(method) = client_method(path) else {
             if service_of(path) == Some(peer_server::SERVICE_NAME) {
                 return Box::pin(self.inner.call(request));
             }
@@ -145,42 +145,40 @@ where
             });
         };
         if let Some(limit) = on_probation(&request) {
-            let refused = no_place(limit).to_status(true).into_http();
+            let refused = too_many_connections(limit).to_status(true).into_http();
             return Box::pin(std::future::ready(Ok(refused)));
         }
         let is_read = READS.contains(&method);
-        let came = Instant::now();
-        let patience = timeout_of(request.headers());
-        let began = Arc::new(AtomicBool::new(false));
-        request.extensions_mut().insert(Arrival {
-            answer_by: patience.map(|timeout| came + less(timeout, 10)),
-            began: began.clone(),
+        let started = Instant::now();
+        let timeout = timeout_of(request.headers());
+        let accepted = Arc::new(AtomicBool::new(false));
+        request.extensions_mut().insert(CallState {
+            deadline: timeout.map(|timeout| started + shortened(timeout, 10)),
+            accepted: accepted.clone(),
         });
-        let call = self
-            .inner
-            .call(request.map(|body| self.arriving.count(body)));
+        let call = self.inner.call(request.map(|body| self.budget.count(body)));
         let max_request_bytes = self.max_request_bytes;
         Box::pin(async move {
             let mut call = std::pin::pin!(call);
             // tonic's timer runs for the whole timeout and looks at this future first, so this one is
             // always the first to be over.
-            let due = patience.map(|timeout| came + less(timeout, 20));
-            let arrived = came + LONGEST_ARRIVAL;
+            let due = timeout.map(|timeout| started + shortened(timeout, 20));
+            let arrived = started + RECEIVE_TIMEOUT;
             let first = due.map_or(arrived, |due| due.min(arrived));
             let answered = match timeout_at(first, call.as_mut()).await {
                 Ok(answered) => Some(answered),
-                Err(_elapsed) if !began.load(Ordering::Acquire) => None,
+                Err(_elapsed) if !accepted.load(Ordering::Acquire) => None,
                 Err(_elapsed) => match due {
                     None => Some(call.await),
                     Some(due) => timeout_at(due, call).await.ok(),
                 },
             };
             let Some(answered) = answered else {
-                let error = too_late(began.load(Ordering::Acquire), is_read);
+                let error = timed_out(accepted.load(Ordering::Acquire), is_read);
                 return Ok(error.to_status(false).into_http());
             };
             Ok(match answered {
-                Ok(response) if !began.load(Ordering::Acquire) => {
+                Ok(response) if !accepted.load(Ordering::Acquire) => {
                     match bare_status(response.headers())
                         .and_then(|status| convert_decode_error(&status, max_request_bytes))
                     {
@@ -195,7 +193,7 @@ where
 }
 
 /// The method that a path names, if it is one of a service for clients.
-fn our_method(path: &str) -> Option<&str> {
+fn client_method(path: &str) -> Option<&str> {
     let (service, method) = path.strip_prefix('/')?.split_once('/')?;
     SERVICES.contains(&service).then_some(method)
 }
@@ -212,10 +210,10 @@ fn on_probation<B>(request: &Request<B>) -> Option<usize> {
     (place.kind() == Kind::Probation).then(|| place.max_clients())
 }
 
-fn no_place(limit: usize) -> Error {
+fn too_many_connections(limit: usize) -> Error {
     Error::new(
         Reason::Overloaded,
-        "this store has as many connections as limits.max_connections allows: ask another store, let callers share a connection, or raise the limit",
+        "this store has reached limits.max_connections: use another store, share connections between callers, or raise the limit",
     )
     .with("field", "limits.max_connections")
     .with("limit", limit)
@@ -223,7 +221,7 @@ fn no_place(limit: usize) -> Error {
     .outcome(Outcome::NotApplied)
 }
 
-/// A refusal without details, if this is one: our own always have some.
+/// Returns an error status that has no details. FlareDB's own errors always have details.
 fn bare_status(headers: &HeaderMap) -> Option<Status> {
     if headers.contains_key("grpc-status-details-bin") {
         return None;
@@ -231,8 +229,8 @@ fn bare_status(headers: &HeaderMap) -> Option<Status> {
     Status::from_header_map(headers).filter(|status| status.code() != Code::Ok)
 }
 
-/// What tonic says of a message that it could not take, as every other refusal is said. `None`: it is of
-/// another kind.
+/// Converts an error from tonic's decoder, raised before any handler saw the message. Returns
+/// `None` for any other status.
 ///
 /// `status` must come from tonic's decoder: it was made before any service saw the message.
 pub(super) fn convert_decode_error(status: &Status, max_request_bytes: u64) -> Option<Error> {
@@ -263,13 +261,11 @@ pub(super) fn convert_decode_error(status: &Status, max_request_bytes: u64) -> O
         ),
         Code::Unimplemented if said.is_empty() => Error::new(
             Reason::Unimplemented,
-            "this store does not know that call; see which calls it has by reflection, or upgrade it",
+            "this store does not implement that method; list its methods by reflection, or upgrade it",
         ),
         Code::Unimplemented => Error::new(
             Reason::Unimplemented,
-            format!(
-                "this store cannot take the call as it was sent ({said}): send it uncompressed"
-            ),
+            format!("unsupported request encoding ({said}): send it uncompressed"),
         ),
         _ => return None,
     };
@@ -282,25 +278,25 @@ fn found_bytes(said: &str) -> Option<u64> {
     found.split(' ').next()?.parse().ok()
 }
 
-fn too_late(began: bool, is_read: bool) -> Error {
+fn timed_out(accepted: bool, is_read: bool) -> Error {
     let error = |text| Error::new(Reason::DeadlineExceeded, text);
-    match (began, is_read) {
+    match (accepted, is_read) {
         (false, _) => error(
-            "the deadline passed while the message was still arriving; nothing of it was applied: give the call more time",
+            "the deadline passed while the message was still arriving; nothing of it was applied: use a longer timeout",
         )
         .outcome(Outcome::NotApplied),
         (true, true) => {
-            error("the deadline passed before there was an answer; give the call more time")
+            error("the deadline passed before the request completed; use a longer timeout")
         }
         (true, false) => error(
-            "the deadline passed before there was an answer; whether it was applied is not known: read it, or repeat it under the same request id",
+            "the deadline passed before the request completed, and it may have been applied: read the key, or retry with the same request id",
         )
         .outcome(Outcome::Unknown),
     }
 }
 
 /// A timeout shortened by one part in `parts`, but by no more than 200 ms divided by `parts`.
-fn less(timeout: Duration, parts: u32) -> Duration {
+fn shortened(timeout: Duration, parts: u32) -> Duration {
     timeout.saturating_sub((timeout / parts).min(Duration::from_millis(200) / parts))
 }
 
@@ -327,10 +323,10 @@ mod tests {
 
     #[test]
     fn only_the_services_of_clients_are_spoken_for() {
-        assert_eq!(our_method("/flaredb.kv.v1.Kv/Put"), Some("Put"));
-        assert_eq!(our_method("/flaredb.raft.v1.Peer/Exchange"), None);
-        assert_eq!(our_method("/grpc.health.v1.Health/Check"), None);
-        assert_eq!(our_method("flaredb.kv.v1.Kv"), None);
+        assert_eq!(client_method("/flaredb.kv.v1.Kv/Put"), Some("Put"));
+        assert_eq!(client_method("/flaredb.raft.v1.Peer/Exchange"), None);
+        assert_eq!(client_method("/grpc.health.v1.Health/Check"), None);
+        assert_eq!(client_method("flaredb.kv.v1.Kv"), None);
     }
 
     #[test]
@@ -349,11 +345,11 @@ mod tests {
     }
 
     #[test]
-    fn the_service_answers_before_the_edge_and_the_edge_before_tonic() {
+    fn the_api_times_out_before_the_middleware_and_the_middleware_before_tonic() {
         for ms in [1, 20, 200, 1000, 3_600_000] {
             let timeout = Duration::from_millis(ms);
-            let (service, edge) = (less(timeout, 10), less(timeout, 20));
-            assert!(service < edge && edge < timeout, "{ms} ms");
+            let (service, middleware) = (shortened(timeout, 10), shortened(timeout, 20));
+            assert!(service < middleware && middleware < timeout, "{ms} ms");
             assert!(timeout - service <= Duration::from_millis(20), "{ms} ms");
         }
     }
@@ -368,15 +364,15 @@ mod tests {
         };
         type Answer = Result<Response<Body>, std::convert::Infallible>;
         let silent = tower::service_fn(|_: Request<Body>| std::future::pending::<Answer>());
-        let came = Instant::now();
+        let started = Instant::now();
         let answered = layer.layer(silent).call(put()).await.unwrap();
-        assert_eq!(came.elapsed().as_secs(), LONGEST_ARRIVAL.as_secs());
+        assert_eq!(started.elapsed().as_secs(), RECEIVE_TIMEOUT.as_secs());
         assert_eq!(answered.headers()["grpc-status"], "4");
 
         let slow = tower::service_fn(|request: Request<Body>| async move {
-            let arrival = request.extensions().get::<Arrival>().unwrap();
-            arrival.began.store(true, Ordering::Release);
-            tokio::time::sleep(LONGEST_ARRIVAL * 3).await;
+            let state = request.extensions().get::<CallState>().unwrap();
+            state.accepted.store(true, Ordering::Release);
+            tokio::time::sleep(RECEIVE_TIMEOUT * 3).await;
             Answer::Ok(Response::new(Body::empty()))
         });
         let answered = layer.layer(slow).call(put()).await.unwrap();
@@ -391,7 +387,7 @@ mod tests {
         assert!(large.message.contains("has 9 bytes"), "{large}");
         assert!(!large.is_unknown());
         assert_eq!(convert_decode_error(&Status::unavailable("x"), 4), None);
-        let ours = no_place(8).to_status(true);
+        let ours = too_many_connections(8).to_status(true);
         assert_eq!(convert_decode_error(&ours, 4), None);
     }
 }

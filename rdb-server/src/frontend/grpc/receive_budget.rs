@@ -1,9 +1,9 @@
-//! How much of clients' messages has come and is not whole yet: bounded for the store, whoever sends it.
+//! Limits the total size of partially received client messages.
 //!
-//! Owns that count. A message counts from its first byte until the last is there; then it is a request, and the queues
-//! that it goes into have bounds of their own. Most messages come in one piece and touch no count.
+//! A message counts from its first byte until its last. After that it is a request, and the queues
+//! it enters have their own limits. Most messages arrive in one frame and never touch the counter.
 //!
-//! Invariant: what a call has counted goes with the call, however that ends.
+//! Invariant: a call releases its bytes however it ends.
 
 use crate::error::{Error, Outcome};
 use bytes::Bytes;
@@ -17,21 +17,21 @@ use tonic::Status;
 use tonic::body::Body;
 
 /// Bytes of unfinished messages that a store holds, and one message more.
-pub(super) const ARRIVING_BYTES: usize = 256 << 20;
+pub(super) const RECEIVE_BUDGET_BYTES: usize = 256 << 20;
 /// What stands before each message: whether it is compressed, and its length.
 const PREFIX_BYTES: usize = 5;
 
-/// What has come of all unfinished messages. Clones count together.
+/// The received bytes of all partial messages. Clones share the counter.
 #[derive(Clone, Debug)]
-pub(super) struct Arriving {
+pub(super) struct ReceiveBudget {
     bytes: Arc<AtomicUsize>,
     bound: usize,
 }
 
-impl Arriving {
-    /// Nothing has; `bound` bytes may at once, and one message more.
-    pub(super) fn new(bound: usize) -> Arriving {
-        Arriving {
+impl ReceiveBudget {
+    /// Allows `bound` bytes at a time, plus one message.
+    pub(super) fn new(bound: usize) -> ReceiveBudget {
+        ReceiveBudget {
             bytes: Arc::default(),
             bound,
         }
@@ -39,15 +39,15 @@ impl Arriving {
 
     /// The messages of a call, counted.
     pub(super) fn count(&self, body: Body) -> Body {
-        Body::new(Counted {
+        Body::new(CountedBody {
             body,
             all: self.clone(),
-            message: Unfinished::default(),
+            message: PartialMessage::default(),
             counted: 0,
         })
     }
 
-    fn refusal(&self) -> Status {
+    fn overloaded(&self) -> Status {
         let text = format!(
             "clients are sending this store more than {} bytes at once; nothing of this message was applied: send it again later, or to another store",
             self.bound
@@ -62,13 +62,13 @@ impl Arriving {
 
 /// The message of a call that has not come to its end.
 #[derive(Debug, Default)]
-struct Unfinished {
+struct PartialMessage {
     prefix: [u8; PREFIX_BYTES],
     /// Bytes of it that are there, those of the prefix included.
     has: usize,
 }
 
-impl Unfinished {
+impl PartialMessage {
     /// More has come: the rest of this message, perhaps, and of those behind it.
     fn take(&mut self, mut data: &[u8]) {
         while !data.is_empty() {
@@ -93,15 +93,15 @@ impl Unfinished {
     }
 }
 
-struct Counted {
+struct CountedBody {
     body: Body,
-    all: Arriving,
-    message: Unfinished,
+    all: ReceiveBudget,
+    message: PartialMessage,
     /// What of `all` is this call's.
     counted: usize,
 }
 
-impl Counted {
+impl CountedBody {
     /// Counts what is unfinished by now. `false`: that is too much, and others have a part in it.
     fn recount(&mut self, has: usize) -> bool {
         let before = std::mem::replace(&mut self.counted, has);
@@ -119,13 +119,13 @@ impl Counted {
     }
 }
 
-impl Drop for Counted {
+impl Drop for CountedBody {
     fn drop(&mut self) {
         self.recount(0);
     }
 }
 
-impl http_body::Body for Counted {
+impl http_body::Body for CountedBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -140,7 +140,7 @@ impl http_body::Body for Counted {
             self.message.take(data);
             let has = self.message.has;
             if !self.recount(has) {
-                return Poll::Ready(Some(Err(self.all.refusal())));
+                return Poll::Ready(Some(Err(self.all.overloaded())));
             }
         }
         Poll::Ready(frame)
@@ -174,7 +174,7 @@ mod tests {
         let sizes = [0, 1, 300, 0, 7];
         let whole: Vec<u8> = sizes.into_iter().flat_map(message).collect();
         for piece in 1..whole.len() {
-            let (mut unfinished, mut came) = (Unfinished::default(), 0);
+            let (mut unfinished, mut came) = (PartialMessage::default(), 0);
             for data in whole.chunks(piece) {
                 unfinished.take(data);
                 came += data.len();
@@ -191,7 +191,7 @@ mod tests {
     }
 
     /// A call whose messages come in these pieces, and no more.
-    fn call(all: &Arriving, pieces: Vec<Vec<u8>>) -> Body {
+    fn call(all: &ReceiveBudget, pieces: Vec<Vec<u8>>) -> Body {
         struct Pieces(stream::Iter<std::vec::IntoIter<Vec<u8>>>);
         impl http_body::Body for Pieces {
             type Data = Bytes;
@@ -213,7 +213,7 @@ mod tests {
 
     #[tokio::test]
     async fn beyond_the_bound_a_message_is_refused_and_told_to_come_again() {
-        let all = Arriving::new(100);
+        let all = ReceiveBudget::new(100);
         let held = || all.bytes.load(Ordering::Relaxed);
         let part = |bytes| message(1000)[..bytes].to_vec();
         // Alone it may be as large as it likes.

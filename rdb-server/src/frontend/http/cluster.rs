@@ -1,8 +1,8 @@
-//! The cluster as the store that is asked sees it.
+//! Handler for the cluster status.
 
-use super::openapi::Refusals;
+use super::openapi::CommonErrors;
 use super::problem::Problem;
-use super::request::Call;
+use super::request::HttpRequest;
 use super::types::cluster::Cluster;
 use crate::api::Api;
 use axum::Json;
@@ -10,21 +10,21 @@ use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use std::sync::Arc;
 
-/// Stores, regions and namespaces
+/// Get the cluster status
 ///
-/// Answered from the asked store's own tables, without a quorum, too.
+/// Lists stores, regions and namespaces from this store's local metadata. Works without a quorum.
 #[utoipa::path(
     get,
     path = "/v1/cluster",
     tag = "cluster",
     operation_id = "cluster_status",
-    responses((status = 200, description = "The cluster", body = Cluster), Refusals)
+    responses((status = 200, description = "The cluster", body = Cluster), CommonErrors)
 )]
 pub(super) async fn show(
     State(api): State<Arc<Api>>,
     request: Request,
 ) -> Result<Response, Problem> {
-    let call = Call::plain_read(&api, request)?;
+    let call = HttpRequest::plain_read(&api, request)?;
     let found = api.cluster_status(&call.context()).await?;
     Ok(Json(Cluster::from(found)).into_response())
 }

@@ -1,10 +1,10 @@
-//! Writes that lost a conflict: listing them, streamed, and restoring them.
+//! Handlers that list and restore conflicts.
 //!
-//! Invariant: as in [`super::scan`], a document that has its end is whole.
+//! Invariant: a listing that parses is complete. If it fails midway, the connection is aborted.
 
-use super::openapi::Refusals;
+use super::openapi::CommonErrors;
 use super::problem::{Document, Problem};
-use super::request::Call;
+use super::request::HttpRequest;
 use super::types::conflicts::{Conflict, ConflictList, Restore, Restored};
 use crate::api::Api;
 use axum::Json;
@@ -25,9 +25,9 @@ const MAX_LIMIT: i64 = 1_000_000_000;
 /// Conflicts that go out as one piece.
 const PIECE: usize = 64;
 
-/// List the writes that lost
+/// List conflicts
 ///
-/// The logs of all replicas that can be reached, joined.
+/// Lists the writes that lost a conflict, merged from the logs of all reachable replicas.
 #[utoipa::path(
     get,
     path = "/v1/namespaces/{ns}/conflicts",
@@ -35,20 +35,20 @@ const PIECE: usize = 64;
     operation_id = "list_conflicts",
     params(
         super::openapi::NamespacePath,
-        ("prefix" = Option<String>, Query, description = "Only of keys that begin with it; percent-encoded bytes"),
-        ("limit" = Option<i64>, Query, minimum = 1, maximum = 1_000_000_000i64, description = "At most so many; 1000 where it is not given"),
+        ("prefix" = Option<String>, Query, description = "Only keys with this prefix; percent-encoded bytes"),
+        ("limit" = Option<i64>, Query, minimum = 1, maximum = 1_000_000_000i64, description = "Maximum number of conflicts; default 1000"),
     ),
     responses(
         (status = 200, description = "The conflicts, oldest first", body = ConflictList),
         (status = 404, description = "No such namespace", body = Document, content_type = "application/problem+json"),
-        Refusals,
+        CommonErrors,
     )
 )]
 pub(super) async fn list(
     State(api): State<Arc<Api>>,
     request: Request,
 ) -> Result<Response, Problem> {
-    let parsed = Call::of(&api, request).and_then(|mut call| {
+    let parsed = HttpRequest::of(&api, request).and_then(|mut call| {
         let prefix = call.query.bytes("prefix").unwrap_or_default();
         let limit = call.query.number("limit", 1..=MAX_LIMIT)?;
         call.query.done()?;
@@ -65,7 +65,7 @@ pub(super) async fn list(
     let (mut rows, missing) = api.list_conflicts(&call.context(), &message).await?;
     let missing: Vec<String> = missing.iter().map(ToString::to_string).collect();
     let missing = format!("[{}]", missing.join(","));
-    // While nothing is sent, a refusal still has a status.
+    // While nothing is sent, an error can still set the status.
     let first = rows.next().await.transpose()?;
     let rows = futures::stream::iter(first.map(Ok)).chain(rows);
     let mut written = 0;
@@ -102,9 +102,10 @@ pub(super) async fn list(
     Ok((headers, Body::from_stream(begin.chain(body))).into_response())
 }
 
-/// Write lost values once more
+/// Restore conflicts
 ///
-/// One, by its id, those of keys with a prefix, or all. Each becomes an ordinary new write.
+/// Restores one conflict by id, those under a key prefix, or all. Each becomes an ordinary new
+/// write.
 #[utoipa::path(
     post,
     path = "/v1/namespaces/{ns}/conflicts/restore",
@@ -112,26 +113,26 @@ pub(super) async fn list(
     operation_id = "restore_conflicts",
     params(
         super::openapi::NamespacePath,
-        ("prefix" = Option<String>, Query, description = "In place of `all`: of keys that begin with it; percent-encoded bytes"),
+        ("prefix" = Option<String>, Query, description = "Restore only keys with this prefix, instead of `all`; percent-encoded bytes"),
     ),
     request_body(content = Restore, content_type = "application/json"),
     responses(
-        (status = 200, description = "What came of it", body = Restored),
+        (status = 200, description = "The numbers of restored and skipped writes", body = Restored),
         (status = 404, description = "No such namespace", body = Document, content_type = "application/problem+json"),
         (status = 413, description = "The body is too large", body = Document, content_type = "application/problem+json"),
-        (status = 415, description = "The body is not said to be JSON", body = Document, content_type = "application/problem+json"),
-        Refusals,
+        (status = 415, description = "The Content-Type is not JSON", body = Document, content_type = "application/problem+json"),
+        CommonErrors,
     )
 )]
 pub(super) async fn restore(
     State(api): State<Arc<Api>>,
     request: Request,
 ) -> Result<Response, Problem> {
-    let parsed = Call::of(&api, request).and_then(|mut call| {
+    let parsed = HttpRequest::of(&api, request).and_then(|mut call| {
         let prefix = call.query.bytes("prefix").unwrap_or_default();
         call.query.done().map(|()| (call, prefix))
     });
-    let (mut call, prefix) = parsed.map_err(Problem::refused)?;
+    let (mut call, prefix) = parsed.map_err(Problem::rejected)?;
     let restore: Restore = call.json().await?;
     let message = raft::RestoreConflictRequest {
         namespace: call.namespace.clone(),

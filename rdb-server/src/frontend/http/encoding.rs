@@ -1,7 +1,7 @@
-//! Bytes in addresses and in JSON.
+//! Encodes arbitrary bytes for URLs and JSON.
 //!
-//! Owns percent-encoding, both ways, and the one rule for JSON: what is UTF-8 stands there as text, all else
-//! as base64 under a name that says so. Knows nothing of keys and values.
+//! URLs use percent-encoding. JSON carries valid UTF-8 as text, and anything else as base64 in a
+//! separate field.
 
 use crate::error::Error;
 use base64::Engine;

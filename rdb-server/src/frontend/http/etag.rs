@@ -1,7 +1,7 @@
 //! Entity tags and the `If-Match` and `If-None-Match` headers. The ETag of a key is its version in
 //! quotes.
 
-use super::request::Call;
+use super::request::HttpRequest;
 use crate::error::Error;
 use axum::http::{HeaderName, header};
 
@@ -12,42 +12,42 @@ pub(super) fn etag(version: u64) -> String {
 
 /// What a write expects to be there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Expected {
-    Anything,
+pub(super) enum Precondition {
+    Unconditional,
     /// Some version, whichever: the key is there.
-    Something,
+    Exists,
     /// 0: nothing.
     Version(u64),
 }
 
-impl Expected {
-    pub(super) fn of(call: &Call) -> Result<Expected, Error> {
+impl Precondition {
+    pub(super) fn of(call: &HttpRequest) -> Result<Precondition, Error> {
         let if_match = call.header(&header::IF_MATCH)?;
         let if_none_match = call.header(&header::IF_NONE_MATCH)?;
         match (if_match, if_none_match) {
-            (None, None) => Ok(Expected::Anything),
-            (None, Some("*")) => Ok(Expected::Version(0)),
+            (None, None) => Ok(Precondition::Unconditional),
+            (None, Some("*")) => Ok(Precondition::Version(0)),
             (None, Some(_)) => Err(Error::invalid(
                 "If-None-Match",
-                "If-None-Match of a write is *: it is done only where the key is not there",
+                "If-None-Match must be * on a write, which then succeeds only if the key does not exist",
             )),
             // What it would be compared with depends on when it comes: a repeat would be another request.
             (Some("*"), None) if !call.request_id()?.is_empty() => Err(Error::invalid(
                 "If-Match",
-                "If-Match: * does not go with FlareDB-Request-Id: name the version that the ETag has",
+                "If-Match: * cannot be combined with FlareDB-Request-Id: use the version from the ETag",
             )),
-            (Some("*"), None) => Ok(Expected::Something),
-            (Some(tag), None) => version_of(tag).map(Expected::Version).ok_or_else(|| {
+            (Some("*"), None) => Ok(Precondition::Exists),
+            (Some(tag), None) => version_of(tag).map(Precondition::Version).ok_or_else(|| {
                 Error::invalid(
                     "If-Match",
                     format!(
-                        "If-Match is {tag:?}; it is * or one version in quotes, as the header ETag of an answer has it: \"123\""
+                        "If-Match is {tag:?}; it must be * or one version in quotes, as in an ETag: \"123\""
                     ),
                 )
             }),
             (Some(_), Some(_)) => Err(Error::invalid(
                 "If-None-Match",
-                "If-Match and If-None-Match do not go together in one write",
+                "If-Match and If-None-Match cannot be combined in one write",
             )),
         }
     }
@@ -74,16 +74,14 @@ pub(super) enum Tags {
 
 impl Tags {
     /// The tags of a header, if it was given.
-    pub(super) fn of(call: &Call, name: &HeaderName) -> Result<Option<Tags>, Error> {
+    pub(super) fn of(call: &HttpRequest, name: &HeaderName) -> Result<Option<Tags>, Error> {
         let Some(list) = call.header_list(name)? else {
             return Ok(None);
         };
         Tags::parse(&list).map(Some).ok_or_else(|| {
             Error::invalid(
                 name.as_str(),
-                format!(
-                    "{name} is {list:?}; it is * or versions in quotes, as the header ETag has them"
-                ),
+                format!("{name} is {list:?}; it must be * or versions in quotes, as in an ETag"),
             )
         })
     }

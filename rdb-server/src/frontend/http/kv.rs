@@ -1,16 +1,15 @@
-//! One key: GET, HEAD, PUT, DELETE, and compare-and-swap by preconditions.
+//! Handlers for a single key: GET, HEAD, PUT and DELETE.
 //!
-//! Owns ETags: a key's is its version in quotes. `If-Match: "version"` makes a PUT or DELETE a compare-and-swap,
-//! `If-None-Match: *` one that expects nothing there, `If-Match: *` one that expects anything: the version that is read
-//! first, and where another writer was faster, the one that he left. On a GET they save the value's way (304) or guard it (412).
-//! A value is the body as it is; how it was served stands in headers.
+//! The body is the raw value, and the receipt is in the headers. A precondition turns a write into
+//! a compare-and-swap: `If-Match` expects a version (`*` for any), and `If-None-Match: *` expects
+//! no key. On a read the same headers produce 412 and 304.
 //!
-//! Invariant: a lost compare-and-swap is 412 and nothing else is, so a client can tell it from a refusal.
+//! Invariant: only a failed precondition returns 412, so clients can tell it from other errors.
 
-use super::etag::{Expected, Tags, etag};
-use super::openapi::Refusals;
+use super::etag::{Precondition, Tags, etag};
+use super::openapi::CommonErrors;
 use super::problem::{Document, Problem};
-use super::request::{Call, REQUEST_ID, SESSION};
+use super::request::{HttpRequest, REQUEST_ID, SESSION};
 use super::types::kv::{Deleted, Put, Receipt};
 use super::types::mode_name;
 use crate::api::{Api, RequestContext};
@@ -36,7 +35,7 @@ const REVISION: HeaderName = HeaderName::from_static("flaredb-revision");
 const STALENESS: HeaderName = HeaderName::from_static("flaredb-staleness-ms");
 const EXPIRES: HeaderName = HeaderName::from_static("flaredb-expires-at-ms");
 
-/// How an answer was served, as headers. `asked`: the session's token of the request.
+/// Encodes a receipt as headers.
 fn receipt_headers(receipt: &kv::Receipt) -> HeaderMap {
     let mut headers = HeaderMap::new();
     let session = BASE64_STANDARD.encode(&receipt.session);
@@ -57,19 +56,19 @@ fn receipt_headers(receipt: &kv::Receipt) -> HeaderMap {
     headers
 }
 
-/// The receipt of an answer, with a token that has also seen what `before`, the request's, had. `judged`: the
-/// answer is that of a read, which brought it.
-fn receipt_of(receipt: Option<kv::Receipt>, before: &Bytes, judged: bool) -> kv::Receipt {
+/// Merges the request's session token `before` into the receipt. Only a read has checked that
+/// token.
+fn receipt_of(receipt: Option<kv::Receipt>, before: &Bytes, is_read: bool) -> kv::Receipt {
     let mut receipt = receipt.unwrap_or_default();
-    let asked: &[u8] = if judged { before } else { &[] };
+    let asked: &[u8] = if is_read { before } else { &[] };
     receipt.session = joined(before, asked, &receipt.session);
     receipt
 }
 
 /// Get a value
 ///
-/// The body is the value, as it was written; the headers say its version (`ETag`) and how it was served.
-/// `HEAD` answers the same without the value.
+/// The body is the raw value. The headers carry its version (`ETag`) and the receipt. `HEAD`
+/// returns only the headers.
 #[utoipa::path(
     get,
     path = "/v1/kv/{ns}/{key}",
@@ -78,34 +77,34 @@ fn receipt_of(receipt: Option<kv::Receipt>, before: &Bytes, judged: bool) -> kv:
     params(
         super::openapi::KeyPath,
         ("consistency" = inline(Option<super::types::kv::Consistency>), Query, description = "`default` is linearizable in a strong namespace and local in an eventual one"),
-        ("If-None-Match" = Option<String>, Header, pattern = "^([*]|((W/)?\"[!#-+\\--~]*\"|[0-9]+)(, ?((W/)?\"[!#-+\\--~]*\"|[0-9]+))*)$", description = "304 where the key still has one of these versions; `*`: any"),
-        ("If-Match" = Option<String>, Header, pattern = "^([*]|((W/)?\"[!#-+\\--~]*\"|[0-9]+)(, ?((W/)?\"[!#-+\\--~]*\"|[0-9]+))*)$", description = "412 where the key has none of these versions; `*`: any"),
+        ("If-None-Match" = Option<String>, Header, pattern = "^([*]|((W/)?\"[!#-+\\--~]*\"|[0-9]+)(, ?((W/)?\"[!#-+\\--~]*\"|[0-9]+))*)$", description = "Return 304 if the key still has one of these versions; `*`: any"),
+        ("If-Match" = Option<String>, Header, pattern = "^([*]|((W/)?\"[!#-+\\--~]*\"|[0-9]+)(, ?((W/)?\"[!#-+\\--~]*\"|[0-9]+))*)$", description = "Return 412 if the key has none of these versions; `*`: any"),
         super::openapi::SessionHeader,
     ),
     responses(
         (status = 200, description = "The value", body = Vec<u8>, content_type = "application/octet-stream",
             headers(
                 ("ETag" = String, description = "The version, in quotes"),
-                ("FlareDB-Session" = String, description = "What the session has seen now; send it with the next request"),
+                ("FlareDB-Session" = String, description = "The updated session token; send it with the next request"),
                 ("FlareDB-Mode" = String, description = "strong or eventual"),
                 ("FlareDB-Epoch" = String, description = "Epoch of the namespace"),
-                ("FlareDB-Store" = String, description = "Which store answered"),
-                ("FlareDB-Region" = String, description = "Which region holds the key"),
+                ("FlareDB-Store" = String, description = "The store that served the request"),
+                ("FlareDB-Region" = String, description = "The region that holds the key"),
                 ("FlareDB-Revision" = String, description = "The region's revision; 0 in an eventual namespace"),
-                ("FlareDB-Staleness-Ms" = String, description = "How old the value may be at most; 0: linearizable; 18446744073709551615: not known"),
+                ("FlareDB-Staleness-Ms" = String, description = "Upper bound on staleness; 0: linearizable; 18446744073709551615: not known"),
                 ("FlareDB-Expires-At-Ms" = Option<String>, description = "Unix time; absent: never"),
             )),
         (status = 304, description = "The key has the version of If-None-Match"),
         (status = 404, description = "No such key, or no such namespace", body = Document, content_type = "application/problem+json"),
         (status = 412, description = "The key has none of the versions of If-Match", body = Document, content_type = "application/problem+json"),
-        Refusals,
+        CommonErrors,
     )
 )]
 pub(super) async fn get(
     State(api): State<Arc<Api>>,
     request: Request,
 ) -> Result<Response, Problem> {
-    let mut call = Call::of(&api, request).map_err(|error| Problem::of(&error))?;
+    let mut call = HttpRequest::of(&api, request).map_err(|error| Problem::of(&error))?;
     let mut parse = || -> Result<_, Error> {
         let consistency = call.query.consistency()?;
         call.query.done()?;
@@ -158,8 +157,8 @@ pub(super) async fn get(
 
 /// Write a value
 ///
-/// The body is the value, any bytes. With `If-Match` or `If-None-Match` it is a compare-and-swap, which needs a
-/// strong namespace. With `FlareDB-Request-Id` it may be repeated and is done once.
+/// The body is the raw value. `If-Match` or `If-None-Match` makes the write a compare-and-swap,
+/// which requires a strong namespace. `FlareDB-Request-Id` makes retries idempotent.
 #[utoipa::path(
     put,
     path = "/v1/kv/{ns}/{key}",
@@ -168,8 +167,8 @@ pub(super) async fn get(
     params(
         super::openapi::KeyPath,
         ("ttl_ms" = Option<i64>, Query, minimum = 0, maximum = 3_162_240_000_000i64, description = "Milliseconds until the key expires; 0 or absent: the namespace's default"),
-        ("If-Match" = Option<String>, Header, pattern = "^([*]|\"(0|[1-9][0-9]{0,18})\"|0|[1-9][0-9]{0,18})$", description = "Only where the key has this version, as an `ETag` has it: `\"123\"`; `*`: only where it is there, without a request id"),
-        ("If-None-Match" = inline(Option<super::types::kv::Star>), Header, description = "`*`: only where the key is not there"),
+        ("If-Match" = Option<String>, Header, pattern = "^([*]|\"(0|[1-9][0-9]{0,18})\"|0|[1-9][0-9]{0,18})$", description = "Only if the key has this version, in `ETag` form: `\"123\"`; `*`: only if the key exists (not allowed with a request id)"),
+        ("If-None-Match" = inline(Option<super::types::kv::Star>), Header, description = "`*`: only if the key does not exist"),
         super::openapi::RequestIdHeader,
         super::openapi::SessionHeader,
     ),
@@ -178,12 +177,12 @@ pub(super) async fn get(
         (status = 200, description = "Written", body = Put,
             headers(
                 ("ETag" = String, description = "The new version, in quotes"),
-                ("FlareDB-Session" = String, description = "What the session has seen now"),
+                ("FlareDB-Session" = String, description = "The updated session token"),
             )),
-        (status = 404, description = "The namespace was deleted, or stores create none by themselves (`consistency.auto_create`)", body = Document, content_type = "application/problem+json"),
-        (status = 412, description = "The key has another version than `If-Match` says, or is there although `If-None-Match: *`", body = Document, content_type = "application/problem+json"),
+        (status = 404, description = "The namespace was deleted, or does not exist and `consistency.auto_create` is off", body = Document, content_type = "application/problem+json"),
+        (status = 412, description = "The `If-Match` or `If-None-Match` precondition failed", body = Document, content_type = "application/problem+json"),
         (status = 413, description = "The value is larger than `limits.max_value`", body = Document, content_type = "application/problem+json"),
-        Refusals,
+        CommonErrors,
     )
 )]
 pub(super) async fn put(
@@ -193,7 +192,7 @@ pub(super) async fn put(
     let mut write = Write::of(&api, request, true)?;
     let value = write.call.value(api.max_value_bytes()).await?;
     let (version, receipt) = match write.expected {
-        Expected::Anything => {
+        Precondition::Unconditional => {
             let message = kv::PutRequest {
                 namespace: write.call.namespace.clone(),
                 key: write.call.key.clone(),
@@ -205,11 +204,11 @@ pub(super) async fn put(
             let done = api.put(&write.context, message).await?;
             (done.version, done.receipt)
         }
-        Expected::Something => {
+        Precondition::Exists => {
             let done = write.swap(&api, None, Change::Value(value)).await?;
             (done.new_version, done.receipt)
         }
-        Expected::Version(version) => {
+        Precondition::Version(version) => {
             let done = write
                 .swap(&api, Some(version), Change::Value(value))
                 .await?;
@@ -217,7 +216,7 @@ pub(super) async fn put(
         }
     };
     let receipt = receipt_of(receipt, write.context.session(), false);
-    let mut headers = write.answer_headers(&receipt);
+    let mut headers = write.response_headers(&receipt);
     if let Ok(tag) = HeaderValue::try_from(etag(version)) {
         headers.insert(header::ETAG, tag);
     }
@@ -230,7 +229,8 @@ pub(super) async fn put(
 
 /// Delete a key
 ///
-/// A key that is not there is deleted, too: `existed` is false. With `If-Match` it is a compare-and-swap.
+/// Deleting a missing key succeeds, with `existed` set to false. `If-Match` makes the delete a
+/// compare-and-swap.
 #[utoipa::path(
     delete,
     path = "/v1/kv/{ns}/{key}",
@@ -238,16 +238,16 @@ pub(super) async fn put(
     operation_id = "delete_key",
     params(
         super::openapi::KeyPath,
-        ("If-Match" = Option<String>, Header, pattern = "^([*]|\"(0|[1-9][0-9]{0,18})\"|0|[1-9][0-9]{0,18})$", description = "Only where the key has this version; `*`: only where it is there, without a request id"),
+        ("If-Match" = Option<String>, Header, pattern = "^([*]|\"(0|[1-9][0-9]{0,18})\"|0|[1-9][0-9]{0,18})$", description = "Only if the key has this version; `*`: only if the key exists (not allowed with a request id)"),
         super::openapi::RequestIdHeader,
         super::openapi::SessionHeader,
     ),
     responses(
-        (status = 200, description = "Deleted, or it was not there", body = Deleted,
-            headers(("FlareDB-Session" = String, description = "What the session has seen now"))),
-        (status = 404, description = "The namespace was deleted, or stores create none by themselves (`consistency.auto_create`)", body = Document, content_type = "application/problem+json"),
+        (status = 200, description = "The key was deleted or did not exist", body = Deleted,
+            headers(("FlareDB-Session" = String, description = "The updated session token"))),
+        (status = 404, description = "The namespace was deleted, or does not exist and `consistency.auto_create` is off", body = Document, content_type = "application/problem+json"),
         (status = 412, description = "The key has another version", body = Document, content_type = "application/problem+json"),
-        Refusals,
+        CommonErrors,
     )
 )]
 pub(super) async fn delete(
@@ -256,7 +256,7 @@ pub(super) async fn delete(
 ) -> Result<Response, Problem> {
     let write = Write::of(&api, request, false)?;
     let (existed, version, receipt) = match write.expected {
-        Expected::Anything => {
+        Precondition::Unconditional => {
             let message = kv::DeleteRequest {
                 namespace: write.call.namespace.clone(),
                 key: write.call.key.clone(),
@@ -266,11 +266,11 @@ pub(super) async fn delete(
             let done = api.delete(&write.context, message).await?;
             (done.existed, done.version, done.receipt)
         }
-        Expected::Something => {
+        Precondition::Exists => {
             let done = write.swap(&api, None, Change::Delete(true)).await?;
             (true, done.new_version, done.receipt)
         }
-        Expected::Version(version) => {
+        Precondition::Version(version) => {
             let done = write
                 .swap(&api, Some(version), Change::Delete(true))
                 .await?;
@@ -278,7 +278,7 @@ pub(super) async fn delete(
         }
     };
     let receipt = receipt_of(receipt, write.context.session(), false);
-    let headers = write.answer_headers(&receipt);
+    let headers = write.response_headers(&receipt);
     let body = Deleted {
         existed,
         version: version.into(),
@@ -289,8 +289,8 @@ pub(super) async fn delete(
 
 /// A write, but for its value.
 struct Write {
-    call: Call,
-    expected: Expected,
+    call: HttpRequest,
+    expected: Precondition,
     ttl_ms: i64,
     request_id: Bytes,
     context: RequestContext,
@@ -300,10 +300,10 @@ impl Write {
     /// `has_value`: it is a PUT, so it may create, and may expire.
     fn of(api: &Api, request: Request, has_value: bool) -> Result<Write, Problem> {
         let parse = || -> Result<Write, Error> {
-            let mut call = Call::of(api, request)?;
-            let expected = Expected::of(&call)?;
+            let mut call = HttpRequest::of(api, request)?;
+            let expected = Precondition::of(&call)?;
             if !has_value && call.header(&header::IF_NONE_MATCH)?.is_some() {
-                let text = "what is not there cannot be deleted: If-None-Match goes with PUT only";
+                let text = "If-None-Match is not allowed with DELETE";
                 return Err(Error::invalid("If-None-Match", text));
             }
             let ttl_ms = if has_value {
@@ -320,7 +320,7 @@ impl Write {
                 call,
             })
         };
-        parse().map_err(Problem::refused)
+        parse().map_err(Problem::rejected)
     }
 
     /// Changes the key if it has `version`, or any version if that is `None`. Fails with 412
@@ -350,10 +350,10 @@ impl Write {
         let receipt = receipt_of(done.receipt, self.context.session(), false);
         Err(Problem::precondition(done.current_version)
             .with("outcome", Outcome::NotApplied.as_str())
-            .headers(self.answer_headers(&receipt)))
+            .headers(self.response_headers(&receipt)))
     }
 
-    fn answer_headers(&self, receipt: &kv::Receipt) -> HeaderMap {
+    fn response_headers(&self, receipt: &kv::Receipt) -> HeaderMap {
         let mut headers = receipt_headers(receipt);
         if !self.request_id.is_empty()
             && let Ok(id) = HeaderValue::from_bytes(&self.request_id)

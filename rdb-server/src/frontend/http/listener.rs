@@ -1,15 +1,14 @@
-//! Connections to the HTTP port, bounded in number and in idleness.
+//! Limits the number of HTTP connections and closes idle ones.
 //!
-//! Probes and scrapers are few, and the port is open to whoever reaches it. Knows nothing of what is
-//! asked.
+//! A client's read progress is visible only when a third of the socket's send buffer becomes free.
+//! The kernel would grow that buffer to megabytes, so clients reading less than 40 kB/s would look
+//! idle. With a small fixed buffer, reading about 200 kB counts as progress and 10 kB/s is enough.
 //!
-//! Whether a reader takes anything shows in the room of the socket's own buffer, a third of it at a time. As the kernel lets
-//! that grow, to megabytes, this is 40 kB/s within the limit; so it is held small, and a transfer goes on as long as the
-//! reader takes 10 kB/s (measured: some 200 kB make room again).
-//!
-//! Invariants: at most [`CONNECTIONS`] are open; for one more, that on which nothing moved for the longest
-//! time is closed, so that silent ones never keep the probes out; one on which nothing moved for [`IDLE`], or for longer
-//! than a request may take, in either direction, is closed anyway.
+//! Invariants:
+//! - At most [`MAX_CONNECTIONS`] are open. A new connection evicts the longest idle one, so silent
+//!   clients cannot lock out the probes.
+//! - A connection is closed after no traffic for [`IDLE_TIMEOUT`] or the request timeout, whichever is
+//!   longer.
 
 use crate::config::LiveConfig;
 use axum::serve::Listener;
@@ -28,56 +27,56 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep, sleep, timeout};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-/// Open connections at most.
-pub const CONNECTIONS: usize = 256;
+/// The maximum number of open HTTP connections.
+pub const MAX_CONNECTIONS: usize = 256;
 
-/// How long a connection may bring nothing and take nothing. Longer than the pause between two scrapes of most.
-pub const IDLE: Duration = Duration::from_secs(30);
+/// How long an HTTP connection may be idle. Longer than common scrape intervals.
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long the answer may take, once the time of a request is up.
-const ANSWER: Duration = Duration::from_secs(5);
+const RESPONSE_GRACE: Duration = Duration::from_secs(5);
 
 /// What the kernel holds of a connection for its reader; it doubles that for its own books. 5 MB/s over 50 ms, and with all
 /// connections 64 MiB.
 const SEND_BUFFER: usize = 128 << 10;
 
 /// How long a connection that was told to close is waited for. It only has to be polled once.
-const CLOSING: Duration = Duration::from_millis(500);
+const EVICTION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// An open connection, as the port sees it.
-struct Open {
+struct Activity {
     moved: Instant,
     close: CancellationToken,
 }
 
 /// All that are open, by number.
-type Register = Arc<Mutex<BTreeMap<u64, Open>>>;
+type Registry = Arc<Mutex<BTreeMap<u64, Activity>>>;
 
 /// Accepts from a port within the bounds.
-pub(crate) struct Bounded {
+pub(crate) struct BoundedListener {
     listener: TcpListener,
     config: LiveConfig,
-    places: Arc<Semaphore>,
-    open: Register,
+    permits: Arc<Semaphore>,
+    open: Registry,
     next: u64,
 }
 
-impl Bounded {
+impl BoundedListener {
     /// Over a bound port.
-    pub(crate) fn new(listener: TcpListener, config: LiveConfig) -> Bounded {
-        Bounded {
+    pub(crate) fn new(listener: TcpListener, config: LiveConfig) -> BoundedListener {
+        BoundedListener {
             listener,
             config,
-            places: Arc::new(Semaphore::new(CONNECTIONS)),
-            open: Register::default(),
+            permits: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
+            open: Registry::default(),
             next: 0,
         }
     }
 
-    /// A place, if need be that of the idlest connection.
-    async fn place(&self) -> Option<OwnedSemaphorePermit> {
-        if let Ok(place) = self.places.clone().try_acquire_owned() {
-            return Some(place);
+    /// Acquires a permit, evicting the longest idle connection if necessary.
+    async fn permit(&self) -> Option<OwnedSemaphorePermit> {
+        if let Ok(permit) = self.permits.clone().try_acquire_owned() {
+            return Some(permit);
         }
         let idlest = {
             let open = self.open.lock();
@@ -85,12 +84,12 @@ impl Bounded {
             idlest.map(|open| open.close.clone())
         };
         idlest?.cancel();
-        let freed = timeout(CLOSING, self.places.clone().acquire_owned()).await;
+        let freed = timeout(EVICTION_TIMEOUT, self.permits.clone().acquire_owned()).await;
         freed.ok()?.ok()
     }
 }
 
-impl Listener for Bounded {
+impl Listener for BoundedListener {
     type Io = Connection;
     type Addr = SocketAddr;
 
@@ -98,18 +97,18 @@ impl Listener for Bounded {
         loop {
             // Its errors are logged and waited out there.
             let (stream, from) = Listener::accept(&mut self.listener).await;
-            let Some(place) = self.place().await else {
-                tracing::debug!(%from, limit = CONNECTIONS, "closed at once: too many HTTP connections");
+            let Some(permit) = self.permit().await else {
+                tracing::debug!(%from, limit = MAX_CONNECTIONS, "connection rejected: too many HTTP connections");
                 continue;
             };
             if let Err(error) = SockRef::from(&stream).set_send_buffer_size(SEND_BUFFER) {
-                tracing::debug!(%from, %error, "a slow reader of this connection may be cut");
+                tracing::debug!(%from, %error, "cannot set the send buffer size; a slow client may be disconnected");
             }
             // Nothing moves while a request is worked on.
             let request = self.config.load().consistency.request_timeout;
-            let idle_for = IDLE.max(request.saturating_add(ANSWER));
+            let idle_for = IDLE_TIMEOUT.max(request.saturating_add(RESPONSE_GRACE));
             let close = CancellationToken::new();
-            let open = Open {
+            let open = Activity {
                 moved: Instant::now(),
                 close: close.clone(),
             };
@@ -122,7 +121,7 @@ impl Listener for Bounded {
                 close: Box::pin(close.cancelled_owned()),
                 number: self.next,
                 open: self.open.clone(),
-                _place: place,
+                _permit: permit,
             };
             return (connection, from);
         }
@@ -133,15 +132,15 @@ impl Listener for Bounded {
     }
 }
 
-/// One connection and its place.
+/// A connection and its permit.
 pub(crate) struct Connection {
     stream: TcpStream,
     idle: Pin<Box<Sleep>>,
     idle_for: Duration,
     close: Pin<Box<WaitForCancellationFutureOwned>>,
     number: u64,
-    open: Register,
-    _place: OwnedSemaphorePermit,
+    open: Registry,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Drop for Connection {
@@ -163,9 +162,9 @@ impl Connection {
     /// Waits, as long as nothing moves, until it is to be closed.
     fn poll_closed<T>(&mut self, context: &mut Context<'_>) -> Poll<io::Result<T>> {
         let why = if self.close.as_mut().poll(context).is_ready() {
-            "its place was needed"
+            "evicted by a new connection"
         } else if self.idle.as_mut().poll(context).is_ready() {
-            "nothing moved for too long"
+            "idle timeout"
         } else {
             return Poll::Pending;
         };
@@ -229,9 +228,10 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
         let client = TcpStream::connect(addr).await.unwrap();
-        let (connection, _from) = Bounded::new(listener, Arc::new(ArcSwap::from_pointee(config)))
-            .accept()
-            .await;
+        let (connection, _from) =
+            BoundedListener::new(listener, Arc::new(ArcSwap::from_pointee(config)))
+                .accept()
+                .await;
         (connection, client)
     }
 
@@ -252,12 +252,12 @@ mod tests {
         let (mut connection, mut client) = connected().await;
         assert!(waits(&mut connection).await);
         for _ in 0..4 {
-            advance(IDLE * 2 / 3).await;
+            advance(IDLE_TIMEOUT * 2 / 3).await;
             connection.write_all(b"piece").await.unwrap();
             client.read_exact(&mut [0; 5]).await.unwrap();
             assert!(waits(&mut connection).await);
         }
-        advance(IDLE + Duration::from_secs(1)).await;
+        advance(IDLE_TIMEOUT + Duration::from_secs(1)).await;
         assert!(!waits(&mut connection).await, "now nothing moved");
     }
 
@@ -265,12 +265,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_request_is_waited_for_as_long_as_it_may_take() {
         let mut config = Config::default();
-        config.consistency.request_timeout = 4 * IDLE;
+        config.consistency.request_timeout = 4 * IDLE_TIMEOUT;
         let (mut connection, _client) = connected_to(config).await;
         assert!(waits(&mut connection).await);
-        advance(4 * IDLE).await;
+        advance(4 * IDLE_TIMEOUT).await;
         assert!(waits(&mut connection).await);
-        advance(2 * ANSWER).await;
+        advance(2 * RESPONSE_GRACE).await;
         assert!(!waits(&mut connection).await);
     }
 
@@ -303,7 +303,7 @@ mod tests {
         let (mut connection, _client) = connected().await;
         let piece = vec![0; 1 << 20];
         while poll!(pin!(connection.write_all(&piece))).is_ready() {}
-        advance(IDLE + Duration::from_secs(1)).await;
+        advance(IDLE_TIMEOUT + Duration::from_secs(1)).await;
         let write = connection.write_all(&piece).await;
         assert_eq!(write.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }

@@ -1,8 +1,8 @@
-//! The mode of a namespace: which it is, switching it, planning and cancelling a switch.
+//! Handlers that show, switch, plan and cancel the mode of a namespace.
 
-use super::openapi::Refusals;
+use super::openapi::CommonErrors;
 use super::problem::{Document, Problem};
-use super::request::Call;
+use super::request::HttpRequest;
 use super::types::Number;
 use super::types::modes::{ModeChange, ModeTarget, NamespaceMode, Plan};
 use crate::api::Api;
@@ -16,7 +16,7 @@ use rdb_proto::raft;
 use rdb_types::StoreId;
 use std::sync::Arc;
 
-/// The mode of a namespace, and which stores disagree
+/// Get a namespace's mode and any mismatches
 #[utoipa::path(
     get,
     path = "/v1/namespaces/{ns}/mode",
@@ -26,21 +26,22 @@ use std::sync::Arc;
     responses(
         (status = 200, description = "The mode", body = NamespaceMode),
         (status = 404, description = "No such namespace", body = Document, content_type = "application/problem+json"),
-        Refusals,
+        CommonErrors,
     )
 )]
 pub(super) async fn show(
     State(api): State<Arc<Api>>,
     request: Request,
 ) -> Result<Response, Problem> {
-    let call = Call::plain_read(&api, request)?;
+    let call = HttpRequest::plain_read(&api, request)?;
     let found = api.get_mode(&call.context(), &call.namespace).await?;
     Ok(Json(NamespaceMode::from(found)).into_response())
 }
 
 /// Switch a namespace to another mode
 ///
-/// Answers once the target is recorded; GET shows how far it is. `dry_run` only says what would happen.
+/// Returns once the target is recorded; poll with GET for progress. `dry_run` only reports what
+/// would happen.
 #[utoipa::path(
     put,
     path = "/v1/namespaces/{ns}/mode",
@@ -48,39 +49,39 @@ pub(super) async fn show(
     operation_id = "set_mode",
     params(
         super::openapi::NamespacePath,
-        ("dry_run" = Option<bool>, Query, description = "Plan it, and change nothing"),
+        ("dry_run" = Option<bool>, Query, description = "Return a plan without changing anything"),
     ),
     request_body(content = ModeTarget, content_type = "application/json"),
     responses(
         (status = 200, description = "The plan of a dry run", body = Plan),
-        (status = 202, description = "The target is recorded, and the cluster goes there", body = ModeChange),
+        (status = 202, description = "The target is recorded and the switch is in progress", body = ModeChange),
         (status = 404, description = "No such namespace", body = Document, content_type = "application/problem+json"),
         (status = 413, description = "The body is too large", body = Document, content_type = "application/problem+json"),
-        (status = 415, description = "The body is not said to be JSON", body = Document, content_type = "application/problem+json"),
-        Refusals,
+        (status = 415, description = "The Content-Type is not JSON", body = Document, content_type = "application/problem+json"),
+        CommonErrors,
     )
 )]
 pub(super) async fn switch(
     State(api): State<Arc<Api>>,
     request: Request,
 ) -> Result<Response, Problem> {
-    let parsed = Call::of(&api, request).and_then(|mut call| {
+    let parsed = HttpRequest::of(&api, request).and_then(|mut call| {
         let dry_run = call.query.flag("dry_run")?;
         call.query.done()?;
         Ok((call, dry_run))
     });
-    let (mut call, dry_run) = parsed.map_err(Problem::refused)?;
+    let (mut call, dry_run) = parsed.map_err(Problem::rejected)?;
     let target: ModeTarget = call.json().await?;
     let stores = target.accept_missing.into_iter().map(store_id);
     let stores = stores.collect::<Result<_, _>>();
     let message = raft::UpdateNamespaceModeRequest {
         namespace: call.namespace.clone(),
         mode: target.mode.into(),
-        accept_missing: stores.map_err(Problem::refused)?,
+        accept_missing: stores.map_err(Problem::rejected)?,
         dry_run,
         ..Default::default()
     };
-    let change = ask(&api, &call, message).await?;
+    let change = update_mode(&api, &call, message).await?;
     Ok(match change.plan {
         Some(plan) => Json(Plan::from(plan)).into_response(),
         None => accepted(change),
@@ -91,7 +92,7 @@ pub(super) async fn switch(
 fn store_id(Number(number): Number) -> Result<u32, Error> {
     let id = StoreId::new(number).ok_or_else(|| {
         let text = format!(
-            "{number} is no store's id: these are from 1 to {}",
+            "{number} is not a store id: ids range from 1 to {}",
             StoreId::MAX
         );
         Error::invalid("accept_missing", text)
@@ -101,7 +102,7 @@ fn store_id(Number(number): Number) -> Result<u32, Error> {
 
 /// Cancel a switch
 ///
-/// One that has not sealed the namespace yet is undone.
+/// Undoes a switch that has not sealed the namespace yet.
 #[utoipa::path(
     delete,
     path = "/v1/namespaces/{ns}/mode",
@@ -109,28 +110,28 @@ fn store_id(Number(number): Number) -> Result<u32, Error> {
     operation_id = "cancel_switch",
     params(super::openapi::NamespacePath),
     responses(
-        (status = 202, description = "It is being undone, or there was nothing to cancel", body = ModeChange),
+        (status = 202, description = "The switch is being undone, or there was nothing to cancel", body = ModeChange),
         (status = 404, description = "No such namespace", body = Document, content_type = "application/problem+json"),
-        Refusals,
+        CommonErrors,
     )
 )]
 pub(super) async fn cancel(
     State(api): State<Arc<Api>>,
     request: Request,
 ) -> Result<Response, Problem> {
-    let call = Call::plain_write(&api, request)?;
+    let call = HttpRequest::plain_write(&api, request)?;
     let message = raft::UpdateNamespaceModeRequest {
         namespace: call.namespace.clone(),
         cancel: true,
         ..Default::default()
     };
-    Ok(accepted(ask(&api, &call, message).await?))
+    Ok(accepted(update_mode(&api, &call, message).await?))
 }
 
 /// Asks without waiting for the end: one message comes back.
-async fn ask(
+async fn update_mode(
     api: &Api,
-    call: &Call,
+    call: &HttpRequest,
     message: raft::UpdateNamespaceModeRequest,
 ) -> Result<raft::ModeChange, Problem> {
     let mut changes = api.update_namespace_mode(&call.context(), &message).await?;

@@ -1,8 +1,8 @@
-//! Namespaces: list, create, describe, change, delete; and who holds what of one.
+//! Handlers for namespaces, their policies and their replication status.
 
-use super::openapi::Refusals;
+use super::openapi::CommonErrors;
 use super::problem::{Document, Problem};
-use super::request::Call;
+use super::request::HttpRequest;
 use super::types::namespaces::{Namespace, NamespaceChange, NamespaceList, NewNamespace};
 use super::types::replication::Replication;
 use crate::api::Api;
@@ -19,13 +19,13 @@ use std::sync::Arc;
     path = "/v1/namespaces",
     tag = "namespaces",
     operation_id = "list_namespaces",
-    responses((status = 200, description = "All namespaces", body = NamespaceList), Refusals)
+    responses((status = 200, description = "All namespaces", body = NamespaceList), CommonErrors)
 )]
 pub(super) async fn list(
     State(api): State<Arc<Api>>,
     request: Request,
 ) -> Result<Response, Problem> {
-    let call = Call::plain_read(&api, request)?;
+    let call = HttpRequest::plain_read(&api, request)?;
     let found = api.list_namespaces(&call.context()).await?;
     let namespaces = found.into_iter().map(Namespace::from).collect();
     Ok(Json(NamespaceList { namespaces }).into_response())
@@ -33,7 +33,7 @@ pub(super) async fn list(
 
 /// Create a namespace
 ///
-/// Creating one that is there with the same mode and policies does no harm.
+/// Succeeds if the namespace already exists with the same mode and policies.
 #[utoipa::path(
     post,
     path = "/v1/namespaces",
@@ -41,17 +41,17 @@ pub(super) async fn list(
     operation_id = "create_namespace",
     request_body(content = NewNamespace, content_type = "application/json"),
     responses(
-        (status = 201, description = "It is there", body = Namespace, headers(("Location" = String, description = "Its address"))),
+        (status = 201, description = "The namespace exists", body = Namespace, headers(("Location" = String, description = "The URL of the namespace"))),
         (status = 413, description = "The body is too large", body = Document, content_type = "application/problem+json"),
-        (status = 415, description = "The body is not said to be JSON", body = Document, content_type = "application/problem+json"),
-        Refusals,
+        (status = 415, description = "The Content-Type is not JSON", body = Document, content_type = "application/problem+json"),
+        CommonErrors,
     )
 )]
 pub(super) async fn create(
     State(api): State<Arc<Api>>,
     request: Request,
 ) -> Result<Response, Problem> {
-    let mut call = Call::plain_write(&api, request)?;
+    let mut call = HttpRequest::plain_write(&api, request)?;
     let new: NewNamespace = call.json().await?;
     let message = raft::CreateNamespaceRequest {
         name: new.name,
@@ -82,14 +82,14 @@ pub(super) async fn create(
     responses(
         (status = 200, description = "The namespace", body = Namespace),
         (status = 404, description = "No such namespace", body = Document, content_type = "application/problem+json"),
-        Refusals,
+        CommonErrors,
     )
 )]
 pub(super) async fn describe(
     State(api): State<Arc<Api>>,
     request: Request,
 ) -> Result<Response, Problem> {
-    let call = Call::plain_read(&api, request)?;
+    let call = HttpRequest::plain_read(&api, request)?;
     Ok(Json(Namespace::from(
         api.describe_namespace(&call.context(), &call.namespace)
             .await?,
@@ -99,7 +99,7 @@ pub(super) async fn describe(
 
 /// Replace a namespace's policies
 ///
-/// Those that are not given get their defaults. The mode is changed at `/mode`.
+/// Omitted policies are reset to their defaults. Use `/mode` to change the mode.
 #[utoipa::path(
     put,
     path = "/v1/namespaces/{ns}",
@@ -108,18 +108,18 @@ pub(super) async fn describe(
     params(super::openapi::NamespacePath),
     request_body(content = NamespaceChange, content_type = "application/json"),
     responses(
-        (status = 200, description = "The namespace as it is now", body = Namespace),
+        (status = 200, description = "The updated namespace", body = Namespace),
         (status = 404, description = "No such namespace", body = Document, content_type = "application/problem+json"),
         (status = 413, description = "The body is too large", body = Document, content_type = "application/problem+json"),
-        (status = 415, description = "The body is not said to be JSON", body = Document, content_type = "application/problem+json"),
-        Refusals,
+        (status = 415, description = "The Content-Type is not JSON", body = Document, content_type = "application/problem+json"),
+        CommonErrors,
     )
 )]
 pub(super) async fn replace(
     State(api): State<Arc<Api>>,
     request: Request,
 ) -> Result<Response, Problem> {
-    let mut call = Call::plain_write(&api, request)?;
+    let mut call = HttpRequest::plain_write(&api, request)?;
     let change: NamespaceChange = call.json().await?;
     let policies = change.policies.0.on(raft::Policies::default());
     update(&api, &call, policies).await
@@ -127,8 +127,8 @@ pub(super) async fn replace(
 
 /// Change some of a namespace's policies
 ///
-/// Those that are not given stay as they are: they are read, changed and written, so of two callers at once one
-/// may undo the other's change.
+/// Omitted policies keep their values. The update is not atomic, so concurrent requests may
+/// overwrite each other's changes.
 #[utoipa::path(
     patch,
     path = "/v1/namespaces/{ns}",
@@ -137,18 +137,18 @@ pub(super) async fn replace(
     params(super::openapi::NamespacePath),
     request_body(content = NamespaceChange, content_type = "application/json"),
     responses(
-        (status = 200, description = "The namespace as it is now", body = Namespace),
+        (status = 200, description = "The updated namespace", body = Namespace),
         (status = 404, description = "No such namespace", body = Document, content_type = "application/problem+json"),
         (status = 413, description = "The body is too large", body = Document, content_type = "application/problem+json"),
-        (status = 415, description = "The body is not said to be JSON", body = Document, content_type = "application/problem+json"),
-        Refusals,
+        (status = 415, description = "The Content-Type is not JSON", body = Document, content_type = "application/problem+json"),
+        CommonErrors,
     )
 )]
 pub(super) async fn change(
     State(api): State<Arc<Api>>,
     request: Request,
 ) -> Result<Response, Problem> {
-    let mut call = Call::plain_write(&api, request)?;
+    let mut call = HttpRequest::plain_write(&api, request)?;
     let change: NamespaceChange = call.json().await?;
     let now = api
         .describe_namespace(&call.context(), &call.namespace)
@@ -157,7 +157,11 @@ pub(super) async fn change(
     update(&api, &call, policies).await
 }
 
-async fn update(api: &Api, call: &Call, policies: raft::Policies) -> Result<Response, Problem> {
+async fn update(
+    api: &Api,
+    call: &HttpRequest,
+    policies: raft::Policies,
+) -> Result<Response, Problem> {
     let updated = api
         .update_namespace(&call.context(), &call.namespace, Some(&policies))
         .await?;
@@ -166,8 +170,8 @@ async fn update(api: &Api, call: &Call, policies: raft::Policies) -> Result<Resp
 
 /// Delete a namespace
 ///
-/// With all that is in it, for good. A write does not bring its name back; creating it does. One that is being
-/// switched is not deleted, nor is `default`.
+/// Permanently deletes the namespace and its data. A later write does not recreate it; create it
+/// explicitly. `default` and a namespace that is switching modes cannot be deleted.
 #[utoipa::path(
     delete,
     path = "/v1/namespaces/{ns}",
@@ -175,22 +179,22 @@ async fn update(api: &Api, call: &Call, policies: raft::Policies) -> Result<Resp
     operation_id = "delete_namespace",
     params(super::openapi::NamespacePath),
     responses(
-        (status = 204, description = "It is gone"),
+        (status = 204, description = "The namespace was deleted"),
         (status = 404, description = "No such namespace", body = Document, content_type = "application/problem+json"),
-        Refusals,
+        CommonErrors,
     )
 )]
 pub(super) async fn delete(
     State(api): State<Arc<Api>>,
     request: Request,
 ) -> Result<Response, Problem> {
-    let call = Call::plain_write(&api, request)?;
+    let call = HttpRequest::plain_write(&api, request)?;
     api.delete_namespace(&call.context(), &call.namespace)
         .await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
-/// Who holds what of a namespace
+/// Get a namespace's replication status
 ///
 /// Works without a quorum.
 #[utoipa::path(
@@ -200,16 +204,16 @@ pub(super) async fn delete(
     operation_id = "replication",
     params(super::openapi::NamespacePath),
     responses(
-        (status = 200, description = "Its replicas", body = Replication),
+        (status = 200, description = "The status of each replica", body = Replication),
         (status = 404, description = "No such namespace", body = Document, content_type = "application/problem+json"),
-        Refusals,
+        CommonErrors,
     )
 )]
 pub(super) async fn replication(
     State(api): State<Arc<Api>>,
     request: Request,
 ) -> Result<Response, Problem> {
-    let call = Call::plain_read(&api, request)?;
+    let call = HttpRequest::plain_read(&api, request)?;
     let regions = api
         .replication_status(&call.context(), &call.namespace)
         .await?;

@@ -1,7 +1,7 @@
-//! The OpenAPI document, made from the handlers, and the page that shows it.
+//! Generates the OpenAPI document from the handlers and serves the `/docs` page.
 //!
-//! Owns what holds for every route: parameters that many have, and the refusals that any may give. The document
-//! that is stored under `specs/` is this one, and a test says so; `make openapi` writes it anew.
+//! Parameters and error responses that many routes share are declared here. A test checks that the
+//! copy under `specs/` is current; `make openapi` regenerates it.
 
 use super::problem::{Document, MEDIA_TYPE};
 use axum::http::header;
@@ -17,7 +17,7 @@ use utoipa::{IntoParams, IntoResponses, Modify, OpenApi};
     info(
         title = "FlareDB",
         description = "A distributed key-value store where every namespace chooses strong or eventual consistency. \
-            Values are raw bodies, keys percent-encoded bytes, numbers of 64 bits decimal text. Refusals are \
+            Values are raw bodies, keys are percent-encoded, and 64-bit numbers are decimal strings. Errors are \
             `application/problem+json` with the reasons of the gRPC interface.",
         license(name = "MIT OR Apache-2.0", identifier = "MIT OR Apache-2.0"),
     ),
@@ -44,9 +44,9 @@ use utoipa::{IntoParams, IntoResponses, Modify, OpenApi};
     modifiers(&Common),
     tags(
         (name = "kv", description = "Keys and values"),
-        (name = "namespaces", description = "Namespaces, their policies, and who holds what of them"),
-        (name = "modes", description = "Strong or eventual, switched while they are used"),
-        (name = "conflicts", description = "Eventual writes that lost"),
+        (name = "namespaces", description = "Namespaces, their policies and replication status"),
+        (name = "modes", description = "Live switching between strong and eventual consistency"),
+        (name = "conflicts", description = "Eventual writes that lost a conflict"),
         (name = "cluster", description = "Stores and regions"),
     )
 )]
@@ -55,7 +55,10 @@ pub(super) struct ApiDoc;
 /// The address names a namespace.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Path)]
-#[expect(dead_code, reason = "it describes a parameter, which `Call` reads")]
+#[expect(
+    dead_code,
+    reason = "it describes a parameter, which `HttpRequest` reads"
+)]
 pub(super) struct NamespacePath {
     /// The namespace: 1 to 64 of `a-z 0-9 _ . -`, starting with a letter
     #[param(
@@ -69,7 +72,10 @@ pub(super) struct NamespacePath {
 /// The address names a namespace and a key.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Path)]
-#[expect(dead_code, reason = "it describes parameters, which `Call` reads")]
+#[expect(
+    dead_code,
+    reason = "it describes parameters, which `HttpRequest` reads"
+)]
 pub(super) struct KeyPath {
     /// The namespace: 1 to 64 of `a-z 0-9 _ . -`, starting with a letter
     #[param(
@@ -86,9 +92,9 @@ pub(super) struct KeyPath {
 /// A write may bring an id.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
-#[expect(dead_code, reason = "it describes a header, which `Call` reads")]
+#[expect(dead_code, reason = "it describes a header, which `HttpRequest` reads")]
 pub(super) struct RequestIdHeader {
-    /// Makes a repeat safe: at most 64 bytes; UUIDs of version 7 are best
+    /// Makes retries idempotent. At most 64 bytes; a version 7 UUID is recommended
     #[param(rename = "FlareDB-Request-Id", pattern = "^[!-~]{0,64}$")]
     request_id: Option<String>,
 }
@@ -96,53 +102,54 @@ pub(super) struct RequestIdHeader {
 /// A request may belong to a session.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
-#[expect(dead_code, reason = "it describes a header, which `Call` reads")]
+#[expect(dead_code, reason = "it describes a header, which `HttpRequest` reads")]
 pub(super) struct SessionHeader {
-    /// What an earlier answer's header of that name held, unread: this request sees at least what that one saw
+    /// The opaque token from an earlier response. This request observes everything that response
+    /// did
     #[param(rename = "FlareDB-Session")]
     session: Option<String>,
 }
 
-/// What any route may answer instead.
-pub(super) struct Refusals;
+/// The error responses of every route.
+pub(super) struct CommonErrors;
 
 /// Status and what it means.
-const REFUSALS: [(u16, &str); 11] = [
-    (400, "INVALID_ARGUMENT: `field` says what is wrong"),
+const COMMON_ERRORS: [(u16, &str); 11] = [
+    (400, "INVALID_ARGUMENT: `field` names the invalid input"),
     (
         408,
         "The body did not arrive within `consistency.request_timeout`",
     ),
     (
         409,
-        "The state of the namespace or the cluster is against it: WRONG_MODE, ALREADY_EXISTS, SWITCH_IN_PROGRESS, CLOCK_SKEW, ...",
+        "The request conflicts with the state of the namespace or cluster: WRONG_MODE, ALREADY_EXISTS, SWITCH_IN_PROGRESS, CLOCK_SKEW, ...",
     ),
     (
         414,
-        "The address is longer than 65534 bytes; this comes without a body",
+        "The URL is longer than 65534 bytes; the response has no body",
     ),
     (429, "OVERLOADED or QUOTA_EXCEEDED"),
     (
         431,
-        "The headers are too long or too many; this comes without a body",
+        "The headers are too long or too many; the response has no body",
     ),
-    (500, "CORRUPTION, or a defect"),
+    (500, "CORRUPTION, or an internal error"),
     (501, "UNIMPLEMENTED in this version"),
     (
         503,
-        "Not now: NO_QUORUM, NOT_READY, MODE_SWITCHING, ... `Retry-After` comes only where a repeat is safe",
+        "Temporarily unavailable: NO_QUORUM, NOT_READY, MODE_SWITCHING, ... `Retry-After` is sent only when a retry is safe",
     ),
     (504, "DEADLINE_EXCEEDED"),
     (507, "NO_SPACE: the disk is full"),
 ];
 
-impl IntoResponses for Refusals {
+impl IntoResponses for CommonErrors {
     fn responses() -> BTreeMap<String, RefOr<response::Response>> {
-        let refusals = REFUSALS.into_iter().map(|(status, _)| {
+        let errors = COMMON_ERRORS.into_iter().map(|(status, _)| {
             let reference = Ref::from_response_name(format!("Refusal{status}"));
             (status.to_string(), RefOr::Ref(reference))
         });
-        refusals.collect()
+        errors.collect()
     }
 }
 
@@ -152,7 +159,7 @@ struct Common;
 impl Modify for Common {
     fn modify(&self, api: &mut openapi::OpenApi) {
         let components = api.components.get_or_insert_default();
-        for (status, meaning) in REFUSALS {
+        for (status, meaning) in COMMON_ERRORS {
             let mut response = ResponseBuilder::new().description(meaning);
             // What the HTTP library refuses before any of this sees it.
             if !matches!(status, 414 | 431) {

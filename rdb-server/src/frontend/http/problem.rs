@@ -1,10 +1,10 @@
-//! Refusals as HTTP says them: `application/problem+json` (RFC 9457).
+//! Encodes errors as `application/problem+json` (RFC 9457).
 //!
-//! Owns the mapping of gRPC codes to HTTP's, and the form. Reason, message and metadata come from the refusal
-//! of the service as they are, so both edges say the same; only what HTTP has of its own (no such route, a
-//! precondition that failed, a key that is not there) gets a reason here. Knows nothing of who refused.
+//! The reason, message and metadata of an API error pass through unchanged, so both front ends
+//! report the same thing. Only HTTP-specific failures, such as an unknown route or a failed
+//! precondition, get their reason here.
 //!
-//! Invariant: `Retry-After` goes out only where gRPC gives RetryInfo, that is where a repeat is safe.
+//! Invariant: `Retry-After` is sent only when a retry is safe, exactly like gRPC's `RetryInfo`.
 
 use super::types::Digits;
 use crate::api::ApiError;
@@ -19,7 +19,7 @@ use std::time::Duration;
 use tonic::Code;
 use utoipa::ToSchema;
 
-/// The media type of a refusal.
+/// The media type of an error response.
 pub(super) const MEDIA_TYPE: &str = "application/problem+json";
 
 /// The key that was asked for is not there.
@@ -33,7 +33,7 @@ const METHOD_NOT_ALLOWED: &str = "METHOD_NOT_ALLOWED";
 /// The body is of a media type that is not taken.
 const UNSUPPORTED_MEDIA_TYPE: &str = "UNSUPPORTED_MEDIA_TYPE";
 
-/// Why a request was refused.
+/// An error response.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 #[schema(as = Problem)]
 pub(super) struct Document {
@@ -41,10 +41,10 @@ pub(super) struct Document {
     #[serde(rename = "type")]
     #[schema(example = "urn:flaredb:reason:NO_QUORUM")]
     kind: String,
-    /// The reason, for people.
+    /// The reason in human-readable form.
     #[schema(example = "no quorum")]
     title: String,
-    /// The status of the answer.
+    /// The HTTP status code.
     #[schema(minimum = 400, maximum = 599)]
     status: u16,
     /// What happened, why, and what to do next.
@@ -52,21 +52,21 @@ pub(super) struct Document {
     /// As in gRPC's ErrorInfo; see contracts/grpc.md.
     #[schema(example = "NO_QUORUM")]
     reason: String,
-    /// Of a write: `not_applied`, or `unknown` if it may be applied.
+    /// For a write: `not_applied`, or `unknown` if it may have been applied.
     #[serde(skip_serializing_if = "Option::is_none")]
     outcome: Option<String>,
     /// Which field, header or parameter is at fault.
     #[serde(skip_serializing_if = "Option::is_none")]
     field: Option<String>,
-    /// What else the reason tells: region, leader, limit, ...
+    /// Details that depend on the reason, such as region, leader or limit.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     metadata: BTreeMap<String, String>,
-    /// A repeat is safe, and may succeed after so long. Absent: do not repeat.
+    /// If present, a retry is safe and may succeed after this delay. If absent, do not retry.
     #[serde(skip_serializing_if = "Option::is_none")]
     retry_after_ms: Option<Digits>,
 }
 
-/// A refusal, ready to be sent.
+/// An error response with its headers.
 #[derive(Debug)]
 pub(super) struct Problem(Box<Inner>);
 
@@ -92,13 +92,13 @@ impl Problem {
         }))
     }
 
-    /// What the gateway itself refuses of a read.
+    /// Rejects a read before it reaches the API.
     pub(super) fn of(error: &Error) -> Problem {
         Problem::from(ApiError::idempotent(error.clone()))
     }
 
-    /// What the gateway itself refuses of a change, before any service had it.
-    pub(super) fn refused(error: Error) -> Problem {
+    /// Rejects a write before it reaches the API.
+    pub(super) fn rejected(error: Error) -> Problem {
         Problem::of(&error.outcome(Outcome::NotApplied))
     }
 
@@ -119,15 +119,13 @@ impl Problem {
     /// A precondition does not hold: what is there has another version (0: nothing is there).
     pub(super) fn precondition(current_version: u64) -> Problem {
         let there = match current_version {
-            0 => "the key is not there".to_owned(),
+            0 => "the key does not exist".to_owned(),
             version => format!("the key has version {version}"),
         };
         let mut problem = Problem::new(
             StatusCode::PRECONDITION_FAILED,
             PRECONDITION_FAILED,
-            format!(
-                "the request is for another version: {there}; read it, and decide again with what is there"
-            ),
+            format!("the precondition failed: {there}; read the key again before retrying"),
         )
         .with("current_version", current_version);
         if current_version != 0 {
@@ -141,9 +139,7 @@ impl Problem {
         Problem::new(
             StatusCode::NOT_FOUND,
             ROUTE_NOT_FOUND,
-            format!(
-                "there is no {path} here; /openapi.json lists what there is, and /docs shows it"
-            ),
+            format!("no route matches {path}; see /docs or /openapi.json"),
         )
     }
 
@@ -152,7 +148,9 @@ impl Problem {
         Problem::new(
             StatusCode::METHOD_NOT_ALLOWED,
             METHOD_NOT_ALLOWED,
-            format!("{path} does not take {method}; the header Allow says what it takes"),
+            format!(
+                "{path} does not support {method}; the Allow header lists the supported methods"
+            ),
         )
     }
 
@@ -166,7 +164,7 @@ impl Problem {
             StatusCode::UNSUPPORTED_MEDIA_TYPE,
             UNSUPPORTED_MEDIA_TYPE,
             format!(
-                "this takes JSON, and the request has {got}: send `Content-Type: application/json` (curl --json does)"
+                "this route requires JSON, but the request has {got}: send `Content-Type: application/json` (curl --json does)"
             ),
         )
         .with("field", "Content-Type")
@@ -184,13 +182,13 @@ impl Problem {
             "the body is larger than {key} allows ({limit} bytes); nothing was applied: send less{or}"
         );
         let error = Error::invalid(field, text).with("limit", limit);
-        Problem::refused(error).status(StatusCode::PAYLOAD_TOO_LARGE)
+        Problem::rejected(error).status(StatusCode::PAYLOAD_TOO_LARGE)
     }
 
     /// The body did not arrive in time.
     pub(super) fn too_slow() -> Problem {
         let text = "the body did not arrive within consistency.request_timeout; nothing was applied: send it faster, or in smaller pieces";
-        Problem::refused(Error::new(Reason::DeadlineExceeded, text))
+        Problem::rejected(Error::new(Reason::DeadlineExceeded, text))
             .status(StatusCode::REQUEST_TIMEOUT)
     }
 

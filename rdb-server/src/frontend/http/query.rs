@@ -1,8 +1,7 @@
-//! The parameters behind the question mark.
+//! Parses query parameters.
 //!
-//! Owns their reading: each is given once, is one that the route knows, and has a value that makes sense.
-//! Anything else is refused with the parameter's name, since a `ttl_ms` that is misspelt and ignored costs
-//! data. Knows nothing of what they mean.
+//! A duplicate, unknown or malformed parameter is rejected by name. Silently ignoring a misspelled
+//! `ttl_ms` could lose data.
 
 use super::encoding::{percent_decode, percent_decode_text};
 use crate::error::Error;
@@ -72,7 +71,7 @@ impl Query {
             Some(number) if range.contains(&number) => Ok(Some(number)),
             _ => Err(Error::invalid(
                 name,
-                format!("{name} is {text:?}; it is a number from {low} to {high}"),
+                format!("{name} is {text:?}; it must be a number from {low} to {high}"),
             )
             .with("limit", high)),
         }
@@ -85,7 +84,7 @@ impl Query {
             Some("true") => Ok(true),
             Some(text) => Err(Error::invalid(
                 name,
-                format!("{name} is {text:?}; it is true or false"),
+                format!("{name} is {text:?}; it must be true or false"),
             )),
         }
     }
@@ -97,7 +96,7 @@ impl Query {
             Some("" | "true" | "1") => Ok(true),
             Some(text) => Err(Error::invalid(
                 name,
-                format!("{name} is {text:?}; it is true or false, and true without a value"),
+                format!("{name} is {text:?}; it must be true, false or empty (true)"),
             )),
         }
     }
@@ -111,7 +110,7 @@ impl Query {
             Some(text) => {
                 return Err(Error::invalid(
                     "consistency",
-                    format!("consistency is {text:?}; it is default, linearizable or stale"),
+                    format!("consistency is {text:?}; it must be default, linearizable or stale"),
                 ));
             }
         };
@@ -127,7 +126,7 @@ impl Query {
             None => Ok(()),
             Some(name) => Err(Error::invalid(
                 name,
-                format!("{name:?} is no parameter here; /docs shows those that are"),
+                format!("unknown parameter {name:?}; see /docs"),
             )),
         }
     }

@@ -1,10 +1,7 @@
-//! A request, taken apart.
+//! Parses the path, headers and body of a request.
 //!
-//! Owns the reading of an address, of headers and of a body within its bounds, and the deadline. Knows nothing
-//! of what a route does with them.
-//!
-//! Invariants: a body is read up to its limit and no further, and within the deadline; the deadline is that of
-//! the whole request, from its headers to its answer.
+//! Invariants: a body is read only up to its size limit. One deadline covers the whole request,
+//! from its headers to the response.
 
 use super::encoding::{percent_decode, percent_decode_text};
 use super::problem::Problem;
@@ -32,58 +29,57 @@ pub(super) const SESSION: HeaderName = HeaderName::from_static("flaredb-session"
 const MAX_JSON_BYTES: usize = 64 << 10;
 
 /// A request.
-pub(super) struct Call {
+pub(super) struct HttpRequest {
     /// The namespace of the address; empty where it has none.
     pub(super) namespace: String,
-    /// What stands behind the namespace, slashes included.
+    /// The path after the namespace, including slashes.
     pub(super) key: Bytes,
-    /// What stands behind the question mark.
+    /// The query parameters.
     pub(super) query: Query,
     headers: HeaderMap,
-    /// Never contended: a body can be sent to another thread and not be shared, and whoever borrows the rest
-    /// of the call while he waits has to be able to go to another thread.
+    /// Never contended. `Body` is not `Sync`, and handlers borrow the request across awaits.
     body: Mutex<Body>,
-    answer_by: Instant,
+    deadline: Instant,
 }
 
-impl Call {
+impl HttpRequest {
     /// Reads all but the body.
-    pub(super) fn of(api: &Api, request: Request) -> Result<Call, Error> {
-        let answer_by = api.default_deadline();
+    pub(super) fn of(api: &Api, request: Request) -> Result<HttpRequest, Error> {
+        let deadline = api.default_deadline();
         let (head, body) = request.into_parts();
         // `/v1/kv/NAMESPACE/KEY`, `/v1/namespaces/NAMESPACE/WHAT`.
         let mut parts = head.uri.path().splitn(5, '/').skip(3);
         let namespace = parts.next().unwrap_or_default();
         let key = parts.next().unwrap_or_default();
-        Ok(Call {
+        Ok(HttpRequest {
             namespace: percent_decode_text("namespace", namespace, false)?,
             key: percent_decode("key", key, false)?,
             query: Query::parse(head.uri.query())?,
             headers: head.headers,
             body: Mutex::new(body),
-            answer_by,
+            deadline,
         })
     }
 
     /// Parses a read request that takes no query parameters.
-    pub(super) fn plain_read(api: &Api, request: Request) -> Result<Call, Problem> {
-        Call::plain(api, request).map_err(|error| Problem::of(&error))
+    pub(super) fn plain_read(api: &Api, request: Request) -> Result<HttpRequest, Problem> {
+        HttpRequest::plain(api, request).map_err(|error| Problem::of(&error))
     }
 
     /// Parses a write request that takes no query parameters.
-    pub(super) fn plain_write(api: &Api, request: Request) -> Result<Call, Problem> {
-        Call::plain(api, request).map_err(Problem::refused)
+    pub(super) fn plain_write(api: &Api, request: Request) -> Result<HttpRequest, Problem> {
+        HttpRequest::plain(api, request).map_err(Problem::rejected)
     }
 
-    fn plain(api: &Api, request: Request) -> Result<Call, Error> {
-        let call = Call::of(api, request)?;
+    fn plain(api: &Api, request: Request) -> Result<HttpRequest, Error> {
+        let call = HttpRequest::of(api, request)?;
         call.query.done()?;
         Ok(call)
     }
 
     /// The context for an operation that does not use sessions.
     pub(super) fn context(&self) -> RequestContext {
-        RequestContext::new(Caller::Http, Some(self.answer_by))
+        RequestContext::new(Caller::Http, Some(self.deadline))
     }
 
     /// A header that may be given once, as text.
@@ -143,7 +139,7 @@ impl Call {
             Error::invalid(
                 SESSION.as_str(),
                 format!(
-                    "the header {SESSION} is not base64 ({error}); hand back what an answer's header held, or nothing"
+                    "the header {SESSION} is not base64 ({error}); send the value from an earlier response, or omit it"
                 ),
             )
         })?;
@@ -159,7 +155,7 @@ impl Call {
     pub(super) async fn json<T: DeserializeOwned>(&mut self) -> Result<T, Problem> {
         let kind = self
             .header(&header::CONTENT_TYPE)
-            .map_err(Problem::refused)?;
+            .map_err(Problem::rejected)?;
         let kind = kind.unwrap_or_default();
         let essence = kind.split(';').next().unwrap_or_default().trim();
         let is_json = essence.eq_ignore_ascii_case("application/json")
@@ -173,8 +169,8 @@ impl Call {
             .await?;
         let parsed = serde_json::from_slice(&text).map(|Object(parsed)| parsed);
         parsed.map_err(|error| {
-            let text = format!("the body is not what this call takes: {error}; /docs shows it");
-            Problem::refused(Error::invalid("body", text))
+            let text = format!("invalid request body: {error}; see /docs");
+            Problem::rejected(Error::invalid("body", text))
         })
     }
 
@@ -191,8 +187,8 @@ impl Call {
             let mut whole = BytesMut::new();
             while let Some(piece) = pieces.next().await {
                 let piece = piece.map_err(|error| {
-                    let text = format!("the body broke off ({error}); nothing was applied");
-                    Problem::refused(Error::invalid(field, text))
+                    let text = format!("the body is incomplete ({error}); nothing was applied");
+                    Problem::rejected(Error::invalid(field, text))
                 })?;
                 if (whole.len() + piece.len()) as u64 > limit {
                     return Err(too_large());
@@ -201,7 +197,7 @@ impl Call {
             }
             Ok(whole.freeze())
         };
-        match timeout_at(self.answer_by, read).await {
+        match timeout_at(self.deadline, read).await {
             Ok(read) => read,
             Err(_elapsed) => Err(Problem::too_slow()),
         }

@@ -1,16 +1,13 @@
-//! Many keys: a scan as one JSON document, written while it is read.
-//!
-//! Owns the document's pieces, and the address of what follows. The scan is the service's: one frozen moment, in
-//! pages, ended for a reader that takes nothing for too long.
+//! Streams a scan as one JSON document, with a link to the next page.
 //!
 //! Invariants:
-//! - no more than two pages of a scan are in memory, whatever its length;
-//! - a document that has its end is whole: where the scan breaks off, the connection does.
+//! - At most two scan pages are in memory, whatever the length of the listing.
+//! - A document that parses is complete: if the scan fails, the connection is aborted.
 
 use super::encoding::percent_encode;
-use super::openapi::Refusals;
+use super::openapi::CommonErrors;
 use super::problem::{Document, Problem};
-use super::request::Call;
+use super::request::HttpRequest;
 use super::types::kv::{Entry, Listing, Receipt};
 use crate::api::{Api, ApiStream};
 use crate::error::Error;
@@ -27,8 +24,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long the reader of a listing may take for a page. That he takes anything at all, his connection looks
-/// ([`super::IDLE`]); this is what its slowest pace needs for one.
+/// How long a client may take to read one page. The listener already disconnects stalled clients
+/// ([`super::IDLE_TIMEOUT`]); this allows for the slowest rate that it tolerates.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Entries of a listing that says no limit.
@@ -52,7 +49,7 @@ struct ScanParams {
 }
 
 impl ScanParams {
-    fn of(api: &Api, call: &mut Call) -> Result<(ScanParams, kv::ReadOptions), Error> {
+    fn of(api: &Api, call: &mut HttpRequest) -> Result<(ScanParams, kv::ReadOptions), Error> {
         let query = &mut call.query;
         // Kept as it was given, for the address of what follows.
         let consistency = query.peek("consistency");
@@ -149,7 +146,7 @@ impl ScanParams {
 
 /// List keys
 ///
-/// In the order of the keys' bytes, from one frozen moment, streamed. `next` is the address of what follows.
+/// Streams keys in byte order from a consistent snapshot. `next` is the URL of the next page.
 #[utoipa::path(
     get,
     path = "/v1/kv/{ns}",
@@ -157,27 +154,27 @@ impl ScanParams {
     operation_id = "list_keys",
     params(
         super::openapi::NamespacePath,
-        ("prefix" = Option<String>, Query, max_length = 4097, description = "Only keys that begin with it; percent-encoded bytes"),
-        ("start" = Option<String>, Query, max_length = 4097, description = "The first key; not together with a prefix"),
-        ("end" = Option<String>, Query, max_length = 4097, description = "The key before which it ends; not together with a prefix"),
-        ("after" = Option<String>, Query, max_length = 4096, description = "Go on behind this key, as `next` does"),
-        ("limit" = Option<i64>, Query, minimum = 1, maximum = 1_000_000_000i64, description = "Entries at most; 1000 where it is not given"),
+        ("prefix" = Option<String>, Query, max_length = 4097, description = "Only keys with this prefix; percent-encoded bytes"),
+        ("start" = Option<String>, Query, max_length = 4097, description = "Inclusive lower bound; cannot be combined with `prefix`"),
+        ("end" = Option<String>, Query, max_length = 4097, description = "Exclusive upper bound; cannot be combined with `prefix`"),
+        ("after" = Option<String>, Query, max_length = 4096, description = "Resume after this key; set in `next`"),
+        ("limit" = Option<i64>, Query, minimum = 1, maximum = 1_000_000_000i64, description = "Maximum number of entries; default 1000"),
         ("reverse" = Option<bool>, Query, description = "Last key first"),
-        ("keys_only" = Option<bool>, Query, description = "Leave the values out"),
-        ("consistency" = inline(Option<super::types::kv::Consistency>), Query, description = "As of a single value"),
+        ("keys_only" = Option<bool>, Query, description = "Omit the values"),
+        ("consistency" = inline(Option<super::types::kv::Consistency>), Query, description = "Same as for reading a single key"),
         super::openapi::SessionHeader,
     ),
     responses(
         (status = 200, description = "The keys, with their values", body = Listing),
         (status = 404, description = "No such namespace", body = Document, content_type = "application/problem+json"),
-        Refusals,
+        CommonErrors,
     )
 )]
 pub(super) async fn list(
     State(api): State<Arc<Api>>,
     request: Request,
 ) -> Result<Response, Problem> {
-    let mut call = Call::of(&api, request).map_err(|error| Problem::of(&error))?;
+    let mut call = HttpRequest::of(&api, request).map_err(|error| Problem::of(&error))?;
     let (params, read) = ScanParams::of(&api, &mut call).map_err(|error| Problem::of(&error))?;
     let context = call
         .session_context()
@@ -186,7 +183,7 @@ pub(super) async fn list(
     let mut pages = api
         .scan(&context, params.scan(read), Some(PAGE_TIMEOUT))
         .await?;
-    // While nothing is sent, a refusal still has a status.
+    // While nothing is sent, an error can still set the status.
     let first = match pages.next().await {
         Some(page) => page?,
         None => kv::ScanResponse::default(),
@@ -228,7 +225,7 @@ fn document(
             }
             None => Some((writer.end(), None)),
             Some(Err(failed)) => {
-                tracing::debug!(error = failed.error.message, "a listing broke off");
+                tracing::debug!(error = failed.error.message, "listing aborted");
                 let error = io::Error::other(failed.error.message);
                 Some((Err(error), None))
             }

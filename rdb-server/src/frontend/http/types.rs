@@ -1,7 +1,7 @@
-//! JSON documents: what the messages of gRPC look like here.
+//! JSON request and response types, and the scalars that they share.
 //!
-//! Owns names and forms. Fields have the names of the proto files and of `flaredb -o json`; numbers of 64 bits are
-//! strings, since many readers of JSON keep 53 bits of a number. Knows nothing of requests.
+//! Field names match the proto files and `flaredb -o json`. 64-bit numbers are strings, because
+//! many JSON parsers keep only 53 bits. Type names are OpenAPI schema names and must not change.
 
 pub(super) mod cluster;
 pub(super) mod conflicts;
@@ -18,7 +18,7 @@ use std::fmt;
 use std::marker::PhantomData;
 use utoipa::ToSchema;
 
-/// A number of 64 bits, as decimal text.
+/// A 64-bit integer as a decimal string.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 #[schema(value_type = String, pattern = "^-?[0-9]{1,20}$", example = "42")]
 pub(crate) struct Digits(String);
@@ -35,7 +35,7 @@ impl From<i64> for Digits {
     }
 }
 
-/// A mode, as users write it.
+/// A consistency mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Mode {
@@ -104,7 +104,7 @@ impl<'de> Deserialize<'de> for Number {
             type Value = Number;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a number that is not negative, or one as text")
+                f.write_str("a non-negative integer, as a number or a string")
             }
 
             fn visit_u64<E: serde::de::Error>(self, number: u64) -> Result<Number, E> {

@@ -5,7 +5,7 @@ use rdb_proto::admin;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-/// The cluster as the store that answers sees it.
+/// The cluster as seen by the responding store.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Cluster {
     cluster_id: String,
@@ -23,7 +23,7 @@ pub(crate) struct Store {
     reachable: bool,
     /// Why it could not be reached.
     error: String,
-    /// Absent of a store that could not be reached, as all that follows.
+    /// The server version. Like the other optional fields, absent if the store is unreachable.
     #[serde(skip_serializing_if = "Option::is_none")]
     version: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -36,18 +36,18 @@ pub(crate) struct Store {
     clock_skew_ms: Option<Digits>,
 }
 
-/// A region, and what its replicas say.
+/// A region and its replicas.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Region {
     region_id: Digits,
     replicas: Vec<RegionReplica>,
 }
 
-/// What a store says of its replica.
+/// The Raft state of one replica.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct RegionReplica {
     store_id: u32,
-    /// Whom it knows as the leader; 0: none.
+    /// The leader known to this replica; 0 if none.
     leader: u32,
     term: Digits,
     applied_index: Digits,
@@ -55,7 +55,7 @@ pub(crate) struct RegionReplica {
     quorum: bool,
 }
 
-/// A namespace, as the cluster's tables have it.
+/// A namespace as recorded in the cluster metadata.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct ClusterNamespace {
     id: u32,

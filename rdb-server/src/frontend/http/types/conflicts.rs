@@ -6,10 +6,10 @@ use rdb_proto::raft;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// A write that lost. Key and value as in [`Entry`].
+/// A write that lost a conflict. The key and value are encoded as in `Entry`.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Conflict {
-    /// For restoring it.
+    /// Identifies the conflict in a restore request.
     id: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<String>,
@@ -24,7 +24,7 @@ pub(crate) struct Conflict {
     winner_version: Digits,
     set_aside: bool,
     reason: String,
-    /// The replicas in whose logs it stands.
+    /// The stores whose logs contain the conflict.
     stores: Vec<u32>,
 }
 
@@ -52,7 +52,7 @@ impl From<raft::Conflict> for Conflict {
     }
 }
 
-/// Writes that lost.
+/// A list of conflicts.
 #[derive(ToSchema)]
 #[expect(
     dead_code,
@@ -60,30 +60,30 @@ impl From<raft::Conflict> for Conflict {
 )]
 pub(crate) struct ConflictList {
     conflicts: Vec<Conflict>,
-    /// There are more than `limit`.
+    /// Whether the list was truncated at `limit`.
     more: bool,
-    /// Stores whose logs are not in it: they do not answer.
+    /// Unreachable stores, whose logs are not included.
     missing_stores: Vec<u32>,
 }
 
-/// Which lost writes to write again: one, or all; neither where the query says a prefix.
+/// The conflicts to restore. Set `id` or `all`, or neither if the query has a `prefix`.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Restore {
-    /// Of a conflict, as the listing has it.
+    /// A conflict id from the listing.
     #[serde(default)]
     #[schema(required = false)]
     pub(crate) id: String,
     #[serde(default)]
     #[schema(required = false)]
     pub(crate) all: bool,
-    /// Only where the key was not written since.
+    /// Skip keys that have been written since the conflict.
     #[serde(default)]
     #[schema(required = false)]
     pub(crate) if_untouched: bool,
 }
 
-/// What came of restoring.
+/// The result of a restore.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Restored {
     restored: Digits,

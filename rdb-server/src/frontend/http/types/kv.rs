@@ -6,7 +6,7 @@ use rdb_proto::kv;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-/// How fresh a read is.
+/// The consistency of a read.
 #[derive(ToSchema)]
 #[schema(rename_all = "lowercase")]
 #[expect(dead_code, reason = "it describes a parameter, which `Query` reads")]
@@ -19,7 +19,7 @@ pub(crate) enum Consistency {
     Stale,
 }
 
-/// Whatever is there.
+/// Matches any version.
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "it describes a header, which `kv` reads")]
 pub(crate) enum Star {
@@ -28,7 +28,7 @@ pub(crate) enum Star {
     Star,
 }
 
-/// How an answer was served.
+/// How a request was served.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub(crate) struct Receipt {
     #[schema(example = "strong")]
@@ -38,7 +38,7 @@ pub(crate) struct Receipt {
     region_id: Digits,
     revision: Digits,
     staleness_bound_ms: Digits,
-    /// What the session has seen, base64: for the header FlareDB-Session.
+    /// The session token in base64, for the FlareDB-Session header.
     session: String,
 }
 
@@ -61,7 +61,7 @@ impl From<&kv::Receipt> for Receipt {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = Written)]
 pub(crate) struct Put {
-    /// The new version: what `If-Match` takes, in quotes.
+    /// The new version. Quote it to use it in `If-Match`.
     pub(crate) version: Digits,
     pub(crate) receipt: Receipt,
 }
@@ -69,15 +69,15 @@ pub(crate) struct Put {
 /// A key was deleted.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Deleted {
-    /// Whether it was there.
+    /// Whether the key existed.
     pub(crate) existed: bool,
-    /// The version of the deletion; 0 where nothing had to be deleted, and of a compare-and-swap.
+    /// The version of the deletion; 0 if nothing was deleted or the request was a compare-and-swap.
     pub(crate) version: Digits,
     pub(crate) receipt: Receipt,
 }
 
-/// A key and its value in a listing. A key or value that is UTF-8 stands in `key` or `value`, any other in
-/// `key_base64` or `value_base64`.
+/// A key-value pair. Valid UTF-8 is returned in `key` and `value`, other bytes in `key_base64` and
+/// `value_base64`.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Entry {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -119,13 +119,10 @@ impl Entry {
 
 /// A listing.
 #[derive(ToSchema)]
-#[expect(
-    dead_code,
-    reason = "it describes what `listing` writes piece by piece"
-)]
+#[expect(dead_code, reason = "it describes the document that `scan` streams")]
 pub(crate) struct Listing {
     entries: Vec<Entry>,
-    /// The address of what follows; null: this was all.
+    /// The URL of the next page, or null on the last page.
     #[schema(required = true)]
     next: Option<String>,
     receipt: Receipt,

@@ -5,13 +5,13 @@ use rdb_proto::raft;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// The mode of a namespace, and who disagrees.
+/// The mode of a namespace and any mismatches between stores.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct NamespaceMode {
     namespace: String,
     #[schema(example = "strong")]
     mode: &'static str,
-    /// Where a switch goes; else the mode.
+    /// The target of the switch in progress, otherwise the current mode.
     #[schema(example = "strong")]
     target: &'static str,
     epoch: Digits,
@@ -19,9 +19,9 @@ pub(crate) struct NamespaceMode {
     state: &'static str,
     from_default: bool,
     mismatched: bool,
-    /// What disagrees, in words.
+    /// A description of the mismatch.
     mismatch: String,
-    /// What became of the last switch, where it was given up or cancelled; else empty.
+    /// Why the last switch was aborted or cancelled; empty otherwise.
     given_up: String,
     stores: Vec<StoreMode>,
 }
@@ -30,12 +30,12 @@ pub(crate) struct NamespaceMode {
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct StoreMode {
     store_id: u32,
-    /// `unspecified`: its configuration says nothing.
+    /// `unspecified` if the store's configuration declares no mode.
     declared: &'static str,
     applied: &'static str,
     epoch: Digits,
     reachable: bool,
-    /// Unix time; 0: it is not mismatched.
+    /// Unix time; 0 if there is no mismatch.
     mismatched_since_ms: Digits,
 }
 
@@ -69,22 +69,23 @@ impl From<raft::StoreMode> for StoreMode {
     }
 }
 
-/// The mode that a namespace shall have.
+/// The mode to switch to.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ModeTarget {
     pub(crate) mode: Mode,
-    /// Stores without which a namespace may become strong; what only they hold is set aside.
+    /// Stores that a switch to strong does not wait for. Writes that only they hold are
+    /// quarantined.
     #[serde(default)]
     #[schema(required = false, value_type = Vec<u32>)]
     pub(crate) accept_missing: Vec<Number>,
 }
 
-/// How far a switch is.
+/// The progress of a switch.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct ModeChange {
     state: &'static str,
-    /// In force now.
+    /// The current mode.
     mode: &'static str,
     epoch: Digits,
     /// recorded, draining, sealing, installing, undoing, done
@@ -93,7 +94,7 @@ pub(crate) struct ModeChange {
     regions_done: u32,
     regions_total: u32,
     write_pause_us: Digits,
-    /// Stores that it waits for now.
+    /// The stores that the switch is waiting for.
     waiting_for: Vec<u32>,
     why: String,
 }
@@ -119,7 +120,7 @@ impl From<raft::ModeChange> for ModeChange {
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Plan {
     would_succeed: bool,
-    /// Why it would not.
+    /// The reasons why the switch would fail.
     obstacles: Vec<String>,
     unreachable_stores: Vec<u32>,
     writes_to_exchange: Digits,

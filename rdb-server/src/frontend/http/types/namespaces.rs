@@ -15,18 +15,19 @@ pub(crate) enum Durability {
     Relaxed,
 }
 
-/// Policies in a request. Each that is not given, or null, keeps its value (PATCH) or gets its default (POST, PUT).
+/// Policies to set. An omitted or null policy keeps its value (PATCH) or gets its default (POST,
+/// PUT).
 #[derive(Clone, Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct PoliciesChange {
     durability: Option<Durability>,
-    /// Replication lag in milliseconds that is still good; 0: no objective.
+    /// The replication lag objective in milliseconds; 0 for none.
     #[schema(value_type = Option<u64>, maximum = 2_592_000_000u64)]
     max_lag_ms: Option<Number>,
-    /// How long a key lives that is written without `ttl_ms`; 0: for ever.
+    /// The TTL of keys written without `ttl_ms`; 0 for no expiry.
     #[schema(value_type = Option<u64>, maximum = 3_162_240_000_000u64)]
     ttl_ms: Option<Number>,
-    /// Room for writes that lost a conflict; 0: the default.
+    /// The size limit of the conflict log; 0 for the default.
     #[schema(value_type = Option<u64>, maximum = 1_099_511_627_776u64)]
     conflict_log_bytes: Option<Number>,
 }
@@ -52,20 +53,20 @@ impl PoliciesChange {
     }
 }
 
-/// A namespace to be.
+/// A namespace to create.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct NewNamespace {
     /// 1 to 64 of `a-z 0-9 _ . -`, starting with a letter.
     #[schema(pattern = "^[a-z][a-z0-9_.-]{0,63}$", max_length = 64)]
     pub(crate) name: String,
-    /// Absent: the cluster's default mode.
+    /// Defaults to the cluster's default mode.
     pub(crate) mode: Option<Mode>,
     #[schema(value_type = Option<PoliciesChange>)]
     pub(crate) policies: Option<Object<PoliciesChange>>,
 }
 
-/// What of a namespace is to be changed.
+/// Changes to a namespace.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct NamespaceChange {
@@ -84,7 +85,7 @@ pub(crate) struct Policies {
     conflict_log_bytes: Digits,
 }
 
-/// A namespace. Counts are those of the store that answers.
+/// A namespace. The counts come from the responding store.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Namespace {
     id: u32,

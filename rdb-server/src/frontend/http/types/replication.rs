@@ -1,6 +1,4 @@
-//! The JSON of a namespace's replication: regions, their replicas, and what each holds.
-//!
-//! Owns these shapes alone; how numbers and modes are written is [`super`]'s.
+//! JSON types for the replication status of a namespace.
 
 use super::{Digits, mode_name};
 use rdb_proto::raft;
@@ -8,33 +6,33 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
-/// Who holds what of a namespace.
+/// The replication status of a namespace.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Replication {
     pub(crate) regions: Vec<RegionReplication>,
 }
 
-/// One region of it.
+/// The replication status of one region.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct RegionReplication {
     region_id: Digits,
-    /// 0: none is known.
+    /// 0 if no leader is known.
     leader: u32,
     quorum: bool,
     mode: &'static str,
     replicas: Vec<Replica>,
 }
 
-/// One replica of it.
+/// The status of one replica.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Replica {
     store_id: u32,
     reachable: bool,
-    /// Age; -1: never, since the stores that answer were started.
+    /// Time since the last contact; -1 if there was none since the responding stores started.
     last_contact_ms: Digits,
     lag_writes: Digits,
     lag_ms: Digits,
-    /// From an origin to the last of its writes that is here.
+    /// The version vector: the last applied sequence number of each origin.
     vector: BTreeMap<u32, Digits>,
     applied_index: Digits,
     /// Hexadecimal.
@@ -50,7 +48,8 @@ pub(crate) struct Replica {
     checkpoint: Option<Checkpoint>,
 }
 
-/// What a replica held as of a time that all of them stop at. Digests can be compared where `at_ms`, `vector` and `applied_index` are equal.
+/// A replica's state at a time common to all replicas. Digests are comparable if `at_ms`, `vector`
+/// and `applied_index` are equal.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Checkpoint {
     at_ms: Digits,
@@ -80,7 +79,7 @@ fn hexadecimal(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// An origin whose writes wait: they are stamped further ahead than any clock may be.
+/// An origin whose writes are held back because their timestamps exceed the allowed clock skew.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Held {
     origin: u32,
