@@ -32,7 +32,6 @@ pub use error::{ApiError, ApiResult, ApiStream};
 pub(crate) use health::Health;
 
 use crate::config::LiveConfig;
-use crate::error::{Error, Outcome};
 use crate::metrics::Metrics;
 use crate::namespace::Namespaces;
 use crate::peer_manager::PeerManager;
@@ -41,6 +40,7 @@ use crate::store::StoreCore;
 use crate::store::reload::Reloader;
 use crate::stores::Stores;
 use operation::Operation;
+use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, StoreId};
 use std::sync::Arc;
 use tokio::time::Instant;

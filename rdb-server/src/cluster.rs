@@ -36,12 +36,12 @@ pub mod starts;
 
 pub use judge::{Card, End, Verdict, judge, keeps_promise};
 
-use crate::error::Error;
-use crate::raft::StoreNode;
-use crate::transport::{Greeting, Handshake};
 use parking_lot::Mutex;
 use rdb_proto::raft::{ClusterPlan, Hello, HelloReply, Member, Start, Starts};
 use rdb_proto::{WIRE_MAJOR, WIRE_MINOR};
+use rdb_raft::StoreNode;
+use rdb_raft::transport::{Greeting, Handshake};
+use rdb_runtime::error::Error;
 use rdb_types::{Reason, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

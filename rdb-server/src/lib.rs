@@ -22,33 +22,19 @@
 //! | [`service_manager`] | what systemd is told |
 
 pub mod api;
-pub mod checkpoint;
-pub mod clock;
 pub mod cluster;
 pub mod config;
-pub mod contacts;
-pub mod error;
-pub mod eventual;
 mod frontend;
-pub mod history;
-pub mod host;
-pub mod layout_store;
 pub mod logging;
 pub mod metrics;
-pub mod modes;
 pub mod namespace;
 pub mod peer;
 pub mod peer_manager;
-pub mod raft;
 mod raft_service;
-pub mod region;
-pub mod room;
 pub mod router;
 pub mod server;
 pub mod service_manager;
-pub mod session;
 pub mod store;
 pub mod stores;
-pub mod tasks;
-pub mod transport;
-pub mod watch;
+
+pub use rdb_raft::transport;

@@ -6,14 +6,14 @@
 //!
 //! Invariant: a name is reported as unknown only after a linearizable look into the meta region.
 
-use crate::error::{Error, Outcome};
-use crate::modes::data_regions;
 use crate::peer::Peer;
 use crate::peer::orders::Order;
 use crate::peer_manager::PeerManager;
-use crate::region::meta::{self, MetaState};
 use rdb_proto::convert;
 use rdb_proto::raft::{self, CreateNamespaceCommand, NamespaceRow, command, command_outcome};
+use rdb_region::meta::{self, MetaState};
+use rdb_region::modes::data_regions;
+use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Mode, NamespaceId, NamespaceName, Policies, Reason, RegionId, StoreId};
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -17,38 +17,38 @@ pub mod quorum;
 pub mod reads;
 mod records;
 pub mod report;
+mod resync;
 mod room;
 pub mod strong;
 pub mod switch;
 mod telling;
 mod watching;
 
-use crate::clock::StoreClock;
 use crate::config::LiveConfig;
-use crate::contacts::Contacts;
-use crate::error::{Ending, Error, Outcome};
-use crate::eventual::layout as eventual_layout;
-use crate::raft::{
-    Inbound, OnTheirWay, QuorumView, RaftLogStore, RaftOf, RaftSettings, SnapshotSpool, StoreNode,
-};
-use crate::region::RegionMachine;
-use crate::region::layout;
-use crate::region::machine::SummaryCell;
-use crate::room::Rooms;
-use crate::tasks::{self, Tasks};
-use crate::transport::SharedTransport;
 use commits::Commits;
 use consensus::Consensus;
 use damage::Damage;
 use donation::Donation;
 use eventual::{Counters, Eventual, EventualCore, PolicyBook};
 use futures::future::BoxFuture;
-use openraft::async_runtime::WatchReceiver;
 use orders::OrderBook;
 use parking_lot::Mutex;
 use prost::Message;
 use quorum::QuorumWatch;
 use rdb_proto::raft::{self, WriteOp, WriteResult, command_outcome, peer_request, peer_response};
+use rdb_raft::contacts::Contacts;
+use rdb_raft::transport::SharedTransport;
+use rdb_raft::{
+    Inbound, OnTheirWay, QuorumView, RaftLogStore, RaftSettings, Replica, SnapshotSpool, StoreNode,
+};
+use rdb_region::RegionMachine;
+use rdb_region::layout;
+use rdb_region::layout::eventual as eventual_layout;
+use rdb_region::machine::SummaryCell;
+use rdb_runtime::clock::StoreClock;
+use rdb_runtime::disk_space::Rooms;
+use rdb_runtime::error::{Ending, Error, Outcome};
+use rdb_runtime::tasks::{self, Tasks};
 use rdb_storage::{Committer, Engine, Family, Reserve, View};
 use rdb_types::{Mode, NamespaceId, Reason, RegionId, Stamp, StoreId};
 use reads::{ReadCore, Reads};
@@ -111,11 +111,11 @@ pub struct PeerContext {
 pub struct Peer {
     me: StoreId,
     descriptor: raft::RegionDescriptor,
-    raft: RaftOf<RegionMachine>,
+    raft: Replica<RegionMachine>,
     cell: Arc<SummaryCell>,
     engine: Arc<dyn Engine>,
     log: RaftLogStore,
-    inbound: Inbound<RegionMachine>,
+    inbound: Inbound<rdb_raft::Adapter<RegionMachine>>,
     queue: StrongQueue,
     reads: Reads,
     eventual: Eventual,
@@ -145,7 +145,7 @@ impl Peer {
         let mut opened = Consensus::open(context, &descriptor, &damage, &stop).await?;
         if opened.is_ahead_of_log().await {
             // It has taken a fresh copy while it was opened, and the library believes that the log goes as far.
-            let _ = opened.raft.shutdown().await;
+            opened.raft.shutdown().await;
             opened = Consensus::open(context, &descriptor, &damage, &stop).await?;
         }
         let Consensus {
@@ -162,7 +162,7 @@ impl Peer {
             context.me,
             region,
             context.config.clone(),
-            raft.metrics(),
+            raft.status().clone(),
             context.contacts.clone(),
             view.clone(),
             founders,
@@ -213,7 +213,7 @@ impl Peer {
         let peer = Arc::new(Peer {
             me: context.me,
             descriptor,
-            inbound: Inbound::new(raft.clone(), region, context.spool.clone()),
+            inbound: raft.inbound(context.spool.clone()),
             log,
             raft,
             cell,
@@ -267,24 +267,7 @@ impl Peer {
 
     /// Forms the group, on the store that bootstraps. Does nothing when that was done before.
     pub async fn initialize(&self, members: BTreeMap<u64, StoreNode>) -> Result<(), Error> {
-        let failed = |error: String| {
-            Error::new(
-                Reason::NotReady,
-                format!("region {} cannot be initialised: {error}", self.id()),
-            )
-        };
-        if self
-            .raft
-            .is_initialized()
-            .await
-            .map_err(|error| failed(error.to_string()))?
-        {
-            return Ok(());
-        }
-        self.raft
-            .initialize(members)
-            .await
-            .map_err(|error| failed(error.to_string()))
+        self.raft.initialize(members).await
     }
 
     /// The region's id.
@@ -598,42 +581,21 @@ impl Peer {
                 return Err(Error::invalid("to_store", why).with("region", self.id()));
             }
         }
-        let metrics = self.raft.metrics();
-        let best = {
-            let metrics = metrics.borrow_watched();
-            let caught_up = metrics
-                .replication
-                .iter()
-                .flatten()
-                .filter(|(id, _)| **id != metrics.id)
-                // One that is gone may have all there is, and takes no lead.
-                .filter(|(id, _)| StoreId::new(**id).is_some_and(|store| !self.is_silent(store)))
-                .max_by_key(|(_, at)| at.map(|at| at.index));
-            to.map(|to| u64::from(to.get()))
-                .or(caught_up.map(|(id, _)| *id))
+        let followers = self.raft.status().followers().into_iter();
+        let caught_up = followers
+            // An unreachable store may have the whole log, but cannot take over.
+            .filter(|(store, _)| !self.is_silent(*store))
+            .max_by_key(|(_, matched)| *matched);
+        let Some(best) = to.or(caught_up.map(|(store, _)| store)) else {
+            return Ok(false);
         };
-        let Some(best) = best else { return Ok(false) };
-        let failed = |error: String| {
-            Error::new(
-                Reason::NotReady,
-                format!("region {} keeps its leader: {error}", self.id()),
-            )
-        };
-        self.raft
-            .trigger()
-            .transfer_leader(best)
-            .await
-            .map_err(|error| failed(error.to_string()))?;
+        self.raft.transfer_leader(best).await?;
         Ok(true)
     }
 
     /// Stops taking part.
     pub async fn shutdown(&self) {
         self.stop.cancel();
-        let raft = self.raft.clone();
-        // A task of its own: openraft's must not be dropped half-way, when a full disk keeps the region waiting.
-        let ended = tasks::spawn(async move { raft.shutdown().await });
-        // An error means that the task ended by itself before.
-        let _ = ended.await;
+        self.raft.shutdown().await;
     }
 }

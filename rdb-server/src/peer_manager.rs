@@ -3,28 +3,30 @@
 //! Owns the map and the life of the peers, and takes the requests of other stores to them. Never looks
 //! into a log, and knows no namespace's name.
 
-use crate::clock::Standing;
+pub(crate) mod watches;
+
 use crate::cluster::Cluster;
-use crate::contacts::Contacts;
-use crate::error::Error;
-use crate::host::{DiskWatch, Process};
-use crate::modes::mismatch::Mismatches;
-use crate::modes::since::SwitchTimes;
 use crate::peer::{Peer, PeerContext};
-use crate::region::layout;
-use crate::room;
-use crate::router::watch::Watches;
-use crate::transport::PeerHandler;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use rdb_proto::convert;
 use rdb_proto::raft::{self, peer_request, peer_response};
+use rdb_raft::contacts::Contacts;
+use rdb_raft::transport::PeerHandler;
+use rdb_region::layout;
+use rdb_region::modes::mismatch::Mismatches;
+use rdb_region::modes::since::SwitchTimes;
+use rdb_runtime::clock::Standing;
+use rdb_runtime::disk_space;
+use rdb_runtime::error::Error;
+use rdb_runtime::host::{DiskWatch, Process};
 use rdb_storage::KeyRange;
 use rdb_types::{NamespaceId, Policies, Reason, RegionId, StoreId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
+use watches::Watches;
 
 /// What the store says of itself when another one asks for its status.
 #[derive(Clone, Debug, Default)]
@@ -164,7 +166,7 @@ impl PeerManager {
     pub fn status(&self) -> raft::StoreStatus {
         let disk = self.disk.last();
         let disk = disk.map(|disk| raft::DiskStatus {
-            reserve_bytes: room::kept_bytes(self.context.reserve_bytes, disk.total_bytes),
+            reserve_bytes: disk_space::kept_bytes(self.context.reserve_bytes, disk.total_bytes),
             held_bytes: self.context.reserve.held_bytes(),
             room: self.context.rooms.own().to_wire(),
             stalled: self.context.rooms.stalled(),

@@ -11,22 +11,21 @@ pub mod watch;
 
 pub use pages::Patience;
 
-use crate::error::{Error, Outcome};
 use crate::namespace::Namespaces;
 use crate::peer::Peer;
 use crate::peer::load::Load;
 use crate::peer::strong::result_of;
 use crate::peer_manager::PeerManager;
-use crate::region::state::Summary;
-use crate::session::{self, Here, SessionToken, Verdict};
 use bytes::Bytes;
-use openraft::async_runtime::WatchReceiver;
 use place::{
     Place, REACH, fits, look, not_installed, not_strong, place_in, placed, reach, time_of,
 };
 use rdb_proto::convert;
 use rdb_proto::kv::{self, Consistency, Receipt};
 use rdb_proto::raft::{NamespaceRow, WriteOp, write_result::Applied};
+use rdb_region::session::{self, Here, SessionToken, Verdict};
+use rdb_region::state::Summary;
+use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{
     Epoch, GlobalKey, Mode, NamespaceId, Reason, Record, RegionId, StoreId, VersionVector,
 };

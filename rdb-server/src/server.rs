@@ -17,9 +17,7 @@ mod front_ends;
 pub mod open_files;
 mod task_scope;
 
-use crate::clock::{PhysicalClock, SystemClock};
 use crate::config::{Config, LiveConfig};
-use crate::error::{Ending, Error};
 use crate::frontend::http;
 pub use crate::frontend::http::{
     IDLE_TIMEOUT as HTTP_IDLE_TIMEOUT, MAX_CONNECTIONS as HTTP_MAX_CONNECTIONS,
@@ -29,11 +27,13 @@ use crate::peer_manager::PeerManager;
 pub use crate::store::StartError;
 use crate::store::StoreSetup;
 pub use crate::store::reload::{NewConfig, ReadConfig, Reloaded};
-use crate::tasks::Tasks;
-use crate::transport::grpc::Tcp;
 use disk::open_disk;
 pub use front_ends::{FrontEnds, WrapTransport};
 use futures::future::BoxFuture;
+use rdb_raft::transport::grpc::Tcp;
+use rdb_runtime::clock::{PhysicalClock, SystemClock};
+use rdb_runtime::error::{Ending, Error};
+use rdb_runtime::tasks::Tasks;
 use rdb_storage::OnFatal;
 use std::io;
 use std::net::SocketAddr;

@@ -1,10 +1,10 @@
 //! What the other stores say of themselves, asked now.
 
 use crate::peer_manager::PeerManager;
-use crate::region::meta::MetaState;
-use crate::transport::{Lane, PeerHandler, SharedTransport};
 use futures::future::join_all;
 use rdb_proto::raft::{StoreStatus, StoreStatusRequest, peer_request, peer_response};
+use rdb_raft::transport::{Lane, PeerHandler, SharedTransport};
+use rdb_region::meta::MetaState;
 use rdb_types::{RegionId, StoreId};
 use std::collections::BTreeMap;
 use std::sync::Arc;

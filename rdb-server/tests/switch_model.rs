@@ -16,9 +16,9 @@
 //!
 //! Driven from the server's code:
 //! - [`rdb_server::peer::switch::Drive`] asks and proposes;
-//! - [`rdb_server::region::switching`] takes steps, judges replicas and tells eventual times apart;
-//! - [`rdb_server::eventual::Reports`] concludes what may be forgotten;
-//! - [`rdb_server::eventual::EventualState`] says what may be merged here, what a drop does to the floor, and what a
+//! - [`rdb_region::switching`] takes steps, judges replicas and tells eventual times apart;
+//! - [`rdb_region::eventual::Reports`] concludes what may be forgotten;
+//! - [`rdb_region::eventual::EventualState`] says what may be merged here, what a drop does to the floor, and what a
 //!   replica goes on with that was given a copy;
 //! - [`rdb_types::merge`] says which of two records stays.
 //!

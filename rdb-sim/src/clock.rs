@@ -2,11 +2,11 @@
 //!
 //! Owns the difference between simulated time and what the machine believes. It is the same object across
 //! restarts of the store: the machine's clock does not begin anew with the process. A process reads it at its
-//! start and counts on from there, as a real one's does ([`rdb_server::clock::SystemClock`]): a step of the
+//! start and counts on from there, as a real one's does ([`rdb_runtime::clock::SystemClock`]): a step of the
 //! wall clock shows beside what it counts, a clock that runs too fast or too slow in both.
 
 use parking_lot::Mutex;
-use rdb_server::clock::{PhysicalClock, Uptime};
+use rdb_runtime::clock::{PhysicalClock, Uptime};
 use std::sync::Arc;
 use tokio::time::Instant;
 

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use rdb_proto::kv;
-use rdb_server::session::SessionToken;
+use rdb_region::session::SessionToken;
 use rdb_types::{Stamp, StoreId};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};

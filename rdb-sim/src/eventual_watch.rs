@@ -15,10 +15,11 @@ use parking_lot::Mutex;
 use prost::Message;
 use rdb_proto::convert::vector;
 use rdb_proto::raft::{self, OriginEntry, peer_request, peer_response};
-use rdb_server::eventual::{EventualState, layout};
-use rdb_server::layout_store;
+use rdb_region::eventual::EventualState;
+use rdb_region::layout::eventual as layout;
+use rdb_region::layout::region_namespace;
+use rdb_runtime::store_keys;
 use rdb_server::peer::Peer;
-use rdb_server::region::layout::region_namespace;
 use rdb_storage::{Family, KeyRange, StorageError, View};
 use rdb_types::{Digest, GlobalKey, Mode, NamespaceId, Record, RegionId, Stamp, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -110,7 +111,7 @@ impl EventualWatch {
         for peer in process.core.manager().data_peers() {
             // In the middle of a copy its rows are partly the donor's, and nobody goes by them: a start
             // from here would finish the copy first.
-            let copying = disk.get(Family::Region, &layout_store::installing(peer.id()));
+            let copying = disk.get(Family::Region, &store_keys::installing(peer.id()));
             if matches!(copying, Ok(Some(_))) {
                 continue;
             }
@@ -316,7 +317,7 @@ impl EventualWatch {
         disk: &dyn View,
     ) -> Result<BTreeMap<Bytes, Record>, String> {
         let state = peer.eventual().state(namespace);
-        let held = rdb_server::region::layout::intersect(
+        let held = rdb_region::layout::intersect(
             peer.descriptor(),
             &KeyRange {
                 start: GlobalKey::namespace_start(namespace),
@@ -394,7 +395,7 @@ impl EventualWatch {
         let written = self.disks.get(&store)?.engine.clone();
         // What was sent before a copy began may arrive in the middle of it, when the rows are partly the donor's or gone.
         if !matches!(
-            written.get(Family::Region, &layout_store::installing(region)),
+            written.get(Family::Region, &store_keys::installing(region)),
             Ok(None)
         ) {
             return None;

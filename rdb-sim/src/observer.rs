@@ -12,8 +12,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
 use rdb_proto::raft::{self, peer_request, peer_response};
+use rdb_region::state::NamespaceState;
 use rdb_server::peer::Peer;
-use rdb_server::region::state::NamespaceState;
 use rdb_server::store::StoreCore;
 use rdb_storage::{Family, KeyRange, StorageError, View};
 use rdb_types::{Digest, GlobalKey, Mode, NamespaceId, Record, RegionId, StoreId};
@@ -184,7 +184,7 @@ impl Observer {
     pub fn recount(&self, store: StoreId, core: &StoreCore, disk: &dyn View) {
         for peer in core.manager().peers() {
             let states = peer.cell().with(|summary| summary.namespaces.clone());
-            let range = rdb_server::region::layout::data_range(peer.descriptor());
+            let range = rdb_region::layout::data_range(peer.descriptor());
             match count(disk, &range, &states) {
                 Ok(mut counted) => {
                     for (namespace, kept) in strong(states.iter()) {

@@ -23,11 +23,12 @@ use parking_lot::Mutex;
 use prost::Message;
 use rdb_proto::convert;
 use rdb_proto::raft::{InstallMark, OriginEntry, RegionDescriptor, RegionNamespaceRow};
-use rdb_server::eventual::{EventualState, layout as own, listing};
-use rdb_server::modes::RegionView;
+use rdb_region::eventual::{EventualState, listing};
+use rdb_region::layout;
+use rdb_region::layout::eventual as own;
+use rdb_region::modes::RegionView;
+use rdb_region::state::NamespaceState;
 use rdb_server::peer::Peer;
-use rdb_server::region::layout;
-use rdb_server::region::state::NamespaceState;
 use rdb_storage::{
     Engine, EngineStats, Family, KeyRange, Op, Scan, StorageError, View, WriteBatch,
 };
@@ -634,7 +635,7 @@ impl Engine for Watched {
 fn installed(key: &[u8], mark: &InstallMark) -> Option<RegionId> {
     mark.meta.as_ref()?;
     let region = RegionId(mark.slot & !(1 << 63));
-    (*key == rdb_server::layout_store::installing(region)).then_some(region)
+    (*key == rdb_runtime::store_keys::installing(region)).then_some(region)
 }
 
 fn region_of(key: &[u8]) -> Option<RegionId> {

@@ -12,10 +12,10 @@ use rdb_proto::kv::PutRequest;
 use rdb_proto::raft::{
     CompareRange, OriginEntry, OriginRun, PushOrigins, peer_request, peer_response,
 };
+use rdb_raft::transport::PeerHandler;
+use rdb_runtime::error::Error;
 use rdb_server::api::{Caller, RequestContext};
 use rdb_server::config::NamespaceConfig;
-use rdb_server::error::Error;
-use rdb_server::transport::PeerHandler;
 use rdb_sim::{
     aim::Aim, bugs::Bugs, clock::MachineClock, door::Door, invariants::Findings, network::Network,
     store::SimStore, switch_watch::SwitchWatch, trace::Trace,

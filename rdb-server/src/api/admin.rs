@@ -2,9 +2,9 @@
 
 use super::{Api, ApiResult, Operation, RequestContext};
 use crate::config::KeyChange;
-use crate::error::Error;
 use crate::store::clocks;
 use rdb_proto::admin;
+use rdb_runtime::error::Error;
 use rdb_types::{RegionId, StoreId};
 
 impl Api {

@@ -10,13 +10,13 @@ mod merge;
 mod restore;
 
 use super::{Api, ApiError, ApiResult, ApiStream, Operation, RequestContext};
-use crate::error::{Error, Outcome};
 use crate::stores::Stores;
 use bytes::Bytes;
 use futures::StreamExt;
 use id::ConflictId;
 use merge::{Listing, MergedRow};
 use rdb_proto::raft::{self, NamespaceRow};
+use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{NamespaceId, RegionId, StoreId};
 use restore::Selection;
 use std::collections::BTreeSet;

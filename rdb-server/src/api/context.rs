@@ -1,8 +1,8 @@
 //! Per-request information that is common to all operations.
 
-use crate::error::Error;
-use crate::session;
 use bytes::Bytes;
+use rdb_region::session;
+use rdb_runtime::error::Error;
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -1,7 +1,7 @@
 //! The result types of API operations.
 
-use crate::error::Error;
 use futures::stream::BoxStream;
+use rdb_runtime::error::Error;
 
 /// The result of an operation.
 pub type ApiResult<T> = Result<T, ApiError>;

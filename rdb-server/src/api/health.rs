@@ -5,13 +5,13 @@
 //! Invariant: a failed [`Check`] makes the store unready; a [`Note`] never does.
 
 use super::{Api, ApiResult, Operation, RequestContext};
-use crate::clock::{Standing, StoreClock};
 use crate::cluster::{Cluster, Step};
 use crate::namespace::Namespaces;
 use crate::peer_manager::PeerManager;
-use crate::room::{Level, kept_bytes};
 use crate::store::StoreCore;
 use rdb_proto::convert;
+use rdb_runtime::clock::{Standing, StoreClock};
+use rdb_runtime::disk_space::{Level, kept_bytes};
 use rdb_types::{Mode, NamespaceId};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

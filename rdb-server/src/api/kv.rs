@@ -9,11 +9,11 @@ mod group;
 mod validate;
 
 use super::{Api, ApiError, ApiResult, ApiStream, Operation, RequestContext};
-use crate::error::{Error, Outcome};
 use crate::metrics::{Streamed, Timed};
 use futures::stream::{self, StreamExt};
 use group::{namespace_of, operation_of};
 use rdb_proto::kv::{self, batch_request::Op, batch_response::Result as Response};
+use rdb_runtime::error::{Error, Outcome};
 use rdb_types::Reason;
 use std::time::Duration;
 use tokio::time::Instant;

@@ -1,12 +1,12 @@
 //! Namespace operations: create, update, delete, describe, list and replication status.
 
 use super::{Api, ApiResult, Operation, RequestContext, replication};
-use crate::error::{Error, Outcome};
-use crate::modes;
-use crate::region::meta::modes::under_way;
-use crate::region::meta::{self, MetaState};
 use rdb_proto::convert;
 use rdb_proto::raft::{self, NamespaceRow};
+use rdb_region::meta::modes::under_way;
+use rdb_region::meta::{self, MetaState};
+use rdb_region::modes;
+use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Mode, NamespaceId, NamespaceName, Policies, RegionId};
 use std::collections::BTreeMap;
 use tokio::time::Instant;

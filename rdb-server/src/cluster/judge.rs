@@ -8,8 +8,8 @@
 //! both processes live. So a stream is judged once, at its start.
 
 use super::starts::goes_on;
-use crate::error::Error;
 use rdb_proto::raft::{ClusterPlan, Member, Start, Starts};
+use rdb_runtime::error::Error;
 use rdb_types::Reason;
 use std::collections::BTreeSet;
 

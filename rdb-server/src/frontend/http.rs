@@ -34,7 +34,6 @@ pub(crate) use listener::BoundedListener;
 pub use listener::{IDLE_TIMEOUT, MAX_CONNECTIONS};
 
 use crate::api::Api;
-use crate::error::Error;
 use axum::Router;
 use axum::extract::Request;
 use axum::http::{HeaderValue, header};
@@ -42,6 +41,7 @@ use axum::middleware;
 use axum::response::Response;
 use axum::routing::get;
 use problem::Problem;
+use rdb_runtime::error::Error;
 use rdb_types::Reason;
 use std::sync::Arc;
 

@@ -3,17 +3,17 @@
 //! Owns the names of these numbers. Counts nothing itself. What the system does not say is absent.
 
 use super::regions::{gauges, number, seconds};
-use crate::host::Process;
 use crate::logging;
 use crate::namespace::Namespaces;
 use crate::peer_manager::PeerManager;
-use crate::room::kept_bytes;
-use crate::transport::grpc::{Kind, Places};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Unit;
+use rdb_raft::transport::grpc::{Kind, Places};
+use rdb_runtime::disk_space::kept_bytes;
+use rdb_runtime::host::Process;
 use rdb_storage::EngineStats;
 use std::fmt;
 use std::sync::{Arc, Weak};

@@ -5,15 +5,15 @@
 use super::mode_label;
 use crate::namespace::Namespaces;
 use crate::peer_manager::PeerManager;
-use crate::region::meta::MetaState;
-use crate::region::meta::modes::being_undone;
-use crate::router::watch::Watches;
+use crate::peer_manager::watches::Watches;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Unit;
 use rdb_proto::raft::{NamespaceReport, NamespaceRow};
+use rdb_region::meta::MetaState;
+use rdb_region::meta::modes::being_undone;
 use rdb_types::{Epoch, Mode, NamespaceId};
 use std::collections::BTreeMap;
 use std::fmt;

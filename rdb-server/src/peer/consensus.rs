@@ -4,22 +4,19 @@
 
 use super::PeerContext;
 use super::damage::{Damage, ReadOf};
-use crate::error::Error;
-use crate::raft::{
-    NetworkSettings, OnTheirWay, QuorumView, RaftLogStore, RaftOf, RegionNetwork, raft_config,
-};
-use crate::region::RegionMachine;
-use crate::region::fresh_copy::CopySource;
-use crate::region::machine::SummaryCell;
-use openraft::storage::RaftLogStorage;
+use super::resync::CopySource;
 use rdb_proto::raft;
+use rdb_raft::{NetworkSettings, OnTheirWay, QuorumView, RaftLogStore, RegionNetwork, Replica};
+use rdb_region::RegionMachine;
+use rdb_region::machine::SummaryCell;
+use rdb_runtime::error::Error;
 use rdb_types::{Reason, RegionId};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 /// A region's consensus, its log and its state machine.
 pub(super) struct Consensus {
-    pub(super) raft: RaftOf<RegionMachine>,
+    pub(super) raft: Replica<RegionMachine>,
     pub(super) cell: Arc<SummaryCell>,
     pub(super) log: RaftLogStore,
     pub(super) on_their_way: OnTheirWay,
@@ -42,14 +39,14 @@ impl Consensus {
             context.engine.clone(),
             context.committer.clone(),
             context.spool.clone(),
-            Some(CopySource {
+            Some(Box::new(CopySource {
                 me: context.me,
                 region,
                 transport: context.transport.clone(),
                 spool: context.spool.clone(),
                 rooms: context.rooms.clone(),
                 stop: stop.clone(),
-            }),
+            })),
         )
         .await
         .map_err(|error| {
@@ -73,22 +70,15 @@ impl Consensus {
                 Arc::new(move |error| damage.met(ReadOf::Sent, error))
             },
         );
-        let config = raft_config(&format!("region {region}"), &context.raft)
-            .map_err(|error| Error::new(Reason::InvalidArgument, error.to_string()))?;
-        let raft = openraft::Raft::new(
-            u64::from(context.me.get()),
-            config,
+        let raft = Replica::start(
+            context.me,
+            region,
+            &context.raft,
             network.clone(),
             log.clone(),
             machine,
         )
-        .await
-        .map_err(|error| {
-            Error::new(
-                Reason::NotReady,
-                format!("region {region} does not start: {error}"),
-            )
-        })?;
+        .await?;
         Ok(Consensus {
             raft,
             cell,
@@ -101,8 +91,6 @@ impl Consensus {
 
     /// Whether more was applied than the log has.
     pub(super) async fn is_ahead_of_log(&self) -> bool {
-        let state = self.log.clone().get_log_state().await;
-        let last = state.ok().and_then(|state| state.last_log_id);
-        self.cell.applied_index() > last.map_or(0, |last| last.index)
+        self.log.last_index().await < self.cell.applied_index()
     }
 }

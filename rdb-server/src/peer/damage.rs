@@ -4,8 +4,8 @@
 //! ends, since damage does not mend itself. Does not read anything, and decides nothing; what a damaged
 //! replica no longer does is in [`super`].
 
-use crate::error::Error;
 use parking_lot::Mutex;
+use rdb_runtime::error::Error;
 use rdb_storage::StorageError;
 use rdb_types::{Reason, RegionId};
 use std::collections::BTreeSet;

@@ -1,17 +1,17 @@
 //! Giving the region to a replica that may not go on with what it holds.
 //!
 //! Owns a copy for each replica that asks, frozen, from which that reads piece by piece. Who reads, and why, is
-//! [`crate::region::fresh_copy`]'s.
+//! [`rdb_region::fresh_copy`]'s.
 //!
 //! Invariant: what is given was applied up to the entry that the other names, and is synced; a replica that waits for a
 //! fresh copy itself gives none.
 
 use super::Peer;
-use crate::error::Error;
-use crate::raft::{Snapshot, SnapshotData, SnapshotReader, wire};
-use crate::tasks;
 use parking_lot::Mutex;
 use rdb_proto::raft;
+use rdb_raft::{Snapshot, SnapshotData, SnapshotReader, wire};
+use rdb_runtime::error::Error;
+use rdb_runtime::tasks;
 use rdb_types::{Reason, StoreId};
 use std::sync::Arc;
 use std::time::Duration;
@@ -90,9 +90,9 @@ impl Peer {
         if read.snapshot_id.is_empty() {
             let snapshot = self
                 .raft
-                .get_snapshot()
+                .snapshot()
                 .await
-                .map_err(|error| refuse(&error.to_string()))?;
+                .map_err(|error| refuse(&error.message))?;
             donation.remove(&to);
             donation.extend(snapshot.and_then(Donation::of).map(|given| (to, given)));
         }

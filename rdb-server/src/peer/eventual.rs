@@ -2,7 +2,7 @@
 //!
 //! Owns the queue of writes and what other stores push ([`writer`]), one sender for each other replica
 //! ([`link`]), how far that is behind ([`lag`]), copies for who fell behind and repairs ([`copy`]), and the regular duties ([`keeper`]).
-//! What a write does, and what may be sent, dropped or concluded, is decided in [`crate::eventual`].
+//! What a write does, and what may be sent, dropped or concluded, is decided in [`rdb_region::eventual`].
 //! Knows no namespace's name, and nothing of gRPC.
 //!
 //! Invariants:
@@ -24,22 +24,22 @@ mod writer;
 use super::damage::Damage;
 use super::load::Load;
 use super::quorum::QuorumWatch;
-use crate::checkpoint::Checkpoint;
-use crate::clock::StoreClock;
 use crate::config::LiveConfig;
-use crate::error::{Ending, Error, Outcome};
-use crate::eventual::{EventualState, Report, Reports, conflicts, listing::listed};
-use crate::region::machine::SummaryCell;
-use crate::region::state::NamespaceState;
-use crate::room::Rooms;
-use crate::tasks;
-use crate::transport::SharedTransport;
-use crate::watch;
 use parking_lot::{Mutex, RwLock};
 use prost::Message;
 use rdb_proto::convert::{skipped, skipped_to_wire, vector, vector_to_wire};
 use rdb_proto::raft::{self, RegionDescriptor, WriteOp, WriteResult};
 use rdb_proto::raft::{peer_request, peer_response};
+use rdb_raft::transport::SharedTransport;
+use rdb_region::checkpoint::Checkpoint;
+use rdb_region::eventual::{EventualState, Report, Reports, conflicts, listing::listed};
+use rdb_region::machine::SummaryCell;
+use rdb_region::state::NamespaceState;
+use rdb_runtime::clock::StoreClock;
+use rdb_runtime::disk_space::Rooms;
+use rdb_runtime::error::{Ending, Error, Outcome};
+use rdb_runtime::tasks;
+use rdb_runtime::watch;
 use rdb_storage::{Committer, Engine};
 use rdb_types::{
     Digest, Epoch, Mode, NamespaceId, Policies, Reason, RegionId, Stamp, StoreId, VersionVector,

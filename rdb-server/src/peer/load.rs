@@ -5,7 +5,7 @@
 //! Invariant: one more than the bound is refused with `OVERLOADED`, but one large request is let in when
 //! nothing else waits.
 
-use crate::error::{Error, Outcome};
+use rdb_runtime::error::{Error, Outcome};
 use rdb_types::Reason;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

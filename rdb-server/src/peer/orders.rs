@@ -6,7 +6,7 @@
 //!
 //! Invariant: of two orders of one namespace the one with the higher attempt is the later.
 
-use crate::watch;
+use rdb_runtime::watch;
 use rdb_types::{Mode, NamespaceId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -6,12 +6,10 @@
 //! keeps its callers from hanging.
 
 use crate::config::LiveConfig;
-use crate::contacts::Contacts;
-use crate::error::{Error, Outcome};
-use crate::raft::{Metrics, QuorumView, TypeConfig};
-use openraft::async_runtime::WatchReceiver;
-use openraft::{Instant as _, ServerState};
 use parking_lot::Mutex;
+use rdb_raft::contacts::Contacts;
+use rdb_raft::{QuorumView, RaftStatus};
+use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, RegionId, StoreId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,15 +30,12 @@ pub enum Route {
     Lost,
 }
 
-/// Where the consensus shows what it knows.
-pub type MetricsReceiver = openraft::alias::WatchReceiverOf<TypeConfig, Metrics>;
-
 /// Watches one region's quorum.
 pub struct QuorumWatch {
     me: StoreId,
     region: RegionId,
     config: LiveConfig,
-    metrics: MetricsReceiver,
+    status: RaftStatus,
     contacts: Arc<Contacts>,
     view: Arc<QuorumView>,
     /// The voters that the region begins with.
@@ -57,7 +52,7 @@ impl QuorumWatch {
         me: StoreId,
         region: RegionId,
         config: LiveConfig,
-        metrics: MetricsReceiver,
+        status: RaftStatus,
         contacts: Arc<Contacts>,
         view: Arc<QuorumView>,
         founders: Vec<StoreId>,
@@ -66,7 +61,7 @@ impl QuorumWatch {
             me,
             region,
             config,
-            metrics,
+            status,
             contacts,
             view,
             founders,
@@ -86,20 +81,7 @@ impl QuorumWatch {
 
     /// How long ago a leader is known to have had a quorum.
     pub fn age(&self) -> Duration {
-        let acked = {
-            let metrics = self.metrics.borrow_watched();
-            let alone = || {
-                let membership = metrics.membership_config.membership();
-                let mut voters = membership.get_joint_config().iter().flatten();
-                voters.all(|voter| *voter == metrics.id)
-            };
-            match metrics.state {
-                // A group of one is its own quorum; nobody acknowledges anything to it.
-                ServerState::Leader if alone() => Some(Duration::ZERO),
-                ServerState::Leader => metrics.last_quorum_acked.map(|at| at.elapsed()),
-                _ => None,
-            }
-        };
+        let acked = self.status.quorum_age();
         let mut good = self.last_good.lock();
         if let Some(at) = acked.and_then(|age| Instant::now().checked_sub(age)) {
             *good = good.max(at);
@@ -136,10 +118,7 @@ impl QuorumWatch {
 
     /// The last known leader.
     pub fn leader(&self) -> Option<StoreId> {
-        self.metrics
-            .borrow_watched()
-            .current_leader
-            .and_then(StoreId::new)
+        self.status.position().leader
     }
 
     /// Whether this replica leads.
@@ -150,14 +129,7 @@ impl QuorumWatch {
     /// The voters, this replica included where it is one. Until it has heard of any membership, those
     /// that the region begins with.
     pub fn voters(&self) -> Vec<StoreId> {
-        let voters: Vec<StoreId> = self
-            .metrics
-            .borrow_watched()
-            .membership_config
-            .membership()
-            .voter_ids()
-            .filter_map(StoreId::new)
-            .collect();
+        let voters = self.status.voters();
         if voters.is_empty() {
             return self.founders.clone();
         }
@@ -166,13 +138,7 @@ impl QuorumWatch {
 
     /// All replicas, learners too.
     pub fn replicas(&self) -> BTreeSet<StoreId> {
-        self.metrics
-            .borrow_watched()
-            .membership_config
-            .membership()
-            .nodes()
-            .filter_map(|(store, _)| StoreId::new(*store))
-            .collect()
+        self.status.replicas()
     }
 
     /// Replicas that were heard of lately (this one counts), and how many are needed. Lately is half of
@@ -233,15 +199,8 @@ impl QuorumWatch {
     /// The refusal of a forwarded request that met a store which does not lead.
     pub fn not_leader(&self) -> Error {
         let leader = self.leader();
-        let metrics = self.metrics.borrow_watched();
         let address = leader
-            .and_then(|leader| {
-                metrics
-                    .membership_config
-                    .membership()
-                    .get_node(&u64::from(leader.get()))
-                    .map(|node| node.address.clone())
-            })
+            .and_then(|leader| self.status.address(leader))
             .unwrap_or_default();
         Error::new(
             Reason::NotLeader,
@@ -262,18 +221,17 @@ mod tests {
     use super::*;
     use crate::config::Config;
     use arc_swap::ArcSwap;
-    use openraft::type_config::TypeConfigExt;
 
     #[tokio::test(start_paused = true)]
     async fn a_replica_that_heard_of_no_membership_counts_its_cluster() {
         let store = |id| StoreId::new(id).unwrap();
-        let (_keep, metrics) = TypeConfig::watch_channel(Metrics::new_initial(2));
+        let status = RaftStatus::initial(store(2));
         let contacts = Arc::new(Contacts::new());
         let watch = QuorumWatch::new(
             store(2),
             RegionId(2),
             Arc::new(ArcSwap::from_pointee(Config::default())),
-            metrics,
+            status,
             contacts.clone(),
             Arc::new(QuorumView::default()),
             (1..=3).map(store).collect(),
@@ -292,12 +250,12 @@ mod tests {
     async fn a_stale_read_is_advised_only_where_there_is_one() {
         let me = StoreId::new(1).unwrap();
         for (region, advised) in [(RegionId::META, false), (RegionId(2), true)] {
-            let (_keep, metrics) = TypeConfig::watch_channel(Metrics::new_initial(1));
+            let status = RaftStatus::initial(me);
             let watch = QuorumWatch::new(
                 me,
                 region,
                 Arc::new(ArcSwap::from_pointee(Config::default())),
-                metrics,
+                status,
                 Arc::new(Contacts::new()),
                 Arc::new(QuorumView::default()),
                 vec![me],

@@ -17,15 +17,13 @@
 //! Invariant: a read is answered only by a round that began after the read came.
 
 use super::quorum::{QuorumWatch, Route};
-use crate::error::{Error, Outcome};
-use crate::raft::{Followers, RaftOf, RegionNetwork};
-use crate::region::RegionMachine;
-use crate::region::machine::SummaryCell;
-use crate::transport::{Lane, SharedTransport, TransportError};
-use openraft::LinearizerOption;
-use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 use rdb_proto::raft::{ReadIndexRequest, peer_request, peer_response};
+use rdb_raft::transport::{Lane, SharedTransport, TransportError};
+use rdb_raft::{Followers, RegionNetwork, Replica};
+use rdb_region::RegionMachine;
+use rdb_region::machine::SummaryCell;
+use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, RegionId, StoreId};
 use std::sync::Arc;
 use std::time::Duration;
@@ -113,7 +111,7 @@ pub struct ReadCore {
     /// Which region.
     pub region: RegionId,
     /// The consensus.
-    pub raft: RaftOf<RegionMachine>,
+    pub raft: Replica<RegionMachine>,
     /// Who leads, and whether it can.
     pub quorum: Arc<QuorumWatch>,
     /// What was applied.
@@ -136,7 +134,7 @@ impl Reads {
             known: known.clone(),
             cell: core.cell.clone(),
         };
-        crate::tasks::spawn(core.run(receiver, known));
+        rdb_runtime::tasks::spawn(core.run(receiver, known));
         reads
     }
 
@@ -306,25 +304,6 @@ impl ReadCore {
         }
     }
 
-    /// Up to which index everything was committed when this was called. `None`: this replica does not lead, or cannot know.
-    async fn committed_now(&self, followers: &mut Followers, patience: Duration) -> Option<u64> {
-        let (vote, voters) = {
-            let metrics = self.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            let membership = metrics.membership_config.membership();
-            (metrics.vote, membership.get_joint_config().clone())
-        };
-        // First the index, then the question: whoever leads with this vote when the followers are asked did when the
-        // index was read. openraft's word of how lately they answered decides nothing.
-        let lately = LinearizerOption::new(None, true);
-        let linearizer = self.raft.get_read_linearizer(lately).await.ok()?;
-        let index = linearizer.read_log_id().index();
-        let me = u64::from(self.me.get());
-        let leads = vote.committed && vote.leader_id.voted_for == me;
-        let followed = leads && followers.follow(me, vote, &voters, patience).await;
-        followed.then_some(index)
-    }
-
     /// One attempt. `Err(None)`: try again.
     async fn round(
         &self,
@@ -368,7 +347,7 @@ impl ReadCore {
         let leader = match route {
             Route::Lost => return Err(Some(self.quorum.lost(None))),
             Route::Lead => {
-                let index = self.committed_now(followers, patience);
+                let index = self.raft.read_index(followers, patience);
                 let index = tokio::time::timeout(patience, index).await;
                 return index.ok().flatten().ok_or(None);
             }

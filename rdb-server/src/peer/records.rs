@@ -7,9 +7,10 @@
 
 use super::Peer;
 use super::damage::ReadOf;
-use crate::error::Error;
-use crate::eventual::{layout as eventual_layout, state::load_ids};
-use crate::region::removals;
+use rdb_region::eventual::state::load_ids;
+use rdb_region::layout::eventual as eventual_layout;
+use rdb_region::removals;
+use rdb_runtime::error::Error;
 use rdb_storage::Family;
 use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason, Record, Stamp};
 

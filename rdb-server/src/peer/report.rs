@@ -3,38 +3,17 @@
 //! Owns the reports. Changes nothing, and asks nobody.
 
 use super::Peer;
-use crate::checkpoint::Checkpoint;
-use openraft::async_runtime::WatchReceiver;
 use rdb_proto::{convert, raft};
+use rdb_raft::Position;
+use rdb_region::checkpoint::Checkpoint;
 use rdb_types::{Mode, NamespaceId, StoreId};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Where a replica is in its region's log, and whom it follows.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Position {
-    /// The term that it is in.
-    pub term: u64,
-    /// Who leads, as far as it knows.
-    pub leader: Option<StoreId>,
-    /// The last entry that it knows to be committed.
-    pub commit_index: u64,
-    /// The last entry that it has.
-    pub last_index: u64,
-}
-
 impl Peer {
-    /// Where this replica is in its region's log. Copied out: whoever looked at the same watch again while a writer waits for
-    /// the first look to end would wait for ever.
+    /// This replica's position in its region's log.
     pub fn position(&self) -> Position {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        Position {
-            term: metrics.current_term,
-            leader: metrics.current_leader.and_then(StoreId::new),
-            commit_index: metrics.local_committed.map_or(0, |id| id.index),
-            last_index: metrics.last_log_index.unwrap_or(0),
-        }
+        self.raft.status().position()
     }
 
     /// What this replica knows of itself.
@@ -119,14 +98,9 @@ impl Peer {
 
     /// While this replica leads: up to which index of the log each other one has said to be.
     pub fn followers(&self) -> Vec<(StoreId, u64)> {
-        let metrics = self.raft.metrics().borrow_watched().clone();
-        let replication = metrics.replication.iter().flatten();
-        replication
-            .filter(|(store, _)| **store != metrics.id)
-            .filter_map(|(store, matching)| {
-                // Of a store that this leader has not heard since it leads, nobody knows what it lacks.
-                Some((StoreId::new(*store)?, matching.as_ref()?.index))
-            })
+        let followers = self.raft.status().followers().into_iter();
+        followers
+            .filter_map(|(store, matched)| Some((store, matched?)))
             .collect()
     }
 
@@ -142,21 +116,18 @@ impl Peer {
         if !self.quorum.is_leader() {
             return Vec::new();
         }
-        let metrics = self.raft.metrics().borrow_watched().clone();
+        let followers = self.raft.status().followers().into_iter();
         let commits = self.commits.lock();
-        let replication = metrics.replication.iter().flatten();
-        replication
-            .filter(|(store, _)| **store != metrics.id)
-            .filter_map(|(store, matching)| {
-                let store = StoreId::new(*store)?;
-                let (writes, since) = commits.missing(matching.as_ref().map(|id| id.index));
+        followers
+            .map(|(store, matched)| {
+                let (writes, since) = commits.missing(matched);
                 let ms = |age: Duration| age.as_millis() as u64;
-                Some(raft::ReplicaLag {
+                raft::ReplicaLag {
                     store_id: u32::from(store.get()),
                     writes,
                     oldest_ms: since.map_or(0, |since| ms(since.elapsed())),
                     contact_age_ms: self.contacts.age(store).map_or(u64::MAX, ms),
-                })
+                }
             })
             .collect()
     }

@@ -1,17 +1,15 @@
 //! What a region's replica does when disks are full.
 //!
-//! Owns asking [`crate::room`] at the right moments: before writes are taken, before another store's are, and
+//! Owns asking [`rdb_runtime::disk_space`] at the right moments: before writes are taken, before another store's are, and
 //! before the lead is kept; and letting go of the log early. The rules are there, and what a store knows of its disk and the
 //! others'.
 //!
 //! Invariant: what is refused here was not queued.
 
 use super::Peer;
-use crate::error::Error;
-use crate::raft::Metrics;
-use crate::room::{Level, NoRoom, Sieve, Voter, judge_region};
-use openraft::async_runtime::WatchReceiver;
 use rdb_proto::raft::{WriteOp, WriteResult, peer_request};
+use rdb_runtime::disk_space::{Level, NoRoom, Sieve, Voter, judge_region};
+use rdb_runtime::error::Error;
 use rdb_types::{Reason, StoreId};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -206,30 +204,22 @@ impl Peer {
     /// Lets go of what no replica that takes part still needs of the log, however little has come since the
     /// last time: for a disk that is full.
     pub async fn shorten_log(&self) {
-        let needed = |metrics: &Metrics| {
-            let lately = |store: StoreId| self.voter(store) != Voter::Silent;
-            let behind = metrics.replication.iter().flatten().filter_map(|(id, at)| {
-                let store = StoreId::new(*id)?;
-                // Who is out of room has to take a snapshot in the end.
-                let counts =
-                    store != self.me && lately(store) && self.rooms.of(store) != Level::Out;
-                counts.then(|| at.as_ref().map_or(0, |at| at.index))
-            });
-            behind.min()
-        };
-        let (slowest, last) = {
-            let metrics = self.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            (needed(&metrics), metrics.last_log_index.unwrap_or(0))
-        };
+        let followers = self.raft.status().followers().into_iter();
+        let slowest = followers
+            // A replica whose disk is full will need a snapshot anyway.
+            .filter(|(store, _)| {
+                self.voter(*store) != Voter::Silent && self.rooms.of(*store) != Level::Out
+            })
+            .map(|(_, matched)| matched.unwrap_or(0))
+            .min();
+        let last = self.position().last_index;
         // Behind a fresh copy the log may still end before what was applied.
         let applied = self.cell.applied_index().min(last);
         let upto = slowest.unwrap_or(applied).min(applied);
         self.on_their_way.force();
-        // An error is that of a region that has stopped, which says so itself.
-        let _ = self.raft.trigger().snapshot().await;
+        self.raft.trigger_snapshot().await;
         tokio::time::sleep(SNAPSHOT_NOTED).await;
         let upto = upto.saturating_sub(KEPT_ENTRIES);
-        let _ = self.raft.trigger().purge_log(upto).await;
+        self.raft.purge_log(upto).await;
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Owns the queue of a region's writes and commands, and the decision what becomes of them: proposed
 //! here or forwarded to the leader ([`attempt`]), kept until there is one, or refused. Reads are in
-//! [`super::reads`]; what a write does is in [`crate::region::apply`].
+//! [`super::reads`]; what a write does is in [`rdb_region::apply`].
 //!
 //! Invariants:
 //! - a write is reported as `not_applied` only if it certainly never entered a log;
@@ -17,15 +17,15 @@ pub use attempt::result_of;
 
 use super::load::{Load, Slots};
 use super::quorum::{QuorumWatch, Route};
-use crate::clock::StoreClock;
-use crate::error::{Error, Outcome};
-use crate::raft::RaftOf;
-use crate::region::RegionMachine;
-use crate::region::machine::SummaryCell;
-use crate::tasks;
-use crate::transport::SharedTransport;
 use bytes::Bytes;
 use rdb_proto::raft::{WriteOp, WriteResult, command_outcome};
+use rdb_raft::Replica;
+use rdb_raft::transport::SharedTransport;
+use rdb_region::RegionMachine;
+use rdb_region::machine::SummaryCell;
+use rdb_runtime::clock::StoreClock;
+use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::tasks;
 use rdb_types::{Reason, RegionId};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -303,7 +303,7 @@ pub struct StrongCore {
     /// Which region.
     pub region: RegionId,
     /// The consensus.
-    pub raft: RaftOf<RegionMachine>,
+    pub raft: Replica<RegionMachine>,
     /// Who leads, and whether it can.
     pub quorum: Arc<QuorumWatch>,
     /// What was applied.

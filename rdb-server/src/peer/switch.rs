@@ -2,7 +2,7 @@
 //!
 //! Owns what to ask of whom and what to propose next, given what the region's log says, what the meta region
 //! wants, and what the replicas answered. Knows nothing of time, networks or records: the edge asks
-//! ([`driver`]), the log decides ([`crate::region::switching`]), replicas answer ([`super::eventual`]).
+//! ([`driver`]), the log decides ([`rdb_region::switching`]), replicas answer ([`super::eventual`]).
 //!
 //! ```text
 //! the log says             it is wanted   step
@@ -28,14 +28,14 @@
 pub mod driver;
 
 use super::orders::Order;
-use crate::eventual::reports::is_lost;
-use crate::region::state::{NamespaceState, stores_to_wire};
-use crate::region::switching::Members;
 use rdb_proto::convert::vector_to_wire;
 use rdb_proto::raft::switch_step::Step;
 use rdb_proto::raft::{
     AbortSeal, AskSealing, BeginSeal, OriginHolder, Seal, SetEventual, SwitchProgress, SwitchStep,
 };
+use rdb_region::eventual::reports::is_lost;
+use rdb_region::state::{NamespaceState, stores_to_wire};
+use rdb_region::switching::Members;
 use rdb_types::{Digest, Epoch, Mode, NamespaceId, Stamp, StoreId, VersionVector};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -464,5 +464,4 @@ fn abort(why: &str) -> Step {
 }
 
 #[cfg(test)]
-#[path = "switch_tests.rs"]
 mod tests;

@@ -11,10 +11,11 @@
 
 use super::Peer;
 use super::eventual::PolicyBook;
-use crate::error::Error;
-use crate::eventual::{conflicts, layout};
 use prost::Message;
 use rdb_proto::raft::{self, command, command_outcome};
+use rdb_region::eventual::conflicts;
+use rdb_region::layout::eventual as layout;
+use rdb_runtime::error::Error;
 use rdb_storage::{Committer, Durability, Engine, Family, StorageError, WriteBatch};
 use rdb_types::{Epoch, NamespaceId};
 use std::sync::{Arc, Weak};

@@ -5,12 +5,11 @@
 
 use super::Peer;
 use super::damage::ReadOf;
-use crate::clock::{Standing, StoreClock};
-use crate::error::Ending;
-use crate::region::expiring;
-use futures::FutureExt;
-use openraft::async_runtime::WatchReceiver;
 use rdb_proto::raft;
+use rdb_raft::RaftStatus;
+use rdb_region::expiring;
+use rdb_runtime::clock::{Standing, StoreClock};
+use rdb_runtime::error::Ending;
 use rdb_types::StoreId;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +36,7 @@ impl Peer {
     async fn stand_back(&self, standing_back: &mut bool) {
         let waits = self.cell.with(|summary| summary.fresh_copy.is_some());
         if waits != *standing_back {
-            self.raft.runtime_config().elect(!waits);
+            self.raft.allow_elections(!waits);
             *standing_back = waits;
         }
         if waits {
@@ -108,7 +107,7 @@ pub(super) async fn watch_over(
         .map(|peer| (peer.quorum.leader(), peer.position().term));
     let (mut told, mut done, mut standing_back) = (false, false, false);
     let (mut turn, mut told_of_room) = (0u32, false);
-    let mut consensus = peer.upgrade().map(|peer| peer.raft.metrics());
+    let mut status = peer.upgrade().map(|peer| peer.raft.status().clone());
     loop {
         tokio::select! {
             biased;
@@ -130,8 +129,7 @@ pub(super) async fn watch_over(
             // stale it is.
             peer.reads.staleness();
             if peer.on_their_way.is_owed() {
-                // An error is that of a region that has stopped, which says so itself.
-                let _ = peer.raft.trigger().snapshot().await;
+                peer.raft.trigger_snapshot().await;
             }
             peer.end_abandoned_donation();
             peer.stand_back(&mut standing_back).await;
@@ -189,16 +187,7 @@ pub(super) async fn watch_over(
             let _ = fatal.send(Some(why.into()));
             return;
         }
-        let ended = peer.raft.metrics().borrow_watched().running_state.clone();
-        // A panic leaves the last state standing, and nobody who would change it.
-        let gone = consensus
-            .as_mut()
-            .and_then(|it| it.changed().now_or_never());
-        let ended = match gone {
-            Some(Err(_)) if ended.is_ok() => Err("its consensus is gone".to_owned()),
-            _ => ended.map_err(|error| error.to_string()),
-        };
-        if let Err(error) = ended
+        if let Some(error) = status.as_mut().and_then(RaftStatus::failure)
             && !stop.is_cancelled()
         {
             let why = format!(

@@ -6,9 +6,9 @@
 //! takes no page for as long as its [`Patience`] is cut; there are no more pages only where all were sent: every other
 //! end is an error, which needs no room among the pages.
 
-use crate::error::Error;
-use crate::tasks;
 use rdb_proto::kv::ScanResponse;
+use rdb_runtime::error::Error;
+use rdb_runtime::tasks;
 use rdb_types::Reason;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};

@@ -5,12 +5,11 @@
 //!
 //! Invariant: what a place says is as of when it was taken; the region's log judges each write anew.
 
-use crate::error::{Error, Outcome};
 use crate::peer::Peer;
-use crate::session::SessionToken;
-use openraft::async_runtime::WatchReceiver;
 use rdb_proto::convert;
 use rdb_proto::raft::{NamespaceRow, WriteOp, write_op};
+use rdb_region::session::SessionToken;
+use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Epoch, Mode, NamespaceId, Reason, Stamp, VersionVector};
 use std::sync::Arc;
 use std::time::Duration;

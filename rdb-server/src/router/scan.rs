@@ -9,14 +9,14 @@
 use super::pages::Pages;
 use super::place::{look, time_of};
 use super::{Router, ScanSpec, Waits, is_stale, without_outcome};
-use crate::error::Error;
 use crate::peer::Peer;
 use crate::peer::damage::ReadOf;
-use crate::region::state::last_stamp;
-use crate::session::SessionToken;
 use bytes::{BufMut, Bytes, BytesMut};
 use rdb_proto::convert;
 use rdb_proto::kv::{self, KeyValue, Receipt};
+use rdb_region::session::SessionToken;
+use rdb_region::state::last_stamp;
+use rdb_runtime::error::Error;
 use rdb_storage::{Family, KeyRange, View};
 use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason, Record, Stamp, VersionVector};
 use std::collections::VecDeque;

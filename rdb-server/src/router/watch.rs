@@ -1,7 +1,7 @@
 //! Watches: what changes in a namespace, told as it is applied here.
 //!
 //! Owns where a watch begins, the merging of regions, when progress is told, and how many watches there may be.
-//! What there is to tell, and how far a watch is, [`crate::history`] says.
+//! What there is to tell, and how far a watch is, [`rdb_region::history`] says.
 //!
 //! A watch has no task and no buffer. It is a place in the history, and looks there when its reader has room for
 //! more: so one that is not read holds nothing, makes nobody wait, and finds its place gone when it comes back.
@@ -14,93 +14,31 @@
 
 use super::place::{Place as Served, deleted, place_in, reach};
 use super::{CATCH_UP, Router, without_outcome};
-use crate::error::Error;
-use crate::history::Begin;
-use crate::history::change::{Change, Kind};
-use crate::history::place::Place;
-use crate::history::ring::{Cursor, Ended, Keys};
 use crate::peer::Peer;
-use crate::session::{self, SessionToken, Token};
-use crate::watch;
+use crate::peer_manager::watches::Watches;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use futures::future::select_all;
 use futures::{FutureExt, future};
-use openraft::async_runtime::WatchReceiver;
 use rdb_proto::kv::{KeyValue, WatchResponse, watch_response};
 use rdb_proto::raft::NamespaceRow;
+use rdb_region::change::{Change, Kind};
+use rdb_region::history::Begin;
+use rdb_region::history::place::Place;
+use rdb_region::history::ring::{Cursor, Ended, Keys};
+use rdb_region::session::{self, SessionToken, Token};
+use rdb_runtime::error::Error;
+use rdb_runtime::watch;
 use rdb_storage::KeyRange;
 use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason, RegionId, WatchPlace, WatchToken};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
-/// Watches of one store at once.
-pub const WATCHES: usize = 1024;
 /// A watch that has nothing to tell says so after this long.
 pub const PROGRESS: Duration = Duration::from_secs(2);
-
-/// The watches of a store.
-#[derive(Clone)]
-pub struct Watches(Arc<Shared>);
-
-struct Shared {
-    places: Arc<Semaphore>,
-    stop: CancellationToken,
-    events: AtomicU64,
-    cut: AtomicU64,
-}
-
-impl Default for Watches {
-    fn default() -> Watches {
-        Watches(Arc::new(Shared {
-            places: Arc::new(Semaphore::new(WATCHES)),
-            stop: CancellationToken::new(),
-            events: AtomicU64::new(0),
-            cut: AtomicU64::new(0),
-        }))
-    }
-}
-
-impl Watches {
-    /// Ends all of them, and begins no more: they never end by themselves.
-    pub fn close(&self) {
-        self.0.stop.cancel();
-    }
-
-    /// Watches that are open.
-    pub fn open(&self) -> u64 {
-        (WATCHES - self.0.places.available_permits()) as u64
-    }
-
-    /// Changes that were told.
-    pub fn events(&self) -> u64 {
-        self.0.events.load(Ordering::Relaxed)
-    }
-
-    /// Watches that were ended because they were read too slowly.
-    pub fn cut(&self) -> u64 {
-        self.0.cut.load(Ordering::Relaxed)
-    }
-
-    fn enter(&self) -> Result<OwnedSemaphorePermit, Error> {
-        if self.0.stop.is_cancelled() {
-            return Err(leaving());
-        }
-        self.0.places.clone().try_acquire_owned().map_err(|_| {
-            Error::new(
-                Reason::Overloaded,
-                format!("{WATCHES} watches are open at this store; ask another one, or end some"),
-            )
-            .with("limit", WATCHES)
-            .of_this_store()
-        })
-    }
-}
 
 /// What a watch asks for.
 #[derive(Clone, Debug)]
@@ -251,7 +189,7 @@ impl Router {
         let state = peer
             .cell()
             .with(|summary| summary.namespaces.get(&namespace).cloned());
-        let state = state.unwrap_or_else(|| crate::region::state::NamespaceState::new(served.mode));
+        let state = state.unwrap_or_else(|| rdb_region::state::NamespaceState::new(served.mode));
         let first = Epoch(row.first_epoch).max(Epoch::FIRST);
         let begin = match &from {
             From::Now => Some(Begin::Now),
@@ -371,7 +309,7 @@ impl Watching {
         self.ended = next.is_err();
         if let Ok(message) = &next {
             let told = message.events.len() as u64;
-            self.watches.0.events.fetch_add(told, Ordering::Relaxed);
+            self.watches.count_events(told);
         }
         Some(next)
     }
@@ -398,7 +336,7 @@ impl Watching {
             let grown = select_all(grown.map(|region| region.grown.changed().boxed()));
             tokio::select! {
                 biased;
-                () = self.watches.0.stop.cancelled() => return Err(leaving()),
+                error = self.watches.closed() => return Err(error),
                 () = late => return Err(over()),
                 (changed, _, _) = grown => changed.map_err(|_| leaving())?,
                 () = tokio::time::sleep_until(self.due) => {}
@@ -470,7 +408,7 @@ impl Watching {
             ),
             Ended::Deleted => without_outcome(deleted(&self.name)),
             Ended::Overrun => {
-                self.watches.0.cut.fetch_add(1, Ordering::Relaxed);
+                self.watches.count_cut();
                 Error::new(
                     Reason::Overloaded,
                     format!(
@@ -504,13 +442,6 @@ fn event(change: Change) -> watch_response::Event {
             expires_at_ms: i64::try_from(change.expires_at_ms).unwrap_or(i64::MAX),
         }),
     }
-}
-
-fn leaving() -> Error {
-    Error::new(
-        Reason::NotReady,
-        "this store is shutting down: watch at another one, from the session token of the last message",
-    )
 }
 
 fn over() -> Error {

@@ -2,10 +2,10 @@
 
 use super::StartError;
 use crate::config::{Config, EngineKind};
-use crate::raft::{FileSpool, MemorySpool};
-use crate::room::kept_bytes;
 use crate::store::Disk;
 use crate::store::room::make_room_to_start;
+use rdb_raft::{FileSpool, MemorySpool};
+use rdb_runtime::disk_space::kept_bytes;
 use rdb_storage::{
     Boundless, Committer, DataDir, Engine, MemoryEngine, OnFatal, Reserve, ReserveFile,
     RocksEngine, RocksOptions,

@@ -12,13 +12,13 @@ use crate::frontend::grpc::{AdminService, ClientLayer, KvService, report_health}
 use crate::frontend::http;
 use crate::raft_service::{self, ModeService};
 use crate::store::{StartError, StoreCore, StoreSetup};
-use crate::transport::SharedTransport;
-use crate::transport::grpc::{
-    Dial, GrpcOptions, GrpcTransport, Incoming, Listen, PeerService, Places,
-};
 use rdb_proto::admin::admin_server::AdminServer;
 use rdb_proto::kv::kv_server::KvServer;
 use rdb_proto::raft::raft_service_server::RaftServiceServer;
+use rdb_raft::transport::SharedTransport;
+use rdb_raft::transport::grpc::{
+    Dial, GrpcOptions, GrpcTransport, Incoming, Listen, PeerService, Places,
+};
 use rdb_types::StoreId;
 use std::sync::Arc;
 use tokio::task::JoinSet;

@@ -2,8 +2,8 @@
 //!
 //! Tasks that a handler spawns then end with the store, and use its RNG and blocking pool.
 
-use crate::tasks::Tasks;
 use futures::future::BoxFuture;
+use rdb_runtime::tasks::Tasks;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use tonic::body::Body;
@@ -115,7 +115,7 @@ impl<R: http_body::Body<Data = Bytes> + Unpin> http_body::Body for ScopedBody<R>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tasks::{self, Blocking};
+    use rdb_runtime::tasks::{self, Blocking};
     use std::convert::Infallible;
     use std::future::{pending, poll_fn};
 

@@ -2,19 +2,19 @@
 //!
 //! Owns the asking what time it is at the other stores, and how they are off for room: every second, and more often
 //! while this store's clock is not confirmed, so that a majority's word is there before an election needs it. What the
-//! answers mean is [`crate::clock`]'s and [`crate::room`]'s. And the one act by which an operator moves all clocks: a
+//! answers mean is [`rdb_runtime::clock`]'s and [`rdb_runtime::disk_space`]'s. And the one act by which an operator moves all clocks: a
 //! tick of the meta region, which every store's clock follows.
 
 use super::StoreCore;
-use crate::clock::{Standing, StoreClock};
 use crate::cluster::Cluster;
-use crate::error::{Error, Outcome};
 use crate::peer_manager::PeerManager;
-use crate::room::{Level, Rooms};
-use crate::transport::{Lane, SharedTransport};
 use rdb_proto::raft::{
     self, ClockReadingRequest, command, command_outcome, peer_request, peer_response,
 };
+use rdb_raft::transport::{Lane, SharedTransport};
+use rdb_runtime::clock::{Standing, StoreClock};
+use rdb_runtime::disk_space::{Level, Rooms};
+use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{RegionId, Stamp, StoreId};
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// Between two rounds while the clock is not confirmed.
 const SOON: Duration = Duration::from_millis(100);
 /// An answer that takes longer says little of a clock.
-const PATIENCE: Duration = Duration::from_millis(crate::clock::skew::LONGEST_TRIP_MS);
+const PATIENCE: Duration = Duration::from_millis(rdb_runtime::clock::skew::LONGEST_TRIP_MS);
 
 /// The latest time that stamps may be advanced to: 2100-01-01. They hold times until 2163, and never go back.
 const LATEST_UNIX_MS: u64 = 4_102_444_800_000;

@@ -9,13 +9,13 @@
 use super::{StartError, StoreCore};
 use crate::cluster::{Step, first_members, keeps_promise};
 use crate::config::Config;
-use crate::error::Error;
-use crate::layout_store as layout;
-use crate::transport::Lane;
 use bytes::Bytes;
 use prost::Message;
 use rdb_proto::raft::{self, ClusterPlan, Member, RegionDescriptor, command, peer_request};
 use rdb_proto::{WIRE_MINOR, convert};
+use rdb_raft::transport::Lane;
+use rdb_runtime::error::Error;
+use rdb_runtime::store_keys as layout;
 use rdb_storage::{Durability, Engine, Family, StorageError, WriteBatch};
 use rdb_types::{GlobalKey, NamespaceId, Reason, RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};

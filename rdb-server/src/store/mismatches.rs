@@ -2,13 +2,13 @@
 //!
 //! Owns the telling of changed declarations, each of which may be a vote (the meta region decides that),
 //! and the looking: every store looks after itself, and the one that leads the meta region after all.
-//! What counts as a mismatch is [`crate::modes::mismatch`]'s.
+//! What counts as a mismatch is [`rdb_region::modes::mismatch`]'s.
 
 use super::StoreCore;
-use crate::modes::mismatch::{Change, Has};
-use crate::modes::{data_regions, regions, text_of};
-use crate::region::meta::MetaState;
 use rdb_proto::raft::{DeclaredNamespace, StoreStatus};
+use rdb_region::meta::MetaState;
+use rdb_region::modes::mismatch::{Change, Has};
+use rdb_region::modes::{data_regions, regions, text_of};
 use rdb_types::{NamespaceId, StoreId};
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -5,9 +5,9 @@
 //! so is its log, whose level can be changed beside the configuration.
 
 use crate::config::{Config, KeyChange, LiveConfig};
-use crate::error::Error;
 use crate::logging::LogLevel;
 use parking_lot::Mutex;
+use rdb_runtime::error::Error;
 use rdb_types::Reason;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::Notify;

@@ -2,16 +2,16 @@
 //!
 //! Owns the looking, a few times a second, and the doing: telling the store's own level, holding and giving up
 //! the reserve, saying in the log what changed, and asking the engine for the room of what was deleted. What is decided
-//! is [`crate::room`]'s.
+//! is [`rdb_runtime::disk_space`]'s.
 //!
 //! Invariant: nothing here waits for the committer, which may itself wait for room.
 
 use super::StoreCore;
-use crate::error::Ending;
 use crate::peer_manager::PeerManager;
-use crate::room::{self, Act, Level, RoomJudge};
-use crate::tasks::blocking;
 use futures::FutureExt;
+use rdb_runtime::disk_space::{self, Act, Level, RoomJudge};
+use rdb_runtime::error::Ending;
+use rdb_runtime::tasks::blocking;
 use rdb_storage::{Committer, Reserve, Space};
 use std::io;
 use std::sync::Arc;
@@ -153,7 +153,7 @@ impl Watch {
     fn look_for_the_stuck(&mut self, stalled: bool, space: Option<Space>) {
         let reserve_bytes = self.manager.context().reserve_bytes;
         let has_room = space.is_some_and(|space| {
-            let kept = room::kept_bytes(reserve_bytes, space.total_bytes);
+            let kept = disk_space::kept_bytes(reserve_bytes, space.total_bytes);
             space.free_bytes >= kept.max(ROOM_ENOUGH.min(space.total_bytes / 2))
         });
         if !(stalled && has_room) {
@@ -177,8 +177,9 @@ impl Watch {
             return;
         }
         let free_bytes = space.map(|space| space.free_bytes);
-        let reserve_bytes = space
-            .map(|space| room::kept_bytes(self.manager.context().reserve_bytes, space.total_bytes));
+        let reserve_bytes = space.map(|space| {
+            disk_space::kept_bytes(self.manager.context().reserve_bytes, space.total_bytes)
+        });
         match level {
             Level::Ample => tracing::info!(
                 free_bytes,
@@ -242,7 +243,7 @@ impl Reclaim {
             return;
         }
         self.submitted = Some(submitted);
-        let task = crate::tasks::spawn(reclaim(manager.clone(), self.stop.0.clone()));
+        let task = rdb_runtime::tasks::spawn(reclaim(manager.clone(), self.stop.0.clone()));
         self.under_way = Some((task, Instant::now()));
     }
 }

@@ -7,9 +7,9 @@
 
 use super::StartError;
 use crate::cluster::{NoteSeen, starts};
-use crate::layout_store as layout;
 use prost::Message;
 use rdb_proto::raft::{Start, Starts};
+use rdb_runtime::store_keys as layout;
 use rdb_storage::{Committer, Durability, Engine, Family, KeyRange, StorageError, WriteBatch};
 use std::collections::BTreeMap;
 

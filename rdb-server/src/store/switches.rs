@@ -3,19 +3,19 @@
 //! Owns the doing around two states that are looked at again and again: what the cluster's tables want is
 //! told to the regions of this store, whose leaders act on it; and where this store leads the meta region,
 //! a switch that all regions have followed is settled, and one that takes too long is given up. What is
-//! decided is [`crate::modes::reconciler`]'s. Nothing is kept but timers: a store that is killed at any
+//! decided is [`rdb_region::modes::reconciler`]'s. Nothing is kept but timers: a store that is killed at any
 //! step leaves all that matters in logs, and whoever leads next goes on.
 
 use super::StoreCore;
 use super::neighbours::{self, Neighbours};
-use crate::modes::reconciler::{Next, next};
-use crate::modes::{RegionView, data_regions, regions, text_of, write_pause_us};
-use crate::region::meta::MetaState;
-use crate::region::meta::modes::{being_undone, under_way};
 use crate::stores::Stores;
 use futures::FutureExt;
 use futures::future::{BoxFuture, pending};
 use rdb_proto::raft::{NamespaceRow, RegionReport, SettleTarget};
+use rdb_region::meta::MetaState;
+use rdb_region::meta::modes::{being_undone, under_way};
+use rdb_region::modes::reconciler::{Next, next};
+use rdb_region::modes::{RegionView, data_regions, regions, text_of, write_pause_us};
 use rdb_types::{NamespaceId, RegionId};
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -4,8 +4,8 @@ use super::log::{Entry, Log, voters};
 use super::promises::{self, Reach};
 use super::rules::{Rule, Rules};
 use super::world::{Budget, COPY_OF_NO_USE, Call, Late, Node, REPLICAS, Set, World, store};
+use rdb_region::switching::Members;
 use rdb_server::peer::orders::Order;
-use rdb_server::region::switching::Members;
 use rdb_types::Mode;
 use stateright::{Model, Property};
 

@@ -7,7 +7,7 @@ use super::world::{
     ACKNOWLEDGED_BEHIND_SEAL, CANCELLED_CAME_BACK, COPY_OF_NO_USE, PARTICIPANT_LEFT_BEHIND,
     REPLICAS, Replica, Set, Vector, World, Write, small, store,
 };
-use rdb_server::region::switching::Change;
+use rdb_region::switching::Change;
 use stateright::Property;
 
 /// All of them.

@@ -10,8 +10,8 @@ use super::world::{
     Set, Vector, World, Write, small, store,
 };
 use rdb_proto::raft::switch_step::Step;
-use rdb_server::eventual::EventualState;
-use rdb_server::region::switching::{self, Change};
+use rdb_region::eventual::EventualState;
+use rdb_region::switching::{self, Change};
 use rdb_types::Digest;
 use std::hash::{DefaultHasher, Hash, Hasher};
 

@@ -7,7 +7,8 @@ use crate::support::http;
 use crate::support::wait::eventually;
 use prost::Message;
 use rdb_proto::raft::OriginEntry;
-use rdb_server::eventual::{EventualState, layout};
+use rdb_region::eventual::EventualState;
+use rdb_region::layout::eventual as layout;
 use rdb_storage::{Engine, Family, RocksEngine, RocksOptions, View, WriteBatch};
 use rdb_types::{Dot, GlobalKey, NamespaceId, Record, RegionId, Stamp, StoreId};
 

@@ -4,7 +4,7 @@ use super::Bug;
 use bytes::Bytes;
 use prost::Message;
 use rdb_proto::raft::{RegionRow, Voters};
-use rdb_server::region::layout;
+use rdb_region::layout;
 use rdb_storage::{Engine, Family, KeyRange, MemoryEngine, View, WriteBatch};
 use rdb_types::StoreId;
 

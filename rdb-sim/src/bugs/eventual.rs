@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use rdb_proto::convert::{vector, vector_to_wire};
 use rdb_proto::raft::{EventualReport, EventualRow, OriginEntry, PushOrigins};
-use rdb_server::eventual::layout;
+use rdb_region::layout::eventual as layout;
 use rdb_storage::{Family, KeyRange, MemoryEngine, Op, View, WriteBatch};
 use rdb_types::{NamespaceId, Record, RegionId, Stamp, StoreId, VersionVector};
 use std::collections::BTreeMap;

@@ -4,7 +4,7 @@ use crate::network::{Answer, Letter};
 use parking_lot::Mutex;
 use prost::Message;
 use rdb_proto::raft::{Command, RegisterStore, command, peer_request};
-use rdb_server::transport::TransportError;
+use rdb_raft::transport::TransportError;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What stores told the cluster that they are and declare, by their ids.

@@ -4,7 +4,7 @@ use super::Bug;
 use crate::network::{Answer, Letter, Tap};
 use parking_lot::Mutex;
 use rdb_proto::raft::{self, append_reply, peer_request, peer_response};
-use rdb_server::transport::TransportError;
+use rdb_raft::transport::TransportError;
 use rdb_types::{NamespaceId, RegionId};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

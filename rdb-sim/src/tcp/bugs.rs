@@ -11,7 +11,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rdb_proto::raft::{peer_request, peer_response};
-use rdb_server::transport::{Lane, SharedTransport, Transport, TransportError};
+use rdb_raft::transport::{Lane, SharedTransport, Transport, TransportError};
 use rdb_types::{RegionId, StoreId};
 use std::mem::discriminant;
 use std::sync::Arc;

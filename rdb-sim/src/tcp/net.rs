@@ -12,7 +12,7 @@ use crate::trace::Trace;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use hyper_util::rt::TokioIo;
-use rdb_server::transport::grpc as server;
+use rdb_raft::transport::grpc as server;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;

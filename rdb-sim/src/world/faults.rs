@@ -10,7 +10,7 @@ use crate::store::SimStore;
 use crate::switched_clients;
 use rdb_proto::convert;
 use rdb_proto::raft::SetTarget;
-use rdb_server::transport::Lane;
+use rdb_raft::transport::Lane;
 use rdb_storage::Family;
 use rdb_types::{Mode, RegionId, StoreId};
 use std::collections::BTreeSet;

@@ -12,7 +12,7 @@ use crate::store::SimStore;
 use crate::switch_watch::SwitchWatch;
 use crate::switched_clients::SWITCHED;
 use crate::workload;
-use rdb_server::eventual::layout;
+use rdb_region::layout::eventual as layout;
 use rdb_storage::{Family, View};
 use rdb_types::NamespaceId;
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! The textual id of a conflict: the region, timestamp and key of the losing write.
 
 use super::merge::MergedRow;
-use crate::error::{Error, Outcome};
 use bytes::Bytes;
+use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{RegionId, Stamp};
 use std::fmt;
 

@@ -7,13 +7,13 @@
 //! replicas that hold it.
 
 use super::{PAGE_ROWS, PEER_TIMEOUT};
-use crate::error::Error;
 use crate::stores::Stores;
-use crate::transport::Lane;
 use bytes::Bytes;
 use rdb_proto::raft::{
     ConflictPlace, ConflictRow, ReadConflicts, ReadConflictsReply, peer_request, peer_response,
 };
+use rdb_raft::transport::Lane;
+use rdb_runtime::error::Error;
 use rdb_types::{NamespaceId, Reason, RegionId, StoreId};
 use std::collections::{BTreeSet, VecDeque};
 

@@ -8,15 +8,15 @@
 use super::id::ConflictId;
 use super::merge::MergedRow;
 use super::{ConflictLogs, PEER_TIMEOUT};
-use crate::error::{Error, Outcome};
-use crate::eventual::conflicts;
 use crate::router::{Router, Written};
-use crate::transport::Lane;
 use bytes::Bytes;
 use rdb_proto::raft::{
     self, ConflictPlace, ConflictRow, RestoreConflictResponse, WriteOp, peer_request,
     peer_response, write_op,
 };
+use rdb_raft::transport::Lane;
+use rdb_region::eventual::conflicts;
+use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason, Record, RegionId, Stamp, StoreId};
 use std::collections::BTreeMap;
 use tokio::time::Instant;

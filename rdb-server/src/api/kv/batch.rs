@@ -7,12 +7,12 @@
 
 use super::group::{Group, GroupKey, OpResult, namespace_of, operation_of};
 use crate::api::{Api, ApiError, MAX_TIMEOUT, Operation, RequestContext};
-use crate::error::{Error, Outcome};
 use crate::metrics::Timed;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, FuturesUnordered};
 use futures::{FutureExt, Stream, StreamExt};
 use rdb_proto::kv::{self, batch_response};
+use rdb_runtime::error::{Error, Outcome};
 use rdb_types::Reason;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;

@@ -2,14 +2,14 @@
 
 use super::group::Validated;
 use crate::api::Api;
-use crate::error::{Error, Outcome};
-use crate::history::ring::Keys;
 use crate::router::watch::WatchSpec;
 use crate::router::{Patience, Read, ScanSpec};
-use crate::session;
 use bytes::Bytes;
 use rdb_proto::kv::{self, batch_request, compare_and_swap_request};
 use rdb_proto::raft::{WriteOp, write_op::Kind};
+use rdb_region::history::ring::Keys;
+use rdb_region::session;
+use rdb_runtime::error::{Error, Outcome};
 use rdb_types::key::prefix_end;
 use rdb_types::namespace::MAX_TTL_MS;
 use rdb_types::request_id;

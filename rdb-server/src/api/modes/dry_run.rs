@@ -5,12 +5,12 @@
 //! Invariant: `would_succeed` is true exactly when there are no obstacles.
 
 use crate::config::ByteSize;
-use crate::eventual::conflicts;
-use crate::modes::{data_regions, text_of};
-use crate::region::meta::MetaState;
-use crate::region::meta::modes::under_way;
 use rdb_proto::convert::{self, known, vector};
 use rdb_proto::raft::{NamespaceReport, NamespaceRow, Plan, RegionReport, SetTarget, StoreStatus};
+use rdb_region::eventual::conflicts;
+use rdb_region::meta::MetaState;
+use rdb_region::meta::modes::under_way;
+use rdb_region::modes::{data_regions, text_of};
 use rdb_types::{Mode, RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -5,12 +5,12 @@
 //! metadata, and its applied mode from the last report that a monitoring store received.
 
 use crate::api::replication::Statuses;
-use crate::modes::mismatch::Has;
-use crate::modes::{data_regions, regions, state, text_of};
-use crate::region::meta::MetaState;
-use crate::region::meta::modes::under_way;
 use crate::store::declared_mode;
 use rdb_proto::raft::{NamespaceMode, NamespaceRow, StoreMode};
+use rdb_region::meta::MetaState;
+use rdb_region::meta::modes::under_way;
+use rdb_region::modes::mismatch::Has;
+use rdb_region::modes::{data_regions, regions, state, text_of};
 use rdb_types::NamespaceId;
 
 /// The row of a namespace.

@@ -10,15 +10,9 @@
 use super::dry_run::{self, DryRun};
 use crate::api::namespaces::find_row;
 use crate::api::{Api, ApiError, ApiResult, ApiStream};
-use crate::error::{Error, Outcome};
-use crate::modes::reconciler::{progress_of, why_of};
-use crate::modes::{RegionView, data_regions, regions, state, text_of, write_pause_us};
 use crate::namespace::Namespaces;
 use crate::peer_manager::PeerManager;
-use crate::region::meta::MetaState;
-use crate::region::meta::modes::{being_undone, under_way};
 use crate::stores::Stores;
-use crate::tasks;
 use futures::FutureExt;
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -26,6 +20,12 @@ use rdb_proto::convert;
 use rdb_proto::raft::{
     ModeChange, NamespaceRow, RegionReport, SetTarget, SwitchEnd, UpdateNamespaceModeRequest,
 };
+use rdb_region::meta::MetaState;
+use rdb_region::meta::modes::{being_undone, under_way};
+use rdb_region::modes::reconciler::{progress_of, why_of};
+use rdb_region::modes::{RegionView, data_regions, regions, state, text_of, write_pause_us};
+use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::tasks;
 use rdb_types::{NamespaceId, NamespaceName, Reason, RegionId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

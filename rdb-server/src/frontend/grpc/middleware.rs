@@ -12,12 +12,12 @@
 
 use super::receive_budget::{RECEIVE_BUDGET_BYTES, ReceiveBudget};
 use crate::api::{Caller, MAX_TIMEOUT, RequestContext};
-use crate::error::{Error, Outcome};
-use crate::transport::grpc::{Kind, Place};
 use futures::future::BoxFuture;
 use rdb_proto::admin::admin_server;
 use rdb_proto::kv::kv_server;
 use rdb_proto::raft::{peer_server, raft_service_server};
+use rdb_raft::transport::grpc::{Kind, Place};
+use rdb_runtime::error::{Error, Outcome};
 use rdb_types::Reason;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -5,9 +5,9 @@
 //!
 //! Invariant: a call releases its bytes however it ends.
 
-use crate::error::{Error, Outcome};
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
+use rdb_runtime::error::{Error, Outcome};
 use rdb_types::Reason;
 use std::pin::Pin;
 use std::sync::Arc;

@@ -2,8 +2,8 @@
 //! quotes.
 
 use super::request::HttpRequest;
-use crate::error::Error;
 use axum::http::{HeaderName, header};
+use rdb_runtime::error::Error;
 
 /// The tag of a version.
 pub(super) fn etag(version: u64) -> String {

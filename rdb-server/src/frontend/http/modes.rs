@@ -6,13 +6,13 @@ use super::request::HttpRequest;
 use super::types::Number;
 use super::types::modes::{ModeChange, ModeTarget, NamespaceMode, Plan};
 use crate::api::Api;
-use crate::error::Error;
 use axum::Json;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use futures::StreamExt;
 use rdb_proto::raft;
+use rdb_runtime::error::Error;
 use rdb_types::StoreId;
 use std::sync::Arc;
 

@@ -8,10 +8,10 @@
 
 use super::types::Digits;
 use crate::api::ApiError;
-use crate::error::{Error, Outcome, code};
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use rdb_runtime::error::{Error, Outcome, code};
 use rdb_types::Reason;
 use serde::Serialize;
 use std::collections::BTreeMap;

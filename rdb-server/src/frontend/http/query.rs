@@ -4,9 +4,9 @@
 //! `ttl_ms` could lose data.
 
 use super::encoding::{percent_decode, percent_decode_text};
-use crate::error::Error;
 use bytes::Bytes;
 use rdb_proto::kv::Consistency;
+use rdb_runtime::error::Error;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 

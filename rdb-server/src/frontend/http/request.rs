@@ -8,7 +8,6 @@ use super::problem::Problem;
 use super::query::Query;
 use super::types::Object;
 use crate::api::{Api, Caller, RequestContext};
-use crate::error::Error;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderName, header};
@@ -17,6 +16,7 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt;
 use parking_lot::Mutex;
+use rdb_runtime::error::Error;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout_at};
 

@@ -17,19 +17,19 @@ mod asking;
 
 use super::Shared;
 use super::writer::{Job, Piece};
-use crate::error::Error;
-use crate::eventual::{EventualState, conflicts};
 use crate::peer::load::Load;
-use crate::region::layout::data_range;
-use crate::room::Level;
-use crate::tasks;
-use crate::transport::{Lane, TransportError};
 use bytes::Bytes;
 use rdb_proto::convert::{vector, vector_to_wire};
 use rdb_proto::raft::{
     CompareRange, CompareRangeReply, RangeDigest, ReadConflicts, StoredRecord, peer_request,
     peer_response,
 };
+use rdb_raft::transport::{Lane, TransportError};
+use rdb_region::eventual::{EventualState, conflicts};
+use rdb_region::layout::data_range;
+use rdb_runtime::disk_space::Level;
+use rdb_runtime::error::Error;
+use rdb_runtime::tasks;
 use rdb_storage::{Durability, Family, KeyRange, StorageError, View, WriteBatch};
 use rdb_types::{Digest, Epoch, GlobalKey, NamespaceId, Reason, Record, StoreId, VersionVector};
 use std::sync::Arc;

@@ -1,15 +1,15 @@
 //! The regular duties of a region's eventual namespaces.
 //!
 //! Owns their rhythm: senders for the other replicas, expiry, forgetting, copies, repairs, and the
-//! objectives for lag. Whether something is due, [`crate::eventual::reports`] says.
+//! objectives for lag. Whether something is due, [`rdb_region::eventual::reports`] says.
 //!
 //! Invariant: one copy at a time.
 
 use super::{Served, Shared, copy, link};
-use crate::error::Error;
-use crate::eventual::EventualState;
-use crate::room::Level;
-use crate::tasks;
+use rdb_region::eventual::EventualState;
+use rdb_runtime::disk_space::Level;
+use rdb_runtime::error::Error;
+use rdb_runtime::tasks;
 use rdb_types::{Epoch, NamespaceId, Reason, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,13 +1,14 @@
 //! How far the other replicas of a region are behind in an eventual namespace: in writes, and in time.
 //!
 //! Owns the question for how long a write has been missing, which the logs answer. What is missing,
-//! [`crate::eventual::reports`] concludes from what the others say.
+//! [`rdb_region::eventual::reports`] concludes from what the others say.
 
 use super::Shared;
-use crate::eventual::reports::RECENT;
-use crate::eventual::{EventualState, layout};
 use prost::Message;
 use rdb_proto::raft;
+use rdb_region::eventual::EventualState;
+use rdb_region::eventual::reports::RECENT;
+use rdb_region::layout::eventual as layout;
 use rdb_storage::Family;
 use rdb_types::{NamespaceId, Stamp, StoreId};
 use tokio::time::Instant;

@@ -1,23 +1,22 @@
 //! Sending to one other replica: entries as they are synced, and a regular question what it has.
 //!
 //! Owns the connection's rhythm: when to ask, when to rest after a failure. What is sent and what again,
-//! [`crate::eventual::outbox`] decides, and how much at a time [`crate::eventual::window`]; the order on the way is the transport's.
+//! [`rdb_region::eventual::outbox`] decides, and how much at a time [`rdb_region::eventual::window`]; the order on the way is the transport's.
 //!
 //! Invariant: only synced entries are read.
 
 use super::{Shared, report_from_wire};
-use crate::eventual::layout;
-use crate::eventual::outbox::{Held, Outbox, Run};
-use crate::eventual::window::Window;
 use crate::peer::damage::ReadOf;
-use crate::room::Level;
-use crate::transport::{Lane, TransportError};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use openraft::async_runtime::WatchReceiver;
 use rdb_proto::convert::vector;
 use rdb_proto::raft::{self, OriginRun, peer_request, peer_response};
+use rdb_raft::transport::{Lane, TransportError};
+use rdb_region::eventual::outbox::{Held, Outbox, Run};
+use rdb_region::eventual::window::Window;
+use rdb_region::layout::eventual as layout;
+use rdb_runtime::disk_space::Level;
 use rdb_storage::Family;
 use rdb_types::{NamespaceId, StoreId};
 use std::sync::Arc;

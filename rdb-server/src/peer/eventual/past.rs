@@ -6,12 +6,12 @@
 //! Invariant: a write that may have been answered where this replica does not know is not proposed from here.
 
 use super::Eventual;
-use crate::error::{Error, Outcome};
-use crate::eventual::layout;
-use crate::eventual::state::load_ids;
 use crate::peer::quorum::QuorumWatch;
-use crate::region::request_ids::{Asked, FreshIds, IdTable, Known, fingerprint};
 use rdb_proto::raft::{WriteOp, WriteResult, write_result};
+use rdb_region::eventual::state::load_ids;
+use rdb_region::layout::eventual as layout;
+use rdb_region::request_ids::{Asked, FreshIds, IdTable, Known, fingerprint};
+use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::Engine;
 use rdb_types::{NamespaceId, Reason, RegionId, RequestId, Stamp};
 use std::sync::Arc;
@@ -24,7 +24,7 @@ pub struct PastAnswers {
     ids: IdTable,
     /// That of the region's log.
     log_ids: IdTable,
-    /// See [`crate::eventual::EventualState::unanswered_through_ms`].
+    /// See [`rdb_region::eventual::EventualState::unanswered_through_ms`].
     unanswered_through_ms: u64,
     quorum: Arc<QuorumWatch>,
 }

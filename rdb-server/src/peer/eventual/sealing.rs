@@ -12,15 +12,15 @@
 
 use super::Shared;
 use super::writer::{Job, SealWork};
-use crate::error::Error;
-use crate::eventual::{EventualState, layout};
-use crate::transport::Lane;
 use bytes::Bytes;
-use openraft::async_runtime::WatchReceiver;
 use rdb_proto::convert::{vector, vector_to_wire};
 use rdb_proto::raft::{
     AskSealing, FetchOrigins, FetchOriginsReply, SealingReply, peer_request, peer_response,
 };
+use rdb_raft::transport::Lane;
+use rdb_region::eventual::EventualState;
+use rdb_region::layout::eventual as layout;
+use rdb_runtime::error::Error;
 use rdb_storage::{Durability, Family, WriteBatch};
 use rdb_types::{Epoch, NamespaceId, Reason, StoreId, VersionVector};
 use std::sync::Arc;

@@ -7,14 +7,14 @@
 //! a log.
 
 use super::{Attempt, LAST_WORDS, Proposer, StrongCore, Waiting, Work};
-use crate::error::{Error, Outcome};
-use crate::raft::Command;
-use crate::transport::{Lane, TransportError};
-use openraft::errors::{ClientWriteError, RaftError};
 use prost::Message;
 use rdb_proto::raft::{
     self, WriteOp, WriteResult, command, command_outcome, peer_request, peer_response, write_result,
 };
+use rdb_raft::Command;
+use rdb_raft::ProposeError;
+use rdb_raft::transport::{Lane, TransportError};
+use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, StoreId};
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +32,7 @@ impl StrongCore {
                 };
             }
         };
-        let write = self.raft.client_write(command);
+        let write = self.raft.propose(command);
         let Some(written) = self.until_lost(write).await else {
             for waiting in batch {
                 waiting.refuse_lost(&self.quorum, Outcome::Unknown);
@@ -44,27 +44,23 @@ impl StrongCore {
         };
         match written {
             Ok(response) => {
-                answer(batch, response.data.0.outcome);
+                answer(batch, response.0.outcome);
                 Attempt {
                     again: Vec::new(),
                     pause: false,
                 }
             }
             // Said before the entry was appended: it is in no log.
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => Attempt {
+            Err(ProposeError::NotLeader) => Attempt {
                 again: batch,
                 pause: true,
             },
             // Appended and then overwritten here; another replica may still hold it.
-            Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => self.after_unknown(
+            Err(ProposeError::Discarded) => self.after_unknown(
                 batch,
                 "the leader was deposed while the write was under way",
             ),
-            Err(error) => {
-                let error = Error::new(
-                    Reason::NotReady,
-                    format!("region {} cannot take writes: {error}", self.region),
-                );
+            Err(ProposeError::Stopped(error)) => {
                 refuse_all(batch, &error.outcome(Outcome::Unknown));
                 Attempt {
                     again: Vec::new(),

@@ -7,22 +7,21 @@
 
 use super::{Drive, Effect, Facts, Held};
 use crate::config::LiveConfig;
-use crate::error::Error;
 use crate::peer::Peer;
 use crate::peer::orders::{Order, OrderBook};
-use crate::region::state::NamespaceState;
-use crate::region::switching::Members;
-use crate::transport::{Lane, SharedTransport};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 use rdb_proto::convert::vector;
 use rdb_proto::raft::{
     self, AskSealing, SealingReply, SwitchProgress, SwitchStep, command, command_outcome,
     peer_request, peer_response,
 };
+use rdb_raft::transport::{Lane, SharedTransport};
+use rdb_region::state::NamespaceState;
+use rdb_region::switching::Members;
+use rdb_runtime::error::Error;
 use rdb_types::{Digest, Epoch, NamespaceId, Stamp, StoreId};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

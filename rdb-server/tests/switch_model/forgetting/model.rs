@@ -8,8 +8,8 @@ use crate::world::{LOG, NAMESPACE, REPLICAS, Set, Vector, store};
 use rdb_proto::convert::vector_to_wire;
 use rdb_proto::raft::switch_step::Step;
 use rdb_proto::raft::{AbortSeal, BeginSeal, Seal, SetEventual, SwitchStep};
-use rdb_server::region::state::stores_to_wire;
-use rdb_server::region::switching::Members;
+use rdb_region::state::stores_to_wire;
+use rdb_region::switching::Members;
 use rdb_types::{Digest, Mode};
 use stateright::{Model, Property};
 

@@ -7,8 +7,8 @@
 use super::world::{Heard, Replica, World, Write};
 use crate::rules::{Rule, Rules};
 use crate::world::{NAMESPACE, REPLICAS, Set, Vector, store};
-use rdb_server::eventual::{Report, Reports};
-use rdb_server::region::switching::{self, Change};
+use rdb_region::eventual::{Report, Reports};
+use rdb_region::switching::{self, Change};
 use rdb_types::{Dot, Epoch, VersionVector};
 use std::sync::LazyLock;
 use tokio::time::Instant;

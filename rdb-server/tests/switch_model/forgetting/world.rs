@@ -6,7 +6,7 @@
 
 use crate::log::Log;
 use crate::world::{LOG, REPLICAS, Vector, store};
-use rdb_server::eventual::EventualState;
+use rdb_region::eventual::EventualState;
 use rdb_types::merge::{Winner, winner};
 use rdb_types::{Record, Stamp};
 

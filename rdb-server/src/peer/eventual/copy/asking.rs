@@ -6,10 +6,10 @@
 //! A lane is one stream. So a small question behind the large one tells the two cases apart: its answer cannot pass a large
 //! answer that is under way.
 
-use crate::transport::TransportError;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use rdb_proto::raft::{ReportsRequest, peer_request, peer_response};
+use rdb_raft::transport::TransportError;
 use rdb_types::Reason;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -81,7 +81,7 @@ fn is_busy(answer: &Answer) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::Error;
+    use rdb_runtime::error::Error;
     use rdb_types::StoreId;
     use std::cell::Cell;
     use tokio::time::{sleep_until, timeout};

@@ -6,13 +6,13 @@
 //! crash cannot give the number to another write.
 
 use super::super::{Shared, leaving};
-use crate::error::Error;
 use crate::peer::load::Slots;
 use bytes::Bytes;
 use rdb_proto::convert::vector_to_wire;
 use rdb_proto::raft::{
     ConflictRow, NamespaceVector, OriginRun, PushOriginsReply, StoredRecord, WriteOp, WriteResult,
 };
+use rdb_runtime::error::Error;
 use rdb_types::{Epoch, NamespaceId, Stamp, StoreId, VersionVector};
 use std::collections::BTreeSet;
 use tokio::sync::oneshot;

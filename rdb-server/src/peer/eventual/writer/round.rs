@@ -9,13 +9,13 @@
 
 use super::super::{Hold, Served, Shared, leaving};
 use super::job::{Came, Job, Piece, SealWork};
-use crate::error::{Error, Outcome};
-use crate::eventual::fold::READ_TOGETHER;
-use crate::eventual::{Fold, Merged, conflicts};
-use crate::region::layout::covers;
 use bytes::Bytes;
 use prost::Message;
 use rdb_proto::raft::{OriginEntry, OriginRun, StoredRecord, WriteOp, WriteResult, write_result};
+use rdb_region::eventual::fold::READ_TOGETHER;
+use rdb_region::eventual::{Fold, Merged, conflicts};
+use rdb_region::layout::covers;
+use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::StorageError;
 use rdb_types::{
     Durability, Epoch, GlobalKey, NamespaceId, Reason, Record, Stamp, StoreId, VersionVector,

@@ -1,0 +1,174 @@
+//! Whether a leader is still followed: its followers are asked, for one round of reads after the other.
+//!
+//! Owns the questions that are under way. Knows nothing of reads, nor of who leads by openraft's own account.
+//!
+//! Invariants:
+//! - only the answer to a heartbeat that was sent in this round counts;
+//! - a follower has one of them at a time, however many rounds go by: one that is slow with its disk is not kept from
+//!   the entries behind them.
+
+use crate::network::{RegionNetwork, RpcError};
+use crate::{TypeConfig, Vote};
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
+use rdb_types::StoreId;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// What came back from a follower, and in which round it was asked.
+struct Heard {
+    from: u64,
+    round: u64,
+    answer: Result<StreamAppendResult<TypeConfig>, RpcError>,
+}
+
+/// The followers of one region's leader, as far as they were asked.
+pub struct Followers {
+    network: RegionNetwork,
+    round: u64,
+    /// Who has a question without an answer, and the answers to come.
+    asked: BTreeSet<u64>,
+    answers: FuturesUnordered<BoxFuture<'static, Heard>>,
+}
+
+impl Followers {
+    /// Nobody was asked yet.
+    pub fn new(network: RegionNetwork) -> Followers {
+        Followers {
+            network,
+            round: 0,
+            asked: BTreeSet::new(),
+            answers: FuturesUnordered::new(),
+        }
+    }
+
+    /// Whether `me`, who leads with this vote, is still followed by a quorum of `voters` (of each of them, while membership
+    /// changes): nobody else led when this was called. `false` also when too few have answered within `timeout`.
+    pub async fn follow(
+        &mut self,
+        me: u64,
+        vote: Vote,
+        voters: &[BTreeSet<u64>],
+        timeout: Duration,
+    ) -> bool {
+        self.round += 1;
+        let heartbeat = AppendEntriesRequest {
+            vote,
+            prev_log_id: None,
+            leader_commit: None,
+            entries: Vec::new(),
+        };
+        let others: BTreeSet<u64> = voters.iter().flatten().copied().collect();
+        let others: BTreeSet<u64> = others.into_iter().filter(|id| *id != me).collect();
+        for id in &others {
+            self.ask(*id, &heartbeat, timeout);
+        }
+        let mut following = BTreeSet::from([me]);
+        while !is_quorum(&following, voters) {
+            let Some(heard) = self.answers.next().await else {
+                return false;
+            };
+            self.asked.remove(&heard.from);
+            if heard.round < self.round {
+                // It is free for the question of this round now.
+                if others.contains(&heard.from) {
+                    self.ask(heard.from, &heartbeat, timeout);
+                }
+                continue;
+            }
+            match heard.answer {
+                // Who has another log follows all the same.
+                Ok(Ok(_) | Err(StreamAppendError::Conflict(_))) => {
+                    following.insert(heard.from);
+                }
+                Ok(Err(StreamAppendError::HigherVote(_))) => return false,
+                Err(_) => {}
+            }
+        }
+        true
+    }
+
+    fn ask(&mut self, id: u64, heartbeat: &AppendEntriesRequest<TypeConfig>, timeout: Duration) {
+        let Some(to) = StoreId::new(id) else { return };
+        if !self.asked.insert(id) {
+            return;
+        }
+        let round = self.round;
+        let answer = self.network.heartbeat(to, heartbeat, timeout);
+        let heard = answer.map(move |answer| Heard {
+            from: id,
+            round,
+            answer,
+        });
+        self.answers.push(heard.boxed());
+    }
+}
+
+fn is_quorum(these: &BTreeSet<u64>, voters: &[BTreeSet<u64>]) -> bool {
+    let has_most = |of: &BTreeSet<u64>| 2 * of.intersection(these).count() > of.len();
+    voters.iter().all(has_most)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::transport::{Lane, Transport, TransportError};
+    use crate::{NetworkSettings, QuorumView};
+    use parking_lot::Mutex;
+    use rdb_proto::raft::{AppendReply, peer_request, peer_response};
+    use rdb_types::RegionId;
+    use std::collections::BTreeMap;
+    use std::sync::Arc;
+
+    /// Store 2 answers at once, and store 3 half a minute late.
+    #[derive(Default)]
+    struct OneIsSlow(Mutex<BTreeMap<StoreId, usize>>);
+
+    impl Transport for OneIsSlow {
+        fn call(
+            &self,
+            to: StoreId,
+            _lane: Lane,
+            _region: RegionId,
+            _request: peer_request::Body,
+            _timeout: Duration,
+        ) -> BoxFuture<'static, Result<peer_response::Body, TransportError>> {
+            *self.0.lock().entry(to).or_default() += 1;
+            let pause = Duration::from_secs(if to.get() == 3 { 30 } else { 0 });
+            async move {
+                tokio::time::sleep(pause).await;
+                Ok(peer_response::Body::Append(AppendReply::default()))
+            }
+            .boxed()
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_follower_is_asked_one_thing_at_a_time() {
+        let transport = Arc::new(OneIsSlow::default());
+        let (quorum, settings) = (Arc::new(QuorumView::new()), NetworkSettings::default());
+        let network = RegionNetwork::new(
+            RegionId(2),
+            transport.clone(),
+            quorum,
+            settings,
+            Arc::new(|_| ()),
+        );
+        let asked = |id| transport.0.lock()[&StoreId::new(id).unwrap()];
+        let (vote, timeout) = (Vote::new_committed(1, 1), Duration::from_secs(1));
+        let mut followers = Followers::new(network);
+        for _ in 0..100 {
+            let voters = [BTreeSet::from([1, 2, 3])];
+            assert!(followers.follow(1, vote, &voters, timeout).await);
+        }
+        assert_eq!((asked(2), asked(3)), (100, 1));
+        // An answer to an earlier question is none to this one: it is asked again.
+        let alone = [BTreeSet::from([1, 3])];
+        let began = tokio::time::Instant::now();
+        assert!(followers.follow(1, vote, &alone, timeout).await);
+        assert_eq!(asked(3), 2);
+        assert!(began.elapsed() >= Duration::from_secs(59));
+    }
+}

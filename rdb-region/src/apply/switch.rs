@@ -1,0 +1,222 @@
+//! Steps of a change of mode: what they do to this replica's rows.
+//!
+//! The data of a namespace has one owner at a time: the log while it is strong, this replica's own writer
+//! while it is eventual. Owns the handing over. Which step counts is [`super::super::switching`]'s to say.
+//!
+//! Invariants:
+//! - nothing here grows with the number of records: they stay where they are;
+//! - a seal is applied only by a replica that [`switching::may_go_on`]; others take a fresh copy first.
+
+use super::{Applier, done, newer, not_installed, refuse};
+use crate::eventual::EventualState;
+use crate::layout::eventual as own;
+use crate::switching::{self, Change};
+use crate::{layout, removals};
+use bytes::Bytes;
+use rdb_proto::raft::command_outcome::Outcome as Answer;
+use rdb_proto::raft::switch_step::Step;
+use rdb_proto::raft::{self, SwitchStep};
+use rdb_storage::{Family, StorageError};
+use rdb_types::{Digest, Epoch, GlobalKey, NamespaceId, Skipped, Stamp, VersionVector};
+
+/// Dead rows that one batch removes at most.
+const SWEPT_PER_BATCH: usize = 256;
+/// And bytes of their values, at most one more: whoever writes waits for them to be read.
+const SWEPT_BYTES: usize = 4 << 20;
+/// Removals that are noted of a namespace at most, until its next seal: a few dozen bytes and a key each.
+const REMOVALS_NOTED: u64 = 1 << 18;
+
+impl Applier<'_> {
+    pub(super) fn switch(&mut self, step: &SwitchStep) -> Result<Answer, StorageError> {
+        let namespace = NamespaceId(step.namespace_id);
+        let (region, members) = (self.state.id(), self.state.members());
+        let Some(state) = self.state.namespaces.get_mut(&namespace) else {
+            return Ok(refuse(not_installed(region, namespace)));
+        };
+        let change = match switching::take(state, &members, step) {
+            Ok(change) => change,
+            Err(error) => return Ok(refuse(error)),
+        };
+        self.touched.insert(namespace);
+        match change {
+            Change::Opened => self.open(namespace)?,
+            Change::Sealed => {
+                let Some(Step::Seal(seal)) = &step.step else {
+                    return Err(newer("step of a switch"));
+                };
+                self.seal(namespace, seal)?;
+            }
+            Change::Told | Change::Begun | Change::Aborted => {}
+        }
+        Ok(done())
+    }
+
+    /// Hands a namespace's records to the replica's own writer: all replicas start from the same.
+    fn open(&mut self, namespace: NamespaceId) -> Result<(), StorageError> {
+        let last_stamp = self.state.last_stamp;
+        let own = self.own_of(namespace)?.clone();
+        let Some(state) = self.state.namespaces.get(&namespace) else {
+            return Ok(());
+        };
+        let vector = state.fences.last().map(|fence| fence.vector.clone());
+        let vector = vector.unwrap_or_default();
+        let opened = EventualState {
+            epoch: state.epoch,
+            last_seal: state.last_seal(),
+            truncated: vector.clone(),
+            settled: vector.clone(),
+            floor: vector.clone(),
+            vector,
+            digest: state.digest,
+            keys: state.keys,
+            bytes: state.bytes,
+            expired_through_ms: state.buried_through_ms,
+            partial: VersionVector::new(),
+            log_bytes: 0,
+            last_stamp: own.last_stamp.max(last_stamp),
+            ..own
+        };
+        self.own.insert(namespace, opened);
+        Ok(())
+    }
+
+    /// Takes a namespace's records over from the replica's own writer, which holds just what the seal says.
+    fn seal(&mut self, namespace: NamespaceId, seal: &raft::Seal) -> Result<(), StorageError> {
+        let (region, me, members) = (self.state.id(), self.me, self.state.members());
+        let own = self.own_of(namespace)?.clone();
+        let Some(state) = self.state.namespaces.get_mut(&namespace) else {
+            return Ok(());
+        };
+        (state.keys, state.bytes) = (own.keys, own.bytes);
+        // Whoever was left out may come back with writes that are set aside.
+        let is_asked_for = seal.participants.len() < members.all.len() || state.set_aside.rows > 0;
+        // The tombstones that still stand are noted when they are swept. Others, which are gone, raised the floor.
+        let before = state.fences.iter().rev().nth(1);
+        let is_known = before.map_or(&VersionVector::new(), |fence| &fence.vector) == &own.floor;
+        if !(is_asked_for && is_known) {
+            state.removed_in = state.before_last_seal();
+            state.removals_noted = None;
+            let notes = layout::all_removed(region, namespace);
+            if let Some(end) = notes.end {
+                self.batch.delete_range(Family::Expiry, notes.start, end);
+            }
+        }
+        if is_asked_for {
+            state.removals_noted.get_or_insert(0);
+        }
+        let sealed = EventualState {
+            epoch: state.epoch,
+            last_seal: state.last_seal(),
+            truncated: own.vector.clone(),
+            floor: own.vector.clone(),
+            digest: Digest::default(),
+            keys: 0,
+            bytes: 0,
+            partial: VersionVector::new(),
+            // A number that was given out is never given out again.
+            sequence_bound: own.sequence_bound.max(own.vector.get(me)),
+            log_bytes: 0,
+            skipped: Skipped::default(),
+            ..own
+        };
+        // The region's time goes on beyond all that is in the namespace, and beyond all that was buried.
+        let last = self.state.last_stamp.max(Stamp(seal.last_stamp));
+        self.state.last_stamp = last.at_unix_ms_or_later(seal.expiry_cut_ms);
+        let logs = own::all_entries(region, namespace);
+        if let Some(end) = logs.end {
+            self.batch.delete_range(Family::OriginLog, logs.start, end);
+        }
+        self.own.insert(namespace, sealed);
+        self.state.unswept.insert(namespace);
+        Ok(())
+    }
+
+    /// This replica's own row of a namespace that the log owns.
+    pub(super) fn own_of(
+        &mut self,
+        namespace: NamespaceId,
+    ) -> Result<&mut EventualState, StorageError> {
+        use std::collections::btree_map::Entry;
+        match self.own.entry(namespace) {
+            Entry::Occupied(entry) => Ok(entry.into_mut()),
+            Entry::Vacant(entry) => {
+                let own = EventualState::load(self.state.id(), namespace, self.view)?;
+                Ok(entry.insert(own))
+            }
+        }
+    }
+
+    /// Notes when a record went, with nothing left in its place: a write that was set aside before must not
+    /// bring it back unasked.
+    pub(super) fn note_removal(&mut self, global: &GlobalKey, at: (Epoch, Stamp)) {
+        let region = self.state.id();
+        let Some(state) = self.state.namespaces.get_mut(&global.namespace()) else {
+            return;
+        };
+        match &mut state.removals_noted {
+            Some(noted) if *noted < REMOVALS_NOTED => {
+                *noted += 1;
+                let (row, note) = (layout::removed(region, global), removals::note(at));
+                self.batch.put(Family::Expiry, row, note);
+            }
+            _ => state.removed_in = state.removed_in.max(at.0),
+        }
+    }
+
+    /// Removes dead records of the last eventual time, some at a time. Nobody sees them: a namespace that is
+    /// strong counts them as absent.
+    pub(super) fn sweep(&mut self) -> Result<(), StorageError> {
+        let (region, mut room) = (self.state.id(), SWEPT_PER_BATCH);
+        let unswept: Vec<NamespaceId> = self.state.unswept.iter().copied().collect();
+        for namespace in unswept {
+            if !self.state.is_strong(namespace) {
+                self.state.unswept.remove(&namespace);
+                continue;
+            }
+            let range = layout::all_dead(region, namespace);
+            let rows: Result<Vec<_>, _> = self
+                .view
+                .scan(Family::Expiry, &range, false)
+                .take(room)
+                .collect();
+            let rows = rows?;
+            let (found, mut bytes) = (rows.len(), 0);
+            for (row, global) in rows {
+                if bytes >= SWEPT_BYTES {
+                    return Ok(());
+                }
+                bytes += self.sweep_one(row, global)?;
+            }
+            if found < room {
+                self.state.unswept.remove(&namespace);
+            }
+            room -= found;
+            if room == 0 {
+                return Ok(());
+            }
+        }
+        Ok(())
+    }
+
+    /// Answers how many bytes were read for it.
+    fn sweep_one(&mut self, row: Bytes, global: Bytes) -> Result<usize, StorageError> {
+        let region = self.state.id();
+        let global = GlobalKey::from_bytes(global).ok_or_else(|| {
+            StorageError::corruption(format!("a dead record of region {region}"), "no key")
+        })?;
+        let standing = self.standing(&global)?;
+        let bytes = standing.as_ref().map_or(0, |record| record.value.len());
+        let state = self.state.namespaces.get(&global.namespace());
+        // Another record may stand under the key by now.
+        if let (Some(record), Some(state)) = (standing, state)
+            && !state.counts(&record)
+        {
+            let at = (state.before_last_seal(), record.stamp);
+            self.batch.delete(Family::Data, global.as_bytes().clone());
+            self.note_removal(&global, at);
+            self.touched.insert(global.namespace());
+        }
+        self.batch.delete(Family::Expiry, row);
+        Ok(bytes)
+    }
+}

@@ -1,0 +1,95 @@
+//! What a replica lists of writes that lost, or were set aside: its lists read as one.
+//!
+//! Owns the joining. What stands in each list is the business of whoever writes it: [`super::fold`] what this
+//! replica found, [`crate`] what was set aside.
+
+use super::conflicts::decode;
+use crate::layout::eventual as layout;
+use rdb_proto::raft::ConflictRow;
+use rdb_storage::{Family, Scan, StorageError, View};
+use rdb_types::{NamespaceId, RegionId, Stamp};
+
+/// All rows behind `after`, the oldest write first; one that stands in several lists comes once.
+pub fn listed<'v>(
+    view: &'v dyn View,
+    region: RegionId,
+    namespace: NamespaceId,
+    after: Option<(Stamp, &[u8])>,
+) -> impl Iterator<Item = Result<ConflictRow, StorageError>> + 'v {
+    let mut lists = layout::lists_after(region, namespace, after).map(|range| {
+        let rows: Scan<'v> = view.scan(Family::Conflicts, &range, false);
+        // What an earlier build had still to tell is a mark, and stands in the replica's own list.
+        rows.filter(|item| !matches!(item, Ok((_, stored)) if stored.is_empty()))
+            .map(move |item| decode(region, item?.1))
+            .peekable()
+    });
+    std::iter::from_fn(move || {
+        let mut first = None;
+        for list in &mut lists {
+            match list.peek() {
+                Some(Ok(row)) => {
+                    let at = (row.stamp, row.key.clone());
+                    first = Some(first.map_or(at.clone(), |first| at.min(first)));
+                }
+                Some(Err(_)) => return list.next(),
+                None => {}
+            }
+        }
+        let (stamp, key) = first?;
+        let is_first = |row: &Result<ConflictRow, _>| matches!(row, Ok(row) if (row.stamp, &row.key) == (stamp, &key));
+        let mut found = None;
+        for list in &mut lists {
+            found = found.or(list.next_if(is_first));
+        }
+        found
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use prost::Message;
+    use rdb_storage::{Engine, MemoryEngine, WriteBatch};
+
+    const REGION: RegionId = RegionId(2);
+    const NAMESPACE: NamespaceId = NamespaceId(7);
+
+    #[test]
+    fn the_lists_of_a_replica_come_as_one_in_order() {
+        let (engine, mut batch) = (MemoryEngine::new(), WriteBatch::new());
+        let mut put = |list: fn(RegionId, NamespaceId, Stamp, &[u8]) -> _, stamp, reason: &str| {
+            let row = ConflictRow {
+                key: "k".into(),
+                stamp,
+                reason: reason.into(),
+                ..Default::default()
+            };
+            let at = list(REGION, NAMESPACE, Stamp(stamp), b"k");
+            batch.put(Family::Conflicts, at, row.encode_to_vec());
+        };
+        put(layout::conflict, 1, "found");
+        put(layout::set_aside, 2, "told");
+        put(layout::untold, 2, "not known to be told yet");
+        put(layout::untold, 3, "untold");
+        put(layout::conflict, 4, "of an earlier build");
+        put(layout::set_aside, 5, "told");
+        let mark = layout::untold(REGION, NAMESPACE, Stamp(4), b"k");
+        batch.put(Family::Conflicts, mark, Vec::new());
+        engine.write(&batch).unwrap();
+        let all = |after| {
+            let rows = listed(&engine, REGION, NAMESPACE, after);
+            let rows = rows.map(|row| row.map(|row| (row.stamp, row.reason)).unwrap());
+            rows.collect::<Vec<_>>()
+        };
+        let expected = [
+            (1, "found"),
+            (2, "told"),
+            (3, "untold"),
+            (4, "of an earlier build"),
+            (5, "told"),
+        ]
+        .map(|(stamp, reason)| (stamp, reason.to_owned()));
+        assert_eq!(all(None), expected);
+        assert_eq!(all(Some((Stamp(2), b"k"))), expected[2..]);
+    }
+}

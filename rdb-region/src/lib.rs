@@ -1,0 +1,41 @@
+//! One region's state machine, in both consistency modes. This crate does no networking.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | [`machine`] | the state machine that Raft drives; start here |
+//! | [`apply`] | the pure function from state and log entry to write batch and response |
+//! | [`state`], [`layout`] | a region's metadata, and the keys of its rows |
+//! | [`eventual`] | accepting, merging and garbage-collecting eventual writes |
+//! | [`switching`], [`modes`] | a mode switch within one region, and across regions |
+//! | [`meta`] | the meta region's tables of namespaces and stores |
+//! | [`history`], [`change`] | recent changes, for watches |
+//! | [`session`] | what a read with a session token must wait for |
+//!
+//! # Invariants
+//!
+//! - The applied index, the digest, the modes and the request-id table change in the same atomic batch as the data
+//!   that they describe.
+//! - Apply is deterministic. It uses no clock, RNG or hash-map order: the entry holds all of its inputs.
+
+pub mod apply;
+pub mod change;
+pub mod checkpoint;
+mod dropping;
+pub mod eventual;
+pub mod expiring;
+pub mod history;
+mod install;
+pub mod layout;
+pub mod machine;
+mod members;
+pub mod meta;
+pub mod modes;
+pub mod removals;
+pub mod request_ids;
+pub mod session;
+mod set_aside;
+pub mod state;
+pub mod switching;
+
+pub use machine::RegionMachine;
+pub use state::{NamespaceState, RegionState, Summary};

@@ -1,0 +1,395 @@
+//! The edge between a region's state and the consensus library.
+//!
+//! Owns the region's state and is its only writer: entries come in here in log order, become one batch
+//! ([`Applier`]), and are answered once the batch was written. Not synced: the log is, and it is purged
+//! only by a write that stands behind these in the write-ahead log, so that a crash can cost a replay
+//! but never an entry.
+
+mod cell;
+
+pub use cell::SummaryCell;
+
+use crate::apply::Applier;
+use crate::eventual::EventualState;
+use crate::history::History;
+use crate::install::Installer;
+use crate::layout;
+use crate::state::RegionState;
+use crate::switching;
+use futures::future::BoxFuture;
+use futures::{FutureExt, Stream, StreamExt};
+use rand::Rng;
+use rdb_proto::raft::{self, SwitchStep, command, switch_step::Step};
+use rdb_raft::snapshot::{FrozenSnapshot, OnTheirWay, SnapshotData};
+use rdb_raft::{
+    EntryPayload, EntryResponder, LogId, Outcome, Snapshot, SnapshotMeta, SnapshotSpool,
+    StateMachine, StoredMembership,
+};
+use rdb_storage::{Committer, Durability, Engine, StorageError, WriteBatch};
+use rdb_types::{Mode, NamespaceId, StoreId};
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+
+/// Entries that are applied with one batch at most.
+const ENTRIES_PER_BATCH: usize = 256;
+
+/// Fetches a snapshot of the region from another replica.
+pub trait SnapshotSource: Send + Sync {
+    /// Spools into `slot` a snapshot from one of `replicas` that has applied `index`. Retries until it succeeds, the
+    /// replica stops or the local disk fails.
+    fn fetch<'a>(
+        &'a self,
+        replicas: &'a BTreeSet<StoreId>,
+        index: u64,
+        slot: rdb_types::RegionId,
+    ) -> BoxFuture<'a, io::Result<SnapshotMeta>>;
+}
+
+/// A region's state machine.
+pub struct RegionMachine {
+    me: StoreId,
+    state: RegionState,
+    engine: Arc<dyn Engine>,
+    committer: Committer,
+    installer: Installer,
+    /// Where a fresh copy comes from, if there are other replicas at all.
+    source: Option<Box<dyn SnapshotSource>>,
+    cell: Arc<SummaryCell>,
+    on_their_way: OnTheirWay,
+}
+
+impl RegionMachine {
+    /// Goes on from what is on disk; a region that a crash left half-filled is filled first.
+    pub async fn open(
+        me: StoreId,
+        descriptor: raft::RegionDescriptor,
+        engine: Arc<dyn Engine>,
+        committer: Committer,
+        spool: Arc<dyn SnapshotSpool>,
+        source: Option<Box<dyn SnapshotSource>>,
+    ) -> Result<RegionMachine, io::Error> {
+        let installer = Installer {
+            me,
+            descriptor: descriptor.clone(),
+            engine: engine.clone(),
+            committer: committer.clone(),
+            spool: spool.clone(),
+        };
+        let interrupted = installer.resume().await?;
+        let mut state = RegionState::load(descriptor, engine.as_ref()).map_err(io::Error::other)?;
+        if let Some(meta) = interrupted {
+            state.membership = meta.last_membership;
+        }
+        // Either they are in place, or nothing of them was.
+        spool.forget(state.id())?;
+        spool.forget(installer.fetched_slot())?;
+        let history = History::open(&state, |namespace| {
+            EventualState::load(state.id(), namespace, engine.as_ref())
+        })
+        .map_err(io::Error::other)?;
+        let cell = Arc::new(SummaryCell::new(state.summary(), history));
+        Ok(RegionMachine {
+            me,
+            state,
+            engine,
+            committer,
+            installer,
+            source,
+            cell,
+            on_their_way: OnTheirWay::default(),
+        })
+    }
+
+    /// The last entry that was applied.
+    pub fn applied(&self) -> Option<LogId> {
+        self.state.applied
+    }
+
+    /// What readers look at.
+    pub fn cell(&self) -> Arc<SummaryCell> {
+        self.cell.clone()
+    }
+
+    /// The snapshots that are on their way from here, for which the log is kept.
+    pub fn on_their_way(&self) -> OnTheirWay {
+        self.on_their_way.clone()
+    }
+
+    /// Why this replica may not go on from what it holds when a seal takes effect; `None`: it may, or the
+    /// seal does not count.
+    fn refused_by(&self, step: &SwitchStep) -> io::Result<Option<String>> {
+        let Some(Step::Seal(seal)) = &step.step else {
+            return Ok(None);
+        };
+        let namespace = NamespaceId(step.namespace_id);
+        let Some(state) = self.state.namespaces.get(&namespace) else {
+            return Ok(None);
+        };
+        if switching::take(&mut state.clone(), &self.state.members(), step).is_err() {
+            return Ok(None);
+        }
+        let own = EventualState::load(self.state.id(), namespace, self.engine.as_ref())
+            .map_err(io::Error::other)?;
+        Ok(switching::may_go_on(state, self.me, seal, &own).err())
+    }
+
+    /// Takes the region as another replica has it, which has applied `index` at least. Ends when it is in
+    /// place: until then this replica applies nothing.
+    async fn take_fresh_copy(&mut self, why: &str, index: u64) -> io::Result<()> {
+        let region = self.state.id();
+        tracing::warn!(
+            region = region.0,
+            index,
+            why,
+            "this replica cannot go on with what it holds: it takes a fresh copy, and sets aside what nobody else has"
+        );
+        self.cell.needs_fresh_copy(why);
+        let Some(source) = &self.source else {
+            return Err(io::Error::other(format!(
+                "region {region} needs a fresh copy, and there is no other replica: {why}"
+            )));
+        };
+        let slot = self.installer.fetched_slot();
+        let members = self.state.members();
+        let meta = source.fetch(&members.all, index, slot).await?;
+        self.install(&meta, slot).await?;
+        tracing::info!(region = region.0, index, "the fresh copy is in place");
+        Ok(())
+    }
+
+    /// Replaces the region by a finished snapshot.
+    async fn install(&mut self, meta: &SnapshotMeta, slot: rdb_types::RegionId) -> io::Result<()> {
+        let plan = match self.installer.plan(meta, slot).await {
+            Ok(plan) => plan,
+            Err(error) => {
+                self.cell.begin_installing(BTreeSet::new());
+                return Err(error);
+            }
+        };
+        let replacing = plan.replacing();
+        {
+            let _owner = self.cell.own().await;
+            self.cell.begin_installing(replacing.clone());
+        }
+        self.installer.fill(plan).await?;
+        let mut state = RegionState::load(self.state.descriptor.clone(), self.engine.as_ref())
+            .map_err(io::Error::other)?;
+        state.membership = meta.last_membership.clone();
+        self.state = state;
+        self.break_history(&replacing).await?;
+        self.cell.replace(&self.state);
+        Ok(())
+    }
+
+    /// The rows were replaced, but for eventual namespaces that this replica goes on with in its own.
+    async fn break_history(&self, replaced: &BTreeSet<NamespaceId>) -> io::Result<()> {
+        // So that none of those is written between the reading of its row and the use of it.
+        let _owner = self.cell.own().await;
+        let states = self.state.namespaces.keys();
+        let kept = states.filter(|namespace| !replaced.contains(namespace));
+        let load =
+            |namespace| EventualState::load(self.state.id(), namespace, self.engine.as_ref());
+        let broken = self
+            .cell
+            .history()
+            .replace(&self.state, &kept.copied().collect(), load);
+        broken.map_err(io::Error::other)
+    }
+
+    fn apply_one(applier: &mut Applier<'_>, payload: Decoded) -> Result<Outcome, StorageError> {
+        match payload {
+            Decoded::Command(command) => applier.command(&command).map(Outcome),
+            Decoded::Nothing => Ok(Outcome::default()),
+        }
+    }
+}
+
+enum Decoded {
+    Command(raft::Command),
+    Nothing,
+}
+
+impl Decoded {
+    /// Whether it may take a namespace's data from the replica's own writer.
+    fn changes_owner(&self) -> bool {
+        let dropped = match self {
+            Decoded::Command(command) => {
+                matches!(command.kind, Some(command::Kind::DropNamespace(_)))
+            }
+            Decoded::Nothing => false,
+        };
+        dropped || self.switch_step().is_some()
+    }
+
+    fn switch_step(&self) -> Option<&SwitchStep> {
+        match self {
+            Decoded::Command(raft::Command {
+                kind: Some(command::Kind::SwitchStep(step)),
+            }) => Some(step),
+            _ => None,
+        }
+    }
+}
+
+fn decode(payload: &EntryPayload) -> io::Result<Decoded> {
+    match payload {
+        EntryPayload::Normal(command) => command
+            .decode()
+            .map(Decoded::Command)
+            .map_err(io::Error::other),
+        EntryPayload::Blank | EntryPayload::Membership(_) => Ok(Decoded::Nothing),
+    }
+}
+
+impl StateMachine for RegionMachine {
+    fn applied_state(&self) -> (Option<LogId>, StoredMembership) {
+        (self.state.applied, self.state.membership.clone())
+    }
+
+    async fn apply(
+        &mut self,
+        mut entries: impl Stream<Item = io::Result<EntryResponder>> + Unpin + Send,
+    ) -> io::Result<()> {
+        let mut held = None;
+        loop {
+            let first = match held.take() {
+                Some(held) => held,
+                None => match entries.next().await {
+                    Some(item) => {
+                        let item = item?;
+                        let decoded = decode(&item.0.payload)?;
+                        (item, decoded)
+                    }
+                    None => return Ok(()),
+                },
+            };
+            let index = first.0.0.log_id.index;
+            if self
+                .state
+                .applied
+                .is_some_and(|applied| applied.index >= index)
+            {
+                // A fresh copy went beyond it. Whoever asked hears that its fate is not known.
+                if let Some(responder) = first.0.1 {
+                    responder.send(Outcome::default());
+                }
+                continue;
+            }
+            // A change of mode takes the namespace from one owner to the other.
+            let cell = self.cell.clone();
+            let mut owner = None;
+            if first.1.changes_owner() {
+                owner = Some(cell.own().await);
+            }
+            if let Some(step) = first.1.switch_step()
+                && let Some(why) = self.refused_by(step)?
+            {
+                drop(owner);
+                self.take_fresh_copy(&why, index).await?;
+                held = Some(first);
+                continue;
+            }
+            let mut answers = Vec::new();
+            let (batch, touched, changes) = {
+                let mut applier = Applier::new(self.me, &mut self.state, self.engine.as_ref());
+                let mut next = Some(first);
+                while let Some(((entry, responder), decoded)) = next.take() {
+                    let membership = match entry.payload {
+                        EntryPayload::Membership(membership) => Some(membership),
+                        _ => None,
+                    };
+                    applier.applied(entry.log_id, membership);
+                    let outcome =
+                        Self::apply_one(&mut applier, decoded).map_err(io::Error::other)?;
+                    if let Some(responder) = responder {
+                        answers.push((responder, outcome));
+                    }
+                    // Only what is there already: a batch never waits for an entry.
+                    if applier.entries() < ENTRIES_PER_BATCH
+                        && let Some(Some(item)) = entries.next().now_or_never()
+                    {
+                        let item = item?;
+                        let decoded = decode(&item.0.payload)?;
+                        match &decoded {
+                            Decoded::Command(command) if Applier::starts_batch(command) => {
+                                held = Some((item, decoded))
+                            }
+                            _ => next = Some((item, decoded)),
+                        }
+                    }
+                }
+                let changes = applier.take_changes();
+                let (batch, touched) = applier.finish().map_err(io::Error::other)?;
+                (batch, touched, changes)
+            };
+            self.committer
+                .commit(batch, Durability::Written)
+                .await
+                .map_err(io::Error::other)?;
+            self.cell.publish(&self.state, &touched, changes);
+            drop(owner);
+            for (responder, outcome) in answers {
+                responder.send(outcome);
+            }
+        }
+    }
+
+    fn may_compact_log(&self, force: bool) -> bool {
+        force || self.on_their_way.let_shorten()
+    }
+
+    /// Freezes the region as it is now. The rows that describe it are part of it, and so are those of
+    /// eventual namespaces.
+    ///
+    /// What the log made lies at one index always the same, and so is the id: a transfer that was given up
+    /// goes on where it was. What eventual namespaces hold is another thing each time.
+    async fn snapshot(&self) -> io::Result<Snapshot> {
+        let index = self.state.applied.map_or(0, |id| id.index);
+        let mut id = format!("{}-{}-{index}", self.me, self.state.id());
+        let mut states = self.state.namespaces.values();
+        let is_eventual = states.any(|state| state.mode == Mode::Eventual);
+        if is_eventual {
+            id = format!("{id}-{:016x}", rdb_runtime::tasks::random().next_u64());
+        }
+        let ranges = layout::replicated_ranges(&self.state.descriptor, &BTreeSet::new());
+        let view = self.engine.snapshot();
+        if is_eventual {
+            // Nothing leaves a store before it is synced.
+            let barrier = self.committer.commit(WriteBatch::new(), Durability::Synced);
+            barrier.await.map_err(io::Error::other)?;
+        }
+        Ok(Snapshot {
+            meta: SnapshotMeta {
+                last_log_id: self.state.applied,
+                last_membership: self.state.membership.clone(),
+            },
+            snapshot: SnapshotData::Frozen(
+                FrozenSnapshot::new(id, view, ranges).telling(self.on_their_way.clone()),
+            ),
+        })
+    }
+
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        snapshot: SnapshotData,
+    ) -> Result<(), io::Error> {
+        let index = meta.last_log_id.map_or(0, |id| id.index);
+        if self
+            .state
+            .applied
+            .is_some_and(|applied| applied.index >= index)
+        {
+            // A fresh copy went beyond it meanwhile.
+            return Ok(());
+        }
+        self.installer.keep(snapshot).await?;
+        self.install(meta, self.state.id()).await?;
+        tracing::info!(region = self.state.id().0, index, "installed a snapshot");
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,171 @@
+//! The state that a region's state machine publishes to readers.
+
+use crate::change::Change;
+use crate::history::History;
+use crate::history::ring::Head;
+use crate::state::{Pause, RegionState, Summary};
+use parking_lot::RwLock;
+use rdb_runtime::watch;
+use rdb_types::NamespaceId;
+use std::collections::BTreeSet;
+use tokio::time::Instant;
+
+/// What readers see of a region: its [`Summary`], the applied index to wait on, and its last changes.
+pub struct SummaryCell {
+    summary: RwLock<Summary>,
+    applied: watch::Sender<u64>,
+    owner: tokio::sync::Mutex<()>,
+    history: History,
+}
+
+impl SummaryCell {
+    pub(super) fn new(mut summary: Summary, history: History) -> SummaryCell {
+        // A seal that is under way since before this start is not waited for without end.
+        let sealing = summary.namespaces.iter();
+        let sealing = sealing.filter(|(_, state)| state.sealing.is_some());
+        let sealing: Vec<_> = sealing.map(|(namespace, _)| *namespace).collect();
+        for namespace in sealing {
+            note_pause(&mut summary, namespace, true);
+        }
+        let (applied, _) = watch::channel(summary.applied_index);
+        SummaryCell {
+            summary: RwLock::new(summary),
+            applied,
+            owner: tokio::sync::Mutex::new(()),
+            history,
+        }
+    }
+
+    /// Held while the data of an eventual namespace is changed, and while such a namespace goes from one
+    /// owner to the other: so neither the log nor the replica's own writer changes what is the other's.
+    pub async fn own(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.owner.lock().await
+    }
+
+    /// The last changes of the region.
+    pub fn history(&self) -> &History {
+        &self.history
+    }
+
+    /// Tells of every change of the applied index.
+    pub fn subscribe(&self) -> watch::Receiver<u64> {
+        self.applied.subscribe()
+    }
+
+    /// Looks at the summary. `read` must be short: apply waits for it.
+    pub fn with<T>(&self, read: impl FnOnce(&Summary) -> T) -> T {
+        read(&self.summary.read())
+    }
+
+    /// Index of the last entry applied.
+    pub fn applied_index(&self) -> u64 {
+        *self.applied.borrow()
+    }
+
+    /// Resolves once the entry at `index` was applied. Pending for ever if it never is: callers bring
+    /// a deadline.
+    pub async fn wait_applied(&self, index: u64) {
+        let mut applied = self.applied.subscribe();
+        // An error means that the region is gone; whoever waits is dropped with it.
+        while *applied.borrow() < index && applied.changed().await.is_ok() {}
+    }
+
+    pub(super) fn publish(
+        &self,
+        state: &RegionState,
+        touched: &BTreeSet<NamespaceId>,
+        changes: Vec<(NamespaceId, Change)>,
+    ) {
+        let head = Head {
+            next_index: state.applied.map_or(0, |id| id.index + 1),
+            revision: state.revision,
+        };
+        let states = touched
+            .iter()
+            .filter_map(|namespace| Some((*namespace, state.namespaces.get(namespace)?)));
+        self.history.applied(head, states, changes);
+        {
+            let mut summary = self.summary.write();
+            summary.applied_index = state.applied.map_or(0, |id| id.index);
+            if summary.membership.log_id() != state.membership.log_id() {
+                summary.membership.clone_from(&state.membership);
+            }
+            summary.last_stamp = state.last_stamp;
+            summary.revision = state.revision;
+            summary.ids = state.ids;
+            summary.unswept = !state.unswept.is_empty();
+            for namespace in touched {
+                if let Some(dropped) = state.dropped.get(namespace) {
+                    summary.namespaces.remove(namespace);
+                    summary.pauses.remove(namespace);
+                    summary.dropped.insert(*namespace, *dropped);
+                } else if let Some(namespace_state) = state.namespaces.get(namespace) {
+                    let refuses = namespace_state.sealing.is_some();
+                    note_pause(&mut summary, *namespace, refuses);
+                    summary
+                        .namespaces
+                        .insert(*namespace, namespace_state.clone());
+                }
+            }
+            summary.meta.clone_from(&state.meta);
+            summary.checkpoints.clone_from(&state.checkpoints);
+        }
+        // Last, so that a watch which began before this is told.
+        let gone = touched.iter();
+        self.history
+            .forget(gone.filter(|namespace| state.dropped.contains_key(namespace)));
+        self.announce(state);
+    }
+
+    /// From here on the rows are not to be read, and not even eventual namespaces of these be written.
+    pub(super) fn begin_installing(&self, replacing: BTreeSet<NamespaceId>) {
+        let mut summary = self.summary.write();
+        summary.installs += 1;
+        summary.replacing = replacing;
+    }
+
+    /// This replica serves nothing until it has a fresh copy.
+    pub(super) fn needs_fresh_copy(&self, why: &str) {
+        self.summary.write().fresh_copy = Some(why.to_owned());
+    }
+
+    /// The rows are those of `state` now.
+    pub(super) fn replace(&self, state: &RegionState) {
+        let mut summary = self.summary.write();
+        let installs = summary.installs + 1;
+        let pauses = std::mem::take(&mut summary.pauses);
+        *summary = Summary {
+            installs,
+            pauses,
+            ..state.summary()
+        };
+        for (namespace, namespace_state) in &state.namespaces {
+            note_pause(&mut summary, *namespace, namespace_state.sealing.is_some());
+        }
+        drop(summary);
+        self.announce(state);
+    }
+
+    fn announce(&self, state: &RegionState) {
+        let index = state.applied.map_or(0, |id| id.index);
+        self.applied
+            .send_if_modified(|applied| std::mem::replace(applied, index) != index);
+    }
+}
+
+/// Measures how long a namespace takes no writes.
+fn note_pause(summary: &mut Summary, namespace: NamespaceId, refuses: bool) {
+    let known = summary.pauses.get(&namespace).copied().unwrap_or_default();
+    let pause = match (known.since, refuses) {
+        (None, true) => Pause {
+            since: Some(Instant::now()),
+            ..known
+        },
+        (Some(since), false) => Pause {
+            since: None,
+            last: since.elapsed(),
+        },
+        _ => return,
+    };
+    summary.pauses.insert(namespace, pause);
+}

@@ -1,0 +1,51 @@
+//! When a key was removed that is not there any more.
+//!
+//! A deletion of a strong namespace, and a tombstone that is swept, leave nothing under their key. While writes that a
+//! switch has set aside may still be restored, a note is left instead; and, once there was a seal, of a record of the log
+//! that expires in an eventual time. Owns the form of the notes; when one is written, `apply_switch.rs` and the eventual writer say.
+
+use crate::layout;
+use crate::state::NamespaceState;
+use bytes::Bytes;
+use rdb_storage::{Family, StorageError, View};
+use rdb_types::{Epoch, GlobalKey, Record, RegionId, Stamp};
+
+/// The note of a removal.
+pub fn note((epoch, stamp): (Epoch, Stamp)) -> Bytes {
+    [epoch.0.to_be_bytes(), stamp.0.to_be_bytes()]
+        .concat()
+        .into()
+}
+
+/// The epoch in which a key was removed under which nothing counts, or the last in which it may have been, and the stamp
+/// of what removed it. `None`: it is not noted; what went without a note, [`NamespaceState::removed_in`] tells.
+///
+/// # Errors
+/// The disk does not give the row, or not what was written.
+pub fn removed_in(
+    view: &dyn View,
+    region: RegionId,
+    state: &NamespaceState,
+    global: &GlobalKey,
+) -> Result<Option<(Epoch, Stamp)>, StorageError> {
+    if let Some(dead) = view.get(Family::Data, global.as_bytes())? {
+        let dead = Record::decode(dead).map_err(|error| {
+            let what = format!("a dead record of region {region}");
+            StorageError::corruption(what, error.to_string())
+        })?;
+        // It died in the time that the last seal has ended, or before, and is not swept yet.
+        return Ok(Some((state.before_last_seal(), dead.stamp)));
+    }
+    let Some(note) = view.get(Family::Expiry, &layout::removed(region, global))? else {
+        return Ok(None);
+    };
+    let part =
+        |range: std::ops::Range<usize>| Some(u64::from_be_bytes(note.get(range)?.try_into().ok()?));
+    match (part(0..8), part(8..16)) {
+        (Some(epoch), Some(stamp)) => Ok(Some((Epoch(epoch), Stamp(stamp)))),
+        _ => Err(StorageError::corruption(
+            format!("the note of a removal in region {region}"),
+            "it is too short",
+        )),
+    }
+}

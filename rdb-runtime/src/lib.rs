@@ -1,0 +1,19 @@
+//! A store's access to its environment: everything that the simulator replaces or seeds.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | [`tasks`] | per-store task registry, seeded RNG and blocking pool |
+//! | [`watch`] | a watch channel with a deterministic wake-up order |
+//! | [`clock`] | wall time, HLC timestamps and skew detection |
+//! | [`disk_space`] | which writes to reject when disk space is low |
+//! | [`host`] | memory, file and CPU usage of the process |
+//! | [`error`] | the error type of all server crates, and its wire forms |
+//! | [`store_keys`] | keys of the rows that belong to the store rather than a region |
+
+pub mod clock;
+pub mod disk_space;
+pub mod error;
+pub mod host;
+pub mod store_keys;
+pub mod tasks;
+pub mod watch;

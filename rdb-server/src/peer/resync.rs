@@ -1,0 +1,207 @@
+//! Fetching a region from another replica, for a replica that may not go on with what it holds.
+//!
+//! Owns the conversation: whom to ask, piece after piece, anew after a failure. Knows nothing of what a snapshot
+//! means; the pieces go into a slot of the spool, and whoever asked installs them.
+//!
+//! Any replica will do that has applied the entry in question and is clean itself, leader or not.
+
+use futures::future::BoxFuture;
+use rdb_proto::raft::{ReadRegion, SnapshotPiece, peer_request, peer_response};
+use rdb_raft::transport::{Lane, SharedTransport, TransportError};
+use rdb_raft::{SnapshotMeta, SnapshotSpool, wire};
+use rdb_region::machine::SnapshotSource;
+use rdb_runtime::disk_space::{Level, Rooms};
+use rdb_runtime::tasks;
+use rdb_types::{RegionId, StoreId};
+use std::collections::BTreeSet;
+use std::io;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+/// How long a piece may take.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// How long a piece is asked for again before another replica is asked for all of it: longer than a connection takes to come
+/// back, and less than a donor keeps its copy.
+const LOST: Duration = Duration::from_secs(10);
+/// How long to rest when no replica could give the region, or a piece did not come.
+const REST: Duration = Duration::from_millis(200);
+/// And after a copy for which there was no room: it takes the region's size, and each try takes that from everybody else who
+/// writes to this disk.
+const FIT_AGAIN: Duration = Duration::from_secs(5 * 60);
+
+/// Where fresh copies come from.
+pub struct CopySource {
+    /// This store.
+    pub me: StoreId,
+    /// The region.
+    pub region: RegionId,
+    /// The way to the others.
+    pub transport: SharedTransport,
+    /// Where the pieces wait.
+    pub spool: Arc<dyn SnapshotSpool>,
+    /// How the disk here is off.
+    pub rooms: Arc<Rooms>,
+    /// Ends the waiting with the replica.
+    pub stop: CancellationToken,
+}
+
+fn is_full(error: &io::Error) -> bool {
+    use io::ErrorKind::{QuotaExceeded, StorageFull};
+    matches!(error.kind(), StorageFull | QuotaExceeded)
+}
+
+impl SnapshotSource for CopySource {
+    fn fetch<'a>(
+        &'a self,
+        replicas: &'a BTreeSet<StoreId>,
+        index: u64,
+        slot: RegionId,
+    ) -> BoxFuture<'a, io::Result<SnapshotMeta>> {
+        Box::pin(self.fetch_from_any(replicas, index, slot))
+    }
+}
+
+impl CopySource {
+    /// Fetches the region from whichever of `replicas` has applied `index`, into a slot of the spool. Asks until one
+    /// of them gives it.
+    ///
+    /// # Errors
+    /// This replica is stopped, or its disk refuses.
+    async fn fetch_from_any(
+        &self,
+        replicas: &BTreeSet<StoreId>,
+        index: u64,
+        slot: RegionId,
+    ) -> io::Result<SnapshotMeta> {
+        let mut told = false;
+        loop {
+            let mut rest = REST;
+            for donor in replicas.iter().filter(|store| **store != self.me) {
+                if self.rooms.own() != Level::Ample {
+                    if !std::mem::replace(&mut told, true) {
+                        tracing::warn!(
+                            region = self.region.0,
+                            "a fresh copy of the region waits for room on the disk here, and nothing of the region is served until it is there"
+                        );
+                    }
+                    break;
+                }
+                let fetched = tokio::select! {
+                    biased;
+                    () = self.stop.cancelled() => return Err(io::Error::other("the store is stopped")),
+                    fetched = self.fetch_from(*donor, index, slot) => fetched,
+                };
+                match fetched {
+                    Ok(Ok(meta)) => return Ok(meta),
+                    Ok(Err(why)) => tracing::debug!(
+                        region = self.region.0,
+                        donor = donor.get(),
+                        why,
+                        "no fresh copy from there"
+                    ),
+                    // What was fetched so far is gone with its file, and there may be room later.
+                    Err(error) if is_full(&error) => {
+                        tracing::warn!(
+                            region = self.region.0,
+                            %error,
+                            again_s = FIT_AGAIN.as_secs(),
+                            "a fresh copy of the region does not fit on the disk here, and nothing of the region is served until it does: make room on it"
+                        );
+                        rest = FIT_AGAIN;
+                        break;
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+            tokio::select! {
+                biased;
+                () = self.stop.cancelled() => return Err(io::Error::other("the store is stopped")),
+                () = tokio::time::sleep(rest) => {}
+            }
+        }
+    }
+
+    /// `Ok(Err)`: the donor cannot.
+    async fn fetch_from(
+        &self,
+        donor: StoreId,
+        index: u64,
+        slot: RegionId,
+    ) -> io::Result<Result<SnapshotMeta, String>> {
+        let mut spooled = self.spool.create(slot)?;
+        let (mut id, mut offset) = (String::new(), 0);
+        let mut came = Instant::now();
+        loop {
+            let piece = match self.ask(donor, index, &id, offset).await {
+                Ok(piece) => piece,
+                // It keeps the copy for a while, and its last piece can be read again.
+                Err(TransportError::Unreachable { .. } | TransportError::NoAnswer { .. })
+                    if offset > 0 && came.elapsed() < LOST =>
+                {
+                    tokio::time::sleep(REST).await;
+                    continue;
+                }
+                Err(error) => return Ok(Err(error.to_string())),
+            };
+            came = Instant::now();
+            let Some(meta) = &piece.meta else {
+                return Ok(Err("it names no snapshot".to_owned()));
+            };
+            if piece.offset != offset || (offset > 0 && meta.snapshot_id != id) {
+                return Ok(Err("it answered with another piece".to_owned()));
+            }
+            id.clone_from(&meta.snapshot_id);
+            offset += piece.data.len() as u64;
+            let whole = match wire::snapshot_meta(meta) {
+                _ if !piece.done => None,
+                Ok(meta) if meta.last_log_id.is_none_or(|last| last.index < index) => {
+                    return Ok(Err("it ends too early".to_owned()));
+                }
+                Ok(meta) => Some(meta),
+                Err(error) => return Ok(Err(error.to_string())),
+            };
+            let data = piece.data;
+            // Gigabytes are synced in the end.
+            let written = tasks::blocking(move || -> io::Result<_> {
+                spooled.append(&data)?;
+                let Some(meta) = whole else {
+                    return Ok(ControlFlow::Continue(spooled));
+                };
+                spooled.finish()?;
+                Ok(ControlFlow::Break(meta))
+            });
+            match written.await?? {
+                ControlFlow::Continue(more) => spooled = more,
+                ControlFlow::Break(meta) => return Ok(Ok(meta)),
+            }
+        }
+    }
+
+    async fn ask(
+        &self,
+        donor: StoreId,
+        min_index: u64,
+        id: &str,
+        offset: u64,
+    ) -> Result<SnapshotPiece, TransportError> {
+        let request = peer_request::Body::ReadRegion(ReadRegion {
+            min_index,
+            snapshot_id: id.to_owned(),
+            offset,
+        });
+        let reply = self
+            .transport
+            .call(donor, Lane::Bulk, self.region, request, PATIENCE);
+        match reply.await {
+            Ok(peer_response::Body::RegionPiece(piece)) => Ok(piece),
+            Ok(_) => Err(TransportError::NoAnswer {
+                to: donor,
+                why: "it answered something else".to_owned(),
+            }),
+            Err(error) => Err(error),
+        }
+    }
+}

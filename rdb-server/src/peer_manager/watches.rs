@@ -1,0 +1,90 @@
+//! Limits, counts and closes the watches of a store.
+
+use rdb_runtime::error::Error;
+use rdb_types::Reason;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_util::sync::CancellationToken;
+
+/// Watches of one store at once.
+pub const WATCHES: usize = 1024;
+
+/// The watches of a store.
+#[derive(Clone)]
+pub struct Watches(Arc<Shared>);
+
+struct Shared {
+    places: Arc<Semaphore>,
+    stop: CancellationToken,
+    events: AtomicU64,
+    cut: AtomicU64,
+}
+
+impl Default for Watches {
+    fn default() -> Watches {
+        Watches(Arc::new(Shared {
+            places: Arc::new(Semaphore::new(WATCHES)),
+            stop: CancellationToken::new(),
+            events: AtomicU64::new(0),
+            cut: AtomicU64::new(0),
+        }))
+    }
+}
+
+impl Watches {
+    /// Ends all of them, and begins no more: they never end by themselves.
+    pub fn close(&self) {
+        self.0.stop.cancel();
+    }
+
+    /// Watches that are open.
+    pub fn open(&self) -> u64 {
+        (WATCHES - self.0.places.available_permits()) as u64
+    }
+
+    /// Changes that were told.
+    pub fn events(&self) -> u64 {
+        self.0.events.load(Ordering::Relaxed)
+    }
+
+    /// Watches that were ended because they were read too slowly.
+    pub fn cut(&self) -> u64 {
+        self.0.cut.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn count_events(&self, events: u64) {
+        self.0.events.fetch_add(events, Ordering::Relaxed);
+    }
+
+    pub(crate) fn count_cut(&self) {
+        self.0.cut.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Resolves when the store shuts down, with the error that ends a watch.
+    pub(crate) async fn closed(&self) -> Error {
+        self.0.stop.cancelled().await;
+        leaving()
+    }
+
+    pub(crate) fn enter(&self) -> Result<OwnedSemaphorePermit, Error> {
+        if self.0.stop.is_cancelled() {
+            return Err(leaving());
+        }
+        self.0.places.clone().try_acquire_owned().map_err(|_| {
+            Error::new(
+                Reason::Overloaded,
+                format!("{WATCHES} watches are open at this store; ask another one, or end some"),
+            )
+            .with("limit", WATCHES)
+            .of_this_store()
+        })
+    }
+}
+
+pub(crate) fn leaving() -> Error {
+    Error::new(
+        Reason::NotReady,
+        "this store is shutting down: watch at another one, from the session token of the last message",
+    )
+}
