@@ -28,17 +28,17 @@ use tokio::time::{Instant, Sleep, sleep};
 type Answer = Result<StreamAppendResult<TypeConfig>, RpcError>;
 
 /// How long the first request under way may have no answer.
-pub(crate) struct Patience {
+pub(crate) struct Timeouts {
     to: StoreId,
     each: Duration,
     timer: Pin<Box<Sleep>>,
 }
 
-impl Patience {
+impl Timeouts {
     /// With a store, from now on.
-    pub(crate) fn new(to: StoreId, each: Duration) -> Patience {
+    pub(crate) fn new(to: StoreId, each: Duration) -> Timeouts {
         let timer = Box::pin(sleep(each));
-        Patience { to, each, timer }
+        Timeouts { to, each, timer }
     }
 
     fn begin_anew(&mut self) {
@@ -60,7 +60,7 @@ pub(crate) struct AppendStream<S, F> {
     send: F,
     window: usize,
     /// `None`: each request has a deadline of its own.
-    patience: Option<Patience>,
+    patience: Option<Timeouts>,
     under_way: FuturesOrdered<BoxFuture<'static, Answer>>,
     failed: bool,
 }
@@ -74,7 +74,7 @@ where
     pub(crate) fn new(
         requests: S,
         window: usize,
-        patience: Option<Patience>,
+        patience: Option<Timeouts>,
         send: F,
     ) -> AppendStream<S, F> {
         let window = window.max(1);

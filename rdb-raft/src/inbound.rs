@@ -39,7 +39,7 @@ const QUEUED_APPENDS: usize = 256;
 const OPEN_APPENDS: usize = 64;
 
 /// What a handler of requests waits for.
-pub type Reply<T> = BoxFuture<'static, Result<T, Error>>;
+pub(crate) type Reply<T> = BoxFuture<'static, Result<T, Error>>;
 
 /// The receiving end of one region's replica.
 pub struct Inbound<SM>

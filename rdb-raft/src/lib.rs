@@ -44,11 +44,11 @@ pub use followers::Followers;
 pub use inbound::Inbound;
 pub use log_store::{LogStoreOptions, RaftLogStore};
 pub use machine::{Adapter, StateMachine};
-pub use network::{NetworkSettings, OnDamage, QuorumView, RegionNetwork};
+pub use network::{NetworkSettings, OnCorruption, QuorumView, RegionNetwork};
 pub use replica::{ProposeError, Replica};
 pub use settings::{RaftSettings, SettingsError, raft_config};
 pub use snapshot::{
-    FrozenSnapshot, OnTheirWay, ReceivedSnapshot, SnapshotData, SnapshotItem, SnapshotReader,
+    FrozenSnapshot, InFlightSnapshots, ReceivedSnapshot, SnapshotData, SnapshotItem, SnapshotReader,
 };
 pub use snapshot_receiver::{
     FileSpool, MemorySpool, SnapshotReceiver, SnapshotSpool, SnapshotStream, Spooled,

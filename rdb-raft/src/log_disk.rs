@@ -6,7 +6,7 @@
 //! the entry. Nothing is skipped: a log with a gap has lost what somebody was promised.
 
 use crate::log_keys as keys;
-use crate::log_tail::Room;
+use crate::log_tail::ReadBudget;
 use crate::{Entry, LogId, Vote, WireError, wire};
 use bytes::Bytes;
 use prost::Message;
@@ -66,7 +66,7 @@ pub(crate) fn read(
     region: RegionId,
     start: u64,
     end: u64,
-    room: &mut Room,
+    room: &mut ReadBudget,
 ) -> Result<Vec<Entry>, StorageError> {
     let mut entries = Vec::new();
     let mut expected = start;

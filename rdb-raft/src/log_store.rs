@@ -21,7 +21,7 @@
 use crate::log_disk;
 use crate::log_keys as keys;
 use crate::log_state::{LogContents, ReadPlan};
-use crate::log_tail::Room;
+use crate::log_tail::ReadBudget;
 use crate::{Entry, LogId, LogState, TypeConfig, Vote, log_id, runtime, wire};
 use futures::Stream;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
@@ -168,7 +168,7 @@ impl RaftLogStore {
             // Only old entries come from the disk, and only for those who fell behind: not on a
             // thread that has other requests to answer.
             let (engine, region) = (self.shared.engine.clone(), self.shared.region);
-            let mut room = Room::new(limit_bytes);
+            let mut room = ReadBudget::new(limit_bytes);
             let expected = on_disk.end - on_disk.start;
             let from_disk = runtime::blocking(move || {
                 let (start, end) = (on_disk.start, on_disk.end);

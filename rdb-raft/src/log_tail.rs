@@ -25,7 +25,7 @@ struct Held {
 }
 
 /// The newest entries of a log.
-pub struct LogTail {
+pub(crate) struct LogTail {
     held: VecDeque<Held>,
     size_bytes: usize,
     limit_bytes: usize,
@@ -35,7 +35,7 @@ pub struct LogTail {
 
 impl LogTail {
     /// Holds about `limit_bytes` of entries that are on the disk.
-    pub fn new(limit_bytes: usize) -> LogTail {
+    pub(crate) fn new(limit_bytes: usize) -> LogTail {
         LogTail {
             held: VecDeque::new(),
             size_bytes: 0,
@@ -45,17 +45,17 @@ impl LogTail {
     }
 
     /// The index of the first entry held.
-    pub fn first(&self) -> Option<u64> {
+    pub(crate) fn first(&self) -> Option<u64> {
         self.held.front().map(|held| held.entry.log_id.index)
     }
 
     /// Bytes of what is held.
-    pub fn size_bytes(&self) -> usize {
+    pub(crate) fn size_bytes(&self) -> usize {
         self.size_bytes
     }
 
     /// Adds the next entry, which the write numbered `write` brings to the disk. Numbers grow.
-    pub fn push(&mut self, entry: Entry, size_bytes: usize, write: u64) {
+    pub(crate) fn push(&mut self, entry: Entry, size_bytes: usize, write: u64) {
         debug_assert!(
             self.held
                 .back()
@@ -71,13 +71,13 @@ impl LogTail {
     }
 
     /// Everything up to the write numbered `write` is on the disk.
-    pub fn synced(&mut self, write: u64) {
+    pub(crate) fn synced(&mut self, write: u64) {
         self.synced = self.synced.max(write);
         self.shrink();
     }
 
     /// Removes the entries from `index` on.
-    pub fn truncate_from(&mut self, index: u64) {
+    pub(crate) fn truncate_from(&mut self, index: u64) {
         while self
             .held
             .back()
@@ -88,7 +88,7 @@ impl LogTail {
     }
 
     /// Removes the entries up to `index`, inclusive.
-    pub fn purge_through(&mut self, index: u64) {
+    pub(crate) fn purge_through(&mut self, index: u64) {
         while self.first().is_some_and(|first| first <= index) {
             self.drop_one(VecDeque::pop_front);
         }
@@ -96,12 +96,12 @@ impl LogTail {
 
     /// Entries from `start` up to `end`, exclusive, as far as they are held; no more once
     /// `limit_bytes` of them are read, but at least one.
-    pub fn read(&self, start: u64, end: u64, limit_bytes: usize) -> Vec<Entry> {
+    pub(crate) fn read(&self, start: u64, end: u64, limit_bytes: usize) -> Vec<Entry> {
         let Some(first) = self.first() else {
             return Vec::new();
         };
         let skip = usize::try_from(start.saturating_sub(first)).unwrap_or(usize::MAX);
-        let mut room = Room::new(limit_bytes);
+        let mut room = ReadBudget::new(limit_bytes);
         self.held
             .iter()
             .skip(skip)
@@ -129,15 +129,15 @@ impl LogTail {
 }
 
 /// How much more one read may bring.
-pub(crate) struct Room {
+pub(crate) struct ReadBudget {
     left_bytes: usize,
     first: bool,
 }
 
-impl Room {
+impl ReadBudget {
     /// Room for `limit_bytes`, and for the first entry whatever its size.
-    pub(crate) fn new(limit_bytes: usize) -> Room {
-        Room {
+    pub(crate) fn new(limit_bytes: usize) -> ReadBudget {
+        ReadBudget {
             left_bytes: limit_bytes,
             first: true,
         }

@@ -11,7 +11,7 @@
 //! - openraft offers deadlines of a heartbeat's length. Heartbeats and votes keep them. Appends and
 //!   snapshots do not: at 40 ms of latency nothing would ever be committed.
 
-use crate::append_stream::{AppendStream, Patience};
+use crate::append_stream::{AppendStream, Timeouts};
 use crate::transport::{Lane, SharedTransport, TransportError};
 use crate::{Snapshot, SnapshotData, TypeConfig, Vote, WireError, snapshot_sender, wire};
 use futures::future::BoxFuture;
@@ -126,11 +126,11 @@ pub(crate) struct Outbound {
     pub(crate) transport: SharedTransport,
     pub(crate) quorum: Arc<QuorumView>,
     pub(crate) settings: NetworkSettings,
-    pub(crate) on_damage: OnDamage,
+    pub(crate) on_corruption: OnCorruption,
 }
 
 /// Hears of damage in what another replica was to get.
-pub type OnDamage = Arc<dyn Fn(&rdb_storage::StorageError) + Send + Sync>;
+pub type OnCorruption = Arc<dyn Fn(&rdb_storage::StorageError) + Send + Sync>;
 
 impl RegionNetwork {
     /// The network of `region` over `transport`.
@@ -139,7 +139,7 @@ impl RegionNetwork {
         transport: SharedTransport,
         quorum: Arc<QuorumView>,
         settings: NetworkSettings,
-        on_damage: OnDamage,
+        on_corruption: OnCorruption,
     ) -> RegionNetwork {
         RegionNetwork {
             outbound: Arc::new(Outbound {
@@ -147,7 +147,7 @@ impl RegionNetwork {
                 transport,
                 quorum,
                 settings,
-                on_damage,
+                on_corruption,
             }),
         }
     }
@@ -295,7 +295,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             };
             let window = self.outbound.settings.append_window;
             // Who sends heartbeats waits for each as long as it counts.
-            let patience = (!self.heartbeats).then(|| Patience::new(to, timeout));
+            let patience = (!self.heartbeats).then(|| Timeouts::new(to, timeout));
             let longest = match self.heartbeats {
                 true => timeout,
                 false => timeout * window as u32,

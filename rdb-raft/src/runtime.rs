@@ -12,7 +12,7 @@ use openraft::async_runtime::{AsyncRuntime, Watch, WatchReceiver, WatchSender};
     reason = "openraft deprecates only this path to the type; the other one would need one more dependency"
 )]
 use openraft::impls::TokioRuntime as Tokio;
-pub use rdb_runtime::tasks::blocking;
+pub(crate) use rdb_runtime::tasks::blocking;
 use rdb_runtime::tasks::{self, Random};
 use rdb_runtime::watch::{self, Receiver, Ref, Sender};
 use std::future::Future;

@@ -67,10 +67,10 @@ impl SnapshotData {
 /// up: shortened meanwhile, it would have the next one sent when that is in place, and so on. A transfer that gets nothing across
 /// counts for nothing.
 #[derive(Clone, Default)]
-pub struct OnTheirWay(Arc<Mutex<Ways>>);
+pub struct InFlightSnapshots(Arc<Mutex<Transfers>>);
 
 #[derive(Default)]
-struct Ways {
+struct Transfers {
     /// Until when each counts.
     until: BTreeMap<u64, Instant>,
     next: u64,
@@ -80,10 +80,10 @@ struct Ways {
     forced: bool,
 }
 
-impl OnTheirWay {
+impl InFlightSnapshots {
     /// One more, which counts only once it gets something across, and until what this gives is dropped.
-    pub fn begin(&self) -> OnItsWay {
-        OnItsWay {
+    pub fn begin(&self) -> InFlightSnapshot {
+        InFlightSnapshot {
             all: self.clone(),
             number: self.0.lock().number(),
             began: Instant::now(),
@@ -114,7 +114,7 @@ impl OnTheirWay {
     }
 }
 
-impl Ways {
+impl Transfers {
     fn number(&mut self) -> u64 {
         self.next += 1;
         self.next
@@ -122,13 +122,13 @@ impl Ways {
 }
 
 /// One snapshot on its way.
-pub struct OnItsWay {
-    all: OnTheirWay,
+pub struct InFlightSnapshot {
+    all: InFlightSnapshots,
     number: u64,
     began: Instant,
 }
 
-impl OnItsWay {
+impl InFlightSnapshot {
     /// It has got something across, and counts for so long.
     pub fn goes_on_for(&self, time: Duration) {
         let until = Instant::now() + time;
@@ -144,7 +144,7 @@ impl OnItsWay {
     }
 }
 
-impl Drop for OnItsWay {
+impl Drop for InFlightSnapshot {
     fn drop(&mut self) {
         self.all.0.lock().until.remove(&self.number);
     }
@@ -157,7 +157,7 @@ pub struct FrozenSnapshot {
     id: Arc<str>,
     view: Arc<dyn View>,
     ranges: Arc<[(Family, KeyRange)]>,
-    on_their_way: OnTheirWay,
+    snapshots_in_flight: InFlightSnapshots,
 }
 
 impl fmt::Debug for FrozenSnapshot {
@@ -181,22 +181,22 @@ impl FrozenSnapshot {
             id: id.into(),
             view,
             ranges: ranges.into(),
-            on_their_way: OnTheirWay::default(),
+            snapshots_in_flight: InFlightSnapshots::default(),
         }
     }
 
     /// Has whoever sends it say so here.
     #[must_use]
-    pub fn telling(self, on_their_way: OnTheirWay) -> FrozenSnapshot {
+    pub fn telling(self, snapshots_in_flight: InFlightSnapshots) -> FrozenSnapshot {
         FrozenSnapshot {
-            on_their_way,
+            snapshots_in_flight,
             ..self
         }
     }
 
     /// Where whoever sends it says so.
-    pub fn on_their_way(&self) -> &OnTheirWay {
-        &self.on_their_way
+    pub fn snapshots_in_flight(&self) -> &InFlightSnapshots {
+        &self.snapshots_in_flight
     }
 
     /// Its id.

@@ -73,7 +73,7 @@ impl Transfer<'_> {
             ));
         };
         let settings = &self.outbound.settings;
-        let way = frozen.on_their_way().begin();
+        let way = frozen.snapshots_in_flight().begin();
         // By a receiver that loses again and again what it has: nobody's log is kept for that.
         let mut began_anew = false;
         let mut reader = frozen.reader();
@@ -92,7 +92,7 @@ impl Transfer<'_> {
                 Ok(piece) => piece,
                 // This replica gives up its lead, and the next leader sends what it holds itself.
                 Err(error) if error.is_bad_read() => {
-                    (self.outbound.on_damage)(&error);
+                    (self.outbound.on_corruption)(&error);
                     return Err(StreamingError::Unreachable(Unreachable::new(&error)));
                 }
                 Err(error) => return Err(unreadable(error)),

@@ -29,7 +29,7 @@ use rdb_proto::raft::{
 use rdb_raft::{LogId, Membership, StoredMembership};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::{Family, StorageError, View, WriteBatch};
-use rdb_types::{GlobalKey, NamespaceId, Reason, Record, RequestId, Stamp, StoreId};
+use rdb_types::{GlobalKey, NamespaceId, Reason, Record, RequestId, StoreId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -160,7 +160,7 @@ impl<'a> Applier<'a> {
         let before = self.state.last_stamp;
         let answer = match &command.kind {
             Some(command::Kind::Writes(writes)) => Answer::Writes(self.writes(writes)?),
-            Some(command::Kind::Tick(tick)) => self.tick(Stamp(tick.stamp))?,
+            Some(command::Kind::Tick(tick)) => self.tick(Timestamp(tick.stamp))?,
             Some(command::Kind::InstallNamespace(install)) => self.install_namespace(install),
             Some(command::Kind::InitCluster(init)) => {
                 let plan = init.plan.clone().unwrap_or_default();
@@ -211,7 +211,7 @@ impl<'a> Applier<'a> {
         &mut self,
         writes: &raft::WriteBatch,
     ) -> Result<raft::WriteForwardReply, StorageError> {
-        let mut reserved = Stamp(writes.stamp);
+        let mut reserved = Timestamp(writes.stamp);
         let retention_ms = writes.request_id_retention_ms;
         let region = self.state.id();
         let now = reserved.at_least_after(self.state.last_stamp);
@@ -224,7 +224,7 @@ impl<'a> Applier<'a> {
             reserved = reserved.next();
             // The region's time once the batch is applied, if nothing takes effect from here on: what has expired by it is
             // gone for later reads, too.
-            let time = self.state.last_stamp.max(Stamp(writes.stamp));
+            let time = self.state.last_stamp.max(Timestamp(writes.stamp));
             let outcome = match self.write(op, (stamp, time), retention_ms)? {
                 Ok(applied) => write_result::Outcome::Applied(applied),
                 Err(error) => write_result::Outcome::Error(error.to_wire()),
@@ -234,14 +234,14 @@ impl<'a> Applier<'a> {
             });
         }
         // Time passes, too, where nothing took effect.
-        self.state.last_stamp = self.state.last_stamp.max(Stamp(writes.stamp));
+        self.state.last_stamp = self.state.last_stamp.max(Timestamp(writes.stamp));
         Ok(raft::WriteForwardReply { results })
     }
 
     fn write(
         &mut self,
         op: &WriteOp,
-        (stamp, time): (Stamp, Stamp),
+        (stamp, time): (Timestamp, Timestamp),
         retention_ms: u64,
     ) -> Result<Result<Applied, Error>, StorageError> {
         let global = GlobalKey::new(NamespaceId(op.namespace_id), &op.key);
@@ -453,7 +453,7 @@ impl<'a> Applier<'a> {
         self.fresh.insert(global.clone(), new);
     }
 
-    fn tick(&mut self, stamp: Stamp) -> Result<Answer, StorageError> {
+    fn tick(&mut self, stamp: Timestamp) -> Result<Answer, StorageError> {
         let now = stamp.at_least_after(self.state.last_stamp);
         self.state.last_stamp = now;
         let region = self.state.id();
@@ -560,7 +560,7 @@ impl<'a> Applier<'a> {
                     self.state.revision += 1;
                     let revision = self.state.revision;
                     let record = Record {
-                        stamp: Stamp(revision),
+                        stamp: Timestamp(revision),
                         revision,
                         create_revision: old.as_ref().map_or(revision, |old| old.create_revision),
                         value,
@@ -612,7 +612,7 @@ pub(crate) fn was_deleted(namespace: NamespaceId) -> Error {
 
 mod switch;
 
-mod set_aside;
+mod quarantine;
 
 #[cfg(test)]
 mod tests;

@@ -3,7 +3,7 @@
 //! | File | Owns |
 //! |---|---|
 //! | [`change`] | one change, and its place in the order |
-//! | [`place`] | how far a watch is, which survives stores and changes of mode: pure |
+//! | [`position`] | how far a watch is, which survives stores and changes of mode: pure |
 //! | [`ring`] | the changes of one namespace, and what a watch is told next: pure |
 //!
 //! Fed by the state machine and by the writer of eventual namespaces, each after its batch can be read. Watches
@@ -20,7 +20,7 @@
 //!   [`HISTORY_BYTES`] of a region, whatever that costs;
 //! - writers wait for readers for as long as one looks through a few thousand changes, at most.
 
-pub mod place;
+pub mod position;
 pub mod ring;
 
 #[cfg(test)]
@@ -30,7 +30,7 @@ use crate::change::{Change, Own, Time};
 use crate::eventual::EventualState;
 use crate::state::{NamespaceState, RegionState};
 use parking_lot::RwLock;
-use place::{Lost, Place};
+use position::{Lost, Position};
 use rdb_runtime::watch;
 use rdb_types::{Mode, NamespaceId};
 use ring::{Cursor, Ended, Head, Keys, Piece, Ring};
@@ -60,7 +60,7 @@ struct Inner {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Compacted {
     /// The oldest one that is.
-    pub oldest: Place,
+    pub oldest: Position,
 }
 
 fn time_of(state: &NamespaceState) -> Time {
@@ -89,7 +89,7 @@ pub enum Begin {
     /// At what is next.
     Now,
     /// Behind a place.
-    Behind(Place),
+    Behind(Position),
     /// Behind a revision of the region.
     BehindRevision(u64),
 }
@@ -294,7 +294,7 @@ impl History {
     }
 
     /// The oldest place of a namespace from which a watch can go on.
-    pub fn oldest(&self, namespace: NamespaceId) -> Option<Place> {
+    pub fn oldest(&self, namespace: NamespaceId) -> Option<Position> {
         let inner = self.inner.read();
         let ring = inner.rings.get(&namespace)?;
         Some(ring.oldest(inner.head))

@@ -12,7 +12,7 @@
 //!
 //! A snapshot holds the data of eventual namespaces, too, as the donor had it. A replica that is in the same
 //! eventual time goes on with its own; in any other case that is replaced, after what it alone may hold
-//! was set aside ([`super::set_aside`]).
+//! was set aside ([`super::quarantine`]).
 //!
 //! Invariants:
 //! - Nothing is deleted before every record was read, and found to belong to the region and to end at
@@ -24,7 +24,7 @@ use crate::dropping;
 use crate::eventual::EventualState;
 use crate::layout;
 use crate::layout::eventual as own;
-use crate::set_aside::{Beyond, Compared};
+use crate::quarantine::{Beyond, Compared};
 use crate::state::{NamespaceState, RegionState};
 use crate::switching;
 use prost::Message;

@@ -30,10 +30,10 @@ pub mod machine;
 mod members;
 pub mod meta;
 pub mod modes;
+mod quarantine;
 pub mod removals;
 pub mod request_ids;
 pub mod session;
-mod set_aside;
 pub mod state;
 pub mod switching;
 

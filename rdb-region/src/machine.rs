@@ -20,7 +20,7 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, Stream, StreamExt};
 use rand::Rng;
 use rdb_proto::raft::{self, SwitchStep, command, switch_step::Step};
-use rdb_raft::snapshot::{FrozenSnapshot, OnTheirWay, SnapshotData};
+use rdb_raft::snapshot::{FrozenSnapshot, InFlightSnapshots, SnapshotData};
 use rdb_raft::{
     EntryPayload, EntryResponder, LogId, Outcome, Snapshot, SnapshotMeta, SnapshotSpool,
     StateMachine, StoredMembership,
@@ -56,7 +56,7 @@ pub struct RegionMachine {
     /// Where a fresh copy comes from, if there are other replicas at all.
     source: Option<Box<dyn SnapshotSource>>,
     cell: Arc<SummaryCell>,
-    on_their_way: OnTheirWay,
+    snapshots_in_flight: InFlightSnapshots,
 }
 
 impl RegionMachine {
@@ -97,7 +97,7 @@ impl RegionMachine {
             installer,
             source,
             cell,
-            on_their_way: OnTheirWay::default(),
+            snapshots_in_flight: InFlightSnapshots::default(),
         })
     }
 
@@ -112,8 +112,8 @@ impl RegionMachine {
     }
 
     /// The snapshots that are on their way from here, for which the log is kept.
-    pub fn on_their_way(&self) -> OnTheirWay {
-        self.on_their_way.clone()
+    pub fn snapshots_in_flight(&self) -> InFlightSnapshots {
+        self.snapshots_in_flight.clone()
     }
 
     /// Why this replica may not go on from what it holds when a seal takes effect; `None`: it may, or the
@@ -136,7 +136,7 @@ impl RegionMachine {
 
     /// Takes the region as another replica has it, which has applied `index` at least. Ends when it is in
     /// place: until then this replica applies nothing.
-    async fn take_fresh_copy(&mut self, why: &str, index: u64) -> io::Result<()> {
+    async fn resync(&mut self, why: &str, index: u64) -> io::Result<()> {
         let region = self.state.id();
         tracing::warn!(
             region = region.0,
@@ -144,7 +144,7 @@ impl RegionMachine {
             why,
             "this replica cannot go on with what it holds: it takes a fresh copy, and sets aside what nobody else has"
         );
-        self.cell.needs_fresh_copy(why);
+        self.cell.begin_resync(why);
         let Some(source) = &self.source else {
             return Err(io::Error::other(format!(
                 "region {region} needs a fresh copy, and there is no other replica: {why}"
@@ -286,7 +286,7 @@ impl StateMachine for RegionMachine {
                 && let Some(why) = self.refused_by(step)?
             {
                 drop(owner);
-                self.take_fresh_copy(&why, index).await?;
+                self.resync(&why, index).await?;
                 held = Some(first);
                 continue;
             }
@@ -336,7 +336,7 @@ impl StateMachine for RegionMachine {
     }
 
     fn may_compact_log(&self, force: bool) -> bool {
-        force || self.on_their_way.let_shorten()
+        force || self.snapshots_in_flight.let_shorten()
     }
 
     /// Freezes the region as it is now. The rows that describe it are part of it, and so are those of
@@ -365,7 +365,7 @@ impl StateMachine for RegionMachine {
                 last_membership: self.state.membership.clone(),
             },
             snapshot: SnapshotData::Frozen(
-                FrozenSnapshot::new(id, view, ranges).telling(self.on_their_way.clone()),
+                FrozenSnapshot::new(id, view, ranges).telling(self.snapshots_in_flight.clone()),
             ),
         })
     }

@@ -8,10 +8,10 @@ use crate::layout;
 use crate::state::NamespaceState;
 use bytes::Bytes;
 use rdb_storage::{Family, StorageError, View};
-use rdb_types::{Epoch, GlobalKey, Record, RegionId, Stamp};
+use rdb_types::{Epoch, GlobalKey, Record, RegionId, Timestamp};
 
 /// The note of a removal.
-pub fn note((epoch, stamp): (Epoch, Stamp)) -> Bytes {
+pub fn note((epoch, stamp): (Epoch, Timestamp)) -> Bytes {
     [epoch.0.to_be_bytes(), stamp.0.to_be_bytes()]
         .concat()
         .into()
@@ -27,7 +27,7 @@ pub fn removed_in(
     region: RegionId,
     state: &NamespaceState,
     global: &GlobalKey,
-) -> Result<Option<(Epoch, Stamp)>, StorageError> {
+) -> Result<Option<(Epoch, Timestamp)>, StorageError> {
     if let Some(dead) = view.get(Family::Data, global.as_bytes())? {
         let dead = Record::decode(dead).map_err(|error| {
             let what = format!("a dead record of region {region}");
@@ -42,7 +42,7 @@ pub fn removed_in(
     let part =
         |range: std::ops::Range<usize>| Some(u64::from_be_bytes(note.get(range)?.try_into().ok()?));
     match (part(0..8), part(8..16)) {
-        (Some(epoch), Some(stamp)) => Ok(Some((Epoch(epoch), Stamp(stamp)))),
+        (Some(epoch), Some(stamp)) => Ok(Some((Epoch(epoch), Timestamp(stamp)))),
         _ => Err(StorageError::corruption(
             format!("the note of a removal in region {region}"),
             "it is too short",

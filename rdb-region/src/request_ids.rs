@@ -14,7 +14,7 @@ use prost::Message;
 use rdb_proto::raft::{self, write_result::Applied};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::{Family, StorageError, View, WriteBatch};
-use rdb_types::{NamespaceId, Reason, RegionId, RequestId, Stamp};
+use rdb_types::{NamespaceId, Reason, RegionId, RequestId, Timestamp};
 use xxhash_rust::xxh3::Xxh3;
 
 /// Ids in one generation at most. Some 70 bytes each on disk; two generations are kept.
@@ -69,7 +69,7 @@ pub struct Asked<'a> {
     /// The id.
     pub id: &'a RequestId,
     /// The stamp that it gets if it is new.
-    pub now: Stamp,
+    pub now: Timestamp,
 }
 
 fn row(region: RegionId, stored: Bytes) -> Result<raft::RequestIdRow, StorageError> {
@@ -103,11 +103,11 @@ impl IdTable {
         region: RegionId,
         namespace: NamespaceId,
         id: &[u8],
-    ) -> Result<Option<Stamp>, StorageError> {
+    ) -> Result<Option<Timestamp>, StorageError> {
         for generation in self.remembered() {
             let key = layout::request_id(region, generation, namespace, id);
             if let Some(stored) = view.get(Family::RequestIds, &key)? {
-                return Ok(Some(Stamp(row(region, stored)?.stamp)));
+                return Ok(Some(Timestamp(row(region, stored)?.stamp)));
             }
         }
         Ok(None)
@@ -205,7 +205,7 @@ impl IdTable {
         &mut self,
         batch: &mut WriteBatch,
         region: RegionId,
-        now: Stamp,
+        now: Timestamp,
         retention_ms: u64,
     ) {
         if self.started_ms == 0 {

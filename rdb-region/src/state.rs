@@ -16,7 +16,7 @@ use rdb_raft::wire;
 use rdb_raft::{LogId, StoredMembership};
 use rdb_storage::{Family, KeyRange, StorageError, View, WriteBatch};
 use rdb_types::{
-    Digest, Epoch, Mode, NamespaceId, Record, RegionId, Stamp, StoreId, VersionVector,
+    Digest, Epoch, Mode, NamespaceId, Record, RegionId, StoreId, Timestamp, VersionVector,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -52,7 +52,7 @@ pub struct NamespaceState {
     /// How many removals were noted key by key, while there are or may come writes that were set aside. `None`: none is.
     pub removals_noted: Option<u64>,
     /// How much its list of writes that were set aside holds.
-    pub set_aside: SetAside,
+    pub set_aside: Quarantine,
     /// The place in the log right behind the last change of a record, for watches that go on after a restart: the entry,
     /// and how many changes it made. `None`: an older build, which did not note it, wrote the row.
     pub changed: Option<(u64, u32)>,
@@ -60,7 +60,7 @@ pub struct NamespaceState {
 
 /// The list of writes that were set aside, as the log says: counted, since it has a bound.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SetAside {
+pub struct Quarantine {
     /// Writes in it.
     pub rows: u64,
     /// Their bytes.
@@ -112,7 +112,7 @@ impl NamespaceState {
             last_abort: String::new(),
             removed_in: Epoch(0),
             removals_noted: None,
-            set_aside: SetAside::default(),
+            set_aside: Quarantine::default(),
             changed: Some((1, 0)),
         }
     }
@@ -134,16 +134,16 @@ impl NamespaceState {
     /// tombstones that this replica has dropped.
     pub fn is_touched_since(
         &self,
-        (epoch, stamp): (Epoch, Stamp),
+        (epoch, stamp): (Epoch, Timestamp),
         standing: Option<&Record>,
-        removed: Option<(Epoch, Stamp)>,
+        removed: Option<(Epoch, Timestamp)>,
         removed_through: &VersionVector,
     ) -> bool {
         let seal = self.fences.iter().find(|fence| fence.epoch > epoch);
         // Of a seal that is not remembered any more nobody knows.
         let seal = seal.map_or(Epoch(epoch.0 + 1), |fence| fence.epoch);
         // One of the same time that is older has lost to it already.
-        let is_newer = |(of, at): (Epoch, Stamp)| of >= seal || at > stamp;
+        let is_newer = |(of, at): (Epoch, Timestamp)| of >= seal || at > stamp;
         let Some(record) = standing else {
             // An eventual time begins with the fence before it as what is removed: nothing beyond is.
             let fence = self.fences.last().map(|fence| &fence.vector);
@@ -219,7 +219,7 @@ impl NamespaceState {
             last_abort: row.last_abort.clone(),
             removed_in: Epoch(row.removed_in),
             removals_noted: row.removals_noted,
-            set_aside: SetAside {
+            set_aside: Quarantine {
                 rows: row.set_aside_rows,
                 bytes: row.set_aside_bytes,
                 dropped: row.set_aside_dropped,
@@ -250,7 +250,7 @@ pub struct RegionState {
     /// The members as of the last membership entry applied.
     pub membership: StoredMembership,
     /// The largest stamp applied: the region's time, by which expiry is judged.
-    pub last_stamp: Stamp,
+    pub last_stamp: Timestamp,
     /// Count of strong writes that took effect.
     pub revision: u64,
     /// The table of request ids.
@@ -276,10 +276,10 @@ pub type StrongCheckpoints = Arc<BTreeMap<(NamespaceId, Epoch), Checkpoint>>;
 ///
 /// # Errors
 /// Reading failed, or the region's row is damaged.
-pub fn last_stamp(region: RegionId, view: &dyn View) -> Result<Stamp, StorageError> {
+pub fn last_stamp(region: RegionId, view: &dyn View) -> Result<Timestamp, StorageError> {
     let stored = view.get(Family::Region, &layout::region(region))?;
     let row = raft::RegionRow::decode(stored.unwrap_or_default());
-    row.map(|row| Stamp(row.last_stamp)).map_err(|error| {
+    row.map(|row| Timestamp(row.last_stamp)).map_err(|error| {
         StorageError::corruption(format!("state of region {region}"), error.to_string())
     })
 }
@@ -292,7 +292,7 @@ impl RegionState {
             descriptor,
             applied: None,
             membership: StoredMembership::default(),
-            last_stamp: Stamp::ZERO,
+            last_stamp: Timestamp::ZERO,
             revision: 0,
             ids: IdTable::default(),
             namespaces: if is_meta {
@@ -309,7 +309,7 @@ impl RegionState {
 
     /// Takes checkpoints if the last entry has brought the region's time, which was `before`, to when they are due: at the same
     /// entry on every replica.
-    pub fn take_checkpoints(&mut self, before: Stamp) {
+    pub fn take_checkpoints(&mut self, before: Timestamp) {
         let at_ms = due_ms(self.last_stamp.unix_ms());
         if at_ms <= before.unix_ms() {
             return;
@@ -371,7 +371,7 @@ impl RegionState {
                     state.membership =
                         wire::stored_membership(&row.membership.clone().unwrap_or_default())
                             .map_err(|error| damaged("membership", error.to_string()))?;
-                    state.last_stamp = Stamp(row.last_stamp);
+                    state.last_stamp = Timestamp(row.last_stamp);
                     state.revision = row.revision;
                     state.ids = IdTable {
                         generation: row.id_generation,
@@ -483,7 +483,7 @@ pub struct Summary {
     /// The members as of that entry.
     pub membership: StoredMembership,
     /// The region's time.
-    pub last_stamp: Stamp,
+    pub last_stamp: Timestamp,
     /// Count of strong writes that took effect.
     pub revision: u64,
     /// Every namespace that was installed here, and not dropped.

@@ -19,7 +19,7 @@ use crate::store_keys as layout;
 use parking_lot::Mutex;
 use rdb_storage::{Committer, Durability, Engine, Family, StorageError, WriteBatch};
 use rdb_types::stamp::ClockWait;
-use rdb_types::{HybridClock, Reason, Stamp, StoreId};
+use rdb_types::{HybridClock, Reason, StoreId, Timestamp};
 use skew::{Readings, Skew, Verdict};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -388,7 +388,7 @@ impl StoreClock {
     }
 
     /// Moves the clock past a stamp that was seen.
-    pub fn observe(&self, seen: Stamp) {
+    pub fn observe(&self, seen: Timestamp) {
         self.hybrid.lock().observe(seen);
     }
 
@@ -414,7 +414,7 @@ impl StoreClock {
 
     /// How many milliseconds a stamp of another store is ahead of the hybrid clock, if that is more than
     /// twice `max_clock_skew`: it must not be observed, and its origin's stream is held.
-    pub fn is_wild(&self, stamp: Stamp) -> Option<u64> {
+    pub fn is_wild(&self, stamp: Timestamp) -> Option<u64> {
         let ahead_ms = stamp.unix_ms().saturating_sub(self.hybrid_ms());
         let max_skew_ms = self.compared.lock().readings.max_skew_ms();
         (ahead_ms > 2 * max_skew_ms).then_some(ahead_ms)
@@ -422,7 +422,7 @@ impl StoreClock {
 
     /// Whether a client can have seen this stamp: it is no further ahead of time than another store's clock may be. What was
     /// observed counts for nothing here, or clients could drive the clock on.
-    pub fn is_near(&self, seen: Stamp) -> bool {
+    pub fn is_near(&self, seen: Timestamp) -> bool {
         let compared = self.compared.lock();
         let offset_ms = match compared.standing {
             Standing::Unconfirmed(_) => compared.offset_ms.max(self.known_since_ms),
@@ -466,7 +466,7 @@ impl StoreClock {
     /// Waits for the disk when the bound is used up, and for physical time when the clock has run too far
     /// ahead of it. While the clock is off, these are the smallest stamps beyond the last one: the log goes on, and no
     /// wild time gets into it. One that was not confirmed since the start goes on from what was agreed to before.
-    pub async fn reserve(self: &Arc<Self>, count: u64) -> Result<Stamp, StorageError> {
+    pub async fn reserve(self: &Arc<Self>, count: u64) -> Result<Timestamp, StorageError> {
         self.wait_confirmed(CONFIRM).await;
         self.give_out(count, || Ok(self.own_time_ms())).await
     }
@@ -478,7 +478,7 @@ impl StoreClock {
     ///
     /// # Errors
     /// `CLOCK_SKEW` while the clock is off: nothing else would bound its stamps. The disk fails.
-    pub async fn stamp_writes(self: &Arc<Self>, count: u64) -> Result<Stamp, Error> {
+    pub async fn stamp_writes(self: &Arc<Self>, count: u64) -> Result<Timestamp, Error> {
         self.wait_confirmed(CONFIRM_WRITES).await;
         let time = || match self.off() {
             Some(skew) => Err(self.refusal(skew)),
@@ -523,7 +523,7 @@ impl StoreClock {
         self: &Arc<Self>,
         count: u64,
         time: impl Fn() -> Result<Option<u64>, E>,
-    ) -> Result<Stamp, E> {
+    ) -> Result<Timestamp, E> {
         loop {
             let now_ms = time()?;
             let reserved = {

@@ -1,7 +1,7 @@
 //! Room on the disks: what a store still takes when its own is full, or those of others are.
 //!
-//! Owns the decisions, all of them pure: how full a disk is ([`RoomJudge`]), whether a region still takes what
-//! grows ([`judge_region`]), which writes grow ([`Sieve`]); and what a store knows of the others ([`Rooms`]).
+//! Owns the decisions, all of them pure: how full a disk is ([`SpaceMonitor`]), whether a region still takes what
+//! grows ([`judge_region`]), which writes grow ([`WriteFilter`]); and what a store knows of the others ([`DiskLevels`]).
 //! Looking at the disk, and doing what is decided, is [`crate::store`]'s.
 //!
 //! # The rules
@@ -51,11 +51,11 @@ const FRESH: Duration = Duration::from_secs(5);
 pub enum Level {
     /// There is room.
     #[default]
-    Ample,
+    Normal,
     /// The reserve begins: nothing grows any more by clients of this store.
-    Short,
+    AlmostFull,
     /// Half of the reserve is gone, or all of it.
-    Out,
+    Full,
 }
 
 impl Level {
@@ -67,9 +67,9 @@ impl Level {
     /// From the wire; what a newer build says worse than out is out.
     pub fn from_wire(level: u32) -> Level {
         match level {
-            0 => Level::Ample,
-            1 => Level::Short,
-            _ => Level::Out,
+            0 => Level::Normal,
+            1 => Level::AlmostFull,
+            _ => Level::Full,
         }
     }
 }
@@ -86,7 +86,7 @@ pub fn held_bytes(kept_bytes: u64) -> u64 {
 
 /// What is to be done with the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Act {
+pub enum Action {
     /// Nothing.
     Keep,
     /// Hold so much.
@@ -97,11 +97,11 @@ pub enum Act {
 
 /// Decides how full a disk is, look by look.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct RoomJudge {
+pub struct SpaceMonitor {
     level: Level,
 }
 
-impl RoomJudge {
+impl SpaceMonitor {
     /// What a look at the disk says. `stalled`: a write found no room, and waits for some.
     pub fn look(
         &mut self,
@@ -109,32 +109,32 @@ impl RoomJudge {
         held: u64,
         stalled: bool,
         reserve_bytes: u64,
-    ) -> (Level, Act) {
+    ) -> (Level, Action) {
         let Some(space) = space else {
-            self.level = if stalled { Level::Out } else { Level::Ample };
-            return (self.level, Act::Keep);
+            self.level = if stalled { Level::Full } else { Level::Normal };
+            return (self.level, Action::Keep);
         };
         let kept = kept_bytes(reserve_bytes, space.total_bytes);
         let (to_hold, more) = (held_bytes(kept), kept / QUARTER);
         let room = space.free_bytes.saturating_add(held);
         // Where the level that it is in begins lies a quarter higher.
         let below = |limit: u64, already: bool| room < limit + if already { more } else { 0 };
-        self.level = if stalled || below(kept / 2, self.level == Level::Out) {
-            Level::Out
-        } else if below(kept, self.level != Level::Ample) {
-            Level::Short
+        self.level = if stalled || below(kept / 2, self.level == Level::Full) {
+            Level::Full
+        } else if below(kept, self.level != Level::Normal) {
+            Level::AlmostFull
         } else {
-            Level::Ample
+            Level::Normal
         };
         let act = if held > 0 && (stalled || space.free_bytes < held / QUARTER) {
-            Act::GiveUp
-        } else if self.level == Level::Ample
+            Action::GiveUp
+        } else if self.level == Level::Normal
             && held.abs_diff(to_hold) > to_hold / 8
             && room >= kept + more
         {
-            Act::Hold(to_hold)
+            Action::Hold(to_hold)
         } else {
-            Act::Keep
+            Action::Keep
         };
         (self.level, act)
     }
@@ -144,9 +144,9 @@ impl RoomJudge {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Voter {
     /// It has room, or has not said that it has not.
-    Ample,
+    Normal,
     /// It said that it is short or out of room.
-    Short,
+    AlmostFull,
     /// Nothing is heard of it.
     Silent,
 }
@@ -156,29 +156,29 @@ pub enum Voter {
 pub fn judge_region(voters: &[Voter]) -> bool {
     let needed = voters.len() / 2 + 1;
     let count = |what| voters.iter().filter(|voter| **voter == what).count();
-    let (ample, short) = (count(Voter::Ample), count(Voter::Short));
+    let (ample, short) = (count(Voter::Normal), count(Voter::AlmostFull));
     ample >= needed || ample + short < needed
 }
 
 /// How this store and the others are off for room.
 #[derive(Debug)]
-pub struct Rooms {
+pub struct DiskLevels {
     own: AtomicU8,
     stalled: AtomicBool,
     others: Mutex<BTreeMap<StoreId, (Level, Instant)>>,
 }
 
-impl Default for Rooms {
-    fn default() -> Rooms {
-        Rooms {
-            own: AtomicU8::new(Level::Ample as u8),
+impl Default for DiskLevels {
+    fn default() -> DiskLevels {
+        DiskLevels {
+            own: AtomicU8::new(Level::Normal as u8),
             stalled: AtomicBool::new(false),
             others: Mutex::default(),
         }
     }
 }
 
-impl Rooms {
+impl DiskLevels {
     /// This store's own level.
     pub fn own(&self) -> Level {
         Level::from_wire(u32::from(self.own.load(Ordering::Relaxed)))
@@ -204,7 +204,7 @@ impl Rooms {
     pub fn any_short(&self) -> bool {
         let known = self.others.lock();
         let mut known = known.values();
-        known.any(|(level, at)| *level != Level::Ample && at.elapsed() < FRESH)
+        known.any(|(level, at)| *level != Level::Normal && at.elapsed() < FRESH)
     }
 
     /// What is known of another store now.
@@ -212,39 +212,39 @@ impl Rooms {
         let known = self.others.lock().get(&store).copied();
         known
             .filter(|(_, at)| at.elapsed() < FRESH)
-            .map_or(Level::Ample, |(level, _)| level)
+            .map_or(Level::Normal, |(level, _)| level)
     }
 }
 
 /// Why writes are refused for want of room.
 #[derive(Clone, Debug)]
-pub struct NoRoom {
+pub struct NoSpace {
     /// What is told.
     pub error: Error,
     /// Deletes, too.
     pub deletes: bool,
 }
 
-impl NoRoom {
+impl NoSpace {
     /// This store takes no more data into an eventual namespace.
-    pub fn here(me: StoreId, region: RegionId) -> NoRoom {
+    pub fn here(me: StoreId, region: RegionId) -> NoSpace {
         let why = format!(
             "the disk of store {me} is full: less is free than its reserve (storage.reserve), so it takes no more data"
         );
         let next = "Delete what is not needed (deletes are taken) or make room on that disk, and it goes on by itself; meanwhile write at another store";
-        NoRoom::new(region, &[me], &why, next, false)
+        NoSpace::new(region, &[me], &why, next, false)
     }
 
     /// Not even a delete can be written.
-    pub fn stalled(me: StoreId, region: RegionId) -> NoRoom {
+    pub fn stalled(me: StoreId, region: RegionId) -> NoSpace {
         let why =
             format!("the disk of store {me} is full, its reserve included: nothing finds room");
         let next = "Make room on that disk, and it goes on by itself within seconds";
-        NoRoom::new(region, &[me], &why, next, true)
+        NoSpace::new(region, &[me], &why, next, true)
     }
 
     /// A strong region takes no more data: of its voters, these are short of room.
-    pub fn in_region(region: RegionId, short: &[StoreId]) -> NoRoom {
+    pub fn in_region(region: RegionId, short: &[StoreId]) -> NoSpace {
         let names: Vec<String> = short.iter().map(StoreId::to_string).collect();
         let (stores, have) = match short {
             [_] => ("store", "has"),
@@ -255,16 +255,16 @@ impl NoRoom {
             names.join(", ")
         );
         let next = "Delete what is not needed (deletes are taken) or make room on those disks, and it goes on by itself";
-        NoRoom::new(region, short, &why, next, false)
+        NoSpace::new(region, short, &why, next, false)
     }
 
     /// The namespace is eventual: another store takes the write by itself.
-    pub fn of_eventual(mut self) -> NoRoom {
+    pub fn of_eventual(mut self) -> NoSpace {
         self.error = self.error.with("mode", Mode::Eventual);
         self
     }
 
-    fn new(region: RegionId, short: &[StoreId], why: &str, next: &str, deletes: bool) -> NoRoom {
+    fn new(region: RegionId, short: &[StoreId], why: &str, next: &str, deletes: bool) -> NoSpace {
         let outcome = Outcome::NotApplied;
         let message = format!("{why}; {}. {next}", outcome.clause("the write"));
         let stores: Vec<String> = short.iter().map(StoreId::to_string).collect();
@@ -273,7 +273,7 @@ impl NoRoom {
             .with("region", region)
             .with("stores", stores.join(","))
             .outcome(outcome);
-        NoRoom { error, deletes }
+        NoSpace { error, deletes }
     }
 }
 
@@ -288,14 +288,14 @@ fn grows(op: &WriteOp) -> bool {
 /// The writes of a request of which some are refused for want of room: each is answered by itself, since one
 /// message may hold writes of many callers.
 #[derive(Debug)]
-pub struct Sieve {
+pub struct WriteFilter {
     refused: Vec<bool>,
-    no_room: NoRoom,
+    no_room: NoSpace,
 }
 
-impl Sieve {
+impl WriteFilter {
     /// Takes out what is refused; the rest is to be written.
-    pub fn new(ops: Vec<WriteOp>, no_room: NoRoom) -> (Sieve, Vec<WriteOp>) {
+    pub fn new(ops: Vec<WriteOp>, no_room: NoSpace) -> (WriteFilter, Vec<WriteOp>) {
         let refused: Vec<bool> = ops.iter().map(|op| no_room.deletes || grows(op)).collect();
         let taken = ops
             .into_iter()
@@ -303,7 +303,7 @@ impl Sieve {
             .filter(|(_, refused)| !**refused)
             .map(|(op, _)| op)
             .collect();
-        (Sieve { refused, no_room }, taken)
+        (WriteFilter { refused, no_room }, taken)
     }
 
     /// All answers in the order of the request.

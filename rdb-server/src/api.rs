@@ -32,13 +32,13 @@ pub use error::{ApiError, ApiResult, ApiStream};
 pub(crate) use health::Health;
 
 use crate::config::LiveConfig;
-use crate::metrics::Metrics;
 use crate::namespace::Namespaces;
 use crate::peer_manager::PeerManager;
 use crate::router::Router;
 use crate::store::StoreCore;
 use crate::store::reload::Reloader;
 use crate::stores::Stores;
+use crate::telemetry::metrics::Metrics;
 use operation::Operation;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, StoreId};

@@ -1,7 +1,7 @@
 //! Who belongs to the cluster, and how it begins.
 //!
 //! Owns a store's membership: its identity, its promise, the plan that its cluster started from, and the
-//! handshake with every store that it meets; what a meeting comes to is [`judge`](mod@judge)d. Knows nothing of
+//! handshake with every store that it meets; what a meeting comes to is [`handshake`](mod@judge)d. Knows nothing of
 //! regions beyond their descriptors, and does no IO: what has to be on disk first is a [`Step`].
 //!
 //! A cluster begins like this. Every store of a `--peer` list starts without a cluster and dials all
@@ -29,12 +29,12 @@
 //! - nothing but the handshake is served unless both stores hold the same cluster's plan, which neither
 //!   ever loses: so nothing of another cluster is served, and no stream outlives its judgement;
 //! - a disk that was wiped never votes again under its old id: its UUID is not the one in the plan;
-//! - nor does an older copy of a disk, once it meets a store that has met a start which it lacks ([`starts`]).
+//! - nor does an older copy of a disk, once it meets a store that has met a start which it lacks ([`incarnations`]).
 
-mod judge;
-pub mod starts;
+mod handshake;
+pub mod incarnations;
 
-pub use judge::{Card, End, Verdict, judge, keeps_promise};
+pub use handshake::{End, HandshakeInfo, Verdict, judge, keeps_promise};
 
 use parking_lot::Mutex;
 use rdb_proto::raft::{ClusterPlan, Hello, HelloReply, Member, Start, Starts};
@@ -80,7 +80,7 @@ pub struct Kept {
 
 struct State {
     /// Says only what is on disk.
-    card: Card,
+    card: HandshakeInfo,
     /// The last start of each other store; on disk, or on its way there before anything that comes of it.
     seen: BTreeMap<u32, Start>,
     /// This disk is an older copy of the store's.
@@ -149,8 +149,8 @@ impl State {
     }
 
     /// What this store says of itself to another.
-    fn card_for(&self, other: u32) -> Card {
-        Card {
+    fn card_for(&self, other: u32) -> HandshakeInfo {
+        HandshakeInfo {
             seen: self.seen.get(&other).copied(),
             ..self.card.clone()
         }
@@ -223,7 +223,7 @@ impl Cluster {
                 tracing::warn!(store = member.store_id, %given, known = member.address, "--peer gives another address of a store than the cluster began with: the one given is dialled");
             }
         }
-        let card = Card {
+        let card = HandshakeInfo {
             wire_major: WIRE_MAJOR,
             peers: peer_ids,
             promised: promised.or_else(|| is_planner.then(|| me.clone())),
@@ -327,11 +327,11 @@ impl Cluster {
     }
 
     /// `Ok`: whether they may talk.
-    fn meet(&self, them: &Card, end: End) -> Result<bool, Error> {
+    fn meet(&self, them: &HandshakeInfo, end: End) -> Result<bool, Error> {
         let mut state = self.state.lock();
         let me = state.card_for(them.member.store_id);
         let verdict = judge(&me, them, end);
-        if let (Verdict::Member, Some(start)) = (&verdict, starts::latest(&them.starts))
+        if let (Verdict::Member, Some(start)) = (&verdict, incarnations::latest(&them.starts))
             && me.seen.is_none_or(|seen| seen.count < start.count)
         {
             // Under the lock, so that the disk hears of starts in their order; and before the other is
@@ -348,7 +348,7 @@ impl Cluster {
         answer
     }
 
-    fn card_for(&self, other: u32) -> Card {
+    fn card_for(&self, other: u32) -> HandshakeInfo {
         self.state.lock().card_for(other)
     }
 }
@@ -376,7 +376,7 @@ fn peers_of_wire(peers: &[Member]) -> BTreeSet<u32> {
     peers.iter().map(|member| member.store_id).collect()
 }
 
-fn cluster_id(card: &Card) -> String {
+fn cluster_id(card: &HandshakeInfo) -> String {
     let id = card.plan.as_ref().map(|plan| plan.cluster_id.clone());
     id.unwrap_or_default()
 }
@@ -408,7 +408,7 @@ impl Handshake for Cluster {
                 ),
             ));
         }
-        let them = Card {
+        let them = HandshakeInfo {
             wire_major: hello.wire_major,
             member: hello.from.clone().unwrap_or_default(),
             peers: peers_of_wire(&hello.peers),
@@ -446,7 +446,7 @@ impl Handshake for Cluster {
                 ),
             ));
         }
-        let them = Card {
+        let them = HandshakeInfo {
             wire_major: reply.wire_major,
             member,
             peers: peers_of_wire(&reply.peers),

@@ -1,40 +1,46 @@
 //! A FlareDB store.
 //!
-//! | Read | for |
+//! To embed one, build a [`config::Config`] and start a [`server::Store`]. The hidden modules are public only for
+//! the simulator and the tests, and may change in any release.
+//!
+//! A request passes through `frontend`, `api`, `router` and `peer` to `rdb-raft` and `rdb-region`. Each module
+//! imports only from those below it in this table.
+//!
+//! | Module | Contents |
 //! |---|---|
-//! | [`store`] | what a store is made of, without its ports |
-//! | [`server`] | its ports, and the order in which it starts and stops |
-//! | [`config`] | every key of the configuration |
-//! | [`frontend`], [`raft_service`] | gRPC and HTTP: decode, call the API, encode |
-//! | [`api`] | every operation once: validation, admission, deadlines, request metrics |
-//! | [`modes`] | how far a switch of modes is, when it is over, and which stores disagree |
-//! | [`router`], [`namespace`], [`session`] | from names and keys to regions, and back to one answer |
-//! | [`peer_manager`], [`peer`] | the replicas of this store; a region's writes, reads and quorum |
-//! | [`region`] | what a log entry does to a region's data |
-//! | [`eventual`] | what a write does to a namespace where every replica accepts |
-//! | [`history`] | the last changes of a region, for watches |
-//! | [`raft`] | consensus behind our own names |
-//! | [`transport`], [`contacts`] | how stores reach each other, and when they last did |
-//! | [`cluster`] | who belongs to the cluster, and how it begins |
-//! | [`clock`] | wall time and stamps |
-//! | [`tasks`], [`watch`] | what a store runs, its chance, and channels that wake in order |
-//! | [`error`], [`metrics`], [`logging`] | refusals, numbers, logs |
-//! | [`service_manager`] | what systemd is told |
+//! | [`server`], [`service_manager`] | listeners, start-up and shutdown; systemd notifications |
+//! | `raft_service`, `frontend` | gRPC and HTTP: decode, call the API, encode |
+//! | `api` | every operation once, with validation, admission and request metrics |
+//! | `store` | assembles a store without its listeners and runs its background tasks |
+//! | `telemetry` | metrics and logs |
+//! | `router`, `namespace` | from a namespace and key to a replica |
+//! | `stores` | collects the status of the other stores |
+//! | `peer_manager`, `peer` | this store's replicas |
+//! | `cluster` | bootstrap, membership and the handshake between stores |
+//! | [`config`] | flags, environment variables and the configuration file |
 
-pub mod api;
-pub mod cluster;
 pub mod config;
-mod frontend;
-pub mod logging;
-pub mod metrics;
-pub mod namespace;
-pub mod peer;
-pub mod peer_manager;
-mod raft_service;
-pub mod router;
 pub mod server;
 pub mod service_manager;
-pub mod store;
-pub mod stores;
 
+mod frontend;
+mod namespace;
+mod peer_manager;
+mod raft_service;
+mod router;
+mod stores;
+mod telemetry;
+
+#[doc(hidden)]
+pub mod api;
+#[doc(hidden)]
+pub mod cluster;
+#[doc(hidden)]
+pub mod peer;
+#[doc(hidden)]
+pub mod store;
+
+// The embedding interface names types from these modules.
 pub use rdb_raft::transport;
+pub use rdb_runtime::{clock, error, tasks};
+pub use telemetry::{logging, metrics};

@@ -7,7 +7,7 @@
 //! Invariant: a name is reported as unknown only after a linearizable look into the meta region.
 
 use crate::peer::Peer;
-use crate::peer::orders::Order;
+use crate::peer::desired_state::Order;
 use crate::peer_manager::PeerManager;
 use rdb_proto::convert;
 use rdb_proto::raft::{self, CreateNamespaceCommand, NamespaceRow, command, command_outcome};

@@ -1,67 +1,68 @@
 //! One region's replica on this store.
 //!
 //! Owns the region's consensus, its queue of writes ([`strong`]), its read rounds ([`reads`]) and its
-//! knowledge of the quorum ([`quorum`]) and of damage to its data ([`damage`]). Knows regions, keys and namespace ids, never a namespace's
+//! knowledge of the quorum ([`quorum`]) and of damage to its data ([`corruption`]). Knows regions, keys and namespace ids, never a namespace's
 //! name, and nothing of gRPC.
 //!
 //! Invariant: the region's data has one writer, the state machine; everything here only asks it.
 
+pub mod admission;
 mod commits;
 mod consensus;
-pub mod damage;
-mod donation;
+pub mod corruption;
+pub mod desired_state;
+mod disk_space;
 pub mod eventual;
-pub mod load;
-pub mod orders;
+mod monitor;
+mod quarantine;
 pub mod quorum;
 pub mod reads;
 mod records;
 pub mod report;
 mod resync;
-mod room;
+mod snapshot_server;
 pub mod strong;
 pub mod switch;
-mod telling;
-mod watching;
 
 use crate::config::LiveConfig;
 use commits::Commits;
 use consensus::Consensus;
-use damage::Damage;
-use donation::Donation;
-use eventual::{Counters, Eventual, EventualCore, PolicyBook};
+use corruption::Corruption;
+use desired_state::DesiredState;
+use eventual::{Counters, Eventual, EventualCore, PolicyTable};
 use futures::future::BoxFuture;
-use orders::OrderBook;
+use monitor::{keep_time, watch_over};
 use parking_lot::Mutex;
 use prost::Message;
+use quarantine::QuarantineReporter;
 use quorum::QuorumWatch;
 use rdb_proto::raft::{self, WriteOp, WriteResult, command_outcome, peer_request, peer_response};
 use rdb_raft::contacts::Contacts;
 use rdb_raft::transport::SharedTransport;
 use rdb_raft::{
-    Inbound, OnTheirWay, QuorumView, RaftLogStore, RaftSettings, Replica, SnapshotSpool, StoreNode,
+    InFlightSnapshots, Inbound, QuorumView, RaftLogStore, RaftSettings, Replica, SnapshotSpool,
+    StoreNode,
 };
 use rdb_region::RegionMachine;
 use rdb_region::layout;
 use rdb_region::layout::eventual as eventual_layout;
 use rdb_region::machine::SummaryCell;
 use rdb_runtime::clock::StoreClock;
-use rdb_runtime::disk_space::Rooms;
+use rdb_runtime::disk_space::DiskLevels;
 use rdb_runtime::error::{Ending, Error, Outcome};
 use rdb_runtime::tasks::{self, Tasks};
 use rdb_storage::{Committer, Engine, Family, Reserve, View};
-use rdb_types::{Mode, NamespaceId, Reason, RegionId, Stamp, StoreId};
+use rdb_types::{Mode, NamespaceId, Reason, RegionId, StoreId, Timestamp};
 use reads::{ReadCore, Reads};
+use snapshot_server::ServedSnapshot;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::Arc;
 use std::time::Duration;
 use strong::{Proposer, StrongCore, StrongQueue, StrongSettings};
 use switch::driver::{self, DriverCore, Progress};
-use telling::Telling;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use watching::{keep_time, watch_over};
 
 /// What all peers of a store share.
 pub struct PeerContext {
@@ -78,7 +79,7 @@ pub struct PeerContext {
     /// When each other store was heard of.
     pub contacts: Arc<Contacts>,
     /// How this store and the others are off for room.
-    pub rooms: Arc<Rooms>,
+    pub disk_levels: Arc<DiskLevels>,
     /// The room of its disk, and what is kept of it.
     pub reserve: Arc<dyn Reserve>,
     /// How much is to be kept.
@@ -100,9 +101,9 @@ pub struct PeerContext {
     /// How long request ids are remembered.
     pub request_id_retention: Duration,
     /// Policies of namespaces.
-    pub policies: Arc<PolicyBook>,
+    pub policies: Arc<PolicyTable>,
     /// What the cluster's tables want of namespaces.
-    pub orders: Arc<OrderBook>,
+    pub orders: Arc<DesiredState>,
     /// Who counts what happens to eventual writes.
     pub counters: Arc<dyn Counters>,
 }
@@ -120,16 +121,16 @@ pub struct Peer {
     reads: Reads,
     eventual: Eventual,
     quorum: Arc<QuorumWatch>,
-    rooms: Arc<Rooms>,
+    disk_levels: Arc<DiskLevels>,
     /// What followers are told of this replica when it leads.
     view: Arc<QuorumView>,
     contacts: Arc<Contacts>,
     commits: Mutex<Commits>,
-    damage: Arc<Damage>,
+    damage: Arc<Corruption>,
     /// Snapshots for other replicas, which the log is kept for.
-    on_their_way: OnTheirWay,
+    snapshots_in_flight: InFlightSnapshots,
     progress: Progress,
-    donation: tokio::sync::Mutex<BTreeMap<StoreId, Donation>>,
+    served_snapshots: tokio::sync::Mutex<BTreeMap<StoreId, ServedSnapshot>>,
     stop: CancellationToken,
 }
 
@@ -141,7 +142,7 @@ impl Peer {
         founders: Vec<StoreId>,
     ) -> Result<Arc<Peer>, Error> {
         let region = RegionId(descriptor.id);
-        let (stop, damage) = (CancellationToken::new(), Arc::new(Damage::none(region)));
+        let (stop, damage) = (CancellationToken::new(), Arc::new(Corruption::none(region)));
         let mut opened = Consensus::open(context, &descriptor, &damage, &stop).await?;
         if opened.is_ahead_of_log().await {
             // It has taken a fresh copy while it was opened, and the library believes that the log goes as far.
@@ -152,7 +153,7 @@ impl Peer {
             raft,
             cell,
             log,
-            on_their_way,
+            snapshots_in_flight,
             view,
             network,
         } = opened;
@@ -198,7 +199,7 @@ impl Peer {
                 clock: context.clock.clone(),
                 cell: cell.clone(),
                 quorum: quorum.clone(),
-                rooms: context.rooms.clone(),
+                disk_levels: context.disk_levels.clone(),
                 transport: context.transport.clone(),
                 config: context.config.clone(),
                 policies: context.policies.clone(),
@@ -222,14 +223,14 @@ impl Peer {
             reads,
             eventual,
             quorum,
-            rooms: context.rooms.clone(),
+            disk_levels: context.disk_levels.clone(),
             view,
             contacts: context.contacts.clone(),
             commits: Mutex::default(),
             damage,
-            on_their_way,
+            snapshots_in_flight,
             progress: Progress::default(),
-            donation: tokio::sync::Mutex::default(),
+            served_snapshots: tokio::sync::Mutex::default(),
             stop: stop.clone(),
         });
         if region != RegionId::META {
@@ -242,7 +243,7 @@ impl Peer {
                 progress: peer.progress.clone(),
                 stop: stop.clone(),
             }));
-            let telling = Telling {
+            let telling = QuarantineReporter {
                 peer: Arc::downgrade(&peer),
                 engine: context.engine.clone(),
                 committer: context.committer.clone(),
@@ -296,7 +297,7 @@ impl Peer {
     }
 
     /// What is known to be damaged here.
-    pub fn damage(&self) -> &Damage {
+    pub fn damage(&self) -> &Corruption {
         &self.damage
     }
 
@@ -442,7 +443,7 @@ impl Peer {
             self.quorum
                 .heard_leader(Duration::from_millis(append.quorum_age_ms));
             if !self.log.agrees(append) {
-                // The process ends; see [`watching`].
+                // The process ends; see [`monitor`].
                 let message = format!(
                     "region {} has another history on this store, which stops",
                     self.id()
@@ -476,7 +477,7 @@ impl Peer {
         Box::pin(async move {
             match request {
                 peer_request::Body::ReadRegion(read) => {
-                    let piece = peer.donate(from, read).await?;
+                    let piece = peer.serve_snapshot(from, read).await?;
                     Ok(peer_response::Body::RegionPiece(piece))
                 }
                 peer_request::Body::RemoveConflicts(remove) => {
@@ -533,7 +534,7 @@ impl Peer {
         let mut rows = Vec::new();
         for row in &remove.rows {
             let lists = [eventual_layout::set_aside, eventual_layout::untold];
-            let places = lists.map(|list| list(region, namespace, Stamp(row.stamp), &row.key));
+            let places = lists.map(|list| list(region, namespace, Timestamp(row.stamp), &row.key));
             let found = self.engine.multi_get(Family::Conflicts, &places)?;
             if is_strong || found.iter().any(Option::is_some) {
                 rows.push(row.clone());
@@ -555,7 +556,7 @@ impl Peer {
             return Ok(());
         }
         let rows = remove.rows.into_iter();
-        let rows = rows.map(|row| (row.key, Stamp(row.stamp))).collect();
+        let rows = rows.map(|row| (row.key, Timestamp(row.stamp))).collect();
         self.eventual.remove_conflicts(namespace, rows).await
     }
 

@@ -168,8 +168,8 @@ impl PeerManager {
         let disk = disk.map(|disk| raft::DiskStatus {
             reserve_bytes: disk_space::kept_bytes(self.context.reserve_bytes, disk.total_bytes),
             held_bytes: self.context.reserve.held_bytes(),
-            room: self.context.rooms.own().to_wire(),
-            stalled: self.context.rooms.stalled(),
+            room: self.context.disk_levels.own().to_wire(),
+            stalled: self.context.disk_levels.stalled(),
             ..disk
         });
         // Without a disk of its own it is a guest in somebody's process, whose memory says nothing of it.
@@ -291,7 +291,7 @@ impl PeerHandler for PeerManager {
         }
         if let peer_request::Body::ClockReading(_) = request {
             let unix_ms = self.context.clock.unix_ms();
-            let room = self.context.rooms.own().to_wire();
+            let room = self.context.disk_levels.own().to_wire();
             let reading = raft::ClockReading { unix_ms, room };
             let reading = peer_response::Body::ClockReading(reading);
             return Box::pin(async move { Ok(reading) });

@@ -1,25 +1,22 @@
 //! From a request about keys to the regions that hold them, and back to one answer.
 //!
 //! Owns: which region a key lies in, one barrier for all reads of a request, one queue entry for all
-//! its writes in a region, receipts. How a region serves a namespace, and what does not fit that, is in [`place`]; scans are in
+//! its writes in a region, receipts. How a region serves a namespace, and what does not fit that, is in [`route`]; scans are in
 //! [`scan`] and [`pages`], watches in [`watch`]. Knows nothing of gRPC or HTTP; the edges decode and validate.
 
 mod pages;
-mod place;
+mod route;
 mod scan;
 pub mod watch;
 
-pub use pages::Patience;
+pub use pages::PageTimeout;
 
 use crate::namespace::Namespaces;
 use crate::peer::Peer;
-use crate::peer::load::Load;
+use crate::peer::admission::AdmissionLimiter;
 use crate::peer::strong::result_of;
 use crate::peer_manager::PeerManager;
 use bytes::Bytes;
-use place::{
-    Place, REACH, fits, look, not_installed, not_strong, place_in, placed, reach, time_of,
-};
 use rdb_proto::convert;
 use rdb_proto::kv::{self, Consistency, Receipt};
 use rdb_proto::raft::{NamespaceRow, WriteOp, write_result::Applied};
@@ -28,6 +25,9 @@ use rdb_region::state::Summary;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{
     Epoch, GlobalKey, Mode, NamespaceId, Reason, Record, RegionId, StoreId, VersionVector,
+};
+use route::{
+    REACH, Route, fits, look, not_installed, not_strong, place_in, placed, reach, time_of,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -81,7 +81,7 @@ pub struct ScanSpec {
     /// How.
     pub options: kv::ReadOptions,
     /// For how long its reader may take no page.
-    pub patience: Patience,
+    pub patience: PageTimeout,
 }
 
 /// Takes requests to regions.
@@ -91,7 +91,7 @@ pub struct Router {
     manager: Arc<PeerManager>,
     namespaces: Namespaces,
     scans: Arc<Semaphore>,
-    reads: Load,
+    reads: AdmissionLimiter,
 }
 
 /// How often a read begins anew because the namespace was switched under it.
@@ -106,7 +106,7 @@ const ANSWER_BYTES: usize = 32 << 20;
 
 /// The operations of a request that lie in one region, and where their answers belong.
 struct RegionWrites {
-    place: Place,
+    place: Route,
     places: Vec<usize>,
     ops: Vec<WriteOp>,
 }
@@ -132,7 +132,7 @@ impl Router {
     pub fn new(me: StoreId, manager: Arc<PeerManager>, namespaces: Namespaces) -> Router {
         Router {
             me,
-            reads: Load::new(manager.context().max_inflight),
+            reads: AdmissionLimiter::new(manager.context().max_inflight),
             manager,
             namespaces,
             scans: Arc::new(Semaphore::new(scan::SCANS)),
@@ -168,7 +168,7 @@ impl Router {
         peer.ok_or_else(|| Error::joining().outcome(Outcome::NotApplied))
     }
 
-    fn receipt(&self, place: &Place, token: &SessionToken, staleness_bound_ms: u64) -> Receipt {
+    fn receipt(&self, place: &Route, token: &SessionToken, staleness_bound_ms: u64) -> Receipt {
         let revision = match place.mode {
             Mode::Strong => token.revision(),
             Mode::Eventual => 0,
@@ -336,7 +336,7 @@ impl Router {
         row: &NamespaceRow,
         options: &kv::ReadOptions,
         waits: &mut Waits,
-    ) -> Result<(Place, Settled), Error> {
+    ) -> Result<(Route, Settled), Error> {
         reach(&peer, NamespaceId(row.id), options.seen_epoch, waits.reach).await;
         let placed = placed(peer, row, options.seen_epoch, waits.deadline).await;
         let mut place = placed.map_err(without_outcome)?;
@@ -364,7 +364,7 @@ impl Router {
     /// Waits until the region may be read here as asked, in the mode that it has now.
     async fn settle(
         &self,
-        place: &Place,
+        place: &Route,
         row: &NamespaceRow,
         options: &kv::ReadOptions,
         waits: &mut Waits,
@@ -591,7 +591,7 @@ impl Router {
 
     async fn write_region(
         &self,
-        place: &Place,
+        place: &Route,
         row: &NamespaceRow,
         ops: Vec<WriteOp>,
         deadline: Instant,

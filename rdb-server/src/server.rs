@@ -22,11 +22,11 @@ use crate::frontend::http;
 pub use crate::frontend::http::{
     IDLE_TIMEOUT as HTTP_IDLE_TIMEOUT, MAX_CONNECTIONS as HTTP_MAX_CONNECTIONS,
 };
-use crate::logging::LogLevel;
 use crate::peer_manager::PeerManager;
 pub use crate::store::StartError;
 use crate::store::StoreSetup;
 pub use crate::store::reload::{NewConfig, ReadConfig, Reloaded};
+use crate::telemetry::logging::LogLevel;
 use disk::open_disk;
 pub use front_ends::{FrontEnds, WrapTransport};
 use futures::future::BoxFuture;

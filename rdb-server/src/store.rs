@@ -1,27 +1,27 @@
 //! A store without its ports: what it is whatever network, disk and clock it is given.
 //!
 //! Owns the wiring of a store's parts and its life: join the cluster ([`joining`]), compare clocks, look after
-//! the room on its disk ([`room`]), open the regions, and keep the cluster's tables and regions in agreement ([`switches`], [`mismatches`]). Listening, dialling and the process around it are
+//! the room on its disk ([`disk_monitor`]), open the regions, and keep the cluster's tables and regions in agreement ([`switches`], [`mismatches`]). Listening, dialling and the process around it are
 //! [`crate::server`]'s; a simulator brings edges of its own and runs this very code.
 
 pub(crate) mod clocks;
+pub mod disk_monitor;
+mod incarnations;
 pub mod joining;
 mod mismatches;
 mod neighbours;
 pub mod reload;
-pub mod room;
-mod starts;
 mod switches;
 
 use crate::cluster::{Cluster, Kept, first_members};
 use crate::config::{Config, LiveConfig};
-use crate::metrics::Metrics;
 use crate::namespace::Namespaces;
 use crate::peer::PeerContext;
-use crate::peer::eventual::PolicyBook;
-use crate::peer::orders::OrderBook;
+use crate::peer::desired_state::DesiredState;
+use crate::peer::eventual::PolicyTable;
 use crate::peer_manager::{PeerManager, StoreFacts};
 use crate::router::Router;
+use crate::telemetry::metrics::Metrics;
 use arc_swap::ArcSwap;
 use joining::{same_members, stored_plan, stored_promise};
 pub(crate) use mismatches::declared_mode;
@@ -130,8 +130,8 @@ pub struct StoreCore {
     manager: Arc<PeerManager>,
     namespaces: Namespaces,
     metrics: Arc<Metrics>,
-    policies: Arc<PolicyBook>,
-    orders: Arc<OrderBook>,
+    policies: Arc<PolicyTable>,
+    orders: Arc<DesiredState>,
     reloader: Arc<Reloader>,
     tasks: Tasks,
     failed: watch::Sender<Option<Ending>>,
@@ -215,10 +215,10 @@ impl StoreCore {
         let kept = Kept {
             promised: stored_promise(engine.as_ref(), &member, list.as_ref())?,
             plan,
-            seen: starts::seen(engine.as_ref())?,
-            starts: starts::count_start(engine.as_ref(), incarnation)?,
+            seen: incarnations::seen(engine.as_ref())?,
+            starts: incarnations::count_start(engine.as_ref(), incarnation)?,
         };
-        let note = starts::notes(committer.clone());
+        let note = incarnations::notes(committer.clone());
         let cluster = Cluster::new(member.clone(), &peers, kept, note)
             .ok_or_else(|| StartError::Disk("the store has no id".into()))?;
         let contacts = Arc::new(Contacts::new());
@@ -226,8 +226,8 @@ impl StoreCore {
         let live: LiveConfig = Arc::new(ArcSwap::from_pointee(config.clone()));
         let reloader = Reloader::new(live.clone());
         let (failed, _) = watch::channel(None);
-        let (policies, metrics) = (Arc::<PolicyBook>::default(), Metrics::new());
-        let orders = Arc::<OrderBook>::default();
+        let (policies, metrics) = (Arc::<PolicyTable>::default(), Metrics::new());
+        let orders = Arc::<DesiredState>::default();
         let context = PeerContext {
             me,
             engine: engine.clone(),
@@ -235,7 +235,7 @@ impl StoreCore {
             clock,
             transport: transport.clone(),
             contacts,
-            rooms: Arc::default(),
+            disk_levels: Arc::default(),
             reserve,
             reserve_bytes: config.storage.reserve.as_bytes(),
             spool,
@@ -345,7 +345,7 @@ impl StoreCore {
 
     /// Joins, opens the regions and takes part, until the store may not go on or its tasks are aborted.
     pub fn start(self: &Arc<Self>) -> JoinHandle<()> {
-        self.watch_room();
+        self.monitor_disk();
         let core = self.clone();
         self.tasks.spawn(async move {
             let lived = tokio::select! {
@@ -356,7 +356,7 @@ impl StoreCore {
             if let Some(outdated) = core.cluster.outdated() {
                 let (engine, why) = (core.engine.as_ref(), &outdated.message);
                 // Where this fails, the next start is refused by the other stores again.
-                if let Err(error) = starts::refuse(engine, &core.committer, why).await {
+                if let Err(error) = incarnations::refuse(engine, &core.committer, why).await {
                     tracing::warn!(%error, "that this directory is not to be used is not kept in it");
                 }
             }

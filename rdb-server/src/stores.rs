@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long a store may take to say how it is; longer counts as unreachable.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Asks all stores for their status.
 #[derive(Clone)]
@@ -57,7 +57,7 @@ impl Stores {
     async fn status(&self, store: StoreId) -> Result<StoreStatus, String> {
         let request = peer_request::Body::Status(StoreStatusRequest {});
         match self
-            .ask(store, Lane::Control, RegionId(0), request, PATIENCE)
+            .ask(store, Lane::Control, RegionId(0), request, TIMEOUT)
             .await?
         {
             peer_response::Body::Status(status) => Ok(status),

@@ -11,7 +11,7 @@
 //! | `leader.rs`, `replica.rs`, `log.rs` | what it does |
 //! | `promises.rs` | what is true at every moment |
 //! | `switches.rs`, `joins.rs` | the bounds that are tried |
-//! | `forgetting.rs`, `forgetting/` | the other world: when a tombstone may go, and what a store that joins begins with |
+//! | `gc.rs`, `gc/` | the other world: when a tombstone may go, and what a store that joins begins with |
 //! | `rules.rs` | the rules that can be left out, to see that each is needed |
 //!
 //! Driven from the server's code:
@@ -40,8 +40,8 @@
     reason = "the modules of a test are seen by the test alone"
 )]
 
-#[path = "switch_model/forgetting.rs"]
-mod forgetting;
+#[path = "switch_model/gc.rs"]
+mod gc;
 #[path = "switch_model/joins.rs"]
 mod joins;
 #[path = "switch_model/leader.rs"]

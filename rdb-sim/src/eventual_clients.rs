@@ -19,7 +19,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use rdb_proto::kv;
 use rdb_region::session::SessionToken;
-use rdb_types::{Stamp, StoreId};
+use rdb_types::{StoreId, Timestamp};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -278,8 +278,8 @@ impl EventualClient {
             return;
         };
         let (version, receipt) = seen(answer);
-        let stamp = Stamp(version);
-        let verdict = sessions::wrote(stamp, Stamp(self.after()));
+        let stamp = Timestamp(version);
+        let verdict = sessions::wrote(stamp, Timestamp(self.after()));
         self.ledger.findings.check(sessions::NAME, verdict);
         self.newest = self.newest.max(version);
         {
@@ -406,7 +406,7 @@ impl EventualClient {
             read: Some(self.options(&at)),
         };
         if let Ok(answer) = self.attempt(store, "session read", get(message)).await {
-            let found = answer.found.then_some(Stamp(answer.version));
+            let found = answer.found.then_some(Timestamp(answer.version));
             self.saw(&at, found, store);
             self.remember(&at, answer.receipt);
         }
@@ -428,7 +428,7 @@ impl EventualClient {
         for page in pages {
             for entry in &page.entries {
                 let found = (at.0, entry.key.clone());
-                self.saw(&found, Some(Stamp(entry.version)), store);
+                self.saw(&found, Some(Timestamp(entry.version)), store);
             }
             let first = page.entries.first().map(|entry| entry.key.clone());
             if first.as_ref() != Some(&at.1) {
@@ -438,7 +438,7 @@ impl EventualClient {
         }
     }
 
-    fn saw(&mut self, at: &At, found: Option<Stamp>, store: StoreId) {
+    fn saw(&mut self, at: &At, found: Option<Timestamp>, store: StoreId) {
         if !self.has_session() {
             return;
         }

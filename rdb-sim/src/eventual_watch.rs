@@ -21,7 +21,7 @@ use rdb_region::layout::region_namespace;
 use rdb_runtime::store_keys;
 use rdb_server::peer::Peer;
 use rdb_storage::{Family, KeyRange, StorageError, View};
-use rdb_types::{Digest, GlobalKey, Mode, NamespaceId, Record, RegionId, Stamp, StoreId};
+use rdb_types::{Digest, GlobalKey, Mode, NamespaceId, Record, RegionId, StoreId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
@@ -157,7 +157,7 @@ impl EventualWatch {
                     .seen(log, entry.sequence, xxh3_64(&value), &place);
                 self.findings.check(entries_fixed::NAME, verdict);
                 if sane {
-                    let stamp = Stamp(entry.stamp);
+                    let stamp = Timestamp(entry.stamp);
                     let verdict = clocks_bounded::check(store, origin, stamp, self.now_ms());
                     self.findings.check(clocks_bounded::NAME, verdict);
                 }

@@ -32,7 +32,7 @@ use rdb_server::peer::Peer;
 use rdb_storage::{
     Engine, EngineStats, Family, KeyRange, Op, Scan, StorageError, View, WriteBatch,
 };
-use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Record, RegionId, Stamp, StoreId};
+use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Record, RegionId, StoreId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -549,13 +549,13 @@ fn of_peer(
 fn listed(
     disk: &dyn View,
     namespace: NamespaceId,
-) -> Result<Vec<(Bytes, Stamp, u64)>, StorageError> {
+) -> Result<Vec<(Bytes, Timestamp, u64)>, StorageError> {
     let mut rows = Vec::new();
     for region in 1..=16 {
         for row in listing::listed(disk, RegionId(region), namespace, None) {
             let row = row?;
             if row.set_aside {
-                rows.push((row.key, Stamp(row.stamp), row.epoch));
+                rows.push((row.key, Timestamp(row.stamp), row.epoch));
             }
         }
     }

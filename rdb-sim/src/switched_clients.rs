@@ -21,7 +21,7 @@ use rand::{RngExt, SeedableRng};
 use rdb_check::{Call, Op, Outcome};
 use rdb_proto::convert;
 use rdb_proto::kv::{self, compare_and_swap_request::Change};
-use rdb_types::{Mode, Reason, RegionId, Stamp, StoreId};
+use rdb_types::{Mode, Reason, RegionId, StoreId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,7 +57,7 @@ struct Shared {
     left_out: bool,
     /// Values that may have been written twice, by a write and its repeat: each time with a version of its own.
     rewritten: BTreeSet<u64>,
-    listed: BTreeSet<(Bytes, Stamp)>,
+    listed: BTreeSet<(Bytes, Timestamp)>,
     next_value: u64,
 }
 
@@ -123,7 +123,7 @@ impl SwitchedLedger {
     }
 
     /// A store lists these writes as set aside, each with the epoch that it was accepted in. Answers how many are new.
-    pub fn set_aside(&self, rows: Vec<(Bytes, Stamp, u64)>) -> u64 {
+    pub fn set_aside(&self, rows: Vec<(Bytes, Timestamp, u64)>) -> u64 {
         let mut shared = self.shared.lock();
         if !shared.left_out
             && let Some((key, stamp, _)) = rows.first()
@@ -145,7 +145,8 @@ impl SwitchedLedger {
             let acked = shared.acked.iter().filter(|of| {
                 of.key == key && of.epoch == epoch && of.stamp.store() == stamp.store()
             });
-            let before: Vec<Stamp> = acked.map(|of| of.stamp).filter(|of| *of < stamp).collect();
+            let before: Vec<Timestamp> =
+                acked.map(|of| of.stamp).filter(|of| *of < stamp).collect();
             for stamp in before.into_iter().chain([stamp]) {
                 shared.writes.set_aside((SWITCHED, key.clone()), stamp);
             }
@@ -537,7 +538,7 @@ impl SwitchedClient {
         let at_ms = self.ledger.trace.now_ms();
         {
             let mut shared = self.ledger.shared.lock();
-            let stamp = Stamp(answer.version);
+            let stamp = Timestamp(answer.version);
             let ended = if answer.lost {
                 Ended::Refused
             } else {

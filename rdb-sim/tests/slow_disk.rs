@@ -21,7 +21,7 @@ use rdb_sim::{
     store::SimStore, switch_watch::SwitchWatch, trace::Trace,
 };
 use rdb_storage::{Family, View};
-use rdb_types::{GlobalKey, Mode, NamespaceId, Reason, RegionId, Stamp, StoreId};
+use rdb_types::{GlobalKey, Mode, NamespaceId, Reason, RegionId, StoreId, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -33,7 +33,7 @@ const CART: (&str, NamespaceId) = ("cart", NamespaceId(2));
 const SLOW_US: u64 = 1_000_000;
 
 /// A cluster of one that has taken a write, and the stamp of that.
-async fn serving(seed: u64) -> (SimStore, Stamp) {
+async fn serving(seed: u64) -> (SimStore, Timestamp) {
     let trace = Trace::new(false);
     let (id, clock) = (StoreId::new(1).unwrap(), MachineClock::new(Instant::now()));
     let peers = [(1, "store-1".to_owned())].into();
@@ -56,7 +56,7 @@ async fn serving(seed: u64) -> (SimStore, Stamp) {
 }
 
 /// A client writes, with the key for a request id.
-fn put(store: &SimStore, key: &'static str) -> JoinHandle<Stamp> {
+fn put(store: &SimStore, key: &'static str) -> JoinHandle<Timestamp> {
     let process = store.process().unwrap().clone();
     let request = PutRequest {
         namespace: CART.0.to_owned(),
@@ -65,16 +65,20 @@ fn put(store: &SimStore, key: &'static str) -> JoinHandle<Stamp> {
         ..PutRequest::default()
     };
     let context = RequestContext::new(Caller::Local, None);
-    let put = async move { Stamp(process.api.put(&context, request).await.unwrap().version) };
+    let put = async move { Timestamp(process.api.put(&context, request).await.unwrap().version) };
     process.tasks.spawn(put)
 }
 
 /// The first write of store 2 is brought. The answer: how many of that store's writes are here for good.
-fn push(store: &SimStore, at: Stamp, value_bytes: usize) -> BoxFuture<'static, Result<u64, Error>> {
+fn push(
+    store: &SimStore,
+    at: Timestamp,
+    value_bytes: usize,
+) -> BoxFuture<'static, Result<u64, Error>> {
     let origin = StoreId::new(2).unwrap();
     let entry = OriginEntry {
         sequence: 1,
-        stamp: Stamp::pack(at.unix_ms(), 0, origin).0,
+        stamp: Timestamp::pack(at.unix_ms(), 0, origin).0,
         epoch: 1,
         key: "pushed".into(),
         value: vec![0; value_bytes].into(),

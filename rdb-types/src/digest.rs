@@ -74,13 +74,13 @@ impl fmt::Display for Digest {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Stamp;
+    use crate::Timestamp;
     use bytes::Bytes;
     use proptest::prelude::*;
 
     fn record(stamp: u64, value: &[u8]) -> Record {
         Record {
-            stamp: Stamp(stamp),
+            stamp: Timestamp(stamp),
             value: Bytes::copy_from_slice(value),
             ..Record::default()
         }

@@ -50,7 +50,7 @@ fn rank(record: &Record) -> (u64, bool, u64, &[u8], u64, u64) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Epoch, Stamp};
+    use crate::{Epoch, Timestamp};
     use proptest::prelude::*;
 
     /// What is stored after `incoming` was merged.
@@ -66,7 +66,7 @@ mod tests {
         (0u64..4, any::<bool>(), 0u64..2, 0u8..3).prop_map(|(stamp, tombstone, expiry, value)| {
             Record {
                 tombstone,
-                stamp: Stamp(stamp),
+                stamp: Timestamp(stamp),
                 origin_sequence: stamp,
                 epoch: Epoch(1),
                 expires_at_ms: expiry,

@@ -16,7 +16,7 @@
 //! Invariant: `encode` and `decode` are inverse to each other, and a format that this build does not
 //! know is an error, never a guess.
 
-use crate::{Epoch, Stamp};
+use crate::{Epoch, Timestamp};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 const FORMAT: u8 = 1;
@@ -30,7 +30,7 @@ pub struct Record {
     /// A deletion that must still be known about. Strong namespaces keep none.
     pub tombstone: bool,
     /// The version.
-    pub stamp: Stamp,
+    pub stamp: Timestamp,
     /// Number of the write at its origin; 0 for writes that came through a log.
     pub origin_sequence: u64,
     /// Epoch of the namespace when this was written.
@@ -100,7 +100,7 @@ impl Record {
         }
         let mut record = Record {
             tombstone: flags & TOMBSTONE != 0,
-            stamp: Stamp(bytes.get_u64()),
+            stamp: Timestamp(bytes.get_u64()),
             origin_sequence: bytes.get_u64(),
             epoch: Epoch(bytes.get_u64()),
             revision: bytes.get_u64(),
@@ -119,7 +119,7 @@ impl Record {
 
     /// Whether the record is expired as of `now`, the largest stamp applied. Never judged by a wall
     /// clock, so that what is expired once never comes back and all replicas agree.
-    pub fn is_expired(&self, now: Stamp) -> bool {
+    pub fn is_expired(&self, now: Timestamp) -> bool {
         self.expires_at_ms != 0 && self.expires_at_ms <= now.unix_ms()
     }
 
@@ -141,7 +141,7 @@ mod tests {
         ) {
             let record = Record {
                 tombstone,
-                stamp: Stamp(numbers[0]),
+                stamp: Timestamp(numbers[0]),
                 origin_sequence: numbers[1],
                 epoch: Epoch(numbers[2]),
                 revision: numbers[3],

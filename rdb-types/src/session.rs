@@ -251,7 +251,7 @@ pub fn joined(known: &[u8], asked: &[u8], new: &Bytes) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Stamp;
+    use crate::Timestamp;
     use proptest::prelude::*;
 
     fn store(id: u64) -> StoreId {
@@ -304,7 +304,7 @@ mod tests {
     #[test]
     fn a_record_tells_of_its_own_write_and_of_its_epoch() {
         let mut record = Record {
-            stamp: Stamp::pack(1, 0, store(3)),
+            stamp: Timestamp::pack(1, 0, store(3)),
             epoch: Epoch(4),
             origin_sequence: 6,
             ..Record::default()

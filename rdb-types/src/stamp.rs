@@ -23,20 +23,20 @@ const MAX_TICK: u64 = u64::MAX >> STORE_BITS;
 
 /// A record's version: time, counter and store in one number. 0 means "none".
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Stamp(pub u64);
+pub struct Timestamp(pub u64);
 
-impl Stamp {
+impl Timestamp {
     /// No stamp: smaller than every one.
-    pub const ZERO: Stamp = Stamp(0);
+    pub const ZERO: Timestamp = Timestamp(0);
 
     /// Packs milliseconds since the Unix epoch, a counter below 4096 and a store.
-    pub fn pack(unix_ms: u64, counter: u64, store: StoreId) -> Stamp {
+    pub fn pack(unix_ms: u64, counter: u64, store: StoreId) -> Timestamp {
         let ticks = (unix_ms.saturating_sub(EPOCH_UNIX_MS) << COUNTER_BITS) + counter;
-        Stamp::from_tick(ticks, store)
+        Timestamp::from_tick(ticks, store)
     }
 
-    fn from_tick(tick: u64, store: StoreId) -> Stamp {
-        Stamp((tick.min(MAX_TICK) << STORE_BITS) | u64::from(store.get()))
+    fn from_tick(tick: u64, store: StoreId) -> Timestamp {
+        Timestamp((tick.min(MAX_TICK) << STORE_BITS) | u64::from(store.get()))
     }
 
     /// Milliseconds and counter as one number: the stamp without its store.
@@ -54,7 +54,7 @@ impl Stamp {
         self.tick() & ((1 << COUNTER_BITS) - 1)
     }
 
-    /// The store's bits; 0 only in [`Stamp::ZERO`] and stamps that no store made.
+    /// The store's bits; 0 only in [`Timestamp::ZERO`] and stamps that no store made.
     pub fn store_bits(self) -> u16 {
         (self.0 & ((1 << STORE_BITS) - 1)) as u16
     }
@@ -66,9 +66,9 @@ impl Stamp {
 
     /// This stamp, or the first of that millisecond if it is earlier.
     #[must_use]
-    pub fn at_unix_ms_or_later(self, unix_ms: u64) -> Stamp {
+    pub fn at_unix_ms_or_later(self, unix_ms: u64) -> Timestamp {
         let ticks = unix_ms.saturating_sub(EPOCH_UNIX_MS) << COUNTER_BITS;
-        Stamp(
+        Timestamp(
             self.0
                 .max(ticks.min(MAX_TICK) << STORE_BITS | u64::from(self.store_bits())),
         )
@@ -77,18 +77,18 @@ impl Stamp {
     /// The next stamp of the same store: one counter step on, borrowing from the next millisecond
     /// when the counter is full.
     #[must_use]
-    pub fn next(self) -> Stamp {
-        Stamp(self.0.saturating_add(1 << STORE_BITS))
+    pub fn next(self) -> Timestamp {
+        Timestamp(self.0.saturating_add(1 << STORE_BITS))
     }
 
     /// The smallest stamp above `last` that carries this stamp's store, or this one if it is above
     /// already. What keeps stamps in log order (`max(the entry's, the next beyond the last)`).
     #[must_use]
-    pub fn at_least_after(self, last: Stamp) -> Stamp {
+    pub fn at_least_after(self, last: Timestamp) -> Timestamp {
         if self > last {
             return self;
         }
-        let same_tick = Stamp((last.tick() << STORE_BITS) | u64::from(self.store_bits()));
+        let same_tick = Timestamp((last.tick() << STORE_BITS) | u64::from(self.store_bits()));
         if same_tick > last {
             same_tick
         } else {
@@ -97,13 +97,13 @@ impl Stamp {
     }
 }
 
-impl fmt::Display for Stamp {
+impl fmt::Display for Timestamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
 }
 
-impl fmt::Debug for Stamp {
+impl fmt::Debug for Timestamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -120,7 +120,7 @@ impl fmt::Debug for Stamp {
 pub enum ClockWait {
     /// The persisted bound is used up: the stamps from this one on are reserved, and may be used once the bound of
     /// [`HybridClock::next_bound_ms`] is durable. Asked for anew then, they might lie beyond that one, too.
-    Bound(Stamp),
+    Bound(Timestamp),
     /// The clock is this many milliseconds further ahead of physical time than it may run.
     Ahead {
         /// Milliseconds until it may go on.
@@ -170,8 +170,8 @@ impl HybridClock {
     }
 
     /// Reserves `count` consecutive stamps (at least one) and returns the first; the others follow
-    /// by [`Stamp::next`]. More than the clock may run ahead hold are given out once time has come to the first of them.
-    pub fn reserve(&mut self, physical_unix_ms: u64, count: u64) -> Result<Stamp, ClockWait> {
+    /// by [`Timestamp::next`]. More than the clock may run ahead hold are given out once time has come to the first of them.
+    pub fn reserve(&mut self, physical_unix_ms: u64, count: u64) -> Result<Timestamp, ClockWait> {
         let physical = physical_unix_ms.saturating_sub(EPOCH_UNIX_MS) << COUNTER_BITS;
         let first = physical.max(self.last_tick + 1);
         let last = first + count.max(1) - 1;
@@ -197,7 +197,7 @@ impl HybridClock {
 
     /// Reserves the `count` smallest stamps beyond the last one and returns the first: for a store whose
     /// physical time must get into no stamp. Never [`ClockWait::Ahead`].
-    pub fn reserve_next(&mut self, count: u64) -> Result<Stamp, ClockWait> {
+    pub fn reserve_next(&mut self, count: u64) -> Result<Timestamp, ClockWait> {
         let first = self.last_tick + 1;
         let last = first + count.max(1) - 1;
         let taken = self.take(first, last);
@@ -205,9 +205,9 @@ impl HybridClock {
         taken
     }
 
-    fn take(&mut self, first_tick: u64, last_tick: u64) -> Result<Stamp, ClockWait> {
+    fn take(&mut self, first_tick: u64, last_tick: u64) -> Result<Timestamp, ClockWait> {
         self.last_tick = last_tick;
-        let first = Stamp::from_tick(first_tick, self.store);
+        let first = Timestamp::from_tick(first_tick, self.store);
         if last_tick >= self.bound_tick {
             return Err(ClockWait::Bound(first));
         }
@@ -222,7 +222,7 @@ impl HybridClock {
     }
 
     /// Moves the clock past a stamp that was seen elsewhere.
-    pub fn observe(&mut self, seen: Stamp) {
+    pub fn observe(&mut self, seen: Timestamp) {
         // What lies beyond all that was given out here is another clock's time, whoever's bits it bears.
         if seen.tick() > self.last_tick {
             self.last_tick = seen.tick();
@@ -249,8 +249,8 @@ impl HybridClock {
     }
 
     /// The highest stamp given out or observed.
-    pub fn last(&self) -> Stamp {
-        Stamp::from_tick(self.last_tick, self.store)
+    pub fn last(&self) -> Timestamp {
+        Timestamp::from_tick(self.last_tick, self.store)
     }
 }
 
@@ -267,7 +267,7 @@ mod tests {
 
     #[test]
     fn parts_come_back() {
-        let stamp = Stamp::pack(NOW, 4095, store(1023));
+        let stamp = Timestamp::pack(NOW, 4095, store(1023));
         assert_eq!(
             (stamp.unix_ms(), stamp.counter(), stamp.store_bits()),
             (NOW, 4095, 1023)
@@ -320,7 +320,7 @@ mod tests {
     #[test]
     fn nothing_is_given_out_at_or_above_the_bound() {
         let mut clock = HybridClock::new(store(1), 0, 500);
-        let at = |ms| Stamp::pack(ms, 0, store(1));
+        let at = |ms| Timestamp::pack(ms, 0, store(1));
         assert_eq!(clock.reserve(NOW, 1), Err(ClockWait::Bound(at(NOW))));
         clock.raise_bound(clock.next_bound_ms(NOW, 3));
         assert_eq!(clock.reserve(NOW, 1), Ok(at(NOW).next()));
@@ -365,7 +365,7 @@ mod tests {
     fn stamps_without_physical_time_follow_the_last_one_and_are_no_borrowing() {
         let mut clock = HybridClock::new(store(1), 0, 500);
         clock.raise_bound(NOW + 100_000);
-        clock.observe(Stamp::pack(NOW, 7, store(2)));
+        clock.observe(Timestamp::pack(NOW, 7, store(2)));
         let given = clock.reserve_next(3).unwrap();
         assert_eq!((given.unix_ms(), given.counter()), (NOW, 8));
         assert_eq!(clock.last().counter(), 10);
@@ -397,7 +397,7 @@ mod tests {
     fn a_clock_that_was_lifted_far_goes_on_for_as_long_as_it_takes_time_to_follow() {
         let mut clock = HybridClock::new(store(1), 0, 500);
         clock.raise_bound(NOW + 7_200_000);
-        clock.observe(Stamp::pack(NOW + 3_600_000, 0, store(2)));
+        clock.observe(Timestamp::pack(NOW + 3_600_000, 0, store(2)));
         // A second of ticks at each second: what a busy store never reaches, and an hour ahead all the time.
         clock.reserve(NOW, 1).unwrap();
         for second in 1..100 {
@@ -415,12 +415,12 @@ mod tests {
 
     #[test]
     fn log_order_wins_over_a_slow_clock() {
-        let fast = Stamp::pack(NOW + 50, 7, store(2));
-        let slow = Stamp::pack(NOW, 0, store(1));
+        let fast = Timestamp::pack(NOW + 50, 7, store(2));
+        let slow = Timestamp::pack(NOW, 0, store(1));
         let given = slow.at_least_after(fast);
         assert!(given > fast);
         assert_eq!(given.store_bits(), 1);
-        let other = Stamp::pack(NOW, 0, store(3)).at_least_after(fast);
+        let other = Timestamp::pack(NOW, 0, store(3)).at_least_after(fast);
         assert_eq!(
             (other.unix_ms(), other.counter(), other.store_bits()),
             (NOW + 50, 7, 3)
@@ -433,10 +433,10 @@ mod tests {
             steps in prop::collection::vec((0u64..2000, 1u64..64, prop::option::of(0u64..3000)), 1..200),
         ) {
             let mut clock = HybridClock::new(store(9), 0, 500);
-            let mut last = Stamp::ZERO;
+            let mut last = Timestamp::ZERO;
             for (at, count, seen) in steps {
                 if let Some(ms) = seen {
-                    let seen = Stamp::pack(NOW + ms, 3, store(4));
+                    let seen = Timestamp::pack(NOW + ms, 3, store(4));
                     clock.observe(seen);
                     last = last.max(seen);
                 }
@@ -452,11 +452,11 @@ mod tests {
 
         #[test]
         fn at_least_after_is_the_least_such_stamp(a in any::<u64>(), b in 0u64..u64::MAX - (2 << 10)) {
-            let (mine, last) = (Stamp(a), Stamp(b));
+            let (mine, last) = (Timestamp(a), Timestamp(b));
             let given = mine.at_least_after(last);
             prop_assert!(given > last);
             prop_assert_eq!(given.store_bits(), mine.store_bits());
-            prop_assert!(given == mine || Stamp(given.0 - (1 << 10)) <= last);
+            prop_assert!(given == mine || Timestamp(given.0 - (1 << 10)) <= last);
         }
     }
 }

@@ -19,12 +19,12 @@ mod calls;
 mod dial;
 mod line;
 mod link;
-mod places;
+mod permits;
 mod serve;
 
 pub use accept::{Accepted, Incoming, Listen};
 pub use dial::{Dial, Tcp};
-pub use places::{Kind, PROBATION, Place, Places};
+pub use permits::{Kind, PROBATION, Permit, Permits};
 pub use serve::PeerService;
 
 use super::{Handshake, Lane, Transport, TransportError};

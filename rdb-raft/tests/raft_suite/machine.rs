@@ -11,7 +11,7 @@ use prost::Message;
 use rdb_proto::raft;
 use rdb_raft::{
     EntryPayload, EntryResponder, FrozenSnapshot, LogId, Outcome, Snapshot, SnapshotData,
-    SnapshotMeta, StoredMembership, TypeConfig, runtime, wire,
+    SnapshotMeta, StoredMembership, TypeConfig, wire,
 };
 use rdb_storage::{Engine, Family, KeyRange, WriteBatch};
 use rdb_types::RegionId;
@@ -166,9 +166,10 @@ impl RaftStateMachine<TypeConfig> for TestMachine {
         for (family, range) in self.ranges() {
             batch.delete_range(family, range.start, range.end.unwrap());
         }
-        let items =
-            runtime::blocking(move || snapshot.into_records().collect::<Result<Vec<_>, _>>())
-                .await?;
+        let items = rdb_runtime::tasks::blocking(move || {
+            snapshot.into_records().collect::<Result<Vec<_>, _>>()
+        })
+        .await?;
         for item in items.map_err(io::Error::other)? {
             batch.put(item.family, item.key, item.value);
         }

@@ -8,7 +8,7 @@ use rdb_proto::raft::{
     Hello, Member, PeerRequest, PeerResponse, ReadIndexRequest, peer_request, peer_response,
 };
 use rdb_raft::transport::grpc::{
-    GrpcOptions, HANDSHAKE_TIMEOUT, Incoming, PROBATION, PeerService, Places,
+    GrpcOptions, HANDSHAKE_TIMEOUT, Incoming, PROBATION, PeerService, Permits,
 };
 use rdb_raft::transport::{Lane, PeerHandler, Transport, TransportError};
 use rdb_types::RegionId;
@@ -110,7 +110,7 @@ async fn a_store_that_answers_as_somebody_else_gets_nothing() {
         options
             .server()
             .add_service(service.server())
-            .serve_with_incoming(Incoming::new(listener, Places::new(MAX_CONNECTIONS))),
+            .serve_with_incoming(Incoming::new(listener, Permits::new(MAX_CONNECTIONS))),
     );
     match ask(&*dialler(&address), store(2), "echo", PATIENT).await {
         Err(TransportError::Unreachable { why, .. }) => {
@@ -487,7 +487,7 @@ async fn a_closed_service_ends_its_streams_and_lets_the_server_stop() {
             .server()
             .add_service(service.server())
             .serve_with_incoming_shutdown(
-                Incoming::new(listener, Places::new(MAX_CONNECTIONS)),
+                Incoming::new(listener, Permits::new(MAX_CONNECTIONS)),
                 async move { drop(stopped.await) },
             ),
     );

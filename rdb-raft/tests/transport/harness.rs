@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use rdb_proto::raft::{
     Hello, HelloReply, Member, Propose, ProposeReply, peer_request, peer_response,
 };
-use rdb_raft::transport::grpc::{GrpcOptions, GrpcTransport, Incoming, PeerService, Places};
+use rdb_raft::transport::grpc::{GrpcOptions, GrpcTransport, Incoming, PeerService, Permits};
 use rdb_raft::transport::{Greeting, Handshake, Lane, PeerHandler, Transport, TransportError};
 use rdb_runtime::error::Error;
 use rdb_types::{Reason, RegionId, StoreId};
@@ -236,7 +236,7 @@ impl Server {
             sender.send(listener.local_addr().unwrap()).unwrap();
             server
                 .add_service(service.server())
-                .serve_with_incoming(Incoming::new(listener, Places::new(MAX_CONNECTIONS)))
+                .serve_with_incoming(Incoming::new(listener, Permits::new(MAX_CONNECTIONS)))
                 .await
                 .unwrap();
         });

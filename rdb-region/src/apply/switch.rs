@@ -17,7 +17,7 @@ use rdb_proto::raft::command_outcome::Outcome as Answer;
 use rdb_proto::raft::switch_step::Step;
 use rdb_proto::raft::{self, SwitchStep};
 use rdb_storage::{Family, StorageError};
-use rdb_types::{Digest, Epoch, GlobalKey, NamespaceId, Skipped, Stamp, VersionVector};
+use rdb_types::{Digest, Epoch, GlobalKey, NamespaceId, Skipped, Timestamp, VersionVector};
 
 /// Dead rows that one batch removes at most.
 const SWEPT_PER_BATCH: usize = 256;
@@ -120,7 +120,7 @@ impl Applier<'_> {
             ..own
         };
         // The region's time goes on beyond all that is in the namespace, and beyond all that was buried.
-        let last = self.state.last_stamp.max(Stamp(seal.last_stamp));
+        let last = self.state.last_stamp.max(Timestamp(seal.last_stamp));
         self.state.last_stamp = last.at_unix_ms_or_later(seal.expiry_cut_ms);
         let logs = own::all_entries(region, namespace);
         if let Some(end) = logs.end {
@@ -148,7 +148,7 @@ impl Applier<'_> {
 
     /// Notes when a record went, with nothing left in its place: a write that was set aside before must not
     /// bring it back unasked.
-    pub(super) fn note_removal(&mut self, global: &GlobalKey, at: (Epoch, Stamp)) {
+    pub(super) fn note_removal(&mut self, global: &GlobalKey, at: (Epoch, Timestamp)) {
         let region = self.state.id();
         let Some(state) = self.state.namespaces.get_mut(&global.namespace()) else {
             return;

@@ -103,8 +103,8 @@ impl Region {
     }
 }
 
-fn stamp(at_ms: u64) -> Stamp {
-    Stamp::pack(T0 + at_ms, 0, StoreId::new(1).unwrap())
+fn stamp(at_ms: u64) -> Timestamp {
+    Timestamp::pack(T0 + at_ms, 0, StoreId::new(1).unwrap())
 }
 
 fn op(kind: Kind, key: &[u8], value: &[u8]) -> WriteOp {

@@ -13,7 +13,7 @@ use super::EventualState;
 use crate::checkpoint::{Checkpoint, due_ms};
 use foldhash::HashMap;
 use rdb_types::key::PREFIX_BYTES;
-use rdb_types::{Digest, Dot, Epoch, GlobalKey, NamespaceId, Record, Stamp};
+use rdb_types::{Digest, Dot, Epoch, GlobalKey, NamespaceId, Record, Timestamp};
 use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -23,7 +23,7 @@ const KEYS: usize = 57_000;
 /// What stands under a key in a checkpoint.
 #[derive(Clone, Copy, Default)]
 struct Standing {
-    stamp: Stamp,
+    stamp: Timestamp,
     is_live: bool,
     /// Of nothing, unless it is alive.
     digest: Digest,

@@ -1,6 +1,6 @@
 //! The conflict log: writes that lost to one that their writer, or the winner's writer, had not seen.
 //!
-//! Owns the rows and their bound. Whether a write lost, and whether in sequence, [`super::fold`] knows.
+//! Owns the rows and their bound. Whether a write lost, and whether in sequence, [`super::applier`] knows.
 //! Every replica merges every write and so finds the same conflicts by itself; a listing joins what the
 //! replicas found.
 //!
@@ -12,7 +12,7 @@ use bytes::Bytes;
 use prost::Message;
 use rdb_proto::raft::ConflictRow;
 use rdb_storage::{Family, StorageError, View, WriteBatch};
-use rdb_types::{Dot, NamespaceId, Record, RegionId, Stamp, StoreId, VersionVector};
+use rdb_types::{Dot, NamespaceId, Record, RegionId, StoreId, Timestamp, VersionVector};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashSet};
 
@@ -34,15 +34,15 @@ const DROPPED_PER_BATCH: usize = 256;
 const RESTORE: &str = "restore/";
 
 /// The request id under which a write is restored that lost under this stamp: asked twice, it is done once.
-pub fn restore_id(lost: Stamp) -> String {
+pub fn restore_id(lost: Timestamp) -> String {
     format!("{RESTORE}{:016x}", lost.0)
 }
 
 /// Which write a request restores, by its stamp; `None`: it is another one.
-pub fn restored_by(request_id: &[u8]) -> Option<Stamp> {
+pub fn restored_by(request_id: &[u8]) -> Option<Timestamp> {
     let stamp = request_id.strip_prefix(RESTORE.as_bytes())?.get(..16)?;
     let stamp = u64::from_str_radix(std::str::from_utf8(stamp).ok()?, 16);
-    stamp.ok().map(Stamp)
+    stamp.ok().map(Timestamp)
 }
 
 /// The number that a record's origin gave it; `None` for one that came through a log.
@@ -103,7 +103,7 @@ pub fn is_within(row: &ConflictRow, vector: &VersionVector) -> bool {
 #[derive(Default)]
 pub struct ConflictChanges {
     /// By (namespace, key, stamp); `None`: removed.
-    rows: BTreeMap<(NamespaceId, Bytes, Stamp), Option<ConflictRow>>,
+    rows: BTreeMap<(NamespaceId, Bytes, Timestamp), Option<ConflictRow>>,
     /// Keys of which all rows are in `rows`.
     read: HashSet<(NamespaceId, Bytes)>,
 }
@@ -131,8 +131,8 @@ impl ConflictChanges {
             }
             self.read.insert((namespace, key.clone()));
         }
-        let first = (namespace, key.clone(), Stamp::ZERO);
-        let last = (namespace, key.clone(), Stamp(u64::MAX));
+        let first = (namespace, key.clone(), Timestamp::ZERO);
+        let last = (namespace, key.clone(), Timestamp(u64::MAX));
         let rows = self.rows.range(first..=last);
         Ok(rows.filter_map(|(_, row)| row.clone()).collect())
     }
@@ -147,7 +147,7 @@ impl ConflictChanges {
         state: &mut EventualState,
         batch: &mut WriteBatch,
     ) -> Result<(), StorageError> {
-        let (stamp, key) = (Stamp(row.stamp), row.key.clone());
+        let (stamp, key) = (Timestamp(row.stamp), row.key.clone());
         let at = (namespace, key.clone(), stamp);
         let there = match self.rows.get(&at) {
             Some(row) => row.is_some(),
@@ -183,7 +183,7 @@ impl ConflictChanges {
         state: &mut EventualState,
         batch: &mut WriteBatch,
     ) {
-        let (stamp, key) = (Stamp(row.stamp), row.key.clone());
+        let (stamp, key) = (Timestamp(row.stamp), row.key.clone());
         state.conflicts = state.conflicts.saturating_sub(1);
         state.conflict_bytes = state
             .conflict_bytes
@@ -223,7 +223,7 @@ impl ConflictChanges {
         let stored = view.scan(Family::Conflicts, &range, false);
         for item in stored.take(DROPPED_PER_BATCH + self.rows.len()) {
             let row = decode(region, item?.1)?;
-            let (stamp, key) = (Stamp(row.stamp), row.key.clone());
+            let (stamp, key) = (Timestamp(row.stamp), row.key.clone());
             let at = (namespace, key, stamp);
             if !self.rows.contains_key(&at) {
                 oldest.insert((stamp, at.1), row);
@@ -245,7 +245,7 @@ pub fn read(
     view: &dyn View,
     region: RegionId,
     namespace: NamespaceId,
-    stamp: Stamp,
+    stamp: Timestamp,
     key: &[u8],
 ) -> Result<Option<ConflictRow>, StorageError> {
     view.get(

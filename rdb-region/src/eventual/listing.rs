@@ -1,20 +1,20 @@
 //! What a replica lists of writes that lost, or were set aside: its lists read as one.
 //!
-//! Owns the joining. What stands in each list is the business of whoever writes it: [`super::fold`] what this
+//! Owns the joining. What stands in each list is the business of whoever writes it: [`super::applier`] what this
 //! replica found, [`crate`] what was set aside.
 
 use super::conflicts::decode;
 use crate::layout::eventual as layout;
 use rdb_proto::raft::ConflictRow;
 use rdb_storage::{Family, Scan, StorageError, View};
-use rdb_types::{NamespaceId, RegionId, Stamp};
+use rdb_types::{NamespaceId, RegionId, Timestamp};
 
 /// All rows behind `after`, the oldest write first; one that stands in several lists comes once.
 pub fn listed<'v>(
     view: &'v dyn View,
     region: RegionId,
     namespace: NamespaceId,
-    after: Option<(Stamp, &[u8])>,
+    after: Option<(Timestamp, &[u8])>,
 ) -> impl Iterator<Item = Result<ConflictRow, StorageError>> + 'v {
     let mut lists = layout::lists_after(region, namespace, after).map(|range| {
         let rows: Scan<'v> = view.scan(Family::Conflicts, &range, false);
@@ -57,23 +57,24 @@ mod tests {
     #[test]
     fn the_lists_of_a_replica_come_as_one_in_order() {
         let (engine, mut batch) = (MemoryEngine::new(), WriteBatch::new());
-        let mut put = |list: fn(RegionId, NamespaceId, Stamp, &[u8]) -> _, stamp, reason: &str| {
-            let row = ConflictRow {
-                key: "k".into(),
-                stamp,
-                reason: reason.into(),
-                ..Default::default()
+        let mut put =
+            |list: fn(RegionId, NamespaceId, Timestamp, &[u8]) -> _, stamp, reason: &str| {
+                let row = ConflictRow {
+                    key: "k".into(),
+                    stamp,
+                    reason: reason.into(),
+                    ..Default::default()
+                };
+                let at = list(REGION, NAMESPACE, Timestamp(stamp), b"k");
+                batch.put(Family::Conflicts, at, row.encode_to_vec());
             };
-            let at = list(REGION, NAMESPACE, Stamp(stamp), b"k");
-            batch.put(Family::Conflicts, at, row.encode_to_vec());
-        };
         put(layout::conflict, 1, "found");
         put(layout::set_aside, 2, "told");
         put(layout::untold, 2, "not known to be told yet");
         put(layout::untold, 3, "untold");
         put(layout::conflict, 4, "of an earlier build");
         put(layout::set_aside, 5, "told");
-        let mark = layout::untold(REGION, NAMESPACE, Stamp(4), b"k");
+        let mark = layout::untold(REGION, NAMESPACE, Timestamp(4), b"k");
         batch.put(Family::Conflicts, mark, Vec::new());
         engine.write(&batch).unwrap();
         let all = |after| {
@@ -90,6 +91,6 @@ mod tests {
         ]
         .map(|(stamp, reason)| (stamp, reason.to_owned()));
         assert_eq!(all(None), expected);
-        assert_eq!(all(Some((Stamp(2), b"k"))), expected[2..]);
+        assert_eq!(all(Some((Timestamp(2), b"k"))), expected[2..]);
     }
 }

@@ -7,13 +7,16 @@
 use super::checkpoints::Checkpoints;
 use super::*;
 use crate::checkpoint::{Checkpoint, due_ms};
+use crate::layout::eventual as layout;
 use crate::request_ids::IdTable;
 use proptest::prelude::*;
 use prost::Message;
 use rdb_proto::raft::{ConflictRow, OriginEntry, WriteOp, write_op};
 use rdb_storage::{Engine, Family, KeyRange, MemoryEngine, View};
 use rdb_types::stamp::EPOCH_UNIX_MS;
-use rdb_types::{Epoch, GlobalKey, NamespaceId, Record, RegionId, Stamp, StoreId, VersionVector};
+use rdb_types::{
+    Epoch, GlobalKey, NamespaceId, Record, RegionId, StoreId, Timestamp, VersionVector,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
@@ -82,8 +85,8 @@ struct Replica {
 }
 
 impl Replica {
-    fn fold<T>(&mut self, run: impl FnOnce(&mut Fold<'_>) -> T) -> T {
-        let mut fold = Fold::new(self.me, REGION, &self.engine, self.ids);
+    fn fold<T>(&mut self, run: impl FnOnce(&mut EventualApplier<'_>) -> T) -> T {
+        let mut fold = EventualApplier::new(self.me, REGION, &self.engine, self.ids);
         let state = self.state.clone();
         fold.resume(std::mem::take(&mut self.checkpoints));
         fold.with(NAMESPACE, || state);
@@ -149,7 +152,7 @@ struct World {
     now_ms: u64,
     began: Instant,
     /// Everything that was accepted, by key and stamp.
-    accepted: BTreeMap<u8, BTreeMap<Stamp, OriginEntry>>,
+    accepted: BTreeMap<u8, BTreeMap<Timestamp, OriginEntry>>,
 }
 
 impl World {
@@ -224,7 +227,7 @@ impl World {
             ttl_ms: i64::from(ttl) * 150,
             ..Default::default()
         };
-        let stamp = Stamp::pack(self.now_ms, 0, replica.me);
+        let stamp = Timestamp::pack(self.now_ms, 0, replica.me);
         let applied = replica.fold(|fold| fold.accept(&op, Epoch(1), (stamp, 0), 60_000).unwrap());
         assert_eq!(applied.unwrap().version, stamp.0);
         let (entry, _) = replica
@@ -361,7 +364,7 @@ impl World {
 
 fn saw(later: &OriginEntry, earlier: &OriginEntry) -> bool {
     let seen = rdb_proto::convert::vector(&later.seen).unwrap();
-    seen.get(Stamp(earlier.stamp).store().unwrap()) >= earlier.sequence
+    seen.get(Timestamp(earlier.stamp).store().unwrap()) >= earlier.sequence
 }
 
 proptest! {
@@ -455,7 +458,7 @@ proptest! {
         // And a row that is not sure of its winner says so.
         for row in rows.iter().filter(|row| !row.reason.ends_with("is not known")) {
             let writes = &world.accepted[&row.key[0]];
-            prop_assert!(!saw(&writes[&Stamp(row.winner_stamp)], &writes[&Stamp(row.stamp)]), "{row:?}");
+            prop_assert!(!saw(&writes[&Timestamp(row.winner_stamp)], &writes[&Timestamp(row.stamp)]), "{row:?}");
         }
     }
 
@@ -494,7 +497,7 @@ proptest! {
             world.push(from, 2, store(from), 1);
         }
         world.heal();
-        let lost = *world.accepted[&1].range(..Stamp::pack(u64::MAX, 0, store(0))).rev().nth(theirs as usize).unwrap().0;
+        let lost = *world.accepted[&1].range(..Timestamp::pack(u64::MAX, 0, store(0))).rev().nth(theirs as usize).unwrap().0;
         for replica in &world.replicas {
             let rows: Vec<_> = replica.conflicts().iter().map(|row| row.stamp).collect();
             prop_assert_eq!(rows, vec![lost.0]);

@@ -12,7 +12,7 @@ use rdb_proto::convert::{skipped, skipped_to_wire, vector, vector_to_wire};
 use rdb_proto::raft;
 use rdb_storage::{Family, KeyRange, StorageError, View, WriteBatch};
 use rdb_types::{
-    Digest, Epoch, NamespaceId, Record, RegionId, Skipped, Stamp, StoreId, VersionVector,
+    Digest, Epoch, NamespaceId, Record, RegionId, Skipped, StoreId, Timestamp, VersionVector,
 };
 use std::collections::BTreeMap;
 
@@ -62,7 +62,7 @@ pub struct EventualState {
     pub log_bytes: u64,
     /// The largest stamp applied: a restart gives out none below it, since what is written then claims
     /// to have seen all this.
-    pub last_stamp: Stamp,
+    pub last_stamp: Timestamp,
     /// Requests that were made up to this time (Unix) may have been answered in an eventual time where this replica does not
     /// know: its data came from another one, and answers do not come along. 0: none.
     pub unanswered_through_ms: u64,
@@ -170,7 +170,7 @@ impl EventualState {
             conflict_bytes: row.conflict_bytes,
             conflicts_dropped: row.conflicts_dropped,
             log_bytes: row.log_bytes,
-            last_stamp: Stamp(row.last_stamp),
+            last_stamp: Timestamp(row.last_stamp),
             unanswered_through_ms: row.unanswered_through_ms,
             checkpoint: None,
         })
@@ -293,7 +293,7 @@ mod tests {
             conflict_bytes: 60,
             conflicts_dropped: 1,
             log_bytes: 500,
-            last_stamp: Stamp(12_345),
+            last_stamp: Timestamp(12_345),
             unanswered_through_ms: 11,
             checkpoint: None,
         };

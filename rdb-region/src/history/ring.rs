@@ -5,7 +5,7 @@
 //! Invariants: what is held is one piece without a gap up to the newest change; what is not is covered by
 //! [`Lost`]; a turn (a change of mode) and a break (a snapshot came) are never passed unnoticed.
 
-use super::place::{Lost, Place};
+use super::position::{Lost, Position};
 use crate::change::{At, Change, Own, Time};
 use bytes::Bytes;
 use rdb_types::Epoch;
@@ -62,11 +62,11 @@ pub struct Cursor {
     began: u64,
     turns: u64,
     breaks: u64,
-    from: Place,
+    from: Position,
     /// Of an eventual time: changes that are older than what the client was told of the same key.
     overtaken: BTreeSet<u64>,
     /// Up to where it was told.
-    pub place: Place,
+    pub place: Position,
 }
 
 /// What a look came to.
@@ -214,14 +214,14 @@ impl Ring {
 
     /// Begins a watch at what is next.
     pub fn watch_from_now(&self, head: Head) -> Cursor {
-        let mut place = Place::after(self.time, self.epoch, head.revision);
+        let mut place = Position::after(self.time, self.epoch, head.revision);
         self.reach_end(&mut place, head);
         self.cursor(place, self.end())
     }
 
     /// The place right behind a revision, also where it is of a strong time before the present one: then all of the eventual
     /// time in between comes behind it. `None`: what comes behind it is not all held.
-    pub fn behind(&self, revision: u64) -> Option<Place> {
+    pub fn behind(&self, revision: u64) -> Option<Position> {
         let lost = self.lost.as_ref().map_or(0, |lost| lost.revision);
         if lost > revision {
             return None;
@@ -238,11 +238,11 @@ impl Ring {
                 (change.time(), change.epoch)
             })
         };
-        Some(Place::after(time, epoch, revision))
+        Some(Position::after(time, epoch, revision))
     }
 
     /// Begins a watch behind a place. `None`: what comes behind it is not all held.
-    pub fn watch_from(&self, place: Place) -> Option<Cursor> {
+    pub fn watch_from(&self, place: Position) -> Option<Cursor> {
         if self.lost.as_ref().is_some_and(|lost| !place.is_held(lost)) {
             return None;
         }
@@ -279,7 +279,7 @@ impl Ring {
         Some(cursor)
     }
 
-    fn cursor(&self, place: Place, next: u64) -> Cursor {
+    fn cursor(&self, place: Position, next: u64) -> Cursor {
         Cursor {
             next,
             began: self.end(),
@@ -291,7 +291,7 @@ impl Ring {
         }
     }
 
-    fn reach_end(&self, place: &mut Place, head: Head) {
+    fn reach_end(&self, place: &mut Position, head: Head) {
         if self.time.eventual {
             place.reach(self.time, self.epoch, &self.own);
         } else {
@@ -351,20 +351,20 @@ impl Ring {
     }
 
     /// The oldest place from which a watch can go on here.
-    pub fn oldest(&self, head: Head) -> Place {
+    pub fn oldest(&self, head: Head) -> Position {
         match &self.lost {
-            None => Place {
+            None => Position {
                 vector: Default::default(),
-                ..Place::after(self.time, self.epoch, 0)
+                ..Position::after(self.time, self.epoch, 0)
             },
-            Some(lost) if lost.time.eventual => Place {
+            Some(lost) if lost.time.eventual => Position {
                 vector: lost.own.vector.clone(),
                 expired_through_ms: Some(lost.own.expired_through_ms),
-                ..Place::after(lost.time, self.epoch, 0)
+                ..Position::after(lost.time, self.epoch, 0)
             },
-            Some(lost) => Place {
-                log: super::place::LogPlace::Next(lost.next.0, lost.next.1),
-                ..Place::after(lost.time, self.epoch, lost.revision.min(head.revision))
+            Some(lost) => Position {
+                log: super::position::LogPosition::Next(lost.next.0, lost.next.1),
+                ..Position::after(lost.time, self.epoch, lost.revision.min(head.revision))
             },
         }
     }

@@ -1,6 +1,6 @@
 //! Watches over histories of one namespace: what is told once, what again, and what is not held any more.
 
-use super::place::{LogPlace, Lost, Place};
+use super::position::{LogPosition, Lost, Position};
 use super::ring::{Cursor, Ended, Head, Keys, Ring};
 use super::{Begin, HISTORY_BYTES, History};
 use crate::change::{At, Change, Kind, Own, Time};
@@ -10,8 +10,8 @@ use proptest::prelude::*;
 use rdb_proto::raft;
 use rdb_raft::log_id;
 use rdb_types::{
-    Dot, Epoch, Mode, NamespaceId, Record, RegionId, SessionToken, Stamp, StoreId, VersionVector,
-    WatchToken,
+    Dot, Epoch, Mode, NamespaceId, Record, RegionId, SessionToken, StoreId, Timestamp,
+    VersionVector, WatchToken,
 };
 use std::collections::BTreeMap;
 
@@ -41,7 +41,7 @@ fn vector(parts: &[(u64, u64)]) -> VersionVector {
 /// The change at this place in the log; its version is its revision.
 fn logged(kind: Kind, index: u64, nth: u32, revision: u64) -> Change {
     let record = Record {
-        stamp: Stamp(revision),
+        stamp: Timestamp(revision),
         epoch: Epoch(1),
         value: Bytes::from_static(b"v"),
         ..Record::default()
@@ -54,7 +54,7 @@ fn logged(kind: Kind, index: u64, nth: u32, revision: u64) -> Change {
 
 fn own(key: &str, origin: u64, sequence: u64, stamp: u64) -> Change {
     let record = Record {
-        stamp: Stamp(stamp),
+        stamp: Timestamp(stamp),
         origin_sequence: sequence,
         epoch: Epoch(2),
         ..Record::default()
@@ -102,27 +102,29 @@ fn a_revision_is_followed_by_what_expired_behind_it() {
     let head = head(6, 3);
     for (after, wanted) in [(0, &[1, 2, 2, 3][..]), (2, &[2, 3]), (3, &[])] {
         let mut cursor = ring
-            .watch_from(Place::after(STRONG, Epoch(1), after))
+            .watch_from(Position::after(STRONG, Epoch(1), after))
             .unwrap();
         assert_eq!(told(&ring, &mut cursor, head).unwrap(), wanted, "{after}");
-        assert_eq!(cursor.place.log, LogPlace::Next(6, 0));
+        assert_eq!(cursor.place.log, LogPosition::Next(6, 0));
     }
 }
 
 #[test]
 fn what_was_let_go_is_compacted_and_a_reader_that_stood_there_overrun() {
     let mut ring = strong((1..=4).map(|at| logged(Kind::Put, at, 0, at)));
-    let mut slow = ring.watch_from(Place::after(STRONG, Epoch(1), 0)).unwrap();
+    let mut slow = ring
+        .watch_from(Position::after(STRONG, Epoch(1), 0))
+        .unwrap();
     assert!(ring.forget_one() && ring.forget_one());
     assert_eq!(told(&ring, &mut slow, head(5, 4)), Err(Ended::Overrun));
-    let from = |after| ring.watch_from(Place::after(STRONG, Epoch(1), after));
+    let from = |after| ring.watch_from(Position::after(STRONG, Epoch(1), after));
     assert!(from(1).is_none());
     assert_eq!(
         told(&ring, &mut from(2).unwrap(), head(5, 4)).unwrap(),
         [3, 4]
     );
     let oldest = ring.oldest(head(5, 4));
-    assert_eq!((oldest.revision, oldest.log), (2, LogPlace::Next(2, 1)));
+    assert_eq!((oldest.revision, oldest.log), (2, LogPosition::Next(2, 1)));
     assert!(ring.watch_from(oldest).is_some());
 }
 
@@ -193,7 +195,10 @@ fn a_snapshot_ends_watches_and_only_what_comes_behind_it_is_held() {
     ring.replace(STRONG, Epoch(1), Own::default(), lost);
     assert_eq!(told(&ring, &mut cursor, head(9, 8)), Err(Ended::Replaced));
     assert!(ring.watch_from(before).is_none());
-    assert!(ring.watch_from(Place::after(STRONG, Epoch(1), 8)).is_some());
+    assert!(
+        ring.watch_from(Position::after(STRONG, Epoch(1), 8))
+            .is_some()
+    );
 }
 
 #[test]
@@ -202,9 +207,9 @@ fn an_eventual_watch_is_not_told_older_than_what_it_was_told_of_a_key() {
     for change in [own("k", 1, 1, 1), own("k", 2, 1, 2), own("other", 1, 2, 3)] {
         ring.push(change);
     }
-    let seen = |vector| Place {
+    let seen = |vector| Position {
         vector,
-        ..Place::after(EVENTUAL, Epoch(2), 0)
+        ..Position::after(EVENTUAL, Epoch(2), 0)
     };
     // It was told of the second, which came elsewhere before the first.
     let mut cursor = ring.watch_from(seen(vector(&[(2, 1)]))).unwrap();
@@ -224,10 +229,10 @@ fn expiries_of_an_eventual_time_are_told_unless_they_were() {
         *buried_ms = 100;
     }
     ring.push(expiry);
-    let seen = |sequence, told| Place {
+    let seen = |sequence, told| Position {
         vector: vector(&[(1, sequence)]),
         expired_through_ms: told,
-        ..Place::after(EVENTUAL, Epoch(2), 0)
+        ..Position::after(EVENTUAL, Epoch(2), 0)
     };
     for (place, wanted) in [
         (seen(1, Some(100)), &[][..]),
@@ -260,7 +265,9 @@ fn a_session_token_says_in_which_time_it_was() {
         ..NamespaceState::new(Mode::Eventual)
     };
     let time_since = |first, token: &SessionToken, state: &NamespaceState| {
-        let time = Place::of_session(token, state, Epoch(first)).unwrap().time;
+        let time = Position::of_session(token, state, Epoch(first))
+            .unwrap()
+            .time;
         (time.since.0, time.eventual)
     };
     let time = |token: &SessionToken, state: &NamespaceState| time_since(1, token, state);
@@ -288,7 +295,7 @@ fn a_session_token_says_in_which_time_it_was() {
         epoch: Epoch(18),
         ..NamespaceState::new(Mode::Strong)
     };
-    assert!(Place::of_session(&token(5), &forgotten, Epoch::FIRST).is_none());
+    assert!(Position::of_session(&token(5), &forgotten, Epoch::FIRST).is_none());
 }
 
 #[test]
@@ -301,9 +308,9 @@ fn a_restart_loses_no_place_behind_the_last_change() {
     let held = |region: &RegionState, index, nth| {
         let none = |_| Err("no eventual namespace is here");
         let history = History::open(region, none).unwrap();
-        let place = Place {
-            log: LogPlace::Next(index, nth),
-            ..Place::after(STRONG, Epoch(1), 0)
+        let place = Position {
+            log: LogPosition::Next(index, nth),
+            ..Position::after(STRONG, Epoch(1), 0)
         };
         let begun = history.watch(NAMESPACE, Mode::Strong, Begin::Behind(place));
         begun.is_ok()
@@ -420,7 +427,7 @@ proptest! {
             }
         }
         let end = entries.len() as u64 + 1;
-        let (mut place, mut seen) = (Place::after(STRONG, Epoch(1), 0), Vec::new());
+        let (mut place, mut seen) = (Position::after(STRONG, Epoch(1), 0), Vec::new());
         for (began, most, upto, pieces) in stores.into_iter().chain([(0, 99, end, 99)]) {
             let (ring, head) = replica(&changes, began, most, upto.min(end));
             // A store that is behind makes the watch wait.
@@ -436,7 +443,7 @@ proptest! {
             let token = WatchToken(vec![cursor.place.token(REGION, NAMESPACE)]).encode();
             let token = WatchToken::decode(&token).unwrap();
             let state = NamespaceState::new(Mode::Strong);
-            place = Place::of_watch(token.place(REGION).unwrap(), &state, Epoch::FIRST).unwrap();
+            place = Position::of_watch(token.place(REGION).unwrap(), &state, Epoch::FIRST).unwrap();
             prop_assert_eq!(place.log, cursor.place.log);
         }
         let wanted: Vec<u64> = (1..=changes.len() as u64).collect();
@@ -457,7 +464,7 @@ proptest! {
             log.push(own(&key, origin, log.len() as u64 + 1, stamp));
         }
         let everything: Vec<u64> = (1..4).flat_map(|origin| vec![origin; 14]).collect();
-        let mut place = Place::after(EVENTUAL, Epoch(2), 0);
+        let mut place = Position::after(EVENTUAL, Epoch(2), 0);
         let mut seen: BTreeMap<Bytes, u64> = BTreeMap::new();
         let mut there: BTreeMap<Bytes, u64> = BTreeMap::new();
         for order in stores.into_iter().chain([everything]) {

@@ -277,7 +277,7 @@ async fn answers_stay_good_where_nothing_was_set_aside() {
         engine.sync().unwrap();
     };
     let donor = EventualState {
-        last_stamp: rdb_types::Stamp::pack(2_000_000_000_000, 0, StoreId::new(2).unwrap()),
+        last_stamp: rdb_types::Timestamp::pack(2_000_000_000_000, 0, StoreId::new(2).unwrap()),
         ..EventualState::default()
     };
     let source = region(0, b'n', log_id(2, 90));

@@ -23,7 +23,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use rdb_storage::KeyRange;
-use rdb_types::{Dot, NamespaceId, RegionId, Stamp, StoreId};
+use rdb_types::{Dot, NamespaceId, RegionId, StoreId, Timestamp};
 
 const STATES: &str = "eventual/";
 const BY_STAMP: u8 = 0;
@@ -117,7 +117,12 @@ fn by_stamp_prefix(region: RegionId, namespace: NamespaceId) -> BytesMut {
 }
 
 /// A write that lost, by its stamp.
-pub fn conflict(region: RegionId, namespace: NamespaceId, stamp: Stamp, user_key: &[u8]) -> Bytes {
+pub fn conflict(
+    region: RegionId,
+    namespace: NamespaceId,
+    stamp: Timestamp,
+    user_key: &[u8],
+) -> Bytes {
     let mut key = by_stamp_prefix(region, namespace);
     key.put_u64(stamp.0);
     key.put_slice(user_key);
@@ -134,7 +139,7 @@ pub fn conflicts(region: RegionId, namespace: NamespaceId) -> KeyRange {
 pub fn lists_after(
     region: RegionId,
     namespace: NamespaceId,
-    after: Option<(Stamp, &[u8])>,
+    after: Option<(Timestamp, &[u8])>,
 ) -> [KeyRange; 3] {
     let mut lists = [
         all_set_aside(region, namespace),
@@ -169,7 +174,7 @@ pub fn conflict_of_key(
     region: RegionId,
     namespace: NamespaceId,
     user_key: &[u8],
-    stamp: Stamp,
+    stamp: Timestamp,
 ) -> Bytes {
     let mut key = by_key_prefix(region, namespace, user_key);
     key.put_u64(stamp.0);
@@ -182,16 +187,21 @@ pub fn conflicts_of_key(region: RegionId, namespace: NamespaceId, user_key: &[u8
 }
 
 /// The stamp at the end of an index row's key.
-pub fn stamp_of(key: &[u8]) -> Option<Stamp> {
+pub fn stamp_of(key: &[u8]) -> Option<Timestamp> {
     let at = key.len().checked_sub(8)?;
     key.get(at..)?
         .try_into()
         .ok()
-        .map(|bytes| Stamp(u64::from_be_bytes(bytes)))
+        .map(|bytes| Timestamp(u64::from_be_bytes(bytes)))
 }
 
 /// A write that was set aside, as the region's log says.
-pub fn set_aside(region: RegionId, namespace: NamespaceId, stamp: Stamp, user_key: &[u8]) -> Bytes {
+pub fn set_aside(
+    region: RegionId,
+    namespace: NamespaceId,
+    stamp: Timestamp,
+    user_key: &[u8],
+) -> Bytes {
     conflict(beside(region), namespace, stamp, user_key)
 }
 
@@ -206,7 +216,12 @@ pub fn set_aside_in(region: RegionId) -> KeyRange {
 }
 
 /// A write that was set aside here, which the region's log does not say yet.
-pub fn untold(region: RegionId, namespace: NamespaceId, stamp: Stamp, user_key: &[u8]) -> Bytes {
+pub fn untold(
+    region: RegionId,
+    namespace: NamespaceId,
+    stamp: Timestamp,
+    user_key: &[u8],
+) -> Bytes {
     let mut key = namespace_prefix(region, namespace, 9 + user_key.len());
     key.put_u8(UNTOLD);
     key.put_u64(stamp.0);
@@ -222,9 +237,9 @@ pub fn all_untold(region: RegionId, namespace: NamespaceId) -> KeyRange {
 }
 
 /// Takes the key of [`untold`] apart.
-pub fn parse_untold(key: &Bytes) -> Option<(Stamp, Bytes)> {
+pub fn parse_untold(key: &Bytes) -> Option<(Timestamp, Bytes)> {
     let stamp = key.get(13..21)?.try_into().ok().map(u64::from_be_bytes)?;
-    Some((Stamp(stamp), key.slice(21..)))
+    Some((Timestamp(stamp), key.slice(21..)))
 }
 
 /// All rows of a namespace that are this replica's own: what it found, and what the log does not say yet.
@@ -255,14 +270,14 @@ mod tests {
         assert_eq!(sequence_of(&key), Some(300));
         assert_eq!(entry_of(&key), Some((REGION, NAMESPACE, dot)));
         assert_eq!(entry_of(&key[..21]), None);
-        let row = conflict_of_key(REGION, NAMESPACE, b"k", Stamp(5));
-        assert_eq!(stamp_of(&row), Some(Stamp(5)));
-        let mark = untold(REGION, NAMESPACE, Stamp(5), b"k");
+        let row = conflict_of_key(REGION, NAMESPACE, b"k", Timestamp(5));
+        assert_eq!(stamp_of(&row), Some(Timestamp(5)));
+        let mark = untold(REGION, NAMESPACE, Timestamp(5), b"k");
         assert!(all_untold(REGION, NAMESPACE).contains(&mark));
         assert!(!conflicts(REGION, NAMESPACE).contains(&mark));
         assert_eq!(
             parse_untold(&mark),
-            Some((Stamp(5), Bytes::from_static(b"k")))
+            Some((Timestamp(5), Bytes::from_static(b"k")))
         );
     }
 
@@ -277,24 +292,32 @@ mod tests {
             assert!(all_entries(REGION, NAMESPACE).contains(&key));
         }
         let range = conflicts_of_key(REGION, NAMESPACE, b"k");
-        assert!(range.contains(&conflict_of_key(REGION, NAMESPACE, b"k", Stamp(u64::MAX))));
-        assert!(!range.contains(&conflict_of_key(REGION, NAMESPACE, b"kk", Stamp(1))));
+        assert!(range.contains(&conflict_of_key(
+            REGION,
+            NAMESPACE,
+            b"k",
+            Timestamp(u64::MAX)
+        )));
+        assert!(!range.contains(&conflict_of_key(REGION, NAMESPACE, b"kk", Timestamp(1))));
     }
 
     #[test]
     fn a_page_of_a_list_begins_behind_the_one_before() {
         let rows = [set_aside, untold, conflict];
-        let lists = lists_after(REGION, NAMESPACE, Some((Stamp(5), b"k")));
+        let lists = lists_after(REGION, NAMESPACE, Some((Timestamp(5), b"k")));
         let whole = lists_after(REGION, NAMESPACE, None);
         for (at, row) in rows.iter().enumerate() {
-            let at_list = |stamp, key| row(REGION, NAMESPACE, Stamp(stamp), key);
+            let at_list = |stamp, key| row(REGION, NAMESPACE, Timestamp(stamp), key);
             for (row, inside) in [
                 (at_list(4, b"z"), false),
                 (at_list(5, b"k"), false),
                 (at_list(5, b"k\0"), true),
                 (at_list(5, b"l"), true),
                 (at_list(6, b"a"), true),
-                (conflict_of_key(REGION, NAMESPACE, b"k", Stamp(9)), false),
+                (
+                    conflict_of_key(REGION, NAMESPACE, b"k", Timestamp(9)),
+                    false,
+                ),
             ] {
                 assert_eq!(lists[at].contains(&row), inside, "{at} {row:?}");
             }

@@ -125,7 +125,7 @@ impl SummaryCell {
     }
 
     /// This replica serves nothing until it has a fresh copy.
-    pub(super) fn needs_fresh_copy(&self, why: &str) {
+    pub(super) fn begin_resync(&self, why: &str) {
         self.summary.write().fresh_copy = Some(why.to_owned());
     }
 

@@ -84,13 +84,13 @@ async fn the_members_are_those_as_of_the_applied_index() {
 /// Regression: the log was shortened while a replica put a snapshot in place, which then needed another one, and so on.
 #[tokio::test(start_paused = true)]
 async fn the_log_is_not_shortened_while_a_snapshot_is_on_its_way() {
-    let mut machine = open(Arc::new(MemoryEngine::new())).await;
+    let machine = open(Arc::new(MemoryEngine::new())).await;
     let SnapshotData::Frozen(frozen) = machine.snapshot().await.unwrap().snapshot else {
         panic!("it is this replica's own");
     };
     let second = |count| tokio::time::advance(std::time::Duration::from_secs(count));
-    let ways = machine.on_their_way();
-    let way = frozen.on_their_way().begin();
+    let ways = machine.snapshots_in_flight();
+    let way = frozen.snapshots_in_flight().begin();
     assert!(machine.may_compact_log(false));
     way.goes_on_for(std::time::Duration::from_secs(60));
     assert!(!machine.may_compact_log(false));
@@ -109,7 +109,7 @@ async fn the_log_is_not_shortened_while_a_snapshot_is_on_its_way() {
     assert!(ways.is_owed() && !ways.is_owed());
     assert!(machine.may_compact_log(false));
     // One that is given up counts no more.
-    let way = frozen.on_their_way().begin();
+    let way = frozen.snapshots_in_flight().begin();
     way.goes_on_for(std::time::Duration::from_secs(60));
     drop(way);
     assert!(machine.may_compact_log(false));

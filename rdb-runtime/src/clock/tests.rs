@@ -117,7 +117,9 @@ async fn a_stamp_waits_for_one_sync_however_long_that_takes() {
     let mut stamp = std::pin::pin!(place.clock.stamp_writes(1));
     assert!(futures::poll!(&mut stamp).is_pending());
     place.hands.monotonic_ms.fetch_add(2_000, Ordering::Relaxed);
-    place.clock.observe(Stamp::pack(NOW + 2_000, 0, store(2)));
+    place
+        .clock
+        .observe(Timestamp::pack(NOW + 2_000, 0, store(2)));
     let group = disk.try_group().unwrap();
     disk.run(group);
     let stamp = futures::FutureExt::now_or_never(stamp).unwrap().unwrap();
@@ -152,7 +154,7 @@ async fn a_clock_that_is_off_refuses_eventual_writes_and_gets_into_no_strong_sta
     assert!(refusal.message.contains("NTP"), "{}", refusal.message);
 
     // A region's last stamp, made by a store whose clock is right.
-    place.clock.observe(Stamp::pack(NOW - 70, 5, store(2)));
+    place.clock.observe(Timestamp::pack(NOW - 70, 5, store(2)));
     let given = place.clock.reserve(3).await.unwrap();
     assert_eq!((given.unix_ms(), given.counter()), (NOW - 70, 6));
     assert_eq!(place.clock.stamping_ms(), NOW - 70);
@@ -184,7 +186,7 @@ async fn the_wait_for_a_majority_is_bounded() {
     let began = Instant::now();
     // Alone it takes eventual writes, and its own time into no stamp: the next one of a strong region would
     // go on from there, and its followers would take it for the present.
-    place.clock.observe(Stamp::pack(NOW - 70, 5, store(2)));
+    place.clock.observe(Timestamp::pack(NOW - 70, 5, store(2)));
     let eventual = place.clock.stamp_writes(1).await.unwrap();
     let waited = began.elapsed();
     assert!(waited >= CONFIRM_WRITES && waited < 2 * CONFIRM_WRITES);
@@ -254,7 +256,7 @@ async fn a_clock_that_is_set_back_goes_on_beyond_its_stamps_without_waiting() {
 
 #[tokio::test]
 async fn a_wild_stamp_is_told_by_the_time_of_the_others() {
-    let of = |at_ms| Stamp::pack(at_ms, 0, store(2));
+    let of = |at_ms| Timestamp::pack(at_ms, 0, store(2));
     let place = clock_at(NOW);
     place.clock.joined(3);
     place.hear(&[NOW, NOW]);
@@ -331,7 +333,9 @@ async fn a_store_that_restarts_alone_goes_on_from_the_time_that_was_agreed_to() 
 #[tokio::test(start_paused = true)]
 async fn restarts_take_a_clock_that_is_ahead_no_further() {
     let mut place = clock_at(NOW);
-    place.clock.observe(Stamp::pack(ahead(HOUR), 0, store(2)));
+    place
+        .clock
+        .observe(Timestamp::pack(ahead(HOUR), 0, store(2)));
     let mut last = place.clock.reserve(300_000).await.unwrap();
     for _ in 0..20 {
         place = clock_on(place.engine.clone(), NOW);

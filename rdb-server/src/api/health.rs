@@ -301,15 +301,15 @@ impl Health {
                     readable(context.reserve.held_bytes()),
                     readable(kept)
                 );
-                match context.rooms.own() {
-                    _ if context.rooms.stalled() => Err(format!(
+                match context.disk_levels.own() {
+                    _ if context.disk_levels.stalled() => Err(format!(
                         "the disk is full ({seen}) and a write has stalled: all writes are blocked; free some disk space"
                     )),
-                    Level::Ample => Ok(seen),
-                    Level::Short => Err(format!(
+                    Level::Normal => Ok(seen),
+                    Level::AlmostFull => Err(format!(
                         "the disk is full ({seen}): writes are rejected (NO_SPACE), deletes and reads still work; delete keys or free some disk space"
                     )),
-                    Level::Out => Err(format!(
+                    Level::Full => Err(format!(
                         "the disk is full and its reserve is used ({seen}): writes are rejected (NO_SPACE) and replication to this store is paused; free some disk space"
                     )),
                 }

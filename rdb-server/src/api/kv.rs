@@ -9,7 +9,7 @@ mod group;
 mod validate;
 
 use super::{Api, ApiError, ApiResult, ApiStream, Operation, RequestContext};
-use crate::metrics::{Streamed, Timed};
+use crate::telemetry::metrics::{Streamed, Timed};
 use futures::stream::{self, StreamExt};
 use group::{namespace_of, operation_of};
 use rdb_proto::kv::{self, batch_request::Op, batch_response::Result as Response};

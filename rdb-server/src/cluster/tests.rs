@@ -16,7 +16,7 @@ fn store(id: u32, uuid: &str) -> Arc<Cluster> {
         .map(|id| (StoreId::new(id).unwrap(), format!("host{id}:1")))
         .collect();
     let kept = Kept {
-        starts: starts::started(Starts::default(), 1),
+        starts: incarnations::started(Starts::default(), 1),
         ..Kept::default()
     };
     Cluster::new(member(id, uuid), &peers, kept, Box::new(|_, _| ())).unwrap()
@@ -54,7 +54,7 @@ fn started_again(store: &Cluster, incarnation: u64) -> Arc<Cluster> {
             .promised
             .filter(|to| to.store_id != card.member.store_id),
         plan: card.plan,
-        starts: starts::started(card.starts, incarnation),
+        starts: incarnations::started(card.starts, incarnation),
         seen: store.state.lock().seen.clone(),
     };
     let note = Box::new(|_, _| ());

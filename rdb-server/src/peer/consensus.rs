@@ -3,10 +3,12 @@
 //! Owns what belongs together before anybody uses it. Knows nothing of requests.
 
 use super::PeerContext;
-use super::damage::{Damage, ReadOf};
-use super::resync::CopySource;
+use super::corruption::{Corruption, ReadOf};
+use super::resync::Resync;
 use rdb_proto::raft;
-use rdb_raft::{NetworkSettings, OnTheirWay, QuorumView, RaftLogStore, RegionNetwork, Replica};
+use rdb_raft::{
+    InFlightSnapshots, NetworkSettings, QuorumView, RaftLogStore, RegionNetwork, Replica,
+};
 use rdb_region::RegionMachine;
 use rdb_region::machine::SummaryCell;
 use rdb_runtime::error::Error;
@@ -19,7 +21,7 @@ pub(super) struct Consensus {
     pub(super) raft: Replica<RegionMachine>,
     pub(super) cell: Arc<SummaryCell>,
     pub(super) log: RaftLogStore,
-    pub(super) on_their_way: OnTheirWay,
+    pub(super) snapshots_in_flight: InFlightSnapshots,
     pub(super) view: Arc<QuorumView>,
     pub(super) network: RegionNetwork,
 }
@@ -29,7 +31,7 @@ impl Consensus {
     pub(super) async fn open(
         context: &PeerContext,
         descriptor: &raft::RegionDescriptor,
-        damage: &Arc<Damage>,
+        damage: &Arc<Corruption>,
         stop: &CancellationToken,
     ) -> Result<Consensus, Error> {
         let region = RegionId(descriptor.id);
@@ -39,12 +41,12 @@ impl Consensus {
             context.engine.clone(),
             context.committer.clone(),
             context.spool.clone(),
-            Some(Box::new(CopySource {
+            Some(Box::new(Resync {
                 me: context.me,
                 region,
                 transport: context.transport.clone(),
                 spool: context.spool.clone(),
-                rooms: context.rooms.clone(),
+                disk_levels: context.disk_levels.clone(),
                 stop: stop.clone(),
             })),
         )
@@ -58,7 +60,7 @@ impl Consensus {
         let cell = machine.cell();
         let log = RaftLogStore::open(context.engine.clone(), context.committer.clone(), region)?;
         log.applied(machine.applied());
-        let on_their_way = machine.on_their_way();
+        let snapshots_in_flight = machine.snapshots_in_flight();
         let view = Arc::new(QuorumView::new());
         let network = RegionNetwork::new(
             region,
@@ -83,7 +85,7 @@ impl Consensus {
             raft,
             cell,
             log,
-            on_their_way,
+            snapshots_in_flight,
             view,
             network,
         })

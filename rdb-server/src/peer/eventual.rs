@@ -1,7 +1,7 @@
 //! Eventual namespaces of a region, done: accept, replicate, exchange, keep house.
 //!
 //! Owns the queue of writes and what other stores push ([`writer`]), one sender for each other replica
-//! ([`link`]), how far that is behind ([`lag`]), copies for who fell behind and repairs ([`copy`]), and the regular duties ([`keeper`]).
+//! ([`link`]), how far that is behind ([`lag`]), copies for who fell behind and repairs ([`anti_entropy`]), and the regular duties ([`maintenance`]).
 //! What a write does, and what may be sent, dropped or concluded, is decided in [`rdb_region::eventual`].
 //! Knows no namespace's name, and nothing of gRPC.
 //!
@@ -13,16 +13,16 @@
 //! - mode and epoch come from the region's replicated state, and are checked for every request and for
 //!   every message of another store.
 
-mod copy;
-mod keeper;
+mod anti_entropy;
 mod lag;
 mod link;
-mod past;
+mod maintenance;
+mod past_responses;
 mod sealing;
 mod writer;
 
-use super::damage::Damage;
-use super::load::Load;
+use super::admission::AdmissionLimiter;
+use super::corruption::Corruption;
 use super::quorum::QuorumWatch;
 use crate::config::LiveConfig;
 use parking_lot::{Mutex, RwLock};
@@ -36,13 +36,13 @@ use rdb_region::eventual::{EventualState, Report, Reports, conflicts, listing::l
 use rdb_region::machine::SummaryCell;
 use rdb_region::state::NamespaceState;
 use rdb_runtime::clock::StoreClock;
-use rdb_runtime::disk_space::Rooms;
+use rdb_runtime::disk_space::DiskLevels;
 use rdb_runtime::error::{Ending, Error, Outcome};
 use rdb_runtime::tasks;
 use rdb_runtime::watch;
 use rdb_storage::{Committer, Engine};
 use rdb_types::{
-    Digest, Epoch, Mode, NamespaceId, Policies, Reason, RegionId, Stamp, StoreId, VersionVector,
+    Digest, Epoch, Mode, NamespaceId, Policies, Reason, RegionId, StoreId, Timestamp, VersionVector,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -61,9 +61,9 @@ const CONFLICT_PAGE_ROWS: usize = 4096;
 
 /// The policies of namespaces, and their names for the log, kept up to date by the store.
 #[derive(Default)]
-pub struct PolicyBook(RwLock<BTreeMap<NamespaceId, (String, Policies)>>);
+pub struct PolicyTable(RwLock<BTreeMap<NamespaceId, (String, Policies)>>);
 
-impl PolicyBook {
+impl PolicyTable {
     /// Those of a namespace; the defaults where none are known.
     pub fn of(&self, namespace: NamespaceId) -> Policies {
         let known = self.0.read();
@@ -117,17 +117,17 @@ pub struct EventualCore {
     /// Who the other replicas are.
     pub quorum: Arc<QuorumWatch>,
     /// How the stores are off for room.
-    pub rooms: Arc<Rooms>,
+    pub disk_levels: Arc<DiskLevels>,
     /// The way to them.
     pub transport: SharedTransport,
     /// The configuration in force.
     pub config: LiveConfig,
     /// Policies of namespaces.
-    pub policies: Arc<PolicyBook>,
+    pub policies: Arc<PolicyTable>,
     /// Who counts.
     pub counters: Arc<dyn Counters>,
     /// What is known to be damaged of the region's data.
-    pub damage: Arc<Damage>,
+    pub damage: Arc<Corruption>,
     /// Told when this store may not go on.
     pub fatal: tokio::sync::watch::Sender<Option<Ending>>,
     /// Operations that may wait.
@@ -163,12 +163,12 @@ struct Shared {
     reports: Mutex<Reports>,
     held: Mutex<BTreeMap<(NamespaceId, StoreId), Hold>>,
     sender: mpsc::Sender<Job>,
-    load: Load,
+    load: AdmissionLimiter,
     /// What other stores have pushed, apart from what clients wait for. A sender's window does not bound it: a push that is given
     /// up there and sent again still waits here.
-    pushed: Load,
+    pushed: AdmissionLimiter,
     /// The comparison that is being answered for each other replica.
-    comparing: Mutex<BTreeMap<StoreId, Load>>,
+    comparing: Mutex<BTreeMap<StoreId, AdmissionLimiter>>,
     started: Instant,
     stop: CancellationToken,
 }
@@ -223,7 +223,7 @@ impl Eventual {
             .map(|(namespace, state)| (namespace, Arc::new(state)))
             .collect();
         let (sender, inbox) = mpsc::channel(INBOX);
-        let load = Load::new(core.max_inflight);
+        let load = AdmissionLimiter::new(core.max_inflight);
         let shared = Arc::new(Shared {
             core,
             region,
@@ -235,13 +235,13 @@ impl Eventual {
             held: Mutex::default(),
             sender,
             load,
-            pushed: Load::new(INBOX),
+            pushed: AdmissionLimiter::new(INBOX),
             comparing: Mutex::default(),
             started: Instant::now(),
             stop,
         });
         tasks::spawn(writer::run(shared.clone(), inbox));
-        tasks::spawn(keeper::run(shared.clone()));
+        tasks::spawn(maintenance::run(shared.clone()));
         Ok(Eventual(shared))
     }
 
@@ -302,8 +302,8 @@ impl Eventual {
     }
 
     /// The time by which a record counts as expired for readers here.
-    pub fn read_stamp(&self) -> Stamp {
-        Stamp::pack(self.0.core.clock.stamping_ms(), 0, self.0.core.me)
+    pub fn read_stamp(&self) -> Timestamp {
+        Timestamp::pack(self.0.core.clock.stamping_ms(), 0, self.0.core.me)
     }
 
     /// Tells of every batch that can be read from then on.
@@ -365,7 +365,7 @@ impl Eventual {
     /// Reading failed.
     pub fn conflicts(&self, read: &raft::ReadConflicts) -> Result<raft::ReadConflictsReply, Error> {
         let after = read.after.as_ref();
-        let after = after.map(|after| (Stamp(after.stamp), &after.key[..]));
+        let after = after.map(|after| (Timestamp(after.stamp), &after.key[..]));
         let namespace = NamespaceId(read.namespace_id);
         let judged = vector(&read.judged)
             .ok_or_else(|| Error::invalid("judged", "it names a store that cannot be"))?;
@@ -400,7 +400,7 @@ impl Eventual {
     pub async fn remove_conflicts(
         &self,
         namespace: NamespaceId,
-        rows: Vec<(bytes::Bytes, Stamp)>,
+        rows: Vec<(bytes::Bytes, Timestamp)>,
     ) -> Result<(), Error> {
         self.0
             .do_job(|reply| Job::RemoveConflicts {
@@ -456,7 +456,7 @@ impl Eventual {
                 Ok(peer_response::Body::Reports(shared.own_reports()))
             })),
             peer_request::Body::CompareRange(compare) => Ok(Box::pin(async move {
-                let reply = copy::compare(shared, from, compare).await?;
+                let reply = anti_entropy::compare(shared, from, compare).await?;
                 Ok(peer_response::Body::CompareRange(reply))
             })),
             peer_request::Body::ReadConflicts(read) => {

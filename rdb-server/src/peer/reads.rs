@@ -9,7 +9,7 @@
 //! an answer that was long under way for a later message that ends at the same entry: a leader that had stood still
 //! answered a read out of the past.
 //!
-//! A replica that is **behind** does not let its readers wait: where what was committed [`PATIENCE`] ago is
+//! A replica that is **behind** does not let its readers wait: where what was committed [`TIMEOUT`] ago is
 //! not applied here yet, reads are refused with `STALE_REPLICA`, at once while that is known, and another
 //! store answers them. [`BEHIND`] is when the store says of itself that it is not ready. Both are times and
 //! not numbers of entries, because what makes readers wait is how long the rest takes.
@@ -40,7 +40,7 @@ const LONGEST_ATTEMPT: Duration = Duration::from_secs(4);
 const LOOK_AGAIN: Duration = Duration::from_millis(25);
 
 /// How long a read waits for the replica to apply what it needs; less, where the deadline is near.
-pub const PATIENCE: Duration = Duration::from_secs(1);
+pub const TIMEOUT: Duration = Duration::from_secs(1);
 /// From when on a replica that has not applied what was committed counts as behind.
 pub const BEHIND: Duration = Duration::from_secs(2);
 /// How long a round waits for what it needs, before another one asks anew.
@@ -149,7 +149,7 @@ impl Reads {
             )
         };
         // Whoever asks for the index only, applies it itself.
-        if let Some(owed) = self.owed_for(PATIENCE).filter(|_| !forwarded) {
+        if let Some(owed) = self.owed_for(TIMEOUT).filter(|_| !forwarded) {
             // Whether that is still so, a round finds out.
             self.staleness();
             return Err(self.stale(owed));
@@ -164,7 +164,7 @@ impl Reads {
         };
         tokio::pin!(wait);
         let left = deadline.saturating_duration_since(Instant::now());
-        let patience = PATIENCE.min(left / 2);
+        let patience = TIMEOUT.min(left / 2);
         loop {
             let look = deadline.min(Instant::now() + LOOK);
             match tokio::time::timeout_at(look, &mut wait).await {
@@ -395,9 +395,7 @@ mod tests {
         let at = |ms| start + Duration::from_millis(ms);
         let mut known = Known::default();
         let owed = |known: &mut Known, applied, now| {
-            known
-                .owed_for(PATIENCE, applied, now)
-                .map(|owed| owed.index)
+            known.owed_for(TIMEOUT, applied, now).map(|owed| owed.index)
         };
         known.needs(10, 10, at(0));
         assert_eq!(owed(&mut known, 10, at(5000)), None, "all is applied");
@@ -420,14 +418,14 @@ mod tests {
         let at = |ms| start + Duration::from_millis(ms);
         let mut known = Known::default();
         known.needs(185, 178, at(0));
-        assert!(known.owed_for(PATIENCE, 183, at(5000)).is_some());
+        assert!(known.owed_for(TIMEOUT, 183, at(5000)).is_some());
         // The next leader needs less, and that is applied here; or soon will be, and counts from the beginning.
         known.needs(183, 183, at(5000));
-        assert!(known.owed_for(PATIENCE, 183, at(9000)).is_none());
+        assert!(known.owed_for(TIMEOUT, 183, at(9000)).is_none());
         known.needs(190, 183, at(9000));
         known.needs(184, 183, at(9500));
-        let owed = known.owed_for(PATIENCE, 183, at(10_000)).unwrap();
+        let owed = known.owed_for(TIMEOUT, 183, at(10_000)).unwrap();
         assert_eq!(owed.index, 184);
-        assert!(known.owed_for(PATIENCE, 184, at(10_000)).is_none());
+        assert!(known.owed_for(TIMEOUT, 184, at(10_000)).is_none());
     }
 }

@@ -6,13 +6,13 @@
 //! Invariant: nothing that was read while a snapshot replaced the region is given out.
 
 use super::Peer;
-use super::damage::ReadOf;
+use super::corruption::ReadOf;
 use rdb_region::eventual::state::load_ids;
 use rdb_region::layout::eventual as eventual_layout;
 use rdb_region::removals;
 use rdb_runtime::error::Error;
 use rdb_storage::Family;
-use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason, Record, Stamp};
+use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason, Record, Timestamp};
 
 impl Peer {
     /// What this store holds under a global key of an eventual namespace, which it goes on with while a
@@ -63,7 +63,7 @@ impl Peer {
     ///
     /// # Errors
     /// A snapshot replaces the region; the disk does not give the row, or not what was written.
-    pub fn removed_in(&self, global: &GlobalKey) -> Result<Option<(Epoch, Stamp)>, Error> {
+    pub fn removed_in(&self, global: &GlobalKey) -> Result<Option<(Epoch, Timestamp)>, Error> {
         let installs = self.settled()?;
         let state = self.cell.with(|summary| {
             let state = summary.namespaces.get(&global.namespace());
@@ -80,7 +80,11 @@ impl Peer {
     ///
     /// # Errors
     /// The disk does not give the row, or not what was written.
-    pub fn applied_at(&self, namespace: NamespaceId, id: &[u8]) -> Result<Option<Stamp>, Error> {
+    pub fn applied_at(
+        &self,
+        namespace: NamespaceId,
+        id: &[u8],
+    ) -> Result<Option<Timestamp>, Error> {
         let (view, region) = (self.engine.as_ref(), self.id());
         let in_log = self.cell.with(|summary| summary.ids);
         if let Some(stamp) = in_log.applied_at(view, region, namespace, id)? {

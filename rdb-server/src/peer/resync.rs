@@ -10,7 +10,7 @@ use rdb_proto::raft::{ReadRegion, SnapshotPiece, peer_request, peer_response};
 use rdb_raft::transport::{Lane, SharedTransport, TransportError};
 use rdb_raft::{SnapshotMeta, SnapshotSpool, wire};
 use rdb_region::machine::SnapshotSource;
-use rdb_runtime::disk_space::{Level, Rooms};
+use rdb_runtime::disk_space::{DiskLevels, Level};
 use rdb_runtime::tasks;
 use rdb_types::{RegionId, StoreId};
 use std::collections::BTreeSet;
@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// How long a piece may take.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a piece is asked for again before another replica is asked for all of it: longer than a connection takes to come
 /// back, and less than a donor keeps its copy.
 const LOST: Duration = Duration::from_secs(10);
@@ -33,7 +33,7 @@ const REST: Duration = Duration::from_millis(200);
 const FIT_AGAIN: Duration = Duration::from_secs(5 * 60);
 
 /// Where fresh copies come from.
-pub struct CopySource {
+pub struct Resync {
     /// This store.
     pub me: StoreId,
     /// The region.
@@ -43,7 +43,7 @@ pub struct CopySource {
     /// Where the pieces wait.
     pub spool: Arc<dyn SnapshotSpool>,
     /// How the disk here is off.
-    pub rooms: Arc<Rooms>,
+    pub disk_levels: Arc<DiskLevels>,
     /// Ends the waiting with the replica.
     pub stop: CancellationToken,
 }
@@ -53,7 +53,7 @@ fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), StorageFull | QuotaExceeded)
 }
 
-impl SnapshotSource for CopySource {
+impl SnapshotSource for Resync {
     fn fetch<'a>(
         &'a self,
         replicas: &'a BTreeSet<StoreId>,
@@ -64,7 +64,7 @@ impl SnapshotSource for CopySource {
     }
 }
 
-impl CopySource {
+impl Resync {
     /// Fetches the region from whichever of `replicas` has applied `index`, into a slot of the spool. Asks until one
     /// of them gives it.
     ///
@@ -80,7 +80,7 @@ impl CopySource {
         loop {
             let mut rest = REST;
             for donor in replicas.iter().filter(|store| **store != self.me) {
-                if self.rooms.own() != Level::Ample {
+                if self.disk_levels.own() != Level::Normal {
                     if !std::mem::replace(&mut told, true) {
                         tracing::warn!(
                             region = self.region.0,
@@ -194,7 +194,7 @@ impl CopySource {
         });
         let reply = self
             .transport
-            .call(donor, Lane::Bulk, self.region, request, PATIENCE);
+            .call(donor, Lane::Bulk, self.region, request, TIMEOUT);
         match reply.await {
             Ok(peer_response::Body::RegionPiece(piece)) => Ok(piece),
             Ok(_) => Err(TransportError::NoAnswer {

@@ -15,7 +15,7 @@ mod attempt;
 
 pub use attempt::result_of;
 
-use super::load::{Load, Slots};
+use super::admission::{AdmissionLimiter, Slots};
 use super::quorum::{QuorumWatch, Route};
 use bytes::Bytes;
 use rdb_proto::raft::{WriteOp, WriteResult, command_outcome};
@@ -178,7 +178,7 @@ fn piece(ops: &[WriteOp]) -> usize {
 #[derive(Clone)]
 pub struct StrongQueue {
     sender: mpsc::Sender<Waiting>,
-    load: Load,
+    load: AdmissionLimiter,
 }
 
 impl StrongQueue {
@@ -188,7 +188,7 @@ impl StrongQueue {
         let (sender, receiver) = mpsc::channel(core.settings.max_inflight + 1);
         let queue = StrongQueue {
             sender,
-            load: Load::new(core.settings.max_inflight),
+            load: AdmissionLimiter::new(core.settings.max_inflight),
         };
         tasks::spawn(Arc::new(core).run(receiver));
         queue
@@ -453,7 +453,7 @@ mod tests {
 
     #[test]
     fn what_may_mean_something_else_by_then_is_not_proposed_again() {
-        let load = Load::new(4);
+        let load = AdmissionLimiter::new(4);
         let waiting = |once| Waiting {
             work: Work::Command {
                 command: Bytes::new(),

@@ -27,7 +27,7 @@
 
 pub mod driver;
 
-use super::orders::Order;
+use super::desired_state::Order;
 use rdb_proto::convert::vector_to_wire;
 use rdb_proto::raft::switch_step::Step;
 use rdb_proto::raft::{
@@ -36,7 +36,7 @@ use rdb_proto::raft::{
 use rdb_region::eventual::reports::is_lost;
 use rdb_region::state::{NamespaceState, stores_to_wire};
 use rdb_region::switching::Members;
-use rdb_types::{Digest, Epoch, Mode, NamespaceId, Stamp, StoreId, VersionVector};
+use rdb_types::{Digest, Epoch, Mode, NamespaceId, StoreId, Timestamp, VersionVector};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Writes that may be missing on a replica when a seal begins: a few milliseconds of them.
@@ -58,7 +58,7 @@ pub struct Held {
     /// It holds more than the vector says.
     pub partial: bool,
     /// No stamp there is above it.
-    pub last_stamp: Stamp,
+    pub last_stamp: Timestamp,
     /// Up to which number the log of each origin is gone there: nobody can be given those writes one by one.
     pub truncated: VersionVector,
     /// Of a write in those logs, on average.

@@ -3,7 +3,7 @@
 //! Owns the wait for a reader, and how the scan ended. Knows nothing of what is in a page.
 //!
 //! Invariants: a page is read when there is room for it, so that a slow reader holds no thread; a reader that
-//! takes no page for as long as its [`Patience`] is cut; there are no more pages only where all were sent: every other
+//! takes no page for as long as its [`PageTimeout`] is cut; there are no more pages only where all were sent: every other
 //! end is an error, which needs no room among the pages.
 
 use rdb_proto::kv::ScanResponse;
@@ -16,12 +16,12 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 /// A scan whose reader takes no page for this long is ended: it holds a snapshot. Comes with a request of this process, where
 /// somebody else looks whether the reader takes anything at all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Patience(pub Duration);
+pub struct PageTimeout(pub Duration);
 
-impl Default for Patience {
+impl Default for PageTimeout {
     /// With any reader.
-    fn default() -> Patience {
-        Patience(Duration::from_secs(30))
+    fn default() -> PageTimeout {
+        PageTimeout(Duration::from_secs(30))
     }
 }
 /// Pages that wait for the reader.
@@ -40,7 +40,7 @@ impl Pages {
     pub(super) fn send(
         read: impl FnMut() -> Result<Option<ScanResponse>, Error> + Send + 'static,
         permit: OwnedSemaphorePermit,
-        patience: Patience,
+        patience: PageTimeout,
     ) -> Pages {
         let (room, pages) = mpsc::channel(WAITING);
         let (ended, end) = oneshot::channel();
@@ -71,7 +71,7 @@ impl Pages {
 async fn send_all(
     mut read: impl FnMut() -> Result<Option<ScanResponse>, Error> + Send + 'static,
     room: &mpsc::Sender<ScanResponse>,
-    patience: Patience,
+    patience: PageTimeout,
 ) -> Result<(), Error> {
     loop {
         let reading = tasks::blocking(move || {
@@ -102,7 +102,7 @@ fn broken_off(why: impl std::fmt::Display) -> Error {
     )
 }
 
-fn too_slow(patience: Patience) -> Error {
+fn too_slow(patience: PageTimeout) -> Error {
     let limit = format!("{}s", patience.0.as_secs());
     Error::new(
         Reason::Overloaded,
@@ -130,7 +130,7 @@ mod tests {
             left -= 1;
             Ok(Some(ScanResponse::default()))
         };
-        (Pages::send(read, permit, Patience::default()), places)
+        (Pages::send(read, permit, PageTimeout::default()), places)
     }
 
     async fn read_all(pages: &mut Pages) -> (usize, Option<Error>) {
@@ -148,7 +148,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_reader_that_stalls_is_told_that_it_was_cut() {
         let (mut pages, places) = pages(9, Ok(()));
-        tokio::time::sleep(Patience::default().0 * 2).await;
+        tokio::time::sleep(PageTimeout::default().0 * 2).await;
         assert_eq!(places.available_permits(), 1, "it holds no snapshot");
         let (count, error) = read_all(&mut pages).await;
         assert_eq!(count, WAITING);
@@ -160,7 +160,7 @@ mod tests {
     async fn a_reader_that_takes_its_time_gets_all() {
         let (mut pages, _places) = pages(9, Ok(()));
         for _ in 0..9 {
-            tokio::time::sleep(Patience::default().0 * 9 / 10).await;
+            tokio::time::sleep(PageTimeout::default().0 * 9 / 10).await;
             assert!(pages.next().await.unwrap().is_ok());
         }
         assert!(pages.next().await.is_none());
@@ -177,7 +177,11 @@ mod tests {
         );
         // A reading that panics says nothing of itself.
         let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
-        let mut stopped = Pages::send(|| panic!("as a defect would"), permit, Patience::default());
+        let mut stopped = Pages::send(
+            || panic!("as a defect would"),
+            permit,
+            PageTimeout::default(),
+        );
         let (count, error) = read_all(&mut stopped).await;
         assert_eq!(
             (count, error.map(|error| error.reason)),

@@ -7,10 +7,10 @@
 //! that an empty answer has a receipt, too.
 
 use super::pages::Pages;
-use super::place::{look, time_of};
+use super::route::{look, time_of};
 use super::{Router, ScanSpec, Waits, is_stale, without_outcome};
 use crate::peer::Peer;
-use crate::peer::damage::ReadOf;
+use crate::peer::corruption::ReadOf;
 use bytes::{BufMut, Bytes, BytesMut};
 use rdb_proto::convert;
 use rdb_proto::kv::{self, KeyValue, Receipt};
@@ -18,7 +18,7 @@ use rdb_region::session::SessionToken;
 use rdb_region::state::last_stamp;
 use rdb_runtime::error::Error;
 use rdb_storage::{Family, KeyRange, View};
-use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason, Record, Stamp, VersionVector};
+use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason, Record, Timestamp, VersionVector};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -121,12 +121,12 @@ struct Part {
     /// See [`Peer::settled`] and [`Peer::own_settled`].
     installs: u64,
     /// The region's time: what has expired by then is not there.
-    now: Stamp,
+    now: Timestamp,
     /// How the region serves it.
     receipt: Receipt,
     /// What whoever reads it has seen.
     token: SessionToken,
-    /// See [`super::place::Look`].
+    /// See [`super::route::Look`].
     since: Option<Epoch>,
     /// See there.
     whole: Option<VersionVector>,

@@ -12,10 +12,10 @@
 //! - the first message comes at once, and there is none for [`PROGRESS`] at most;
 //! - there are at most [`WATCHES`].
 
-use super::place::{Place as Served, deleted, place_in, reach};
+use super::route::{Route as Served, deleted, place_in, reach};
 use super::{CATCH_UP, Router, without_outcome};
 use crate::peer::Peer;
-use crate::peer_manager::watches::Watches;
+use crate::peer_manager::watches::{Watches, leaving};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
@@ -25,7 +25,7 @@ use rdb_proto::kv::{KeyValue, WatchResponse, watch_response};
 use rdb_proto::raft::NamespaceRow;
 use rdb_region::change::{Change, Kind};
 use rdb_region::history::Begin;
-use rdb_region::history::place::Place;
+use rdb_region::history::position::Position;
 use rdb_region::history::ring::{Cursor, Ended, Keys};
 use rdb_region::session::{self, SessionToken, Token};
 use rdb_runtime::error::Error;
@@ -193,8 +193,8 @@ impl Router {
         let first = Epoch(row.first_epoch).max(Epoch::FIRST);
         let begin = match &from {
             From::Now => Some(Begin::Now),
-            From::Session(token) => Place::of_session(token, &state, first).map(Begin::Behind),
-            From::Watch(token) => Place::of_watch(token, &state, first).map(Begin::Behind),
+            From::Session(token) => Position::of_session(token, &state, first).map(Begin::Behind),
+            From::Watch(token) => Position::of_watch(token, &state, first).map(Begin::Behind),
             From::Revision(first, _) => Some(Begin::BehindRevision(first - 1)),
         };
         let Some(begin) = begin else {
@@ -466,12 +466,12 @@ fn no_revisions(served: &Served, row: &NamespaceRow) -> Error {
     .with("hint", hint)
 }
 
-fn compacted(peer: &Peer, row: &NamespaceRow, oldest: Option<Place>) -> Error {
+fn compacted(peer: &Peer, row: &NamespaceRow, oldest: Option<Position>) -> Error {
     gone(peer, NamespaceId(row.id), &row.name, oldest)
 }
 
 /// The refusal of a place behind which not everything is held; `oldest`: one behind which it is.
-fn gone(peer: &Peer, namespace: NamespaceId, name: &str, oldest: Option<Place>) -> Error {
+fn gone(peer: &Peer, namespace: NamespaceId, name: &str, oldest: Option<Position>) -> Error {
     let error = Error::new(
         Reason::Compacted,
         format!(

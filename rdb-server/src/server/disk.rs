@@ -3,7 +3,7 @@
 use super::StartError;
 use crate::config::{Config, EngineKind};
 use crate::store::Disk;
-use crate::store::room::make_room_to_start;
+use crate::store::disk_monitor::free_space_to_start;
 use rdb_raft::{FileSpool, MemorySpool};
 use rdb_runtime::disk_space::kept_bytes;
 use rdb_storage::{
@@ -32,7 +32,7 @@ pub(super) fn open_disk(config: &Config, on_fatal: OnFatal) -> Result<Disk, Star
             let data_dir = DataDir::open(path, u32::from(config.store.id))?;
             let reserve = ReserveFile::new(path);
             let reserve_bytes = config.storage.reserve.as_bytes();
-            make_room_to_start(&reserve, reserve_bytes).map_err(|error| {
+            free_space_to_start(&reserve, reserve_bytes).map_err(|error| {
                 StartError::Disk(format!(
                     "the disk is full, and its reserve cannot be released: {error}"
                 ))

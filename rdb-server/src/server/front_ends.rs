@@ -17,7 +17,7 @@ use rdb_proto::kv::kv_server::KvServer;
 use rdb_proto::raft::raft_service_server::RaftServiceServer;
 use rdb_raft::transport::SharedTransport;
 use rdb_raft::transport::grpc::{
-    Dial, GrpcOptions, GrpcTransport, Incoming, Listen, PeerService, Places,
+    Dial, GrpcOptions, GrpcTransport, Incoming, Listen, PeerService, Permits,
 };
 use rdb_types::StoreId;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ pub struct FrontEnds {
     grpc: Arc<GrpcTransport>,
     options: GrpcOptions,
     peer_service: Arc<PeerService>,
-    places: Arc<Places>,
+    places: Arc<Permits>,
     api: Arc<Api>,
 }
 
@@ -61,7 +61,7 @@ impl FrontEnds {
             return Err(StartError::Disk("the store was not given a network".into()));
         };
         let peer_service = raft_service::peer_service(&core, &options);
-        let places = Places::new(core.config().load().limits.max_connections as usize);
+        let places = Permits::new(core.config().load().limits.max_connections as usize);
         core.metrics().attach(core.manager(), places.clone());
         let api = Api::new(&core);
         Ok(Arc::new(FrontEnds {

@@ -13,9 +13,9 @@ use rdb_proto::raft::{
 };
 use rdb_raft::transport::{Lane, SharedTransport};
 use rdb_runtime::clock::{Standing, StoreClock};
-use rdb_runtime::disk_space::{Level, Rooms};
+use rdb_runtime::disk_space::{DiskLevels, Level};
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::{RegionId, Stamp, StoreId};
+use rdb_types::{RegionId, StoreId, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -25,7 +25,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// Between two rounds while the clock is not confirmed.
 const SOON: Duration = Duration::from_millis(100);
 /// An answer that takes longer says little of a clock.
-const PATIENCE: Duration = Duration::from_millis(rdb_runtime::clock::skew::LONGEST_TRIP_MS);
+const TIMEOUT: Duration = Duration::from_millis(rdb_runtime::clock::skew::LONGEST_TRIP_MS);
 
 /// The latest time that stamps may be advanced to: 2100-01-01. They hold times until 2163, and never go back.
 const LATEST_UNIX_MS: u64 = 4_102_444_800_000;
@@ -50,7 +50,7 @@ pub(crate) async fn advance(
     let meta = manager.peer(RegionId::META);
     let meta = meta.ok_or_else(|| Error::joining().outcome(Outcome::NotApplied))?;
     let clock = &manager.context().clock;
-    let stamp = Stamp::pack(to_unix_ms, 0, clock.store());
+    let stamp = Timestamp::pack(to_unix_ms, 0, clock.store());
     let tick = raft::Command {
         kind: Some(command::Kind::Tick(raft::Tick { stamp: stamp.0 })),
     };
@@ -97,21 +97,22 @@ impl StoreCore {
         clock.joined(others + 1);
         if others > 0 {
             let (cluster, transport) = (self.cluster.clone(), self.transport.clone());
-            let rooms = self.manager.context().rooms.clone();
-            self.tasks.spawn(compare(clock, rooms, cluster, transport));
+            let disk_levels = self.manager.context().disk_levels.clone();
+            self.tasks
+                .spawn(compare(clock, disk_levels, cluster, transport));
         }
     }
 }
 
 async fn compare(
     clock: Arc<StoreClock>,
-    rooms: Arc<Rooms>,
+    disk_levels: Arc<DiskLevels>,
     cluster: Arc<Cluster>,
     transport: SharedTransport,
 ) {
     loop {
         let others = cluster.others().into_iter();
-        let asked = others.map(|store| ask(&clock, &rooms, &transport, store));
+        let asked = others.map(|store| ask(&clock, &disk_levels, &transport, store));
         futures::future::join_all(asked).await;
         // Also when nobody answered: the wall clock may have been set.
         clock.compare();
@@ -124,13 +125,18 @@ async fn compare(
 }
 
 /// Each answer counts as it comes: one store that is gone holds up nothing.
-async fn ask(clock: &StoreClock, rooms: &Rooms, transport: &SharedTransport, store: StoreId) {
+async fn ask(
+    clock: &StoreClock,
+    disk_levels: &DiskLevels,
+    transport: &SharedTransport,
+    store: StoreId,
+) {
     let request = peer_request::Body::ClockReading(ClockReadingRequest {});
     let asked_ms = clock.monotonic_ms();
-    let answer = transport.call(store, Lane::Control, RegionId(0), request, PATIENCE);
+    let answer = transport.call(store, Lane::Control, RegionId(0), request, TIMEOUT);
     match answer.await {
         Ok(peer_response::Body::ClockReading(reading)) => {
-            rooms.heard(store, Level::from_wire(reading.room));
+            disk_levels.heard(store, Level::from_wire(reading.room));
             clock.heard(store, asked_ms, reading.unix_ms);
             clock.compare();
         }

@@ -5,7 +5,7 @@
 //! so is its log, whose level can be changed beside the configuration.
 
 use crate::config::{Config, KeyChange, LiveConfig};
-use crate::logging::LogLevel;
+use crate::telemetry::logging::LogLevel;
 use parking_lot::Mutex;
 use rdb_runtime::error::Error;
 use rdb_types::Reason;

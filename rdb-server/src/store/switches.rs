@@ -30,7 +30,7 @@ const BUSY: Duration = Duration::from_millis(30);
 /// have applied mostly tells enough.
 const ASKING: Duration = Duration::from_millis(250);
 /// For the meta region to take a word.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Since when this store, leading the meta region, has known of an attempt.
 struct Seen {
@@ -145,7 +145,7 @@ impl StoreCore {
             why: why.clone(),
             waiting_for,
         };
-        match self.namespaces.settle(settle, now + PATIENCE).await {
+        match self.namespaces.settle(settle, now + TIMEOUT).await {
             // Somebody was faster, or this copy of the tables was old.
             Ok(after) if !is_end_of(row, &after, !why.is_empty()) => {}
             Ok(_) if !why.is_empty() => {

@@ -10,7 +10,7 @@ use super::promises::Reach;
 use super::rules::Rule;
 use super::switches::{EVENTUAL, NONE, STRONG, caught, eventual, from, holds};
 use super::world::{Budget, store};
-use rdb_server::peer::orders::Order;
+use rdb_server::peer::desired_state::Order;
 use rdb_types::Mode;
 
 /// Two begin, and the third may join.

@@ -14,7 +14,7 @@ use super::world::{
 use rdb_proto::convert::vector;
 use rdb_proto::raft::AskSealing;
 use rdb_server::peer::switch::{Drive, Effect, Facts, Held};
-use rdb_types::{Epoch, Stamp, StoreId};
+use rdb_types::{Epoch, StoreId, Timestamp};
 
 impl World {
     /// Has the drive do something, does what it wants, and has it look again.
@@ -103,7 +103,7 @@ impl World {
             epoch: Epoch(u64::from(said.epoch)),
             vector: said.vector.to_real(),
             digest: self.digest(compared),
-            last_stamp: Stamp(u64::from(said.last_stamp)),
+            last_stamp: Timestamp(u64::from(said.last_stamp)),
             ..Held::default()
         })
     }

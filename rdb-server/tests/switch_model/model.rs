@@ -5,7 +5,7 @@ use super::promises::{self, Reach};
 use super::rules::{Rule, Rules};
 use super::world::{Budget, COPY_OF_NO_USE, Call, Late, Node, REPLICAS, Set, World, store};
 use rdb_region::switching::Members;
-use rdb_server::peer::orders::Order;
+use rdb_server::peer::desired_state::Order;
 use rdb_types::Mode;
 use stateright::{Model, Property};
 

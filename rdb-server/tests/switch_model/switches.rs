@@ -4,7 +4,7 @@ use super::model::Switching;
 use super::promises::Reach;
 use super::rules::{Rule, Rules};
 use super::world::{self, Budget};
-use rdb_server::peer::orders::Order;
+use rdb_server::peer::desired_state::Order;
 use rdb_types::Mode;
 
 pub const STRONG: (Mode, &[u8]) = (Mode::Strong, &[]);

@@ -8,7 +8,7 @@ use rdb_proto::convert::{vector, vector_to_wire};
 use rdb_proto::raft::{EventualReport, EventualRow, OriginEntry, PushOrigins};
 use rdb_region::layout::eventual as layout;
 use rdb_storage::{Family, KeyRange, MemoryEngine, Op, View, WriteBatch};
-use rdb_types::{NamespaceId, Record, RegionId, Stamp, StoreId, VersionVector};
+use rdb_types::{NamespaceId, Record, RegionId, StoreId, Timestamp, VersionVector};
 use std::collections::BTreeMap;
 
 /// Of so many numbers, one is stamped far ahead.
@@ -88,7 +88,9 @@ fn without_tombstone(op: Op<'_>) -> Op<'_> {
 /// A row with its stamp an hour ahead; `None`: it stays as it is.
 fn far_ahead(store: StoreId, family: Family, value: &[u8]) -> Option<Bytes> {
     let moved = |sequence: u64, stamp: u64| {
-        let of_another = Stamp(stamp).store().is_some_and(|origin| origin != store);
+        let of_another = Timestamp(stamp)
+            .store()
+            .is_some_and(|origin| origin != store);
         (of_another && sequence > 0 && sequence.is_multiple_of(FAR_AHEAD)).then(|| stamp + HOUR)
     };
     match family {
@@ -145,7 +147,7 @@ pub(super) fn forge_push(bug: Bug, from: StoreId, push: &mut PushOrigins, now_an
             };
             match bug {
                 Bug::RestampOnRelay if relayed && decoded.stamp > 0 => {
-                    decoded.stamp = Stamp(decoded.stamp).next().0;
+                    decoded.stamp = Timestamp(decoded.stamp).next().0;
                 }
                 // The receiver takes what comes behind it as if nothing were missing.
                 Bug::GapAccepted if now_and_then && decoded.filler_from == 0 => {

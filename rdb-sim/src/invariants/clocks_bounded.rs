@@ -1,7 +1,7 @@
 //! A wild clock stays where it is: no stamp of another store gets onto a disk that is further ahead of the
 //! simulated time than drift and skew explain, however wrong one store's clock is.
 
-use rdb_types::{Stamp, StoreId};
+use rdb_types::{StoreId, Timestamp};
 
 /// Its name.
 pub const NAME: &str = "clocks bounded";
@@ -14,7 +14,7 @@ const SANE_MS: u64 = 60_000;
 ///
 /// # Errors
 /// It is too far ahead.
-pub fn check(store: StoreId, origin: StoreId, stamp: Stamp, now_ms: u64) -> Result<(), String> {
+pub fn check(store: StoreId, origin: StoreId, stamp: Timestamp, now_ms: u64) -> Result<(), String> {
     let ahead_ms = stamp.unix_ms().saturating_sub(now_ms);
     // What a store with a wild clock accepted while it was alone is its own, and held by all others.
     if store == origin || ahead_ms <= SANE_MS {
@@ -33,9 +33,9 @@ mod tests {
     fn a_far_future_stamp_is_seen() {
         let (one, two) = (StoreId::new(1).unwrap(), StoreId::new(2).unwrap());
         let now_ms = 2_000_000_000_000;
-        let wild = Stamp::pack(now_ms + 3_600_000, 0, two);
+        let wild = Timestamp::pack(now_ms + 3_600_000, 0, two);
         assert!(check(one, two, wild, now_ms).is_err());
         assert!(check(two, two, wild, now_ms).is_ok());
-        assert!(check(one, two, Stamp::pack(now_ms + 900, 0, two), now_ms).is_ok());
+        assert!(check(one, two, Timestamp::pack(now_ms + 900, 0, two), now_ms).is_ok());
     }
 }

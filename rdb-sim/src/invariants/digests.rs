@@ -63,14 +63,14 @@ pub fn agree(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rdb_types::{Record, Stamp};
+    use rdb_types::{Record, Timestamp};
 
     #[test]
     fn different_data_at_one_index_is_seen() {
         let (one, two) = (StoreId::new(1).unwrap(), StoreId::new(2).unwrap());
         let (region, namespace) = (RegionId(2), NamespaceId(1));
         let record = Record {
-            stamp: Stamp(9),
+            stamp: Timestamp(9),
             ..Record::default()
         };
         let mut other = Digest::default();

@@ -5,7 +5,7 @@
 //! relaxed durability a write may be gone if its store lost unsynced writes soon after it was acknowledged.
 
 use bytes::Bytes;
-use rdb_types::{Record, Stamp, StoreId};
+use rdb_types::{Record, StoreId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Its name.
@@ -31,7 +31,7 @@ pub enum Ended {
     /// Acknowledged.
     Acknowledged {
         /// Its stamp.
-        stamp: Stamp,
+        stamp: Timestamp,
         /// When, in simulated milliseconds.
         at_ms: u64,
     },
@@ -55,7 +55,7 @@ pub struct Write {
 }
 
 impl Write {
-    fn stamp(&self) -> Option<Stamp> {
+    fn stamp(&self) -> Option<Timestamp> {
         match self.ended {
             Ended::Acknowledged { stamp, .. } => Some(stamp),
             _ => None,
@@ -64,7 +64,7 @@ impl Write {
 
     /// Whether the key may be absent because of this write: as of `now_ms` (Unix).
     fn hides(&self, now_ms: u64) -> bool {
-        let expired = |stamp: Stamp| stamp.unix_ms() + self.ttl_ms < now_ms;
+        let expired = |stamp: Timestamp| stamp.unix_ms() + self.ttl_ms < now_ms;
         self.value.is_none() || (self.ttl_ms > 0 && self.stamp().is_none_or(expired))
     }
 }
@@ -74,7 +74,7 @@ impl Write {
 pub struct Writes {
     of: BTreeMap<At, Vec<Write>>,
     /// Listed as set aside, and not lost.
-    set_aside: BTreeSet<(At, Stamp)>,
+    set_aside: BTreeSet<(At, Timestamp)>,
     crashes: BTreeMap<StoreId, Vec<u64>>,
     wrong_clocks: bool,
 }
@@ -118,7 +118,7 @@ impl Writes {
     }
 
     /// A write is listed as set aside: whoever asked for the switch accepted that.
-    pub fn set_aside(&mut self, at: At, stamp: Stamp) {
+    pub fn set_aside(&mut self, at: At, stamp: Timestamp) {
         self.set_aside.insert((at, stamp));
     }
 
@@ -154,7 +154,7 @@ impl Writes {
 
     /// Whether somebody did something that makes the key absent as of `upto_ms` (simulated), later than `than` for all that
     /// is known.
-    pub fn hidden_after(&self, at: &At, than: Stamp, now_ms: u64, upto_ms: u64) -> bool {
+    pub fn hidden_after(&self, at: &At, than: Timestamp, now_ms: u64, upto_ms: u64) -> bool {
         self.of.get(at).is_some_and(|all| {
             all.iter().any(|write| {
                 write.ended != Ended::Refused
@@ -166,7 +166,7 @@ impl Writes {
     }
 
     /// Whether the write of this stamp, which somebody saw, may be gone.
-    pub fn may_have_gone(&self, at: &At, seen: Stamp, seen_ms: u64) -> bool {
+    pub fn may_have_gone(&self, at: &At, seen: Timestamp, seen_ms: u64) -> bool {
         let relaxed = self
             .of
             .get(at)
@@ -278,7 +278,7 @@ mod tests {
     use super::*;
 
     fn acknowledged(value: Option<u64>, stamp: u64) -> Write {
-        let stamp = Stamp::pack(2_000_000_000_000 + stamp, 0, StoreId::new(1).unwrap());
+        let stamp = Timestamp::pack(2_000_000_000_000 + stamp, 0, StoreId::new(1).unwrap());
         Write {
             value,
             ttl_ms: 0,

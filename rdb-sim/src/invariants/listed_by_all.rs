@@ -1,7 +1,7 @@
 //! What a store has set aside is soon listed by all stores, whatever the mode is by then: so it is not lost with a disk.
 
 use bytes::Bytes;
-use rdb_types::{Stamp, StoreId};
+use rdb_types::{StoreId, Timestamp};
 use std::collections::BTreeMap;
 
 /// Its name.
@@ -11,7 +11,7 @@ pub const NAME: &str = "what is set aside is listed by all";
 ///
 /// # Errors
 /// One of them lists a write that another does not.
-pub fn check(lists: &BTreeMap<StoreId, Vec<(Bytes, Stamp)>>) -> Result<(), String> {
+pub fn check(lists: &BTreeMap<StoreId, Vec<(Bytes, Timestamp)>>) -> Result<(), String> {
     for (store, list) in lists {
         for (other, theirs) in lists {
             if let Some((key, stamp)) = list.iter().find(|row| !theirs.contains(row)) {
@@ -31,7 +31,7 @@ mod tests {
     #[test]
     fn a_write_that_one_store_lists_alone_is_seen() {
         let store = |id| StoreId::new(id).unwrap();
-        let row = |key: &'static str| (Bytes::from_static(key.as_bytes()), Stamp(7));
+        let row = |key: &'static str| (Bytes::from_static(key.as_bytes()), Timestamp(7));
         let mut lists = BTreeMap::from([
             (store(1), vec![row("a"), row("b")]),
             (store(2), vec![row("a"), row("b")]),

@@ -1,7 +1,7 @@
 //! A region's time (the largest stamp applied) is never beyond what a majority of the stores had for the
 //! present: one wild clock moves nothing. Two of three that are wild together are the majority.
 
-use rdb_types::{RegionId, Stamp, StoreId};
+use rdb_types::{RegionId, StoreId, Timestamp};
 use std::collections::BTreeMap;
 
 /// Its name.
@@ -42,7 +42,7 @@ impl Present {
     ///
     /// # Errors
     /// It is beyond the present.
-    pub fn applied(&self, store: StoreId, region: RegionId, last: Stamp) -> Result<(), String> {
+    pub fn applied(&self, store: StoreId, region: RegionId, last: Timestamp) -> Result<(), String> {
         let ahead_ms = last
             .unix_ms()
             .saturating_sub(self.began_unix_ms + self.now_ms);
@@ -69,7 +69,7 @@ mod tests {
             present.shows(store(id), clock, 0);
         }
         let applied = |present: &Present, at| {
-            present.applied(store(1), RegionId(2), Stamp::pack(at, 0, store(3)))
+            present.applied(store(1), RegionId(2), Timestamp::pack(at, 0, store(3)))
         };
         assert!(applied(&present, now + 300).is_ok());
         assert!(applied(&present, now + hour).is_err());

@@ -5,7 +5,7 @@
 //! is known.
 
 use super::kept::{At, Writes};
-use rdb_types::Stamp;
+use rdb_types::Timestamp;
 use std::collections::BTreeMap;
 
 /// Its name.
@@ -17,7 +17,7 @@ pub struct Session(BTreeMap<At, Known>);
 
 #[derive(Clone, Copy)]
 struct Known {
-    stamp: Stamp,
+    stamp: Timestamp,
     /// It was seen to be gone after that.
     gone: bool,
     at_ms: u64,
@@ -29,7 +29,7 @@ pub struct Absence {
     /// Which key.
     pub at: At,
     /// What it knew of.
-    pub known: Stamp,
+    pub known: Timestamp,
     /// When it had seen that.
     pub known_ms: u64,
     /// When it found nothing, in simulated milliseconds.
@@ -44,7 +44,7 @@ pub struct Absence {
 ///
 /// # Errors
 /// It is not newer.
-pub fn wrote(stamp: Stamp, after: Stamp) -> Result<(), String> {
+pub fn wrote(stamp: Timestamp, after: Timestamp) -> Result<(), String> {
     if stamp > after {
         return Ok(());
     }
@@ -55,7 +55,7 @@ pub fn wrote(stamp: Stamp, after: Stamp) -> Result<(), String> {
 
 impl Session {
     /// The session wrote this, or read it.
-    pub fn knows(&mut self, at: At, stamp: Stamp, is_deletion: bool, at_ms: u64) {
+    pub fn knows(&mut self, at: At, stamp: Timestamp, is_deletion: bool, at_ms: u64) {
         let known = Known {
             stamp,
             gone: is_deletion,
@@ -75,7 +75,7 @@ impl Session {
     pub fn read(
         &mut self,
         at: &At,
-        found: Option<Stamp>,
+        found: Option<Timestamp>,
         times: (u64, u64),
         by: &str,
         writes: &Writes,
@@ -157,13 +157,13 @@ mod tests {
     fn going_back_is_seen() {
         let at: At = ("open", Bytes::from_static(b"k"));
         let (mut session, writes) = (Session::default(), Writes::default());
-        session.knows(at.clone(), Stamp(20), false, 0);
+        session.knows(at.clone(), Timestamp(20), false, 0);
         let mut read = |found| session.read(&at, found, (1, 1), "store 1", &writes);
-        assert!(read(Some(Stamp(20))).unwrap().is_none());
-        assert!(read(Some(Stamp(10))).is_err());
+        assert!(read(Some(Timestamp(20))).unwrap().is_none());
+        assert!(read(Some(Timestamp(10))).is_err());
         let absence = read(None).unwrap().unwrap();
         assert!(explained(&absence, &writes).is_err());
-        assert!(read(Some(Stamp(20))).is_err(), "it was seen gone");
-        assert!(read(Some(Stamp(30))).unwrap().is_none());
+        assert!(read(Some(Timestamp(20))).is_err(), "it was seen gone");
+        assert!(read(Some(Timestamp(30))).unwrap().is_none());
     }
 }

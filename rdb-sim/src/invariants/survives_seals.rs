@@ -6,7 +6,7 @@
 use super::kept::{At, Writes};
 use super::sealed_alike::Sealed;
 use bytes::Bytes;
-use rdb_types::{Mode, RegionId, Stamp, StoreId};
+use rdb_types::{Mode, RegionId, StoreId, Timestamp};
 
 /// Its name.
 pub const NAME: &str = "what was acknowledged before a seal is in it";
@@ -17,7 +17,7 @@ pub struct Acked {
     /// The user's key.
     pub key: Bytes,
     /// Its stamp.
-    pub stamp: Stamp,
+    pub stamp: Timestamp,
     /// Who acknowledged it.
     pub store: StoreId,
     /// As its receipt says.
@@ -87,14 +87,14 @@ mod tests {
         let key = Bytes::from_static(b"k");
         let write = |stamp, store, epoch| Acked {
             key: key.clone(),
-            stamp: Stamp(stamp),
+            stamp: Timestamp(stamp),
             store,
             region,
             mode: Mode::Eventual,
             epoch,
         };
         let record = Record {
-            stamp: Stamp(10),
+            stamp: Timestamp(10),
             ..Record::default()
         };
         let sealed = Sealed {

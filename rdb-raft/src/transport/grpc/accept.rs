@@ -1,7 +1,7 @@
 //! Connections that come in, bounded before anybody knows who they are from.
 //!
 //! Owns where connections come from ([`Listen`]), the accepted sockets' options, and the time that a caller has to say its first words in HTTP/2,
-//! or, where clients hold every place, that it is a store. How many there may be is [`Places`]'. Knows
+//! or, where clients hold every place, that it is a store. How many there may be is [`Permits`]'. Knows
 //! nothing of what is said after: from then on HTTP/2's keep-alives find the dead, and the handshake the
 //! strangers.
 //!
@@ -12,7 +12,7 @@
 //! listening.
 
 use super::HANDSHAKE_TIMEOUT;
-use super::places::{Kind, Place, Places};
+use super::permits::{Kind, Permit, Permits};
 use bytes::{Buf, BytesMut};
 use futures::Stream;
 use parking_lot::Mutex;
@@ -79,7 +79,7 @@ impl Listen for TcpListener {
 /// The connections to a port, for tonic's `serve_with_incoming`.
 pub struct Incoming<L = TcpListener> {
     listener: L,
-    places: Arc<Places>,
+    places: Arc<Permits>,
     rest: Option<Pin<Box<Sleep>>>,
     said: Option<Instant>,
     said_strange: Arc<Mutex<Option<Instant>>>,
@@ -96,7 +96,7 @@ fn is_due(said: &mut Option<Instant>) -> bool {
 
 impl<L: Listen> Incoming<L> {
     /// Accepts from `listener` what has a place.
-    pub fn new(listener: L, places: Arc<Places>) -> Incoming<L> {
+    pub fn new(listener: L, places: Arc<Permits>) -> Incoming<L> {
         Incoming {
             listener,
             places,
@@ -172,7 +172,7 @@ pub struct Accepted<I = TcpStream> {
     kept_back: BytesMut,
     /// Until it may stay.
     patience: Option<Pin<Box<Sleep>>>,
-    place: Arc<Place>,
+    place: Arc<Permit>,
     said_strange: Arc<Mutex<Option<Instant>>>,
 }
 
@@ -243,9 +243,9 @@ impl<I> Drop for Accepted<I> {
 }
 
 impl<I> Connected for Accepted<I> {
-    type ConnectInfo = Arc<Place>;
+    type ConnectInfo = Arc<Permit>;
 
-    fn connect_info(&self) -> Arc<Place> {
+    fn connect_info(&self) -> Arc<Permit> {
         Arc::clone(&self.place)
     }
 }

@@ -9,7 +9,7 @@
 //!   caller does not read its answers, nothing more is read: HTTP/2 then holds the caller back.
 //! - A request that is not understood is answered with INVALID_ARGUMENT; the stream goes on.
 
-use super::{GrpcOptions, HANDSHAKE_TIMEOUT, LONGEST_WAIT, MESSAGE_SLACK_BYTES, Place};
+use super::{GrpcOptions, HANDSHAKE_TIMEOUT, LONGEST_WAIT, MESSAGE_SLACK_BYTES, Permit};
 use crate::transport::{Greeting, Handshake, PeerHandler};
 use futures::Stream;
 use futures::future::BoxFuture;
@@ -87,7 +87,7 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<PeerRequest>>,
     ) -> Result<Response<Self::ExchangeStream>, Status> {
-        let place = request.extensions().get::<Arc<Place>>().cloned();
+        let place = request.extensions().get::<Arc<Permit>>().cloned();
         let mut requests = request.into_inner();
         let first = tokio::select! {
             biased;

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::eventual::state::load_ids;
-use crate::eventual::{Fold, conflicts};
+use crate::eventual::{EventualApplier, conflicts};
 use crate::layout::eventual as own;
 use crate::removals;
 use rdb_proto::raft::{AbortSeal, BeginSeal, Seal, SetEventual, SwitchStep, switch_step::Step};
@@ -80,7 +80,7 @@ impl Replica {
     }
 
     /// Whether a write of `epoch` that was set aside would bring back, or cover, something newer.
-    fn is_touched_since(&self, left_out: (Epoch, Stamp), key: &[u8]) -> bool {
+    fn is_touched_since(&self, left_out: (Epoch, Timestamp), key: &[u8]) -> bool {
         let (state, own) = (self.namespace(), self.own());
         let standing = self.region.get(key);
         let standing =
@@ -93,10 +93,11 @@ impl Replica {
     }
 
     /// Runs the replica's own writer.
-    fn fold(&mut self, work: impl FnOnce(&mut Fold<'_>)) {
+    fn fold(&mut self, work: impl FnOnce(&mut EventualApplier<'_>)) {
         let region = rdb_types::RegionId(2);
         let ids = load_ids(region, &self.region.engine).unwrap();
-        let mut fold = Fold::new(StoreId::new(1).unwrap(), region, &self.region.engine, ids);
+        let mut fold =
+            EventualApplier::new(StoreId::new(1).unwrap(), region, &self.region.engine, ids);
         fold.knowing(self.region.state.ids);
         let own = self.own();
         fold.with(ONE, || own);

@@ -3,7 +3,7 @@
 use super::merge::MergedRow;
 use bytes::Bytes;
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::{RegionId, Stamp};
+use rdb_types::{RegionId, Timestamp};
 use std::fmt;
 
 /// `REGION-STAMP-KEY`: the region's number, the stamp in 16 hexadecimal digits, the key's bytes in two
@@ -11,7 +11,7 @@ use std::fmt;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ConflictId {
     pub(super) region: RegionId,
-    pub(super) stamp: Stamp,
+    pub(super) stamp: Timestamp,
     pub(super) key: Bytes,
 }
 
@@ -19,7 +19,7 @@ impl ConflictId {
     pub(super) fn of(row: &MergedRow) -> ConflictId {
         ConflictId {
             region: row.region,
-            stamp: Stamp(row.row.stamp),
+            stamp: Timestamp(row.row.stamp),
             key: row.row.key.clone(),
         }
     }
@@ -36,7 +36,7 @@ impl ConflictId {
             let mut parts = text.splitn(3, '-');
             let region = RegionId(parts.next()?.parse().ok()?);
             let stamp = parts.next().filter(|stamp| stamp.len() == 16)?;
-            let stamp = Stamp(u64::from_str_radix(stamp, 16).ok()?);
+            let stamp = Timestamp(u64::from_str_radix(stamp, 16).ok()?);
             let key = bytes_of(parts.next()?)?;
             Some(ConflictId { region, stamp, key })
         };
@@ -76,7 +76,7 @@ mod tests {
         for key in [&b""[..], b"k", b"a-b\0\xff"] {
             let id = ConflictId {
                 region: RegionId(2),
-                stamp: Stamp(0x0012_3456_789a_bcde),
+                stamp: Timestamp(0x0012_3456_789a_bcde),
                 key: Bytes::copy_from_slice(key),
             };
             assert_eq!(ConflictId::parse(&id.to_string()).unwrap(), id);

@@ -17,7 +17,9 @@ use rdb_proto::raft::{
 use rdb_raft::transport::Lane;
 use rdb_region::eventual::conflicts;
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason, Record, RegionId, Stamp, StoreId};
+use rdb_types::{
+    Epoch, GlobalKey, Mode, NamespaceId, Reason, Record, RegionId, StoreId, Timestamp,
+};
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
@@ -133,7 +135,7 @@ struct KeyState {
     /// The record, ignoring this restore's own writes.
     before: Option<Record>,
     /// The version, including this restore's own writes; 0 if the key is absent.
-    version: Stamp,
+    version: Timestamp,
     /// The restore wrote it.
     is_own: bool,
 }
@@ -142,7 +144,7 @@ struct KeyState {
 struct OwnWrite {
     /// What stood there before it wrote at all.
     before: Option<Record>,
-    version: Stamp,
+    version: Timestamp,
     deletion: bool,
 }
 
@@ -198,7 +200,7 @@ impl Restore<'_> {
                     if self.if_untouched {
                         let own = OwnWrite {
                             before,
-                            version: Stamp(written.applied.version),
+                            version: Timestamp(written.applied.version),
                             deletion: row.row.deletion,
                         };
                         self.own.insert((row.region, row.row.key.clone()), own);
@@ -246,7 +248,7 @@ impl Restore<'_> {
 
     /// The version under which the request of a write that was set aside has been applied since, as far as
     /// this store knows.
-    fn applied_since(&self, row: &MergedRow) -> Result<Option<Stamp>, Error> {
+    fn applied_since(&self, row: &MergedRow) -> Result<Option<Timestamp>, Error> {
         let id = &row.row.request_id;
         if id.is_empty() {
             return Ok(None);
@@ -289,14 +291,16 @@ impl Restore<'_> {
             Some(own) => KeyState {
                 before: own.before.clone(),
                 version: if own.deletion {
-                    Stamp::ZERO
+                    Timestamp::ZERO
                 } else {
                     own.version
                 },
                 is_own: true,
             },
             None => KeyState {
-                version: standing.as_ref().map_or(Stamp::ZERO, |record| record.stamp),
+                version: standing
+                    .as_ref()
+                    .map_or(Timestamp::ZERO, |record| record.stamp),
                 before: standing,
                 is_own: false,
             },
@@ -325,7 +329,7 @@ impl Restore<'_> {
             _ => return Ok(Err("it has expired".to_owned())),
         };
         // A stamp names one write for ever: asked twice of one store, it is restored once.
-        let mut request_id = conflicts::restore_id(Stamp(row.stamp));
+        let mut request_id = conflicts::restore_id(Timestamp(row.stamp));
         let mut expected_version = 0;
         let kind = match (row.deletion, compares) {
             (true, true) => write_op::Kind::CasDelete,
@@ -396,13 +400,13 @@ impl Restore<'_> {
             };
             let is_touched = peer.cell().with(|summary| {
                 summary.namespaces.get(&namespace).is_none_or(|state| {
-                    let left_out = (Epoch(row.epoch), Stamp(row.stamp));
+                    let left_out = (Epoch(row.epoch), Timestamp(row.stamp));
                     state.is_touched_since(left_out, standing, removed, &own.floor)
                 })
             });
             return Ok(is_touched.then_some(why));
         }
-        let version = standing.map_or(Stamp::ZERO, |record| record.stamp);
-        Ok((version != Stamp(row.winner_stamp)).then_some(why))
+        let version = standing.map_or(Timestamp::ZERO, |record| record.stamp);
+        Ok((version != Timestamp(row.winner_stamp)).then_some(why))
     }
 }

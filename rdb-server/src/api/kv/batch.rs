@@ -7,7 +7,7 @@
 
 use super::group::{Group, GroupKey, OpResult, namespace_of, operation_of};
 use crate::api::{Api, ApiError, MAX_TIMEOUT, Operation, RequestContext};
-use crate::metrics::Timed;
+use crate::telemetry::metrics::Timed;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, FuturesUnordered};
 use futures::{FutureExt, Stream, StreamExt};

@@ -3,7 +3,7 @@
 use super::group::Validated;
 use crate::api::Api;
 use crate::router::watch::WatchSpec;
-use crate::router::{Patience, Read, ScanSpec};
+use crate::router::{PageTimeout, Read, ScanSpec};
 use bytes::Bytes;
 use rdb_proto::kv::{self, batch_request, compare_and_swap_request};
 use rdb_proto::raft::{WriteOp, write_op::Kind};
@@ -191,7 +191,7 @@ impl Api {
             reverse: scan.reverse,
             keys_only: scan.keys_only,
             options,
-            patience: page_timeout.map(Patience).unwrap_or_default(),
+            patience: page_timeout.map(PageTimeout).unwrap_or_default(),
         })
     }
 

@@ -16,7 +16,7 @@ use futures::future::BoxFuture;
 use rdb_proto::admin::admin_server;
 use rdb_proto::kv::kv_server;
 use rdb_proto::raft::{peer_server, raft_service_server};
-use rdb_raft::transport::grpc::{Kind, Place};
+use rdb_raft::transport::grpc::{Kind, Permit};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::Reason;
 use std::sync::Arc;
@@ -206,7 +206,7 @@ fn service_of(path: &str) -> Option<&str> {
 
 /// How many connections clients may have, where the call came on one beyond those.
 fn on_probation<B>(request: &Request<B>) -> Option<usize> {
-    let place = request.extensions().get::<Arc<Place>>()?;
+    let place = request.extensions().get::<Arc<Permit>>()?;
     (place.kind() == Kind::Probation).then(|| place.max_clients())
 }
 

@@ -10,7 +10,7 @@ use rdb_region::eventual::EventualState;
 use rdb_region::eventual::reports::RECENT;
 use rdb_region::layout::eventual as layout;
 use rdb_storage::Family;
-use rdb_types::{NamespaceId, Stamp, StoreId};
+use rdb_types::{NamespaceId, StoreId, Timestamp};
 use tokio::time::Instant;
 
 impl Shared {
@@ -88,6 +88,6 @@ impl Shared {
         // Numbers that were skipped have no time.
         let first = stamps.take_while(Option::is_some).flatten();
         let mut writes = first.filter(|stamp| *stamp > 0);
-        writes.next().map(|stamp| Stamp(stamp).unix_ms())
+        writes.next().map(|stamp| Timestamp(stamp).unix_ms())
     }
 }

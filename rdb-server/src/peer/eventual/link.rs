@@ -6,7 +6,7 @@
 //! Invariant: only synced entries are read.
 
 use super::{Shared, report_from_wire};
-use crate::peer::damage::ReadOf;
+use crate::peer::corruption::ReadOf;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -32,7 +32,7 @@ const GATHER: Duration = Duration::from_millis(10);
 const ASK_EVERY: Duration = Duration::from_millis(250);
 /// How long the answer to a push may take, and that to a question. What was lost in a cut holds its place
 /// in the window for so long after the heal.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 const ASKED: Duration = Duration::from_secs(1);
 /// How long sending rests after a failure: at first, and at most.
 const REST: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
@@ -78,7 +78,7 @@ pub(super) async fn run(shared: Arc<Shared>, to: StoreId) {
         }
         // Only what is still to come: a question that waits for its answer is not due again, and a moment
         // that has passed would wake this task for ever.
-        let mut wake = now + PATIENCE;
+        let mut wake = now + TIMEOUT;
         if !asking {
             wake = wake.min(ask_at);
         }
@@ -294,9 +294,9 @@ impl Link {
         }
         let push = peer_request::Body::PushOrigins(raft::PushOrigins {
             runs: wire,
-            growing: shared.core.rooms.own() == Level::Ample,
+            growing: shared.core.disk_levels.own() == Level::Normal,
         });
-        let reply = self.call(Lane::Origins, push, PATIENCE);
+        let reply = self.call(Lane::Origins, push, TIMEOUT);
         Some(Box::pin(async move {
             Answer::Pushed {
                 runs,

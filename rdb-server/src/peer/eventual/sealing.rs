@@ -32,7 +32,7 @@ const CATCH_UP: Duration = Duration::from_secs(1);
 /// Bytes of entries in one answer, at most one entry more.
 const FETCH_BYTES: usize = 1 << 20;
 /// How long another replica may take to give entries.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Answers the leader of the region.
 pub(super) async fn answer(shared: &Arc<Shared>, ask: AskSealing) -> Result<SealingReply, Error> {
@@ -218,7 +218,7 @@ async fn fetch_from(
     let reply = shared
         .core
         .transport
-        .call(holder, Lane::Origins, shared.region, request, PATIENCE);
+        .call(holder, Lane::Origins, shared.region, request, TIMEOUT);
     match reply.await {
         Ok(peer_response::Body::FetchOrigins(reply)) if !reply.entries.is_empty() => {
             Ok(reply.entries)

@@ -3,7 +3,7 @@
 //! Owns the order of changes: everything that waits goes into one batch, written as a whole and then
 //! synced; the next batch begins once this one can be read. Answers go out when their stage is reached:
 //! a relaxed write once it is written, everything else once it is synced. What is asked is `writer/job.rs`, what
-//! may be done of it `writer/round.rs`, what a change does [`Fold`]'s business.
+//! may be done of it `writer/round.rs`, what a change does [`EventualApplier`]'s business.
 //!
 //! Invariants:
 //! - a write that is refused left no trace; one whose batch failed half-way is `unknown`;
@@ -13,18 +13,18 @@ mod job;
 mod round;
 
 use super::{Shared, leaving};
-use crate::peer::damage::ReadOf;
+use crate::peer::corruption::ReadOf;
 use job::Answer;
 pub(super) use job::{Job, Piece, SealWork};
 use parking_lot::Mutex;
+use rdb_region::eventual::applier::RESERVED_NUMBERS;
 use rdb_region::eventual::checkpoints::Checkpoints;
-use rdb_region::eventual::fold::RESERVED_NUMBERS;
 use rdb_region::eventual::state::load_ids;
-use rdb_region::eventual::{EventualState, Fold};
+use rdb_region::eventual::{EventualApplier, EventualState};
 use rdb_region::request_ids::IdTable;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::{Durability, StorageError, WriteBatch};
-use rdb_types::{Epoch, NamespaceId, Stamp};
+use rdb_types::{Epoch, NamespaceId, Timestamp};
 use round::Round;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -238,19 +238,20 @@ async fn do_batch(
     let is_write = |job: &Job| matches!(job, Job::Writes { .. });
     let (writes, others): (Vec<_>, Vec<_>) = jobs.into_iter().partition(is_write);
     let engine = shared.core.engine.clone();
-    let mut fold = Fold::new(shared.core.me, shared.region, engine.as_ref(), carried.ids);
+    let mut fold =
+        EventualApplier::new(shared.core.me, shared.region, engine.as_ref(), carried.ids);
     fold.resume(std::mem::take(&mut carried.checkpoints));
     fold.knowing(shared.core.cell.with(|summary| summary.ids));
     fold.expect(records, bytes);
     let mut round = Round {
         shared,
         fold: &mut fold,
-        stamps: Ok(Stamp::ZERO),
+        stamps: Ok(Timestamp::ZERO),
         converged: BTreeMap::new(),
     };
     let mut answers = Vec::with_capacity(writes.len() + others.len());
     let written_to: BTreeSet<NamespaceId> = writes.iter().filter_map(Job::written_to).collect();
-    let after: Vec<Stamp> = writes.iter().flat_map(Job::after).collect();
+    let after: Vec<Timestamp> = writes.iter().flat_map(Job::after).collect();
     let mut jobs = others.into_iter().chain(writes);
     let mut stamped = false;
     while let Some(job) = jobs.next() {
@@ -263,7 +264,7 @@ async fn do_batch(
             // A session that comes from a store whose clock is ahead of this one's goes on from there.
             let clock = &shared.core.clock;
             let near = after.iter().copied().filter(|seen| clock.is_near(*seen));
-            clock.observe(near.max().unwrap_or(Stamp::ZERO));
+            clock.observe(near.max().unwrap_or(Timestamp::ZERO));
             round.stamps = shared.core.clock.stamp_writes(count).await;
         }
         match round.fold(&job) {

@@ -8,7 +8,7 @@
 use super::{Drive, Effect, Facts, Held};
 use crate::config::LiveConfig;
 use crate::peer::Peer;
-use crate::peer::orders::{Order, OrderBook};
+use crate::peer::desired_state::{DesiredState, Order};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -22,7 +22,7 @@ use rdb_raft::transport::{Lane, SharedTransport};
 use rdb_region::state::NamespaceState;
 use rdb_region::switching::Members;
 use rdb_runtime::error::Error;
-use rdb_types::{Digest, Epoch, NamespaceId, Stamp, StoreId};
+use rdb_types::{Digest, Epoch, NamespaceId, StoreId, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -62,7 +62,7 @@ pub struct DriverCore {
     /// The way to the others.
     pub transport: SharedTransport,
     /// What the cluster's tables want.
-    pub orders: Arc<OrderBook>,
+    pub orders: Arc<DesiredState>,
     /// The configuration in force.
     pub config: LiveConfig,
     /// Where it is said how far the switches are.
@@ -346,7 +346,7 @@ fn held(reply: &SealingReply) -> Result<Held, String> {
         digest: Digest::from_bytes(&reply.digest).ok_or_else(broken)?,
         expired_through_ms: reply.expired_through_ms,
         partial: reply.partial,
-        last_stamp: Stamp(reply.last_stamp),
+        last_stamp: Timestamp(reply.last_stamp),
         truncated: vector(&reply.truncated).ok_or_else(broken)?,
         entry_bytes: reply.entry_bytes,
     })

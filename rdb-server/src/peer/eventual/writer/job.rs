@@ -6,14 +6,14 @@
 //! crash cannot give the number to another write.
 
 use super::super::{Shared, leaving};
-use crate::peer::load::Slots;
+use crate::peer::admission::Slots;
 use bytes::Bytes;
 use rdb_proto::convert::vector_to_wire;
 use rdb_proto::raft::{
     ConflictRow, NamespaceVector, OriginRun, PushOriginsReply, StoredRecord, WriteOp, WriteResult,
 };
 use rdb_runtime::error::Error;
-use rdb_types::{Epoch, NamespaceId, Stamp, StoreId, VersionVector};
+use rdb_types::{Epoch, NamespaceId, StoreId, Timestamp, VersionVector};
 use std::collections::BTreeSet;
 use tokio::sync::oneshot;
 
@@ -35,7 +35,7 @@ pub(in crate::peer::eventual) enum Job {
         _slots: Slots,
     },
     /// A piece of a copy.
-    Copied {
+    SyncedRange {
         namespace: NamespaceId,
         /// In which epoch it was asked for: what was under way across a switch is not merged.
         epoch: Epoch,
@@ -71,7 +71,7 @@ pub(in crate::peer::eventual) enum Job {
     /// Conflicts that were restored.
     RemoveConflicts {
         namespace: NamespaceId,
-        rows: Vec<(Bytes, Stamp)>,
+        rows: Vec<(Bytes, Timestamp)>,
         reply: Reply<()>,
     },
 }
@@ -117,7 +117,7 @@ impl Job {
                 .iter()
                 .flat_map(|run| run.entries.iter().map(Bytes::len))
                 .sum(),
-            Job::Copied { piece, .. } => match piece {
+            Job::SyncedRange { piece, .. } => match piece {
                 Piece::Records { records, .. } => records.iter().map(|it| it.record.len()).sum(),
                 Piece::Conflicts { rows, .. } => rows.iter().map(|row| row.value.len()).sum(),
                 Piece::Whole(_) => 0,
@@ -138,7 +138,7 @@ impl Job {
         match self {
             Job::Writes { ops, .. } => ops.len(),
             Job::Push { runs, .. } => runs.iter().map(|run| run.entries.len()).sum(),
-            Job::Copied {
+            Job::SyncedRange {
                 piece: Piece::Records { records, .. },
                 ..
             } => records.len(),
@@ -163,13 +163,13 @@ impl Job {
     }
 
     /// What clients have seen that their writes have to come after.
-    pub(super) fn after(&self) -> impl Iterator<Item = Stamp> {
+    pub(super) fn after(&self) -> impl Iterator<Item = Timestamp> {
         let ops = match self {
             Job::Writes { ops, .. } => &ops[..],
             _ => &[],
         };
-        let after = ops.iter().map(|op| Stamp(op.after_version));
-        after.filter(|after| *after > Stamp::ZERO)
+        let after = ops.iter().map(|op| Timestamp(op.after_version));
+        after.filter(|after| *after > Timestamp::ZERO)
     }
 
     /// Answers whoever asked with a refusal.
@@ -178,7 +178,7 @@ impl Job {
         match self {
             Job::Writes { reply, .. } => drop(reply.send(Err(error))),
             Job::Push { reply, .. } => drop(reply.send(Err(error))),
-            Job::Copied { reply, .. } | Job::RemoveConflicts { reply, .. } => {
+            Job::SyncedRange { reply, .. } | Job::RemoveConflicts { reply, .. } => {
                 drop(reply.send(Err(error)));
             }
             Job::Keep { reply, .. } | Job::Reserve { reply, .. } | Job::Seal { reply, .. } => {
@@ -233,7 +233,7 @@ impl Answer {
                     .collect();
                 drop(reply.send(Ok(PushOriginsReply { vectors })));
             }
-            (Job::Copied { reply, .. } | Job::RemoveConflicts { reply, .. }, _) => {
+            (Job::SyncedRange { reply, .. } | Job::RemoveConflicts { reply, .. }, _) => {
                 drop(reply.send(Ok(())));
             }
             (

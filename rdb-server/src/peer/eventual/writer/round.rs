@@ -1,4 +1,4 @@
-//! A batch of the writer under way: each job handed to [`Fold`], or refused.
+//! A batch of the writer under way: each job handed to [`EventualApplier`], or refused.
 //!
 //! Owns the checks before anything is folded: is the namespace served here and in this epoch, does the region hold the
 //! key, is the stamp one that a clock may have. Knows nothing of when the batch is written or who is told.
@@ -12,13 +12,13 @@ use super::job::{Came, Job, Piece, SealWork};
 use bytes::Bytes;
 use prost::Message;
 use rdb_proto::raft::{OriginEntry, OriginRun, StoredRecord, WriteOp, WriteResult, write_result};
-use rdb_region::eventual::fold::READ_TOGETHER;
-use rdb_region::eventual::{Fold, Merged, conflicts};
+use rdb_region::eventual::applier::READ_TOGETHER;
+use rdb_region::eventual::{EventualApplier, Merged, conflicts};
 use rdb_region::layout::covers;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::StorageError;
 use rdb_types::{
-    Durability, Epoch, GlobalKey, NamespaceId, Reason, Record, Stamp, StoreId, VersionVector,
+    Durability, Epoch, GlobalKey, NamespaceId, Reason, Record, StoreId, Timestamp, VersionVector,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,11 +27,11 @@ use tokio::time::Instant;
 /// A batch under way.
 pub(super) struct Round<'r, 'v> {
     pub(super) shared: &'r Shared,
-    pub(super) fold: &'r mut Fold<'v>,
+    pub(super) fold: &'r mut EventualApplier<'v>,
     /// The next stamp for a write of a client, or why there is none.
-    pub(super) stamps: Result<Stamp, Error>,
+    pub(super) stamps: Result<Timestamp, Error>,
     /// Entries of others that were applied, by their stamps.
-    pub(super) converged: BTreeMap<NamespaceId, Vec<Stamp>>,
+    pub(super) converged: BTreeMap<NamespaceId, Vec<Timestamp>>,
 }
 
 impl Round<'_, '_> {
@@ -65,7 +65,7 @@ impl Round<'_, '_> {
         match job {
             Job::Writes { ops, .. } => self.writes(ops),
             Job::Push { from, runs, .. } => self.push(*from, runs),
-            Job::Copied {
+            Job::SyncedRange {
                 namespace,
                 epoch,
                 piece,
@@ -205,7 +205,7 @@ impl Round<'_, '_> {
     /// It would lose to what its session has seen.
     fn out_of_reach(&self, op: &WriteOp) -> Error {
         let clock = &self.shared.core.clock;
-        let ahead_ms = Stamp(op.after_version)
+        let ahead_ms = Timestamp(op.after_version)
             .unix_ms()
             .saturating_sub(clock.unix_ms());
         Error::new(
@@ -340,7 +340,7 @@ impl Round<'_, '_> {
                 self.forgotten(from, namespace, entry.sequence, have);
                 break;
             }
-            let stamp = Stamp(entry.stamp);
+            let stamp = Timestamp(entry.stamp);
             if entry.filler_from == 0 {
                 let global = GlobalKey::new(namespace, &entry.key);
                 let sound = stamp.store() == Some(origin)
@@ -425,7 +425,7 @@ impl Round<'_, '_> {
             if entry.sequence > fence.get(origin) {
                 return refuse("one is beyond the fence");
             }
-            let stamp = Stamp(entry.stamp);
+            let stamp = Timestamp(entry.stamp);
             if entry.filler_from == 0 && self.is_held(namespace, origin, stamp) {
                 return refuse("one is stamped further ahead than any clock may be");
             }
@@ -455,7 +455,7 @@ impl Round<'_, '_> {
     }
 
     /// Whether an origin's stream is held for this stamp.
-    fn is_held(&self, namespace: NamespaceId, origin: StoreId, stamp: Stamp) -> bool {
+    fn is_held(&self, namespace: NamespaceId, origin: StoreId, stamp: Timestamp) -> bool {
         let mut held = self.shared.held.lock();
         let Some(ahead_ms) = self.shared.core.clock.is_wild(stamp) else {
             if held.remove(&(namespace, origin)).is_some() {

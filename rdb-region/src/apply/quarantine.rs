@@ -1,0 +1,124 @@
+//! The list of writes that were set aside, as the region's log says: one list, the same on every replica and in
+//! either mode.
+//!
+//! Owns the list and its bound. Looks at no data of the namespace, since replicas differ in it while that is eventual: what a
+//! row says was found out where it was set aside ([`super::super::quarantine`]).
+//!
+//! Invariant: the namespace's row counts what is in the list.
+
+use super::{Applier, done, refuse};
+use crate::eventual::conflicts;
+use crate::layout::eventual as own;
+use bytes::Bytes;
+use prost::Message;
+use rdb_proto::raft::command_outcome::Outcome as Answer;
+use rdb_proto::raft::{self, ConflictRow};
+use rdb_storage::{Family, StorageError};
+use rdb_types::{NamespaceId, Timestamp};
+use std::collections::{BTreeMap, BTreeSet};
+
+impl Applier<'_> {
+    /// Lists writes that a store has set aside. Told twice, they are listed once.
+    pub(super) fn set_aside(&mut self, told: &raft::SetAside) -> Result<Answer, StorageError> {
+        let (region, namespace) = (self.state.id(), NamespaceId(told.namespace_id));
+        let Some(state) = self.state.namespaces.get_mut(&namespace) else {
+            return Ok(refuse(self.not_here(namespace)));
+        };
+        let (list, mut new) = (&mut state.set_aside, BTreeMap::new());
+        for row in &told.rows {
+            let at = own::set_aside(region, namespace, Timestamp(row.stamp), &row.key);
+            if new.contains_key(&at) || self.view.get(Family::Conflicts, &at)?.is_some() {
+                continue;
+            }
+            let row = ConflictRow {
+                set_aside: true,
+                ..row.clone()
+            };
+            let row = Bytes::from(row.encode_to_vec());
+            list.rows += 1;
+            list.bytes += row.len() as u64;
+            new.insert(at, row);
+        }
+        let bound_bytes = conflicts::bound_bytes(told.bound_bytes);
+        let whole = own::all_set_aside(region, namespace);
+        let mut stored = self.view.scan(Family::Conflicts, &whole, false).peekable();
+        let mut gone = None;
+        // The oldest go, whether they are there or only come.
+        while list.bytes > bound_bytes {
+            let is_new = match (stored.peek(), new.first_key_value()) {
+                (Some(Ok((there, _))), Some((comes, _))) => comes < there,
+                (there, _) => there.is_none(),
+            };
+            let oldest = match is_new {
+                true => new.pop_first(),
+                false => stored.next().transpose()?,
+            };
+            let Some((at, row)) = oldest else { break };
+            list.rows = list.rows.saturating_sub(1);
+            list.bytes = list.bytes.saturating_sub(row.len() as u64);
+            list.dropped += 1;
+            gone = Some(at);
+        }
+        if let Some(last) = gone {
+            let end = own::behind(&last);
+            self.batch.delete_range(Family::Conflicts, whole.start, end);
+        }
+        for (at, row) in new {
+            self.batch.put(Family::Conflicts, at, row);
+        }
+        self.touched.insert(namespace);
+        Ok(done())
+    }
+
+    /// Takes writes out of the list that were restored; and out of what this replica found in eventual times, while
+    /// that is the log's.
+    pub(super) fn remove_set_aside(
+        &mut self,
+        remove: &raft::RemoveSetAside,
+    ) -> Result<Answer, StorageError> {
+        let (region, namespace) = (self.state.id(), NamespaceId(remove.namespace_id));
+        let Some(state) = self.state.namespaces.get_mut(&namespace) else {
+            return Ok(refuse(self.not_here(namespace)));
+        };
+        let places = remove.rows.iter().map(|place| (place.stamp, &place.key));
+        let places: BTreeSet<_> = places.collect();
+        for (stamp, key) in &places {
+            let at = own::set_aside(region, namespace, Timestamp(*stamp), key);
+            if let Some(row) = self.view.get(Family::Conflicts, &at)? {
+                let list = &mut state.set_aside;
+                list.rows = list.rows.saturating_sub(1);
+                list.bytes = list.bytes.saturating_sub(row.len() as u64);
+                self.batch.delete(Family::Conflicts, at);
+            }
+            // The store that holds it may not have told it yet.
+            let untold = own::untold(region, namespace, Timestamp(*stamp), key);
+            self.batch.delete(Family::Conflicts, untold);
+        }
+        self.touched.insert(namespace);
+        if self.state.is_strong(namespace) {
+            for (stamp, key) in places {
+                self.remove_conflict(namespace, key, stamp)?;
+            }
+        }
+        Ok(done())
+    }
+
+    /// Takes a row out of what this replica found in eventual times, if it is there.
+    fn remove_conflict(
+        &mut self,
+        namespace: NamespaceId,
+        key: &Bytes,
+        stamp: u64,
+    ) -> Result<(), StorageError> {
+        let region = self.state.id();
+        self.own_of(namespace)?;
+        let rows = self.conflicts.of_key(self.view, region, namespace, key)?;
+        for row in rows.iter().filter(|row| row.stamp == stamp) {
+            if let Some(own) = self.own.get_mut(&namespace) {
+                self.conflicts
+                    .remove(region, namespace, row, own, &mut self.batch);
+            }
+        }
+        Ok(())
+    }
+}

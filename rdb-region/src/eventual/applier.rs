@@ -1,0 +1,717 @@
+//! What a write does to a replica of an eventual namespace: from (state, write) to (rows, answer).
+//!
+//! Owns acceptance (stamp, number, request id) and merging of what other replicas accepted; expiry and the
+//! dropping of tombstones and logs are `fold/forgetting.rs`, the finding of conflicts `fold/causality.rs`,
+//! copies `fold/copies.rs`. Knows nothing of who waits or who is
+//! told: it collects rows in a [`WriteBatch`] that the caller writes as a whole, and the states that are
+//! true once it was written.
+//!
+//! Invariants:
+//! - what comes later in a batch sees what came earlier in it;
+//! - an entry is applied only when everything before it of the same origin was;
+//! - a record changes only by [`rdb_types::merge`]'s law, or leaves when it is dead and nobody can bring
+//!   anything older;
+//! - a write that loses to one that had not seen it is in the conflict log; one that was overwritten in
+//!   sequence is not.
+
+mod anti_entropy;
+mod causality;
+mod gc;
+
+use super::checkpoints::Checkpoints;
+use super::conflicts::{self, ConflictChanges};
+use super::state::{EventualState, write_ids};
+use crate::change::{At, Change, Kind as Happened};
+use crate::layout as rows;
+use crate::layout::eventual as layout;
+use crate::request_ids::{Asked, FreshIds, IdTable, Known, fingerprint};
+use bytes::Bytes;
+use foldhash::HashMap;
+use prost::Message;
+use rdb_proto::convert::{vector, vector_to_wire};
+use rdb_proto::raft::write_op::Kind;
+use rdb_proto::raft::write_result::Applied;
+use rdb_proto::raft::{OriginEntry, WriteOp};
+use rdb_runtime::error::{Error, Outcome};
+use rdb_storage::{Family, StorageError, View, WriteBatch};
+use rdb_types::key::PREFIX_BYTES;
+use rdb_types::merge::{Winner, winner};
+use rdb_types::{
+    Dot, Epoch, GlobalKey, NamespaceId, Reason, Record, RegionId, RequestId, StoreId, Timestamp,
+    VersionVector,
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Own numbers that are reserved at a time: readers, and clients of relaxed namespaces, know them before the sync.
+pub const RESERVED_NUMBERS: u64 = 1 << 16;
+
+/// Records that are read at once, before they are changed one by one.
+pub const READ_TOGETHER: usize = 128;
+
+/// Writes that room is made for beforehand, at most: the count comes from the wire, where millions of empty entries fit a message.
+const EXPECTED_WRITES: usize = 4096;
+
+/// About what the rows of one write take beside its key and value.
+const ROWS_BYTES: usize = 256;
+
+/// What became of an entry of another replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Merged {
+    /// It is in the batch.
+    Applied,
+    /// It was applied before.
+    Known,
+    /// Something before it is missing here.
+    Gap,
+}
+
+/// Where an incoming record comes from, which tells what its writer had seen.
+enum Source<'a> {
+    /// An entry of an origin's log: it says so itself.
+    Entry { seen: &'a VersionVector },
+    /// A copy of a replica that had applied this.
+    Copy { of: &'a VersionVector },
+}
+
+/// A batch under way.
+pub struct EventualApplier<'a> {
+    me: StoreId,
+    region: RegionId,
+    view: &'a dyn View,
+    states: BTreeMap<NamespaceId, EventualState>,
+    ids: IdTable,
+    /// Where the table of the region's log stands.
+    log_ids: Option<IdTable>,
+    batch: WriteBatch,
+    /// Records that the batch changes.
+    fresh: HashMap<GlobalKey, Option<Record>>,
+    /// Those that were read together for what comes next.
+    read: HashMap<Bytes, Option<Record>>,
+    fresh_ids: FreshIds,
+    fresh_entries: HashMap<(NamespaceId, Dot), Bytes>,
+    conflicts: ConflictChanges,
+    checkpoints: Checkpoints,
+    touched: BTreeSet<NamespaceId>,
+    ids_changed: bool,
+    largest: Timestamp,
+    found: u64,
+    /// What readers see change, in order.
+    changes: Vec<(NamespaceId, Change)>,
+}
+
+/// What a batch makes true.
+pub struct AppliedBatch {
+    /// The rows.
+    pub batch: WriteBatch,
+    /// The namespaces that it changed.
+    pub states: BTreeMap<NamespaceId, EventualState>,
+    /// Where the table of request ids stands.
+    pub ids: IdTable,
+    /// For the next batch, if this one is written.
+    pub checkpoints: Checkpoints,
+    /// The largest stamp that was applied.
+    pub largest: Timestamp,
+    /// Conflicts that were found.
+    pub conflicts: u64,
+    /// What readers see change, in order.
+    pub changes: Vec<(NamespaceId, Change)>,
+}
+
+fn corrupt(region: RegionId, what: &str, why: impl std::fmt::Display) -> StorageError {
+    StorageError::corruption(format!("{what} in region {region}"), why.to_string())
+}
+
+impl<'a> EventualApplier<'a> {
+    /// A batch over the rows of `view`.
+    pub fn new(
+        me: StoreId,
+        region: RegionId,
+        view: &'a dyn View,
+        ids: IdTable,
+    ) -> EventualApplier<'a> {
+        EventualApplier {
+            me,
+            region,
+            view,
+            states: BTreeMap::new(),
+            ids,
+            log_ids: None,
+            batch: WriteBatch::new(),
+            fresh: HashMap::default(),
+            read: HashMap::default(),
+            fresh_ids: FreshIds::default(),
+            fresh_entries: HashMap::default(),
+            conflicts: ConflictChanges::default(),
+            checkpoints: Checkpoints::default(),
+            touched: BTreeSet::new(),
+            ids_changed: false,
+            largest: Timestamp::ZERO,
+            found: 0,
+            changes: Vec::new(),
+        }
+    }
+
+    /// Has requests looked up in the table of the region's log, too, in namespaces that were switched.
+    pub fn knowing(&mut self, log_ids: IdTable) {
+        self.log_ids = Some(log_ids);
+    }
+
+    /// Goes on with the checkpoints of the batch before.
+    pub fn resume(&mut self, checkpoints: Checkpoints) {
+        self.checkpoints = checkpoints;
+    }
+
+    /// Brings a namespace in as it was before this batch. Everything below needs it.
+    pub fn with(&mut self, namespace: NamespaceId, state: impl FnOnce() -> EventualState) {
+        let state = self.states.entry(namespace).or_insert_with(state);
+        self.checkpoints.enter(namespace, state);
+    }
+
+    /// Makes room for so many writes, with so many bytes of keys and values, so that nothing is moved as the batch grows.
+    pub fn expect(&mut self, writes: usize, bytes: usize) {
+        let writes = writes.min(EXPECTED_WRITES);
+        // An entry, a record and an answer; the first two hold key and value.
+        self.batch
+            .reserve(3 * writes, 2 * bytes + writes * ROWS_BYTES);
+        self.fresh.reserve(writes);
+        self.fresh_ids.reserve(writes);
+        self.fresh_entries.reserve(writes);
+        self.changes.reserve(writes);
+    }
+
+    /// Reads the records of these keys at once, so that each need not be read by itself. They are held until the next ones
+    /// are: at most [`READ_TOGETHER`], however little what replaces them weighs.
+    ///
+    /// # Errors
+    /// Reading failed, or a record is damaged.
+    pub fn prefetch(&mut self, keys: impl Iterator<Item = GlobalKey>) -> Result<(), StorageError> {
+        self.read.clear();
+        let wanted = keys.filter(|key| !self.fresh.contains_key(key));
+        let mut wanted: Vec<Bytes> = wanted.map(GlobalKey::into_bytes).collect();
+        wanted.sort_unstable();
+        wanted.dedup();
+        let found = self.view.multi_get(Family::Data, &wanted)?;
+        for (key, stored) in wanted.into_iter().zip(found) {
+            let record = stored.map(|stored| self.decode(stored)).transpose()?;
+            self.read.insert(key, record);
+        }
+        Ok(())
+    }
+
+    /// The largest stamp that the batch has applied so far.
+    pub fn largest(&self) -> Timestamp {
+        self.largest
+    }
+
+    /// The state of a namespace in this batch.
+    pub fn state(&self, namespace: NamespaceId) -> Option<&EventualState> {
+        self.states.get(&namespace)
+    }
+
+    fn decode(&self, stored: Bytes) -> Result<Record, StorageError> {
+        Record::decode(stored).map_err(|error| corrupt(self.region, "a record", error))
+    }
+
+    fn record(&self, global: &GlobalKey) -> Result<Option<Record>, StorageError> {
+        if let Some(record) = self
+            .fresh
+            .get(global)
+            .or_else(|| self.read.get(global.as_bytes()))
+        {
+            return Ok(record.clone());
+        }
+        let stored = self.view.get(Family::Data, global.as_bytes())?;
+        stored.map(|stored| self.decode(stored)).transpose()
+    }
+
+    /// Changes a namespace's state; `None` where [`EventualApplier::with`] did not bring it in.
+    fn change(&mut self, namespace: NamespaceId) -> Option<&mut EventualState> {
+        self.touched.insert(namespace);
+        self.states.get_mut(&namespace)
+    }
+
+    /// Accepts a write of a client under the given stamp, which has to be beyond every stamp applied here:
+    /// its writer says that it has seen them. A time to live counts from the stamp, or from `now_ms` where that is later.
+    /// `Err` inside is for the client.
+    ///
+    /// # Errors
+    /// Reading failed, or what was read is damaged.
+    pub fn accept(
+        &mut self,
+        op: &WriteOp,
+        epoch: Epoch,
+        (stamp, now_ms): (Timestamp, u64),
+        retention_ms: u64,
+    ) -> Result<Result<Applied, Error>, StorageError> {
+        let namespace = NamespaceId(op.namespace_id);
+        let id = RequestId::new(op.request_id.clone());
+        let print = if id.is_some() { fingerprint(op) } else { 0 };
+        let asked = id.as_ref().map(|id| Asked {
+            region: layout::beside(self.region),
+            namespace,
+            fingerprint: print,
+            id,
+            now: stamp,
+        });
+        if let Some(asked) = asked {
+            self.turn_ids(stamp, retention_ms);
+            match self
+                .ids
+                .look_up(self.view, &self.fresh_ids, asked, retention_ms)?
+            {
+                Ok(Known::New) => {}
+                Ok(Known::Answered(applied)) => return Ok(Ok(applied)),
+                Err(error) => return Ok(Err(error)),
+            }
+            // It may have been asked for when the namespace was strong.
+            if let Some(log_ids) = self.log_ids.filter(|_| epoch > Epoch::FIRST) {
+                let of_log = Asked {
+                    region: self.region,
+                    ..asked
+                };
+                let found = log_ids.look_up(self.view, &FreshIds::default(), of_log, u64::MAX)?;
+                match found {
+                    Ok(Known::New) => {}
+                    Ok(Known::Answered(applied)) => return Ok(Ok(applied)),
+                    Err(error) => return Ok(Err(error)),
+                }
+            }
+        }
+        let deletion = match Kind::try_from(op.kind) {
+            Ok(Kind::Put) => false,
+            Ok(Kind::Delete) => true,
+            Ok(Kind::CasPut | Kind::CasDelete) | Err(_) => {
+                return Ok(Err(Error::new(
+                    Reason::WrongMode,
+                    "compare-and-swap needs a strong namespace",
+                )
+                .outcome(Outcome::NotApplied)));
+            }
+        };
+        let global = GlobalKey::new(namespace, &op.key);
+        let current = self.record(&global)?;
+        let me = self.me;
+        let before = match current.as_ref().and_then(conflicts::dot) {
+            Some(dot) if dot.origin != me && !self.is_truncated(namespace, dot) => {
+                self.seen_by(namespace, dot)?
+            }
+            _ => None,
+        };
+        let Some(state) = self.states.get_mut(&namespace) else {
+            return Ok(Err(not_here(self.region, namespace)));
+        };
+        state.epoch = epoch;
+        let sequence = state.vector.get(me) + 1;
+        let existed = current
+            .as_ref()
+            .is_some_and(|record| state.is_live(record) && !record.is_expired(stamp));
+        let expires_at_ms = match u64::try_from(op.ttl_ms) {
+            Ok(ttl_ms) if ttl_ms > 0 && !deletion => {
+                // What expires by then is dead here already, if this store's clock was ahead once.
+                let from_ms = stamp.unix_ms().max(now_ms).max(state.expired_through_ms);
+                from_ms.saturating_add(ttl_ms)
+            }
+            _ => 0,
+        };
+        // It replaces what stands here, also what came ahead of its number, by a copy.
+        let mut seen = state.vector.clone();
+        if let Some(dot) = current.as_ref().and_then(conflicts::dot) {
+            seen.raise(dot.origin, dot.sequence);
+            // And what that had replaced, which may still be on its way here.
+            if let Some(before) = before {
+                seen.join(&before);
+            }
+        }
+        let entry = OriginEntry {
+            sequence,
+            filler_from: 0,
+            stamp: stamp.0,
+            epoch: epoch.0,
+            key: op.key.clone(),
+            value: if deletion {
+                Bytes::new()
+            } else {
+                op.value.clone()
+            },
+            deletion,
+            expires_at_ms,
+            seen: vector_to_wire(&seen),
+            request_id: op.request_id.clone(),
+            fingerprint: print,
+            existed,
+        };
+        let dot = Dot {
+            origin: self.me,
+            sequence,
+        };
+        let record = record_of(&entry);
+        self.checkpoints
+            .write(&global, state, current.as_ref(), (dot, &record));
+        self.log(namespace, dot, entry.encode_to_vec().into());
+        self.largest = self.largest.max(stamp);
+        if let Some(state) = self.change(namespace) {
+            state.last_stamp = state.last_stamp.max(stamp);
+        }
+        // The stamp is beyond all that was applied here (the caller's duty): it wins. Should it not, it
+        // loses here as it does everywhere else.
+        if winner(current.as_ref(), &record) == Winner::Incoming {
+            self.replace(global, current, Some(record));
+        }
+        self.reserve(namespace, 0);
+        let applied = answer(&entry);
+        if let Some(asked) = asked {
+            self.ids
+                .remember(&mut self.batch, &mut self.fresh_ids, asked, applied);
+        }
+        Ok(Ok(applied))
+    }
+
+    /// Merges an entry of another replica's log, whoever brought it. `encoded` is what is kept: an entry
+    /// never changes.
+    ///
+    /// # Errors
+    /// Reading failed, or what was read is damaged.
+    pub fn merge(
+        &mut self,
+        namespace: NamespaceId,
+        origin: StoreId,
+        entry: &OriginEntry,
+        encoded: Bytes,
+        retention_ms: u64,
+    ) -> Result<Merged, StorageError> {
+        let Some(state) = self.states.get(&namespace) else {
+            return Ok(Merged::Gap);
+        };
+        let have = state.vector.get(origin);
+        if entry.sequence <= have {
+            return Ok(Merged::Known);
+        }
+        let first = match entry.filler_from {
+            0 => entry.sequence,
+            from => from,
+        };
+        if first > have + 1 {
+            return Ok(Merged::Gap);
+        }
+        let dot = Dot {
+            origin,
+            sequence: entry.sequence,
+        };
+        if entry.filler_from > 0 {
+            self.log(namespace, dot, encoded);
+            self.skip(namespace, origin, (first, entry.sequence));
+            return Ok(Merged::Applied);
+        }
+        let (global, record) = (GlobalKey::new(namespace, &entry.key), record_of(entry));
+        let current = self.record(&global)?;
+        self.checkpoints
+            .write(&global, state, current.as_ref(), (dot, &record));
+        self.log(namespace, dot, encoded);
+        self.largest = self.largest.max(record.stamp);
+        let mut now = record.stamp;
+        if let Some(state) = self.change(namespace) {
+            state.epoch = state.epoch.max(record.epoch);
+            state.last_stamp = state.last_stamp.max(record.stamp);
+            now = state.last_stamp;
+        }
+        if let Some(id) = RequestId::new(entry.request_id.clone()) {
+            // Not the time of a write that comes late: what is forgotten by then was answered since.
+            self.turn_ids(now, retention_ms);
+            let asked = Asked {
+                region: layout::beside(self.region),
+                namespace,
+                fingerprint: entry.fingerprint,
+                id: &id,
+                now: record.stamp,
+            };
+            self.ids
+                .remember(&mut self.batch, &mut self.fresh_ids, asked, answer(entry));
+        }
+        // Whoever restored it may have asked this replica to take it off the list when it was not on it yet.
+        if let Some(restored) = conflicts::restored_by(&entry.request_id) {
+            self.remove_conflict(namespace, &entry.key, restored)?;
+        }
+        let seen = vector(&entry.seen).unwrap_or_default();
+        self.merge_record(
+            (global, current),
+            &entry.key,
+            record,
+            Source::Entry { seen: &seen },
+        )?;
+        Ok(Merged::Applied)
+    }
+
+    /// Skips the numbers from the vector's end up to `last`: they may have been lost in a crash, or set aside, and
+    /// somebody may know them. They become one empty entry.
+    pub fn fill(&mut self, namespace: NamespaceId, last: u64) {
+        let me = self.me;
+        let Some(state) = self.states.get_mut(&namespace) else {
+            return;
+        };
+        state.accounted_for = true;
+        let have = state.vector.get(me);
+        if last <= have {
+            return;
+        }
+        let entry = OriginEntry {
+            sequence: last,
+            filler_from: have + 1,
+            ..OriginEntry::default()
+        };
+        let dot = Dot {
+            origin: me,
+            sequence: last,
+        };
+        self.log(namespace, dot, entry.encode_to_vec().into());
+        self.skip(namespace, me, (have + 1, last));
+    }
+
+    /// Reserves own numbers: a restart goes on beyond them. No number may be given out before the bound beyond it is
+    /// synced, so it is raised when half of them are left, or fewer than `count`.
+    pub fn reserve(&mut self, namespace: NamespaceId, count: u64) {
+        let me = self.me;
+        let state = self.states.get(&namespace);
+        let last = state.filter(|state| {
+            let last = state.vector.get(me);
+            last + count.max(RESERVED_NUMBERS / 2) > state.sequence_bound
+        });
+        let Some(last) = last.map(|state| state.vector.get(me)) else {
+            return;
+        };
+        if let Some(state) = self.change(namespace) {
+            state.sequence_bound = last + RESERVED_NUMBERS.max(2 * count);
+        }
+    }
+
+    fn skip(&mut self, namespace: NamespaceId, origin: StoreId, (first, last): (u64, u64)) {
+        self.checkpoints.skip(
+            namespace,
+            Dot {
+                origin,
+                sequence: first,
+            },
+            last,
+        );
+        if let Some(state) = self.change(namespace) {
+            state.skipped.add(origin, first, last);
+        }
+    }
+
+    fn log(&mut self, namespace: NamespaceId, dot: Dot, encoded: Bytes) {
+        let key = layout::entry(self.region, namespace, dot);
+        let bytes = (key.len() + encoded.len()) as u64;
+        self.batch.put(Family::OriginLog, key, &encoded);
+        self.fresh_entries.insert((namespace, dot), encoded);
+        if let Some(state) = self.change(namespace) {
+            state.vector.raise(dot.origin, dot.sequence);
+            state.log_bytes += bytes;
+            state.settle_partial();
+        }
+    }
+
+    fn turn_ids(&mut self, now: Timestamp, retention_ms: u64) {
+        // Also where nothing turns: the batch of a repeated request is not empty, so its answer waits for a sync as the first does.
+        self.ids_changed = true;
+        let region = layout::beside(self.region);
+        self.ids
+            .turn_over(&mut self.batch, region, now, retention_ms);
+    }
+
+    fn merge_record(
+        &mut self,
+        (global, current): (GlobalKey, Option<Record>),
+        key: &Bytes,
+        incoming: Record,
+        source: Source<'_>,
+    ) -> Result<(), StorageError> {
+        let namespace = global.namespace();
+        // It expired here, and was dropped, as it will be where it comes from.
+        let is_over = conflicts::dot(&incoming).is_none()
+            && self
+                .states
+                .get(&namespace)
+                .is_some_and(|state| !state.is_live(&incoming));
+        if is_over {
+            return Ok(());
+        }
+        let unseen = current
+            .as_ref()
+            .filter(|current| !self.incoming_saw(current, &incoming, &source));
+        let won = winner(current.as_ref(), &incoming);
+        if unseen.is_some() || (current.is_some() && won != Winner::Incoming) {
+            self.supersede(namespace, key, &incoming, &source)?;
+        }
+        match won {
+            Winner::Same => {}
+            Winner::Incoming => {
+                if let Some(current) = unseen {
+                    let reason = match source {
+                        Source::Entry { .. } => OVERTAKEN,
+                        Source::Copy { .. } => COPIED,
+                    };
+                    self.conflict(namespace, key, current, &incoming, reason)?;
+                }
+                self.replace(global, current, Some(incoming));
+            }
+            // A copy brings again what was here before, and was judged when it was overwritten.
+            Winner::Current if self.was_applied(namespace, &incoming, &source) => {}
+            Winner::Current => {
+                if let Some(current) = &current {
+                    match self.stored_saw(namespace, current, &incoming)? {
+                        Some(true) => {}
+                        Some(false) => {
+                            self.conflict(namespace, key, &incoming, current, LATE)?;
+                        }
+                        None => self.conflict(namespace, key, &incoming, current, UNKNOWN)?,
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces the record of a key: row, counts, digest, indexes.
+    fn replace(&mut self, global: GlobalKey, old: Option<Record>, new: Option<Record>) {
+        let (region, namespace) = (self.region, global.namespace());
+        let key = &global.as_bytes()[PREFIX_BYTES..];
+        self.touched.insert(namespace);
+        let Some(state) = self.states.get_mut(&namespace) else {
+            return;
+        };
+        let was_live = old.as_ref().is_some_and(|old| state.is_live(old));
+        let happened = match &new {
+            Some(new) if state.is_live(new) => Some((Happened::Put, new)),
+            Some(new) if was_live && new.tombstone => Some((Happened::Delete, new)),
+            // It was over before it came.
+            Some(new) if was_live => Some((Happened::Expire, new)),
+            _ => None,
+        };
+        if let Some((happened, record)) = happened {
+            let at = At::Own {
+                dot: conflicts::dot(record),
+                buried_ms: 0,
+            };
+            let change = Change::new(happened, key, record, state.last_seal, at);
+            self.changes.push((namespace, change));
+        }
+        for (record, counts) in [(&old, false), (&new, true)] {
+            let Some(record) = record else { continue };
+            let live = state.is_live(record);
+            if live && counts {
+                state.digest.add(key, record);
+                state.keys += 1;
+                state.bytes += record.size_bytes(key);
+            } else if live {
+                state.digest.remove(key, record);
+                state.keys = state.keys.saturating_sub(1);
+                state.bytes = state.bytes.saturating_sub(record.size_bytes(key));
+            }
+            let index = if live && record.expires_at_ms > 0 {
+                Some((
+                    rows::expiring(region, record.expires_at_ms, &global),
+                    Bytes::new(),
+                ))
+            } else if live {
+                None
+            } else {
+                conflicts::dot(record).map(|dot| {
+                    let row = rows::dead(region, namespace, dot);
+                    (row, global.as_bytes().clone())
+                })
+            };
+            match index {
+                Some((row, value)) if counts => self.batch.put(Family::Expiry, row, value),
+                Some((row, _)) => self.batch.delete(Family::Expiry, row),
+                None => {}
+            }
+        }
+        match &new {
+            Some(new) => self
+                .batch
+                .put(Family::Data, global.as_bytes(), new.encode()),
+            None => self.batch.delete(Family::Data, global.as_bytes()),
+        }
+        self.fresh.insert(global, new);
+    }
+
+    /// Ends the batch.
+    pub fn finish(mut self) -> AppliedBatch {
+        let touched = std::mem::take(&mut self.touched);
+        self.states
+            .retain(|namespace, _| touched.contains(namespace));
+        for (namespace, state) in &mut self.states {
+            if let Some(checkpoint) = self.checkpoints.of(*namespace) {
+                state.checkpoint = Some(checkpoint.clone());
+            }
+            state.write_row(self.region, *namespace, &mut self.batch);
+        }
+        if self.ids_changed {
+            write_ids(&self.ids, self.region, &mut self.batch);
+        }
+        AppliedBatch {
+            batch: self.batch,
+            states: self.states,
+            ids: self.ids,
+            checkpoints: self.checkpoints,
+            largest: self.largest,
+            conflicts: self.found,
+            changes: self.changes,
+        }
+    }
+}
+
+impl EventualState {
+    /// After a part of the logs has gone: they were this many entries before, and what is left is taken to be as large as
+    /// they were on average.
+    fn estimate_log(&mut self, entries: u64) {
+        let left = self.log_entries() as f64 / entries.max(1) as f64;
+        self.log_bytes = (self.log_bytes as f64 * left.min(1.0)) as u64;
+    }
+
+    /// Ends a copy once the vector says all that it brought.
+    fn settle_partial(&mut self) {
+        if !self.partial.is_empty() && self.vector.covers(&self.partial) {
+            self.partial = VersionVector::new();
+        }
+    }
+}
+
+const OVERTAKEN: &str = "a newer write that had not seen it won";
+const LATE: &str = "it arrived after a newer write that had not seen it";
+const COPIED: &str = "a newer write won, in a copy of a replica that lacked this one: whether its writer had seen it is not known";
+const UNKNOWN: &str =
+    "it arrived after a newer write whose log entry is gone: whether that had seen it is not known";
+
+fn not_here(region: RegionId, namespace: NamespaceId) -> Error {
+    Error::new(
+        Reason::NotReady,
+        format!("region {region} does not know namespace {namespace} yet; try again"),
+    )
+    .outcome(Outcome::NotApplied)
+}
+
+/// The record that an entry makes.
+fn record_of(entry: &OriginEntry) -> Record {
+    Record {
+        tombstone: entry.deletion,
+        stamp: Timestamp(entry.stamp),
+        origin_sequence: entry.sequence,
+        epoch: Epoch(entry.epoch),
+        revision: 0,
+        create_revision: 0,
+        expires_at_ms: entry.expires_at_ms,
+        value: entry.value.clone(),
+    }
+}
+
+/// What the client heard, or would have heard.
+fn answer(entry: &OriginEntry) -> Applied {
+    Applied {
+        version: entry.stamp,
+        revision: 0,
+        epoch: entry.epoch,
+        existed: entry.existed,
+        swapped: false,
+        replayed: false,
+    }
+}

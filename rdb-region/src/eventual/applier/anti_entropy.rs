@@ -1,0 +1,89 @@
+//! What a copy of another replica does to this one.
+//!
+//! Owns how its records come in without their entries, and how the vector follows them in the end. Knows nothing of who gives
+//! it or how it travels.
+//!
+//! Invariant: while records are here that the vector does not tell of, the state says up to where (`partial`).
+
+use super::{EventualApplier, READ_TOGETHER, Source};
+use crate::layout::eventual as layout;
+use bytes::Bytes;
+use rdb_storage::{Family, StorageError};
+use rdb_types::{GlobalKey, NamespaceId, Record, StoreId, VersionVector};
+
+impl EventualApplier<'_> {
+    /// Merges records of a copy. `of` is what the replica that they come from had applied, and `beyond` what may be among
+    /// them besides. `false`: that is behind the floor, and nothing was merged. Here and not when they arrive: a tombstone
+    /// may be dropped in between.
+    ///
+    /// # Errors
+    /// Reading failed, or what was read is damaged.
+    pub fn merge_copied(
+        &mut self,
+        namespace: NamespaceId,
+        records: impl IntoIterator<Item = (Bytes, Record)>,
+        of: &VersionVector,
+        beyond: &VersionVector,
+    ) -> Result<bool, StorageError> {
+        let state = self.states.get(&namespace);
+        if state.is_none_or(|state| !state.may_merge(of)) {
+            return Ok(false);
+        }
+        self.checkpoints.close();
+        let mut records: Vec<_> = records.into_iter().collect();
+        while !records.is_empty() {
+            let rest = records.split_off(records.len().min(READ_TOGETHER));
+            let keys = records
+                .iter()
+                .map(|(key, _)| GlobalKey::new(namespace, key));
+            self.prefetch(keys)?;
+            for (key, record) in std::mem::replace(&mut records, rest) {
+                self.largest = self.largest.max(record.stamp);
+                if let Some(state) = self.change(namespace) {
+                    state.last_stamp = state.last_stamp.max(record.stamp);
+                    state.partial.join(of);
+                    state.partial.join(beyond);
+                    state.settle_partial();
+                }
+                let global = GlobalKey::new(namespace, &key);
+                let current = self.record(&global)?;
+                self.merge_record((global, current), &key, record, Source::Copy { of })?;
+            }
+        }
+        Ok(true)
+    }
+
+    /// Ends a copy: everything up to `of` has been merged.
+    pub fn copied(&mut self, namespace: NamespaceId, of: &VersionVector) {
+        let region = self.region;
+        let Some(state) = self.states.get(&namespace) else {
+            return;
+        };
+        self.checkpoints.close();
+        let entries = state.log_entries();
+        let ahead: Vec<(StoreId, u64)> = of
+            .iter()
+            .filter(|(origin, sequence)| *sequence > state.vector.get(*origin))
+            .collect();
+        if let Some(state) = self.change(namespace).filter(|_| !ahead.is_empty()) {
+            // Answers do not come along.
+            let last_ms = state.last_stamp.unix_ms();
+            state.unanswered_through_ms = state.unanswered_through_ms.max(last_ms);
+        }
+        for (origin, sequence) in ahead {
+            // The log of this origin is one piece up to its end; what the copy brought is not in it.
+            let gone = layout::entries(region, namespace, origin, 0, sequence);
+            if let Some(end) = gone.end {
+                self.batch.delete_range(Family::OriginLog, gone.start, end);
+            }
+            if let Some(state) = self.change(namespace) {
+                state.truncated.raise(origin, sequence);
+                state.vector.raise(origin, sequence);
+            }
+        }
+        if let Some(state) = self.change(namespace) {
+            state.estimate_log(entries);
+            state.settle_partial();
+        }
+    }
+}

@@ -1,0 +1,416 @@
+//! What searches and reading found in the fold, told with the fewest writes; each was a defect once.
+
+use super::applier::AppliedBatch;
+use super::state::EventualState;
+use super::{EventualApplier, conflicts};
+use crate::layout::eventual as layout;
+use crate::request_ids::{IdTable, MAX_IDS_PER_GENERATION};
+use bytes::Bytes;
+use prost::Message;
+use rdb_proto::convert::vector_to_wire;
+use rdb_proto::raft::{OriginEntry, WriteOp, write_op::Kind};
+use rdb_storage::{Engine, Family, KeyRange, MemoryEngine, View, WriteBatch};
+use rdb_types::{
+    Digest, Dot, Epoch, GlobalKey, NamespaceId, Record, RegionId, StoreId, Timestamp, VersionVector,
+};
+
+const REGION: RegionId = RegionId(2);
+const NAMESPACE: NamespaceId = NamespaceId(3);
+const NOW_MS: u64 = 2_000_000_000_000;
+const RETENTION_MS: u64 = 60_000;
+
+fn store(id: u64) -> StoreId {
+    StoreId::new(id).unwrap()
+}
+
+/// One replica on its own disk.
+struct Replica {
+    me: StoreId,
+    engine: MemoryEngine,
+}
+
+impl Replica {
+    fn new(me: u64) -> Replica {
+        Replica {
+            me: store(me),
+            engine: MemoryEngine::new(),
+        }
+    }
+
+    fn state(&self) -> EventualState {
+        EventualState::load(REGION, NAMESPACE, &self.engine).unwrap()
+    }
+
+    fn batch(&self, fill: impl FnOnce(&mut EventualApplier<'_>)) -> AppliedBatch {
+        let mut fold = EventualApplier::new(self.me, REGION, &self.engine, IdTable::default());
+        fold.with(NAMESPACE, || self.state());
+        fill(&mut fold);
+        let folded = fold.finish();
+        self.engine.write(&folded.batch).unwrap();
+        folded
+    }
+
+    fn record(&self, key: &str) -> Option<Record> {
+        let global = GlobalKey::new(NAMESPACE, key.as_bytes());
+        let stored = self.engine.get(Family::Data, global.as_bytes()).unwrap()?;
+        Some(Record::decode(stored).unwrap())
+    }
+
+    /// The digest of what lies on the disk.
+    fn computed(&self) -> Digest {
+        let (state, mut digest) = (self.state(), Digest::default());
+        for item in self.engine.scan(Family::Data, &KeyRange::all(), false) {
+            let (key, value) = item.unwrap();
+            let record = Record::decode(value).unwrap();
+            if state.is_live(&record) {
+                digest.add(&GlobalKey::from_bytes(key).unwrap().user_key(), &record);
+            }
+        }
+        digest
+    }
+}
+
+fn put(key: &'static str, ttl_ms: i64) -> WriteOp {
+    WriteOp {
+        namespace_id: NAMESPACE.0,
+        key: Bytes::from_static(key.as_bytes()),
+        value: Bytes::from_static(b"value"),
+        kind: Kind::Put as i32,
+        ttl_ms,
+        ..WriteOp::default()
+    }
+}
+
+fn stamp(ms: u64, of: u64) -> Timestamp {
+    Timestamp::pack(NOW_MS + ms, 0, store(of))
+}
+
+fn accept(fold: &mut EventualApplier<'_>, op: &WriteOp, stamp: Timestamp) {
+    let accepted = fold.accept(op, Epoch(1), (stamp, 0), RETENTION_MS);
+    accepted.unwrap().unwrap();
+}
+
+fn merge(fold: &mut EventualApplier<'_>, of: u64, sequence: u64, key: &'static str, ms: u64) {
+    let entry = OriginEntry {
+        sequence,
+        stamp: stamp(ms, of).0,
+        epoch: 1,
+        key: Bytes::from_static(key.as_bytes()),
+        ..OriginEntry::default()
+    };
+    let encoded = entry.encode_to_vec().into();
+    let merged = fold.merge(NAMESPACE, store(of), &entry, encoded, RETENTION_MS);
+    merged.unwrap();
+}
+
+/// What a replica overwrote while it took a copy, and had read there, was listed by the others as written concurrently.
+#[test]
+fn what_overwrites_a_record_that_came_by_a_copy_has_seen_it() {
+    let (taking, other) = (Replica::new(1), Replica::new(3));
+    let copied = Record {
+        stamp: stamp(0, 2),
+        origin_sequence: 1,
+        epoch: Epoch(1),
+        ..Record::default()
+    };
+    let of = VersionVector::from_iter([(store(2), 1)]);
+    taking.batch(|fold| {
+        let records = [(Bytes::from_static(b"k"), copied)];
+        let merged = fold.merge_copied(NAMESPACE, records, &of, &VersionVector::new());
+        assert!(merged.unwrap());
+    });
+    assert_eq!(taking.state().vector.get(store(2)), 0, "it is not complete");
+    taking.batch(|fold| accept(fold, &put("k", 0), stamp(10, 1)));
+
+    other.batch(|fold| merge(fold, 2, 1, "k", 0));
+    let dot = Dot {
+        origin: store(1),
+        sequence: 1,
+    };
+    let key = layout::entry(REGION, NAMESPACE, dot);
+    let encoded = taking.engine.get(Family::OriginLog, &key).unwrap().unwrap();
+    let entry = OriginEntry::decode(encoded.clone()).unwrap();
+    other.batch(|fold| {
+        let merged = fold.merge(NAMESPACE, store(1), &entry, encoded, RETENTION_MS);
+        merged.unwrap();
+    });
+    assert_eq!(other.record("k").unwrap().stamp, stamp(10, 1));
+    assert_eq!(other.state().conflicts, 0);
+}
+
+/// One store's writes came here more slowly than those of a second one, which had seen and replaced them. What was overwritten
+/// here then was listed as a conflict when it came, and could be restored over newer values.
+#[test]
+fn what_overwrites_a_write_has_seen_what_that_had_replaced() {
+    let replica = Replica::new(3);
+    let entry = |of: u64, ms, seen: &[(u64, u64)]| OriginEntry {
+        sequence: 1,
+        stamp: stamp(ms, of).0,
+        epoch: 1,
+        key: Bytes::from_static(b"k"),
+        seen: vector_to_wire(&seen.iter().map(|(of, last)| (store(*of), *last)).collect()),
+        ..OriginEntry::default()
+    };
+    let merge = |of, entry: OriginEntry| {
+        replica.batch(|fold| {
+            let encoded = entry.encode_to_vec().into();
+            let merged = fold.merge(NAMESPACE, store(of), &entry, encoded, RETENTION_MS);
+            merged.unwrap();
+        })
+    };
+    merge(2, entry(2, 10, &[(1, 1)]));
+    replica.batch(|fold| accept(fold, &put("k", 0), stamp(20, 3)));
+    merge(1, entry(1, 0, &[]));
+    assert_eq!(replica.record("k").unwrap().stamp, stamp(20, 3));
+    assert_eq!(replica.state().conflicts, 0);
+}
+
+/// A backlog of old writes filled a generation of request ids and made the next one look old: the write that came then
+/// forgot the answers of the last minute.
+#[test]
+fn old_writes_that_come_late_make_no_answers_old() {
+    let mut ids = IdTable {
+        started_ms: NOW_MS,
+        count: MAX_IDS_PER_GENERATION,
+        ..IdTable::default()
+    };
+    let mut turn = |ms_ago| {
+        let now = Timestamp::pack(NOW_MS - ms_ago, 0, store(1));
+        ids.turn_over(&mut WriteBatch::new(), REGION, now, RETENTION_MS);
+        ids.generation
+    };
+    assert_eq!(turn(10 * RETENTION_MS), 1);
+    assert_eq!(turn(0), 1);
+}
+
+/// A record was written and its time to live ended in one batch: it was taken for dead and its digest
+/// stayed, for ever.
+#[test]
+fn what_expires_in_the_batch_that_brings_it_leaves_the_digest() {
+    let replica = Replica::new(1);
+    replica.batch(|fold| {
+        accept(fold, &put("k", 50), stamp(0, 1));
+        fold.expire(NAMESPACE, NOW_MS + 1_000).unwrap();
+    });
+    let state = replica.state();
+    assert_eq!((state.digest, state.keys), (Digest::default(), 0));
+    assert_eq!(state.digest, replica.computed());
+    // Found once more, on disk: nothing is taken out twice.
+    replica.batch(|fold| accept(fold, &put("l", 2_000), stamp(10, 1)));
+    replica.batch(|fold| {
+        accept(fold, &put("l", 3_000), stamp(20, 1));
+        fold.expire(NAMESPACE, NOW_MS + 5_000).unwrap();
+    });
+    let state = replica.state();
+    assert_eq!((state.digest, state.keys), (Digest::default(), 0));
+}
+
+/// Entries of another store and a client's write came in one batch. The write's stamp had been given out
+/// before the entries were looked at, was older than theirs, and replaced the record all the same: here
+/// only.
+#[test]
+fn a_write_that_is_stamped_below_what_is_here_does_not_replace_it() {
+    let replica = Replica::new(1);
+    replica.batch(|fold| {
+        merge(fold, 2, 1, "k", 500);
+        accept(fold, &put("k", 0), stamp(0, 1));
+    });
+    assert_eq!(replica.record("k").unwrap().stamp, stamp(500, 2));
+    assert_eq!(replica.state().digest, replica.computed());
+}
+
+/// A store that had merged a write stamped ahead of its clock crashed, and stamped below it after its
+/// restart: the bound of its clock on disk covers its own stamps only.
+#[test]
+fn the_largest_stamp_that_was_applied_is_on_disk() {
+    let replica = Replica::new(1);
+    let folded = replica.batch(|fold| merge(fold, 2, 1, "k", 700));
+    assert_eq!(folded.largest, stamp(700, 2));
+    assert_eq!(replica.state().last_stamp, stamp(700, 2));
+    replica.batch(|fold| accept(fold, &put("k", 0), stamp(800, 1)));
+    assert_eq!(replica.state().last_stamp, stamp(800, 1));
+}
+
+/// A copy was asked for, a tombstone was dropped here, and then the answer was merged: the floor had been looked
+/// at when it arrived, with the drop already under way. What was deleted came back, here only.
+#[test]
+fn a_copy_from_before_a_tombstone_was_dropped_is_refused() {
+    let vector = |parts: &[(u64, u64)]| parts.iter().map(|(id, n)| (store(*id), *n)).collect();
+    let replica = Replica::new(1);
+    replica.batch(|fold| merge(fold, 2, 1, "k", 0));
+    let old = replica.record("k").unwrap();
+    let delete = WriteOp {
+        kind: Kind::Delete as i32,
+        ..put("k", 0)
+    };
+    replica.batch(|fold| accept(fold, &delete, stamp(10, 1)));
+    assert!(replica.record("k").unwrap().tombstone);
+    let (before, all) = (vector(&[(2, 1)]), vector(&[(1, 1), (2, 1)]));
+    replica.batch(|fold| {
+        assert!(fold.forget(NAMESPACE, &all).unwrap());
+        let copy = [(Bytes::from_static(b"k"), old)];
+        assert!(
+            !fold
+                .merge_copied(NAMESPACE, copy, &before, &rdb_types::VersionVector::new())
+                .unwrap()
+        );
+        assert!(
+            fold.merge_copied(NAMESPACE, [], &all, &rdb_types::VersionVector::new())
+                .unwrap()
+        );
+    });
+    assert_eq!(replica.record("k"), None);
+}
+
+/// The log was full of small writes, and large ones came. What was removed was taken for as large as the average: next to
+/// nothing of it was, and the log grew to several times its bound.
+#[test]
+fn a_log_keeps_its_bound_when_writes_grow() {
+    let replica = Replica::new(1);
+    let bytes_of_log = || -> u64 {
+        let entries = replica
+            .engine
+            .scan(Family::OriginLog, &KeyRange::all(), false);
+        let sizes = entries.map(|entry| entry.map(|(key, value)| key.len() + value.len()));
+        sizes.map(|size| size.unwrap() as u64).sum()
+    };
+    let bound = 50_000;
+    for at in 0..400 {
+        let large = WriteOp {
+            value: vec![7; if at < 300 { 10 } else { 10_000 }].into(),
+            ..put("k", 0)
+        };
+        replica.batch(|fold| accept(fold, &large, stamp(at, 1)));
+        replica.batch(|fold| assert!(fold.shorten(NAMESPACE, bound).unwrap()));
+        let (state, held) = (replica.state(), bytes_of_log());
+        assert_eq!(state.log_bytes, held, "after write {at}");
+        assert!(held <= bound, "{held} after write {at}");
+    }
+}
+
+/// A reader saw a write that was not synced yet, and its session's token said so. Power was lost, and the next write got the
+/// same number: the token was satisfied by it, everywhere.
+#[test]
+fn a_number_that_could_be_read_before_its_sync_is_not_given_out_again() {
+    let replica = Replica::new(1);
+    replica.batch(|fold| accept(fold, &put("k", 0), stamp(0, 1)));
+    let on_disk = replica.state();
+    // What readers see of the next batch, which never gets to the disk.
+    let mut lost = EventualApplier::new(store(1), REGION, &replica.engine, IdTable::default());
+    lost.with(NAMESPACE, || replica.state());
+    accept(&mut lost, &put("l", 0), stamp(10, 1));
+    let seen = lost.finish().states[&NAMESPACE].vector.get(store(1));
+    // After the restart.
+    replica.batch(|fold| fold.fill(NAMESPACE, on_disk.sequence_bound));
+    replica.batch(|fold| accept(fold, &put("m", 0), stamp(20, 1)));
+    assert!(replica.record("m").unwrap().origin_sequence > seen);
+    // And the numbers between do not count as writes that somebody lacks.
+    assert_eq!(replica.state().log_entries(), 2);
+}
+
+/// A store's clock had been ahead, and all that expired by then was buried. Set right, the store took a write with a time to
+/// live, and nobody could read it there: by what had been buried it was over already.
+#[test]
+fn a_write_with_a_time_to_live_lives_where_the_clock_was_ahead() {
+    let replica = Replica::new(1);
+    replica.batch(|fold| {
+        assert!(fold.expire(NAMESPACE, NOW_MS + 3_600_000).unwrap());
+        fold.expired_elsewhere(NAMESPACE, NOW_MS + 3_600_000);
+    });
+    replica.batch(|fold| accept(fold, &put("k", 60_000), stamp(0, 1)));
+    assert!(replica.state().is_live(&replica.record("k").unwrap()));
+    assert_eq!(replica.state().keys, 1);
+}
+
+/// A batch brought more conflicts than the log had room for. A few old ones went, and then the new ones, which somebody may
+/// still want back.
+#[test]
+fn of_many_conflicts_at_once_the_newest_stay() {
+    let replica = Replica::new(1);
+    let bring = |from: u64| {
+        replica.batch(|fold| {
+            for at in from..from + 400 {
+                let key: &'static str = Box::leak(format!("{at:04}").into_boxed_str());
+                merge(fold, 2, at + 1, key, at);
+                merge(fold, 3, at + 1, key, 10_000 + at);
+            }
+            fold.bound_conflicts(NAMESPACE, BOUND_BYTES).unwrap();
+        });
+    };
+    const BOUND_BYTES: u64 = 24_000;
+    bring(0);
+    let first = replica.state();
+    assert!(first.conflicts > 256, "{}", first.conflicts);
+    bring(400);
+    let state = replica.state();
+    assert!(state.conflict_bytes <= BOUND_BYTES);
+    let rows = replica.engine.scan(
+        Family::Conflicts,
+        &layout::conflicts(REGION, NAMESPACE),
+        false,
+    );
+    let rows = rows.map(|row| conflicts::decode(REGION, row.unwrap().1).unwrap());
+    let oldest = rows.map(|row| Timestamp(row.stamp)).min().unwrap();
+    assert_eq!(oldest, stamp(800 - state.conflicts, 2));
+}
+
+/// A replica that was away seemed to lack tens of thousands of writes, once the logs were shortened beyond a restart.
+#[test]
+fn what_was_skipped_is_known_until_all_have_passed_it() {
+    let replica = Replica::new(1);
+    replica.batch(|fold| {
+        fold.fill(NAMESPACE, 1000);
+        accept(fold, &put("k", 0), stamp(0, 1));
+    });
+    replica.batch(|fold| assert!(fold.shorten(NAMESPACE, 0).unwrap()));
+    let state = replica.state();
+    assert_eq!(state.truncated, state.vector);
+    assert_eq!(
+        state.skipped.writes(&VersionVector::new(), &state.vector),
+        1
+    );
+    replica.batch(|fold| assert!(fold.forget(NAMESPACE, &state.vector).unwrap()));
+    assert_eq!(replica.state().skipped.iter().count(), 0);
+}
+
+/// It was listed as a conflict once the log was gone, and `restore --if-untouched` wrote it over the newer value.
+#[test]
+fn what_was_overwritten_here_is_no_conflict_when_a_copy_brings_it_again() {
+    let replica = Replica::new(3);
+    replica.batch(|fold| merge(fold, 1, 1, "k", 0));
+    let (old, of) = (replica.record("k").unwrap(), replica.state().vector);
+    replica.batch(|fold| accept(fold, &put("k", 0), stamp(10, 3)));
+    replica.batch(|fold| fold.truncate(NAMESPACE, &replica.state().vector));
+    replica.batch(|fold| {
+        let merged = fold.merge_copied(NAMESPACE, [("k".into(), old)], &of, &VersionVector::new());
+        assert!(merged.unwrap());
+    });
+    assert_eq!(replica.state().conflicts, 0);
+}
+
+#[test]
+fn a_conflict_of_a_donor_is_taken_over_unless_it_is_judged_here() {
+    let vector = |of_donor| VersionVector::from_iter([(store(3), 1), (store(1), of_donor)]);
+    for (story, had, brought, own_writes, listed) in [
+        ("it is news", 0, 1, 1, 1),
+        ("both writes were here", 1, 1, 1, 0),
+        ("the winner is still to come", 0, 0, 1, 0),
+        ("it was overwritten here in sequence", 0, 1, 2, 0),
+    ] {
+        let replica = Replica::new(3);
+        for nth in 0..own_writes {
+            replica.batch(|fold| accept(fold, &put("k", 0), stamp(20 * nth, 3)));
+        }
+        let [loser, winner] = [stamp(0, 3), stamp(10, 1)].map(|stamp| Record {
+            stamp,
+            origin_sequence: 1,
+            ..Record::default()
+        });
+        let rows = [conflicts::row(&"k".into(), &loser, &winner, "")];
+        replica.batch(|fold| {
+            fold.adopt_conflicts(NAMESPACE, &rows, &vector(had), &vector(brought))
+                .unwrap()
+        });
+        assert_eq!(replica.state().conflicts, listed, "{story}");
+    }
+}

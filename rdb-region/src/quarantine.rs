@@ -1,0 +1,221 @@
+//! Writes that may no longer be merged: they go to the conflict log before a fresh copy takes their place.
+//!
+//! Owns finding them: everything that a replica holds of an eventual time beyond the fence that ended it,
+//! of whatever origin, in its logs or, where those were shortened, in its records; and taking those off the list again that
+//! the fresh copy holds all the same. They wait on a list of this replica's own until the region's log says them
+//! (`telling`, a part of [`crate::peer`]).
+//!
+//! Invariants:
+//! - Reads only; the rows come as batches that the caller writes, and syncs before anything goes.
+//! - Done twice, each step does the same: so a crash between two batches costs nothing but time.
+
+use crate::eventual::{EventualState, conflicts};
+use crate::layout as rows;
+use crate::layout::eventual as layout;
+use bytes::Bytes;
+use prost::Message;
+use rdb_proto::raft::{ConflictRow, OriginEntry, RegionDescriptor};
+use rdb_storage::{Family, KeyRange, StorageError, View, WriteBatch};
+use rdb_types::{GlobalKey, NamespaceId, Record, RegionId, Timestamp, VersionVector};
+
+/// Bytes of rows in one batch, at most one row more.
+const BATCH_BYTES: usize = 4 << 20;
+
+/// Why a write is in the list.
+const REASON: &str = "it was not exchanged before the namespace became strong without this store";
+
+/// The walk over everything beyond a fence, a batch at a time.
+pub(crate) struct Beyond {
+    region: RegionId,
+    namespace: NamespaceId,
+    fence: VersionVector,
+    /// What is still to be looked through: entries of logs, and records. The last one first.
+    left: Vec<(Family, KeyRange)>,
+}
+
+impl Beyond {
+    /// A walk at its beginning. `own` is the namespace as it is on disk.
+    pub(crate) fn new(
+        descriptor: &RegionDescriptor,
+        namespace: NamespaceId,
+        fence: VersionVector,
+        own: &EventualState,
+    ) -> Beyond {
+        let region = RegionId(descriptor.id);
+        let mut held = own.vector.clone();
+        held.join(&own.partial);
+        let beyond = || {
+            held.iter()
+                .filter(|(origin, last)| *last > fence.get(*origin))
+        };
+        let mut left = Vec::new();
+        // Where a log is shorter than that, or a copy brought records without one, the records tell the rest.
+        if beyond().any(|(origin, _)| own.truncated.get(origin) > fence.get(origin))
+            || !own.partial.is_empty()
+        {
+            let whole = KeyRange {
+                start: GlobalKey::namespace_start(namespace),
+                end: GlobalKey::namespace_end(namespace),
+            };
+            // Numbers of another region's logs say nothing here.
+            left.push((Family::Data, rows::intersect(descriptor, &whole)));
+        }
+        left.extend(beyond().map(|(origin, last)| {
+            let first = fence.get(origin) + 1;
+            let range = layout::entries(region, namespace, origin, first, last);
+            (Family::OriginLog, range)
+        }));
+        Beyond {
+            region,
+            namespace,
+            fence,
+            left,
+        }
+    }
+
+    /// The next rows for the list; `None` behind the last one.
+    ///
+    /// # Errors
+    /// Reading failed, or what was read is damaged.
+    pub(crate) fn next_batch(
+        &mut self,
+        view: &dyn View,
+    ) -> Result<Option<WriteBatch>, StorageError> {
+        let (mut batch, mut bytes) = (WriteBatch::new(), 0);
+        'full: while let Some((family, mut range)) = self.left.pop() {
+            for item in view.scan(family, &range, false) {
+                let (key, value) = item?;
+                let row = match family {
+                    Family::OriginLog => self.entry(&key, value)?,
+                    _ => self.record(&key, value)?,
+                };
+                let Some(row) = row else { continue };
+                bytes += row.encoded_len();
+                self.add(row, &mut batch);
+                if bytes >= BATCH_BYTES {
+                    range.start = layout::behind(&key);
+                    self.left.push((family, range));
+                    break 'full;
+                }
+            }
+        }
+        Ok((!batch.is_empty()).then_some(batch))
+    }
+
+    fn entry(&self, key: &[u8], stored: Bytes) -> Result<Option<ConflictRow>, StorageError> {
+        let wrong = |why: String| {
+            StorageError::corruption(format!("an entry of a log in region {}", self.region), why)
+        };
+        let (_, _, dot) =
+            layout::entry_of(key).ok_or_else(|| wrong("its key is too short".into()))?;
+        let entry = OriginEntry::decode(stored).map_err(|error| wrong(error.to_string()))?;
+        Ok((entry.filler_from == 0).then(|| ConflictRow {
+            key: entry.key,
+            stamp: entry.stamp,
+            origin: u32::from(dot.origin.get()),
+            sequence: entry.sequence,
+            value: entry.value,
+            deletion: entry.deletion,
+            expires_at_ms: entry.expires_at_ms,
+            request_id: entry.request_id,
+            epoch: entry.epoch,
+            ..ConflictRow::default()
+        }))
+    }
+
+    fn record(&self, key: &Bytes, stored: Bytes) -> Result<Option<ConflictRow>, StorageError> {
+        let record = Record::decode(stored).map_err(|error| {
+            StorageError::corruption(
+                format!("record in region {}", self.region),
+                error.to_string(),
+            )
+        })?;
+        let beyond = conflicts::dot(&record).is_some_and(|dot| !self.fence.has(dot));
+        let global = GlobalKey::from_bytes(key.clone()).filter(|_| beyond);
+        let none = Record::default();
+        Ok(global.map(|global| conflicts::row(&global.user_key(), &record, &none, "")))
+    }
+
+    fn add(&self, row: ConflictRow, batch: &mut WriteBatch) {
+        let row = ConflictRow {
+            set_aside: true,
+            reason: REASON.to_owned(),
+            ..row
+        };
+        let at = layout::untold(self.region, self.namespace, Timestamp(row.stamp), &row.key);
+        batch.put(Family::Conflicts, at, row.encode_to_vec());
+    }
+}
+
+/// The look at what the walk has found, once the fresh copy is in its place.
+pub(crate) struct Compared {
+    /// What is still to be looked through.
+    left: Option<KeyRange>,
+    region: RegionId,
+    namespace: NamespaceId,
+}
+
+impl Compared {
+    /// A look at its beginning.
+    pub(crate) fn new(region: RegionId, namespace: NamespaceId) -> Compared {
+        Compared {
+            left: Some(layout::all_untold(region, namespace)),
+            region,
+            namespace,
+        }
+    }
+
+    /// Takes writes off the list that the copy holds under the same stamp, and notes with the others what stands in
+    /// their place; some at a time, `None` behind the last one.
+    ///
+    /// # Errors
+    /// Reading failed, or what was read is damaged.
+    pub(crate) fn next_batch(
+        &mut self,
+        view: &dyn View,
+    ) -> Result<Option<WriteBatch>, StorageError> {
+        let Some(mut left) = self.left.take() else {
+            return Ok(None);
+        };
+        let (mut batch, mut bytes) = (WriteBatch::new(), 0);
+        for item in view.scan(Family::Conflicts, &left, false) {
+            let (at, stored) = item?;
+            if bytes >= BATCH_BYTES {
+                left.start = at;
+                self.left = Some(left);
+                return Ok(Some(batch));
+            }
+            bytes += at.len() + stored.len();
+            // The mark of an earlier build says nothing that could be compared.
+            if stored.is_empty() {
+                continue;
+            }
+            let row = conflicts::decode(self.region, stored)?;
+            let global = GlobalKey::new(self.namespace, &row.key);
+            let Some(standing) = view.get(Family::Data, global.as_bytes())? else {
+                continue;
+            };
+            let standing = Record::decode(standing).map_err(|error| {
+                StorageError::corruption(
+                    format!("record in region {}", self.region),
+                    error.to_string(),
+                )
+            })?;
+            if standing.stamp.0 == row.stamp {
+                batch.delete(Family::Conflicts, at);
+                continue;
+            }
+            let row = ConflictRow {
+                winner_stamp: standing.stamp.0,
+                winner_origin: u32::from(standing.stamp.store_bits()),
+                winner_sequence: standing.origin_sequence,
+                ..row
+            };
+            batch.put(Family::Conflicts, at, row.encode_to_vec());
+        }
+        Ok((!batch.is_empty()).then_some(batch))
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,169 @@
+//! The walk over what a fence left out, and a crash after each of its batches.
+
+use super::*;
+use rdb_storage::{Engine, MemoryEngine};
+use rdb_types::{Dot, StoreId};
+
+const REGION: RegionId = RegionId(2);
+const NAMESPACE: NamespaceId = NamespaceId(7);
+const FENCE: u64 = 3;
+const WRITES: u64 = 40;
+/// The log begins behind this one; what was before is in the records alone.
+const TRUNCATED: u64 = 10;
+const VALUE: usize = 512 << 10;
+
+fn origin() -> StoreId {
+    StoreId::new(3).unwrap()
+}
+
+fn descriptor() -> RegionDescriptor {
+    RegionDescriptor {
+        id: REGION.0,
+        start: GlobalKey::namespace_start(NAMESPACE),
+        end: Bytes::new(),
+        generation: 1,
+    }
+}
+
+fn stamp(sequence: u64) -> Timestamp {
+    Timestamp(sequence << 10 | u64::from(origin().get()))
+}
+
+/// A replica that holds so many writes of one origin, each of a key of its own.
+fn replica() -> MemoryEngine {
+    let engine = MemoryEngine::new();
+    let mut batch = WriteBatch::new();
+    for sequence in 1..=WRITES {
+        let key = Bytes::from(format!("key {sequence:02}"));
+        let value = Bytes::from(vec![b'v'; VALUE]);
+        let record = Record {
+            value: value.clone(),
+            stamp: stamp(sequence),
+            origin_sequence: sequence,
+            ..Record::default()
+        };
+        let global = GlobalKey::new(NAMESPACE, &key);
+        batch.put(Family::Data, global.as_bytes().clone(), record.encode());
+        if sequence > TRUNCATED {
+            let entry = OriginEntry {
+                sequence,
+                stamp: record.stamp.0,
+                key,
+                value,
+                ..OriginEntry::default()
+            };
+            let dot = Dot {
+                origin: origin(),
+                sequence,
+            };
+            batch.put(
+                Family::OriginLog,
+                layout::entry(REGION, NAMESPACE, dot),
+                entry.encode_to_vec(),
+            );
+        }
+    }
+    let mut state = EventualState::default();
+    state.vector.raise(origin(), WRITES);
+    state.truncated.raise(origin(), TRUNCATED);
+    batch.put(
+        Family::Region,
+        layout::state(REGION, NAMESPACE),
+        state.to_row().encode_to_vec(),
+    );
+    engine.write(&batch).unwrap();
+    engine.sync().unwrap();
+    engine
+}
+
+fn walk(engine: &MemoryEngine) -> Beyond {
+    let mut fence = VersionVector::default();
+    fence.raise(origin(), FENCE);
+    let own = EventualState::load(REGION, NAMESPACE, engine).unwrap();
+    Beyond::new(&descriptor(), NAMESPACE, fence, &own)
+}
+
+/// Walks on and gives how many batches it took.
+fn finish(
+    engine: &MemoryEngine,
+    mut next: impl FnMut() -> Result<Option<WriteBatch>, StorageError>,
+) -> usize {
+    let mut batches = 0;
+    while let Some(batch) = next().unwrap() {
+        assert!(batch.size_bytes() < BATCH_BYTES + VALUE + (64 << 10));
+        engine.write(&batch).unwrap();
+        batches += 1;
+    }
+    batches
+}
+
+fn untold(engine: &MemoryEngine) -> Vec<ConflictRow> {
+    let list = layout::all_untold(REGION, NAMESPACE);
+    let rows = engine.scan(Family::Conflicts, &list, false);
+    rows.map(|row| conflicts::decode(REGION, row.unwrap().1).unwrap())
+        .collect()
+}
+
+#[test]
+fn what_is_set_aside_comes_in_bounded_batches_and_is_whole_after_a_crash_between_any_two() {
+    let engine = replica();
+    let mut beyond = walk(&engine);
+    let batches = finish(&engine, || beyond.next_batch(&engine));
+    assert!(batches > 3, "{batches} batches");
+    for safe in 0..=batches {
+        let engine = replica();
+        let mut beyond = walk(&engine);
+        for _ in 0..safe {
+            let batch = beyond.next_batch(&engine).unwrap().unwrap();
+            engine.write(&batch).unwrap();
+            engine.sync().unwrap();
+        }
+        let mut beyond = walk(&engine);
+        finish(&engine, || beyond.next_batch(&engine));
+        let listed = untold(&engine);
+        assert!(listed.iter().all(|row| row.set_aside));
+        assert!(listed.iter().all(|row| row.value.len() == VALUE));
+        let listed: Vec<u64> = listed.iter().map(|row| row.sequence).collect();
+        assert_eq!(listed, (FENCE + 1..=WRITES).collect::<Vec<_>>());
+    }
+}
+
+/// The copy holds one of them, has another write in the place of the next, and nothing in that of the others.
+#[test]
+fn what_the_fresh_copy_holds_all_the_same_is_not_set_aside() {
+    let engine = replica();
+    let mut beyond = walk(&engine);
+    finish(&engine, || beyond.next_batch(&engine));
+    let (held, overwritten) = (5, 6);
+    let mut batch = WriteBatch::new();
+    for sequence in 1..=WRITES {
+        let global = GlobalKey::new(NAMESPACE, format!("key {sequence:02}").as_bytes());
+        let record = Record {
+            stamp: stamp(if sequence == held { held } else { 100 }),
+            ..Record::default()
+        };
+        match [held, overwritten].contains(&sequence) {
+            true => batch.put(Family::Data, global.as_bytes().clone(), record.encode()),
+            false => batch.delete(Family::Data, global.as_bytes().clone()),
+        }
+    }
+    engine.write(&batch).unwrap();
+    // A crash in the middle of it has it done again.
+    let mut compared = Compared::new(REGION, NAMESPACE);
+    let first = compared.next_batch(&engine).unwrap().unwrap();
+    engine.write(&first).unwrap();
+    for _ in 0..2 {
+        let mut compared = Compared::new(REGION, NAMESPACE);
+        let batches = finish(&engine, || compared.next_batch(&engine));
+        assert!(batches > 3, "{batches} batches");
+        let listed = untold(&engine);
+        let winners = listed.iter().map(|row| (row.sequence, row.winner_stamp));
+        let expected = (FENCE + 1..=WRITES)
+            .filter(|sequence| *sequence != held)
+            .map(|sequence| match sequence == overwritten {
+                true => (sequence, stamp(100).0),
+                false => (sequence, 0),
+            });
+        assert_eq!(winners.collect::<Vec<_>>(), expected.collect::<Vec<_>>());
+    }
+}

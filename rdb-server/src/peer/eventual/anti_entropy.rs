@@ -1,0 +1,441 @@
+//! Comparing ranges with another replica and taking over what differs.
+//!
+//! One way for two needs: a replica that is so far behind that no log goes back to where it is, and one
+//! whose data was found to differ. The one that wants to know says, range by range, what it
+//! has; the other answers with the records of the ranges that differ, and in the end with its conflicts. Nobody keeps anything for the
+//! other in between, and memory is bounded by a message.
+//!
+//! Invariants:
+//! - the answer holds everything up to the vector that comes with it, and nothing beyond but what it says, and was
+//!   synced before it left;
+//! - what is taken over is merged, never put in the place of something newer: a replica's own writes that
+//!   nobody else has yet survive;
+//! - while a copy is under way the replica counts as partial; it is done when its vector says all that
+//!   was merged.
+
+mod request;
+
+use super::Shared;
+use super::writer::{Job, Piece};
+use crate::peer::admission::AdmissionLimiter;
+use bytes::Bytes;
+use rdb_proto::convert::{vector, vector_to_wire};
+use rdb_proto::raft::{
+    CompareRange, CompareRangeReply, RangeDigest, ReadConflicts, StoredRecord, peer_request,
+    peer_response,
+};
+use rdb_raft::transport::{Lane, TransportError};
+use rdb_region::eventual::{EventualState, conflicts};
+use rdb_region::layout::data_range;
+use rdb_runtime::disk_space::Level;
+use rdb_runtime::error::Error;
+use rdb_runtime::tasks;
+use rdb_storage::{Durability, Family, KeyRange, StorageError, View, WriteBatch};
+use rdb_types::{Digest, Epoch, GlobalKey, NamespaceId, Reason, Record, StoreId, VersionVector};
+use std::sync::Arc;
+
+/// Records in one range that is compared, at most.
+const RANGE_RECORDS: u64 = 512;
+/// Bytes of one range, at most one record more: it travels as a whole where it differs.
+const RANGE_BYTES: usize = 1 << 20;
+/// Ranges in one request.
+const RANGES: usize = 64;
+/// Bytes of records in one answer, at most one record more.
+const REPLY_BYTES: usize = 1 << 20;
+
+/// Why another replica's records are wanted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Need {
+    /// Writes are missing that are in no log. `of_partial`: the donor said that it is taking a copy itself.
+    Copy { of_partial: bool },
+    /// The same writes made other data. What is not here yet stays out: it comes by the logs, with all that its entry says.
+    Repair,
+}
+
+/// What taking a copy came to.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct SyncedRange {
+    /// Records that were brought.
+    pub(super) records: u64,
+}
+
+/// The part of a namespace that the region holds, as user keys.
+fn held(shared: &Shared, namespace: NamespaceId) -> KeyRange {
+    let region = data_range(&shared.core.descriptor);
+    let start = GlobalKey::namespace_start(namespace).max(region.start);
+    let end = match (GlobalKey::namespace_end(namespace), region.end) {
+        (Some(a), Some(b)) => Some(a.min(b)),
+        (a, b) => a.or(b),
+    };
+    KeyRange { start, end }
+}
+
+/// Answers another replica's comparison, one at a time: where the disk here is slow, it asks again meanwhile.
+pub(super) async fn compare(
+    shared: Arc<Shared>,
+    from: StoreId,
+    request: CompareRange,
+) -> Result<CompareRangeReply, Error> {
+    let namespace = NamespaceId(request.namespace_id);
+    let epoch = shared.serves(namespace).map(|served| served.epoch.0);
+    if epoch != Some(request.epoch) {
+        return Err(Error::new(
+            Reason::StaleEpoch,
+            format!("namespace {namespace} is in another epoch here"),
+        )
+        .with("epoch", epoch.unwrap_or(0)));
+    }
+    let turn = {
+        let mut comparing = shared.comparing.lock();
+        comparing
+            .entry(from)
+            .or_insert(AdmissionLimiter::new(1))
+            .take(1, 0)
+    };
+    let _turn = turn.map_err(|_| {
+        Error::new(
+            Reason::Overloaded,
+            "an earlier comparison is still being read",
+        )
+    })?;
+    let view = shared.core.engine.snapshot();
+    // The vector of this very moment: a record beyond it would count on one side and not on the other.
+    let state = EventualState::load(shared.region, namespace, view.as_ref())?;
+    let range = held(&shared, namespace);
+    let mut reply = tasks::blocking(move || differing(view.as_ref(), namespace, &range, &request))
+        .await
+        .map_err(|error| Error::new(Reason::NotReady, error.to_string()))??;
+    // What was read may be newer than what is synced. It leaves only behind a sync that began after it.
+    let barrier = shared
+        .core
+        .committer
+        .commit(WriteBatch::new(), Durability::Synced);
+    barrier.await.map_err(Error::from)?;
+    reply.vector = vector_to_wire(&state.vector);
+    reply.beyond = vector_to_wire(&state.partial);
+    reply.epoch = epoch.unwrap_or(0);
+    Ok(reply)
+}
+
+/// The records here of those ranges whose digests differ.
+fn differing(
+    view: &dyn View,
+    namespace: NamespaceId,
+    held: &KeyRange,
+    request: &CompareRange,
+) -> Result<CompareRangeReply, StorageError> {
+    let mut reply = CompareRangeReply::default();
+    let mut bytes = 0;
+    for theirs in &request.ranges {
+        let end = if theirs.end.is_empty() {
+            held.end.clone()
+        } else {
+            Some(GlobalKey::new(namespace, &theirs.end).as_bytes().clone())
+        };
+        let range = KeyRange {
+            start: GlobalKey::new(namespace, &theirs.start)
+                .as_bytes()
+                .clone()
+                .max(held.start.clone()),
+            end,
+        };
+        let (mut digest, mut count, mut size) = (Digest::default(), 0, 0);
+        let mut records = Vec::new();
+        let mut resume = None;
+        for item in view.scan(Family::Data, &range, false) {
+            let (key, record) = item?;
+            let key = key.slice(rdb_types::key::PREFIX_BYTES..);
+            // More than the other has or than a range may hold there, and enough for an answer: it differs, and the
+            // rest comes later.
+            let differs = count > theirs.records || size >= RANGE_BYTES;
+            if differs && bytes + size >= REPLY_BYTES {
+                resume = Some(key);
+                break;
+            }
+            digest.add_stored(&key, &record);
+            count += 1;
+            size += key.len() + record.len();
+            records.push(StoredRecord { key, record });
+        }
+        let same = resume.is_none()
+            && count == theirs.records
+            && Digest::from_bytes(&theirs.digest) == Some(digest);
+        if !same {
+            bytes += size;
+            reply.records.append(&mut records);
+        }
+        if resume.is_none() && bytes >= REPLY_BYTES && !theirs.end.is_empty() {
+            resume = Some(theirs.end.clone());
+        }
+        if let Some(resume) = resume {
+            reply.resume = resume;
+            reply.more = true;
+            break;
+        }
+    }
+    Ok(reply)
+}
+
+/// The next ranges here from `start` on, and where to go on after them.
+fn ranges(
+    view: &dyn View,
+    held: &KeyRange,
+    start: Option<Bytes>,
+    namespace: NamespaceId,
+) -> Result<(Vec<RangeDigest>, Option<Bytes>), StorageError> {
+    let first = start.map_or_else(
+        || held.start.clone(),
+        |key| GlobalKey::new(namespace, &key).as_bytes().clone(),
+    );
+    let user = |key: &Bytes| key.slice(rdb_types::key::PREFIX_BYTES.min(key.len())..);
+    let range = KeyRange {
+        start: first.clone(),
+        end: held.end.clone(),
+    };
+    let mut found = vec![RangeDigest {
+        start: user(&first),
+        ..RangeDigest::default()
+    }];
+    let (mut digest, mut bytes) = (Digest::default(), 0);
+    for item in view.scan(Family::Data, &range, false) {
+        let (key, record) = item?;
+        let key = user(&key);
+        let count = found.len();
+        let Some(last) = found.last_mut() else { break };
+        if last.records == RANGE_RECORDS || bytes >= RANGE_BYTES {
+            last.end = key.clone();
+            last.digest = Bytes::copy_from_slice(&digest.to_bytes());
+            if count == RANGES {
+                return Ok((found, Some(key)));
+            }
+            (digest, bytes) = (Digest::default(), 0);
+            found.push(RangeDigest {
+                start: key.clone(),
+                ..RangeDigest::default()
+            });
+        }
+        digest.add_stored(&key, &record);
+        bytes += key.len() + record.len();
+        if let Some(last) = found.last_mut() {
+            last.records += 1;
+        }
+    }
+    if let Some(last) = found.last_mut() {
+        last.digest = Bytes::copy_from_slice(&digest.to_bytes());
+    }
+    Ok((found, None))
+}
+
+/// Takes over from another replica what differs there. When a copy returns, everything is merged that the
+/// other had when it began.
+pub(super) async fn take(
+    shared: &Arc<Shared>,
+    namespace: NamespaceId,
+    from: StoreId,
+    need: Need,
+) -> Result<SyncedRange, Error> {
+    let Some(served) = shared.serves(namespace) else {
+        return Ok(SyncedRange::default());
+    };
+    let range = held(shared, namespace);
+    let taking = Taking {
+        shared,
+        from,
+        namespace,
+        epoch: served.epoch,
+    };
+    let had = shared.state(namespace).vector.clone();
+    let mut came = SyncedRange::default();
+    let mut start: Option<Bytes> = None;
+    let mut whole: Option<VersionVector> = None;
+    loop {
+        // All of it may be new here, and nobody holds it back.
+        if shared.core.disk_levels.own() == Level::Full {
+            let why = "the disk here has no room for a copy: make room on it";
+            return Err(Error::new(Reason::NoSpace, why));
+        }
+        let (view, held, at) = (shared.core.engine.snapshot(), range.clone(), start.clone());
+        let (ranges, next) = tasks::blocking(move || ranges(view.as_ref(), &held, at, namespace))
+            .await
+            .map_err(|error| Error::new(Reason::NotReady, error.to_string()))??;
+        let request = peer_request::Body::CompareRange(CompareRange {
+            namespace_id: namespace.0,
+            epoch: served.epoch.0,
+            ranges,
+        });
+        let peer_response::Body::CompareRange(reply) = taking.ask(request).await? else {
+            return Err(something_else());
+        };
+        let read = |parts| {
+            vector(parts).ok_or_else(|| Error::invalid("vector", "it names a store that cannot be"))
+        };
+        let (mut of, mut beyond) = (read(&reply.vector)?, read(&reply.beyond)?);
+        // It is done by now, or an earlier build that does not say what is beyond: its next report tells.
+        if need == (Need::Copy { of_partial: true }) && whole.is_none() && beyond.is_empty() {
+            return Err(Error::new(Reason::NotReady, "its own copy has just ended"));
+        }
+        if shared.serves(namespace) != Some(served) || reply.epoch != served.epoch.0 {
+            return Err(Error::new(Reason::StaleEpoch, "the namespace was switched"));
+        }
+        let whole = whole.get_or_insert_with(|| of.clone());
+        let mut records = reply.records;
+        if need == Need::Repair {
+            (of, beyond) = (
+                of.meet(&shared.state(namespace).vector),
+                VersionVector::new(),
+            );
+            records.retain(|stored| !is_beyond(stored, &of));
+        }
+        came.records += records.len() as u64;
+        start = if reply.more { Some(reply.resume) } else { next };
+        let mut brought = of.clone();
+        brought.join(&beyond);
+        taking
+            .merge(Piece::Records {
+                records,
+                of,
+                beyond,
+            })
+            .await?;
+        if start.is_none() {
+            if need != Need::Repair {
+                taking.conflicts(&had, &brought).await?;
+                taking.merge(Piece::Whole(whole.clone())).await?;
+            }
+            return Ok(came);
+        }
+    }
+}
+
+/// Whether a record is of a write that a vector lacks. One that cannot be read is refused where it is merged.
+fn is_beyond(stored: &StoredRecord, vector: &VersionVector) -> bool {
+    let record = Record::decode(stored.record.clone());
+    record.is_ok_and(|record| conflicts::dot(&record).is_some_and(|dot| !vector.has(dot)))
+}
+
+/// The two ends of a copy: the donor, and the writer here.
+struct Taking<'s> {
+    shared: &'s Shared,
+    from: StoreId,
+    namespace: NamespaceId,
+    epoch: Epoch,
+}
+
+impl Taking<'_> {
+    async fn ask(&self, request: peer_request::Body) -> Result<peer_response::Body, Error> {
+        let (transport, region) = (&self.shared.core.transport, self.shared.region);
+        let call =
+            |request, patience| transport.call(self.from, Lane::Bulk, region, request, patience);
+        let answer = request::ask(request, call).await;
+        answer.map_err(|error| match error {
+            TransportError::Refused(refusal) => refusal,
+            error => Error::new(Reason::NotReady, error.to_string()),
+        })
+    }
+
+    async fn merge(&self, piece: Piece) -> Result<(), Error> {
+        let job = |reply| Job::SyncedRange {
+            namespace: self.namespace,
+            epoch: self.epoch,
+            piece,
+            reply,
+        };
+        self.shared.do_job(job).await
+    }
+
+    /// Takes over the donor's conflict log. Behind its records: what lost to one of those is in it by now.
+    async fn conflicts(&self, had: &VersionVector, brought: &VersionVector) -> Result<(), Error> {
+        let mut after = None;
+        loop {
+            let request = peer_request::Body::ReadConflicts(ReadConflicts {
+                namespace_id: self.namespace.0,
+                prefix: Bytes::new(),
+                limit: u32::MAX,
+                after,
+                judged: vector_to_wire(had),
+            });
+            let page = match self.ask(request).await {
+                Ok(peer_response::Body::ReadConflicts(page)) => page,
+                Ok(_) => return Err(something_else()),
+                // It would say so for ever, and the data is all here.
+                Err(error) if error.reason == Reason::Corruption => {
+                    let (namespace, from) = (self.shared.name_of(self.namespace), self.from.get());
+                    tracing::warn!(region = self.shared.region.0, namespace, from, %error, "not all conflicts came with the copy");
+                    return Ok(());
+                }
+                Err(error) => return Err(error),
+            };
+            let (rows, had, brought) = (page.rows, had.clone(), brought.clone());
+            self.merge(Piece::Conflicts { rows, had, brought }).await?;
+            after = page.last.filter(|_| page.more);
+            if after.is_none() {
+                return Ok(());
+            }
+        }
+    }
+}
+
+fn something_else() -> Error {
+    Error::new(Reason::NotReady, "it answered something else")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rdb_storage::{Engine, MemoryEngine};
+
+    const NAMESPACE: NamespaceId = NamespaceId(7);
+
+    /// A replica that holds a value of so many bytes under each of these keys.
+    fn replica(keys: std::ops::Range<u32>, value_bytes: usize) -> MemoryEngine {
+        let engine = MemoryEngine::new();
+        let mut batch = WriteBatch::new();
+        for key in keys {
+            let global = GlobalKey::new(NAMESPACE, &key.to_be_bytes());
+            let record = Record {
+                value: vec![b'v'; value_bytes].into(),
+                ..Record::default()
+            };
+            batch.put(Family::Data, global.as_bytes().clone(), record.encode());
+        }
+        engine.write(&batch).expect("memory");
+        engine
+    }
+
+    /// As [`take`] asks and [`compare`] answers: the records that came, and the bytes of the largest answer.
+    fn exchanged(ours: &MemoryEngine, theirs: &MemoryEngine) -> (usize, usize) {
+        let held = KeyRange::from(GlobalKey::namespace_start(NAMESPACE));
+        let (mut records, mut largest, mut start) = (0, 0, None);
+        loop {
+            let (ranges, next) = ranges(ours, &held, start, NAMESPACE).expect("memory");
+            let request = CompareRange {
+                ranges,
+                ..CompareRange::default()
+            };
+            let reply = differing(theirs, NAMESPACE, &held, &request).expect("memory");
+            let bytes = reply.records.iter().map(|stored| stored.record.len()).sum();
+            records += reply.records.len();
+            largest = largest.max(bytes);
+            start = if reply.more { Some(reply.resume) } else { next };
+            if start.is_none() {
+                return (records, largest);
+            }
+        }
+    }
+
+    /// Regression: a range of 512 large records was one answer, larger than a store takes, and the replica that had
+    /// asked never caught up.
+    #[test]
+    fn large_records_come_in_answers_that_a_store_takes() {
+        let theirs = replica(0..600, 60_000);
+        for (ours, brought) in [
+            (replica(0..0, 0), 600),
+            (replica(0..600, 1), 600),
+            (replica(0..600, 60_000), 0),
+        ] {
+            let (records, largest) = exchanged(&ours, &theirs);
+            assert_eq!(records, brought);
+            assert!(largest <= 2 * REPLY_BYTES + 120_000, "{largest}");
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! Waiting for a large answer: long where the way is slow, not where the question was lost.
+//!
+//! Owns when a question is asked again. Knows nothing of what is asked, but that it may be asked twice, and that a store which is
+//! still at the first time refuses the second as `OVERLOADED`.
+//!
+//! A lane is one stream. So a small question behind the large one tells the two cases apart: its answer cannot pass a large
+//! answer that is under way.
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use rdb_proto::raft::{ReportsRequest, peer_request, peer_response};
+use rdb_raft::transport::TransportError;
+use rdb_types::Reason;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// How long an answer may take.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// How long it is waited for before the small question is asked, and how long the answer to that.
+const DOUBT: Duration = Duration::from_secs(3);
+/// Longer than a connection takes to come back.
+const REST: Duration = Duration::from_millis(500);
+
+type Answer = Result<peer_response::Body, TransportError>;
+
+/// The first answer to `question`. `call` sends a request on one lane to one store, and waits for so long.
+///
+/// # Errors
+/// The store refuses, cannot be reached, or has not answered within [`TIMEOUT`].
+pub(super) async fn ask<F: Future<Output = Answer>>(
+    question: peer_request::Body,
+    call: impl Fn(peer_request::Body, Duration) -> F,
+) -> Answer {
+    let until = Instant::now() + TIMEOUT;
+    let mut asked = FuturesUnordered::new();
+    let mut may_break = true;
+    loop {
+        // The earlier ones stay: the other store may only be slow to read.
+        let left = until.saturating_duration_since(Instant::now());
+        asked.push(call(question.clone(), left));
+        let is_passed = async {
+            loop {
+                sleep(DOUBT).await;
+                let small = peer_request::Body::Reports(ReportsRequest {});
+                if let Ok(_) | Err(TransportError::Refused(_)) = call(small, DOUBT).await {
+                    return;
+                }
+            }
+        };
+        let answered = async {
+            while let Some(answer) = asked.next().await {
+                if !is_busy(&answer) || Instant::now() >= until {
+                    return Some(answer);
+                }
+            }
+            None
+        };
+        let answer = tokio::select! {
+            biased;
+            answer = answered => answer,
+            () = is_passed => continue,
+        };
+        match answer {
+            // Its connection broke. Once that is no reason to begin a whole copy anew.
+            Some(Err(TransportError::NoAnswer { .. })) if may_break && Instant::now() < until => {
+                may_break = false;
+                asked.clear();
+            }
+            Some(answer) => return answer,
+            // It is busy with a question that nobody waits for any more.
+            None => {}
+        }
+        sleep(REST).await;
+    }
+}
+
+fn is_busy(answer: &Answer) -> bool {
+    matches!(answer, Err(TransportError::Refused(error)) if error.reason == Reason::Overloaded)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rdb_runtime::error::Error;
+    use rdb_types::StoreId;
+    use std::cell::Cell;
+    use tokio::time::{sleep_until, timeout};
+
+    /// Asks on a way that loses all that is sent before `lost_s`, and that answers nothing before `busy_s`. Whether an answer came,
+    /// after how many seconds, and how often the large question was asked.
+    async fn on_way(lost_s: u64, busy_s: u64) -> (bool, u64, u32) {
+        let (began, large) = (Instant::now(), Cell::new(0));
+        let call = |request, patience| {
+            let is_large = matches!(request, peer_request::Body::CompareRange(_));
+            large.set(large.get() + u32::from(is_large));
+            let is_lost = began.elapsed().as_secs() < lost_s;
+            let comes = began + Duration::from_secs(if is_lost { 3600 } else { busy_s });
+            async move {
+                let (to, why) = (StoreId::new(2).unwrap(), String::new());
+                let answer = timeout(patience, sleep_until(comes)).await;
+                answer.map_err(|_| TransportError::NoAnswer { to, why })?;
+                Ok(peer_response::Body::CompareRange(Default::default()))
+            }
+        };
+        let answer = ask(peer_request::Body::CompareRange(Default::default()), call).await;
+        (answer.is_ok(), began.elapsed().as_secs(), large.get())
+    }
+
+    /// A question and its repeat were lost. The repeat was waited for as on a slow way, a minute, and a region takes one copy at
+    /// a time: none of its namespaces caught up after the heal. Found by the simulator.
+    #[tokio::test(start_paused = true)]
+    async fn what_was_lost_is_asked_again_soon_after_the_heal() {
+        for healed_s in 1..50 {
+            let (answered, after_s, _) = on_way(healed_s, 0).await;
+            assert!(answered && after_s <= healed_s + 6, "{healed_s}: {after_s}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_way_carries_the_answer_once() {
+        assert_eq!(on_way(0, 40).await, (true, 40, 1));
+    }
+
+    /// Asks a store that answers small questions at once, and the large ones as `answer` says by the time since the first: after
+    /// how many seconds, and with which error.
+    async fn of_store(answer: fn(Duration) -> (u64, Option<TransportError>)) -> Answer {
+        let began = Instant::now();
+        let call = |request, _| async move {
+            let (after_s, error) = match request {
+                peer_request::Body::CompareRange(_) => answer(began.elapsed()),
+                _ => (0, None),
+            };
+            sleep(Duration::from_secs(after_s)).await;
+            error.map_or(
+                Ok(peer_response::Body::CompareRange(Default::default())),
+                Err,
+            )
+        };
+        ask(peer_request::Body::CompareRange(Default::default()), call).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_store_that_is_slow_to_read_is_waited_for_but_not_for_ever() {
+        fn busy() -> Option<TransportError> {
+            Some(TransportError::Refused(Error::new(Reason::Overloaded, "")))
+        }
+        let slow = of_store(|since| {
+            if since.is_zero() {
+                (30, None)
+            } else {
+                (0, busy())
+            }
+        });
+        slow.await.unwrap();
+        of_store(|_| (0, busy())).await.unwrap_err();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_that_broke_is_given_time_to_come_back() {
+        let broken = of_store(|since| {
+            let (to, why) = (StoreId::new(2).unwrap(), String::new());
+            match since.as_millis() {
+                0 => (1, Some(TransportError::NoAnswer { to, why })),
+                1..1_100 => (0, Some(TransportError::Unreachable { to, why })),
+                _ => (0, None),
+            }
+        });
+        broken.await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silence_has_an_end() {
+        assert_eq!(on_way(1000, 0).await, (false, 60, 1));
+    }
+}

@@ -1,0 +1,260 @@
+//! The regular duties of a region's eventual namespaces.
+//!
+//! Owns their rhythm: senders for the other replicas, expiry, forgetting, copies, repairs, and the
+//! objectives for lag. Whether something is due, [`rdb_region::eventual::reports`] says.
+//!
+//! Invariant: one copy at a time.
+
+use super::{Served, Shared, anti_entropy, link};
+use rdb_region::eventual::EventualState;
+use rdb_runtime::disk_space::Level;
+use rdb_runtime::error::Error;
+use rdb_runtime::tasks;
+use rdb_types::{Epoch, NamespaceId, Reason, StoreId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+use super::writer::Job;
+
+/// How often everything is looked at.
+const TURN: Duration = Duration::from_millis(250);
+/// How long no other copy begins after one that was not complete.
+const COPY_AGAIN: Duration = Duration::from_secs(2);
+/// How often the log says again that an objective is missed.
+const SAY_AGAIN: Duration = Duration::from_secs(30);
+
+/// The task. Ends with the region.
+pub(super) async fn run(shared: Arc<Shared>) {
+    let mut keeper = MaintenanceWorker {
+        shared: shared.clone(),
+        links: BTreeMap::new(),
+        copying: None,
+        first: NamespaceId(0),
+        damaged: BTreeSet::new(),
+        said: BTreeMap::new(),
+    };
+    loop {
+        tokio::select! {
+            biased;
+            () = shared.stop.cancelled() => return,
+            () = tokio::time::sleep(TURN) => {}
+        }
+        shared.forget_dropped();
+        keeper.copying.take_if(|(_, task)| task.is_finished());
+        let served = shared.served();
+        if served.is_empty() {
+            continue;
+        }
+        keeper.link(&shared.others());
+        let (first, served) = (keeper.first, &served);
+        for (&namespace, &served) in served.range(first..).chain(served.range(..first)) {
+            if let Err(error) = keeper.keep(namespace, served).await {
+                tracing::debug!(region = shared.region.0, namespace = shared.name_of(namespace), namespace_id = namespace.0, %error, "not kept now");
+            }
+        }
+    }
+}
+
+struct MaintenanceWorker {
+    shared: Arc<Shared>,
+    links: BTreeMap<StoreId, JoinHandle<()>>,
+    copying: Option<(NamespaceId, JoinHandle<()>)>,
+    /// Where a turn begins: behind the namespace of the last copy, so that one whose copies fail keeps no other from its own.
+    first: NamespaceId,
+    /// Namespaces in which something that expired, or was deleted, cannot be read.
+    damaged: BTreeSet<NamespaceId>,
+    /// When the log last said that a replica misses its objective.
+    said: BTreeMap<(NamespaceId, StoreId), Instant>,
+}
+
+impl MaintenanceWorker {
+    /// One sender for each other replica.
+    fn link(&mut self, others: &BTreeSet<StoreId>) {
+        self.links.retain(|_, link| !link.is_finished());
+        for store in others {
+            let shared = &self.shared;
+            self.links
+                .entry(*store)
+                .or_insert_with(|| tasks::spawn(link::run(shared.clone(), *store)));
+        }
+    }
+
+    async fn keep(&mut self, namespace: NamespaceId, served: Served) -> Result<(), Error> {
+        let shared = self.shared.clone();
+        // In this order: who is named by an entry behind the index begins with a copy from behind it, and
+        // that holds all that the vector says. The replicas are those as of the index.
+        let Some(durable) = shared.durable_in(served, namespace) else {
+            return Ok(());
+        };
+        let own = shared.own_report(served.epoch, &durable);
+        let (applied_index, others) = shared.applied();
+        let settled = {
+            let mut reports = shared.reports.lock();
+            reports.sealed(namespace, served.last_seal);
+            reports.applied(namespace, &shared.state(namespace).vector);
+            others.and_then(|others| reports.settled(namespace, &own, applied_index, &others))
+        };
+        // Each tombstone that is dropped makes what is on its way from the donor too old.
+        let settled =
+            settled.filter(|_| self.copying.as_ref().is_none_or(|(of, _)| *of != namespace));
+        // A clock that is off buries nothing by itself, and follows the others.
+        let clock = &shared.core.clock;
+        let (own_ms, is_off) = (clock.stamping_ms(), clock.off().is_some());
+        let believed_ms = if is_off { clock.hybrid_ms() } else { own_ms };
+        let expired_elsewhere_ms = {
+            let reports = shared.reports.lock();
+            reports.expired_through_ms(namespace, served.epoch, believed_ms)
+        };
+        let now_ms = own_ms.max(expired_elsewhere_ms);
+        loop {
+            // What cannot be read cannot be buried or dropped; its logs are kept short all the same, and other jobs of a batch
+            // are not refused with that again and again.
+            let is_damaged = self.damaged.contains(&namespace);
+            let settled = settled.clone().filter(|_| !is_damaged);
+            let kept = shared
+                .do_job(|reply| Job::Keep {
+                    namespace,
+                    expired_through_ms: if is_damaged { 0 } else { now_ms },
+                    expired_elsewhere_ms: if is_damaged { 0 } else { expired_elsewhere_ms },
+                    settled,
+                    log_bytes: shared.core.config.load().limits.origin_log.as_bytes(),
+                    reply,
+                })
+                .await;
+            match kept {
+                Ok(true) => break,
+                Ok(false) => {}
+                Err(error) if error.reason == Reason::Corruption && !is_damaged => {
+                    self.damaged.insert(namespace);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        self.watch_lag(namespace, served.epoch, &durable, now_ms);
+        self.mend(namespace, served);
+        Ok(())
+    }
+
+    /// Says when a replica is further behind than the namespace's objective.
+    fn watch_lag(
+        &mut self,
+        namespace: NamespaceId,
+        epoch: Epoch,
+        durable: &EventualState,
+        now_ms: u64,
+    ) {
+        let epoch = epoch.0;
+        let objective_ms = self.shared.core.policies.of(namespace).max_lag_ms;
+        if objective_ms == 0 {
+            return;
+        }
+        let now = Instant::now();
+        for lag in self.shared.lags(namespace, durable, now, now_ms) {
+            let Some(store) = StoreId::new(u64::from(lag.store_id)) else {
+                continue;
+            };
+            if lag.oldest_ms <= objective_ms {
+                if self.said.remove(&(namespace, store)).is_some() {
+                    tracing::info!(
+                        region = self.shared.region.0,
+                        namespace = self.shared.name_of(namespace),
+                        namespace_id = namespace.0,
+                        epoch,
+                        store = store.get(),
+                        "the replica is within the objective for lag again"
+                    );
+                }
+                continue;
+            }
+            let said = self.said.get(&(namespace, store));
+            if said.is_none_or(|said| now.saturating_duration_since(*said) >= SAY_AGAIN) {
+                if said.is_none() {
+                    self.shared.core.counters.lag_breached(namespace, store);
+                }
+                self.said.insert((namespace, store), now);
+                tracing::warn!(
+                    region = self.shared.region.0,
+                    namespace = self.shared.name_of(namespace),
+                    namespace_id = namespace.0,
+                    epoch,
+                    store = store.get(),
+                    writes = lag.writes,
+                    lag_ms = lag.oldest_ms,
+                    objective_ms,
+                    "a replica is further behind than the namespace's max_lag"
+                );
+            }
+        }
+    }
+
+    /// Takes a copy where the logs do not go back far enough, or where data differs that should not.
+    fn mend(&mut self, namespace: NamespaceId, served: Served) {
+        if self.copying.is_some() {
+            return;
+        }
+        let shared = self.shared.clone();
+        // Held back are pushes then, and a copy would bring what they do.
+        if shared.core.disk_levels.own() == Level::Full {
+            return;
+        }
+        // What was served before may be sealed by now.
+        let Some(durable) = shared.durable_in(served, namespace) else {
+            return;
+        };
+        let own = shared.own_report(served.epoch, &durable);
+        let (behind, differing) = {
+            let reports = shared.reports.lock();
+            let behind = reports.copy_from(namespace, &own, &durable.floor, Instant::now());
+            (behind, reports.differing(namespace, &own))
+        };
+        let (region, name) = (shared.region.0, shared.name_of(namespace));
+        let (from, need) = match (behind, differing) {
+            (Some((from, of_partial)), _) => {
+                tracing::info!(
+                    region,
+                    namespace = name,
+                    namespace_id = namespace.0,
+                    from = from.get(),
+                    "what is missing here is in no log any more: taking a copy"
+                );
+                (from, anti_entropy::Need::Copy { of_partial })
+            }
+            (None, Some(from)) => {
+                tracing::error!(
+                    region,
+                    namespace = name,
+                    namespace_id = namespace.0,
+                    store = from.get(),
+                    vector = %own.vector,
+                    "two replicas have seen the same writes and hold different data, which is a defect or a damaged disk: comparing ranges and merging"
+                );
+                shared.core.counters.repaired(namespace);
+                (from, anti_entropy::Need::Repair)
+            }
+            (None, None) => return,
+        };
+        self.first = NamespaceId(namespace.0.wrapping_add(1));
+        let task = tasks::spawn(async move {
+            match anti_entropy::take(&shared, namespace, from, need).await {
+                Ok(came) => tracing::info!(
+                    region,
+                    namespace = name,
+                    namespace_id = namespace.0,
+                    records = came.records,
+                    "the copy is complete"
+                ),
+                Err(error) => {
+                    tracing::warn!(region, namespace = name, namespace_id = namespace.0, %error, "the copy is not complete; another one begins");
+                    tokio::time::sleep(COPY_AGAIN).await;
+                }
+            }
+            // What it said before is answered by now.
+            let now_ms = shared.core.clock.hybrid_ms();
+            shared.reports.lock().acted_on(namespace, from, now_ms);
+        });
+        self.copying = Some((namespace, task));
+    }
+}

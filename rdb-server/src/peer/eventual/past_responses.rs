@@ -1,0 +1,109 @@
+//! What writes were answered in the eventual times of a namespace that is strong by now.
+//!
+//! Owns the look into this replica's own table of answers: a request that is repeated after a switch is answered, and not
+//! applied again over what was written since. Knows nothing of the log's own table but how to look into it.
+//!
+//! Invariant: a write that may have been answered where this replica does not know is not proposed from here.
+
+use super::Eventual;
+use crate::peer::quorum::QuorumWatch;
+use rdb_proto::raft::{WriteOp, WriteResult, write_result};
+use rdb_region::eventual::state::load_ids;
+use rdb_region::layout::eventual as layout;
+use rdb_region::request_ids::{Asked, FreshIds, IdTable, Known, fingerprint};
+use rdb_runtime::error::{Error, Outcome};
+use rdb_storage::Engine;
+use rdb_types::{NamespaceId, Reason, RegionId, RequestId, Timestamp};
+use std::sync::Arc;
+
+/// The answers of a namespace.
+pub struct PastAnswers {
+    engine: Arc<dyn Engine>,
+    region: RegionId,
+    namespace: NamespaceId,
+    ids: IdTable,
+    /// That of the region's log.
+    log_ids: IdTable,
+    /// See [`rdb_region::eventual::EventualState::unanswered_through_ms`].
+    unanswered_through_ms: u64,
+    quorum: Arc<QuorumWatch>,
+}
+
+impl Eventual {
+    /// What this replica knows of a namespace; `None`: it never was eventual.
+    ///
+    /// # Errors
+    /// Reading failed.
+    pub fn past_answers(&self, namespace: NamespaceId) -> Result<Option<PastAnswers>, Error> {
+        let (was_eventual, log_ids) = self.0.core.cell.with(|summary| {
+            let state = summary.namespaces.get(&namespace);
+            let was_eventual = state.is_some_and(|state| !state.fences.is_empty());
+            (was_eventual, summary.ids)
+        });
+        if !was_eventual {
+            return Ok(None);
+        }
+        let engine = self.0.core.engine.clone();
+        Ok(Some(PastAnswers {
+            region: self.0.region,
+            namespace,
+            ids: load_ids(self.0.region, engine.as_ref())?,
+            log_ids,
+            unanswered_through_ms: self.0.state(namespace).unanswered_through_ms,
+            quorum: self.0.core.quorum.clone(),
+            engine,
+        }))
+    }
+}
+
+impl PastAnswers {
+    /// What a write was answered then; `None`: it is new, as far as this replica knows.
+    ///
+    /// # Errors
+    /// Reading failed, or this replica was not there when the write may have been answered.
+    pub fn of(&self, op: &WriteOp) -> Result<Option<WriteResult>, Error> {
+        let Some(id) = RequestId::new(op.request_id.clone()) else {
+            return Ok(None);
+        };
+        let look_up = |ids: &IdTable, region| {
+            let asked = Asked {
+                region,
+                namespace: self.namespace,
+                fingerprint: fingerprint(op),
+                id: &id,
+                now: Timestamp::ZERO,
+            };
+            ids.look_up(self.engine.as_ref(), &FreshIds::default(), asked, u64::MAX)
+        };
+        let outcome = match look_up(&self.ids, layout::beside(self.region))? {
+            Ok(Known::Answered(applied)) => write_result::Outcome::Applied(applied),
+            Err(error) if error.reason == Reason::InvalidArgument => {
+                write_result::Outcome::Error(error.to_wire())
+            }
+            // What is too old to be told here, the log's own table judges.
+            Ok(Known::New) | Err(_) => {
+                let made_ms = id.made_at_ms();
+                let unknown_through_ms = self
+                    .unanswered_through_ms
+                    .max(self.ids.forgotten_through_ms);
+                if made_ms.is_none_or(|made_ms| made_ms > unknown_through_ms)
+                    || !matches!(look_up(&self.log_ids, self.region)?, Ok(Known::New))
+                {
+                    return Ok(None);
+                }
+                if !self.quorum.is_leader() {
+                    // The leader may know.
+                    return Err(self.quorum.not_leader());
+                }
+                return Err(Error::new(
+                    Reason::RequestIdExpired,
+                    "this write may have been applied while the namespace was eventual, when this replica was away or so long ago that it has forgotten: whether it was is not known here; read the key, then write with a fresh id",
+                )
+                .outcome(Outcome::Unknown));
+            }
+        };
+        Ok(Some(WriteResult {
+            outcome: Some(outcome),
+        }))
+    }
+}

@@ -1,0 +1,162 @@
+//! Telling all replicas of a region of the writes that were set aside here.
+//!
+//! Owns the way from this replica's list of them to the one that the region's log has. Until a write is there it is
+//! listed by this store alone. The log is there whatever the mode of the namespace, and so is its list.
+//!
+//! Invariants:
+//! - a write leaves this replica's list only after this replica has applied it from the log: it is on one of its lists at
+//!   any time, and whoever lists all replicas finds it. Told twice changes nothing;
+//! - it is told only once the copy is in place that it was set aside for: until then its own time goes on here, and the
+//!   copy may turn out to hold it.
+
+use super::Peer;
+use super::eventual::PolicyTable;
+use prost::Message;
+use rdb_proto::raft::{self, command, command_outcome};
+use rdb_region::eventual::conflicts;
+use rdb_region::layout::eventual as layout;
+use rdb_runtime::error::Error;
+use rdb_storage::{Committer, Durability, Engine, Family, StorageError, WriteBatch};
+use rdb_types::{Epoch, NamespaceId};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+/// How often to look.
+const TURN: Duration = Duration::from_millis(500);
+/// Bytes of rows in one entry, at most one row more.
+const ENTRY_BYTES: usize = 512 << 10;
+/// How long an entry may take.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What the task works with.
+pub(super) struct QuarantineReporter {
+    pub(super) peer: Weak<Peer>,
+    pub(super) engine: Arc<dyn Engine>,
+    pub(super) committer: Committer,
+    pub(super) policies: Arc<PolicyTable>,
+    pub(super) stop: CancellationToken,
+}
+
+/// The next writes to tell, and what leaves this replica's list with them.
+#[derive(Default)]
+struct Page {
+    rows: Vec<raft::ConflictRow>,
+    told: WriteBatch,
+}
+
+impl QuarantineReporter {
+    /// The task. Ends with the region.
+    pub(super) async fn run(self) {
+        loop {
+            tokio::select! {
+                biased;
+                () = self.stop.cancelled() => return,
+                () = tokio::time::sleep(TURN) => {}
+            }
+            let Some(peer) = self.peer.upgrade() else {
+                return;
+            };
+            // Nothing is set aside but by a seal.
+            let sealed: Vec<(NamespaceId, Epoch)> = peer.cell().with(|summary| {
+                let states = summary.namespaces.iter();
+                states
+                    .map(|(namespace, state)| (*namespace, state.last_seal()))
+                    .filter(|(_, last_seal)| *last_seal > Epoch(0))
+                    .collect()
+            });
+            for (namespace, last_seal) in sealed {
+                let dropped = || {
+                    peer.cell().with(|summary| {
+                        let state = summary.namespaces.get(&namespace);
+                        state.map_or(0, |state| state.set_aside.dropped)
+                    })
+                };
+                let before = dropped();
+                match self.tell(&peer, namespace, last_seal).await {
+                    Ok(0) => {}
+                    Ok(writes) => tracing::warn!(
+                        region = peer.id().0,
+                        namespace = self.policies.name_of(namespace),
+                        namespace_id = namespace.0,
+                        writes,
+                        without_room = dropped().saturating_sub(before),
+                        "writes that this store held alone are set aside: `flaredb conflicts` lists and restores them, but for those that found no room in conflict_log"
+                    ),
+                    Err(error) => tracing::debug!(
+                        region = peer.id().0,
+                        namespace = self.policies.name_of(namespace),
+                        namespace_id = namespace.0,
+                        %error,
+                        "the other stores are not told of the writes set aside here yet"
+                    ),
+                }
+            }
+        }
+    }
+
+    /// Tells all that was set aside by seals up to this one; gives how many writes that were.
+    async fn tell(
+        &self,
+        peer: &Arc<Peer>,
+        namespace: NamespaceId,
+        last_seal: Epoch,
+    ) -> Result<u64, Error> {
+        let mut told = 0;
+        loop {
+            let page = self.page(peer, namespace, last_seal)?;
+            if page.told.is_empty() {
+                return Ok(told);
+            }
+            if !page.rows.is_empty() {
+                told += page.rows.len() as u64;
+                let set_aside = raft::SetAside {
+                    namespace_id: namespace.0,
+                    rows: page.rows,
+                    bound_bytes: self.policies.of(namespace).conflict_log_bytes,
+                };
+                let command = raft::Command {
+                    kind: Some(command::Kind::SetAside(set_aside)),
+                };
+                let outcome = peer.command(command, Instant::now() + TIMEOUT).await?;
+                if let command_outcome::Outcome::Error(error) = outcome {
+                    return Err(Error::from_wire(error));
+                }
+                peer.barrier(Instant::now() + TIMEOUT).await?;
+            }
+            self.committer.commit(page.told, Durability::Synced).await?;
+        }
+    }
+
+    fn page(
+        &self,
+        peer: &Peer,
+        namespace: NamespaceId,
+        last_seal: Epoch,
+    ) -> Result<Page, StorageError> {
+        let (mut page, mut bytes) = (Page::default(), 0);
+        let (engine, region) = (self.engine.as_ref(), peer.id());
+        let untold = layout::all_untold(region, namespace);
+        for item in engine.scan(Family::Conflicts, &untold, false) {
+            if bytes >= ENTRY_BYTES {
+                break;
+            }
+            let (at, stored) = item?;
+            let row = match (stored.is_empty(), layout::parse_untold(&at)) {
+                // An earlier build left a mark here, and the row on the list of what the replica found.
+                (true, Some((stamp, key))) => {
+                    conflicts::read(engine, region, namespace, stamp, &key)?
+                }
+                _ => Some(conflicts::decode(region, stored)?),
+            };
+            if row.as_ref().is_some_and(|row| row.epoch >= last_seal.0) {
+                continue;
+            }
+            bytes += row.as_ref().map_or(0, Message::encoded_len);
+            page.rows.extend(row);
+            page.told.delete(Family::Conflicts, at);
+        }
+        Ok(page)
+    }
+}

@@ -1,0 +1,114 @@
+//! Giving the region to a replica that may not go on with what it holds.
+//!
+//! Owns a copy for each replica that asks, frozen, from which that reads piece by piece. Who reads, and why, is
+//! [`rdb_region::fresh_copy`]'s.
+//!
+//! Invariant: what is given was applied up to the entry that the other names, and is synced; a replica that waits for a
+//! fresh copy itself gives none.
+
+use super::Peer;
+use parking_lot::Mutex;
+use rdb_proto::raft;
+use rdb_raft::{Snapshot, SnapshotData, SnapshotReader, wire};
+use rdb_runtime::error::Error;
+use rdb_runtime::tasks;
+use rdb_types::{Reason, StoreId};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A copy of the region that another replica takes, piece by piece.
+pub(super) struct ServedSnapshot {
+    id: String,
+    meta: raft::SnapshotMeta,
+    reader: Arc<Mutex<SnapshotReader>>,
+    /// When a piece was asked for last.
+    asked: Instant,
+}
+
+/// How long a copy is kept of which no piece is asked for: nothing that the database held when it was begun can be
+/// compacted away meanwhile.
+const ABANDONED: Duration = Duration::from_secs(60);
+
+/// Bytes of one piece, at most one record more.
+const PIECE_BYTES: usize = 1 << 20;
+
+impl ServedSnapshot {
+    fn of(snapshot: Snapshot) -> Option<ServedSnapshot> {
+        let SnapshotData::Frozen(frozen) = snapshot.snapshot else {
+            return None;
+        };
+        let id = frozen.id().to_owned();
+        Some(ServedSnapshot {
+            meta: wire::snapshot_meta_to_wire(&snapshot.meta, &id),
+            reader: Arc::new(Mutex::new(frozen.reader())),
+            id,
+            asked: Instant::now(),
+        })
+    }
+
+    async fn read(&self, offset: u64) -> Result<Option<raft::SnapshotPiece>, Error> {
+        let (reader, meta) = (self.reader.clone(), self.meta.clone());
+        let piece = tasks::blocking(move || reader.lock().read(offset, PIECE_BYTES))
+            .await
+            .map_err(|error| Error::new(Reason::NotReady, error.to_string()))??;
+        Ok(piece.map(|piece| raft::SnapshotPiece {
+            meta: Some(meta),
+            offset: piece.offset,
+            data: piece.data,
+            done: piece.done,
+        }))
+    }
+}
+
+impl Peer {
+    /// Lets go of a copy that nobody reads any more.
+    pub(super) fn drop_abandoned_snapshots(&self) {
+        // Where it is locked, it is being read.
+        if let Ok(mut served_snapshots) = self.served_snapshots.try_lock() {
+            served_snapshots.retain(|_, given| given.asked.elapsed() <= ABANDONED);
+        }
+    }
+
+    /// A piece of this replica's copy of the region, for one that may not go on with its own.
+    pub(super) async fn serve_snapshot(
+        &self,
+        to: StoreId,
+        read: raft::ReadRegion,
+    ) -> Result<raft::SnapshotPiece, Error> {
+        let refuse = |why: &str| {
+            let text = format!("region {} is not given from here: {why}", self.id());
+            Error::new(Reason::NotReady, text).with("region", self.id())
+        };
+        let (applied, waits) = self
+            .cell
+            .with(|summary| (summary.applied_index, summary.fresh_copy.is_some()));
+        if waits || applied < read.min_index {
+            return Err(refuse("this replica is not that far itself"));
+        }
+        let mut served_snapshots = self.served_snapshots.lock().await;
+        if read.snapshot_id.is_empty() {
+            let snapshot = self
+                .raft
+                .snapshot()
+                .await
+                .map_err(|error| refuse(&error.message))?;
+            served_snapshots.remove(&to);
+            served_snapshots.extend(
+                snapshot
+                    .and_then(ServedSnapshot::of)
+                    .map(|given| (to, given)),
+            );
+        }
+        let Some(given) = served_snapshots
+            .get_mut(&to)
+            .filter(|given| read.snapshot_id.is_empty() || given.id == read.snapshot_id)
+        else {
+            return Err(refuse("another copy was begun"));
+        };
+        given.asked = Instant::now();
+        // Also the last one may have to be read again: it may not get across.
+        let piece = given.read(read.offset).await?;
+        piece.ok_or_else(|| refuse("no piece begins there"))
+    }
+}

@@ -1,0 +1,270 @@
+//! Looking after the room on this store's disk.
+//!
+//! Owns the looking, a few times a second, and the doing: telling the store's own level, holding and giving up
+//! the reserve, saying in the log what changed, and asking the engine for the room of what was deleted. What is decided
+//! is [`rdb_runtime::disk_space`]'s.
+//!
+//! Invariant: nothing here waits for the committer, which may itself wait for room.
+
+use super::StoreCore;
+use crate::peer_manager::PeerManager;
+use futures::FutureExt;
+use rdb_runtime::disk_space::{self, Action, Level, SpaceMonitor};
+use rdb_runtime::error::Ending;
+use rdb_runtime::tasks::blocking;
+use rdb_storage::{Committer, Reserve, Space};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+/// Between two looks: what can be written meanwhile must be little beside the reserve.
+const LOOK: Duration = Duration::from_millis(250);
+/// Between two looks at what the files of the store take, for its status.
+const LOOK_AT_FILES: Duration = Duration::from_secs(2);
+/// Between two tries to hold what could not be held.
+const HOLD_AGAIN: Duration = Duration::from_secs(60);
+/// Writes that wait for so long with room on the disk wait in vain: RocksDB looks every five seconds, and then has to
+/// flush.
+const STUCK: Duration = Duration::from_secs(60);
+/// What is room in any case, but on a disk that is not twice as large: there it is half of it.
+const ROOM_ENOUGH: u64 = 256 << 20;
+/// After a reclaim nothing is reclaimed for so long, and for so many times what it took: it rewrites much for
+/// a few deletes.
+const REST: Duration = Duration::from_secs(5);
+const REST_TIMES: u32 = 5;
+
+impl StoreCore {
+    /// Looks after the room for as long as the store lives.
+    pub(super) fn monitor_disk(&self) {
+        let mut watch = Watch {
+            manager: self.manager.clone(),
+            committer: self.committer.clone(),
+            reserve: self.manager.context().reserve.clone(),
+            judge: SpaceMonitor::default(),
+            told: (Level::Normal, false),
+            hold_after: Instant::now(),
+            stuck_since: None,
+            reclaim: Reclaim::default(),
+        };
+        self.tasks.spawn(async move {
+            loop {
+                watch.look().await;
+                tokio::time::sleep(LOOK).await;
+            }
+        });
+        // By itself: it reads the whole directory, and the reserve cannot wait for that.
+        let manager = self.manager.clone();
+        self.tasks.spawn(async move {
+            loop {
+                let manager = manager.clone();
+                if blocking(move || manager.look_at_disk()).await.is_err() {
+                    return;
+                }
+                tokio::time::sleep(LOOK_AT_FILES).await;
+            }
+        });
+    }
+}
+
+/// Gives up the reserve that an earlier process held, if there is no room to open the database beside it.
+///
+/// # Errors
+/// The system refused.
+pub fn free_space_to_start(reserve: &dyn Reserve, reserve_bytes: u64) -> io::Result<()> {
+    let (space, held) = (reserve.space(), reserve.held_bytes());
+    // Opening writes all that is in the log into sorted files. What is given up is held again once there is room.
+    match SpaceMonitor::default().look(space, held, false, reserve_bytes) {
+        (Level::Normal, Action::Keep | Action::Hold(_)) => Ok(()),
+        _ => reserve.give_up(),
+    }
+}
+
+struct Watch {
+    manager: Arc<PeerManager>,
+    committer: Committer,
+    reserve: Arc<dyn Reserve>,
+    judge: SpaceMonitor,
+    /// The level, and whether everything waits, as the log says it.
+    told: (Level, bool),
+    hold_after: Instant,
+    /// Since when writes wait although there is room.
+    stuck_since: Option<Instant>,
+    reclaim: Reclaim,
+}
+
+impl Watch {
+    async fn look(&mut self) {
+        let reserve = self.reserve.clone();
+        let looked =
+            blocking(move || (reserve.is_removed(), reserve.space(), reserve.held_bytes()));
+        // The runtime is shutting down.
+        let Ok((removed, space, held)) = looked.await else {
+            return;
+        };
+        let context = self.manager.context();
+        if removed {
+            let why = "the data directory was removed under the running store: what it acknowledges from here on would be lost. Bring the directory back; only a cluster of one can begin anew with an empty one";
+            tracing::error!("{why}");
+            let _ = context.fatal.send(Some(why.to_owned().into()));
+            return;
+        }
+        let stalled = self.committer.is_stalled();
+        let (level, act) = self.judge.look(space, held, stalled, context.reserve_bytes);
+        context.disk_levels.set_own(level, stalled);
+        self.tell(level, stalled, space, held);
+        self.look_for_the_stuck(stalled, space);
+        match act {
+            Action::Keep => {}
+            Action::GiveUp => {
+                let reserve = self.reserve.clone();
+                match blocking(move || reserve.give_up()).await {
+                    Ok(Ok(())) => tracing::warn!(
+                        held_bytes = held,
+                        "the reserve is given up: deletes and compactions have its room"
+                    ),
+                    Ok(Err(error)) => tracing::error!(%error, "the reserve cannot be given up"),
+                    Err(_) => {}
+                }
+            }
+            Action::Hold(bytes) if Instant::now() >= self.hold_after => {
+                let reserve = self.reserve.clone();
+                match blocking(move || reserve.hold(bytes)).await {
+                    Ok(Ok(())) => tracing::info!(held_bytes = bytes, "a reserve is held"),
+                    Ok(Err(error)) => {
+                        self.hold_after = Instant::now() + HOLD_AGAIN;
+                        tracing::warn!(%error, "no reserve can be held: once other programs have filled the disk, deletes find no room");
+                    }
+                    Err(_) => {}
+                }
+            }
+            Action::Hold(_) => {}
+        }
+        if level != Level::Normal {
+            let submitted = self.committer.stats().submissions;
+            self.reclaim.keep_going(&self.manager, submitted);
+        }
+    }
+
+    /// RocksDB does not go on by itself from each of the errors that a full disk can be to it. What is meant to
+    /// keep it from the others is no proof, so this is the last resort: a store that is started again goes on.
+    fn look_for_the_stuck(&mut self, stalled: bool, space: Option<Space>) {
+        let reserve_bytes = self.manager.context().reserve_bytes;
+        let has_room = space.is_some_and(|space| {
+            let kept = disk_space::kept_bytes(reserve_bytes, space.total_bytes);
+            space.free_bytes >= kept.max(ROOM_ENOUGH.min(space.total_bytes / 2))
+        });
+        if !(stalled && has_room) {
+            self.stuck_since = None;
+            return;
+        }
+        let since = *self.stuck_since.get_or_insert_with(Instant::now);
+        if since.elapsed() > STUCK {
+            let why = "the disk was full, and the database does not go on by itself although there is room again: start the store again; nothing acknowledged is lost";
+            tracing::error!("{why}");
+            let _ = self.manager.context().fatal.send(Some(Ending {
+                why: why.to_owned(),
+                again: true,
+            }));
+            self.stuck_since = None;
+        }
+    }
+
+    fn tell(&mut self, level: Level, stalled: bool, space: Option<Space>, held_bytes: u64) {
+        if std::mem::replace(&mut self.told, (level, stalled)) == (level, stalled) {
+            return;
+        }
+        let free_bytes = space.map(|space| space.free_bytes);
+        let reserve_bytes = space.map(|space| {
+            disk_space::kept_bytes(self.manager.context().reserve_bytes, space.total_bytes)
+        });
+        match level {
+            Level::Normal => tracing::info!(
+                free_bytes,
+                held_bytes,
+                reserve_bytes,
+                "the disk has room again"
+            ),
+            Level::AlmostFull => tracing::warn!(
+                free_bytes,
+                held_bytes,
+                reserve_bytes,
+                "the disk is full: this store takes no more data, deletes and reads go on"
+            ),
+            Level::Full => tracing::warn!(
+                free_bytes,
+                held_bytes,
+                reserve_bytes,
+                waiting = stalled,
+                "the disk is full and its reserve is used: what other stores send is held back, too"
+            ),
+        }
+    }
+}
+
+/// Getting back the room of what was deleted, while the disk is full.
+#[derive(Default)]
+struct Reclaim {
+    /// Cancelled with the store: the engine works on a thread of its own, which the end would wait for.
+    stop: CancelledAtTheEnd,
+    /// With the moment at which it began; it gives the one at which it ended.
+    under_way: Option<(JoinHandle<Instant>, Instant)>,
+    /// What the committer had taken when the last one began.
+    submitted: Option<u64>,
+    rest_until: Option<Instant>,
+}
+
+/// Cancels when it goes.
+#[derive(Default)]
+struct CancelledAtTheEnd(CancellationToken);
+
+impl Drop for CancelledAtTheEnd {
+    fn drop(&mut self) {
+        self.0.cancel();
+    }
+}
+
+impl Reclaim {
+    fn keep_going(&mut self, manager: &Arc<PeerManager>, submitted: u64) {
+        if let Some((mut task, began)) = self.under_way.take() {
+            let Some(ended) = (&mut task).now_or_never() else {
+                self.under_way = Some((task, began));
+                return;
+            };
+            // That may be long ago: while there is room nobody looks.
+            let ended = ended.unwrap_or_else(|_| Instant::now());
+            let rest = ((ended - began) * REST_TIMES).max(REST);
+            self.rest_until = Some(ended + rest);
+        }
+        let rests = self.rest_until.is_some_and(|until| Instant::now() < until);
+        if rests || self.submitted == Some(submitted) {
+            return;
+        }
+        self.submitted = Some(submitted);
+        let task = rdb_runtime::tasks::spawn(reclaim(manager.clone(), self.stop.0.clone()));
+        self.under_way = Some((task, Instant::now()));
+    }
+}
+
+async fn reclaim(manager: Arc<PeerManager>, stop: CancellationToken) -> Instant {
+    let began = Instant::now();
+    // What the logs still hold of what was deleted.
+    let logs = manager.peers();
+    futures::future::join_all(logs.iter().map(|peer| peer.shorten_log())).await;
+    let engine = manager.context().engine.clone();
+    // No handle on the store is kept while the engine works.
+    drop((logs, manager));
+    match blocking(move || engine.reclaim(&|| stop.is_cancelled())).await {
+        Ok(Ok(())) => tracing::info!(
+            took_ms = began.elapsed().as_millis() as u64,
+            "the room of what was deleted is given back"
+        ),
+        Ok(Err(error)) => {
+            tracing::warn!(%error, "the room of what was deleted is not given back yet");
+        }
+        Err(_) => {}
+    }
+    Instant::now()
+}
