@@ -191,7 +191,7 @@ where
     }
 
     /// Somebody asks whether it would get a vote.
-    pub fn pre_vote(&self, request: raft::VoteRequest) -> Reply<raft::VoteReply> {
+    pub(crate) fn pre_vote(&self, request: raft::VoteRequest) -> Reply<raft::VoteReply> {
         let (raft, region) = (self.raft.clone(), self.region);
         async move {
             let request =
@@ -226,7 +226,10 @@ where
     }
 
     /// A piece of the leader's snapshot. The answer to the last one comes when it is installed.
-    pub fn snapshot_chunk(&self, chunk: raft::SnapshotChunk) -> Reply<raft::SnapshotChunkReply> {
+    pub(crate) fn snapshot_chunk(
+        &self,
+        chunk: raft::SnapshotChunk,
+    ) -> Reply<raft::SnapshotChunkReply> {
         let (raft, region, snapshots) = (self.raft.clone(), self.region, self.snapshots.clone());
         // In a task of its own: when the connection breaks during a long installation, the caller
         // drops its future, and the installation is to be finished and remembered all the same.

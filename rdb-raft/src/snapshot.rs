@@ -370,7 +370,7 @@ impl SnapshotReader {
     ///
     /// # Errors
     /// As [`SnapshotReader::read`], or the thread ended early.
-    pub async fn read_async(
+    pub(crate) async fn read_async(
         mut self,
         offset: u64,
         max_bytes: usize,
@@ -407,7 +407,7 @@ impl ReceivedSnapshot {
     }
 
     /// The bytes as they came, from where reading stands.
-    pub fn into_stream(self) -> Box<dyn Read + Send + Sync> {
+    pub(crate) fn into_stream(self) -> Box<dyn Read + Send + Sync> {
         self.stream
     }
 

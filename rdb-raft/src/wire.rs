@@ -54,7 +54,7 @@ impl WireError {
     }
 
     /// The bytes are not the protobuf message that they should be.
-    pub fn undecodable(message: &'static str, why: &prost::DecodeError) -> WireError {
+    pub(crate) fn undecodable(message: &'static str, why: &prost::DecodeError) -> WireError {
         WireError::invalid(message, why)
     }
 }
@@ -98,7 +98,10 @@ fn required_vote(wire: Option<&raft::Vote>, message: &'static str) -> Result<Vot
 ///
 /// # Errors
 /// There is none, or its sender was not elected.
-pub fn leaders_vote(wire: Option<&raft::Vote>, message: &'static str) -> Result<Vote, WireError> {
+pub(crate) fn leaders_vote(
+    wire: Option<&raft::Vote>,
+    message: &'static str,
+) -> Result<Vote, WireError> {
     let vote = required_vote(wire, message)?;
     match vote.committed {
         true => Ok(vote),
@@ -110,7 +113,7 @@ pub fn leaders_vote(wire: Option<&raft::Vote>, message: &'static str) -> Result<
 }
 
 /// Writes a membership.
-pub fn membership_to_wire(membership: &Membership) -> raft::Membership {
+pub(crate) fn membership_to_wire(membership: &Membership) -> raft::Membership {
     let voters = |config: &BTreeSet<u64>| raft::Voters {
         store_ids: config.iter().copied().collect(),
     };
@@ -209,7 +212,7 @@ pub fn entry(wire: raft::Entry) -> Result<Entry, WireError> {
 }
 
 /// Writes a request to append. `view` tells the follower how its leader is off.
-pub fn append_to_wire(
+pub(crate) fn append_to_wire(
     request: &AppendEntriesRequest<TypeConfig>,
     view: &QuorumView,
 ) -> raft::AppendRequest {
@@ -254,7 +257,7 @@ pub fn append(wire: raft::AppendRequest) -> Result<AppendEntriesRequest<TypeConf
 }
 
 /// The last log id that a request to append covers: what its success means.
-pub fn last_of(request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
+pub(crate) fn last_of(request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
     request
         .entries
         .last()
@@ -263,7 +266,7 @@ pub fn last_of(request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
 }
 
 /// Writes the answer to a request whose last log id was `last`.
-pub fn append_reply_to_wire(
+pub(crate) fn append_reply_to_wire(
     result: &StreamAppendResult<TypeConfig>,
     last: Option<LogId>,
 ) -> raft::AppendReply {
@@ -326,7 +329,7 @@ pub fn append_reply(
 }
 
 /// Writes a request for a vote or a pre-vote.
-pub fn vote_request_to_wire(request: &VoteRequest<TypeConfig>) -> raft::VoteRequest {
+pub(crate) fn vote_request_to_wire(request: &VoteRequest<TypeConfig>) -> raft::VoteRequest {
     raft::VoteRequest {
         vote: Some(vote_to_wire(&request.vote)),
         last_log_id: request.last_log_id.as_ref().map(log_id_to_wire),
@@ -338,7 +341,7 @@ pub fn vote_request_to_wire(request: &VoteRequest<TypeConfig>) -> raft::VoteRequ
 ///
 /// # Errors
 /// There is no vote.
-pub fn vote_request(wire: &raft::VoteRequest) -> Result<VoteRequest<TypeConfig>, WireError> {
+pub(crate) fn vote_request(wire: &raft::VoteRequest) -> Result<VoteRequest<TypeConfig>, WireError> {
     let vote = required_vote(wire.vote.as_ref(), "VoteRequest")?;
     let last_log_id = wire.last_log_id.as_ref().map(log_id);
     Ok(VoteRequest {
@@ -349,7 +352,7 @@ pub fn vote_request(wire: &raft::VoteRequest) -> Result<VoteRequest<TypeConfig>,
 }
 
 /// Writes the answer to a request for a vote.
-pub fn vote_reply_to_wire(reply: &VoteResponse<TypeConfig>) -> raft::VoteReply {
+pub(crate) fn vote_reply_to_wire(reply: &VoteResponse<TypeConfig>) -> raft::VoteReply {
     raft::VoteReply {
         vote: Some(vote_to_wire(&reply.vote)),
         granted: reply.vote_granted,
@@ -361,7 +364,7 @@ pub fn vote_reply_to_wire(reply: &VoteResponse<TypeConfig>) -> raft::VoteReply {
 ///
 /// # Errors
 /// There is no vote.
-pub fn vote_reply(wire: &raft::VoteReply) -> Result<VoteResponse<TypeConfig>, WireError> {
+pub(crate) fn vote_reply(wire: &raft::VoteReply) -> Result<VoteResponse<TypeConfig>, WireError> {
     let vote = required_vote(wire.vote.as_ref(), "VoteReply")?;
     Ok(VoteResponse {
         vote,
@@ -371,7 +374,7 @@ pub fn vote_reply(wire: &raft::VoteReply) -> Result<VoteResponse<TypeConfig>, Wi
 }
 
 /// Writes a leader's request to take over.
-pub fn transfer_to_wire(
+pub(crate) fn transfer_to_wire(
     request: &TransferLeaderRequest<TypeConfig>,
 ) -> raft::TransferLeaderRequest {
     raft::TransferLeaderRequest {

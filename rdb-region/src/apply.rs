@@ -34,7 +34,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Records that one tick removes at most, so that a tick stays small however many expire at once.
-pub const EXPIRED_PER_TICK: usize = 1000;
+pub(crate) const EXPIRED_PER_TICK: usize = 1000;
 /// And bytes of their values, at most one more.
 const EXPIRED_BYTES_PER_TICK: usize = 8 << 20;
 
@@ -93,7 +93,7 @@ impl<'a> Applier<'a> {
     }
 
     /// What readers see change, in order, since this was last asked.
-    pub fn take_changes(&mut self) -> Vec<(NamespaceId, Change)> {
+    pub(crate) fn take_changes(&mut self) -> Vec<(NamespaceId, Change)> {
         std::mem::take(&mut self.changes)
     }
 
@@ -125,7 +125,7 @@ impl<'a> Applier<'a> {
 
     /// Whether a command has to be the first of its batch: these look at rows on disk, and must find
     /// the same ones however the entries before it were cut into batches.
-    pub fn starts_batch(command: &raft::Command) -> bool {
+    pub(crate) fn starts_batch(command: &raft::Command) -> bool {
         matches!(
             command.kind,
             Some(

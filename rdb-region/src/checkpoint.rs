@@ -12,7 +12,7 @@ use rdb_proto::raft;
 use rdb_types::{Digest, VersionVector};
 
 /// From one checkpoint to the next. Replicas whose lag and clocks together are further apart have none in common.
-pub const PERIOD_MS: u64 = 2000;
+pub(crate) const PERIOD_MS: u64 = 2000;
 
 /// The time of the last checkpoint that is due at this one (Unix, both).
 pub fn due_ms(now_ms: u64) -> u64 {

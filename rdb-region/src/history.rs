@@ -38,7 +38,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Bytes of changes that a region holds at most.
-pub const HISTORY_BYTES: usize = 64 << 20;
+pub(crate) const HISTORY_BYTES: usize = 64 << 20;
 /// Changes of a namespace that are held, unless somebody says.
 const CHANGES: usize = 10_000;
 

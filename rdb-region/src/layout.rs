@@ -88,7 +88,11 @@ pub fn expiring(region: RegionId, expires_at_ms: u64, global: &GlobalKey) -> Byt
 }
 
 /// The records of a namespace that expire up to and including `through_ms`.
-pub fn expiring_through(region: RegionId, namespace: NamespaceId, through_ms: u64) -> KeyRange {
+pub(crate) fn expiring_through(
+    region: RegionId,
+    namespace: NamespaceId,
+    through_ms: u64,
+) -> KeyRange {
     let prefix = index_prefix(region, namespace, EXPIRING, 8);
     let mut end = prefix.clone();
     end.put_u64(through_ms.saturating_add(1));
@@ -96,7 +100,7 @@ pub fn expiring_through(region: RegionId, namespace: NamespaceId, through_ms: u6
 }
 
 /// The index rows of a region from a namespace on.
-pub fn index_from(region: RegionId, namespace: NamespaceId) -> KeyRange {
+pub(crate) fn index_from(region: RegionId, namespace: NamespaceId) -> KeyRange {
     KeyRange {
         start: key(&[&region.0.to_be_bytes(), &namespace.0.to_be_bytes()]),
         end: Some(key(&[&(region.0 + 1).to_be_bytes()])),
@@ -104,7 +108,7 @@ pub fn index_from(region: RegionId, namespace: NamespaceId) -> KeyRange {
 }
 
 /// Takes the key of an expiring record's row apart; `None` for any other row of the index.
-pub fn parse_expiring(key: &Bytes) -> Option<(u64, GlobalKey)> {
+pub(crate) fn parse_expiring(key: &Bytes) -> Option<(u64, GlobalKey)> {
     if *key.get(12)? != EXPIRING {
         return None;
     }
@@ -121,7 +125,7 @@ pub fn dead(region: RegionId, namespace: NamespaceId, dot: Dot) -> Bytes {
 }
 
 /// The dead of one origin up to and including `last`.
-pub fn dead_through(
+pub(crate) fn dead_through(
     region: RegionId,
     namespace: NamespaceId,
     origin: StoreId,
@@ -132,7 +136,7 @@ pub fn dead_through(
 }
 
 /// All the dead of a namespace.
-pub fn all_dead(region: RegionId, namespace: NamespaceId) -> KeyRange {
+pub(crate) fn all_dead(region: RegionId, namespace: NamespaceId) -> KeyRange {
     KeyRange::prefix(&index_prefix(region, namespace, DEAD, 0))
 }
 
@@ -145,7 +149,7 @@ pub fn removed(region: RegionId, global: &GlobalKey) -> Bytes {
 }
 
 /// All such notes of a namespace.
-pub fn all_removed(region: RegionId, namespace: NamespaceId) -> KeyRange {
+pub(crate) fn all_removed(region: RegionId, namespace: NamespaceId) -> KeyRange {
     KeyRange::prefix(&index_prefix(region, namespace, REMOVED, 0))
 }
 
@@ -198,7 +202,7 @@ pub fn parts<'a>(
 
 /// Everything that a snapshot of the region holds, in the order of the stream. Installing one replaces all of
 /// it but what belongs to the namespaces in `kept`: eventual ones whose own data the replica goes on with.
-pub fn replicated_ranges(
+pub(crate) fn replicated_ranges(
     descriptor: &RegionDescriptor,
     kept: &BTreeSet<NamespaceId>,
 ) -> Vec<(Family, KeyRange)> {

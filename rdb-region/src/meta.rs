@@ -341,7 +341,7 @@ impl MetaState {
     }
 
     /// Notes that all regions have let go of a deleted namespace. Its name can be used again.
-    pub fn settle_deletion(
+    pub(crate) fn settle_deletion(
         &mut self,
         settle: &raft::SettleDeletion,
     ) -> Result<(raft::NamespaceRow, Rows), Error> {

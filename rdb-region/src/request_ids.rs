@@ -18,7 +18,7 @@ use rdb_types::{NamespaceId, Reason, RegionId, RequestId, Timestamp};
 use xxhash_rust::xxh3::Xxh3;
 
 /// Ids in one generation at most. Some 70 bytes each on disk; two generations are kept.
-pub const MAX_IDS_PER_GENERATION: u64 = 4_000_000;
+pub(crate) const MAX_IDS_PER_GENERATION: u64 = 4_000_000;
 
 /// Where the table stands. Part of the region's row.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -201,7 +201,7 @@ impl IdTable {
 
     /// Begins a new generation when the current one is old or full, and forgets the one before the
     /// last. Called once for every batch of writes, before its ids are looked up.
-    pub fn turn_over(
+    pub(crate) fn turn_over(
         &mut self,
         batch: &mut WriteBatch,
         region: RegionId,

@@ -86,7 +86,7 @@ pub struct Fence {
 }
 
 /// Fences that are remembered, for sessions that slept through a seal.
-pub const FENCES_KEPT: usize = 8;
+pub(crate) const FENCES_KEPT: usize = 8;
 
 impl NamespaceState {
     /// A namespace that was just installed, under the first epoch that its name has there.
@@ -124,7 +124,7 @@ impl NamespaceState {
     }
 
     /// The last epoch of the time that the last seal has ended.
-    pub fn before_last_seal(&self) -> Epoch {
+    pub(crate) fn before_last_seal(&self) -> Epoch {
         Epoch(self.last_seal().0.saturating_sub(1))
     }
 
@@ -160,7 +160,7 @@ impl NamespaceState {
     }
 
     /// The stored form.
-    pub fn to_row(&self) -> raft::RegionNamespaceRow {
+    pub(crate) fn to_row(&self) -> raft::RegionNamespaceRow {
         raft::RegionNamespaceRow {
             mode: convert::mode_to_wire(self.mode),
             epoch: self.epoch.0,
@@ -235,7 +235,7 @@ pub fn stores_to_wire(stores: &BTreeSet<StoreId>) -> Vec<u32> {
 }
 
 /// Stores that came in; `None`: one of them cannot be.
-pub fn stores_from_wire(stores: &[u32]) -> Option<BTreeSet<StoreId>> {
+pub(crate) fn stores_from_wire(stores: &[u32]) -> Option<BTreeSet<StoreId>> {
     let stores = stores.iter();
     stores.map(|id| StoreId::new(u64::from(*id))).collect()
 }
@@ -309,7 +309,7 @@ impl RegionState {
 
     /// Takes checkpoints if the last entry has brought the region's time, which was `before`, to when they are due: at the same
     /// entry on every replica.
-    pub fn take_checkpoints(&mut self, before: Timestamp) {
+    pub(crate) fn take_checkpoints(&mut self, before: Timestamp) {
         let at_ms = due_ms(self.last_stamp.unix_ms());
         if at_ms <= before.unix_ms() {
             return;
@@ -407,7 +407,7 @@ impl RegionState {
     }
 
     /// Adds the row of a namespace to the batch that made it true.
-    pub fn write_namespace_row(&self, namespace: NamespaceId, batch: &mut WriteBatch) {
+    pub(crate) fn write_namespace_row(&self, namespace: NamespaceId, batch: &mut WriteBatch) {
         let dropped = || {
             let epoch = self.dropped.get(&namespace)?.0;
             Some(raft::RegionNamespaceRow {

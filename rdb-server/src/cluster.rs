@@ -354,7 +354,7 @@ impl Cluster {
 }
 
 /// The ids of a `--peer` list, this store's included.
-pub fn first_members(me: StoreId, peers: &BTreeMap<StoreId, String>) -> BTreeSet<u32> {
+pub(crate) fn first_members(me: StoreId, peers: &BTreeMap<StoreId, String>) -> BTreeSet<u32> {
     peers
         .keys()
         .chain([&me])

@@ -100,7 +100,7 @@ impl Namespaces {
     }
 
     /// Waits until this store's copy holds everything that was committed.
-    pub async fn refresh(&self, deadline: Instant) -> Result<Arc<MetaState>, Error> {
+    pub(crate) async fn refresh(&self, deadline: Instant) -> Result<Arc<MetaState>, Error> {
         self.meta_peer()?.barrier(deadline).await?;
         Ok(self.tables())
     }
@@ -109,7 +109,7 @@ impl Namespaces {
     ///
     /// # Errors
     /// It has nothing.
-    pub async fn refresh_or_own(&self, deadline: Instant) -> Result<Arc<MetaState>, Error> {
+    pub(crate) async fn refresh_or_own(&self, deadline: Instant) -> Result<Arc<MetaState>, Error> {
         match self.refresh(deadline).await {
             Ok(tables) => Ok(tables),
             Err(error) => {
@@ -149,7 +149,7 @@ impl Namespaces {
     ///
     /// # Errors
     /// There is none, or this store cannot know yet.
-    pub fn find_local(&self, name: &str) -> Result<NamespaceRow, Error> {
+    pub(crate) fn find_local(&self, name: &str) -> Result<NamespaceRow, Error> {
         let name = Self::parse(name)?;
         if let Some(row) = self.known(&name) {
             return Ok(row);
@@ -166,7 +166,7 @@ impl Namespaces {
     }
 
     /// The namespace of a write; created in the default mode if there is none.
-    pub async fn find_or_create(
+    pub(crate) async fn find_or_create(
         &self,
         name: &str,
         deadline: Instant,
@@ -401,7 +401,7 @@ impl Namespaces {
 
     /// Tells regions of the namespaces that they do not know yet, and has them let go of those that are
     /// deleted. Repeated by the meta region's leader for ever: it looks at states, not at events.
-    pub async fn reconcile(&self, deadline: Instant) -> Result<(), Error> {
+    pub(crate) async fn reconcile(&self, deadline: Instant) -> Result<(), Error> {
         let tables = self.tables();
         for row in tables.namespaces.values() {
             if row.deleted && row.last_epoch == 0 {

@@ -561,7 +561,7 @@ impl Peer {
     }
 
     /// Who leads the region, as a refusal; `None`: this replica does.
-    pub fn led_elsewhere(&self) -> Option<Error> {
+    pub(crate) fn led_elsewhere(&self) -> Option<Error> {
         (!self.quorum.is_leader()).then(|| self.quorum.not_leader())
     }
 

@@ -125,7 +125,7 @@ impl PeerManager {
 
     /// The peers of the regions that hold a range of global keys, in their order, each with its part. `None`: not all of
     /// them are open here yet, as after a start.
-    pub fn peers_of_range(&self, range: &KeyRange) -> Option<Vec<(Arc<Peer>, KeyRange)>> {
+    pub(crate) fn peers_of_range(&self, range: &KeyRange) -> Option<Vec<(Arc<Peer>, KeyRange)>> {
         let peers = self.data_peers();
         let parts = layout::parts(peers.iter().map(|peer| peer.descriptor()), range)?;
         let held = peers.into_iter().zip(parts);
@@ -133,12 +133,12 @@ impl PeerManager {
     }
 
     /// What this store's replicas of the data regions know of themselves.
-    pub fn data_reports(&self) -> Vec<raft::RegionReport> {
+    pub(crate) fn data_reports(&self) -> Vec<raft::RegionReport> {
         self.data_peers().iter().map(|peer| peer.report()).collect()
     }
 
     /// The peer of the region that holds a global key.
-    pub fn peer_of_key(&self, global: &[u8]) -> Option<Arc<Peer>> {
+    pub(crate) fn peer_of_key(&self, global: &[u8]) -> Option<Arc<Peer>> {
         self.peers
             .read()
             .values()
@@ -147,7 +147,7 @@ impl PeerManager {
     }
 
     /// How long ago another store was heard of; of one that never was, how long this store has run.
-    pub fn contact_age(&self, store: StoreId) -> Duration {
+    pub(crate) fn contact_age(&self, store: StoreId) -> Duration {
         let age = self.contacts.age(store);
         age.unwrap_or_else(|| self.started.elapsed())
     }
@@ -158,7 +158,7 @@ impl PeerManager {
     }
 
     /// Looks at the disk for [`PeerManager::status`], which is asked for where nobody may wait. Waits for the disk.
-    pub fn look_at_disk(&self) {
+    pub(crate) fn look_at_disk(&self) {
         self.disk.look(self.context.engine.as_ref());
     }
 

@@ -7,9 +7,9 @@
 mod pages;
 mod route;
 mod scan;
-pub mod watch;
+pub(crate) mod watch;
 
-pub use pages::PageTimeout;
+pub(crate) use pages::PageTimeout;
 
 use crate::namespace::Namespaces;
 use crate::peer::Peer;
@@ -36,7 +36,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 /// A staleness bound that is not known: nothing was heard of a leader since the start.
-pub const STALENESS_UNKNOWN_MS: u64 = u64::MAX;
+pub(crate) const STALENESS_UNKNOWN_MS: u64 = u64::MAX;
 
 /// One read.
 #[derive(Clone, Debug)]
@@ -412,7 +412,7 @@ impl Router {
     ///
     /// # Errors
     /// `STALE_REPLICA`: this replica has not seen it in time.
-    pub async fn behind_session(
+    pub(crate) async fn behind_session(
         &self,
         namespace: &str,
         key: &[u8],

@@ -16,7 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Asks all stores for their status.
 #[derive(Clone)]
-pub struct Stores {
+pub(crate) struct Stores {
     me: StoreId,
     manager: Arc<PeerManager>,
     transport: SharedTransport,
@@ -24,7 +24,11 @@ pub struct Stores {
 
 impl Stores {
     /// For this store.
-    pub fn new(me: StoreId, manager: Arc<PeerManager>, transport: SharedTransport) -> Stores {
+    pub(crate) fn new(
+        me: StoreId,
+        manager: Arc<PeerManager>,
+        transport: SharedTransport,
+    ) -> Stores {
         Stores {
             me,
             manager,
@@ -33,7 +37,7 @@ impl Stores {
     }
 
     /// The status of every store of the table, or why it could not be had.
-    pub async fn statuses(
+    pub(crate) async fn statuses(
         &self,
         tables: &MetaState,
     ) -> BTreeMap<StoreId, Result<StoreStatus, String>> {
@@ -42,7 +46,7 @@ impl Stores {
     }
 
     /// As [`Stores::statuses`], with how long each took to say so.
-    pub async fn timed_statuses(
+    pub(crate) async fn timed_statuses(
         &self,
         tables: &MetaState,
     ) -> BTreeMap<StoreId, (Result<StoreStatus, String>, Duration)> {
@@ -69,7 +73,7 @@ impl Stores {
     ///
     /// # Errors
     /// It cannot be reached, does not answer in time, or refuses.
-    pub async fn ask(
+    pub(crate) async fn ask(
         &self,
         store: StoreId,
         lane: Lane,
@@ -86,7 +90,7 @@ impl Stores {
     }
 
     /// When a store was last heard of; this one is heard of all the time.
-    pub fn contact_age(&self, store: StoreId) -> Option<Duration> {
+    pub(crate) fn contact_age(&self, store: StoreId) -> Option<Duration> {
         if store == self.me {
             return Some(Duration::ZERO);
         }

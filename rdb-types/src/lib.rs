@@ -27,9 +27,6 @@ pub use record::Record;
 pub use request_id::RequestId;
 pub use session::SessionToken;
 pub use skipped::Skipped;
-pub use stamp::{HybridClock, Timestamp};
+pub use stamp::{HybridClock, Stamp, Timestamp};
 pub use vector::{Dot, VersionVector};
 pub use watch_token::{WatchPlace, WatchToken};
-
-/// The released name of [`Timestamp`].
-pub use stamp::Timestamp as Stamp;

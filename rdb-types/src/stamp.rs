@@ -25,6 +25,9 @@ const MAX_TICK: u64 = u64::MAX >> STORE_BITS;
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp(pub u64);
 
+/// Another name for [`Timestamp`], for compatibility.
+pub use Timestamp as Stamp;
+
 impl Timestamp {
     /// No stamp: smaller than every one.
     pub const ZERO: Timestamp = Timestamp(0);

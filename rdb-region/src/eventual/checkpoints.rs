@@ -147,7 +147,7 @@ impl Checkpoints {
     }
 
     /// A record is about to be buried.
-    pub fn bury(&mut self, global: &GlobalKey, state: &EventualState, record: &Record) {
+    pub(crate) fn bury(&mut self, global: &GlobalKey, state: &EventualState, record: &Record) {
         self.touch(global, state, Some(record));
     }
 

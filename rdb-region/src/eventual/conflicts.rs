@@ -26,7 +26,7 @@ pub fn bound_bytes(of_policies: u64) -> u64 {
 
 /// Rows of one key at most; the oldest go first. A key that two sides write all the time has a row for each write, and all
 /// of them are looked at for the next.
-pub const ROWS_OF_KEY: usize = 64;
+pub(crate) const ROWS_OF_KEY: usize = 64;
 
 /// Rows that the bound pushes out in one batch at most, beside those that the batch adds.
 const DROPPED_PER_BATCH: usize = 256;
@@ -39,7 +39,7 @@ pub fn restore_id(lost: Timestamp) -> String {
 }
 
 /// Which write a request restores, by its stamp; `None`: it is another one.
-pub fn restored_by(request_id: &[u8]) -> Option<Timestamp> {
+pub(crate) fn restored_by(request_id: &[u8]) -> Option<Timestamp> {
     let stamp = request_id.strip_prefix(RESTORE.as_bytes())?.get(..16)?;
     let stamp = u64::from_str_radix(std::str::from_utf8(stamp).ok()?, 16);
     stamp.ok().map(Timestamp)
@@ -85,7 +85,7 @@ pub fn loser(row: &ConflictRow) -> Option<Dot> {
 }
 
 /// The write that it lost to.
-pub fn victor(row: &ConflictRow) -> Option<Dot> {
+pub(crate) fn victor(row: &ConflictRow) -> Option<Dot> {
     Some(Dot {
         origin: StoreId::new(u64::from(row.winner_origin))?,
         sequence: row.winner_sequence,

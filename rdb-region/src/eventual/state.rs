@@ -206,7 +206,7 @@ impl EventualState {
     }
 
     /// The stored form.
-    pub fn to_row(&self) -> raft::EventualRow {
+    pub(crate) fn to_row(&self) -> raft::EventualRow {
         raft::EventualRow {
             epoch: self.epoch.0,
             vector: vector_to_wire(&self.vector),
@@ -253,7 +253,7 @@ pub fn load_ids(region: RegionId, view: &dyn View) -> Result<IdTable, StorageErr
 }
 
 /// Adds the row of the table of request ids to the batch that made it true.
-pub fn write_ids(ids: &IdTable, region: RegionId, batch: &mut WriteBatch) {
+pub(crate) fn write_ids(ids: &IdTable, region: RegionId, batch: &mut WriteBatch) {
     let row = raft::EventualIdsRow {
         generation: ids.generation,
         started_ms: ids.started_ms,

@@ -223,7 +223,7 @@ impl Position {
     }
 
     /// Everything before this entry was told, in a strong time.
-    pub fn reach_index(&mut self, time: Time, epoch: Epoch, index: u64, revision: u64) {
+    pub(crate) fn reach_index(&mut self, time: Time, epoch: Epoch, index: u64, revision: u64) {
         let ahead = match self.log {
             LogPosition::Next(next, nth) if self.time == time => (next, nth) > (index, 0),
             _ => false,

@@ -151,7 +151,13 @@ impl Ring {
 
     /// The namespace is in this time and epoch, and the region at this revision; `own`: what it begins with, where it is an
     /// eventual one.
-    pub fn is_in(&mut self, time: Time, epoch: Epoch, revision: u64, own: impl FnOnce() -> Own) {
+    pub(crate) fn is_in(
+        &mut self,
+        time: Time,
+        epoch: Epoch,
+        revision: u64,
+        own: impl FnOnce() -> Own,
+    ) {
         self.epoch = epoch;
         if self.time != time {
             self.time = time;
@@ -213,7 +219,7 @@ impl Ring {
     }
 
     /// Begins a watch at what is next.
-    pub fn watch_from_now(&self, head: Head) -> Cursor {
+    pub(crate) fn watch_from_now(&self, head: Head) -> Cursor {
         let mut place = Position::after(self.time, self.epoch, head.revision);
         self.reach_end(&mut place, head);
         self.cursor(place, self.end())
@@ -242,7 +248,7 @@ impl Ring {
     }
 
     /// Begins a watch behind a place. `None`: what comes behind it is not all held.
-    pub fn watch_from(&self, place: Position) -> Option<Cursor> {
+    pub(crate) fn watch_from(&self, place: Position) -> Option<Cursor> {
         if self.lost.as_ref().is_some_and(|lost| !place.is_held(lost)) {
             return None;
         }

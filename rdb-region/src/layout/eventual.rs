@@ -136,7 +136,7 @@ pub fn conflicts(region: RegionId, namespace: NamespaceId) -> KeyRange {
 
 /// The lists of a replica, from behind this write on: what the log says was set aside, what it does not say yet, and
 /// what the replica found. All are in the order of stamp and key.
-pub fn lists_after(
+pub(crate) fn lists_after(
     region: RegionId,
     namespace: NamespaceId,
     after: Option<(Timestamp, &[u8])>,
@@ -170,7 +170,7 @@ fn by_key_prefix(region: RegionId, namespace: NamespaceId, user_key: &[u8]) -> B
 }
 
 /// The index row of a write that lost, by its key.
-pub fn conflict_of_key(
+pub(crate) fn conflict_of_key(
     region: RegionId,
     namespace: NamespaceId,
     user_key: &[u8],
@@ -182,12 +182,16 @@ pub fn conflict_of_key(
 }
 
 /// The index rows of one key.
-pub fn conflicts_of_key(region: RegionId, namespace: NamespaceId, user_key: &[u8]) -> KeyRange {
+pub(crate) fn conflicts_of_key(
+    region: RegionId,
+    namespace: NamespaceId,
+    user_key: &[u8],
+) -> KeyRange {
     KeyRange::prefix(&by_key_prefix(region, namespace, user_key))
 }
 
 /// The stamp at the end of an index row's key.
-pub fn stamp_of(key: &[u8]) -> Option<Timestamp> {
+pub(crate) fn stamp_of(key: &[u8]) -> Option<Timestamp> {
     let at = key.len().checked_sub(8)?;
     key.get(at..)?
         .try_into()
@@ -206,12 +210,12 @@ pub fn set_aside(
 }
 
 /// All writes that were set aside as the region's log says, the oldest first.
-pub fn all_set_aside(region: RegionId, namespace: NamespaceId) -> KeyRange {
+pub(crate) fn all_set_aside(region: RegionId, namespace: NamespaceId) -> KeyRange {
     conflicts(beside(region), namespace)
 }
 
 /// Those of all namespaces of a region.
-pub fn set_aside_in(region: RegionId) -> KeyRange {
+pub(crate) fn set_aside_in(region: RegionId) -> KeyRange {
     KeyRange::prefix(&beside(region).0.to_be_bytes())
 }
 
@@ -243,7 +247,7 @@ pub fn parse_untold(key: &Bytes) -> Option<(Timestamp, Bytes)> {
 }
 
 /// All rows of a namespace that are this replica's own: what it found, and what the log does not say yet.
-pub fn all_conflicts(region: RegionId, namespace: NamespaceId) -> KeyRange {
+pub(crate) fn all_conflicts(region: RegionId, namespace: NamespaceId) -> KeyRange {
     KeyRange::prefix(&namespace_prefix(region, namespace, 0))
 }
 

@@ -26,7 +26,7 @@ use rdb_types::{Mode, NamespaceId, Reason, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Why a switch that was cancelled is not done.
-pub const CANCELLED: &str = "it was cancelled";
+pub(crate) const CANCELLED: &str = "it was cancelled";
 
 /// Whether regions are still to follow what was asked for, or to go back.
 pub fn under_way(row: &NamespaceRow) -> bool {

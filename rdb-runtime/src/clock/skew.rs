@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 /// Readings that are older than this do not count, in milliseconds. They are taken every second.
-pub const FRESH_MS: u64 = 5_000;
+pub(crate) const FRESH_MS: u64 = 5_000;
 /// A longer round trip tells of a pause (a frozen process), not of a clock; in milliseconds.
 pub const LONGEST_TRIP_MS: u64 = 1_000;
 /// Readings are whole milliseconds, cut off at both ends.
@@ -76,7 +76,7 @@ impl Readings {
     }
 
     /// How far clocks may be apart, in milliseconds.
-    pub fn max_skew_ms(&self) -> u64 {
+    pub(crate) fn max_skew_ms(&self) -> u64 {
         self.max_skew_ms
     }
 
@@ -119,7 +119,7 @@ impl Readings {
 
     /// Whether a clock at `to_ms` is one of a majority that agree within `max_clock_skew`, and one at
     /// `from_ms` is not: then a step from here to there is right.
-    pub fn agree_to_move(&self, now_ms: u64, from_ms: i64, to_ms: i64) -> bool {
+    pub(crate) fn agree_to_move(&self, now_ms: u64, from_ms: i64, to_ms: i64) -> bool {
         let near = |offset_ms: i64, of_errors: u64| {
             let bound_ms = |reading: &Reading| self.max_skew_ms + reading.error_ms * of_errors;
             let others = self.fresh(now_ms);

@@ -19,7 +19,7 @@
 use rdb_proto::raft::{Start, Starts};
 
 /// Starts that a directory remembers by their incarnation.
-pub const REMEMBERED: usize = 64;
+pub(crate) const REMEMBERED: usize = 64;
 
 /// The starts of a directory that is started once more.
 pub fn started(before: Starts, incarnation: u64) -> Starts {

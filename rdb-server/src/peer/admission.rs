@@ -67,7 +67,7 @@ impl AdmissionLimiter {
     ///
     /// # Errors
     /// Too many are under way already.
-    pub fn take_reads(&self, reads: usize, key_bytes: usize) -> Result<Slots, Error> {
+    pub(crate) fn take_reads(&self, reads: usize, key_bytes: usize) -> Result<Slots, Error> {
         self.count_in(reads, key_bytes).map_err(|(before, _)| {
             self.refusal(format!(
                 "{before} reads are under way at this store already; slow down, or raise limits.max_inflight ({})",

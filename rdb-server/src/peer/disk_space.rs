@@ -43,7 +43,7 @@ impl Peer {
 
     /// Eventual writes of clients; see [`super::eventual::Eventual::write`]. This store refuses what grows when its own
     /// disk is full.
-    pub async fn write_eventual(
+    pub(crate) async fn write_eventual(
         &self,
         ops: Vec<WriteOp>,
         deadline: Instant,
@@ -203,7 +203,7 @@ impl Peer {
 
     /// Lets go of what no replica that takes part still needs of the log, however little has come since the
     /// last time: for a disk that is full.
-    pub async fn shorten_log(&self) {
+    pub(crate) async fn shorten_log(&self) {
         let followers = self.raft.status().followers().into_iter();
         let slowest = followers
             // A replica whose disk is full will need a snapshot anyway.

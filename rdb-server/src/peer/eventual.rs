@@ -302,7 +302,7 @@ impl Eventual {
     }
 
     /// The time by which a record counts as expired for readers here.
-    pub fn read_stamp(&self) -> Timestamp {
+    pub(crate) fn read_stamp(&self) -> Timestamp {
         Timestamp::pack(self.0.core.clock.stamping_ms(), 0, self.0.core.me)
     }
 
@@ -397,7 +397,7 @@ impl Eventual {
     ///
     /// # Errors
     /// They could not be removed for good.
-    pub async fn remove_conflicts(
+    pub(crate) async fn remove_conflicts(
         &self,
         namespace: NamespaceId,
         rows: Vec<(bytes::Bytes, Timestamp)>,

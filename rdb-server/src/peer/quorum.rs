@@ -71,7 +71,7 @@ impl QuorumWatch {
     }
 
     /// A leader's request came, sent when its last acknowledgement by a quorum was this old.
-    pub fn heard_leader(&self, quorum_age: Duration) {
+    pub(crate) fn heard_leader(&self, quorum_age: Duration) {
         if let Some(at) = Instant::now().checked_sub(quorum_age) {
             let mut good = self.last_good.lock();
             *good = good.max(at);
@@ -143,7 +143,7 @@ impl QuorumWatch {
 
     /// Replicas that were heard of lately (this one counts), and how many are needed. Lately is half of
     /// `quorum_timeout`, so that who went with the quorum is not counted when its loss is said.
-    pub fn reached_and_needed(&self) -> (u32, u32) {
+    pub(crate) fn reached_and_needed(&self) -> (u32, u32) {
         let (voters, lately) = (self.voters(), self.timeout() / 2);
         let reached = voters
             .iter()
@@ -155,7 +155,7 @@ impl QuorumWatch {
     }
 
     /// What followers are told with every request.
-    pub fn refresh_view(&self) {
+    pub(crate) fn refresh_view(&self) {
         self.view.set(self.age().as_millis() as u64);
     }
 
@@ -197,7 +197,7 @@ impl QuorumWatch {
     }
 
     /// The refusal of a forwarded request that met a store which does not lead.
-    pub fn not_leader(&self) -> Error {
+    pub(crate) fn not_leader(&self) -> Error {
         let leader = self.leader();
         let address = leader
             .and_then(|leader| self.status.address(leader))

@@ -42,7 +42,7 @@ const LOOK_AGAIN: Duration = Duration::from_millis(25);
 /// How long a read waits for the replica to apply what it needs; less, where the deadline is near.
 pub const TIMEOUT: Duration = Duration::from_secs(1);
 /// From when on a replica that has not applied what was committed counts as behind.
-pub const BEHIND: Duration = Duration::from_secs(2);
+pub(crate) const BEHIND: Duration = Duration::from_secs(2);
 /// How long a round waits for what it needs, before another one asks anew.
 const APPLIES: Duration = Duration::from_secs(5);
 /// How often a read or a round that waits looks whether it waits in vain.
@@ -200,7 +200,7 @@ impl Reads {
     }
 
     /// Starts a round while none has succeeded since the start.
-    pub fn catch_up(&self) {
+    pub(crate) fn catch_up(&self) {
         if self.known.lock().fresh_as_of.is_none() {
             self.staleness();
         }

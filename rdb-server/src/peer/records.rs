@@ -31,7 +31,7 @@ impl Peer {
     ///
     /// # Errors
     /// A snapshot replaces its rows right now.
-    pub fn own_settled(&self, namespace: NamespaceId) -> Result<u64, Error> {
+    pub(crate) fn own_settled(&self, namespace: NamespaceId) -> Result<u64, Error> {
         let (installs, replaced) = self
             .cell
             .with(|summary| (summary.installs, summary.replacing.contains(&namespace)));

@@ -33,7 +33,7 @@ const REST: Duration = Duration::from_millis(200);
 const FIT_AGAIN: Duration = Duration::from_secs(5 * 60);
 
 /// Where fresh copies come from.
-pub struct Resync {
+pub(super) struct Resync {
     /// This store.
     pub me: StoreId,
     /// The region.

@@ -40,9 +40,9 @@ use rdb_types::{Digest, Epoch, Mode, NamespaceId, StoreId, Timestamp, VersionVec
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Writes that may be missing on a replica when a seal begins: a few milliseconds of them.
-pub const DRAINED_WRITES: u64 = 2000;
+pub(crate) const DRAINED_WRITES: u64 = 2000;
 /// And their bytes: a disk takes them within the patience with a seal.
-pub const DRAINED_BYTES: u64 = 16 << 20;
+pub(crate) const DRAINED_BYTES: u64 = 16 << 20;
 
 /// What a replica says it holds, synced.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -170,7 +170,7 @@ impl Drive {
     }
 
     /// Whether answers of this round are waited for.
-    pub fn awaits(&self, round: u64) -> bool {
+    pub(crate) fn awaits(&self, round: u64) -> bool {
         matches!(self.phase, Phase::Asking { .. }) && self.round == round
     }
 

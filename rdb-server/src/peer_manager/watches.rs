@@ -8,7 +8,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 /// Watches of one store at once.
-pub const WATCHES: usize = 1024;
+pub(crate) const WATCHES: usize = 1024;
 
 /// The watches of a store.
 #[derive(Clone)]

@@ -38,7 +38,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 /// A watch that has nothing to tell says so after this long.
-pub const PROGRESS: Duration = Duration::from_secs(2);
+pub(crate) const PROGRESS: Duration = Duration::from_secs(2);
 
 /// What a watch asks for.
 #[derive(Clone, Debug)]

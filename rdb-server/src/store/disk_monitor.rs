@@ -73,7 +73,7 @@ impl StoreCore {
 ///
 /// # Errors
 /// The system refused.
-pub fn free_space_to_start(reserve: &dyn Reserve, reserve_bytes: u64) -> io::Result<()> {
+pub(crate) fn free_space_to_start(reserve: &dyn Reserve, reserve_bytes: u64) -> io::Result<()> {
     let (space, held) = (reserve.space(), reserve.held_bytes());
     // Opening writes all that is in the log into sorted files. What is given up is held again once there is room.
     match SpaceMonitor::default().look(space, held, false, reserve_bytes) {

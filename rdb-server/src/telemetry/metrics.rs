@@ -158,7 +158,7 @@ impl Metrics {
     }
 
     /// Adds the regions' and the engine's own numbers. Once.
-    pub fn attach(&self, manager: &Arc<PeerManager>, places: Arc<Permits>) {
+    pub(crate) fn attach(&self, manager: &Arc<PeerManager>, places: Arc<Permits>) {
         let manager = Arc::downgrade(manager);
         let mut registry = Registry::with_prefix("flaredb");
         registry.register("requests", "Requests answered", self.requests.clone());
@@ -433,7 +433,7 @@ impl<'a> Timed<'a> {
     }
 
     /// All of its operations were answered.
-    pub fn done_all<'e>(self, errors: impl Iterator<Item = Option<&'e Error>>) {
+    pub(crate) fn done_all<'e>(self, errors: impl Iterator<Item = Option<&'e Error>>) {
         let took = self.started.elapsed();
         self.metrics
             .answered(self.method, &self.namespace, took, errors);

@@ -118,7 +118,7 @@ impl Permit {
     }
 
     /// It is another store's: its place is free for a client again.
-    pub fn is_a_store(&self) {
+    pub(crate) fn is_a_store(&self) {
         let mut kind = self.kind.lock();
         if let Some(before) = *kind {
             let mut counts = self.places.counts.lock();

@@ -241,7 +241,7 @@ impl EventualApplier<'_> {
     ///
     /// # Errors
     /// Reading failed.
-    pub fn add_conflict(
+    pub(crate) fn add_conflict(
         &mut self,
         namespace: NamespaceId,
         row: ConflictRow,

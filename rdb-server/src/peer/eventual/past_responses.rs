@@ -34,7 +34,10 @@ impl Eventual {
     ///
     /// # Errors
     /// Reading failed.
-    pub fn past_answers(&self, namespace: NamespaceId) -> Result<Option<PastAnswers>, Error> {
+    pub(crate) fn past_answers(
+        &self,
+        namespace: NamespaceId,
+    ) -> Result<Option<PastAnswers>, Error> {
         let (was_eventual, log_ids) = self.0.core.cell.with(|summary| {
             let state = summary.namespaces.get(&namespace);
             let was_eventual = state.is_some_and(|state| !state.fences.is_empty());
