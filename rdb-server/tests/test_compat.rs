@@ -1,0 +1,88 @@
+//! Compatibility with release 0.1.0: its data directories, programs written against it, and its binaries.
+//!
+//! Tests that need the released binaries are ignored by default. `make upgrade-check` builds the binaries and runs them.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    reason = "tests panic on unexpected results"
+)]
+
+#[path = "test_compat/data_dirs.rs"]
+mod data_dirs;
+#[path = "test_compat/frozen_client.rs"]
+mod frozen_client;
+#[path = "test_compat/frozen_embedded.rs"]
+mod frozen_embedded;
+mod support;
+#[path = "test_compat/upgrade.rs"]
+mod upgrade;
+
+use rdb_client::proto::{kv, raft};
+use rdb_client::{Client, ClientOptions};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+use support::cluster::Cluster;
+
+const TIMEOUT: Duration = Duration::from_secs(45);
+/// Keeps a busy machine from causing elections and aborted switches.
+const LONG_TIMEOUTS: [&str; 10] = [
+    "--election-min",
+    "1500ms",
+    "--election-max",
+    "3s",
+    "--quorum-timeout",
+    "8s",
+    "--seal-timeout",
+    "20s",
+    "--switch-timeout",
+    "40s",
+];
+
+/// The path of a released binary.
+fn released(program: &str) -> PathBuf {
+    let dir =
+        std::env::var_os("RELEASED_BIN_DIR").expect("run this through scripts/upgrade-check.sh");
+    PathBuf::from(dir).join(program)
+}
+
+/// Starts three stores. Those in `old` run the released binary, the others run this build.
+async fn mixed_cluster(old: &[usize], args: &[&str]) -> Cluster {
+    let mut cluster = Cluster::prepare(3, &[args, &LONG_TIMEOUTS].concat());
+    for store in 0..3 {
+        if old.contains(&store) {
+            let server = released("rdb-server").display().to_string();
+            let replace = ["sh", "-c", r#"shift; exec "$0" "$@""#, &server];
+            cluster
+                .node_mut(store)
+                .set_wrapper(replace.map(String::from).into());
+        }
+        cluster.launch(store);
+    }
+    cluster.wait_all_ready().await;
+    cluster
+}
+
+/// A client that talks to one store only.
+fn client_of(addr: SocketAddr) -> Client {
+    Client::new(ClientOptions {
+        discover: false,
+        request_timeout: TIMEOUT,
+        ..ClientOptions::new([addr.to_string()])
+    })
+    .unwrap()
+}
+
+/// Switches a namespace and waits for the switch to finish.
+async fn switch(client: &Client, namespace: &str, mode: kv::Mode) {
+    let request = raft::UpdateNamespaceModeRequest {
+        namespace: namespace.into(),
+        mode: mode.into(),
+        wait: true,
+        ..Default::default()
+    };
+    let mut changes = client.update_mode(request).await.unwrap();
+    while changes.next().await.unwrap().is_some() {}
+    assert_eq!(client.get_mode(namespace).await.unwrap().mode(), mode);
+}
