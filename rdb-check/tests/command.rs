@@ -5,20 +5,31 @@
     reason = "a helper of tests stops at what it did not expect, as a test may"
 )]
 
-use std::path::Path;
+use std::fs;
 use std::process::{Command, Output};
 
-const GOOD: &str = "tests/data/histories/etcd_002.log";
-const BAD: &str = "tests/data/histories/etcd_000.log";
+const GOOD: &str = "good.log";
+const BAD: &str = "bad.log";
 
 fn run(arguments: &[&str]) -> (Option<i32>, String, String) {
+    let dir = tempfile::tempdir().expect("a directory");
+    let history = |read| {
+        format!("0 :invoke :write 1\n0 :ok :write 1\n1 :invoke :read nil\n1 :ok :read {read}\n")
+    };
+    for (name, text) in [
+        (GOOD, history("1")),
+        (BAD, history("nil")),
+        ("Cargo.toml", "[package]\n".to_owned()),
+    ] {
+        fs::write(dir.path().join(name), text).expect("a file");
+    }
     let Output {
         status,
         stdout,
         stderr,
     } = Command::new(env!("CARGO_BIN_EXE_rdb-check"))
         .args(arguments)
-        .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")))
+        .current_dir(&dir)
         .output()
         .expect("the command starts");
     let text = |bytes| String::from_utf8(bytes).expect("text");
