@@ -1,93 +1,117 @@
-# What can be done here; each target is a line or two over cargo or a script, which work alone too.
-# Demo and bench build in cargo's dev profile (optimised); tests leave only our own crates unoptimised
-# (see Cargo.toml), so RocksDB is compiled once.
-# No target builds a package by itself (-p): its dependencies would have features of their own, and everything be
-# compiled once more.
-# Arguments are passed on: make demo ARGS="--help", make bench ARGS="--help".
+# Each target wraps cargo or a script. There are three kinds of build:
+#
+#   dev         our crates unoptimized, for fast edits: build, demo, up, most tests
+#   optimized   dev with our crates optimized and assertions on (.cargo/optimized.toml): sim, chaos, long tests
+#   release     what users run: install, deb, bench
+#
+# Dev and optimized builds share their dependencies. They select --workspace, because -p would change the dependencies'
+# features and recompile them. Release builds all select the same three packages, to leave out test-only features.
 
 .DEFAULT_GOAL := help
-.PHONY: help setup build up down demo test verify fix bench openapi api-check upgrade-check sim sim-three sim-others sim-bugs sim-search chaos chaos-short deb deb-test clean
+.PHONY: help setup build release install up down demo test verify fix bench openapi api-check upgrade-check
+.PHONY: sim sim-build sim-three sim-others sim-bugs sim-search chaos chaos-build chaos-short deb deb-test clean
 
-help: ## this list
+PREFIX ?= $(HOME)/.local
+# Some shells do not expand the tilde in PREFIX=~/dir.
+bindir := $(DESTDIR)$(patsubst ~/%,$(HOME)/%,$(PREFIX))/bin
+
+target := $(or $(CARGO_TARGET_DIR),target)
+bin := $(or $(BUILT),$(target)/debug)
+release_bin := $(or $(BUILT),$(target)/release)
+optimized := --config .cargo/optimized.toml
+release_flags := --release --locked -p rdb-server -p rdb-cli -p rdb-bench
+build = $(if $(BUILT),,scripts/setup.sh && cargo build $(1))
+
+help: ## list the targets
 	@awk -F '## ' '/^[a-z-]+:.*## / { sub(/:.*/, "", $$1); printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@echo
+	@echo '  ARGS="..."  passes arguments to demo, bench, api-check and chaos'
+	@echo '  BUILT=DIR   uses prebuilt binaries for install, demo, bench, api-check, sim and chaos'
 
-setup: ## find or install what the build needs (the other targets do it first)
+setup: ## find or install the build prerequisites (other targets run this first)
 	@scripts/setup.sh
 
-build: setup ## rdb-server and flaredb, in target/debug (optimised all the same)
-	cargo build --workspace --bins
+build: ## build unoptimized rdb-server and flaredb in target/debug
+	$(call build,--workspace --bin rdb-server --bin flaredb)
 
-up: build ## build, and start one store in the background: data in ./data
+release: ## build optimized rdb-server and flaredb in target/release
+	$(call build,$(release_flags) --bin rdb-server --bin flaredb)
+
+install: release ## install both in PREFIX/bin (default ~/.local/bin; honors DESTDIR)
+	mkdir -p "$(bindir)"
+	install -m 755 "$(release_bin)/rdb-server" "$(release_bin)/flaredb" "$(bindir)"
+
+up: build ## start one unoptimized store in the background, with data in ./data
 	scripts/up.sh
 
-down: ## end that store
+down: ## stop that store
 	@scripts/down.sh
 
-# BUILT=DIR: programs that were built before, instead of building them now.
-build = $(if $(BUILT),,cargo build --workspace --bins)
-run = $(if $(BUILT),$(BUILT)/$(1),cargo run --bin $(1) --)
+demo: ## run three stores, inject faults, and check that no write is lost
+	$(call build,--workspace --bin flaredb)
+	"$(bin)/flaredb" demo $(ARGS)
 
-demo: setup ## build FlareDB, run a cluster of three, break it, check that nothing was lost
-	$(call run,flaredb) demo $(ARGS)
-
-test: setup ## all tests, with cargo-nextest where it is installed
+test: setup ## run the tests, with cargo-nextest if it is installed
 	@scripts/test-setup.sh
 	scripts/test.sh
 
-verify: setup ## formatting, clippy, documentation links, dependencies; changes nothing
+verify: setup ## check formatting, lints, doc links, scripts and dependencies
 	@scripts/verify-setup.sh
 	scripts/verify.sh
 
-fix: setup ## format, and let clippy mend what it can
+fix: setup ## format the code and apply clippy's fixes
 	cargo fmt --all
 	cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 
-bench: setup ## put and get side by side with etcd, as ratios
-	cargo build --workspace --bins
-	cargo run --bin rdb-bench -- $(ARGS)
+bench: release ## benchmark the release build against etcd
+	$(call build,$(release_flags) --bin rdb-bench)
+	"$(release_bin)/rdb-bench" $(ARGS)
 
-openapi: setup ## write specs/003-kvs-consistency/contracts/openapi.json anew, from the code
+openapi: setup ## regenerate specs/003-kvs-consistency/contracts/openapi.json
 	WRITE_OPENAPI=1 cargo test --workspace --lib -q -- http::openapi
 
-api-check: setup ## schemathesis against the HTTP port of a fresh store (docs/testing.md)
-	$(build)
-	$(if $(BUILT),RDB_SERVER=$(BUILT)/rdb-server) scripts/schemathesis.sh $(ARGS)
+api-check: ## fuzz the HTTP API with Schemathesis
+	$(call build,--workspace --bin rdb-server)
+	$(if $(BUILT),RDB_SERVER="$(BUILT)/rdb-server") scripts/schemathesis.sh $(ARGS)
 
-upgrade-check: setup ## upgrade a running cluster of the previous wire minor, store by store (OLD=directory of some other build)
+upgrade-check: setup ## test compatibility with release 0.1.0, including a rolling upgrade (OLD=DIR of its binaries)
 	scripts/upgrade-check.sh $(OLD)
 
-sim: sim-three sim-others ## the simulator over fixed seeds, with five stores and over gRPC, too (SEEDS=n, default 270; MINUTES=n at most, default 8)
+sim: sim-three sim-others ## simulate fixed seeds (SEEDS=270, at most MINUTES=8)
 
-sim-three: setup
-	$(call run,rdb-sim) search --first 1 --seeds $(or $(SEEDS),270) --seconds 15 --minutes $(or $(MINUTES),8) $(if $(SEEDS),,--at-least-seeds 100 --at-least-switches 1000)
+sim-build:
+	$(call build,$(optimized) --workspace --bin rdb-sim)
 
-sim-others: setup
-	$(call run,rdb-sim) search --first 1 --seeds 10 --stores 5 --seconds 15 --minutes $(or $(MINUTES),8)
-	$(call run,rdb-sim) tonic --seeds 24
+sim-three: sim-build
+	"$(bin)/rdb-sim" search --first 1 --seeds $(or $(SEEDS),270) --seconds 15 --minutes $(or $(MINUTES),8) $(if $(SEEDS),,--at-least-seeds 100 --at-least-switches 1000)
 
-sim-bugs: setup ## every planted bug, and the seed that catches it
-	$(call run,rdb-sim) bugs --seeds 200 --seconds 30 --known rdb-sim/caught-by
-	$(call run,rdb-sim) tonic --controls --seeds 40
+sim-others: sim-build
+	"$(bin)/rdb-sim" search --first 1 --seeds 10 --stores 5 --seconds 15 --minutes $(or $(MINUTES),8)
+	"$(bin)/rdb-sim" tonic --seeds 24
 
-sim-search: setup ## the simulator over new seeds, from where the last search stopped (MINUTES=n, default 10)
-	$(call run,rdb-sim) search --state target/sim-next-seed --minutes $(or $(MINUTES),10)
+sim-bugs: sim-build ## check that the simulator catches every planted bug
+	"$(bin)/rdb-sim" bugs --seeds 200 --seconds 30 --known rdb-sim/caught-by
+	"$(bin)/rdb-sim" tonic --controls --seeds 40
 
-chaos: setup ## real stores under faults, judged by what clients saw (MINUTES=n, default 10; docs/chaos.md)
+sim-search: sim-build ## simulate new seeds, continuing the last search (MINUTES=10)
+	"$(bin)/rdb-sim" search --state target/sim-next-seed --minutes $(or $(MINUTES),10)
+
+chaos-build:
 	@scripts/chaos-setup.sh
-	$(build)
-	$(call run,rdb-chaos) run --minutes $(or $(MINUTES),10) $(ARGS)
+	$(call build,$(optimized) --workspace --bin rdb-server --bin rdb-chaos)
 
-chaos-short: setup ## every fault once, from a fixed seed, and the controls: four minutes at most
-	@scripts/chaos-setup.sh
-	$(build)
-	$(call run,rdb-chaos) control --etcd-if-installed $(ARGS)
-	$(call run,rdb-chaos) run --seed 3 --rounds 13 --longest 5 --patience 5 $(ARGS)
+chaos: chaos-build ## inject faults into real stores and check the client histories (MINUTES=10)
+	"$(bin)/rdb-chaos" run --minutes $(or $(MINUTES),10) $(ARGS)
 
-deb: setup ## the Debian package, with cargo-deb (docs/operations.md)
+chaos-short: chaos-build ## run the control experiments, then each fault once from a fixed seed
+	"$(bin)/rdb-chaos" control --etcd-if-installed $(ARGS)
+	"$(bin)/rdb-chaos" run --seed 3 --rounds 13 --longest 5 --patience 5 $(ARGS)
+
+deb: ## build the Debian package (needs cargo-deb)
 	scripts/deb.sh
 
-deb-test: setup ## build the package, and use it in a fresh Debian: install, start, put and get, purge (PACKAGE=file: that one)
+deb-test: ## install, run and purge the package in a fresh Debian (PACKAGE=FILE skips the build)
 	scripts/test-deb.sh $(PACKAGE)
 
-clean: ## remove what was built (RocksDB too: minutes to build again)
+clean: ## remove the target directory
 	cargo clean

@@ -1,12 +1,14 @@
-# Packages that tests and scripts are better with, installed where this is root on Debian or Ubuntu. Sourced; the caller
-# says who it is in `me`. Never fails: what a machine cannot have is named, and what needs it is skipped and says so.
+# shellcheck shell=bash
+# Helpers that install optional packages as root on Debian or Ubuntu, and report skipped checks. A failed installation is
+# reported but is not an error. Set `me` to the message prefix, then source this file.
+: "${me:?}"
 
 have() { command -v "$1" >/dev/null 2>&1 || [[ -x /usr/sbin/$1 || -x /sbin/$1 ]]; }
 
 has_faketime() { compgen -G '/usr/lib/*/faketime/libfaketimeMT.so.1' >/dev/null \
   || compgen -G '/usr/lib*/faketime/libfaketimeMT.so.1' >/dev/null; }
 
-# install PACKAGE...: a line for each
+# install PACKAGE...
 install() {
   local package updated=
   (($# > 0)) || return 0
@@ -15,7 +17,7 @@ install() {
     return 0
   fi
   for package in "$@"; do
-    # Old lists name files that are gone: once refreshed, tried again.
+    # The package lists may be stale: refresh them once and retry.
     if ! apt_get "$package"; then
       if [[ -z $updated ]]; then
         updated=1
@@ -28,13 +30,13 @@ install() {
   done
 }
 
-# No service is started: some packages would begin one. Another apt is waited for.
+# Starts no services, and waits for a concurrent apt.
 apt_get() {
   RUNLEVEL=1 DEBIAN_FRONTEND=noninteractive timeout 300s \
     apt-get -o DPkg::Lock::Timeout=120 install -y -qq --no-install-recommends "$1" </dev/null >/dev/null 2>&1
 }
 
-# skipped WHAT WHY: not to be overlooked, and told once more at the end of CI (.ci/run)
+# skipped WHAT WHY: prints a banner, which .ci/run repeats at the end
 skipped() {
   printf '\n%s: ==================== SKIPPED ====================\n%s: %s\n%s: because %s\n%s: =================================================\n\n' \
     "$me" "$me" "$1" "$me" "$2" "$me" >&2

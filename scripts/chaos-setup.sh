@@ -1,12 +1,9 @@
 #!/usr/bin/env bash
-# Installs what the fault harness (`make chaos`) uses beside cargo, and says what it did, a line each.
+# Installs the optional tools of `make chaos`: iproute2 (network namespaces), e2fsprogs and mount (small disks), util-linux
+# (nsenter, setpriv), libfaketime (clock skew) and etcd-server (the control experiment).
 #
-#   scripts/chaos-setup.sh
-#
-# With root on Debian or Ubuntu it installs what is missing: iproute2 (network namespaces), e2fsprogs
-# and mount (small disks), util-linux (nsenter, setpriv), libfaketime (shifted clocks), etcd-server
-# (the control). Without, it names what is missing; rdb-chaos then skips what needs it, with a line,
-# and cuts connections with proxies. Never fails: what a machine cannot do is skipped, not broken.
+# Needs root on Debian or Ubuntu. Otherwise it lists what is missing and succeeds; rdb-chaos then skips the affected faults
+# and partitions the network with proxies.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -22,4 +19,4 @@ have mount || missing+=(mount)
 has_faketime || missing+=(libfaketime)
 have etcd || missing+=(etcd-server)
 install "${missing[@]}"
-have etcd || skipped "the judge of histories was not held against a healthy etcd" "etcd is not installed (Debian: etcd-server)"
+have etcd || skipped "the history checker was not tested against a healthy etcd" "etcd is not installed (Debian: etcd-server)"

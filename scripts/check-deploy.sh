@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
-# Checks the files of deploy/: the alert rules and the scrape configuration with promtool, which runs the rules' own
-# tests, too; the systemd unit with systemd-analyze. Where one of them is not there it says SKIPPED and is content: a test
-# of rdb-server checks the names of metrics without promtool. scripts/verify-setup.sh fetches promtool.
+# Checks deploy/: the alert rules, their tests and the scrape configuration with promtool, and the systemd unit with
+# systemd-analyze. Reports SKIPPED if a tool is missing. scripts/verify-setup.sh fetches promtool.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -13,7 +12,7 @@ me=check-deploy
 cd deploy
 
 if ! command -v promtool >/dev/null 2>&1; then
-  skipped "alert rules and their tests were not run" "there is no promtool (it comes with Prometheus)"
+  skipped "alert rules and their tests were not run" "promtool is not installed (it comes with Prometheus)"
 else
   (
     cd prometheus
@@ -24,7 +23,7 @@ else
 fi
 
 if ! systemd-analyze --version >/dev/null 2>&1; then
-  skipped "the systemd unit was not judged" "there is no systemd-analyze (it comes with systemd)"
+  skipped "the systemd unit was not checked" "systemd-analyze is not installed (it comes with systemd)"
 else
   unit=$(mktemp -d)
   trap 'rm -rf "$unit"' EXIT
@@ -33,7 +32,7 @@ else
   # An unknown key is a warning to it; of other units of this machine it may say what it likes.
   said=$(systemd-analyze verify --man=no "$unit/flaredb.service" 2>&1) || true
   if grep 'flaredb\.service' <<<"$said"; then
-    echo "deploy/systemd/flaredb.service is not good: see above"
+    echo "deploy/systemd/flaredb.service is invalid: see above"
     exit 1
   fi
   # From 0 (locked up) to 10 (does what it likes); 2.0 is "OK" to systemd.

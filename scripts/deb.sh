@@ -1,15 +1,10 @@
 #!/usr/bin/env bash
-# Builds the Debian package (`make deb`) and prints where it is.
+# Builds the Debian package from the release binaries (`make deb`) and prints its path.
 #
-#   scripts/deb.sh [DIRECTORY/ [OPTION...]]
+#   scripts/deb.sh [DIRECTORY/ [OPTION...]]     default target/debian/; options go to cargo-deb
 #
-# DIRECTORY/ is where to lay it, else debian/ in the target directory; the options are cargo-deb's.
-# Needs cargo-deb (cargo install --locked cargo-deb) and dpkg-dev.
-#
-# The programs are those of cargo's dev profile, which is optimised (Cargo.toml): another profile would compile
-# RocksDB once more, and what is measured would not be what is shipped. cargo-deb knows only
-# target/release, so they are laid there in a target directory of the package's own; it strips them and finds the
-# libraries that they need. What goes where: [package.metadata.deb] of rdb-server/Cargo.toml.
+# Needs cargo-deb (cargo install --locked cargo-deb) and dpkg-dev. The binaries and generated files are staged in
+# target/package. [package.metadata.deb] in rdb-server/Cargo.toml lists the contents.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -24,8 +19,8 @@ cargo deb --version >/dev/null 2>&1 || fail "cargo-deb is not installed (cargo i
 licences() {
   local package licence name version where dir file sum
   local -A first=()
-  echo "What the programs of this package contain beside FlareDB's own code, and under which licences. Where a library"
-  echo "came without a text of its own, that of the licence it names stands under others here."
+  echo "Third-party libraries in this package and their licences. If a library includes no licence text,"
+  echo "see the text of the same licence under another library."
   while IFS='|' read -r package licence; do
     read -r name version where <<<"$package"
     case $name in rdb-*) continue ;; esac
@@ -49,14 +44,14 @@ licences() {
     | sed '/^$/d; s/ (\*)$//; s/ (proc-macro)//' | LC_ALL=C sort -u)
 }
 
-cargo build --workspace --bins --locked
+make --no-print-directory release BUILT=
 
 target=$(realpath "${CARGO_TARGET_DIR:-target}")
 package=$target/package
 files=$package/release
 rm -rf "$package"
 mkdir -p "$files/completion"
-cp "$target"/debug/rdb-server "$target"/debug/flaredb "$files/"
+cp "$target"/release/{rdb-server,flaredb} "$files/"
 
 for shell in bash zsh fish; do
   "$files/flaredb" completion "$shell" >"$files/completion/$shell"
@@ -66,7 +61,7 @@ done
 # The example with every key, and the one that has to differ.
 sed 's|^#data_dir = "\./data"$|data_dir = "/var/lib/flaredb"|' deploy/flaredb.example.toml >"$files/flaredb.toml"
 grep -q '^data_dir = "/var/lib/flaredb"$' "$files/flaredb.toml" \
-  || fail "deploy/flaredb.example.toml shows no data_dir that could be set"
+  || fail "deploy/flaredb.example.toml has no data_dir line"
 "$files/rdb-server" --config "$files/flaredb.toml" --check-config >/dev/null
 
 licences >"$files/third-party-licences"

@@ -1,12 +1,14 @@
 #!/usr/bin/env bash
-# Ends the store of ./data (`make down`), or of another data directory: `scripts/down.sh cluster/3`. Returns when it has gone.
+# Stops the store that uses a data directory and waits for it to exit (`make down`).
 #
-# Only whoever holds the lock is ended: after a power loss the number in the file may be somebody else's.
+#   scripts/down.sh [DIRECTORY]     default ./data
+#
+# The process is signaled only if the lock is held: after a power loss, the recorded PID may belong to another process.
 set -euo pipefail
 
 lock=${1:-data}/LOCK
 
-command -v flock >/dev/null || { echo "down: flock is missing (util-linux): end the process that $lock names yourself" >&2; exit 1; }
+command -v flock >/dev/null || { echo "down: flock is missing (util-linux): stop the process whose PID is in $lock" >&2; exit 1; }
 
 is_held() {
   local answer=0
@@ -22,10 +24,10 @@ store=$(<"$lock")
 kill "$store"
 for _ in $(seq 300); do
   if ! is_held; then
-    echo "down: the store has ended (process $store)"
+    echo "down: stopped the store (process $store)"
     exit 0
   fi
   sleep 0.1
 done
-echo "down: process $store still holds ${lock%/LOCK} after 30 s; its log says why" >&2
+echo "down: process $store still holds ${lock%/LOCK} after 30 s; see its log" >&2
 exit 1

@@ -1,18 +1,15 @@
 #!/usr/bin/env bash
-# How long /metrics takes to answer with many namespaces: three stores, half of the namespaces strong and half
-# eventual, a write to each; then 60 scrapes of each store.
+# Measures /metrics on the release build: three stores, half strong and half eventual namespaces with one key each, and
+# 60 scrapes of each store. Prints the median, p90 and maximum latency and the page size. The goal is 50 ms.
 #
-#   scripts/measure-metrics.sh [NAMESPACES, default 1000]
-#
-# Prints milliseconds (median, 90 %, worst) and the size of the page. The goal is 50 ms. Builds the programs first
-# (cargo's dev profile, which is optimised), and leaves nothing behind.
+#   scripts/measure-metrics.sh [NAMESPACES]     default 1000
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 namespaces=${1:-1000}
 command -v curl >/dev/null || { echo "curl is not installed" >&2; exit 1; }
-cargo build --quiet --workspace --bins
-target=${CARGO_TARGET_DIR:-target}/debug
+make --silent release
+target=${CARGO_TARGET_DIR:-target}/release
 dir=$(mktemp -d)
 pids=()
 cleanup() {

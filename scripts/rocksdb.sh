@@ -1,23 +1,21 @@
 #!/usr/bin/env bash
-# Compiles RocksDB out of the source that cargo fetched (librocksdb-sys), dozens of files at a time read as one, and
-# prints the directory that holds librocksdb.a.
+# Compiles RocksDB from the librocksdb-sys sources, caches it, and prints the directory of librocksdb.a. scripts/setup.sh
+# passes that directory to cargo, so all profiles and clones share one library.
 #
-#   scripts/rocksdb.sh [--if-there]     scripts/setup.sh runs it and tells cargo of it; quick when it is there
+#   scripts/rocksdb.sh [--if-there]     --if-there: only look in the cache
 #
-# Nearly all time of RocksDB's build goes into reading the same headers for each of 340 files: together they take a
-# fifth of it. RocksDB sees to it that its files can be read as one (its own `make unity.cc`). Flags and definitions
-# are those of the crate's build script for 64-bit Linux with gcc or clang; clang is a fifth quicker, and taken where
-# it is installed. Anywhere else, or where this fails (which it says once), it exits with 1, and cargo compiles RocksDB by
-# itself, which only takes longer.
+# This is a unity build, which RocksDB supports (`make unity.cc`). It takes a fifth of the usual time, most of which goes to
+# parsing the same headers for 340 files. The flags follow the crate's build script for 64-bit Linux. clang is preferred
+# because it compiles a fifth faster. On other platforms, or on failure, the script exits with 1 and cargo compiles RocksDB.
 #
-#   FLAREDB_ROCKSDB_DIR     where to keep it; default ~/.cache/flaredb/rocksdb, for all clones of this user
-#   FLAREDB_ROCKSDB=crate   leaves it to cargo
+#   FLAREDB_ROCKSDB_DIR     the cache; default ~/.cache/flaredb/rocksdb
+#   FLAREDB_ROCKSDB=crate   always let cargo compile RocksDB
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 say() { printf 'setup: %s\n' "$*" >&2; }
 leave() {
-  say "cargo compiles RocksDB by itself, which takes several times as long: $*"
+  say "falling back to cargo's slower RocksDB build: $*"
   exit 1
 }
 
@@ -104,9 +102,9 @@ for one in "${wanted[@]}"; do
   fi
   grep -m 5 -i 'error' "$work/log" >&2 || tail -n 5 "$work/log" >&2
   touch "$dir.failed"
-  say "$cxx failed (tried again after a day, or when $dir.failed is gone)"
+  say "$cxx failed (it is retried after a day; remove $dir.failed to retry now)"
 done
-[[ -n $compiled ]] || leave "no compiler could"
+[[ -n $compiled ]] || leave "every compiler failed"
 # Of a function that several parts have, the linker takes that of the first: not the slow one.
 ar crs "$work/librocksdb.a" "$work"/part[0-9]*.o "$work"/part-idle.cc.o || leave "ar failed"
 rm -f "$work"/part* "$work/busy" "$work/log"

@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# Schemathesis against the HTTP port of a fresh store (`make api-check`, a step of .ci/run): requests made from
-# /openapi.json, good ones and bad ones; no 5xx for bad input, and every answer as it is declared.
-# Arguments are passed on: scripts/schemathesis.sh --max-examples 500
+# Fuzzes the HTTP API of a fresh store with valid and invalid requests generated from /openapi.json (`make api-check`).
+# Every response must match the specification, and invalid input must not cause a 5xx.
 #
-#   RDB_SERVER           which rdb-server; default: the one that cargo built
-#   API_CHECK_LIMIT      how long schemathesis may take, for timeout(1); default 4m (it needs one to two)
-#   API_CHECK_INSTALL    the same for its installation; default 5m
+#   scripts/schemathesis.sh [ARGUMENT...]     arguments go to Schemathesis, for example --max-examples 500
 #
-# Schemathesis comes from PyPI into a virtual environment under cargo's target directory, which is kept between runs. Where
-# PyPI is out of reach nothing is checked, and it says SKIPPED; whatever else goes wrong is a failure.
+#   RDB_SERVER           the binary; default target/debug/rdb-server
+#   API_CHECK_LIMIT      timeout of the run; default 4m
+#   API_CHECK_INSTALL    timeout of the installation; default 5m
+#
+# Schemathesis is installed from PyPI into target/tools. If PyPI is unreachable, the script reports SKIPPED.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -22,22 +22,22 @@ target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 venv=$target/tools/schemathesis-$VERSION
 server=${RDB_SERVER:-$target/debug/rdb-server}
 
-skip() { skipped "the HTTP port was not held against /openapi.json" "$*"; exit 0; }
+skip() { skipped "the HTTP API was not checked against /openapi.json" "$*"; exit 0; }
 die() { echo "$me: $*" >&2; exit 1; }
 
-[ -x "$server" ] || die "there is no $server: run make api-check, or set RDB_SERVER"
+[ -x "$server" ] || die "$server not found: run make api-check, or set RDB_SERVER"
 
 # ---- schemathesis ------------------------------------------------------------------------------
 
 # An environment names its own place, so it is made where it stays; this is there once all of it is.
 if [ ! -e "$venv/complete" ]; then
   command -v python3 >/dev/null || install python3
-  command -v python3 >/dev/null || skip "there is no python3"
+  command -v python3 >/dev/null || skip "python3 is not installed"
   # Debian has that apart.
   python3 -c 'import ensurepip, venv' 2>/dev/null || install python3-venv
   rm -rf "$venv"
   mkdir -p "$target/tools"
-  python3 -m venv "$venv" >/dev/null 2>&1 || { rm -rf "$venv"; skip "python3 makes no virtual environment (Debian: python3-venv)"; }
+  python3 -m venv "$venv" >/dev/null 2>&1 || { rm -rf "$venv"; skip "python3 cannot create a virtual environment (Debian: python3-venv)"; }
   pip=("$venv/bin/pip" --disable-pip-version-check --retries 1 --timeout 15 --no-input)
   said=$(mktemp)
   if ! timeout --kill-after=10s "${API_CHECK_INSTALL:-5m}" "${pip[@]}" install --quiet "schemathesis==$VERSION" >"$said" 2>&1; then
@@ -45,11 +45,11 @@ if [ ! -e "$venv/complete" ]; then
     # Reached, and it does not do: nobody's network is at fault.
     if timeout 60s "${pip[@]}" download --quiet --no-deps --dest "$venv/probe" "schemathesis==$VERSION" >/dev/null 2>&1; then
       cat "$said" >&2
-      die "schemathesis $VERSION cannot be installed, although PyPI answers: see above"
+      die "schemathesis $VERSION cannot be installed, although PyPI is reachable: see above"
     fi
     tail -n 3 "$said" >&2
     rm -rf "$venv" "$said"
-    skip "schemathesis $VERSION could not be fetched: PyPI is out of reach"
+    skip "schemathesis $VERSION could not be fetched: PyPI is unreachable"
   fi
   rm -f "$said"
   touch "$venv/complete"
@@ -90,8 +90,8 @@ cd "$dir"
 timeout --kill-after=10s "${API_CHECK_LIMIT:-4m}" \
   "$venv/bin/schemathesis" --config-file "$root/scripts/schemathesis.toml" run "http://127.0.0.1:$http/openapi.json" \
   --url "http://127.0.0.1:$http" --max-examples 100 --seed 1 --no-color "$@" </dev/null || status=$?
-[ "$status" -ne 124 ] || echo "$me: it took longer than ${API_CHECK_LIMIT:-4m}" >&2
-kill -0 "$store" 2>/dev/null || { echo "$me: the store is gone" >&2; tail -n 20 log >&2; status=1; }
+[ "$status" -ne 124 ] || echo "$me: timed out after ${API_CHECK_LIMIT:-4m}" >&2
+kill -0 "$store" 2>/dev/null || { echo "$me: the store exited" >&2; tail -n 20 log >&2; status=1; }
 if grep -q panicked "$dir/log"; then
   grep panicked "$dir/log" >&2
   status=1

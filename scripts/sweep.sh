@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
-# All checks of the workspace (T023), one after the other, and their results written into
-# specs/003-kvs-consistency/quickstart.md: so what stands there was seen. Takes as long as `make test` does.
-# Exit status 0: all passed. Results are written either way.
+# Runs `make verify`, `make test` and scripts/verify-raft.sh, and records the results in
+# specs/003-kvs-consistency/quickstart.md. Failures are recorded too, and make the exit status 1.
 set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit 2
 
@@ -32,12 +31,12 @@ row() {
 {
   echo "$(git describe --always --dirty 2>/dev/null || echo unknown), $(date -u +%F), $(nproc) cores:"
   echo
-  echo '| Check | Result | It says | Took |'
+  echo '| Check | Result | Summary | Time |'
   echo '|---|---|---|---|'
 } >"$results"
 row 'make verify' '^verify: all passed' make verify
 row 'make test' 'Summary \[|^test result' make test
-row 'scripts/verify-raft.sh' 'checks' scripts/verify-raft.sh
+row 'scripts/verify-raft.sh' '^test result' scripts/verify-raft.sh
 
 # Everything up to the first mark, the results, everything from the second one on.
 awk -v begin="$begin" -v end="$end" -v results="$results" '

@@ -1,16 +1,13 @@
 #!/usr/bin/env bash
-# Uses the Debian package as a machine would (`make deb-test`): installs it in a fresh Debian, runs the store by its
-# unit's word, writes, reads, reloads, upgrades, removes and purges. A line for each thing that holds.
+# Tests the Debian package in a fresh Debian (`make deb-test`): install, start, put, get, reload, upgrade, remove and purge.
 #
-#   scripts/test-deb.sh [PACKAGE.deb]     without one, scripts/deb.sh builds it
+#   scripts/test-deb.sh [PACKAGE.deb]     by default scripts/deb.sh builds the package
 #
-# Needs root on Debian or Ubuntu, and namespaces; where that is not so it says SKIPPED, and why, and is content. What is
-# missing (mmdebstrap, iproute2) is installed with apt. The fresh Debian is of this machine's release, for a package runs
-# where its libraries are; its archive is kept in the target directory for a month.
+# Needs root on Debian or Ubuntu and Linux namespaces; otherwise it reports SKIPPED. It installs mmdebstrap and iproute2
+# with apt. The fresh system has the host's release, to match the package's libraries, and is cached for a month.
 #
-# Twice: first in a chroot without systemd, where the unit's ExecStart is run as the unit's User, and somebody listens at
-# NOTIFY_SOCKET. Then the same Debian is booted, in namespaces of its own, and its systemd runs the unit as it is; a machine
-# that does not allow that says SKIPPED for this part.
+# The first pass runs the unit's ExecStart as its User in a chroot, with a listener on NOTIFY_SOCKET. The second boots the
+# system in namespaces and runs the unit under systemd, or reports SKIPPED if the host does not allow that.
 set -Eeuo pipefail
 
 say() { printf 'test-deb: %s\n' "$*"; }
@@ -20,7 +17,7 @@ fail() {
   exit 1
 }
 skip() {
-  skipped "the package is not installed anywhere" "$*"
+  skipped "the package was not tested" "$*"
   exit 0
 }
 
@@ -29,15 +26,15 @@ skip() {
 outside() {
   local deb=${1:-} codename arch target base kept root packages=adduser,procps,man-db,bash-completion,systemd-sysv
   [[ $(id -u) -eq 0 ]] || skip "needs root"
-  have apt-get && have dpkg || skip "this is no Debian or Ubuntu"
+  have apt-get && have dpkg || skip "the host is not Debian or Ubuntu"
   # shellcheck disable=SC1091
   codename=$(. /etc/os-release && printf '%s' "${VERSION_CODENAME:-}")
   [[ -n $codename ]] || skip "/etc/os-release names no release"
   unshare --mount --pid --net --fork --kill-child true 2>/dev/null \
-    || skip "no namespaces can be made here (unshare)"
+    || skip "namespaces cannot be created (unshare)"
   have mmdebstrap || install mmdebstrap
   have ip || install iproute2
-  have mmdebstrap && have ip || skip "mmdebstrap or iproute2 is not installed, and cannot be"
+  have mmdebstrap && have ip || skip "mmdebstrap or iproute2 could not be installed"
   if [[ -z $deb ]]; then
     cargo deb --version >/dev/null 2>&1 || skip "cargo-deb is not installed (cargo install --locked cargo-deb)"
     deb=$(scripts/deb.sh | tail -n 1)
@@ -56,7 +53,7 @@ outside() {
     if ! mmdebstrap --quiet --format=tar --variant=minbase --include="$packages" \
       "$codename" "$kept.new" - < <(sources "$codename"); then
       rm -f "$kept.new"
-      skip "no fresh Debian could be made: the mirror does not answer, or lacks something"
+      skip "mmdebstrap failed: the mirror is unreachable or incomplete"
     fi
     mv "$kept.new" "$kept"
   fi
@@ -69,7 +66,7 @@ outside() {
   # Mounts, processes and ports end with the namespaces, however this ends.
   unshare --mount --propagation private --pid --net --fork --kill-child scripts/test-deb.sh --inside "$root"
   unshare --mount --propagation private scripts/test-deb.sh --boot "$root"
-  say "all of it holds"
+  say "all checks passed"
 }
 
 # The mirror of this machine's own release, as apt has it.
@@ -123,7 +120,7 @@ says() {
   local pattern=$1 said
   shift
   said=$("$@")
-  grep -q -e "$pattern" <<<"$said" || fail "not in what \`$*\` says: $pattern"
+  grep -q -e "$pattern" <<<"$said" || fail "the output of \`$*\` lacks: $pattern"
 }
 
 heard() { grep -q "^$1" "$root/tmp/heard"; }
@@ -135,16 +132,16 @@ inside() {
 
   local said
   said=$(run env DEBIAN_FRONTEND=noninteractive dpkg --install /srv/flaredb.deb)
-  grep -q 'systemctl enable --now flaredb' <<<"$said" || fail "the installation does not say what comes next: $said"
+  grep -q 'systemctl enable --now flaredb' <<<"$said" || fail "the installation does not print the next step: $said"
   [[ $(run dpkg-query -W -f '${Status}' flaredb) == 'install ok installed' ]]
   [[ -z $(run dpkg --audit) ]]
-  ok "installed, with all that it depends on: $(run dpkg-query -W -f '${Version} needs ${Depends}' flaredb)"
+  ok "installed with its dependencies: $(run dpkg-query -W -f '${Version} needs ${Depends}' flaredb)"
 
   [[ $(run stat -c '%U:%G %a' /var/lib/flaredb) == 'flaredb:flaredb 750' ]]
   [[ $(run getent passwd flaredb | cut -d: -f7) == */nologin ]]
   says ' /etc/flaredb/flaredb.toml ' run dpkg-query -W -f '${Conffiles}' flaredb
   [[ ! -e $root/etc/systemd/system/multi-user.target.wants/flaredb.service ]]
-  ok "a user of its own, a configuration file that upgrades leave alone, nothing enabled or started"
+  ok "the user and conffile exist, and the unit is not enabled"
 
   looks_right
   lives
@@ -154,7 +151,7 @@ inside() {
 looks_right() {
   local command page
   run rdb-server --config /etc/flaredb/flaredb.toml --check-config >/dev/null
-  ok "the configuration as installed is good"
+  ok "the installed configuration is valid"
 
   for page in rdb-server flaredb flaredb-ns-set-mode; do
     run man -w "$page" >/dev/null || fail "no manual page $page"
@@ -164,7 +161,7 @@ looks_right() {
   done
   # What roff does not understand it says on stderr.
   for page in "$root"/usr/share/man/man1/{flaredb,rdb-server}*; do
-    [[ -z $(run man --warnings=w -l "${page#"$root"}" 2>&1 >/dev/null) ]] || fail "$page is no good roff"
+    [[ -z $(run man --warnings=w -l "${page#"$root"}" 2>&1 >/dev/null) ]] || fail "$page is not valid roff"
   done
   says --data-dir run man rdb-server
   says --ttl run man flaredb-put
@@ -177,7 +174,10 @@ looks_right() {
 
   [[ -s $root/usr/share/doc/flaredb/copyright ]]
   says '^==== librocksdb-sys ' zcat -f "$root"/usr/share/doc/flaredb/third-party-licences*
-  ok "licences, those of the libraries inside, too"
+  for page in docs/*.md; do
+    compgen -G "$root/usr/share/doc/flaredb/$page*" >/dev/null || fail "$page is not in the package"
+  done
+  ok "the manual and the licences, including third-party licences"
 }
 
 # Starts the store as systemd would; its process is $store.
@@ -191,8 +191,8 @@ start() {
     $| = 1;
     print "$message\n" while defined recv($socket, $message, 8192, 0)' >>"$root/tmp/heard" &
   listener=$!
-  until_true "somebody listens for the store" test -S "$root/run/notify"
-  # shellcheck disable=SC2086  # words of a command
+  until_true "the notify socket exists" test -S "$root/run/notify"
+  # shellcheck disable=SC2046  # ExecStart is split into words
   chroot --userspec="$(unit_says User):$(unit_says Group)" "$root" env -i --chdir="$(unit_says WorkingDirectory)" \
     PATH=/usr/sbin:/usr/bin:/sbin:/bin NOTIFY_SOCKET=/run/notify $(unit_says ExecStart) >>"$root/tmp/store.log" 2>&1 &
   store=$!
@@ -219,7 +219,7 @@ lives() {
 
   kill -HUP "$store"
   until_true "the store says RELOADING" heard RELOADING=1
-  ok "a reload is told"
+  ok "a reload is reported"
 
   # An upgrade with a configuration that was edited: both stay, and the store goes on.
   echo '# ours' >>"$root/etc/flaredb/flaredb.toml"
@@ -234,7 +234,7 @@ lives() {
   until_true "the store serves again" heard STATUS=serving
   [[ $(run flaredb get greeting) == hello ]]
   stop
-  ok "SIGTERM ends it with exit code 0, and the next start has the data"
+  ok "SIGTERM exits with 0, and the data survives a restart"
 }
 
 goes() {
@@ -254,7 +254,7 @@ boot() {
   root=$1
   group=$root/mnt/flaredb-test-$$ machine=
   if ! mount -t cgroup2 cgroup "$root/mnt" 2>/dev/null || ! mkdir "$group" 2>/dev/null; then
-    skipped "no systemd runs the package's unit" "no control group can be made here"
+    skipped "the unit was not tested under systemd" "a cgroup cannot be created"
     return
   fi
   trap end_machine EXIT
@@ -271,7 +271,7 @@ boot() {
   done
   if ((tries == 300)) || ! kill -0 "$machine" 2>/dev/null; then
     tail -n 5 "$root/srv/boot.log" >&2
-    skipped "no systemd runs the package's unit" "systemd does not come up here"
+    skipped "the unit was not tested under systemd" "systemd did not boot"
     return
   fi
   store_log() { on journalctl --no-pager --unit flaredb --lines 30; }
@@ -324,22 +324,22 @@ runs_the_unit() {
   unit_is ActiveState inactive
   on systemctl enable --quiet --now flaredb
   unit_is ActiveState active
-  until_true "systemd hears that the store serves" unit_is StatusText serving
+  until_true "the unit's status is serving" unit_is StatusText serving
   on flaredb put greeting hello >/dev/null
   [[ $(on flaredb get greeting) == hello ]]
   says healthy on flaredb status
   ! journal_says 'does not tell how long it runs' || fail "the unit hides the machine's uptime from the store"
-  ok "systemd: a start ends with a store that serves, under all that the unit forbids it"
+  ok "systemd: the store starts and serves in the unit's sandbox"
 
   store=$(unit MainPID)
   cp -a "$config" "$config.good"
   echo '[nonsense]' >>"$config"
-  ! on systemctl reload flaredb 2>/dev/null || fail "a configuration that is wrong can be reloaded"
+  ! on systemctl reload flaredb 2>/dev/null || fail "an invalid configuration was reloaded"
   mv "$config.good" "$config"
   on systemctl reload flaredb
   until_true "the store has read its configuration again" journal_says 'configuration read again'
   unit_is MainPID "$store"
-  ok "systemd: a reload is done, one of a wrong configuration is refused, and the store goes on"
+  ok "systemd: a valid reload succeeds and an invalid one fails, without a restart"
 
   on systemctl kill --kill-who=main --signal=KILL flaredb
   until_true "a store that was killed serves again" serves_anew "$store"
@@ -353,14 +353,14 @@ runs_the_unit() {
   on systemctl restart flaredb
   store=$(unit MainPID)
   on systemctl kill --kill-who=main --signal=STOP flaredb
-  until_true "a store that stood still serves again" serves_anew "$store"
+  until_true "a frozen store serves again" serves_anew "$store"
   journal_says 'Watchdog timeout'
-  ok "systemd: a store that stands still is started again"
+  ok "systemd: the watchdog restarts a frozen store"
 
   on systemctl stop flaredb
   unit_is ActiveState inactive
   unit_is Result success
-  ok "systemd: a stop is one in order"
+  ok "systemd: the store stops cleanly"
 
   echo '[nonsense]' >>"$config"
   ! on systemctl start flaredb 2>/dev/null || fail "a store with a wrong configuration starts"
@@ -368,7 +368,7 @@ runs_the_unit() {
   unit_is ActiveState failed
   sed -i '$d' "$config"
   on systemctl start flaredb
-  ok "systemd: a store that says why it cannot start is left alone until somebody starts it"
+  ok "systemd: a configuration error causes no restart loop"
 
   on dpkg --purge flaredb >/dev/null 2>&1
   [[ -z $(on systemctl list-units --no-legend flaredb.service) && ! -e $root/var/lib/flaredb ]]

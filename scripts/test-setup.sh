@@ -1,11 +1,8 @@
 #!/usr/bin/env bash
-# Installs what the tests (`make test`) use beside cargo, and says what it did, a line each. Never fails.
+# Installs the tools of `make test`: curl, jq and kill for the documented examples, and libfaketime for clock skew.
 #
-#   scripts/test-setup.sh
-#
-# With root on Debian or Ubuntu it installs curl, jq and kill, which the documents have people type, and libfaketime: a store
-# whose clock is wrong. Without, it says so; only what needs libfaketime is then left out by the tests. The product needs none
-# of it, so scripts/setup.sh does not install it.
+# Needs root on Debian or Ubuntu. Otherwise it lists what is missing and succeeds. Only the tests that need libfaketime
+# can be skipped.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -19,5 +16,5 @@ have jq || missing+=(jq)
 type -P kill >/dev/null || missing+=(procps)
 has_faketime || missing+=(libfaketime)
 install "${missing[@]}"
-has_faketime || skipped "no store has a wrong clock, so the metrics and logs of clocks are not seen to move" \
+has_faketime || skipped "clock skew is not tested on real stores" \
   "libfaketime is not installed"

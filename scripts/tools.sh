@@ -1,6 +1,6 @@
-# Where scripts find programs that were fetched for them alone (scripts/verify-setup.sh): under cargo's target directory,
-# which is kept between runs. Sourced, at the root of the checkout.
+# shellcheck shell=bash
+# Adds the tools fetched by scripts/verify-setup.sh to PATH. Source this file from the repository root.
 
 tools=$(realpath -m "${CARGO_TARGET_DIR:-target}")/tools/bin
-# Behind those of the machine, which go first.
+# System tools take precedence.
 PATH=$PATH:$tools

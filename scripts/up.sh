@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# One store in the background (`make up`): the shortest way to a first put. Its data is in ./data, its log in ./data.log.
+# Starts one store in the background (`make up`), with its data in ./data and its log in ./data.log.
 #
-#   RDB_SERVER                  which rdb-server; default: the one that cargo built
-#   FLAREDB_STORE__HTTP_ADDR    where it answers over HTTP, as for rdb-server; default 127.0.0.1:50061
+#   RDB_SERVER                  the binary; default target/debug/rdb-server
+#   FLAREDB_STORE__HTTP_ADDR    its HTTP address; default 127.0.0.1:50061
 set -euo pipefail
 
 server=${RDB_SERVER:-${CARGO_TARGET_DIR:-target}/debug/rdb-server}
@@ -24,9 +24,9 @@ ready() {
   [[ $answer == *' 200 '* ]]
 }
 
-[[ -x $server ]] || die "there is no $server: run make up, which builds it, or set RDB_SERVER"
+[[ -x $server ]] || die "$server not found: run make up, which builds it, or set RDB_SERVER"
 if ready; then
-  echo "up: a store answers at http://$http already: nothing was started"
+  echo "up: a store is already running at http://$http"
   exit 0
 fi
 # Behind what an earlier one had to say, also where this one is refused because that one runs.
@@ -35,9 +35,9 @@ store=$!
 for _ in $(seq 300); do
   sleep 0.1
   if ready; then
-    echo "up: a store runs as process $store: data in ./data, log in ./data.log; make down ends it"
+    echo "up: started a store as process $store: data in ./data, log in ./data.log; stop it with make down"
     exit 0
   fi
-  kill -0 "$store" 2>/dev/null || die "the store did not start; the end of data.log says why:" "$(tail -n 5 data.log)"
+  kill -0 "$store" 2>/dev/null || die "the store did not start; the end of data.log:" "$(tail -n 5 data.log)"
 done
 die "the store is not ready after 30 s; the end of data.log:" "$(tail -n 5 data.log)"

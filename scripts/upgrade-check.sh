@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
-# Upgrades a running cluster of the previous wire minor to this build, store by store (`make upgrade-check`).
+# Tests this build against release 0.1.0 (`make upgrade-check`): the old CLI with new stores, a rolling upgrade under load,
+# and leadership transfer in a mixed cluster. The tests are in rdb-server/tests/test_compat.
 #
-#   scripts/upgrade-check.sh [OLD]     OLD: a directory with the rdb-server of some other build
-#   scripts/upgrade-check.sh --build   only builds the old store, so that it is there later
+#   scripts/upgrade-check.sh [--build | --write-fixtures] [OLD]
 #
-# Without OLD the store of the last commit that spoke the previous wire minor is built out of git's history, once, and
-# kept in the target directory. Where the history does not reach back to it, the script says SKIPPED and why.
+#   OLD                directory with the release's rdb-server and flaredb. By default they are built from git history
+#                      and cached in the target directory. A clone without that commit reports SKIPPED.
+#   --build            only compile
+#   --write-fixtures   have the release rewrite the committed data directory fixtures
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -13,59 +15,42 @@ me=upgrade-check
 # shellcheck source=scripts/apt.sh
 . scripts/apt.sh
 
+readonly release=98b70f5f1c282b4ae094b77d12c99fd1a80a0707
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
-readonly wire=rdb-proto/src/lib.rs minor='^pub const WIRE_MINOR: u32 = [0-9]+;'
 
-# Prints the last commit whose stores speak another minor than this tree's.
-previous() {
-  local raised
-  if [[ $(git show "HEAD:./$wire" | grep -E "$minor") != "$(grep -E "$minor" "$wire")" ]]; then
-    git rev-parse HEAD # raised here, and not committed yet
-  else
-    raised=$(git log -1 --format=%H -G"$minor" -- "$wire")
-    git rev-parse --verify --quiet "$raised^"
-  fi
-}
-
-# build COMMIT DIRECTORY: lays its store there
-build() {
-  local work=$2/building
+# build_release DIRECTORY
+build_release() {
+  local work=$1/building
+  echo "$me: building release 0.1.0"
+  rm -rf "$work"
   mkdir -p "$work/source" "$work/target/debug"
-  git archive "$1" | tar -x --touch -C "$work/source"
-  # Cargo would take crates of this tree for those of the other, and the reverse: each has a target directory. What they
-  # have in common is copied, not compiled again.
+  git archive "$release" | tar -x --touch -C "$work/source"
+  # In a shared target directory cargo would confuse the crates of the two trees, so copy the compiled dependencies.
   tar -C "$target/debug" --format=posix --exclude='rdb[-_]*' --exclude='librdb_*' --exclude='deps/[!l]*' \
     -c .fingerprint build deps | tar -x -C "$work/target/debug"
-  # They fit only a build with the same profiles, which are the last part of Cargo.toml, and the same features of what
-  # nearly everything depends on.
-  sed -i -e '/^\[profile\./,$d' -e "s|^serde = .*|$(sed -n 's/^\(serde = [^#]*\).*/\1/p' Cargo.toml)|" "$work/source/Cargo.toml"
+  # Reusing them requires the same profiles (the last part of Cargo.toml) and this directory's cargo configuration.
+  sed -i '/^\[profile\./,$d' "$work/source/Cargo.toml"
   sed -n '/^\[profile\./,$p' Cargo.toml >>"$work/source/Cargo.toml"
-  # Cargo's settings are those of the directory that it is called in, the same for both builds; its features those of the
-  # whole workspace, as in the Makefile. The tests' profile leaves our own crates unoptimised: a fraction of the time.
-  cargo build --manifest-path "$work/source/Cargo.toml" --target-dir "$work/target" \
-    --workspace --bin rdb-server --profile test --locked
-  mv "$work/target/debug/rdb-server" "$2/"
+  CARGO_INCREMENTAL=0 cargo build --manifest-path "$work/source/Cargo.toml" --target-dir "$work/target" \
+    --workspace --bin rdb-server --bin flaredb --locked
+  mv "$work"/target/debug/{flaredb,rdb-server} "$1/"
   rm -rf "$work"
 }
 
-only_build=
-if [[ ${1:-} == --build ]]; then
-  only_build=1
-  shift
-fi
-old=${1:-}
-if [[ -z $old ]] && ! commit=$(previous 2>/dev/null); then
-  skipped "no cluster of the previous wire minor is upgraded" \
-    "git's history does not reach back to it here (a shallow clone: git fetch --unshallow)"
+filter=upgrade::
+case ${1:-} in
+  --build) filter='' && shift ;;
+  --write-fixtures) filter=data_dirs::write_fixtures && shift ;;
+esac
+old=${1:-$target/released/$release}
+if (($#)); then
+  [[ -x $old/rdb-server && -x $old/flaredb ]] || { echo "$me: $old must contain rdb-server and flaredb" >&2; exit 2; }
+elif ! git cat-file -e "$release" 2>/dev/null; then
+  skipped "the upgrade from release 0.1.0 was not tested" "this clone lacks its commit (git fetch --unshallow)"
   exit 0
 fi
-cargo build --workspace --bins --locked
-if [[ -z $old ]]; then
-  old=$target/previous-wire/$commit
-  if [[ ! -x $old/rdb-server ]]; then
-    echo "$me: building the store of $(git log -1 --format='%h, of %cs' "$commit")"
-    rm -rf "$target/previous-wire"
-    build "$commit" "$old"
-  fi
-fi
-[[ -n $only_build ]] || scripts/rolling-upgrade.sh "$old" "$target/debug"
+
+tests=(cargo test --workspace --locked --test test_compat)
+"${tests[@]}" --no-run
+[[ -x $old/rdb-server ]] || build_release "$old"
+[[ -z $filter ]] || RELEASED_BIN_DIR=$(realpath "$old") "${tests[@]}" -- --ignored "$filter"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# What a change must pass beside its tests (`make verify`). Edits nothing, Cargo.lock included.
+# Runs the static checks (`make verify`). Modifies no files, including Cargo.lock.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -13,6 +13,13 @@ step() { printf '\nverify: %s\n' "$*"; }
 
 step formatting
 cargo fmt --all --check
+
+step "shell scripts"
+if have shellcheck; then
+  shellcheck --external-sources --severity=warning .ci/run scripts/*.sh deploy/debian/{postinst,postrm,prerm}
+else
+  skipped "the shell scripts were not checked" "shellcheck is not installed"
+fi
 
 step clippy
 cargo clippy --workspace --all-targets --locked -- -D warnings
@@ -29,14 +36,14 @@ scripts/check-deploy.sh
 
 step "dependencies (deny.toml)"
 if ! cargo deny --version >/dev/null 2>&1; then
-  skipped "licences, sources and advisories of dependencies were not judged" "there is no cargo-deny (cargo install --locked cargo-deny)"
+  skipped "licences, sources and advisories of dependencies were not checked" "cargo-deny is not installed (cargo install --locked cargo-deny)"
 else
   cargo deny --locked check --hide-inclusion-graph bans licenses sources
   # The database of advisories is fetched from the network: being offline is not the change's fault.
   if cargo deny --locked fetch db >/dev/null 2>&1; then
     cargo deny --locked check --disable-fetch advisories
   else
-    skipped "dependencies were not held against known vulnerabilities" "the database of advisories could not be fetched"
+    skipped "dependencies were not checked for known vulnerabilities" "the database of advisories could not be fetched"
   fi
 fi
 

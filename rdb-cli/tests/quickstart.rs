@@ -114,7 +114,7 @@ fn blocks(text: &str) -> Vec<Block> {
     blocks
 }
 
-/// The first digits of ten ports that nobody listens on, and of ten more. Between those of scripts/cluster.sh and of other
+/// The first digits of ten ports that nobody listens on, and of ten more. Apart from those of other
 /// tests, and below what any outgoing connection may be given while a killed store is away.
 fn free_ports() -> (u16, u16) {
     // Behind those of another test of this process, whose stores may not have begun.
@@ -330,19 +330,4 @@ fn every_command_of_the_manual_does_what_it_says() {
         rest = &rest[at + said.len()..];
     }
     assert!(errors.contains("NO_QUORUM"), "{told}");
-}
-
-#[test]
-fn verify_raft_passes_on_this_build() {
-    let mut verify = Command::new("timeout");
-    verify.arg(TIMEOUT_SECONDS);
-    verify.arg(repository().join("scripts/verify-raft.sh"));
-    verify.env("FLAREDB_BIN", programs());
-    let (output, told) = Script::start(&mut verify).end();
-    assert!(output.status.success(), "{told}");
-    let out = String::from_utf8_lossy(&output.stdout);
-    assert!(
-        out.lines().filter(|line| line.starts_with("ok ")).count() >= 20,
-        "{told}"
-    );
 }
