@@ -5,12 +5,16 @@
     reason = "a test may stop at what it did not expect"
 )]
 
-mod store;
+mod fixtures;
 
+use fixtures::{CONFLICT, Store, no_quorum};
+use rdb_proto::kv::batch_request::Op;
+use rdb_testkit::mock::Act;
 use std::io::{Read, Write};
 use std::process::{Command, Stdio};
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
-use store::{CONFLICT, Store};
+use tonic::Code;
 
 struct Ran {
     code: i32,
@@ -183,6 +187,9 @@ fn a_refused_flag_is_called_by_its_name() {
             "switched off",
         ),
         (&["get", "k", "--timeout", "-5s"], "--timeout"),
+        (&["get", "k", "--timeout", "5"], "the unit is missing"),
+        (&["put", "k", "v", "--ttl", "1M"], "ambiguous"),
+        (&["ns", "create", "n", "--conflict-log", "1G"], "ambiguous"),
         (&["ns", "create", "n", "--max-lag", "-5s"], "--max-lag"),
         (&["get", "k", "--endpoints", ""], "it is empty"),
     ];
@@ -258,8 +265,10 @@ fn a_value_comes_back_byte_by_byte() {
         0
     );
     assert_eq!(run(at, &["get", "k"]).out(), "-v");
-    let (ttl_ms, request_id) = running.store.writes().pop().unwrap();
-    assert_eq!((ttl_ms, &request_id[..]), (5000, &b"order-1"[..]));
+    let Op::Put(put) = running.net.seen().into_iter().nth_back(1).unwrap().op else {
+        panic!("expected a put before the get")
+    };
+    assert_eq!((put.ttl_ms, &put.request_id[..]), (5000, &b"order-1"[..]));
 }
 
 #[test]
@@ -293,12 +302,12 @@ fn a_lost_swap_is_exit_code_5_and_tells_the_version() {
         "{}",
         lost.err
     );
-    assert_eq!(running.store.value(b"k").unwrap(), "first");
+    assert_eq!(running.net.state().entries[&b"k"[..]].value, "first");
     assert_eq!(
         run(at, &["cas", "k", "1152921504606846977", "--delete"]).code,
         0
     );
-    assert!(running.store.value(b"k").is_none());
+    assert!(running.net.state().entries.is_empty());
 }
 
 #[test]
@@ -311,7 +320,7 @@ fn scans_in_every_format() {
         (b"b\xFF", b"\xFE"),
         (b"c", b"3"),
     ] {
-        running.store.put_raw(key, value);
+        running.net.state().put(key, value);
     }
     assert_eq!(
         run(at, &["scan", "-o", "raw", "--keys-only", "--end", "b"]).out(),
@@ -366,8 +375,9 @@ fn a_stale_read_says_how_old_it_may_be() {
     // Two pages of the test's store, the second with the greater bound.
     for number in 0..150 {
         running
-            .store
-            .put_raw(format!("k{number:03}").as_bytes(), b"v");
+            .net
+            .state()
+            .put(format!("k{number:03}").as_bytes(), b"v");
     }
     for format in ["table", "raw"] {
         let get = run(at, &["get", "k001", "--stale", "-o", format]);
@@ -426,8 +436,9 @@ fn a_reader_that_goes_away_is_no_failure() {
     let running = Store::start();
     for key in 0..5000 {
         running
-            .store
-            .put_raw(format!("k{key:05}").as_bytes(), &[b'v'; 100]);
+            .net
+            .state()
+            .put(format!("k{key:05}").as_bytes(), &[b'v'; 100]);
     }
     let mut child = flaredb(&running.address)
         .args(["scan", "-o", "raw"])
@@ -446,10 +457,14 @@ fn a_reader_that_goes_away_is_no_failure() {
 fn unavailable_is_exit_code_4_within_the_timeout() {
     let running = Store::start();
     let began = Instant::now();
-    let ran = run(&running.address, &["get", "hang", "--timeout", "300ms"]);
+    running.net.script(&running.address, [Act::Hang]);
+    let ran = run(&running.address, &["get", "k", "--timeout", "300ms"]);
     assert_eq!((ran.code, ran.out()), (4, ""), "{}", ran.err);
     assert!(began.elapsed() < Duration::from_secs(5));
-    let ran = run(&running.address, &["get", "no-quorum"]);
+    running
+        .net
+        .script(&running.address, vec![Act::Reject(no_quorum()); 50]);
+    let ran = run(&running.address, &["get", "k"]);
     assert_eq!((ran.code, ran.out()), (4, ""));
     for part in ["NO_QUORUM", "reaches 1 of 3", "flaredb status"] {
         assert!(ran.err.contains(part), "no {part} in: {}", ran.err);
@@ -459,13 +474,11 @@ fn unavailable_is_exit_code_4_within_the_timeout() {
 #[test]
 fn a_write_of_unknown_outcome_says_how_to_repeat_it() {
     let running = Store::start();
-    let ran = run(
-        &running.address,
-        &["put", "hang", "v", "--timeout", "300ms"],
-    );
+    running.net.script(&running.address, [Act::Hang]);
+    let ran = run(&running.address, &["put", "k", "v", "--timeout", "300ms"]);
     assert_eq!((ran.code, ran.out()), (4, ""), "{}", ran.err);
-    let sent = running.store.writes();
-    let id = std::str::from_utf8(&sent[0].1).unwrap();
+    let sent = running.net.seen();
+    let id = String::from_utf8(sent[0].request_id().into()).unwrap();
     assert_eq!((sent.len(), id.len()), (1, 36), "a UUID as text");
     for part in ["may have been applied", &format!("--request-id {id}")] {
         assert!(ran.err.contains(part), "no {part} in: {}", ran.err);
@@ -481,13 +494,19 @@ fn what_no_repeat_can_mend_is_not_to_be_repeated() {
     assert!(ran.err.contains("4194304 bytes") && ran.err.contains("limits.max_request"));
     assert!(!ran.err.contains("may have been applied"), "{}", ran.err);
 
-    let bare = run(&running.address, &["put", "out-of-range", "v"]);
+    running
+        .net
+        .script(&running.address, [Act::EndStream(Code::OutOfRange)]);
+    let bare = run(&running.address, &["put", "k", "v"]);
     assert_eq!((bare.code, bare.out()), (1, ""), "{}", bare.err);
     assert!(bare.err.contains("something between"), "{}", bare.err);
     for ran in [ran, bare] {
         assert!(!ran.err.to_lowercase().contains("repeat"), "{}", ran.err);
     }
-    let cancelled = run(&running.address, &["put", "cancelled", "v"]);
+    running
+        .net
+        .script(&running.address, vec![Act::EndStream(Code::Cancelled); 50]);
+    let cancelled = run(&running.address, &["put", "k", "v"]);
     assert_eq!(
         (cancelled.code, cancelled.out()),
         (4, ""),
@@ -500,7 +519,7 @@ fn what_no_repeat_can_mend_is_not_to_be_repeated() {
 #[test]
 fn a_second_endpoint_is_asked_where_the_first_is_away() {
     let running = Store::start();
-    running.store.put_raw(b"k", b"v");
+    running.net.state().put(b"k", b"v");
     let both = format!("{},{}", nowhere(), running.address);
     assert_eq!(run("x:1", &["get", "k", "--endpoints", &both]).out(), "v");
 }
@@ -515,7 +534,7 @@ fn the_status_begins_with_a_verdict() {
         "{}",
         healthy.out()
     );
-    running.store.set_quorum(false);
+    running.quorum.store(false, SeqCst);
     let lost = run(&running.address, &["status"]);
     assert_eq!(lost.code, 4);
     assert!(
@@ -704,22 +723,26 @@ fn a_log_level_is_changed_and_told() {
 fn clocks_are_advanced_where_they_are_behind_and_only_when_asked_twice() {
     let running = Store::start();
     let at = &*running.address;
-    running.store.set_clock(1_704_067_200_000);
+    running.clock_ms.store(1_704_067_200_000, SeqCst);
     let shown = run(at, &["advance-clock"]);
     let document: serde_json::Value = serde_json::from_str(shown.out()).unwrap();
     assert_eq!(shown.code, 0, "{}", shown.err);
     assert_eq!(document["hybrid_unix_ms"], "1704067200000");
     assert!(shown.err.contains("--yes"), "{}", shown.err);
-    assert_eq!(running.store.clock(), 1_704_067_200_000, "only asked");
+    assert_eq!(
+        running.clock_ms.load(SeqCst),
+        1_704_067_200_000,
+        "only asked"
+    );
 
     let done = run(at, &["advance-clock", "--yes"]);
     assert_eq!((done.code, done.err.as_str()), (0, ""));
     let document: serde_json::Value = serde_json::from_str(done.out()).unwrap();
     let present = &document["machine_unix_ms"];
     assert_eq!(&document["hybrid_unix_ms"], present);
-    assert_eq!(present, &running.store.clock().to_string());
+    assert_eq!(present, &running.clock_ms.load(SeqCst).to_string());
 
-    running.store.set_clock(4_000_000_000_000);
+    running.clock_ms.store(4_000_000_000_000, SeqCst);
     let ahead = run(at, &["advance-clock", "--yes", "-o", "raw"]);
     assert_eq!(ahead.code, 0, "{}", ahead.err);
     assert!(
@@ -729,7 +752,7 @@ fn clocks_are_advanced_where_they_are_behind_and_only_when_asked_twice() {
     );
     assert!(ahead.err.contains("nothing to advance"), "{}", ahead.err);
     assert_eq!(
-        running.store.clock(),
+        running.clock_ms.load(SeqCst),
         4_000_000_000_000,
         "nothing goes back"
     );
@@ -1030,7 +1053,7 @@ fn a_watch_of_a_quiet_namespace_ends_with_its_reader() {
 fn a_scan_says_where_to_watch_from() {
     let running = Store::start();
     let at = &*running.address;
-    running.store.put_raw(b"k", b"v");
+    running.net.state().put(b"k", b"v");
     for format in ["jsonl", "json", "table", "raw"] {
         let scan = run(at, &["scan", "--receipt", "-o", format]);
         assert_eq!(scan.code, 0, "{format}: {}", scan.err);

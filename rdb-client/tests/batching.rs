@@ -1,9 +1,7 @@
 //! Many callers on one stream.
 
-mod mock;
-
-use mock::{Act, Net};
 use rdb_client::{ClientOptions, ErrorKind, Outcome, PutOptions, ReadOptions, RetryPolicy};
+use rdb_testkit::mock::{Act, Net};
 use std::time::Duration;
 use tonic::Code;
 
@@ -23,6 +21,7 @@ fn once() -> ClientOptions {
 async fn callers_who_wait_together_travel_together() {
     let (net, client) = Net::with(&["a"], once());
     let callers = (0..64).map(|caller: u32| {
+        net.fill(&[&format!("k{caller}")]);
         let client = client.clone();
         tokio::spawn(async move {
             for _ in 0..10 {
@@ -39,12 +38,9 @@ async fn callers_who_wait_together_travel_together() {
         caller.unwrap();
     }
     assert_eq!(net.seen().len(), 640);
-    assert!(
-        net.messages() <= 640 / 8,
-        "{} messages for 640 operations",
-        net.messages()
-    );
-    assert_eq!(net.dials().len(), 1);
+    let messages = net.state().messages;
+    assert!(messages <= 640 / 8, "{messages} for 640 operations");
+    assert_eq!(net.state().dials.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -58,7 +54,8 @@ async fn messages_are_bounded() {
     for answer in futures::future::join_all(calls).await {
         answer.unwrap();
     }
-    assert!(net.messages() >= 16, "{}", net.messages());
+    let messages = net.state().messages;
+    assert!(messages >= 16, "{messages}");
 
     // In bytes: 300 KiB each, 1 MiB a message.
     let (net, client) = Net::with(&["a"], once());
@@ -67,7 +64,8 @@ async fn messages_are_bounded() {
     for answer in futures::future::join_all(calls).await {
         answer.unwrap();
     }
-    assert!(net.messages() >= 3, "{}", net.messages());
+    let messages = net.state().messages;
+    assert!(messages >= 3, "{messages}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -111,8 +109,8 @@ async fn what_is_too_much_together_is_tried_alone_and_not_sent_together_again() 
         answer.unwrap();
     }
     assert_eq!(batched(), [false, false, true, true]);
-    assert_eq!(net.messages(), 2, "one each");
-    assert_eq!(net.dials().len(), 1);
+    assert_eq!(net.state().messages, 2, "one each");
+    assert_eq!(net.state().dials.len(), 1);
 
     // Without an id nobody may repeat it.
     let (_net, client) = Net::with(&["a"], beyond_the_limit());
@@ -207,13 +205,17 @@ async fn when_the_stream_ends_what_was_sent_is_unknown() {
         .put("n", "k", "v", PutOptions::default())
         .await
         .unwrap();
-    assert_eq!(net.dials().len(), 1, "a new stream, on the same connection");
+    assert_eq!(
+        net.state().dials.len(),
+        1,
+        "a new stream, on the same connection"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_cut_connection_fails_everyone_on_it_at_once() {
     let (net, client) = Net::with(&["a"], once());
-    net.script("a", [Act::Hang, Act::Cut]);
+    net.script("a", [Act::Hang, Act::Disconnect]);
     let began = tokio::time::Instant::now();
     let calls = (0..2).map(|_| client.put("n", "k", "v", PutOptions::default()));
     for answer in futures::future::join_all(calls).await {
@@ -233,6 +235,7 @@ async fn a_cut_connection_fails_everyone_on_it_at_once() {
 #[tokio::test(start_paused = true)]
 async fn callers_that_go_away_do_not_disturb_the_others() {
     let (net, client) = Net::with(&["a"], once());
+    net.fill(&["gone", "k"]);
     net.script("a", vec![Act::Hang; 3]);
     for _ in 0..3 {
         let call = client.get("n", "gone", ReadOptions::default());
@@ -242,5 +245,5 @@ async fn callers_that_go_away_do_not_disturb_the_others() {
     }
     let answer = client.get("n", "k", ReadOptions::default()).await.unwrap();
     assert_eq!(&answer.value[..], b"k");
-    assert_eq!(net.dials().len(), 1);
+    assert_eq!(net.state().dials.len(), 1);
 }

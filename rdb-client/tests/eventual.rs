@@ -4,13 +4,11 @@
     reason = "a test may stop at what it did not expect"
 )]
 
-mod mock;
-
 use bytes::Bytes;
-use mock::{Act, Net, refuse, unknown};
 use rdb_client::proto::kv::batch_request::Op;
 use rdb_client::proto::kv::{GetRequest, Receipt};
 use rdb_client::{Client, ClientOptions, Outcome, PutOptions, ReadOptions, RetryPolicy};
+use rdb_testkit::mock::{Act, Net, reject};
 use rdb_types::{Epoch, NamespaceId, RegionId, SessionToken, StoreId};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -25,6 +23,10 @@ fn options() -> ClientOptions {
         discover: false,
         ..ClientOptions::default()
     }
+}
+
+fn unknown() -> Act {
+    reject(Code::Unavailable, "OUTCOME_UNKNOWN", "unknown", 20)
 }
 
 fn token(region: u64, parts: &[(u64, u64)]) -> Bytes {
@@ -48,7 +50,7 @@ fn receipt(region_id: u64, parts: &[(u64, u64)]) -> Receipt {
 /// A client that knows from an answer of `a` that the namespace is eventual.
 async fn told() -> (Net, Client) {
     let (net, client) = Net::with(&["a", "b"], options());
-    net.serve_as(receipt(2, &[(1, 1)]));
+    net.state().receipt = Some(receipt(2, &[(1, 1)]));
     put(&client).await.unwrap();
     assert_eq!(net.asked(), ["a"]);
     (net, client)
@@ -97,7 +99,7 @@ async fn a_write_that_may_have_been_taken_is_repeated_at_the_same_store_only() {
     assert_eq!(ids[0], ids[1]);
 
     // The store is gone before it answered: nobody else knows what it took.
-    net.script("a", [Act::Cut]);
+    net.script("a", [Act::Disconnect]);
     let began = Instant::now();
     let error = put(&client).await.unwrap_err();
     assert_eq!(error.outcome, Outcome::Unknown);
@@ -120,8 +122,8 @@ async fn a_write_that_may_have_been_taken_is_repeated_at_the_same_store_only() {
 #[tokio::test(start_paused = true)]
 async fn what_was_certainly_not_taken_goes_to_the_next_store_at_once() {
     for refusal in [
-        refuse(Code::Unavailable, "STALE_REPLICA", "not_applied", 50),
-        refuse(Code::FailedPrecondition, "CLOCK_SKEW", "not_applied", 0),
+        reject(Code::Unavailable, "STALE_REPLICA", "not_applied", 50),
+        reject(Code::FailedPrecondition, "CLOCK_SKEW", "not_applied", 0),
     ] {
         let (net, client) = told().await;
         net.script("a", [refusal]);
@@ -185,7 +187,7 @@ async fn a_session_writes_after_the_deletions_that_it_has_read() {
     let (net, client) = told().await;
     let session = client.session();
     let hidden_version = 1 << 40;
-    net.serve_as(Receipt {
+    net.state().receipt = Some(Receipt {
         hidden_version,
         ..receipt(2, &[(1, 1)])
     });
@@ -205,7 +207,7 @@ async fn a_session_hands_back_all_that_its_answers_have_seen() {
     };
     read(client.clone()).await;
     put(&session).await.unwrap();
-    net.serve_as(receipt(2, &[(2, 7)]));
+    net.state().receipt = Some(receipt(2, &[(2, 7)]));
     read(session.clone()).await;
     read(session.clone()).await;
     let asked: Vec<_> = gets(&net)
@@ -218,9 +220,9 @@ async fn a_session_hands_back_all_that_its_answers_have_seen() {
     assert!(asked.iter().all(|read| read.seen_epoch == 3));
 
     // A key of another region, which the session has written to before.
-    net.serve_as(receipt(9, &[(3, 3)]));
+    net.state().receipt = Some(receipt(9, &[(3, 3)]));
     put(&session).await.unwrap();
-    net.serve_as(receipt(2, &[(2, 7)]));
+    net.state().receipt = Some(receipt(2, &[(2, 7)]));
     read(session.clone()).await;
     let asked = gets(&net);
     let last_two: Vec<Bytes> = asked[asked.len() - 2..]

@@ -1,14 +1,12 @@
 //! What a call does when stores refuse, hang, break and vanish: the promises at the top of `lib.rs`.
 
-mod mock;
-
 use bytes::Bytes;
-use mock::{Act, Net, no_quorum, refuse, unknown};
 use rdb_client::proto::{admin, raft};
 use rdb_client::{
     Change, Client, ClientError, ClientOptions, ErrorKind, Outcome, PutOptions, ReadOptions,
     RetryPolicy, WriteOptions,
 };
+use rdb_testkit::mock::{Act, Net, failure, reject};
 use rdb_types::Reason;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -27,6 +25,14 @@ fn exact() -> ClientOptions {
         discover: false,
         ..ClientOptions::default()
     }
+}
+
+fn unknown() -> Act {
+    reject(Code::Unavailable, "OUTCOME_UNKNOWN", "unknown", 20)
+}
+
+fn no_quorum() -> Act {
+    reject(Code::Unavailable, "NO_QUORUM", "not_applied", 200)
 }
 
 fn both_ways() -> [ClientOptions; 2] {
@@ -63,7 +69,7 @@ async fn every_attempt_carries_the_same_request_id_and_the_time_that_is_left() {
         let (net, client) = Net::with(&["a"], options);
         net.script("a", [no_quorum(), unknown(), no_quorum()]);
         let began = Instant::now();
-        assert_eq!(put(&client, PutOptions::default()).await.unwrap(), 7);
+        assert_eq!(put(&client, PutOptions::default()).await.unwrap(), 1);
         // What the store asked for (200, 20, 200 ms) is more than the back-off (10, 20, 40 ms).
         let waited = began.elapsed();
         assert!(waited >= 420 * MS && waited < 430 * MS, "{waited:?}");
@@ -140,7 +146,7 @@ async fn the_callers_own_id_is_used() {
 /// Regression: a repeat that found no quorum was told "not applied", though the call before it had been applied.
 #[tokio::test(start_paused = true)]
 async fn what_refuses_a_repeat_says_nothing_of_the_call_before_it() {
-    let invalid = || refuse(Code::InvalidArgument, "INVALID_ARGUMENT", "not_applied", 0);
+    let invalid = || reject(Code::InvalidArgument, "INVALID_ARGUMENT", "not_applied", 0);
     let refusals = [
         (no_quorum(), false, Outcome::Unknown),
         (no_quorum(), true, Outcome::NotApplied),
@@ -168,7 +174,7 @@ async fn what_refuses_a_repeat_says_nothing_of_the_call_before_it() {
 #[tokio::test(start_paused = true)]
 async fn a_new_id_that_a_cluster_takes_for_old_is_replaced() {
     let version = |id: &Bytes| id[6] >> 4;
-    let expired = || refuse(Code::FailedPrecondition, "REQUEST_ID_EXPIRED", "unknown", 0);
+    let expired = || reject(Code::FailedPrecondition, "REQUEST_ID_EXPIRED", "unknown", 0);
     for options in both_ways() {
         let (net, client) = Net::with(&["a"], options);
         net.script("a", [expired()]);
@@ -337,16 +343,9 @@ async fn one_unknown_attempt_makes_the_whole_call_unknown() {
 async fn refusals_of_the_request_itself_are_told_at_once_with_their_details() {
     for options in both_ways() {
         let (net, client) = Net::with(&["a", "b"], options);
-        let metadata = vec![("field", "key".to_owned()), ("limit", "4096".to_owned())];
-        net.script(
-            "a",
-            [Act::Refuse {
-                code: Code::InvalidArgument,
-                reason: "INVALID_ARGUMENT",
-                metadata,
-                retry_after_ms: 0,
-            }],
-        );
+        let metadata = [("field", "key"), ("limit", "4096")];
+        let error = failure(Code::InvalidArgument, "INVALID_ARGUMENT", &metadata, 0);
+        net.script("a", [Act::Reject(error)]);
         let error = put(&client, PutOptions::default()).await.unwrap_err();
         assert_eq!(
             (error.reason, error.code),
@@ -378,10 +377,10 @@ async fn a_refused_connection_goes_on_to_the_next_endpoint_at_once() {
         .await
         .unwrap();
         assert!(began.elapsed() < 5 * MS, "{:?}", began.elapsed());
-        assert_eq!(net.dials(), ["a:1", "b:1", "c:1"]);
+        assert_eq!(net.state().dials, ["a:1", "b:1", "c:1"]);
         put(&client, PutOptions::default()).await.unwrap();
         assert_eq!(
-            net.dials().len(),
+            net.state().dials.len(),
             3,
             "the endpoint that answered is asked first from now on"
         );
@@ -438,7 +437,7 @@ async fn with_no_endpoint_at_all() {
     });
     tokio::time::sleep(1000 * MS).await;
     net.start("b");
-    assert_eq!(waiting.await.unwrap().unwrap(), 7);
+    assert_eq!(waiting.await.unwrap().unwrap(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -446,14 +445,14 @@ async fn a_connection_that_breaks_is_replaced_and_the_write_repeated_under_its_i
     for options in both_ways() {
         let (net, client) = Net::with(&["a", "b"], options);
         put(&client, PutOptions::default()).await.unwrap();
-        net.script("a", [Act::Cut]);
+        net.script("a", [Act::Disconnect]);
         put(&client, PutOptions::default()).await.unwrap();
         let seen = net.seen();
         assert_eq!(net.asked(), ["a", "a", "b"]);
         assert_eq!(seen[1].request_id(), seen[2].request_id());
 
         let (net, client) = Net::with(&["a", "b"], exact());
-        net.script("a", [Act::Cut]);
+        net.script("a", [Act::Disconnect]);
         let error = put(
             &client,
             PutOptions {
@@ -525,20 +524,13 @@ async fn what_a_store_said_is_told_rather_than_that_another_is_away() {
 #[tokio::test(start_paused = true)]
 async fn the_leader_that_a_refusal_names_is_asked_next() {
     let (net, client) = Net::with(&["a", "b", "c"], exact());
-    let metadata = vec![
-        ("leader", "3".to_owned()),
-        ("leader_address", "c:1".to_owned()),
-        ("outcome", "not_applied".to_owned()),
+    let metadata = [
+        ("leader", "3"),
+        ("leader_address", "c:1"),
+        ("outcome", "not_applied"),
     ];
-    net.script(
-        "a",
-        [Act::Refuse {
-            code: Code::Unavailable,
-            reason: "NOT_LEADER",
-            metadata,
-            retry_after_ms: 20,
-        }],
-    );
+    let error = failure(Code::Unavailable, "NOT_LEADER", &metadata, 20);
+    net.script("a", [Act::Reject(error)]);
     put(&client, PutOptions::default()).await.unwrap();
     put(&client, PutOptions::default()).await.unwrap();
     assert_eq!(net.asked(), ["a", "c", "c"]);
@@ -548,7 +540,7 @@ async fn the_leader_that_a_refusal_names_is_asked_next() {
 async fn a_pinned_client_never_goes_elsewhere() {
     let (net, client) = Net::with(&["a", "b"], exact());
     let pinned = client.on_endpoint(1);
-    net.script("b", [no_quorum(), no_quorum(), Act::Cut]);
+    net.script("b", [no_quorum(), no_quorum(), Act::Disconnect]);
     put(&pinned, PutOptions::default()).await.unwrap_err();
     assert_eq!(
         net.asked(),
@@ -562,7 +554,7 @@ async fn an_overloaded_store_is_given_the_time_it_asks_for() {
     let (net, client) = Net::with(&["a", "b"], exact());
     net.script(
         "a",
-        [refuse(
+        [reject(
             Code::ResourceExhausted,
             "OVERLOADED",
             "not_applied",
@@ -579,16 +571,9 @@ async fn an_overloaded_store_is_given_the_time_it_asks_for() {
     );
 }
 
-fn refuse_with(reason: &'static str, metadata: &[(&'static str, &str)]) -> Act {
-    let metadata = metadata.iter().chain(&[("outcome", "not_applied")]);
-    Act::Refuse {
-        code: Code::ResourceExhausted,
-        reason,
-        metadata: metadata
-            .map(|(key, value)| (*key, (*value).to_owned()))
-            .collect(),
-        retry_after_ms: 0,
-    }
+fn reject_with(reason: &'static str, metadata: &[(&'static str, &str)]) -> Act {
+    let metadata = [metadata, &[("outcome", "not_applied")]].concat();
+    Act::Reject(failure(Code::ResourceExhausted, reason, &metadata, 0))
 }
 
 /// Regression: a store that had reached a limit of its own, or whose disk was full, was asked again and again by whoever had
@@ -596,8 +581,8 @@ fn refuse_with(reason: &'static str, metadata: &[(&'static str, &str)]) -> Act {
 #[tokio::test(start_paused = true)]
 async fn what_one_store_alone_refuses_is_asked_of_another() {
     for refusal in [
-        refuse_with("OVERLOADED", &[("scope", "store")]),
-        refuse_with("NO_SPACE", &[("mode", "eventual")]),
+        reject_with("OVERLOADED", &[("scope", "store")]),
+        reject_with("NO_SPACE", &[("mode", "eventual")]),
     ] {
         let (net, client) = Net::with(&["a", "b"], exact());
         net.script("a", vec![refusal; 50]);
@@ -632,7 +617,7 @@ async fn the_leader_is_learned_from_the_cluster() {
         }),
         ..Default::default()
     };
-    net.tell_status(admin::ClusterStatusResponse {
+    let status = admin::ClusterStatusResponse {
         // d is nowhere: it must not be preferred, nor asked.
         stores: vec![
             store(1, "a", true),
@@ -649,7 +634,8 @@ async fn the_leader_is_learned_from_the_cluster() {
             ..Default::default()
         }],
         ..Default::default()
-    });
+    };
+    net.on("ClusterStatus", move |()| Ok(status.clone()));
     put(&client, PutOptions::default()).await.unwrap();
     tokio::time::sleep(100 * MS).await;
     put(&client, PutOptions::default()).await.unwrap();
@@ -684,7 +670,7 @@ async fn wrong_options_are_told_before_anything_is_sent() {
     .await
     .unwrap_err();
     assert_eq!(error.kind, ErrorKind::Usage);
-    assert!(net.dials().is_empty());
+    assert!(net.state().dials.is_empty());
     assert!(Client::new(ClientOptions::new(Vec::<String>::new())).is_err());
     assert!(Client::new(ClientOptions::new(["localhost"])).is_err());
     // An endless timeout is one, not an overflow.

@@ -1,11 +1,9 @@
 //! Scans: pages, ends, and what happens when they are interrupted.
 
-mod mock;
-
 use bytes::Bytes;
 use futures::StreamExt;
-use mock::Net;
 use rdb_client::{Client, ClientError, ClientOptions, ErrorKind, ScanOptions};
+use rdb_testkit::mock::Net;
 
 fn options() -> ClientOptions {
     ClientOptions {
@@ -55,7 +53,7 @@ async fn all_of_a_range_in_order() {
 async fn an_interrupted_scan_goes_on_where_it_was() {
     let (net, client) = Net::with(&["a"], options());
     net.fill(&["a", "b", "c", "d", "e", "f", "g"]);
-    net.break_scans_after(&[1, 2]);
+    net.state().scan_breaks.extend([1, 2]);
     assert_eq!(
         keys(&client, ScanOptions::default())
             .await
@@ -63,17 +61,23 @@ async fn an_interrupted_scan_goes_on_where_it_was() {
             .concat(),
         "abcdefg"
     );
-    let starts: Vec<_> = net.scans().into_iter().map(|scan| scan.start).collect();
+    let starts: Vec<_> = net
+        .state()
+        .scans
+        .clone()
+        .into_iter()
+        .map(|scan| scan.start)
+        .collect();
     assert_eq!(starts, ["", "b\0", "f\0"]);
 
-    net.break_scans_after(&[1, 1]);
+    net.state().scan_breaks.extend([1, 1]);
     let backward = ScanOptions {
         reverse: true,
         limit: 6,
         ..ScanOptions::default()
     };
     assert_eq!(keys(&client, backward).await.unwrap().concat(), "gfedcb");
-    let last = net.scans().pop().unwrap();
+    let last = net.state().scans.clone().pop().unwrap();
     assert_eq!((&last.end[..], last.limit), (&b"d"[..], 2));
 }
 
@@ -82,7 +86,7 @@ async fn a_scan_that_cannot_go_on_ends_with_its_error() {
     let (net, client) = Net::with(&["a"], options());
     net.fill(&["a", "b", "c"]);
     // The second attempt makes no progress at all.
-    net.break_scans_after(&[1, 0]);
+    net.state().scan_breaks.extend([1, 0]);
     let entries: Vec<_> = client.scan("n", ScanOptions::default()).collect().await;
     assert_eq!(entries.len(), 3, "two keys and the error");
     assert_eq!(entries[2].as_ref().unwrap_err().kind, ErrorKind::Deadline);

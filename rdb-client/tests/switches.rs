@@ -5,16 +5,14 @@
     reason = "a test may stop at what it did not expect"
 )]
 
-mod mock;
-
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use mock::{Act, Net, Seen, Stage};
 use rdb_client::proto::kv::batch_request::Op;
 use rdb_client::proto::kv::{Mode, Receipt};
 use rdb_client::{Client, ClientError, ClientOptions, Outcome, PutOptions};
 use rdb_client::{ReadOptions, RetryPolicy};
+use rdb_testkit::mock::{Act, Net, Seen, Stage, failure};
 use rdb_types::{Epoch, NamespaceId, Reason, RegionId, SessionToken, StoreId, VersionVector};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,23 +22,19 @@ use tonic::Code;
 const STORES: [&str; 3] = ["a", "b", "c"];
 
 const STRONG: Stage = Stage {
-    eventual: false,
-    sealing: false,
+    state: "strong",
     epoch: 1,
 };
 const EVENTUAL: Stage = Stage {
-    eventual: true,
-    sealing: false,
+    state: "eventual",
     epoch: 2,
 };
 const SEALING: Stage = Stage {
-    eventual: true,
-    sealing: true,
+    state: "sealing",
     epoch: 3,
 };
 const STRONG_AGAIN: Stage = Stage {
-    eventual: false,
-    sealing: false,
+    state: "strong",
     epoch: 4,
 };
 
@@ -58,7 +52,7 @@ fn options(max_attempts: Option<u32>) -> ClientOptions {
 
 fn all_at(net: &Net, stage: Stage) {
     for store in STORES {
-        net.stage(store, stage);
+        net.state().stages.insert(store, stage);
     }
 }
 
@@ -85,7 +79,7 @@ fn epochs_told(seen: &Seen) -> u64 {
 
 fn is_done_once(net: &Net) {
     let mut times: BTreeMap<Bytes, usize> = BTreeMap::new();
-    for id in net.done() {
+    for id in net.state().applied.clone() {
         *times.entry(id).or_default() += 1;
     }
     assert!(times.values().all(|times| *times == 1), "{times:?}");
@@ -129,9 +123,9 @@ async fn callers_with_a_budget_do_not_notice_a_switch_there_and_back() {
         sleep(Duration::from_millis(60)).await;
         for store in STORES {
             if stage.epoch == STRONG_AGAIN.epoch {
-                net.share_ids();
+                net.state().share_ids();
             }
-            net.stage(store, stage);
+            net.state().stages.insert(store, stage);
             sleep(Duration::from_millis(7)).await;
         }
     }
@@ -143,7 +137,12 @@ async fn callers_with_a_budget_do_not_notice_a_switch_there_and_back() {
     let told: Vec<u64> = net.seen().iter().map(epochs_told).collect();
     assert!(told.is_sorted(), "{told:?}");
     assert_eq!(told.last(), Some(&STRONG_AGAIN.epoch));
-    let with_id = net.done().into_iter().filter(|id| !id.is_empty());
+    let with_id = net
+        .state()
+        .applied
+        .clone()
+        .into_iter()
+        .filter(|id| !id.is_empty());
     let times = with_id.fold(BTreeMap::<Bytes, usize>::new(), |mut times, id| {
         *times.entry(id).or_default() += 1;
         times
@@ -158,20 +157,7 @@ async fn from_strong_to_eventual_one_retry_is_enough() {
     all_at(&net, STRONG);
     put(&client).await.unwrap();
     // Refused by the log, under the epoch that the store had when it was asked.
-    net.script(
-        "a",
-        [Act::Refuse {
-            code: Code::Unavailable,
-            reason: "MODE_CHANGED",
-            metadata: vec![
-                ("outcome", "not_applied".to_owned()),
-                ("region", "2".to_owned()),
-                ("epoch", "2".to_owned()),
-                ("state", "eventual".to_owned()),
-            ],
-            retry_after_ms: 10,
-        }],
-    );
+    net.script("a", [Act::Reject(EVENTUAL.error("MODE_CHANGED"))]);
     all_at(&net, EVENTUAL);
     put(&client).await.unwrap();
     let last = net.seen().pop().unwrap();
@@ -185,14 +171,14 @@ async fn from_strong_to_eventual_one_retry_is_enough() {
 #[tokio::test(start_paused = true)]
 async fn an_unknown_write_of_an_eventual_time_goes_anywhere_once_the_namespace_is_strong() {
     let (net, client) = told(EVENTUAL).await;
-    net.script("a", [Act::DoAndCut]);
+    net.script("a", [Act::ApplyAndDisconnect]);
     let writer = tokio::spawn({
         let client = client.clone();
         async move { put(&client).await }
     });
     sleep(Duration::from_millis(5)).await;
     // The seal takes the write along, and everybody knows its id from then on. Another caller hears of it.
-    net.share_ids();
+    net.state().share_ids();
     all_at(&net, STRONG_AGAIN);
     let other = client.on_endpoint(1);
     other.get("n", "k", ReadOptions::default()).await.unwrap();
@@ -204,12 +190,12 @@ async fn an_unknown_write_of_an_eventual_time_goes_anywhere_once_the_namespace_i
 #[tokio::test(start_paused = true)]
 async fn an_unknown_write_of_an_eventual_time_stays_where_it_was_while_nobody_heard_of_a_seal() {
     let (net, client) = told(EVENTUAL).await;
-    net.script("a", [Act::DoAndForget]);
+    net.script("a", [Act::ApplyAndReportUnknown]);
     put(&client).await.unwrap();
     assert_eq!(net.asked(), ["a", "a", "a"]);
     is_done_once(&net);
 
-    net.script("a", [Act::DoAndCut]);
+    net.script("a", [Act::ApplyAndDisconnect]);
     assert_eq!(put(&client).await.unwrap_err().outcome, Outcome::Unknown);
     is_done_once(&net);
 }
@@ -217,16 +203,16 @@ async fn an_unknown_write_of_an_eventual_time_stays_where_it_was_while_nobody_he
 /// The store took the write as an eventual one, though the client knew nothing of that yet.
 #[tokio::test(start_paused = true)]
 async fn an_unknown_write_that_was_sent_as_strong_is_not_taken_anew_where_it_is_eventual_by_now() {
-    for first in [Act::DoAndForget, Act::DoAndCut] {
+    for first in [Act::ApplyAndReportUnknown, Act::ApplyAndDisconnect] {
         let (net, client) = told(STRONG).await;
         all_at(&net, EVENTUAL);
         net.script("a", [first.clone()]);
         let written = put(&client).await;
         is_done_once(&net);
-        assert_eq!(net.done().len(), 2, "the first one, and this");
+        assert_eq!(net.state().applied.len(), 2, "the first one, and this");
         match first {
             // The others refuse it; the store that took it knows its id.
-            Act::DoAndForget => {
+            Act::ApplyAndReportUnknown => {
                 written.unwrap();
                 assert_eq!(net.asked(), ["a", "a", "b", "a"]);
             }
@@ -245,7 +231,7 @@ async fn an_unknown_write_that_was_sent_as_strong_is_not_taken_anew_where_it_is_
 #[tokio::test(start_paused = true)]
 async fn an_unknown_write_of_a_strong_time_goes_anywhere() {
     let (net, client) = told(STRONG).await;
-    net.script("a", [Act::DoAndCut]);
+    net.script("a", [Act::ApplyAndDisconnect]);
     put(&client).await.unwrap();
     is_done_once(&net);
     let Op::Put(first) = &net.seen()[1].op else {
@@ -260,7 +246,7 @@ async fn an_unknown_write_of_a_strong_time_goes_anywhere() {
 #[tokio::test(start_paused = true)]
 async fn a_region_that_is_behind_another_is_asked_with_its_own_epoch() {
     let (net, client) = Net::with(&STORES, options(None));
-    net.serve_as(Receipt {
+    net.state().receipt = Some(Receipt {
         mode: Mode::Strong as i32,
         epoch: 9,
         region_id: 7,
@@ -290,7 +276,7 @@ async fn a_session_that_lost_writes_says_so_once_and_goes_on() {
     let session = client.session();
     let token = |epoch| SessionToken::new(RegionId(2), NamespaceId(5), Epoch(epoch));
     let served = |token: &SessionToken| {
-        net.serve_as(Receipt {
+        net.state().receipt = Some(Receipt {
             mode: Mode::Eventual as i32,
             epoch: token.epoch().0,
             region_id: 2,
@@ -303,18 +289,10 @@ async fn a_session_that_lost_writes_says_so_once_and_goes_on() {
     put(&session).await.unwrap();
     // The namespace became strong without the store that had it.
     let fresh = token(3).at_revision(5);
-    net.script(
-        "a",
-        [Act::Refuse {
-            code: Code::Unavailable,
-            reason: "SESSION_LOST",
-            metadata: vec![
-                ("region", "2".to_owned()),
-                ("session", BASE64_STANDARD.encode(fresh.encode())),
-            ],
-            retry_after_ms: 0,
-        }],
-    );
+    let encoded = BASE64_STANDARD.encode(fresh.encode());
+    let metadata = [("region", "2"), ("session", &encoded)];
+    let lost = failure(Code::Unavailable, "SESSION_LOST", &metadata, 0);
+    net.script("a", [Act::Reject(lost)]);
     served(&token(3).at_revision(6));
     let read = |client: Client| async move { client.get("n", "k", ReadOptions::default()).await };
     let error = read(session.clone()).await.unwrap_err();
