@@ -181,41 +181,13 @@ impl Shared {
     }
 }
 
-/// Longest first, so that the largest unit that divides a duration shows it.
-const UNITS_MS: [(&str, u64); 5] = [
-    ("d", 86_400_000),
-    ("h", 3_600_000),
-    ("m", 60_000),
-    ("s", 1_000),
-    ("ms", 1),
-];
-
-/// As [`duration`] reads it.
-pub(crate) fn show_duration(ms: u64) -> String {
-    let whole = UNITS_MS
-        .iter()
-        .find(|(_, unit_ms)| ms >= *unit_ms && ms.is_multiple_of(*unit_ms));
-    let (unit, unit_ms) = whole.unwrap_or(&("ms", 1));
-    format!("{}{unit}", ms / unit_ms)
-}
-
-/// `500ms`, `10s`, `15m`, `24h`, `7d`.
+/// Parses a nonzero duration, in the syntax of the configuration.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at(digits);
-    let known = UNITS_MS.iter().find(|(name, _)| *name == unit);
-    let (_, unit_ms) =
-        known.ok_or("a duration is a whole number and ms, s, m, h or d, as in 500ms or 10s")?;
-    let number: u64 = number
-        .parse()
-        .map_err(|_| "a duration begins with a whole number, as in 500ms".to_owned())?;
-    let ms = number
-        .checked_mul(*unit_ms)
-        .ok_or_else(|| "that is too long".to_owned())?;
-    if ms == 0 {
-        return Err("it must be more than 0".to_owned());
+    match rdb_server::config::try_parse_duration(text) {
+        Ok(Duration::ZERO) => Err("it must be more than 0".to_owned()),
+        Ok(duration) => Ok(duration),
+        Err(why) => Err(format!("{why} (examples: 500ms, 1.5s, 1h30m, 7d)")),
     }
-    Ok(Duration::from_millis(ms))
 }
 
 /// Which reads are good enough.
@@ -259,22 +231,20 @@ mod tests {
         for (text, ms) in [
             ("500ms", 500),
             ("10s", 10_000),
+            ("1.5s", 1_500),
+            ("1h30m", 5_400_000),
             ("2m", 120_000),
             ("1h", 3_600_000),
             ("7d", 604_800_000),
         ] {
             assert_eq!(duration(text), Ok(Duration::from_millis(ms)));
-            assert_eq!(show_duration(ms), text);
         }
-        let shown = [0, 1, 1_500, 90_000, 3_162_240_000_000].map(show_duration);
-        assert_eq!(shown, ["0ms", "1ms", "1500ms", "90s", "36600d"]);
         for bad in [
             "",
             "5",
             "ms",
             "-5s",
-            "1.5s",
-            "5 s",
+            "1M",
             "0s",
             "99999999999999999999s",
             "18446744073709551615d",

@@ -5,14 +5,14 @@
 
 mod set_mode;
 
-use crate::args::{Shared, duration, show_duration};
+use crate::args::{Shared, duration};
 use crate::exit::{self, Error};
 use crate::output::{Item, Output};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use rdb_proto::raft;
 use rdb_proto::{convert, kv};
-use rdb_server::config::ByteSize;
+use rdb_server::config::{ByteSize, show_duration};
 use rdb_types::{Durability, Mode, Policies};
 use serde_json::{Value, json};
 use set_mode::SetMode;
@@ -33,14 +33,14 @@ fn duration_or_none(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// As the configuration has sizes. On the wire 0 is a bound that was never named.
-fn log_size(text: &str) -> Result<ByteSize, &'static str> {
-    match ByteSize::parse(text) {
-        None => Err("say 512KiB, 64MiB, 1GiB, or a number of bytes"),
-        Some(size) if size.as_bytes() == 0 => {
-            Err("the conflict log cannot be switched off; say 1KiB to keep next to nothing")
+/// Parses a conflict log size. Zero is rejected because it means "not set" on the wire.
+fn log_size(text: &str) -> Result<ByteSize, String> {
+    match text.parse::<ByteSize>() {
+        Err(why) => Err(format!("{why} (examples: 4096, 512KiB, 64MiB, 1GB)")),
+        Ok(size) if size.as_bytes() == 0 => {
+            Err("the conflict log cannot be switched off; use 1KiB for a minimal log".to_owned())
         }
-        Some(size) => Ok(size),
+        Ok(size) => Ok(size),
     }
 }
 
@@ -195,7 +195,7 @@ fn show_namespace(shared: &Shared, namespace: &raft::Namespace) -> Result<(), Er
 fn namespace_item(namespace: &raft::Namespace) -> Item {
     let policies = namespace.policies.clone().unwrap_or_default();
     let ttl = match u64::try_from(policies.ttl_ms) {
-        Ok(ms @ 1..) => show_duration(ms),
+        Ok(ms @ 1..) => show_duration(Duration::from_millis(ms)),
         _ => "never expires".to_owned(),
     };
     Item {

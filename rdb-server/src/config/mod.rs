@@ -44,7 +44,7 @@ pub use schema::{
     ClusterConfig, Config, ConsistencyConfig, EngineKind, LimitsConfig, LogConfig, LogFormat,
     NamespaceConfig, RaftConfig, SplitKey, StoreConfig,
 };
-pub use units::{ByteSize, parse_duration, show_duration};
+pub use units::{ByteSize, UnitError, parse_duration, show_duration, try_parse_duration};
 pub(crate) use value::is_log_level;
 
 use layer::Assembly;

@@ -1,12 +1,28 @@
-//! Durations and sizes as people write them: `"500ms"`, `"15m"`, `"4MiB"`.
+//! Durations and sizes, for both the configuration and the `flaredb` command line.
 //!
-//! Owns: the two little grammars and their inverse. Does not know: keys, ranges, defaults.
+//! `humantime` and `parse-size` convert the units. This module rejects the ambiguous input that
+//! they would accept. Values print with a single unit (`90s`, `36500d`), because that form appears
+//! in machine-readable output such as the result of a reload.
 //!
-//! Invariants: a duration is a whole number of milliseconds; what is shown parses back to the
-//! same value; no input overflows or panics.
+//! Invariants: a duration is a whole number of milliseconds, a printed value parses back to itself,
+//! and no input overflows or panics.
 
 use std::fmt;
+use std::str::FromStr;
 use std::time::Duration;
+
+/// Why a duration or size is invalid.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct UnitError(&'static str);
+
+const SYNTAX: UnitError = UnitError("expected a number and a unit");
+const NO_UNIT: UnitError = UnitError("the unit is missing");
+const UNKNOWN_UNIT: UnitError = UnitError("unknown unit");
+const RANGE: UnitError = UnitError("the value is too large or too precise");
+const CALENDAR: UnitError =
+    UnitError("months and years are ambiguous; use m for minutes or d for days");
+const SIZE_UNIT: UnitError = UnitError("the unit is ambiguous; GB is 10^9 bytes and GiB is 2^30");
 
 /// A number of bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -59,15 +75,33 @@ impl ByteSize {
         usize::try_from(self.0).unwrap_or(usize::MAX)
     }
 
-    /// Reads `"4KiB"`, `"1MiB"`, `"1GiB"`, `"512B"` or a plain number of bytes.
+    /// Like [`str::parse`], without the cause of an error.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        let (number, unit) = number_and_unit(text)?;
-        if unit.is_empty() {
-            return Some(Self(number));
+        text.parse().ok()
+    }
+}
+
+/// Parses `4096`, `4KiB`, `1.5 GiB` or `1GB` (10^9 bytes), rounding to the nearest byte.
+impl FromStr for ByteSize {
+    type Err = UnitError;
+
+    fn from_str(text: &str) -> Result<Self, UnitError> {
+        let (number, unit, "") = split_term(text)? else {
+            return Err(SYNTAX);
+        };
+        // parse-size can overflow while it rounds a longer number.
+        let too_long = number.trim_start_matches('0').len() > 20;
+        if too_long || (matches!(unit, "" | "B") && number.contains('.')) {
+            return Err(RANGE);
         }
-        let (_, bytes) = SIZE_UNITS.iter().find(|(name, _)| *name == unit)?;
-        number.checked_mul(*bytes).map(Self)
+        match parse_size::parse_size(text) {
+            Ok(bytes) if unit.is_empty() || unit.ends_with('B') => Ok(Self(bytes)),
+            // `1G` could be decimal or binary, and `1Gb` could be bits.
+            Ok(_) => Err(SIZE_UNIT),
+            Err(parse_size::Error::PosOverflow) => Err(RANGE),
+            Err(_) => Err(UNKNOWN_UNIT),
+        }
     }
 }
 
@@ -78,12 +112,42 @@ impl fmt::Display for ByteSize {
     }
 }
 
-/// Reads a whole number and a unit: `ms`, `s`, `m`, `h` or `d`.
+/// Parses a duration such as `500ms`, `1.5s`, `1h30m` or `7d`.
+///
+/// # Errors
+/// The text is malformed or ambiguous, or is not a whole number of milliseconds that fits a `u64`.
+pub fn try_parse_duration(mut text: &str) -> Result<Duration, UnitError> {
+    let mut total = Duration::ZERO;
+    // Terms are added here because humantime can panic when their sum overflows.
+    loop {
+        let (number, unit, rest) = split_term(text)?;
+        let term = match (unit, number.parse()) {
+            ("", _) => return Err(NO_UNIT),
+            _ if unit == "M" || unit.starts_with("month") || unit.starts_with('y') => {
+                return Err(CALENDAR);
+            }
+            // humantime limits this unit to a u64 of nanoseconds.
+            ("ms", Ok(millis)) => Duration::from_millis(millis),
+            _ => match humantime::parse_duration(&format!("{number}{unit}")) {
+                Ok(term) => term,
+                Err(humantime::DurationError::NumberOverflow) => return Err(RANGE),
+                Err(humantime::DurationError::UnknownUnit { .. }) => return Err(UNKNOWN_UNIT),
+                Err(_) => return Err(SYNTAX),
+            },
+        };
+        total = total.saturating_add(term);
+        if rest.is_empty() {
+            let whole = u64::try_from(total.as_millis()).map(Duration::from_millis);
+            return (whole == Ok(total)).then_some(total).ok_or(RANGE);
+        }
+        text = rest.trim_start();
+    }
+}
+
+/// Like [`try_parse_duration`], without the cause of an error.
 #[must_use]
 pub fn parse_duration(text: &str) -> Option<Duration> {
-    let (number, unit) = number_and_unit(text)?;
-    let (_, unit_ms) = DURATION_UNITS_MS.iter().find(|(name, _)| *name == unit)?;
-    number.checked_mul(*unit_ms).map(Duration::from_millis)
+    try_parse_duration(text).ok()
 }
 
 /// Shows a duration as [`parse_duration`] reads it; parts of a millisecond are dropped.
@@ -95,11 +159,15 @@ pub fn show_duration(duration: Duration) -> String {
     format!("{}{unit}", millis / unit_ms)
 }
 
-/// Splits `"500ms"` into 500 and `"ms"`. `None` without a number, or for one beyond u64.
-fn number_and_unit(text: &str) -> Option<(u64, &str)> {
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at(digits);
-    Some((number.parse().ok()?, unit))
+/// Splits `"1h30m"` into `"1"`, `"h"` and `"30m"`. Both libraries would read `"1 5"` as 15.
+fn split_term(text: &str) -> Result<(&str, &str, &str), UnitError> {
+    let tail = text.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
+    let rest = tail.trim_start().trim_start_matches(char::is_alphabetic);
+    let number = &text[..text.len() - tail.len()];
+    if number.starts_with('.') || number.parse::<f64>().is_err() {
+        return Err(SYNTAX);
+    }
+    Ok((number, tail[..tail.len() - rest.len()].trim_start(), rest))
 }
 
 /// The largest unit that divides `value` evenly; the smallest one for zero.
@@ -125,28 +193,37 @@ mod tests {
     #[test]
     fn durations() {
         for (text, millis) in [
-            ("0ms", Some(0)),
-            ("500ms", Some(500)),
-            ("2s", Some(2_000)),
-            ("15m", Some(900_000)),
-            ("1h", Some(3_600_000)),
-            ("7d", Some(604_800_000)),
-            ("18446744073709551615ms", Some(u64::MAX)),
-            ("18446744073709551616ms", None),
-            ("18446744073709551615s", None),
-            ("", None),
-            ("5", None),
-            ("ms", None),
-            ("-5s", None),
-            ("+5s", None),
-            ("1.5s", None),
-            ("5 s", None),
-            ("5S", None),
-            ("5sec", None),
-            ("٥s", None),
+            ("0ms", Ok(0)),
+            ("500ms", Ok(500)),
+            ("2s", Ok(2_000)),
+            ("15m", Ok(900_000)),
+            ("1h", Ok(3_600_000)),
+            ("7d", Ok(604_800_000)),
+            ("18446744073709551615ms", Ok(u64::MAX)),
+            ("18446744073709551616ms", Err(RANGE)),
+            ("18446744073709551615s", Err(RANGE)),
+            ("18446744073709551615s 1000ms", Err(RANGE)),
+            ("1.5ms", Err(RANGE)),
+            ("", Err(SYNTAX)),
+            ("5", Err(NO_UNIT)),
+            ("0", Err(NO_UNIT)),
+            ("1h30", Err(NO_UNIT)),
+            ("1 5s", Err(NO_UNIT)),
+            ("1M", Err(CALENDAR)),
+            ("1y", Err(CALENDAR)),
+            ("ms", Err(SYNTAX)),
+            ("-5s", Err(SYNTAX)),
+            ("+5s", Err(SYNTAX)),
+            ("1.5s", Ok(1_500)),
+            ("1h30m", Ok(5_400_000)),
+            ("1h 30m", Ok(5_400_000)),
+            ("5 s", Ok(5_000)),
+            ("5S", Err(UNKNOWN_UNIT)),
+            ("5sec", Ok(5_000)),
+            ("٥s", Err(SYNTAX)),
         ] {
             assert_eq!(
-                parse_duration(text),
+                try_parse_duration(text),
                 millis.map(Duration::from_millis),
                 "{text:?}"
             );
@@ -156,33 +233,53 @@ mod tests {
     #[test]
     fn sizes() {
         for (text, bytes) in [
-            ("0", Some(0)),
-            ("4096", Some(4096)),
-            ("512B", Some(512)),
-            ("4KiB", Some(4096)),
-            ("1MiB", Some(1 << 20)),
-            ("2GiB", Some(2 << 30)),
-            ("18446744073709551615", Some(u64::MAX)),
-            ("18446744073709551615KiB", None),
-            ("4KB", None),
-            ("4kib", None),
-            ("4 KiB", None),
-            ("KiB", None),
-            ("-1", None),
-            ("", None),
+            ("0", Ok(0)),
+            ("4096", Ok(4096)),
+            ("512B", Ok(512)),
+            ("4KiB", Ok(4096)),
+            ("1MiB", Ok(1 << 20)),
+            ("2GiB", Ok(2 << 30)),
+            ("18446744073709551615", Ok(u64::MAX)),
+            ("18446744073709551615KiB", Err(RANGE)),
+            ("18446744073709551616", Err(RANGE)),
+            ("184467440737095516155", Err(RANGE)),
+            ("1.5", Err(RANGE)),
+            ("4KB", Ok(4000)),
+            ("1GB", Ok(1_000_000_000)),
+            ("1.5GiB", Ok(3 << 29)),
+            ("4kib", Err(SIZE_UNIT)),
+            ("1M", Err(SIZE_UNIT)),
+            ("1G", Err(SIZE_UNIT)),
+            ("1XB", Err(UNKNOWN_UNIT)),
+            ("1 5KiB", Err(SYNTAX)),
+            ("4 KiB", Ok(4096)),
+            ("KiB", Err(SYNTAX)),
+            ("-1", Err(SYNTAX)),
+            ("", Err(SYNTAX)),
         ] {
-            assert_eq!(
-                ByteSize::parse(text),
-                bytes.map(ByteSize::from_bytes),
-                "{text:?}"
-            );
+            assert_eq!(text.parse(), bytes.map(ByteSize::from_bytes), "{text:?}");
+        }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn an_integer_with_a_unit_is_exact(bits: u64, shift in 0..64, width in 0..30_usize) {
+            let number = bits >> shift;
+            for (unit, factor) in DURATION_UNITS_MS {
+                let expected = u64::checked_mul(number, factor).map(Duration::from_millis);
+                assert_eq!(parse_duration(&format!("{number:0width$}{unit}")), expected);
+            }
+            for (unit, factor) in SIZE_UNITS.into_iter().chain([("", 1)]) {
+                let expected = u64::checked_mul(number, factor).map(ByteSize);
+                assert_eq!(ByteSize::parse(&format!("{number:0width$}{unit}")), expected);
+            }
         }
     }
 
     #[test]
     fn shown_in_the_largest_unit_that_fits() {
         for text in [
-            "0ms", "1ms", "1500ms", "2s", "90s", "15m", "1h", "25h", "7d",
+            "0ms", "1ms", "1500ms", "2s", "90s", "15m", "1h", "25h", "7d", "36600d",
         ] {
             assert_eq!(
                 parse_duration(text).map(show_duration).as_deref(),

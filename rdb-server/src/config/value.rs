@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use super::error::Problem;
 use super::schema::SplitKey;
-use super::units::{ByteSize, parse_duration, show_duration};
+use super::units::{ByteSize, show_duration, try_parse_duration};
 
-const DURATION: &str = r#"a duration (a whole number and a unit: "500ms", "2s", "15m", "1h")"#;
+const DURATION: &str = r#"a duration ("500ms", "1.5s", "1h30m", "7d")"#;
 const SIZE: &str = r#"a size ("4KiB", "1MiB", or a plain number of bytes)"#;
 const SOCKET_ADDR: &str = r#"an IP address and a port ("127.0.0.1:50051")"#;
 const HOST_PORT: &str = r#"a host and a port ("db1.example:50051")"#;
@@ -121,7 +121,8 @@ impl Value {
     /// A duration in `range`.
     pub(crate) fn duration(&self, range: RangeInclusive<Duration>) -> Read<Duration> {
         let text = self.as_text(DURATION)?;
-        let duration = parse_duration(text).ok_or_else(|| bad(text, DURATION))?;
+        let duration =
+            try_parse_duration(text).map_err(|why| bad(text, &format!("{DURATION}: {why}")))?;
         if !range.contains(&duration) {
             return Err(out_of_range(
                 text,
@@ -140,7 +141,10 @@ impl Value {
                 bytes.to_string(),
             ),
             Self::Bare(text) | Self::Text(text) => (
-                Some(ByteSize::parse(text).ok_or_else(|| bad(text, SIZE))?),
+                Some(
+                    text.parse()
+                        .map_err(|why| bad(text, &format!("{SIZE}: {why}")))?,
+                ),
                 text.clone(),
             ),
             Self::Boolean(_) | Self::List(_) | Self::Other(_) => return Err(self.not(SIZE)),
