@@ -1,6 +1,6 @@
-//! The command line: what every command takes, and the client that comes of it.
+//! Global flags, the list of commands, and the client that the flags configure.
 //!
-//! Owns the names of flags (a contract). A command's own arguments are beside the command.
+//! Flag names are a stable interface. Each command defines its own arguments in `cmd/`.
 
 use crate::cmd;
 use crate::exit::{self, Error};
@@ -8,9 +8,9 @@ use clap::{Args as ClapArgs, Parser, Subcommand, ValueEnum};
 use rdb_client::{Client, ClientOptions, RetryPolicy};
 use std::time::Duration;
 
-/// FlareDB on the command line.
+/// The FlareDB command-line client.
 #[derive(Parser, Debug)]
-#[command(name = "flaredb", version, about = "FlareDB on the command line", after_help = exit::TABLE)]
+#[command(name = "flaredb", version, about = "The FlareDB command-line client", after_help = exit::TABLE)]
 #[command(subcommand_required = true, arg_required_else_help = true)]
 pub(crate) struct Args {
     #[command(flatten)]
@@ -19,10 +19,10 @@ pub(crate) struct Args {
     pub(crate) command: Command,
 }
 
-/// What every command takes.
+/// Flags that apply to every command.
 #[derive(ClapArgs, Clone, Debug)]
 pub(crate) struct Shared {
-    /// Stores to ask, in order of preference; a single one is never left for another
+    /// Stores to connect to, in order of preference; with a single store there is no failover
     #[arg(
         long,
         global = true,
@@ -32,7 +32,7 @@ pub(crate) struct Shared {
     #[arg(
         value_delimiter = ',',
         default_value = "127.0.0.1:50051",
-        help_heading = "Everywhere"
+        help_heading = "Global options"
     )]
     pub(crate) endpoints: Vec<String>,
 
@@ -43,11 +43,11 @@ pub(crate) struct Shared {
         global = true,
         value_name = "NAME",
         default_value = "default",
-        help_heading = "Everywhere"
+        help_heading = "Global options"
     )]
     pub(crate) namespace: String,
 
-    /// How to print [default: raw for get; else table on a terminal and jsonl off it]
+    /// Output format [default: raw for get; otherwise table on a terminal and jsonl elsewhere]
     #[arg(
         short,
         long,
@@ -56,27 +56,27 @@ pub(crate) struct Shared {
         value_name = "FORMAT",
         hide_possible_values = true
     )]
-    #[arg(help_heading = "Everywhere")]
-    #[arg(long_help = "How to print\n\
-        - table  columns for people\n\
-        - json   one document, indented\n\
-        - jsonl  one document a line, as they come\n\
-        - raw    values alone: a value's bytes for get, a version for put, del and cas, key TAB value for scan, what \
-        TAB key TAB value for watch\n\
-        \n\
-        raw escapes nothing: where keys or values of a scan or a watch hold a TAB or a line's end, take another format.\n\
-        \n\
-        In JSON, numbers of 64 bits are strings, and a key or value that is no UTF-8 text stands in key_base64 or \
-        value_base64. Default: raw for get; else table on a terminal and jsonl off it")]
+    #[arg(help_heading = "Global options")]
+    #[arg(long_help = "Output format\n\
+     - table  aligned columns\n\
+     - json   one indented document\n\
+     - jsonl  one document per line, streamed\n\
+     - raw    values only: the value for get; the version for put, del and cas; key TAB value for \
+     scan; event TAB key TAB value for watch\n\
+     \nraw does not escape anything. Use another format if keys or values can contain tabs or \
+     newlines.\n\n\
+     In JSON, 64-bit integers are strings, and a key or value that is not UTF-8 appears as \
+     key_base64 or value_base64. Default: raw for get; otherwise table on a terminal and jsonl \
+     elsewhere")]
     pub(crate) output: Option<Format>,
 
-    /// How long to wait for the answer, all attempts included: 500ms, 10s, 2m
+    /// Request timeout, including retries: 500ms, 10s, 1m30s
     #[arg(long, global = true, value_name = "DURATION", default_value = "10s", value_parser = duration, allow_hyphen_values = true)]
-    #[arg(help_heading = "Everywhere")]
+    #[arg(help_heading = "Global options")]
     pub(crate) timeout: Duration,
 }
 
-/// How to print.
+/// An output format.
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Format {
     Table,
@@ -89,66 +89,69 @@ pub(crate) enum Format {
 pub(crate) enum Command {
     /// Read a key
     ///
-    /// Prints the value and nothing else, unless another format is chosen. A key that does not exist
-    /// prints nothing: exit code 3.
+    /// Prints only the value, unless you choose another format. If the key does not exist, prints
+    /// nothing and exits with code 3.
     Get(cmd::get::Get),
     /// Write a key
     ///
-    /// Prints the version that the key has now.
+    /// Prints the key's new version.
     Put(cmd::put::Put),
-    /// Remove a key
+    /// Delete a key
     ///
-    /// Prints whether it existed. That it did not is no failure: it is gone either way.
+    /// Prints whether the key existed. Deleting a missing key is not an error.
     Del(cmd::del::Del),
-    /// Change a key only while it is at a version (compare and swap)
+    /// Change a key only if it has the expected version (compare-and-swap)
     ///
-    /// Needs a strong namespace. When it loses nothing is changed, the version that is there is printed,
-    /// and the exit code is 5.
+    /// Requires a strong namespace. If the version differs, changes nothing, prints the current
+    /// version and exits with code 5.
     Cas(cmd::cas::Cas),
-    /// Read a range of keys, in order
+    /// Read a range of keys in order
     ///
-    /// Prints entries as they come. --timeout bounds the wait for each page of them.
+    /// Prints entries as they arrive. --timeout applies to each page.
     Scan(cmd::scan::Scan),
-    /// Changes of keys, as they happen
+    /// Stream changes to keys
     ///
-    /// Goes on until Ctrl-C, also when the store that tells them fails, and then says how to go on. --timeout
-    /// bounds how long no store may serve it. In a strong namespace every change is told once and in order; in
-    /// an eventual one as the asked store applies it, and another one may tell some again.
+    /// Runs until Ctrl-C, then prints a token to resume from. If its store fails, it tries to
+    /// reconnect for up to --timeout. A strong namespace delivers each change once, in order. An
+    /// eventual namespace delivers changes as the store applies them, and may repeat some after a
+    /// failover.
     Watch(cmd::watch::Watch),
-    /// Namespaces and their modes
+    /// Manage namespaces and their modes
     #[command(subcommand)]
     Ns(cmd::ns::Ns),
-    /// One screen: whether to worry, about what, and what to do; then stores, regions and namespaces
+    /// Show cluster health, stores, regions and namespaces
     ///
-    /// As one store sees it. Exit code 0 while every region has a quorum, 4 otherwise.
+    /// Shows one store's view, with advice for each problem. Exits with code 4 if a region has no
+    /// quorum or too many disks are full, and with 0 otherwise.
     Status,
-    /// The same, refreshed, with what is asked of it each second; q quits
+    /// Show live status and request rates; press q to quit
     Top(cmd::top::Top),
-    /// Writes to an eventual namespace that lost to concurrent ones, and the way back for them
+    /// List or restore eventual writes that lost to concurrent writes
     Conflicts(cmd::conflicts::Conflicts),
-    /// Compare what all replicas of a namespace hold
+    /// Check that all replicas of a namespace hold the same data
     ///
-    /// Waits until all have applied the same writes, and compares digests. Exit code 0: equal. 1: not
-    /// equal. 4: a store does not answer, or they have not applied the same within --timeout.
+    /// Waits until the replicas have applied the same writes, then compares their digests. Exits
+    /// with code 0 if they are equal, 1 if they differ, and 4 if a store is unreachable or does not
+    /// catch up within --timeout.
     Verify(cmd::verify::Verify),
-    /// Have every store of --endpoints read its configuration again, as SIGHUP does
+    /// Reload the configuration of each store in --endpoints, like SIGHUP
     Reload,
-    /// What stores log, changed while they run; without a level: what it is
+    /// Show or change the log level of running stores
     ///
-    /// Lasts until it is changed again, a reload, or a restart.
+    /// A change lasts until the next change, reload or restart.
     LogLevel(cmd::log_level::LogLevel),
-    /// Have the stamps of all stores go on from the present, where the clocks of a majority were behind it
+    /// Advance every store's timestamps to this machine's time
     ///
-    /// The present is what this machine's clock says. Without --yes it shows where each store is, and changes
-    /// nothing. Exit code 4: a store has not followed within --timeout.
+    /// Use this when the clocks of a majority are behind. Without --yes, only shows each store's
+    /// timestamp. Exits with code 4 if a store has not advanced within --timeout.
     AdvanceClock(cmd::advance_clock::AdvanceClock),
-    /// See it work: three stores here, broken on purpose, and judged
+    /// Run three local stores, inject faults and check the results
     Demo(crate::demo::Demo),
-    /// A completion script for your shell
+    /// Print a shell completion script
     ///
     /// For bash: source <(flaredb completion bash)
     Completion(cmd::completion::Completion),
-    /// Write the manual pages of flaredb and rdb-server, for a package
+    /// Write the manual pages of flaredb and rdb-server
     #[command(hide = true)]
     Man(cmd::man::Man),
 }
@@ -190,13 +193,13 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Which reads are good enough.
+/// Read consistency flags.
 #[derive(ClapArgs, Debug, Default)]
 pub(crate) struct Consistency {
-    /// Take what the asked store has now, even without a quorum; how old it may be is said on stderr
+    /// Read the store's local data, even without a quorum, and report the staleness bound
     #[arg(long, conflicts_with = "linearizable")]
     stale: bool,
-    /// Demand a linearizable read (what a strong namespace gives anyway)
+    /// Require a linearizable read (the default in a strong namespace)
     #[arg(long)]
     linearizable: bool,
 }

@@ -1,6 +1,4 @@
-//! How a command ends: exit codes, and the words on stderr.
-//!
-//! Owns the table of exit codes (a contract with scripts). Knows nothing of any one command.
+//! Exit codes and error messages. Scripts depend on the codes, so they never change.
 
 use rdb_client::{ClientError, ErrorKind, Outcome};
 use rdb_types::Reason;
@@ -58,14 +56,15 @@ impl fmt::Display for Error {
         match self {
             Error::Client(error) if error.kind == ErrorKind::Connect => write!(
                 f,
-                "{error}\n  Start your stores, each with its own flags and data directory (the first of a new cluster: rdb-server),\n  \
-                 or name others with --endpoints HOST:PORT,... (or FLAREDB_ENDPOINTS)"
+                "{error}\n  Start your stores, each with its own flags and data directory (for a \
+                 new cluster, run rdb-server),\n  \
+                 or choose others with --endpoints HOST:PORT,... (or FLAREDB_ENDPOINTS)"
             ),
             // What an HTTP/1 server's words look like to a gRPC library.
             Error::Client(error) if error.message.contains("compression flag") => write!(
                 f,
-                "{error}\n  No store answers there as a store does. If it is a store's HTTP port (50061 by default), \
-                 ask its other one (50051)"
+                "{error}\n  The endpoint does not speak gRPC. If it is a store's HTTP port (50061 \
+                 by default), use the gRPC port (50051)"
             ),
             Error::Client(error) => {
                 let said = error.to_string();
@@ -86,7 +85,7 @@ impl fmt::Display for Error {
                 match id.filter(|_| error.is_repeatable()) {
                     Some(id) => write!(
                         f,
-                        "\n  Repeated safely by the same command with --request-id {id}"
+                        "\n  To retry safely, repeat the command with --request-id {id}"
                     ),
                     None => Ok(()),
                 }
@@ -105,7 +104,7 @@ fn unsaid_outcome(message: &str, metadata: &BTreeMap<String, String>) -> Option<
     }
     match outcome.as_str() {
         "not_applied" => Some("Nothing was applied."),
-        "unknown" => Some("Whether it was applied is not known: look, or do it again."),
+        "unknown" => Some("The change may have been applied: check, or run the command again."),
         _ => None,
     }
 }
@@ -168,7 +167,7 @@ mod tests {
         };
         let no_quorum = "region 1 has had no leader with a quorum for 3.0 s";
         assert_eq!(said(no_quorum, "not_applied"), Some("Nothing was applied."));
-        assert!(said(no_quorum, "unknown").is_some_and(|it| it.contains("not known")));
+        assert!(said(no_quorum, "unknown").is_some_and(|it| it.contains("may have been applied")));
         assert_eq!(said("so the write was not applied", "not_applied"), None);
         assert_eq!(unsaid_outcome(no_quorum, &BTreeMap::new()), None, "a read");
     }

@@ -1,11 +1,11 @@
-//! `flaredb`: FlareDB on the command line.
+//! `flaredb`, the FlareDB command-line client.
 //!
-//! Owns arguments, output and exit codes; what a request means is the client's and the stores'
-//! business. One file for each command in `cmd/`; `args.rs` holds what all of them share.
+//! `args` defines the global flags, and `cmd` has one file per command.
 //!
-//! Invariants: data goes to stdout and nothing else does; every failure says what, why and what to do
-//! next on stderr and ends with the exit code that `exit.rs` gives it; a reader that went away
-//! (`flaredb scan | head`) is no failure.
+//! Invariants:
+//! - Only data goes to stdout.
+//! - A failure prints its cause and remedy on stderr and exits with a code from `exit`.
+//! - A closed pipe (`flaredb scan | head`) is not a failure.
 
 mod args;
 mod cmd;
@@ -17,7 +17,7 @@ mod text;
 use clap::Parser;
 use std::process::ExitCode;
 
-/// All that the program does: reads its arguments, obeys, and says how that ended.
+/// Parses the arguments, runs the command and returns its exit code.
 pub fn main() -> ExitCode {
     let args = args::Args::parse();
     let runtime = match tokio::runtime::Builder::new_multi_thread()

@@ -1,4 +1,5 @@
-//! The program `flaredb`. All of it is in the library beside it, which can be compiled while the store still is.
+//! The `flaredb` binary. Its code is in the library, which Cargo can compile in parallel with the
+//! server.
 
 use std::process::ExitCode;
 

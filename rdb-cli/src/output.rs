@@ -1,10 +1,7 @@
-//! Where results go: stdout, in the chosen format.
+//! Writes results to stdout in the chosen format.
 //!
-//! Owns formats and their defaults. A command gives rows or documents; it never asks whether it talks
-//! to a terminal.
-//!
-//! Invariant: json is one document, jsonl one a line, written as they come: output that is cut off
-//! ends at a line.
+//! Commands supply rows and documents, and this module picks the default format. `json` is one
+//! document. `jsonl` streams one document per line, so truncated output ends at a line boundary.
 
 use crate::args::Format;
 use crate::exit::Error;

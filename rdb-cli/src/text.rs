@@ -1,7 +1,7 @@
-//! Keys and values as people and JSON see them.
+//! Converts keys and values to and from text.
 //!
-//! Owns the one rule: text is shown as text; bytes that are none are shown as base64, under a name
-//! that says so. Also the way in: arguments are text, or base64 where a flag says so.
+//! UTF-8 is printed as text, and other bytes as labelled base64. Arguments are text unless a flag
+//! selects base64.
 
 use crate::exit::Error;
 use base64::Engine as _;
@@ -15,7 +15,7 @@ use serde_json::{Map, Value};
 pub(crate) struct Key {
     /// The key
     pub(crate) key: String,
-    /// KEY is base64 of the key's bytes
+    /// Decode KEY from base64
     #[arg(long)]
     pub(crate) base64_key: bool,
 }

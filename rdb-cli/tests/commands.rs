@@ -1,4 +1,4 @@
-//! The command as scripts see it: what is on stdout, what on stderr, and the exit code.
+//! Runs `flaredb` against a mock store and checks stdout, stderr and the exit code.
 
 #![allow(
     clippy::unwrap_used,
@@ -499,7 +499,7 @@ fn what_no_repeat_can_mend_is_not_to_be_repeated() {
         .script(&running.address, [Act::EndStream(Code::OutOfRange)]);
     let bare = run(&running.address, &["put", "k", "v"]);
     assert_eq!((bare.code, bare.out()), (1, ""), "{}", bare.err);
-    assert!(bare.err.contains("something between"), "{}", bare.err);
+    assert!(bare.err.contains("from a proxy"), "{}", bare.err);
     for ran in [ran, bare] {
         assert!(!ran.err.to_lowercase().contains("repeat"), "{}", ran.err);
     }
@@ -581,7 +581,7 @@ fn a_switch_is_shown_to_its_end() {
     );
     assert!(!table.out().contains("draining"), "{}", table.out());
     let draining =
-        "flaredb: draining, 1 of 2 regions there, 5 writes to be exchanged, waits for store 3\n";
+        "flaredb: draining, 1 of 2 regions done, 5 writes to be exchanged, waiting for store 3\n";
     assert!(table.err.starts_with(draining), "{}", table.err);
     let lines = ns(&["cart", "strong"]);
     let steps: Vec<&str> = lines.out().lines().collect();
@@ -640,7 +640,7 @@ fn a_switch_that_nobody_can_be_asked_about_any_more_goes_on() {
     );
     assert_eq!(lost.code, 4, "{}", lost.err);
     assert!(
-        lost.err.contains("was asked for and goes on") && !lost.err.contains("applied"),
+        lost.err.contains("was requested and continues") && !lost.err.contains("applied"),
         "{}",
         lost.err
     );
@@ -894,7 +894,7 @@ fn shells_complete_words_where_there_are_some_and_files_only_for_files() {
         line.unwrap_or_else(|| panic!("no {option}: {}", fish.out()))
     };
     for words in [
-        "-l mode -d 'Its mode; the cluster\\'s default otherwise, unless all stores declare one for it' -r -f -a \"strong\\t''\neventual\\t''\"",
+        "-l mode -d 'The mode; defaults to the one that all stores declare for it, or else the cluster default' -r -f -a \"strong\\t''\neventual\\t''\"",
         "__fish_seen_subcommand_from set-mode\" -f -a \"strong eventual\"",
         "using_subcommand completion\" -f -a \"bash zsh fish\"",
         "\ncomplete -c flaredb -f\n",

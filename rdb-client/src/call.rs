@@ -1,17 +1,16 @@
-//! The loop around the attempts of one call.
+//! The retry loop of a call: its deadline, its attempts and its final error.
 //!
-//! Owns the deadline of a call, its attempts, and what its caller is told at the end. What an attempt
-//! does is a closure; whether there is another is decided in `retry.rs`, where in `endpoints.rs`.
+//! An attempt is a closure. `retry` decides whether to try again, and `endpoints` decides where.
 //!
-//! The loop, the making of a connection and a plain call are boxed futures made by functions that are not `async`: what
-//! an `async fn` does is compiled anew in each crate that awaits it, and this is HTTP/2 and all that is below it.
+//! The loop, connection setup and unary calls return boxed futures from non-`async` functions.
+//! Otherwise every crate that awaits them would compile the HTTP/2 stack again.
 
 use crate::client::Client;
 use crate::endpoints::Endpoints;
 use crate::error::{ClientError, ErrorKind, MODE, Outcome};
 use crate::failure::Failure;
 use crate::node::Node;
-use crate::retry::{self, Bound, Next, Safety, Situation};
+use crate::retry::{self, Bound, Idempotency, Next, RetryContext};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -26,9 +25,9 @@ use uuid::Uuid;
 /// No deadline is further away; so no sum of times overflows.
 pub(crate) const LONGEST_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// An attempt that ran out of time counts against its endpoint only after this long: a caller in a
-/// hurry says nothing about the store.
-const PATIENCE: Duration = Duration::from_millis(250);
+/// A timed-out attempt counts against its endpoint only if it ran this long. A short deadline says
+/// nothing about the store.
+const HANG_THRESHOLD: Duration = Duration::from_millis(250);
 
 /// What the loop needs to know of a call.
 #[derive(Clone)]
@@ -36,20 +35,20 @@ pub(crate) struct Call<'a> {
     pub(crate) operation: &'static str,
     /// Empty where the call is about no single namespace.
     pub(crate) namespace: &'a str,
-    pub(crate) safety: Safety,
+    pub(crate) idempotency: Idempotency,
     pub(crate) request_id: Option<Bytes>,
     /// An earlier call may have been sent under the same id.
     pub(crate) may_be_repeat: bool,
     pub(crate) timeout: Option<Duration>,
     /// Goes on until its time is up, whatever the options say of attempts and of waiting for stores.
-    pub(crate) patient: bool,
+    pub(crate) until_deadline: bool,
     /// About a single key: a store that is well answers at once.
     pub(crate) short: bool,
 }
 
-/// What an attempt has to know that depends on those before it.
+/// Parameters of an attempt that depend on earlier attempts.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Sending {
+pub(crate) struct AttemptParams {
     /// Not 0: a write that may have been applied, under the rule of strong namespaces. In another epoch
     /// it may not be taken anew: an eventual namespace may have taken it where no other store knows.
     pub(crate) only_epoch: u64,
@@ -57,7 +56,7 @@ pub(crate) struct Sending {
 
 /// What an attempt does at a store until a deadline. It keeps the answer itself.
 type Attempt<'a> =
-    dyn Fn(Arc<Node>, Instant, Sending) -> BoxFuture<'a, Result<(), Failure>> + Sync + 'a;
+    dyn Fn(Arc<Node>, Instant, AttemptParams) -> BoxFuture<'a, Result<(), Failure>> + Sync + 'a;
 
 impl<'a> Call<'a> {
     pub(crate) fn read(
@@ -68,11 +67,11 @@ impl<'a> Call<'a> {
         Call {
             operation,
             namespace,
-            safety: Safety::Read,
+            idempotency: Idempotency::Read,
             request_id: None,
             may_be_repeat: false,
             timeout,
-            patient: false,
+            until_deadline: false,
             short: false,
         }
     }
@@ -80,7 +79,7 @@ impl<'a> Call<'a> {
     /// A change of the cluster's tables that may be repeated.
     pub(crate) fn declaration(operation: &'static str, namespace: &'a str) -> Call<'a> {
         Call {
-            safety: Safety::Declaration,
+            idempotency: Idempotency::Declaration,
             ..Call::anonymous(operation, namespace)
         }
     }
@@ -90,11 +89,11 @@ impl<'a> Call<'a> {
         Call {
             operation,
             namespace,
-            safety: Safety::Anonymous,
+            idempotency: Idempotency::Anonymous,
             request_id: None,
             may_be_repeat: false,
             timeout: None,
-            patient: false,
+            until_deadline: false,
             short: false,
         }
     }
@@ -105,12 +104,12 @@ impl Client {
     pub(crate) async fn run<T, F, Fut>(&self, call: Call<'_>, attempt: F) -> Result<T, ClientError>
     where
         T: Send,
-        F: Fn(Arc<Node>, Instant, Sending) -> Fut + Sync,
+        F: Fn(Arc<Node>, Instant, AttemptParams) -> Fut + Sync,
         Fut: Future<Output = Result<T, Failure>> + Send,
     {
         let answer = Mutex::new(None);
-        let attempt = |node, deadline, sending| -> BoxFuture<'_, Result<(), Failure>> {
-            let attempt = attempt(node, deadline, sending);
+        let attempt = |node, deadline, params| -> BoxFuture<'_, Result<(), Failure>> {
+            let attempt = attempt(node, deadline, params);
             Box::pin(async {
                 *answer.lock() = Some(attempt.await?);
                 Ok(())
@@ -149,25 +148,25 @@ impl Client {
             .min(LONGEST_TIMEOUT);
         let deadline = Instant::now() + timeout;
         let mut policy = options.retry.clone();
-        policy.max_attempts = policy.max_attempts.filter(|_| !call.patient);
-        let mut so_far = SoFar::default();
+        policy.max_attempts = policy.max_attempts.filter(|_| !call.until_deadline);
+        let mut state = CallState::default();
         loop {
             let began = Instant::now();
-            let (position, node) = match so_far.bound_to.take() {
+            let (position, node) = match state.bound_to.take() {
                 Some(there) => there,
-                None => self.route(call.namespace, &so_far.tried, began),
+                None => self.route(call.namespace, &state.tried, began),
             };
-            so_far.attempts += 1;
-            let sending = Sending {
-                only_epoch: so_far.only_epoch,
+            state.attempts += 1;
+            let params = AttemptParams {
+                only_epoch: state.only_epoch,
             };
-            so_far.tried.push(position);
-            let attempt = attempt(node.clone(), deadline, sending);
-            let failure = match self.watched(&call, &node, &so_far, deadline, attempt).await {
+            state.tried.push(position);
+            let attempt = attempt(node.clone(), deadline, params);
+            let failure = match self.watched(&call, &node, &state, deadline, attempt).await {
                 Ok(()) => {
                     node.answered(Instant::now());
-                    if so_far.attempts > 1 {
-                        tracing::Span::current().record("attempts", so_far.attempts);
+                    if state.attempts > 1 {
+                        tracing::Span::current().record("attempts", state.attempts);
                         self.endpoints().prefer(call.namespace, position);
                     }
                     self.discover_if_due(&node);
@@ -178,32 +177,34 @@ impl Client {
             let now = Instant::now();
             tracing::debug!(
                 endpoint = node.address(),
-                attempt = so_far.attempts,
+                attempt = state.attempts,
                 reason = failure.reason.map(Reason::as_str),
                 error = failure.message,
                 "attempt failed"
             );
-            self.learned().note_refusal(call.namespace, &failure);
+            self.cache().note_rejection(call.namespace, &failure);
             if failure.may_be_applied {
-                so_far.maybe_applied_at(position, &node);
+                state.maybe_applied_at(position, &node);
                 // Where it may be repeated hangs on the mode.
-                if call.safety.is_write() && self.learned().mode(call.namespace).is_none() {
+                if call.idempotency.is_write() && self.cache().mode(call.namespace).is_none() {
                     self.ask_mode(call.namespace, deadline).await;
                 }
             }
-            let eventual = self.learned().is_eventual(call.namespace) || failure.is_of_eventual();
-            so_far.eventual = self.learned().may_be_eventual(call.namespace);
-            let bound = match call.safety {
-                Safety::Identified | Safety::Anonymous if so_far.eventual => so_far.bound(position),
+            let eventual = self.cache().is_eventual(call.namespace) || failure.is_of_eventual();
+            state.eventual = self.cache().may_be_eventual(call.namespace);
+            let bound = match call.idempotency {
+                Idempotency::Identified | Idempotency::Anonymous if state.eventual => {
+                    state.bound(position)
+                }
                 _ => Bound::No,
             };
             // A store that hangs is not waited for by every caller in turn.
             let hangs =
-                failure.kind == ErrorKind::Deadline && now.duration_since(began) >= PATIENCE;
+                failure.kind == ErrorKind::Deadline && now.duration_since(began) >= HANG_THRESHOLD;
             if failure.kind == ErrorKind::Refused {
                 node.refused(now);
             }
-            let write_hangs = hangs && call.short && call.safety.is_write();
+            let write_hangs = hangs && call.short && call.idempotency.is_write();
             if eventual && (failure.is_of_this_store() || write_hangs) {
                 node.unfit(now, now.duration_since(began));
                 self.endpoints().leave(call.namespace, position);
@@ -211,50 +212,45 @@ impl Client {
             if failure.is_network() || hangs {
                 node.failed(now);
             } else if !eventual {
-                follow_leader(
-                    self.endpoints(),
-                    call.namespace,
-                    &failure,
-                    &mut so_far.tried,
-                );
+                follow_leader(self.endpoints(), call.namespace, &failure, &mut state.tried);
             }
-            let situation = Situation {
-                safety: call.safety,
-                attempts: so_far.counted(),
-                other_endpoint: self.has_other_than(&so_far.tried, now),
-                wait_for_ready: options.wait_for_ready || call.patient,
+            let context = RetryContext {
+                idempotency: call.idempotency,
+                attempts: state.counted(),
+                other_endpoint: self.has_other_than(&state.tried, now),
+                wait_for_ready: options.wait_for_ready || call.until_deadline,
                 eventual,
                 bound,
-                heard: so_far.last_answer.as_ref(),
+                heard: state.last_answer.as_ref(),
                 policy: &policy,
                 draw: draw(),
             };
-            let Next::Again { wait, elsewhere } = retry::next(&failure, &situation) else {
-                return Err(so_far.error(&call, failure));
+            let Next::Again { wait, elsewhere } = retry::next(&failure, &context) else {
+                return Err(state.error(&call, failure));
             };
             // An attempt that begins at the deadline would only hide this failure behind another.
             if now + wait >= deadline {
-                return Err(so_far.error(&call, failure));
+                return Err(state.error(&call, failure));
             }
             if !elsewhere {
-                so_far.bound_to = match bound {
+                state.bound_to = match bound {
                     Bound::No => None,
-                    _ => so_far.maybe_applied.first().cloned(),
+                    _ => state.maybe_applied.first().cloned(),
                 };
-                so_far.tried.pop();
-            } else if !situation.other_endpoint {
+                state.tried.pop();
+            } else if !context.other_endpoint {
                 // A new round: everyone is asked again, the last one last.
-                so_far.tried.drain(..so_far.tried.len() - 1);
+                state.tried.drain(..state.tried.len() - 1);
             }
-            so_far.outlasted +=
+            state.outlasted +=
                 u32::from(policy.outlast_switches && retry::is_being_switched(&failure));
             if failure.kind == ErrorKind::Refused {
-                so_far.last_answer = Some(failure);
+                state.last_answer = Some(failure);
             } else {
-                so_far.last_silence = Some(failure);
+                state.last_silence = Some(failure);
             }
             // As of now: what others learn of the mode while this waits makes a repeat elsewhere no safer.
-            so_far.only_epoch = self.only_epoch(call.namespace, &so_far);
+            state.only_epoch = self.only_epoch(call.namespace, &state);
             if !wait.is_zero() {
                 sleep(wait).await;
             }
@@ -270,60 +266,60 @@ impl Client {
         &self,
         call: &Call<'_>,
         node: &Node,
-        so_far: &SoFar,
+        state: &CallState,
         deadline: Instant,
         mut attempt: BoxFuture<'_, Result<(), Failure>>,
     ) -> Result<(), Failure> {
         let mut since = Instant::now();
         // An answer that is long under way everywhere is waited for longer each time.
-        let patience = node.patience() * so_far.attempts;
+        let silence_timeout = node.silence_timeout() * state.attempts;
         // Nobody is asked after the last attempt that the caller allows.
         let most = self.options().retry.max_attempts;
-        let is_last = !call.patient && most.is_some_and(|most| so_far.counted() >= most);
-        let replaceable = |now| !is_last && self.has_other_than(&so_far.tried, now);
-        if call.short && call.safety.is_write() && !self.is_alone() {
+        let is_last = !call.until_deadline && most.is_some_and(|most| state.counted() >= most);
+        let replaceable = |now| !is_last && self.has_other_than(&state.tried, now);
+        if call.short && call.idempotency.is_write() && !self.is_alone() {
             let until = match replaceable(since) {
-                true => deadline.min(since + patience),
+                true => deadline.min(since + silence_timeout),
                 false => deadline,
             };
-            node.greet(since, until).await?;
+            node.ensure_alive(since, until).await?;
         }
         // A strong namespace's store may wait for others, and another one would wait with it.
-        if !call.short || self.learned().mode(call.namespace) == Some(Mode::Strong) {
+        if !call.short || self.cache().mode(call.namespace) == Some(Mode::Strong) {
             return attempt.await;
         }
         loop {
             tokio::select! {
                 biased;
                 answer = &mut attempt => return answer,
-                () = node.falls_silent(since, patience) => {}
+                () = node.falls_silent(since, silence_timeout) => {}
             }
             since = Instant::now();
             if !replaceable(since) {
                 continue;
             }
             node.failed(since);
-            if !call.safety.is_write() {
-                return Err(Failure::silent(node.address(), patience));
+            if !call.idempotency.is_write() {
+                return Err(Failure::silent(node.address(), silence_timeout));
             }
         }
     }
 
-    fn only_epoch(&self, namespace: &str, so_far: &SoFar) -> u64 {
-        match so_far.maybe_applied.is_empty() || self.learned().may_be_eventual(namespace) {
+    fn only_epoch(&self, namespace: &str, state: &CallState) -> u64 {
+        match state.maybe_applied.is_empty() || self.cache().may_be_eventual(namespace) {
             true => 0,
-            false => self.learned().common_epoch(namespace),
+            false => self.cache().common_epoch(namespace),
         }
     }
 }
 
-/// What became of the call up to now.
+/// The history of a call's attempts.
 #[derive(Default)]
-struct SoFar {
+struct CallState {
     attempts: u32,
     /// Those of them that do not count; see [`crate::RetryPolicy::outlast_switches`].
     outlasted: u32,
-    /// See [`Sending`].
+    /// See [`AttemptParams`].
     only_epoch: u64,
     /// Where attempts may have been applied.
     maybe_applied: Vec<(usize, Arc<Node>)>,
@@ -338,7 +334,7 @@ struct SoFar {
     last_silence: Option<Failure>,
 }
 
-impl SoFar {
+impl CallState {
     /// Attempts that count toward the caller's limit.
     fn counted(&self) -> u32 {
         self.attempts - self.outlasted
@@ -370,7 +366,7 @@ impl SoFar {
             mut message,
             mut metadata,
             ..
-        } = self.most_telling(failure);
+        } = self.most_informative(failure);
         // What is wrong with a request was wrong with it before; but for its id, which another request was applied under.
         let is_of_id = !metadata.contains_key("limit")
             && metadata
@@ -378,7 +374,7 @@ impl SoFar {
                 .is_some_and(|field| field == "request_id");
         let was_refused_before = reason == Some(Reason::InvalidArgument) && !is_of_id;
         let earlier = call.may_be_repeat && !was_refused_before;
-        let outcome = match (call.safety.is_write(), self.maybe_applied.is_empty()) {
+        let outcome = match (call.idempotency.is_write(), self.maybe_applied.is_empty()) {
             (false, _) => Outcome::NotAWrite,
             (true, true) if !earlier => Outcome::NotApplied,
             (true, _) => Outcome::Unknown,
@@ -410,9 +406,9 @@ impl SoFar {
     }
 }
 
-impl SoFar {
+impl CallState {
     /// What a store said tells more than that another could not be reached, or that the time is up.
-    fn most_telling(&self, failure: Failure) -> Failure {
+    fn most_informative(&self, failure: Failure) -> Failure {
         let why = |failure: &Failure| match failure.reason {
             Some(reason) => format!("{reason}: {}", failure.message),
             None => failure.message.clone(),

@@ -1,19 +1,18 @@
-//! [`Client`]: the calls on keys.
+//! [`Client`] and its single-key operations.
 //!
-//! Owns the making of requests and the reading of answers. The attempts are `call.rs`, the namespaces
-//! `namespaces.rs`, scans `scan.rs`.
+//! This module builds requests and decodes responses. The retry loop is in `call`.
 
 use crate::batch::{MAX_ANSWER_BYTES, encoded_bytes};
-use crate::call::{Call, Sending};
+use crate::cache::{ModeCache, SessionState};
+use crate::call::{AttemptParams, Call};
 use crate::dial::{Dial, Tcp};
 use crate::discovery::Discovery;
 use crate::endpoints::{Endpoints, parse};
 use crate::error::ClientError;
 use crate::failure::Failure;
-use crate::learned::{Learned, Seen};
 use crate::node::{Connection, Node};
 use crate::options::{Change, ClientOptions, PutOptions, ReadOptions, WriteOptions};
-use crate::retry::Safety;
+use crate::retry::Idempotency;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use rdb_proto::kv::{
@@ -29,12 +28,13 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
-/// A client of one cluster. Cheap to clone; clones share connections, streams and what was learned.
+/// A client for one cluster. Clones are cheap and share connections, streams and routing
+/// information.
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<Inner>,
     pinned: Option<usize>,
-    session: Option<Arc<Seen>>,
+    session: Option<Arc<SessionState>>,
 }
 
 struct Inner {
@@ -42,7 +42,7 @@ struct Inner {
     endpoints: Endpoints,
     dial: Arc<dyn Dial>,
     discovery: Discovery,
-    learned: Learned,
+    cache: ModeCache,
     /// The cluster took a request id for old that was new: later ones do not tell when they were made.
     ageless_ids: AtomicBool,
 }
@@ -58,12 +58,12 @@ impl fmt::Debug for Client {
 }
 
 impl Client {
-    /// Checks the endpoints' syntax. Connects when the first call needs it.
+    /// Creates a client and validates the syntax of its endpoints. It connects on the first call.
     pub fn new(options: ClientOptions) -> Result<Client, ClientError> {
         Client::with_dial(options, Arc::new(Tcp))
     }
 
-    /// As [`Client::new`], with another way to open connections than TCP.
+    /// Like [`Client::new`], with a custom way to open connections.
     pub fn with_dial(options: ClientOptions, dial: Arc<dyn Dial>) -> Result<Client, ClientError> {
         if options.endpoints.is_empty() {
             return Err(ClientError::usage(
@@ -89,7 +89,7 @@ impl Client {
             endpoints: Endpoints::new(nodes),
             dial,
             discovery,
-            learned: Learned::default(),
+            cache: ModeCache::default(),
             ageless_ids: AtomicBool::new(false),
         };
         Ok(Client {
@@ -99,11 +99,11 @@ impl Client {
         })
     }
 
-    /// The same client, asking only the endpoint at this position of [`ClientOptions::endpoints`]
-    /// (equal ones counted once).
+    /// Returns a client that uses only the endpoint at `position` in [`ClientOptions::endpoints`],
+    /// not counting duplicates.
     ///
     /// # Panics
-    /// When there are not that many endpoints.
+    /// If `position` is out of range.
     pub fn on_endpoint(&self, position: usize) -> Client {
         let count = self.inner.endpoints.len();
         assert!(
@@ -116,16 +116,15 @@ impl Client {
         }
     }
 
-    /// The same client as a session of its own: its reads see its own writes, and never less than it
-    /// has seen before, whichever store answers, and a later write of it wins over an earlier one. A store
-    /// that has not seen as much waits for it, or leaves the read to another. Clones belong to the session;
-    /// other clients are not affected.
+    /// Returns a client with a new session, which guarantees read-your-writes, monotonic reads and
+    /// monotonic writes across stores. A store that is behind the session waits to catch up, or the
+    /// read moves to another store. Clones share the session. Other clients are not affected.
     ///
-    /// A read of a session that has seen writes which a change of mode has set aside fails once, with
-    /// `SESSION_LOST`; from then on the session goes on without them.
+    /// If a mode switch quarantined writes that the session has seen, one read fails with
+    /// `SESSION_LOST`. The session then continues without them.
     ///
-    /// A scan over several regions holds to it in the region that answered the session last. A read
-    /// that brings a token of its own goes by that one.
+    /// A scan over several regions has these guarantees only in the region that last served the
+    /// session. A token in [`ReadOptions::session`] overrides the session's token.
     pub fn session(&self) -> Client {
         Client {
             session: Some(Arc::default()),
@@ -133,7 +132,7 @@ impl Client {
         }
     }
 
-    /// Reads a key. An absent key is an answer (`found` is false), not an error.
+    /// Reads a key. A missing key is not an error: `found` is false.
     pub async fn get(
         &self,
         namespace: &str,
@@ -208,7 +207,7 @@ impl Client {
 
     /// What a write of this session has to come after, where the newest write wins.
     fn newest(&self, namespace: &str) -> u64 {
-        let eventual = self.inner.learned.may_be_eventual(namespace);
+        let eventual = self.inner.cache.may_be_eventual(namespace);
         let session = self.session.as_ref().filter(|_| eventual);
         session.map_or(0, |session| session.newest(namespace))
     }
@@ -226,7 +225,7 @@ impl Client {
         asked: &kv::ReadOptions,
     ) {
         let Some(receipt) = receipt else { return };
-        self.inner.learned.note(namespace, receipt);
+        self.inner.cache.note(namespace, receipt);
         if let Some(session) = &self.session {
             session.note(namespace, receipt, &asked.session);
             session.saw(namespace, receipt.hidden_version);
@@ -277,7 +276,7 @@ impl Client {
         Ok(answer)
     }
 
-    /// Removes a key; removing an absent one is no error (`existed` is false).
+    /// Deletes a key. A missing key is not an error: `existed` is false.
     pub async fn delete(
         &self,
         namespace: &str,
@@ -303,8 +302,8 @@ impl Client {
         Ok(answer)
     }
 
-    /// Changes a key only while it is at `expected_version` (0: only while it does not exist). Losing
-    /// is an answer (`success` is false), not an error.
+    /// Changes a key only if its version is `expected_version`, where 0 means that it must not
+    /// exist. A mismatch is not an error: `success` is false.
     pub async fn compare_and_swap(
         &self,
         namespace: &str,
@@ -349,9 +348,9 @@ impl Client {
         let request_id =
             (!options.no_request_id).then(|| given.unwrap_or_else(|| fresh_id(aged, false)));
         Call {
-            safety: match request_id {
-                Some(_) => Safety::Identified,
-                None => Safety::Anonymous,
+            idempotency: match request_id {
+                Some(_) => Idempotency::Identified,
+                None => Idempotency::Anonymous,
             },
             request_id,
             may_be_repeat,
@@ -403,9 +402,9 @@ impl Client {
         let namespace = call.namespace;
         // After a message was refused for its size: this operation may have been what was too much.
         let alone = &AtomicBool::new(!options.batch);
-        self.run(call, |node, deadline, sending| {
+        self.run(call, |node, deadline, params| {
             let mut op = op.clone();
-            self.tell_epoch(namespace, &mut op, sending);
+            self.set_epoch(namespace, &mut op, params);
             // One too large for a shared message travels alone: its refusal is then its own.
             let batched =
                 !alone.load(Ordering::Relaxed) && encoded_bytes <= node.max_batch_bytes(options);
@@ -420,7 +419,7 @@ impl Client {
                     unary(&node, op, deadline).await?
                 };
                 read(answer).ok_or_else(|| {
-                    Failure::nonsense(node.address(), "another question than was asked")
+                    Failure::bad_response(node.address(), "with the wrong response type")
                 })
             }
         })
@@ -433,26 +432,26 @@ impl Client {
         match op {
             Op::Get(get) if get.read.as_ref().is_some_and(is_stale) => false,
             Op::CompareAndSwap(_) => true,
-            _ => !self.inner.learned.is_eventual(namespace),
+            _ => !self.inner.cache.is_eventual(namespace),
         }
     }
 
     /// Fills in what is known by now of the namespace's epoch.
-    fn tell_epoch(&self, namespace: &str, op: &mut Op, sending: Sending) {
-        let learned = &self.inner.learned;
+    fn set_epoch(&self, namespace: &str, op: &mut Op, params: AttemptParams) {
+        let cache = &self.inner.cache;
         let seen = match op {
             Op::Get(get) => &mut get.read.get_or_insert_default().seen_epoch,
             Op::Put(put) => {
-                put.only_epoch = sending.only_epoch;
+                put.only_epoch = params.only_epoch;
                 &mut put.seen_epoch
             }
             Op::Delete(delete) => {
-                delete.only_epoch = sending.only_epoch;
+                delete.only_epoch = params.only_epoch;
                 &mut delete.seen_epoch
             }
             Op::CompareAndSwap(swap) => &mut swap.seen_epoch,
         };
-        *seen = learned.seen_epoch(namespace).max(*seen);
+        *seen = cache.seen_epoch(namespace).max(*seen);
     }
 
     pub(crate) fn options(&self) -> &ClientOptions {
@@ -471,8 +470,8 @@ impl Client {
         &self.inner.discovery
     }
 
-    pub(crate) fn learned(&self) -> &Learned {
-        &self.inner.learned
+    pub(crate) fn cache(&self) -> &ModeCache {
+        &self.inner.cache
     }
 
     pub(crate) fn is_pinned(&self) -> bool {
@@ -489,7 +488,7 @@ impl Client {
         let pinned = self
             .pinned
             .and_then(|at| self.inner.endpoints.node(at).map(|node| (at, node)));
-        let nearest = self.inner.learned.is_eventual(namespace);
+        let nearest = self.inner.cache.is_eventual(namespace);
         pinned.unwrap_or_else(|| self.inner.endpoints.pick(namespace, nearest, tried, now))
     }
 
@@ -528,7 +527,7 @@ fn ttl_ms(operation: &'static str, ttl: Option<Duration>) -> Result<i64, ClientE
     if ttl.is_zero() {
         return Err(ClientError::usage(
             operation,
-            "a time to live of 0 is none; leave it out, or delete the key",
+            "the time to live must be more than 0; omit it, or delete the key",
         ));
     }
     i64::try_from(ttl.as_millis().max(1)).map_err(|_| {

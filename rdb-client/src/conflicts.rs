@@ -1,6 +1,4 @@
-//! Writes that lost: listing and restoring them.
-//!
-//! Owns nothing but the requests and the reading of the listing.
+//! Lists and restores writes that lost to concurrent writes.
 
 use crate::batch::MAX_ANSWER_BYTES;
 use crate::call::Call;
@@ -14,7 +12,7 @@ use tonic::{Response, Streaming};
 const MISSING_STORES: &str = "flaredb-missing-stores";
 const LISTING: &str = "listing conflicts";
 
-/// The conflicts of a namespace, the oldest of each region first.
+/// A stream of a namespace's conflicts, oldest first within each region.
 #[derive(Debug)]
 pub struct Conflicts {
     missing_stores: Vec<u32>,
@@ -22,15 +20,15 @@ pub struct Conflicts {
 }
 
 impl Conflicts {
-    /// Stores that do not answer: what only they list is not in here.
+    /// The stores that did not respond. Conflicts recorded only there are not listed.
     pub fn missing_stores(&self) -> &[u32] {
         &self.missing_stores
     }
 
-    /// The next one; `None`: that was all.
+    /// Returns the next conflict, or `None` at the end.
     ///
     /// # Errors
-    /// The listing broke off; it is to be begun anew.
+    /// The stream was interrupted. Start a new listing.
     pub async fn next(&mut self) -> Result<Option<raft::Conflict>, ClientError> {
         let next = self.rows.message().await;
         next.map_err(|status| ClientError::of_stream(LISTING, &status))
@@ -38,8 +36,9 @@ impl Conflicts {
 }
 
 impl Client {
-    /// The writes of a namespace that lost to concurrent ones, of keys that begin with `prefix`; at most
-    /// `limit`, or all where that is 0. The call's time bounds the whole listing.
+    /// Lists the writes that lost to concurrent writes, for keys that start with `prefix`. Returns
+    /// at most `limit` conflicts, or all if `limit` is 0. The request timeout covers the whole
+    /// listing.
     pub async fn list_conflicts(
         &self,
         namespace: &str,
@@ -74,7 +73,8 @@ impl Client {
         .await
     }
 
-    /// Makes a new write of one that lost; with `if_untouched` only if its key was not written since.
+    /// Restores a losing value as a new write. With `if_untouched`, skips it if the key was written
+    /// after the conflict.
     pub async fn restore_conflict(
         &self,
         namespace: &str,
@@ -90,7 +90,8 @@ impl Client {
         self.restore(request).await
     }
 
-    /// As [`Client::restore_conflict`], all of keys that begin with `prefix`; empty: all.
+    /// Like [`Client::restore_conflict`], for all keys that start with `prefix`. An empty prefix
+    /// matches every key.
     pub async fn restore_conflicts(
         &self,
         namespace: &str,

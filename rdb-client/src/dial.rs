@@ -1,25 +1,24 @@
-//! How bytes get to a store: the one place that opens sockets.
+//! The [`Dial`] trait and its [`Tcp`] implementation.
 //!
-//! Owns the [`Dial`] trait and its real implementation, [`Tcp`]. Tests and simulations bring another.
-//! Knows nothing of gRPC.
+//! No other module opens sockets, so tests and the simulator can replace the network.
 
 use futures::future::BoxFuture;
 use std::io;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
-/// A connection, as seen from here.
+/// A bidirectional byte stream to a store.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Io for T {}
 
 /// Opens connections.
 pub trait Dial: Send + Sync + 'static {
-    /// Connects to `host:port`. Errors are the network's own; the caller bounds the time.
+    /// Connects to `host:port`, or returns the network's error. The caller applies the timeout.
     fn dial(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Io>>>;
 }
 
-/// TCP, names resolved by the system.
+/// Connects over TCP, using the system resolver.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Tcp;
 

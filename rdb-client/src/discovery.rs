@@ -1,9 +1,8 @@
-//! Learning who leads, which other stores there are, and which of them is nearest.
+//! Discovers stores, leaders and the nearest replica in the background.
 //!
-//! Owns when the cluster is asked and what is read out of the answer. Only a hint comes of it: any
-//! store serves any call, but the leader's own endpoint saves a hop. A store that cannot be connected
-//! to from here (another network, a mapped port) is never preferred and never added; nor is one of another cluster that
-//! answers under the same address here.
+//! The results are only hints: any store serves any call, but going to the leader saves a hop. A
+//! store is never added or preferred if the client cannot connect to it (another network, a mapped
+//! port) or if its address leads to a different cluster.
 
 use crate::batch::MAX_ANSWER_BYTES;
 use crate::client::{Client, with_deadline};
@@ -26,7 +25,7 @@ use tokio::time::Instant;
 const INTERVAL: Duration = Duration::from_secs(3);
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the stores may take to say how a namespace is served.
-const ASKED: Duration = Duration::from_millis(250);
+const MODE_PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 
 pub(crate) struct Discovery {
     enabled: bool,
@@ -85,7 +84,7 @@ impl Client {
         let deadline = Instant::now() + TIMEOUT;
         for (namespace, address) in map.leaders {
             if let Some(position) = positions.get(&address)
-                && !self.learned().is_eventual(&namespace)
+                && !self.cache().is_eventual(&namespace)
             {
                 self.endpoints().prefer(&namespace, *position);
             }
@@ -95,11 +94,11 @@ impl Client {
 
     /// Learns from any store how a namespace is served.
     pub(crate) async fn ask_mode(&self, namespace: &str, deadline: Instant) {
-        let deadline = deadline.min(Instant::now() + ASKED);
+        let deadline = deadline.min(Instant::now() + MODE_PROBE_TIMEOUT);
         let nodes = self.endpoints().all();
         let asked = nodes.iter().map(|node| async move {
             let receipt = probe(node, namespace, deadline).await.ok()?.receipt?;
-            self.learned().note(namespace, &receipt);
+            self.cache().note(namespace, &receipt);
             Some(())
         });
         let mut asked: FuturesUnordered<_> = asked.collect();
@@ -112,7 +111,7 @@ impl Client {
 
     /// Finds out which store answers quickest, if there is a namespace where each of them could.
     async fn measure(&self, deadline: Instant) {
-        let eventual = self.learned().eventual();
+        let eventual = self.cache().eventual();
         let Some(namespace) = eventual.first() else {
             return;
         };
@@ -207,16 +206,16 @@ async fn probe(
     answer
 }
 
-/// What a client wants to know of a cluster.
+/// The stores and leaders of a cluster.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Map {
+struct Topology {
     /// Stores that the asked one reaches.
     addresses: Vec<String>,
     /// Namespace -> address of the store that leads its (first) region.
     leaders: BTreeMap<String, String>,
 }
 
-fn read(status: &ClusterStatusResponse) -> Map {
+fn read(status: &ClusterStatusResponse) -> Topology {
     let mut addresses = BTreeMap::new();
     // Region -> (term, leader): the report of the highest term is the newest.
     let mut leaders: BTreeMap<u64, (u64, u32)> = BTreeMap::new();
@@ -250,7 +249,7 @@ fn read(status: &ClusterStatusResponse) -> Map {
         .filter(|row| !row.deleted)
         .filter_map(|row| Some((row.name.clone(), leader_of(row.id)?)))
         .collect();
-    Map {
+    Topology {
         addresses: addresses.values().cloned().collect(),
         leaders,
     }
@@ -328,7 +327,7 @@ mod tests {
             epoch: 1,
             ..Default::default()
         };
-        client.learned().note("n", &receipt);
+        client.cache().note("n", &receipt);
         let node = client.endpoints().node(0).unwrap();
         node.measured(Duration::from_millis(1));
         client.measure(Instant::now() + TIMEOUT).await;

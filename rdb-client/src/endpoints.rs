@@ -1,11 +1,11 @@
-//! Which endpoint a call goes to.
+//! Chooses the endpoint for each attempt.
 //!
-//! Owns the list of endpoints and, for each namespace, the one that is preferred: where its leader is,
-//! the nearest where it is eventual, or where the last call was answered after another endpoint failed.
-//! Any store serves any call (followers forward), so a wrong preference costs a hop and nothing else.
+//! Each namespace has a preferred endpoint: its leader, the nearest store if it is eventual, or the
+//! store that responded after a failover. Followers forward requests, so a wrong preference costs
+//! only a hop.
 //!
-//! Invariants: the list only grows, and the configured endpoints come first, in their order; a
-//! position stays valid.
+//! Invariants: the configured endpoints come first, in order. The list only grows, so positions
+//! stay valid.
 
 use crate::error::ClientError;
 use crate::node::Node;

@@ -1,6 +1,4 @@
-//! What a call that failed tells its caller.
-//!
-//! Owns [`ClientError`] and its wording. Knows nothing of how attempts are made.
+//! [`ClientError`] and its messages.
 
 use crate::failure::Failure;
 use base64::Engine;
@@ -11,52 +9,52 @@ use std::collections::BTreeMap;
 use std::fmt;
 use tonic::{Code, Status};
 
-/// What became of the request, over all its attempts.
+/// Whether a failed request took effect, considering all its attempts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// A write, and every attempt certainly did nothing.
+    /// No attempt of the write was applied.
     NotApplied,
-    /// A write that may have been applied, or may yet be.
+    /// The write may have been applied, or may still be applied later.
     Unknown,
-    /// Nothing to apply.
+    /// There was no write to apply.
     NotAWrite,
 }
 
-/// Where a call ended.
+/// The stage at which a call failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorKind {
-    /// The call or the options are wrong; nothing was sent.
+    /// The arguments or options are invalid. Nothing was sent.
     Usage,
     /// No connection could be made.
     Connect,
-    /// The connection broke before the answer came.
+    /// The connection broke before the response arrived.
     Broken,
-    /// The deadline passed before the answer came.
+    /// The deadline passed before the response arrived.
     Deadline,
-    /// A store answered, and refused.
+    /// A store rejected the request.
     Refused,
 }
 
-/// A call that failed. Its text says what failed, why, and what to do next.
+/// A failed call. Its `Display` text gives the operation, the cause and the remedy.
 #[derive(Clone, Debug, thiserror::Error)]
 pub struct ClientError {
-    /// The store's reason; `None` when no store gave one.
+    /// The machine-readable reason, if there is one.
     pub reason: Option<Reason>,
     /// The gRPC code.
     pub code: Code,
-    /// What a store, or the network, said.
+    /// The error message from the store or the network.
     pub message: String,
-    /// What the store's reason promises: region, leader, limits.
+    /// Details that depend on the reason, such as the region, leader or limit.
     pub metadata: BTreeMap<String, String>,
-    /// What became of a write.
+    /// Whether a write took effect.
     pub outcome: Outcome,
-    /// How often the call was tried.
+    /// The number of attempts made.
     pub attempts: u32,
-    /// Where it ended.
+    /// The stage at which the call failed.
     pub kind: ErrorKind,
-    /// What was called: `put`, `scan`.
+    /// The operation, such as `put` or `scan`.
     pub operation: &'static str,
-    /// The id under which this write may be repeated safely.
+    /// The write's request id, to reuse in a retry. See [`ClientError::is_repeatable`].
     pub request_id: Option<Bytes>,
 }
 
@@ -94,7 +92,7 @@ impl ClientError {
         }
     }
 
-    /// Whether a later try of the same call may succeed with nothing else changed.
+    /// Whether the error is transient, so that the same call may succeed later.
     pub fn is_unavailable(&self) -> bool {
         matches!(
             self.code,
@@ -102,8 +100,9 @@ impl ClientError {
         ) || self.reason == Some(Reason::Overloaded)
     }
 
-    /// Whether this is a write of unknown outcome that may be repeated under its request id, and where
-    /// that may help. What is wrong with the request, or broken in the store, does not pass by itself.
+    /// Whether this is a write of unknown outcome that is safe and useful to retry with its request
+    /// id. False for permanent errors, and in an eventual namespace, where other stores may not
+    /// know the id.
     pub fn is_repeatable(&self) -> bool {
         // Another store of an eventual namespace does not know the id.
         if self.metadata.contains_key(MODE) {
@@ -113,7 +112,8 @@ impl ClientError {
         self.outcome == Outcome::Unknown && self.request_id.is_some() && passes
     }
 
-    /// With `SESSION_LOST`: the token to go on with, for whoever brings tokens of his own.
+    /// After `SESSION_LOST`, the token to continue with. Only callers that manage their own tokens
+    /// need it.
     pub fn fresh_session(&self) -> Option<Bytes> {
         let fresh = self.metadata.get("session")?;
         let fresh =
@@ -123,7 +123,8 @@ impl ClientError {
 
     /// What to say of an endpoint that may be a store's other port. A store of ours gives a reason with
     /// every refusal; an HTTP server knows no such page, or breaks the connection.
-    const OTHER_PORT: &str = "if no call there is ever answered, it may be the port of --http-addr: clients need that of --addr (50051 unless set)";
+    const OTHER_PORT: &str = "if every call to this endpoint fails, it may be the --http-addr port: clients need the \
+     --addr port (50051 by default)";
 
     fn next_step(&self) -> Option<&'static str> {
         if self.outcome == Outcome::Unknown {
@@ -143,7 +144,7 @@ impl ClientError {
         // No store of ours: those give a reason with every refusal.
         if self.kind == ErrorKind::Refused && self.reason.is_none() && !self.is_unavailable() {
             return Some(
-                "no reason came with it, so it may be from something between: see its log, and the store's",
+                "the error has no FlareDB reason, so it may come from a proxy: check its log and the store's",
             );
         }
         // A store's refusal says itself what to do next.

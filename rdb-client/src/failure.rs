@@ -1,11 +1,8 @@
-//! How one attempt of a call failed.
+//! Classifies the failure of one attempt from a gRPC status or a Batch response: its reason,
+//! whether it may have been applied, and the requested retry delay.
 //!
-//! Owns the reading of a gRPC status and of a Batch answer's failure: which reason, whether anything
-//! may have been applied, how long the store asks to wait. Knows nothing of retries.
-//!
-//! Invariants: `may_be_applied` is false only where that is certain: nothing was sent, the store says
-//! so, or the store refused the request as such. A code that is not known here is final: only the
-//! codes that `retry.rs` knows as passing are followed by another attempt.
+//! Invariants: `may_be_applied` is false only if nothing was sent, the store says so, or the store
+//! rejected the request outright. Only the codes that `retry` treats as transient are retried.
 
 use crate::error::{ErrorKind, MODE};
 use rdb_proto::kv;
@@ -66,10 +63,10 @@ impl Failure {
     }
 
     /// This store answers nobody; what was for it was not sent, or was a read.
-    pub(crate) fn silent(address: &str, patience: Duration) -> Failure {
+    pub(crate) fn silent(address: &str, silence_timeout: Duration) -> Failure {
         let message = format!(
-            "{address} has answered nobody for {} ms",
-            patience.as_millis()
+            "{address} has not responded to any request for {} ms",
+            silence_timeout.as_millis()
         );
         Failure::local(ErrorKind::Broken, Code::Unavailable, message, false)
     }
@@ -116,8 +113,8 @@ impl Failure {
     fn too_large(address: &str, limit_bytes: Option<usize>) -> Failure {
         let limit = limit_bytes.map_or(String::new(), |bytes| format!(" ({bytes} bytes)"));
         let message = format!(
-            "the request is larger than {address} takes in one message{limit}; send a smaller value, or raise \
-             limits.max_request on every store"
+            "the request exceeds the message size limit of {address}{limit}; send a smaller \
+             value, or raise limits.max_request on every store"
         );
         let mut metadata = BTreeMap::from([("field".to_owned(), "message".to_owned())]);
         if let Some(bytes) = limit_bytes {
@@ -136,7 +133,7 @@ impl Failure {
         let message = if sent {
             format!("{address} did not answer in time")
         } else {
-            format!("the time was up before this could be sent to {address}")
+            format!("the deadline passed before the request could be sent to {address}")
         };
         let failure = Failure::local(ErrorKind::Deadline, Code::DeadlineExceeded, message, sent);
         Failure {
@@ -146,7 +143,7 @@ impl Failure {
     }
 
     /// The store answered something that fits no request.
-    pub(crate) fn nonsense(address: &str, what: &str) -> Failure {
+    pub(crate) fn bad_response(address: &str, what: &str) -> Failure {
         let message = format!("{address} answered {what}");
         Failure::local(ErrorKind::Broken, Code::Internal, message, true)
     }

@@ -1,8 +1,6 @@
-//! FlareDB's client: one [`Client`] for a whole cluster, cheap to clone, shared by all callers.
+//! The Rust client for FlareDB. One [`Client`] serves a whole cluster and is cheap to clone.
 //!
-//! Owns everything between a call and its answer: which endpoint is asked, what is repeated and for
-//! how long, and that callers who wait at the same moment travel in one message. Knows nothing of
-//! regions, logs or disks, and never decides what a write means: a store does.
+//! It selects endpoints, retries within a deadline and batches concurrent operations.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), rdb_client::ClientError> {
@@ -14,17 +12,19 @@
 //! # Ok(()) }
 //! ```
 //!
-//! Invariants:
-//! 1. A call ends by its deadline; every attempt of it fits inside, and tells the store what is left.
-//! 2. A write whose outcome is unknown is repeated only under the request id of its first attempt.
-//! 3. [`Outcome::NotApplied`] is said only when every attempt certainly did nothing.
-//! 4. A write to an eventual namespace that may have been applied is repeated at the same store only.
-//! 5. Every queue is bounded; a caller that went away leaves nothing behind.
+//! # Guarantees
 //!
-//! The way in: [`Client`], then `call.rs` (the loop around the attempts of a call), `retry.rs` (what
-//! is repeated, and when: pure), `endpoints.rs` (who is asked), `batch/` (the shared stream).
+//! 1. A call returns by its deadline. Each attempt sends the remaining time to the store.
+//! 2. A write of unknown outcome is retried only with the request id of its first attempt.
+//! 3. [`Outcome::NotApplied`] means that no attempt was applied.
+//! 4. An eventual write that may have been applied is retried only at the same store.
+//! 5. Every queue is bounded, and a cancelled call leaks nothing.
+//!
+//! To read the source, start at [`Client`], then `call` (the retry loop), `retry` (the pure retry
+//! policy), `endpoints` (routing) and `batch` (the shared stream).
 
 mod batch;
+mod cache;
 mod call;
 mod client;
 mod conflicts;
@@ -33,7 +33,6 @@ mod discovery;
 mod endpoints;
 mod error;
 mod failure;
-mod learned;
 mod namespaces;
 mod node;
 mod options;
@@ -50,7 +49,7 @@ pub use options::{
     Change, ClientOptions, Consistency, PutOptions, ReadOptions, RetryPolicy, ScanOptions,
     WatchOptions, WriteOptions,
 };
-/// The messages that calls take and give.
+/// The protobuf request and response types.
 pub use rdb_proto as proto;
 pub use rdb_proto::kv::{
     CompareAndSwapResponse, DeleteResponse, GetResponse, KeyValue, PutResponse, Receipt,

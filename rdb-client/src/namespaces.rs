@@ -1,7 +1,7 @@
-//! Calls on namespaces, their modes, and the cluster.
+//! Namespace and cluster administration calls.
 //!
-//! Owns nothing but the requests. Changes here carry no request id: one that says what shall be is repeated at another
-//! store when its outcome is unknown, any other is not: the caller looks first.
+//! These changes have no request id. After an unknown outcome, only idempotent ones are retried.
+//! For the others, the caller must check the state first.
 
 use crate::batch::MAX_ANSWER_BYTES;
 use crate::call::Call;
@@ -15,7 +15,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 impl Client {
-    /// Creates a namespace; without a mode in the cluster's default one.
+    /// Creates a namespace. Without a `mode`, it gets the cluster's default.
     pub async fn create_namespace(
         &self,
         name: &str,
@@ -52,7 +52,7 @@ impl Client {
         .await
     }
 
-    /// Deletes a namespace and what is in it.
+    /// Deletes a namespace and all of its data.
     pub async fn delete_namespace(&self, name: &str) -> Result<(), ClientError> {
         // It is sent once: to a store that has just answered, whatever it said.
         if let Err(error) = self.describe_namespace(name).await
@@ -71,7 +71,7 @@ impl Client {
         .map(drop)
     }
 
-    /// One namespace: mode, policies, size.
+    /// Returns a namespace's mode, policies and size.
     pub async fn describe_namespace(&self, name: &str) -> Result<raft::Namespace, ClientError> {
         let request = raft::DescribeNamespaceRequest {
             name: name.to_owned(),
@@ -83,7 +83,7 @@ impl Client {
         .await
     }
 
-    /// All namespaces.
+    /// Lists all namespaces.
     pub async fn list_namespaces(&self) -> Result<Vec<raft::Namespace>, ClientError> {
         let call = Call::read("listing namespaces", "", None);
         let request = raft::ListNamespacesRequest {};
@@ -95,7 +95,7 @@ impl Client {
         Ok(response.namespaces)
     }
 
-    /// A namespace's mode, on every store.
+    /// Returns a namespace's mode on every store.
     pub async fn get_mode(&self, name: &str) -> Result<raft::NamespaceMode, ClientError> {
         let request = raft::GetModeRequest {
             namespace: name.to_owned(),
@@ -107,7 +107,7 @@ impl Client {
         .await
     }
 
-    /// The modes of all namespaces.
+    /// Lists the modes of all namespaces.
     pub async fn list_modes(&self) -> Result<Vec<raft::NamespaceMode>, ClientError> {
         let call = Call::read("listing modes", "", None);
         let request = raft::ListNamespaceModesRequest {};
@@ -119,7 +119,7 @@ impl Client {
         Ok(response.namespaces)
     }
 
-    /// How far each replica of a namespace is.
+    /// Returns the replication progress of each replica of a namespace.
     pub async fn replication_status(
         &self,
         name: &str,
@@ -136,7 +136,7 @@ impl Client {
         Ok(response.regions)
     }
 
-    /// Stores, regions and namespaces, as the asked store sees them.
+    /// Returns one store's view of the stores, regions and namespaces.
     pub async fn cluster_status(&self) -> Result<admin::ClusterStatusResponse, ClientError> {
         let call = Call::read("reading the cluster's status", "", None);
         let request = admin::ClusterStatusRequest {};
@@ -146,7 +146,7 @@ impl Client {
         .await
     }
 
-    /// Hands the lead of a region over to `to_store`; gives the regions that were handed over.
+    /// Transfers leadership of a region to `to_store`. Returns the regions that were transferred.
     pub async fn transfer_leader(
         &self,
         region_id: u64,
@@ -165,7 +165,7 @@ impl Client {
         Ok(response.regions)
     }
 
-    /// Has the store that answers read its configuration again. Give the client one endpoint to say which.
+    /// Reloads the configuration of one store. Use a single endpoint to choose the store.
     pub async fn reload(&self) -> Result<admin::ReloadResponse, ClientError> {
         // Read twice it is the same: a read in the sense of repeats.
         let call = Call::read("reloading a configuration", "", None);
@@ -177,8 +177,8 @@ impl Client {
         .await
     }
 
-    /// Changes what the store that answers logs; with an empty level only asks. Give the client one endpoint to say
-    /// which.
+    /// Sets the log level of one store, or only reads it if `level` is empty. Use a single endpoint
+    /// to choose the store.
     pub async fn set_log_level(
         &self,
         level: &str,
@@ -194,8 +194,9 @@ impl Client {
         .await
     }
 
-    /// Has the stamps of all stores go on from `to_unix_ms` (milliseconds since the Unix epoch), for when the clocks of
-    /// a majority were wrong. For good: stamps never go back. A time that is past changes nothing.
+    /// Advances every store's timestamps to `to_unix_ms` (milliseconds since the Unix epoch). Use
+    /// it when the clocks of a majority are behind. Timestamps never go back, so this cannot be
+    /// undone and an earlier time has no effect.
     pub async fn advance_clock(&self, to_unix_ms: u64) -> Result<(), ClientError> {
         // Done twice it is the same: a read in the sense of repeats.
         let call = Call::read("advancing the clocks", "", None);

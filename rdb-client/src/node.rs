@@ -1,10 +1,7 @@
-//! One endpoint: its connection, its Batch streams, its health.
+//! The connection, Batch streams and health of one endpoint.
 //!
-//! Owns when a connection is made and given up. Knows nothing of calls, retries or other endpoints.
-//!
-//! Invariants: at most one connection is being made at a time, and all who waited for it share its
-//! fate, so that a store that is gone costs each caller one connect timeout at most; a connection
-//! that broke is never used again.
+//! Invariants: at most one connection attempt runs at a time and all waiters share its result, so a
+//! dead store costs each caller at most one connect timeout. A broken connection is never reused.
 
 use crate::batch::Session;
 use crate::dial::Dial;
@@ -164,8 +161,8 @@ impl Node {
         self.answer_time().filter(|_| !self.is_unfit(now))
     }
 
-    /// For how long it may say nothing to anybody before somebody else is asked, where that is no loss.
-    pub(crate) fn patience(&self) -> Duration {
+    /// How long the endpoint may be silent before calls that can safely fail over do so.
+    pub(crate) fn silence_timeout(&self) -> Duration {
         SILENCE.max(4 * self.answer_time().unwrap_or_default())
     }
 
@@ -174,7 +171,7 @@ impl Node {
     ///
     /// # Errors
     /// It is silent until then, or cannot be reached; nothing was sent that could have been applied.
-    pub(crate) async fn greet(&self, now: Instant, until: Instant) -> Result<(), Failure> {
+    pub(crate) async fn ensure_alive(&self, now: Instant, until: Instant) -> Result<(), Failure> {
         let heard = self.health.lock().answered;
         let lately = heard.is_some_and(|heard| now.duration_since(heard) < LATELY);
         if lately && self.channel.lock().is_some() {
@@ -209,10 +206,10 @@ impl Node {
     }
 
     /// Returns once this endpoint has answered nobody for so long, `since` or later.
-    pub(crate) async fn falls_silent(&self, since: Instant, patience: Duration) {
+    pub(crate) async fn falls_silent(&self, since: Instant, silence_timeout: Duration) {
         loop {
             let heard = self.health.lock().answered;
-            let silent_at = heard.map_or(since, |heard| heard.max(since)) + patience;
+            let silent_at = heard.map_or(since, |heard| heard.max(since)) + silence_timeout;
             if Instant::now() >= silent_at {
                 return;
             }

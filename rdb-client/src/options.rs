@@ -1,48 +1,45 @@
-//! What a caller chooses, and the defaults.
-//!
-//! Owns plain data only. A default is a number with a reason; everything else about it is in the
-//! module that uses it.
+//! Client and per-call options, with their defaults.
 
 use bytes::Bytes;
 use rdb_proto::kv;
 use std::time::Duration;
 
-/// How a [`crate::Client`] behaves.
+/// The configuration of a [`crate::Client`].
 #[derive(Clone, Debug)]
 pub struct ClientOptions {
-    /// Stores to ask, `host:port` or `http://host:port`, in order of preference. One is never left
-    /// for another store; several are failed over between, within 1 s from one that says nothing at
-    /// all on a connection that is there; writes that were not sent yet, and reads of an eventual namespace, within a
-    /// fifth of that.
+    /// Store addresses (`host:port` or `http://host:port`) in order of preference. With one
+    /// endpoint there is no failover. With several, the client leaves a connected but silent store
+    /// within 1 s, or within 200 ms for unsent writes and eventual reads.
     pub endpoints: Vec<String>,
-    /// How long a call may take, all its attempts included, unless it brings its own timeout.
+    /// The default timeout of a call, including all retries.
     pub request_timeout: Duration,
-    /// How long one connection may take to be made.
+    /// The timeout of one connection attempt.
     pub connect_timeout: Duration,
-    /// When an attempt that failed is followed by another.
+    /// The retry policy.
     pub retry: RetryPolicy,
-    /// Operations that wait together travel together (the Batch stream). `false`: a plain gRPC call
-    /// for each.
+    /// Whether concurrent operations share messages on a Batch stream. If false, each is a unary
+    /// gRPC call.
     pub batch: bool,
-    /// Most operations in one message.
+    /// The maximum number of operations in one message.
     pub max_batch_ops: usize,
-    /// A message is closed before it grows beyond this. A larger operation goes as a call of its own,
-    /// so that a refusal of it harms nobody else.
+    /// The maximum size of a batch message. A larger operation is sent as a unary call, so its
+    /// rejection affects no others.
     pub max_batch_bytes: usize,
-    /// Batch streams to each endpoint.
+    /// The number of Batch streams per endpoint.
     pub streams_per_endpoint: usize,
-    /// Operations that may wait to be sent on one stream; more wait for room, until their deadline.
+    /// The capacity of each stream's send queue. When it is full, callers wait until their
+    /// deadline.
     pub max_queued_ops: usize,
-    /// While no endpoint can be connected to, or the stores have no quorum: `true` keeps trying until
-    /// the deadline, `false` gives up once each was tried (what a command for people wants).
+    /// Whether to retry until the deadline while no endpoint is reachable or there is no quorum. If
+    /// false, a call fails after trying each endpoint, which suits interactive tools.
     pub wait_for_ready: bool,
-    /// With several endpoints: ask the cluster now and then who leads, which other stores there are and,
-    /// for eventual namespaces, which of them is nearest, so that calls go where they need no forwarding.
+    /// Whether to periodically discover other stores, leaders and the nearest eventual replica, to
+    /// avoid forwarding. Requires more than one endpoint.
     pub discover: bool,
 }
 
 impl ClientOptions {
-    /// The defaults, for these endpoints.
+    /// Returns the default options with these endpoints.
     pub fn new(endpoints: impl IntoIterator<Item = impl Into<String>>) -> ClientOptions {
         let endpoints = endpoints.into_iter().map(Into::into).collect();
         ClientOptions {
@@ -72,21 +69,22 @@ impl Default for ClientOptions {
     }
 }
 
-/// When an attempt that failed is followed by another.
+/// Exponential backoff between attempts.
 ///
-/// What a store asks for (RetryInfo) is the least wait; this says how much longer.
+/// If a store requests a delay (`RetryInfo`), that is the minimum backoff.
 #[derive(Clone, Debug)]
 pub struct RetryPolicy {
-    /// Upper bound of the first wait; it doubles with each attempt.
+    /// The upper bound of the first delay. It doubles with each attempt.
     pub initial_backoff: Duration,
-    /// It stops doubling here.
+    /// The limit at which the bound stops doubling.
     pub max_backoff: Duration,
-    /// Waits are drawn evenly between 0 and the bound ("full jitter"), so that callers who failed
-    /// together do not return together. `false`: exactly the bound, for tests.
+    /// Whether delays are uniformly random between 0 and the bound (full jitter), which spreads out
+    /// retries. If false, they equal the bound, which is useful in tests.
     pub jitter: bool,
-    /// Attempts of one call; `None`: as many as its deadline allows.
+    /// The maximum number of attempts per call. With `None`, only the deadline limits them.
     pub max_attempts: Option<u32>,
-    /// Attempts that a store refuses because the namespace is being switched do not count for that: it takes moments.
+    /// Whether attempts rejected during a mode switch, which is brief, are exempt from
+    /// `max_attempts`.
     pub outlast_switches: bool,
 }
 
@@ -102,15 +100,15 @@ impl Default for RetryPolicy {
     }
 }
 
-/// Which reads are good enough.
+/// The consistency level of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Consistency {
-    /// What the namespace's mode promises: linearizable in a strong one.
+    /// The guarantee of the namespace's mode: linearizable if it is strong.
     #[default]
     Default,
-    /// Linearizable, or an error.
+    /// A linearizable read. Fails if the namespace cannot provide one.
     Linearizable,
-    /// What the asked store has now; the receipt says how old it may be.
+    /// A read of the store's local data. The receipt gives the staleness bound.
     Stale,
 }
 
@@ -124,21 +122,21 @@ impl Consistency {
     }
 }
 
-/// How to read.
+/// Options for a read.
 #[derive(Clone, Debug, Default)]
 pub struct ReadOptions {
-    /// Which answers are good enough.
+    /// The consistency level.
     pub consistency: Consistency,
-    /// Session token of an earlier answer; empty: none.
+    /// The session token of an earlier response, or empty for none.
     pub session: Bytes,
-    /// Highest epoch seen for this region; 0: none.
+    /// The highest epoch seen for this region, or 0 for none.
     pub seen_epoch: u64,
-    /// Instead of [`ClientOptions::request_timeout`].
+    /// Overrides [`ClientOptions::request_timeout`].
     pub timeout: Option<Duration>,
 }
 
 impl ReadOptions {
-    /// Linearizable, or an error.
+    /// Options for a [`Consistency::Linearizable`] read.
     pub fn linearizable() -> ReadOptions {
         ReadOptions {
             consistency: Consistency::Linearizable,
@@ -146,7 +144,7 @@ impl ReadOptions {
         }
     }
 
-    /// What the asked store has now.
+    /// Options for a [`Consistency::Stale`] read.
     pub fn stale() -> ReadOptions {
         ReadOptions {
             consistency: Consistency::Stale,
@@ -163,20 +161,20 @@ impl ReadOptions {
     }
 }
 
-/// How to put or to compare and swap.
+/// Options for a put or a compare-and-swap.
 #[derive(Clone, Debug, Default)]
 pub struct PutOptions {
-    /// Time to live; `None`: the namespace's default.
+    /// The time to live. `None` uses the namespace's default.
     pub ttl: Option<Duration>,
-    /// Names this write, so that repeating it applies it once; at most 64 bytes. `None`: a fresh
-    /// UUIDv7.
+    /// An idempotency key of at most 64 bytes: retries with the same id apply the write once.
+    /// `None` generates a UUIDv7.
     pub request_id: Option<Bytes>,
-    /// [`PutOptions::request_id`] was made for this call. Otherwise an earlier one may have been sent under it and be applied,
-    /// so that a refusal of this one leaves the outcome unknown.
+    /// Set this if [`PutOptions::request_id`] has never been sent. Otherwise an earlier call may
+    /// have applied the write, so a rejection reports an unknown outcome.
     pub request_id_is_new: bool,
-    /// No request id at all: the write is repeated only while it is certain that nothing was applied.
+    /// Sends no request id. The write is then retried only if it was certainly not applied.
     pub no_request_id: bool,
-    /// Instead of [`ClientOptions::request_timeout`].
+    /// Overrides [`ClientOptions::request_timeout`].
     pub timeout: Option<Duration>,
 }
 
@@ -192,7 +190,7 @@ impl PutOptions {
     }
 }
 
-/// How to delete.
+/// Options for a delete.
 #[derive(Clone, Debug, Default)]
 pub struct WriteOptions {
     /// As in [`PutOptions::request_id`].
@@ -201,11 +199,11 @@ pub struct WriteOptions {
     pub request_id_is_new: bool,
     /// As in [`PutOptions::no_request_id`].
     pub no_request_id: bool,
-    /// Instead of [`ClientOptions::request_timeout`].
+    /// Overrides [`ClientOptions::request_timeout`].
     pub timeout: Option<Duration>,
 }
 
-/// What a compare-and-swap does when it wins.
+/// The change that a successful compare-and-swap makes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     /// Stores this value.
@@ -214,37 +212,39 @@ pub enum Change {
     Delete,
 }
 
-/// What to scan, and how.
+/// The range and options of a scan.
 #[derive(Clone, Debug, Default)]
 pub struct ScanOptions {
-    /// First key, inclusive; empty: the beginning.
+    /// The inclusive start of the range. Empty means unbounded.
     pub start: Bytes,
-    /// Last key, exclusive; empty: the end.
+    /// The exclusive end of the range. Empty means unbounded.
     pub end: Bytes,
-    /// Keys that begin with this; instead of `start` and `end`.
+    /// Selects keys with this prefix. Overrides `start` and `end`.
     pub prefix: Bytes,
-    /// Most entries; 0: all.
+    /// The maximum number of entries, or 0 for all.
     pub limit: u32,
-    /// From the last key to the first.
+    /// Scans in descending order.
     pub reverse: bool,
-    /// Leave values out.
+    /// Omits values.
     pub keys_only: bool,
-    /// How to read. Its timeout bounds the wait for each page, not the whole scan.
+    /// Read options. The timeout applies to each page, not to the whole scan.
     pub read: ReadOptions,
 }
 
-/// What to watch, and from where.
+/// The keys and starting point of a watch.
 #[derive(Clone, Debug, Default)]
 pub struct WatchOptions {
-    /// This key alone; empty: not one alone.
+    /// Watches only this key, if not empty.
     pub key: Bytes,
-    /// Keys that begin with this; instead of `key`. Empty both: the namespace.
+    /// Watches keys with this prefix, instead of `key`. If both are empty, watches the whole
+    /// namespace.
     pub prefix: Bytes,
-    /// In a strong namespace that lies in one region: the first revision that is wanted; 0: from now on.
+    /// The first revision to deliver, or 0 to start now. Requires a strong namespace in a single
+    /// region.
     pub from_revision: u64,
-    /// Behind this: the token of a message of a watch, or of a receipt. Empty: from now on.
+    /// Resumes after this token, from a watch response or a receipt. Empty starts now.
     pub session: Bytes,
-    /// How long may pass until a store serves it, at the beginning and whenever one has failed; instead of
+    /// The timeout for starting the watch and for each reconnection. Overrides
     /// [`ClientOptions::request_timeout`].
     pub timeout: Option<Duration>,
 }

@@ -1,10 +1,8 @@
-//! Whether an attempt that failed is followed by another, when, and where.
+//! Decides whether, when and where to retry a failed attempt. The decision is a pure function that
+//! takes the jitter as an argument.
 //!
-//! Owns that decision, as a pure function: no clock, no randomness, no network (the draw of the
-//! jitter comes in as a number). Knows nothing of messages.
-//!
-//! Invariant: a request that may have been applied is repeated only where a repeat is safe: under a
-//! request id, and in an eventual namespace only at the store that may have applied it.
+//! Invariant: a request that may have been applied is retried only when that is safe: with a
+//! request id and, in an eventual namespace, at the same store.
 
 use crate::error::ErrorKind;
 use crate::failure::Failure;
@@ -15,7 +13,7 @@ use tonic::Code;
 
 /// What a repeat of a call does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Safety {
+pub(crate) enum Idempotency {
     /// A read.
     Read,
     /// A write with a request id: stores apply it once.
@@ -26,9 +24,9 @@ pub(crate) enum Safety {
     Declaration,
 }
 
-impl Safety {
+impl Idempotency {
     pub(crate) fn is_write(self) -> bool {
-        self != Safety::Read
+        self != Idempotency::Read
     }
 }
 
@@ -58,8 +56,8 @@ pub(crate) enum Next {
 
 /// What the decision looks at beside the failure.
 #[derive(Clone, Copy)]
-pub(crate) struct Situation<'a> {
-    pub(crate) safety: Safety,
+pub(crate) struct RetryContext<'a> {
+    pub(crate) idempotency: Idempotency,
     /// Attempts made, this one included.
     pub(crate) attempts: u32,
     /// Whether some endpoint is neither tried in this round nor known to be down.
@@ -78,41 +76,41 @@ pub(crate) struct Situation<'a> {
 }
 
 /// Decides.
-pub(crate) fn next(failure: &Failure, situation: &Situation<'_>) -> Next {
-    let Situation {
-        safety,
+pub(crate) fn next(failure: &Failure, context: &RetryContext<'_>) -> Next {
+    let RetryContext {
+        idempotency,
         attempts,
         policy,
         ..
-    } = *situation;
-    let unsafe_repeat = safety == Safety::Anonymous && failure.may_be_applied;
+    } = *context;
+    let unsafe_repeat = idempotency == Idempotency::Anonymous && failure.may_be_applied;
     let outlasted = policy.outlast_switches && is_being_switched(failure);
     let exhausted = !outlasted && policy.max_attempts.is_some_and(|most| attempts >= most);
-    let passing = is_passing(failure)
+    let transient = is_transient(failure)
         // That store's clock is off; what another accepts is stamped by its own.
-        || failure.reason == Some(Reason::ClockSkew) && situation.other_endpoint
+        || failure.reason == Some(Reason::ClockSkew) && context.other_endpoint
         // That store's data is damaged, and another one's is not.
         || failure.reason == Some(Reason::Corruption)
-            && safety == Safety::Read
-            && situation.other_endpoint
+            && idempotency == Idempotency::Read
+            && context.other_endpoint
         // That store's disk is full; of a strong namespace it is the whole region's.
         || failure.reason == Some(Reason::NoSpace)
-            && situation.eventual
-            && situation.other_endpoint;
-    let gone = match situation.bound {
+            && context.eventual
+            && context.other_endpoint;
+    let gone = match context.bound {
         // Whoever waits for a store that is gone learns no more than that it is not known.
         Bound::Here => failure.kind == ErrorKind::Connect,
         Bound::Nowhere => true,
         Bound::No | Bound::There => false,
     };
-    if unsafe_repeat || exhausted || gone || !passing {
+    if unsafe_repeat || exhausted || gone || !transient {
         return Next::GiveUp;
     }
     if let Some(told) = failure.retry_after.filter(|_| is_being_switched(failure)) {
         // That takes as long as the store says, however often it was asked; and callers who were refused
         // together do not return together.
         let spread = if policy.jitter {
-            situation.draw.clamp(0.0, 1.0)
+            context.draw.clamp(0.0, 1.0)
         } else {
             0.0
         };
@@ -121,18 +119,18 @@ pub(crate) fn next(failure: &Failure, situation: &Situation<'_>) -> Next {
             elsewhere: false,
         };
     }
-    let elsewhere = concerns_the_endpoint(failure) && situation.bound == Bound::No;
-    let at_once = failure.is_network() || situation.eventual;
-    if at_once && elsewhere && situation.other_endpoint {
+    let elsewhere = concerns_the_endpoint(failure) && context.bound == Bound::No;
+    let at_once = failure.is_network() || context.eventual;
+    if at_once && elsewhere && context.other_endpoint {
         return Next::Again {
             wait: Duration::ZERO,
             elsewhere,
         };
     }
-    if !situation.wait_for_ready && !situation.other_endpoint {
+    if !context.wait_for_ready && !context.other_endpoint {
         let told = match failure.kind {
             ErrorKind::Refused => Some(failure),
-            _ => situation.heard,
+            _ => context.heard,
         };
         // A store waits for a quorum itself before it says that there is none. Where one says anything
         // else, waiting for the others is waiting for the cluster.
@@ -146,7 +144,7 @@ pub(crate) fn next(failure: &Failure, situation: &Situation<'_>) -> Next {
     }
     let bound = bound(policy, attempts);
     let drawn = if policy.jitter {
-        bound.mul_f64(situation.draw.clamp(0.0, 1.0))
+        bound.mul_f64(context.draw.clamp(0.0, 1.0))
     } else {
         bound
     };
@@ -166,7 +164,7 @@ fn bound(policy: &RetryPolicy, attempts: u32) -> Duration {
 }
 
 /// Whether the same request can succeed later.
-fn is_passing(failure: &Failure) -> bool {
+fn is_transient(failure: &Failure) -> bool {
     match failure.code {
         // A session that names lost writes stays lost; the answer brings a fresh token instead.
         Code::Unavailable => failure.reason != Some(Reason::SessionLost),
@@ -232,7 +230,7 @@ mod tests {
 
     fn decide(
         failure: &Failure,
-        safety: Safety,
+        idempotency: Idempotency,
         attempts: u32,
         other_endpoint: bool,
         draw: f64,
@@ -240,8 +238,8 @@ mod tests {
         let policy = RetryPolicy::default();
         next(
             failure,
-            &Situation {
-                safety,
+            &RetryContext {
+                idempotency,
                 attempts,
                 other_endpoint,
                 wait_for_ready: true,
@@ -266,23 +264,23 @@ mod tests {
         let unknown = refused(Code::Unavailable, "OUTCOME_UNKNOWN", "unknown", 0);
         let refused = refused(Code::Unavailable, "NO_QUORUM", "not_applied", 0);
         assert_eq!(
-            decide(&unknown, Safety::Anonymous, 1, true, 0.5),
+            decide(&unknown, Idempotency::Anonymous, 1, true, 0.5),
             Next::GiveUp
         );
         assert!(matches!(
-            decide(&unknown, Safety::Identified, 1, true, 0.5),
+            decide(&unknown, Idempotency::Identified, 1, true, 0.5),
             Next::Again { .. }
         ));
         assert!(matches!(
-            decide(&unknown, Safety::Declaration, 1, true, 0.5),
+            decide(&unknown, Idempotency::Declaration, 1, true, 0.5),
             Next::Again { .. }
         ));
         assert!(matches!(
-            decide(&unknown, Safety::Read, 1, true, 0.5),
+            decide(&unknown, Idempotency::Read, 1, true, 0.5),
             Next::Again { .. }
         ));
         assert!(matches!(
-            decide(&refused, Safety::Anonymous, 1, true, 0.5),
+            decide(&refused, Idempotency::Anonymous, 1, true, 0.5),
             Next::Again { .. }
         ));
     }
@@ -301,13 +299,13 @@ mod tests {
         ] {
             let failure = refused(code, reason, "not_applied", 10);
             assert_eq!(
-                decide(&failure, Safety::Identified, 1, true, 0.0),
+                decide(&failure, Idempotency::Identified, 1, true, 0.0),
                 Next::GiveUp,
                 "{reason}"
             );
         }
         let damaged = refused(Code::DataLoss, "CORRUPTION", "", 0);
-        let elsewhere = decide(&damaged, Safety::Read, 1, true, 0.0);
+        let elsewhere = decide(&damaged, Idempotency::Read, 1, true, 0.0);
         assert!(matches!(
             elsewhere,
             Next::Again {
@@ -315,7 +313,10 @@ mod tests {
                 ..
             }
         ));
-        assert_eq!(decide(&damaged, Safety::Read, 1, false, 0.0), Next::GiveUp);
+        assert_eq!(
+            decide(&damaged, Idempotency::Read, 1, false, 0.0),
+            Next::GiveUp
+        );
         for (code, reason, elsewhere) in [
             (Code::Unavailable, "NO_QUORUM", true),
             (Code::Unavailable, "NOT_READY", true),
@@ -323,7 +324,7 @@ mod tests {
             (Code::ResourceExhausted, "OVERLOADED", false),
         ] {
             let failure = refused(code, reason, "not_applied", 10);
-            let next = decide(&failure, Safety::Identified, 1, true, 0.0);
+            let next = decide(&failure, Idempotency::Identified, 1, true, 0.0);
             assert_eq!(
                 next,
                 Next::Again {
@@ -338,30 +339,36 @@ mod tests {
     #[test]
     fn waits_double_are_jittered_and_never_less_than_the_store_asks() {
         let failure = refused(Code::Unavailable, "NO_QUORUM", "not_applied", 0);
-        let waits =
-            [1, 2, 3, 6, 7, 40].map(|n| wait_ms(decide(&failure, Safety::Read, n, false, 1.0)));
+        let waits = [1, 2, 3, 6, 7, 40]
+            .map(|n| wait_ms(decide(&failure, Idempotency::Read, n, false, 1.0)));
         assert_eq!(waits, [10, 20, 40, 320, 500, 500]);
-        assert_eq!(wait_ms(decide(&failure, Safety::Read, 3, false, 0.5)), 20);
-        assert_eq!(wait_ms(decide(&failure, Safety::Read, 3, false, 0.0)), 0);
+        assert_eq!(
+            wait_ms(decide(&failure, Idempotency::Read, 3, false, 0.5)),
+            20
+        );
+        assert_eq!(
+            wait_ms(decide(&failure, Idempotency::Read, 3, false, 0.0)),
+            0
+        );
         let asks = refused(Code::Unavailable, "NO_QUORUM", "not_applied", 200);
-        assert_eq!(wait_ms(decide(&asks, Safety::Read, 1, true, 0.0)), 200);
-        assert_eq!(wait_ms(decide(&asks, Safety::Read, 9, true, 1.0)), 500);
+        assert_eq!(wait_ms(decide(&asks, Idempotency::Read, 1, true, 0.0)), 200);
+        assert_eq!(wait_ms(decide(&asks, Idempotency::Read, 9, true, 1.0)), 500);
     }
 
     #[test]
     fn a_failed_connection_goes_on_at_once_while_there_is_somewhere_to_go() {
         let failure = Failure::connect("a:1", &"refused");
         assert_eq!(
-            wait_ms(decide(&failure, Safety::Anonymous, 1, true, 1.0)),
+            wait_ms(decide(&failure, Idempotency::Anonymous, 1, true, 1.0)),
             0
         );
         assert_eq!(
-            wait_ms(decide(&failure, Safety::Anonymous, 1, false, 1.0)),
+            wait_ms(decide(&failure, Idempotency::Anonymous, 1, false, 1.0)),
             10
         );
         let policy = RetryPolicy::default();
-        let impatient = Situation {
-            safety: Safety::Read,
+        let impatient = RetryContext {
+            idempotency: Idempotency::Read,
             attempts: 3,
             other_endpoint: false,
             wait_for_ready: false,
@@ -376,7 +383,7 @@ mod tests {
         // Nor for a quorum that a store has waited for itself; but for one that is starting.
         for (reason, gives_up) in [("NO_QUORUM", true), ("NOT_READY", false)] {
             let said = refused(Code::Unavailable, reason, "not_applied", 0);
-            let then_away = Situation {
+            let then_away = RetryContext {
                 heard: Some(&said),
                 ..impatient
             };
@@ -390,7 +397,7 @@ mod tests {
                 gives_up,
                 "{reason}"
             );
-            let elsewhere = Situation {
+            let elsewhere = RetryContext {
                 other_endpoint: true,
                 ..then_away
             };
@@ -401,8 +408,8 @@ mod tests {
     #[test]
     fn what_an_eventual_namespace_may_have_taken_is_repeated_there_or_not_at_all() {
         let policy = RetryPolicy::default();
-        let situation = |eventual, bound: Bound| Situation {
-            safety: Safety::Identified,
+        let context = |eventual, bound: Bound| RetryContext {
+            idempotency: Idempotency::Identified,
             attempts: 1,
             other_endpoint: true,
             wait_for_ready: true,
@@ -418,15 +425,12 @@ mod tests {
             wait,
             elsewhere: false,
         };
-        assert_eq!(next(&broken, &situation(true, Bound::Here)), there);
+        assert_eq!(next(&broken, &context(true, Bound::Here)), there);
         let gone = Failure::connect("a:1", &"refused");
-        assert_eq!(next(&gone, &situation(true, Bound::Here)), Next::GiveUp);
+        assert_eq!(next(&gone, &context(true, Bound::Here)), Next::GiveUp);
         // Another one was asked meanwhile, in vain.
-        assert_eq!(next(&gone, &situation(true, Bound::There)), there);
-        assert_eq!(
-            next(&broken, &situation(true, Bound::Nowhere)),
-            Next::GiveUp
-        );
+        assert_eq!(next(&gone, &context(true, Bound::There)), there);
+        assert_eq!(next(&broken, &context(true, Bound::Nowhere)), Next::GiveUp);
         // What certainly was not applied goes to another one, at once.
         let at_once = Next::Again {
             wait: Duration::ZERO,
@@ -436,25 +440,25 @@ mod tests {
         let skewed = refused(Code::FailedPrecondition, "CLOCK_SKEW", "not_applied", 0);
         let full = refused(Code::ResourceExhausted, "NO_SPACE", "not_applied", 1000);
         for failure in [&gone, &stale, &skewed, &full] {
-            assert_eq!(next(failure, &situation(true, Bound::No)), at_once);
+            assert_eq!(next(failure, &context(true, Bound::No)), at_once);
         }
         // Of a strong namespace a full disk is the region's, whoever is asked.
-        assert_eq!(next(&full, &situation(false, Bound::No)), Next::GiveUp);
-        assert_ne!(next(&stale, &situation(false, Bound::No)), at_once);
+        assert_eq!(next(&full, &context(false, Bound::No)), Next::GiveUp);
+        assert_ne!(next(&stale, &context(false, Bound::No)), at_once);
     }
 
     #[test]
     fn a_switch_is_waited_for_as_long_as_the_store_says_however_often() {
         let policy = RetryPolicy::default();
-        for (reason, safety) in [
-            ("MODE_SWITCHING", Safety::Anonymous),
-            ("MODE_CHANGED", Safety::Anonymous),
-            ("MODE_SWITCHING", Safety::Read),
+        for (reason, idempotency) in [
+            ("MODE_SWITCHING", Idempotency::Anonymous),
+            ("MODE_CHANGED", Idempotency::Anonymous),
+            ("MODE_SWITCHING", Idempotency::Read),
         ] {
             let failure = refused(Code::Unavailable, reason, "not_applied", 20);
             for (attempts, draw, wait_ms) in [(1, 0.0, 20), (1, 1.0, 40), (30, 0.5, 30)] {
-                let situation = Situation {
-                    safety,
+                let context = RetryContext {
+                    idempotency,
                     attempts,
                     other_endpoint: true,
                     wait_for_ready: false,
@@ -468,12 +472,12 @@ mod tests {
                     wait: Duration::from_millis(wait_ms),
                     elsewhere: false,
                 };
-                assert_eq!(next(&failure, &situation), again, "{reason}");
+                assert_eq!(next(&failure, &context), again, "{reason}");
             }
         }
         let unknown = refused(Code::Unavailable, "MODE_CHANGED", "unknown", 20);
         assert_eq!(
-            decide(&unknown, Safety::Anonymous, 1, true, 0.0),
+            decide(&unknown, Idempotency::Anonymous, 1, true, 0.0),
             Next::GiveUp
         );
     }
@@ -486,8 +490,8 @@ mod tests {
                 outlast_switches,
                 ..RetryPolicy::default()
             };
-            let situation = Situation {
-                safety: Safety::Read,
+            let context = RetryContext {
+                idempotency: Idempotency::Read,
                 attempts,
                 other_endpoint: true,
                 wait_for_ready: true,
@@ -497,7 +501,7 @@ mod tests {
                 policy: &policy,
                 draw: 0.0,
             };
-            next(failure, &situation)
+            next(failure, &context)
         };
         let switching = refused(Code::Unavailable, "MODE_SWITCHING", "not_applied", 20);
         for failure in [Failure::connect("a:1", &"refused"), switching.clone()] {

@@ -1,10 +1,7 @@
-//! Scans: pages as one stream of entries, taken up again after a failure.
+//! Scans that resume after a failure.
 //!
-//! Owns where a scan goes on. Knows nothing of how a page was read.
-//!
-//! Invariant: every key is given at most once and in order, also across failures: a page begins
-//! strictly beyond the last key that was given. A scan is not a picture of one moment: each page is as
-//! fresh as its own read.
+//! A resumed scan starts strictly after the last key returned, so keys arrive in order and at most
+//! once. A scan is not a snapshot: each page is as fresh as its own read.
 
 use crate::batch::MAX_ANSWER_BYTES;
 use crate::call::{Call, LONGEST_TIMEOUT};
@@ -23,8 +20,8 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Streaming;
 
 impl Client {
-    /// The entries of a range, in order. An error is the last item. Nothing is asked before the stream
-    /// is polled, and nothing more after it is dropped.
+    /// Streams the entries of a range in order. An error ends the stream. No request is sent before
+    /// the stream is polled or after it is dropped.
     pub fn scan(
         &self,
         namespace: &str,
@@ -40,8 +37,8 @@ impl Client {
             .boxed()
     }
 
-    /// As [`Client::scan`], page by page as the store cut them, each with the receipt that says how it
-    /// was served. Pages may be empty.
+    /// Like [`Client::scan`], but yields the store's pages, each with its receipt. Pages may be
+    /// empty.
     pub fn scan_pages(
         &self,
         namespace: &str,
@@ -49,7 +46,7 @@ impl Client {
     ) -> impl Stream<Item = Result<kv::ScanResponse, ClientError>> + Send + Unpin + use<> {
         let scan = Scan {
             client: self.clone(),
-            rest: Rest::new(namespace, &options),
+            cursor: Cursor::new(namespace, &options),
             asked: kv::ReadOptions::default(),
             options,
             stream: None,
@@ -65,7 +62,7 @@ impl Client {
 struct Scan {
     client: Client,
     options: ScanOptions,
-    rest: Rest,
+    cursor: Cursor,
     /// How the open stream was asked for.
     asked: kv::ReadOptions,
     stream: Option<(Arc<Node>, Streaming<kv::ScanResponse>)>,
@@ -110,16 +107,16 @@ impl Scan {
         }
         let read = self
             .client
-            .in_session(&self.rest.namespace, &self.options.read, None);
+            .in_session(&self.cursor.namespace, &self.options.read, None);
         self.asked.clone_from(&read);
-        let request = self.rest.request(&self.options, read);
-        let call = Call::read("scan", &self.rest.namespace, Some(timeout));
-        let (client, namespace, asked) = (&self.client, &self.rest.namespace, &self.asked);
+        let request = self.cursor.request(&self.options, read);
+        let call = Call::read("scan", &self.cursor.namespace, Some(timeout));
+        let (client, namespace, asked) = (&self.client, &self.cursor.namespace, &self.asked);
         let begun = self
             .client
             .run(call, |node, deadline, _| {
                 let mut request = request.clone();
-                let seen = self.client.learned().seen_epoch(&request.namespace);
+                let seen = self.client.cache().seen_epoch(&request.namespace);
                 let read = request.read.get_or_insert_default();
                 read.seen_epoch = read.seen_epoch.max(seen);
                 async move {
@@ -147,7 +144,7 @@ impl Scan {
             .await;
         let (stream, first) = self
             .client
-            .not_lost(&self.rest.namespace, &self.asked, begun)?;
+            .not_lost(&self.cursor.namespace, &self.asked, begun)?;
         self.stream = Some(stream);
         Ok(self.take(first))
     }
@@ -156,11 +153,11 @@ impl Scan {
     fn take(&mut self, page: Option<kv::ScanResponse>) -> Option<kv::ScanResponse> {
         if let Some(page) = &page {
             self.client
-                .note_read(&self.rest.namespace, page.receipt.as_ref(), &self.asked);
+                .note_read(&self.cursor.namespace, page.receipt.as_ref(), &self.asked);
             let newest = page.entries.iter().map(|entry| entry.version).max();
-            self.client.saw(&self.rest.namespace, newest.unwrap_or(0));
-            self.rest.given(&page.entries, self.options.reverse);
-            self.done = self.rest.is_empty();
+            self.client.saw(&self.cursor.namespace, newest.unwrap_or(0));
+            self.cursor.advance(&page.entries, self.options.reverse);
+            self.done = self.cursor.is_empty();
         }
         page
     }
@@ -178,9 +175,9 @@ async fn page(
     }
 }
 
-/// What of the range was not given yet.
+/// The part of the range that has not been returned yet.
 #[derive(Debug, PartialEq, Eq)]
-struct Rest {
+struct Cursor {
     namespace: String,
     start: Bytes,
     end: Bytes,
@@ -190,8 +187,8 @@ struct Rest {
     exhausted: bool,
 }
 
-impl Rest {
-    fn new(namespace: &str, options: &ScanOptions) -> Rest {
+impl Cursor {
+    fn new(namespace: &str, options: &ScanOptions) -> Cursor {
         let (start, end) = if options.prefix.is_empty() {
             (options.start.clone(), options.end.clone())
         } else {
@@ -200,7 +197,7 @@ impl Rest {
             (options.prefix.clone(), end)
         };
         let limit = (options.limit > 0).then_some(options.limit);
-        Rest {
+        Cursor {
             namespace: namespace.to_owned(),
             start,
             end,
@@ -222,7 +219,7 @@ impl Rest {
         }
     }
 
-    fn given(&mut self, entries: &[kv::KeyValue], reverse: bool) {
+    fn advance(&mut self, entries: &[kv::KeyValue], reverse: bool) {
         let Some(last) = entries.last() else { return };
         if reverse {
             // Exclusive already. Nothing lies before the empty key.
@@ -269,28 +266,28 @@ mod tests {
             limit: 5,
             ..ScanOptions::default()
         };
-        let mut rest = Rest::new("n", &options);
-        rest.given(&entries(&["k1", "k2"]), false);
-        let request = rest.request(&options, kv::ReadOptions::default());
+        let mut cursor = Cursor::new("n", &options);
+        cursor.advance(&entries(&["k1", "k2"]), false);
+        let request = cursor.request(&options, kv::ReadOptions::default());
         assert_eq!(
             (&request.start[..], &request.end[..], request.limit),
             (&b"k2\0"[..], &b"l"[..], 3)
         );
-        rest.given(&entries(&["k3", "k4", "k5"]), false);
-        assert!(rest.is_empty());
+        cursor.advance(&entries(&["k3", "k4", "k5"]), false);
+        assert!(cursor.is_empty());
 
         let backward = ScanOptions {
             reverse: true,
             ..ScanOptions::default()
         };
-        let mut rest = Rest::new("n", &backward);
-        rest.given(&entries(&["z", "y"]), true);
+        let mut cursor = Cursor::new("n", &backward);
+        cursor.advance(&entries(&["z", "y"]), true);
         assert_eq!(
-            rest.request(&backward, kv::ReadOptions::default()).end,
+            cursor.request(&backward, kv::ReadOptions::default()).end,
             &b"y"[..]
         );
-        assert!(!rest.is_empty());
-        rest.given(&entries(&["a", ""]), true);
-        assert!(rest.is_empty(), "an empty end would begin the scan anew");
+        assert!(!cursor.is_empty());
+        cursor.advance(&entries(&["a", ""]), true);
+        assert!(cursor.is_empty(), "an empty end would begin the scan anew");
     }
 }

@@ -1,7 +1,4 @@
-//! Switching a namespace's mode, and watching how far that is.
-//!
-//! Owns nothing but the request and the reading of the progress. A switch that is under way needs no
-//! client: one that goes away changes nothing.
+//! Starts a mode switch and streams its progress. The switch continues if the client disconnects.
 
 use crate::call::Call;
 use crate::client::Client;
@@ -11,21 +8,21 @@ use tonic::Streaming;
 
 const SWITCHING: &str = "switching a mode";
 
-/// The progress of a switch, to its end.
+/// A stream of progress reports for a mode switch.
 #[derive(Debug)]
 pub struct ModeChanges(Streaming<raft::ModeChange>);
 
 impl ModeChanges {
-    /// What is new; `None`: it has ended.
+    /// Returns the next report, or `None` at the end of the stream.
     ///
     /// # Errors
-    /// The switch was given up (`SWITCH_ABORTED`), or it is not watched any more.
+    /// The switch was aborted (`SWITCH_ABORTED`), or the stream was interrupted.
     pub async fn next(&mut self) -> Result<Option<raft::ModeChange>, ClientError> {
         self.0.message().await.map_err(|status| {
             let mut error = ClientError::of_stream(SWITCHING, &status);
             if error.reason.is_none() || error.kind == ErrorKind::Broken {
                 error.message.push_str(
-                    "; the switch was asked for and goes on: `flaredb ns modes` shows where it is",
+                    "; the switch was requested and continues: `flaredb ns modes` shows its progress",
                 );
             }
             error
@@ -34,12 +31,12 @@ impl ModeChanges {
 }
 
 impl Client {
-    /// Switches a namespace's mode, cancels a switch, or says what one would do. Waits as long as it takes
-    /// where the request says so; the call's time is for the asking.
+    /// Starts, cancels or plans a mode switch. With `request.wait`, the stream lasts until the
+    /// switch ends. The request timeout covers only the initial call.
     ///
     /// # Errors
-    /// It was refused, or no store could be asked. One whose outcome is unknown may be asked for again:
-    /// what is under way already is joined.
+    /// The request was rejected, or no store was reachable. Retrying after an unknown outcome is
+    /// safe, because the request joins a switch in progress.
     pub async fn update_mode(
         &self,
         request: raft::UpdateNamespaceModeRequest,

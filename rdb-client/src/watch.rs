@@ -1,10 +1,8 @@
-//! Watches: changes as they are told, taken up again after a failure.
+//! Watches that resume after a failure.
 //!
-//! Owns where a watch goes on, and after which failures it does. Knows nothing of how a store orders changes.
-//!
-//! Invariants: a watch goes on from the token of the last message that was given, so nothing is left out; in a
-//! strong namespace nothing is given twice; what a store does not hold any more is asked of all others before
-//! the caller hears `COMPACTED`.
+//! Invariants: a watch resumes from the token of the last delivered message, so it has no gaps. In
+//! a strong namespace it also has no duplicates. All stores are tried before the caller gets
+//! `COMPACTED`.
 
 use crate::batch::MAX_ANSWER_BYTES;
 use crate::call::Call;
@@ -31,19 +29,21 @@ const SILENCE: Duration = Duration::from_secs(10);
 const LONGEST_WAIT: Duration = Duration::from_secs(1);
 
 impl Client {
-    /// What changes in a namespace, from now on or from where the options say, message by message as a store
-    /// tells it. Messages without events tell how far it is. An error is the last item.
+    /// Streams the changes to a namespace, from now or from the position in `options`. A message
+    /// without events reports progress. An error ends the stream.
     ///
-    /// The watch goes on by itself when its store or connection fails, when it was too slow, and across a change of
-    /// mode: in a strong namespace without a gap and without telling anything twice; in an eventual one without a gap,
-    /// and another store may tell again what this one did. `COMPACTED` means that no store holds all that has
-    /// changed since: scan, and watch from the token of the first page's receipt (a scan that was interrupted went on
-    /// later, and later pages say so).
+    /// The watch resumes without gaps after a store or connection fails, after it falls behind, and
+    /// across a mode switch. A strong namespace delivers no duplicates. An eventual namespace may
+    /// repeat events after a failover.
     ///
-    /// Once a store has served it, it waits for one until its timeout, also where
-    /// [`crate::ClientOptions::wait_for_ready`] or [`crate::RetryPolicy::max_attempts`] have other calls give up earlier.
+    /// `COMPACTED` means that no store retains all the requested changes. To recover, scan and then
+    /// watch from the token in the first page's receipt. Later pages can have newer tokens.
     ///
-    /// Read it, or drop it: what is not read takes room that other calls on the same connection need.
+    /// Once established, a watch tries to reconnect until its timeout, regardless of
+    /// [`crate::ClientOptions::wait_for_ready`] and [`crate::RetryPolicy::max_attempts`].
+    ///
+    /// Keep reading the stream or drop it. Unread messages use up the flow-control window that all
+    /// calls on the connection share.
     pub fn watch(
         &self,
         namespace: &str,
@@ -52,7 +52,7 @@ impl Client {
         let watch = Watch {
             client: self.clone(),
             timeout: options.timeout,
-            rest: Rest::new(namespace, options),
+            cursor: Cursor::new(namespace, options),
             stream: None,
             begun: false,
             done: false,
@@ -67,7 +67,7 @@ impl Client {
 struct Watch {
     client: Client,
     timeout: Option<Duration>,
-    rest: Rest,
+    cursor: Cursor,
     stream: Option<(Arc<Node>, Streaming<kv::WatchResponse>)>,
     /// A store has served it.
     begun: bool,
@@ -83,7 +83,7 @@ impl Watch {
         match &message {
             Ok(message) => {
                 self.begun = true;
-                self.rest.told(message);
+                self.cursor.advance(message);
             }
             Err(_) => self.done = true,
         }
@@ -105,9 +105,9 @@ impl Watch {
                 node.failed(Instant::now());
             }
             self.stream = None;
-            let learned = self.client.learned();
-            learned.note_refusal(&self.rest.namespace, &failure);
-            if !goes_on(&failure) {
+            let cache = self.client.cache();
+            cache.note_rejection(&self.cursor.namespace, &failure);
+            if !is_resumable(&failure) {
                 return Err(error_of(failure, 1));
             }
             sleep(failure.retry_after.unwrap_or_default().min(LONGEST_WAIT)).await;
@@ -123,11 +123,11 @@ impl Watch {
     ) -> Result<((Arc<Node>, Streaming<kv::WatchResponse>), kv::WatchResponse), ClientError> {
         let call = Call {
             // Who watches waits anyway: a store that was there and restarts is no reason to end.
-            patient: self.begun,
-            ..Call::read("watch", &self.rest.namespace, self.timeout)
+            until_deadline: self.begun,
+            ..Call::read("watch", &self.cursor.namespace, self.timeout)
         };
-        let request = self.rest.request();
-        let gone = Mutex::new(Gone::default());
+        let request = self.cursor.request();
+        let gone = Mutex::new(Compacted::default());
         let begun = self
             .client
             .run(call, |node, deadline, _| {
@@ -183,7 +183,7 @@ async fn message(
 }
 
 /// Whether a watch that ended like this is asked for again. What one store does not hold, another may.
-fn goes_on(failure: &Failure) -> bool {
+fn is_resumable(failure: &Failure) -> bool {
     failure.is_network()
         || matches!(
             failure.code,
@@ -206,14 +206,14 @@ fn error_of(failure: Failure, attempts: u32) -> ClientError {
     }
 }
 
-/// Who does not hold what is asked for.
+/// The stores that returned `COMPACTED`.
 #[derive(Default)]
-struct Gone {
+struct Compacted {
     said: BTreeSet<String>,
     last: Option<Failure>,
 }
 
-impl Gone {
+impl Compacted {
     /// The failure of an attempt, as the one to decide by: while others were not asked, that one store does not hold
     /// it is not the end.
     fn heard(&mut self, address: &str, failure: Failure, alone: bool, others: usize) -> Failure {
@@ -233,9 +233,9 @@ impl Gone {
     }
 }
 
-/// What was not told yet.
+/// The position from which the watch resumes.
 #[derive(Debug, PartialEq, Eq)]
-struct Rest {
+struct Cursor {
     namespace: String,
     key: Bytes,
     prefix: Bytes,
@@ -243,9 +243,9 @@ struct Rest {
     session: Bytes,
 }
 
-impl Rest {
-    fn new(namespace: &str, options: WatchOptions) -> Rest {
-        Rest {
+impl Cursor {
+    fn new(namespace: &str, options: WatchOptions) -> Cursor {
+        Cursor {
             namespace: namespace.to_owned(),
             key: options.key,
             prefix: options.prefix,
@@ -264,7 +264,7 @@ impl Rest {
         }
     }
 
-    fn told(&mut self, message: &kv::WatchResponse) {
+    fn advance(&mut self, message: &kv::WatchResponse) {
         if !message.session.is_empty() {
             self.session = message.session.clone();
             self.from_revision = 0;
@@ -291,14 +291,14 @@ mod tests {
             from_revision: 7,
             ..WatchOptions::default()
         };
-        let mut rest = Rest::new("n", options);
-        assert_eq!(rest.request().from_revision, 7);
+        let mut cursor = Cursor::new("n", options);
+        assert_eq!(cursor.request().from_revision, 7);
         for token in ["one", "two"] {
-            rest.told(&kv::WatchResponse {
+            cursor.advance(&kv::WatchResponse {
                 session: token.into(),
                 ..Default::default()
             });
-            let request = rest.request();
+            let request = cursor.request();
             assert_eq!(
                 (request.from_revision, &request.session[..]),
                 (0, token.as_bytes())
@@ -315,30 +315,30 @@ mod tests {
             (Code::ResourceExhausted, "OVERLOADED"),
             (Code::OutOfRange, "COMPACTED"),
         ] {
-            assert!(goes_on(&refused(code, reason)), "{reason}");
+            assert!(is_resumable(&refused(code, reason)), "{reason}");
         }
         for (code, reason) in [
             (Code::InvalidArgument, "INVALID_ARGUMENT"),
             (Code::NotFound, "NAMESPACE_NOT_FOUND"),
             (Code::FailedPrecondition, "WRONG_MODE"),
         ] {
-            assert!(!goes_on(&refused(code, reason)), "{reason}");
+            assert!(!is_resumable(&refused(code, reason)), "{reason}");
         }
-        assert!(goes_on(&Failure::stream_ended("a:1")));
-        assert!(goes_on(&Failure::deadline("a:1", true)));
+        assert!(is_resumable(&Failure::stream_ended("a:1")));
+        assert!(is_resumable(&Failure::deadline("a:1", true)));
     }
 
     #[test]
     fn all_stores_are_asked_before_it_is_gone() {
         let compacted = || refused(Code::OutOfRange, "COMPACTED");
-        let mut gone = Gone::default();
+        let mut gone = Compacted::default();
         for address in ["a:1", "b:1", "a:1"] {
             let next = gone.heard(address, compacted(), false, 3);
             assert_eq!(next.reason, Some(Reason::StaleReplica));
         }
         let last = gone.heard("c:1", compacted(), false, 3);
         assert_eq!(last.reason, Some(Reason::Compacted));
-        let pinned = Gone::default().heard("a:1", compacted(), true, 3);
+        let pinned = Compacted::default().heard("a:1", compacted(), true, 3);
         assert_eq!(pinned.reason, Some(Reason::Compacted));
     }
 }

@@ -1,4 +1,4 @@
-//! Many callers on one stream.
+//! Batching of concurrent operations on one stream.
 
 use rdb_client::{ClientOptions, ErrorKind, Outcome, PutOptions, ReadOptions, RetryPolicy};
 use rdb_testkit::mock::{Act, Net};

@@ -1,4 +1,4 @@
-//! Eventual namespaces: who is asked, what is repeated where, and what a session hands back.
+//! Routing, retries and session tokens in eventual namespaces.
 #![allow(
     clippy::unwrap_used,
     reason = "a test may stop at what it did not expect"

@@ -1,4 +1,4 @@
-//! What a call does when stores refuse, hang, break and vanish: the promises at the top of `lib.rs`.
+//! The guarantees in `lib.rs` when stores reject requests, hang or disconnect.
 
 use bytes::Bytes;
 use rdb_client::proto::{admin, raft};

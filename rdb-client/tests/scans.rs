@@ -1,4 +1,4 @@
-//! Scans: pages, ends, and what happens when they are interrupted.
+//! Scan ranges, paging and resumption.
 
 use bytes::Bytes;
 use futures::StreamExt;

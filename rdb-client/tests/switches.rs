@@ -1,5 +1,4 @@
-//! A namespace changes its mode under its callers: those with a budget for retries do not notice, and no
-//! write is done twice.
+//! Retries hide a mode switch from callers and never apply a write twice.
 #![allow(
     clippy::unwrap_used,
     reason = "a test may stop at what it did not expect"

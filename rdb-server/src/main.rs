@@ -1,4 +1,4 @@
-//! The `rdb-server` process: arguments, configuration, run; nothing else.
+//! The `rdb-server` binary: loads the configuration, runs a store and handles signals.
 #![allow(
     clippy::print_stdout,
     clippy::print_stderr,
@@ -19,10 +19,10 @@ use tokio::signal::unix::{SignalKind, signal};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// The exit code of a store that no other start helps before something was changed: that of `ExitCode::FAILURE`.
-const GIVEN_UP: u8 = 1;
-/// The exit code of a store that another start may help, with nothing changed.
-const AGAIN: u8 = 3;
+/// The exit code when a restart will not help until something is fixed. Equals `ExitCode::FAILURE`.
+const EXIT_PERMANENT: u8 = 1;
+/// The exit code when a restart alone may help.
+const EXIT_RESTARTABLE: u8 = 3;
 
 fn main() -> ExitCode {
     let code = run_process();
@@ -63,7 +63,9 @@ fn run_process() -> ExitCode {
     let silent = loaded.config.namespaces.iter();
     let silent = silent.filter(|(_, namespace)| namespace.mode.is_none());
     let silent = silent.map(|(name, _)| {
-        format!("namespaces.{name} names no mode: it declares nothing, and its other keys have no effect")
+        format!(
+            "namespaces.{name} has no mode: it declares nothing, and its other keys have no effect"
+        )
     });
     let warnings: Vec<String> = loaded.warnings.iter().cloned().chain(silent).collect();
     if cli.check_config {
@@ -107,9 +109,9 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
     // finds out. Nothing is tried again. Damage is still there after a restart.
     options.on_fatal = Box::new(|error| {
         let code = if error.is_corruption() {
-            GIVEN_UP
+            EXIT_PERMANENT
         } else {
-            AGAIN
+            EXIT_RESTARTABLE
         };
         fail(&format!("the disk can no longer be trusted: {error}"));
         rdb_storage::end_at_once(code);
@@ -171,7 +173,11 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
         None => ExitCode::SUCCESS,
         Some(ending) => {
             let code = fail(&ending.why);
-            if ending.again { AGAIN.into() } else { code }
+            if ending.again {
+                EXIT_RESTARTABLE.into()
+            } else {
+                code
+            }
         }
     }
 }
@@ -186,7 +192,7 @@ fn read_again(cli: &Cli, level: &LogLevel) -> Result<NewConfig, Vec<String>> {
     loaded.warnings.extend(open_files::fit(&mut loaded.config));
     let mut warnings = loaded.warnings;
     if let Err(error) = level.set(&loaded.config.log.level) {
-        warnings.push(format!("the log level stays as it was: {error}"));
+        warnings.push(format!("the log level was not changed: {error}"));
     }
     Ok(NewConfig {
         config: loaded.config,

@@ -1,8 +1,4 @@
-//! The configuration of a store, from the outside: what is accepted, which source wins, and the
-//! exact text of every complaint.
-//!
-//! Owns: the contract of `rdb_server::config` with an operator. Does not know: its parts (they
-//! have unit tests beside them).
+//! The public behaviour of `rdb_server::config`: accepted values, precedence and error messages.
 
 #![allow(
     clippy::unwrap_used,

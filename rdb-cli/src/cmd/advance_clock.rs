@@ -1,8 +1,7 @@
-//! `flaredb advance-clock`: has the stamps of all stores go on from the present, where the clocks of a majority were
-//! behind it.
+//! `flaredb advance-clock`: advances every store's hybrid logical clock to this machine's time.
 //!
-//! Owns the printing, and what the present is: what this machine's clock says. Where nothing is to be done it asks
-//! for nothing, and without `--yes` it only shows where the stores are: stamps never go back.
+//! Timestamps never go back, so the command changes nothing unless a store is behind and `--yes` is
+//! given.
 
 use super::status::{age, name_of};
 use crate::args::Shared;
@@ -16,15 +15,15 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::Instant;
 
-const CLOCKS: &[&str] = &["STORE", "STAMPS", "SKEW"];
-/// Clocks that are set right differ by less.
+const CLOCKS: &[&str] = &["STORE", "TIMESTAMP", "SKEW"];
+/// Synchronized clocks differ by less than this.
 const TOLERATED_MS: u64 = 500;
-/// Between two looks whether all stores have followed.
-const LOOK: Duration = Duration::from_millis(100);
+/// How often to check whether all stores have advanced.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Args, Debug)]
 pub(crate) struct AdvanceClock {
-    /// Do it: stamps never go back [default: only show where the stamps of each store are]
+    /// Advance the timestamps, which cannot be undone [default: only show them]
     #[arg(long)]
     yes: bool,
 }
@@ -38,11 +37,12 @@ impl AdvanceClock {
         if late == 0 || !self.yes {
             show(shared, &status, now_ms)?;
             exit::note(&match late {
-                0 => "flaredb: no store's stamps are behind this machine's clock, so there is nothing to advance".to_owned(),
+                0 => "flaredb: no store's timestamps are behind this machine's clock, so there is nothing to advance".to_owned(),
                 late => format!(
-                    "flaredb: the stamps of {late} stores are behind this machine's clock. Set their clocks right (NTP), and they follow. \
-                     Where that cannot be, and this machine's is right: `flaredb advance-clock --yes`; what has a TTL that ends \
-                     before the present then expires"
+                    "flaredb: the timestamps of {late} stores are behind this machine's clock. \
+                     Correct their clocks (NTP). If you cannot, and this machine's clock is \
+                     right, run `flaredb advance-clock --yes`; keys whose TTL ends before the new \
+                     time will expire"
                 ),
             });
             return Ok(ExitCode::SUCCESS);
@@ -50,12 +50,13 @@ impl AdvanceClock {
         client.advance_clock(now_ms).await?;
         let status = followed(&client, now_ms, shared.timeout).await?;
         show(shared, &status, now_ms)?;
-        let unknown = stamps(&status).filter(|(_, hybrid_ms, _)| hybrid_ms.is_none());
+        let unknown = timestamps(&status).filter(|(_, hybrid_ms, _)| hybrid_ms.is_none());
         match behind(&status, now_ms) + unknown.count() {
             0 => Ok(ExitCode::SUCCESS),
             late => {
                 exit::note(&format!(
-                    "flaredb: {late} stores have not followed yet, or do not say; they do as soon as they hear of it"
+                    "flaredb: {late} stores have not advanced yet or did not report; they advance \
+                     as soon as they receive the change"
                 ));
                 Ok(ExitCode::from(exit::UNAVAILABLE))
             }
@@ -72,8 +73,10 @@ fn present_unix_ms() -> u64 {
     u64::try_from(since_epoch.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Where each store's stamps are; `None`: not known, it is not reachable or too old to say.
-fn stamps(status: &ClusterStatusResponse) -> impl Iterator<Item = (u32, Option<u64>, Option<i64>)> {
+/// Each store's id, timestamp and skew. `None` if the store is unreachable or too old to report it.
+fn timestamps(
+    status: &ClusterStatusResponse,
+) -> impl Iterator<Item = (u32, Option<u64>, Option<i64>)> {
     status.stores.iter().map(|store| {
         let clock = store.status.as_ref().and_then(|status| status.clock);
         let hybrid_ms = clock.map(|clock| clock.hybrid_unix_ms);
@@ -82,9 +85,9 @@ fn stamps(status: &ClusterStatusResponse) -> impl Iterator<Item = (u32, Option<u
     })
 }
 
-/// How many stores' stamps are before that time.
+/// The number of stores whose timestamp is before `unix_ms`.
 fn behind(status: &ClusterStatusResponse, unix_ms: u64) -> usize {
-    stamps(status)
+    timestamps(status)
         .filter(|(_, hybrid_ms, _)| hybrid_ms.is_some_and(|ms| ms < unix_ms))
         .count()
 }
@@ -101,13 +104,13 @@ async fn followed(
         if behind(&status, to_unix_ms) == 0 || Instant::now() >= until {
             return Ok(status);
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 fn show(shared: &Shared, status: &ClusterStatusResponse, now_ms: u64) -> Result<(), Error> {
     let mut out = Output::list(shared.output, CLOCKS);
-    for (store, hybrid_ms, skew_ms) in stamps(status) {
+    for (store, hybrid_ms, skew_ms) in timestamps(status) {
         let place = match hybrid_ms {
             None => "not known".to_owned(),
             Some(ms) if ms < now_ms => format!("{} behind this machine", age(now_ms - ms)),

@@ -17,11 +17,11 @@ use std::process::ExitCode;
 pub(crate) struct Cas {
     #[command(flatten)]
     key: Key,
-    /// The version that the key must have (`flaredb get -o json` shows it); 0: it must not exist
+    /// The version that the key must have (see `flaredb get -o json`), or 0 if it must not exist
     expected_version: u64,
     #[command(flatten)]
     value: ValueArg,
-    /// Remove the key instead of writing it
+    /// Delete the key instead of writing it
     #[arg(long, conflicts_with_all = ["value", "file", "ttl"])]
     delete: bool,
     #[command(flatten)]

@@ -1,6 +1,4 @@
-//! `flaredb conflicts`: writes that lost to concurrent ones, and the way back for them.
-//!
-//! Owns the printing. What lost to what, the stores know.
+//! `flaredb conflicts`: lists and restores writes that lost to concurrent writes.
 
 use crate::args::Shared;
 use crate::exit::{self, Error};
@@ -18,13 +16,13 @@ use std::process::ExitCode;
 pub(crate) struct Conflicts {
     /// The namespace
     name: String,
-    /// Of keys that begin with this
+    /// Only keys with this prefix
     #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
     prefix: Option<String>,
-    /// --prefix is base64 of the keys' bytes
+    /// Decode --prefix from base64
     #[arg(long)]
     base64_key: bool,
-    /// Most conflicts; 0: all
+    /// Maximum number of conflicts, or 0 for all
     #[arg(long, value_name = "COUNT", default_value_t = 0)]
     limit: u32,
     #[command(subcommand)]
@@ -33,18 +31,18 @@ pub(crate) struct Conflicts {
 
 #[derive(Subcommand, Debug)]
 enum Action {
-    /// Write a value that lost once more, as a new write
+    /// Restore a losing value as a new write
     ///
-    /// It is then the newest, and leaves the list. What was written to the key since is overwritten, and is in no list:
-    /// --if-untouched leaves such keys alone.
+    /// The value becomes the newest version and leaves the conflict log. Any later write to the key
+    /// is overwritten and not logged. Use --if-untouched to skip such keys.
     Restore {
-        /// Which; the list names them
+        /// The conflict's id, as listed
         #[arg(required_unless_present = "all", conflicts_with = "all")]
         id: Option<String>,
-        /// Every one that is listed; with --prefix only of those keys
+        /// Restore all conflicts, or all that match --prefix
         #[arg(long)]
         all: bool,
-        /// Only where the key was not written since
+        /// Skip keys that were written after the conflict
         #[arg(long)]
         if_untouched: bool,
     },
@@ -99,14 +97,14 @@ impl Conflicts {
         if_untouched: bool,
     ) -> Result<RestoreConflictResponse, Error> {
         if self.limit > 0 {
-            let text = "--limit is for listing: restore what you have chosen by its id, or by --prefix with --all";
+            let text = "--limit applies only to listing; restore by id, or use --prefix with --all";
             return Err(Error::Usage(text.to_owned()));
         }
         let prefix = self.prefix()?;
         let client = shared.client()?;
         let restored = match id {
             Some(_) if !prefix.is_empty() => {
-                let text = "--prefix goes with --all: an id names its key";
+                let text = "--prefix requires --all and cannot be combined with an id";
                 return Err(Error::Usage(text.to_owned()));
             }
             Some(id) => client.restore_conflict(&self.name, id, if_untouched).await,
@@ -141,7 +139,7 @@ impl Conflicts {
         if !missing.is_empty() {
             let missing: Vec<String> = missing.iter().map(u32::to_string).collect();
             exit::note(&format!(
-                "flaredb: store {} does not answer; what only it lists is not here",
+                "flaredb: store {} does not answer; conflicts recorded only there are not listed",
                 missing.join(", ")
             ));
         }
@@ -157,7 +155,7 @@ fn conflict_item(conflict: &Conflict) -> Item {
     };
     let stores: Vec<String> = conflict.stores.iter().map(u32::to_string).collect();
     let why = if conflict.set_aside {
-        format!("set aside: {}", conflict.reason)
+        format!("quarantined: {}", conflict.reason)
     } else {
         conflict.reason.clone()
     };
@@ -182,7 +180,7 @@ fn conflict_item(conflict: &Conflict) -> Item {
             text::cell(&conflict.key),
             lost,
             conflict.version.to_string(),
-            // What a switch set aside lost to none.
+            // A write that a switch quarantined has no winner.
             match conflict.winner_version {
                 0 => "-".to_owned(),
                 version => version.to_string(),

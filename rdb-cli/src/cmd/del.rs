@@ -17,7 +17,8 @@ use std::process::ExitCode;
 pub(crate) struct Del {
     #[command(flatten)]
     key: Key,
-    /// Name this write (at most 64 bytes): running the command again within request_id_retention (15m) applies it once
+    /// Idempotency key of at most 64 bytes; retries within request_id_retention (15m) apply the
+    /// write once
     #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
     request_id: Option<String>,
 }

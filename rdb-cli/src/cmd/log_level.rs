@@ -1,7 +1,6 @@
-//! `flaredb log-level`: what stores log, changed while they run.
+//! `flaredb log-level`: shows or changes the log level of running stores.
 //!
-//! Owns the printing, and who is asked: every store of the cluster, or one. It is each store's own level, so each is
-//! asked at its own address, and none in place of another.
+//! The level is local to a store, so each store is contacted directly, without failover.
 
 use super::status::name_of;
 use crate::args::Shared;
@@ -17,10 +16,11 @@ const LEVELS: &[&str] = &["STORE", "BEFORE", "LEVEL"];
 
 #[derive(Args, Debug)]
 pub(crate) struct LogLevel {
-    /// off, error, warn, info, debug, trace, or directives: info,rdb_server::raft=debug [default: only ask]
+    /// off, error, warn, info, debug, trace, or a filter such as info,rdb_server::raft=debug
+    /// [default: show the level]
     level: Option<String>,
 
-    /// Only this one [default: every store of the cluster]
+    /// Only this store [default: all stores]
     #[arg(long, value_name = "ID")]
     store: Option<u32>,
 }
@@ -60,7 +60,8 @@ impl LogLevel {
             return match self.store {
                 None => Ok(endpoints.to_vec()),
                 Some(store) => Err(Error::Usage(format!(
-                    "the cluster has not formed yet, so where store {store} is is not known: name it with --endpoints, without --store"
+                    "the cluster has not formed yet, so the address of store {store} is unknown; \
+                     use --endpoints instead of --store"
                 ))),
             };
         }
@@ -95,7 +96,7 @@ async fn set(
     let client: Client = shared.client_of(vec![address.to_owned()])?;
     if client.cluster_status().await?.cluster_id != cluster {
         return Err(Error::Io(
-            "a store of another cluster answers there: ask from where the cluster's own addresses lead to it".to_owned(),
+            "this address reaches a store of another cluster; run the command from the cluster's own network".to_owned(),
         ));
     }
     Ok(client.set_log_level(level).await?)

@@ -1,6 +1,4 @@
-//! `flaredb man DIR`: the manual pages of both programs, for whoever packages them (`make deb`).
-//!
-//! Owns what becomes of help that roff would spoil. What the pages say is the command lines' own.
+//! `flaredb man DIR`: generates the manual pages of both programs from their help, for `make deb`.
 
 use crate::args::Args as CommandLine;
 use crate::exit::Error;
@@ -11,7 +9,7 @@ use std::process::ExitCode;
 /// Arguments of `man`.
 #[derive(Args, Debug)]
 pub(crate) struct Man {
-    /// Where they are written; made if it does not exist
+    /// Output directory, created if missing
     dir: PathBuf,
 }
 

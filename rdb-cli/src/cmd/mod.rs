@@ -1,6 +1,4 @@
-//! The commands, a file each.
-//!
-//! Owns only which is which. Each gives the exit code of what it found, or an error.
+//! Command dispatch. Each command has its own file and returns an exit code or an error.
 
 pub(crate) mod advance_clock;
 pub(crate) mod cas;

@@ -1,7 +1,4 @@
-//! `flaredb ns`: namespaces and their modes.
-//!
-//! Owns the printing. What a store does not do yet it says itself (UNIMPLEMENTED), and that is
-//! reported as it stands.
+//! `flaredb ns`: manages namespaces and their modes.
 
 mod set_mode;
 
@@ -52,47 +49,48 @@ fn durability_parser() -> impl TypedValueParser<Value = Durability> {
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum Ns {
-    /// All namespaces
+    /// List namespaces
     List,
     /// Create a namespace
     Create(Create),
-    /// One namespace: mode, policies, size
+    /// Show a namespace's mode, policies and size
     Describe {
         /// The namespace
         name: String,
     },
-    /// Modes on every store, and where they disagree
+    /// Show each namespace's mode and any mismatch between stores
     Modes,
-    /// Change those of a namespace's policies that are named
+    /// Change the given policies of a namespace and keep the others
     Update {
         /// The namespace
         name: String,
         #[command(flatten)]
         policies: PolicyArgs,
     },
-    /// Delete a namespace and all that is in it
+    /// Delete a namespace and all of its data
     ///
-    /// On a terminal it asks first: the data is gone afterwards.
+    /// This cannot be undone. On a terminal, asks for confirmation.
     Delete {
         /// The namespace
         name: String,
-        /// Do not ask
+        /// Skip the confirmation
         #[arg(long)]
         yes: bool,
     },
-    /// Switch a namespace to another mode, while it is used
+    /// Switch a live namespace to another mode
     ///
-    /// Shows how far it is until every region is there. A switch to strong waits for every store, and is given
-    /// up and undone when one does not come in the stores' `switch_timeout` (exit code 1): --timeout is for how long no
-    /// store may answer. A reader that goes away changes nothing.
+    /// Shows progress until every region has switched. A switch to strong waits for every store. If
+    /// one does not respond within the stores' `switch_timeout`, the switch is rolled back (exit
+    /// code 1). --timeout limits only how long this command tries to reach a store. Interrupting
+    /// the command does not stop the switch.
     SetMode(SetMode),
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct Create {
-    /// What it is called
+    /// The name of the new namespace
     name: String,
-    /// Its mode; the cluster's default otherwise, unless all stores declare one for it
+    /// The mode; defaults to the one that all stores declare for it, or else the cluster default
     #[arg(long, value_parser = mode_parser())]
     mode: Option<Mode>,
     #[command(flatten)]
@@ -101,16 +99,17 @@ pub(crate) struct Create {
 
 #[derive(Args, Debug)]
 pub(crate) struct PolicyArgs {
-    /// Time to live of writes that bring none: 30s, 7d; none: they never expire
+    /// Default time to live of writes: 30s, 7d, or none for no expiry
     #[arg(long, value_name = "DURATION", value_parser = duration_or_none, allow_hyphen_values = true)]
     ttl: Option<Duration>,
-    /// When an eventual write is acknowledged: once on this store's disk, or before
+    /// Acknowledge an eventual write after (sync) or before (relaxed) it reaches the store's disk
     #[arg(long, value_parser = durability_parser())]
     durability: Option<Durability>,
-    /// Objective for the lag of an eventual namespace: a replica further behind is logged and counted; none: no objective
+    /// Lag target of an eventual namespace, or none; a replica that exceeds it is logged and
+    /// counted
     #[arg(long, value_name = "DURATION", value_parser = duration_or_none, allow_hyphen_values = true)]
     max_lag: Option<Duration>,
-    /// Bound of an eventual namespace's conflict log, per region: 512KiB, 1GiB, bytes; 64MiB where it was never named
+    /// Size limit of the conflict log in each region: 512KiB, 1GiB or bytes (64MiB unless set)
     #[arg(long, value_name = "SIZE", value_parser = log_size)]
     conflict_log: Option<ByteSize>,
 }
@@ -149,14 +148,16 @@ impl Ns {
             Ns::Update { name, policies } => {
                 let now = client.describe_namespace(&name).await?.policies;
                 let now = convert::policies(now.as_ref()).map_err(|(field, why)| {
-                    Error::Usage(format!("a newer store's policies: {field}: {why}"))
+                    Error::Usage(format!(
+                        "cannot read the policies of a newer store: {field}: {why}"
+                    ))
                 })?;
                 let updated = client.update_namespace(&name, policies.over(now)).await?;
                 show_namespace(shared, &updated)?;
             }
             Ns::Delete { name, yes } => {
-                if !yes && !exit::confirmed(&format!("Delete {name} and all that is in it?")) {
-                    return Err(Error::Io(format!("namespace {name} is left as it is")));
+                if !yes && !exit::confirmed(&format!("Delete {name} and all of its data?")) {
+                    return Err(Error::Io(format!("namespace {name} was not deleted")));
                 }
                 client.delete_namespace(&name).await?;
                 exit::note(&format!("flaredb: namespace {name} is deleted"));

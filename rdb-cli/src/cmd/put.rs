@@ -29,10 +29,11 @@ pub(crate) struct Put {
 /// What put and cas have in common.
 #[derive(Args, Debug)]
 pub(crate) struct WriteArgs {
-    /// Let the key expire after this time: 30s, 15m, 7d
+    /// Time to live of the key: 30s, 15m, 7d
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
     ttl: Option<Duration>,
-    /// Name this write (at most 64 bytes): running the command again within request_id_retention (15m) applies it once
+    /// Idempotency key of at most 64 bytes; retries within request_id_retention (15m) apply the
+    /// write once
     #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
     request_id: Option<String>,
 }

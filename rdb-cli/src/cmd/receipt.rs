@@ -1,4 +1,4 @@
-//! A receipt, how an answer was served: as JSON, and what of it people are told.
+//! Formats a receipt, which describes how a request was served, as JSON or as a staleness note.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -28,9 +28,9 @@ const UNKNOWN_MS: u64 = u64::MAX;
 /// How old a local read may be, in words: of `store_id`, at most `bound_ms` behind.
 pub(super) fn staleness(store_id: u32, bound_ms: u64) -> String {
     match bound_ms {
-        0 => format!("as of now: store {store_id} leads"),
+        0 => format!("up to date: store {store_id} is the leader"),
         UNKNOWN_MS => format!(
-            "as of some time before store {store_id} started: it has not caught up with a leader since"
+            "staleness unknown: store {store_id} has not caught up with a leader since it started"
         ),
         bound_ms => format!("from store {store_id}, at most {bound_ms} ms old"),
     }

@@ -1,7 +1,7 @@
-//! `flaredb reload`: has stores read their configuration again.
+//! `flaredb reload`: makes stores reload their configuration.
 //!
-//! Owns the printing. It is a store's own configuration that is read, so each of `--endpoints` is asked, and
-//! none in place of another.
+//! Configuration is local to a store, so each of `--endpoints` is contacted directly, without
+//! failover.
 
 use crate::args::Shared;
 use crate::exit::{self, Error};
@@ -10,7 +10,7 @@ use rdb_proto::admin::ReloadResponse;
 use serde_json::json;
 use std::process::ExitCode;
 
-const RELOADED: &[&str] = &["STORE", "CHANGED", "WAITS FOR A RESTART", "WARNINGS"];
+const RELOADED: &[&str] = &["STORE", "CHANGED", "NEEDS RESTART", "WARNINGS"];
 
 pub(crate) async fn run(shared: &Shared) -> Result<ExitCode, Error> {
     let mut out = Output::list(shared.output, RELOADED);

@@ -15,30 +15,31 @@ use std::process::ExitCode;
 /// Arguments of `scan`.
 #[derive(Args, Debug)]
 pub(crate) struct Scan {
-    /// Keys that begin with this
+    /// Only keys with this prefix
     #[arg(long, value_name = "TEXT", conflicts_with_all = ["start", "end"])]
     prefix: Option<String>,
-    /// From this key, inclusive
+    /// Start of the range, inclusive
     #[arg(long, value_name = "KEY")]
     start: Option<String>,
-    /// To this key, exclusive
+    /// End of the range, exclusive
     #[arg(long, value_name = "KEY")]
     end: Option<String>,
-    /// Most entries; 0: all
+    /// Maximum number of entries, or 0 for all
     #[arg(long, value_name = "COUNT", default_value_t = 0)]
     limit: u32,
-    /// From the last key to the first
+    /// Scan in descending order
     #[arg(long)]
     reverse: bool,
-    /// Leave the values out
+    /// Omit values
     #[arg(long)]
     keys_only: bool,
     #[command(flatten)]
     consistency: Consistency,
-    /// At the end, say on stderr how it was served: one line of JSON, whose `session` is where `watch --session` goes on
+    /// Print the receipt on stderr at the end, as one line of JSON; pass its `session` to `watch
+    /// --session`
     #[arg(long)]
     receipt: bool,
-    /// --prefix, --start and --end are base64 of the keys' bytes
+    /// Decode --prefix, --start and --end from base64
     #[arg(long)]
     base64_key: bool,
 }
@@ -66,7 +67,7 @@ impl Scan {
         let mut pages = shared.client()?.scan_pages(&shared.namespace, options);
         let mut out = Output::list(shared.output, header);
         let mut oldest: Option<Receipt> = None;
-        let mut all = Whole::default();
+        let mut all = ScanReceipt::default();
         let mut empty = true;
         while let Some(page) = pages.next().await {
             match page {
@@ -140,16 +141,16 @@ impl Scan {
     }
 }
 
-/// How all pages were served.
+/// The combined receipt of all pages.
 #[derive(Default)]
-struct Whole {
+struct ScanReceipt {
     /// The first page's, with the highest staleness of any.
     receipt: Option<Receipt>,
     /// Pages came from more than one region, and a token is of one.
     spans_regions: bool,
 }
 
-impl Whole {
+impl ScanReceipt {
     fn add(&mut self, page: Option<&Receipt>) {
         match (&mut self.receipt, page) {
             (Some(receipt), Some(page)) => {
@@ -186,7 +187,7 @@ mod tests {
             session: session.into(),
             ..Receipt::default()
         };
-        let mut all = Whole::default();
+        let mut all = ScanReceipt::default();
         all.add(Some(&page(2, 5, "one")));
         all.add(Some(&page(2, 9, "two")));
         all.add(Some(&page(2, 7, "three")));
@@ -196,6 +197,6 @@ mod tests {
         all.add(Some(&page(3, 0, "four")));
         let told: Value = serde_json::from_str(&all.line()).unwrap_or_default();
         assert!(told["session"].is_null() && told["region_id"] == "2");
-        assert_eq!(Whole::default().line(), "null");
+        assert_eq!(ScanReceipt::default().line(), "null");
     }
 }

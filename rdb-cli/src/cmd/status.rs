@@ -1,11 +1,10 @@
-//! `flaredb status`: the cluster on one screen.
+//! `flaredb status`: prints cluster health as text or JSON.
 //!
-//! Owns the screen and the document. The verdict comes first: whether to worry, about what, and what to do; the tables
-//! below it are for whoever looks further. It is one store's view: what that store cannot reach is unreachable here too.
-//! Which store's, `status/ask.rs` chooses. What the reports add up to is `status/view.rs` and, for eventual namespaces,
-//! `status/lag.rs`; what is wrong `status/verdict.rs`.
+//! The verdict and advice come first, then the tables. The output is one store's view, so a store
+//! that it cannot reach appears as unreachable. `fetch` chooses that store, `view` and `lag`
+//! aggregate the reports, and `verdict` diagnoses problems.
 
-pub(crate) mod ask;
+pub(crate) mod fetch;
 pub(crate) mod lag;
 #[cfg(test)]
 mod tests;
@@ -29,7 +28,7 @@ const NAMESPACES: usize = 10;
 const EVENTUAL: usize = 5;
 
 pub(crate) async fn run(shared: &Shared) -> Result<ExitCode, Error> {
-    let answer = ask::ask(shared, &shared.client()?).await?;
+    let answer = fetch::fetch(shared, &shared.client()?).await?;
     let verdict = Verdict::of(&answer);
     match shared.output {
         Some(Format::Json) => output::line(&format!("{:#}", document(&answer, &verdict)))?,
@@ -141,7 +140,7 @@ fn screen(answer: &ClusterStatusResponse, verdict: &Verdict, colours: bool) -> S
         ),
         (
             &[
-                "REGION", "LEADER", "TERM", "QUORUM", "APPLIED", "MOST LAG", "KEYS",
+                "REGION", "LEADER", "TERM", "QUORUM", "APPLIED", "MAX LAG", "KEYS",
             ],
             regions.collect(),
         ),
@@ -379,8 +378,8 @@ fn document(answer: &ClusterStatusResponse, verdict: &Verdict) -> Value {
             })
         })
         .collect();
-    let under_way = switches(answer);
-    let switches = under_way.iter().map(|switch| {
+    let in_flight = switches(answer);
+    let switches = in_flight.iter().map(|switch| {
         json!({
             "namespace": switch.row.name,
             "from": mode(switch.row.mode),

@@ -1,14 +1,12 @@
-//! `flaredb top`: the status, refreshed on a terminal.
+//! `flaredb top`: a live status display.
 //!
-//! Owns the terminal, the keys and the times. What is shown is `top/model.rs`, how it looks `top/screen.rs`; both are
-//! pure, so that they are tested without a terminal.
-//!
-//! Invariant: however it ends, the terminal is as it was.
+//! This module handles the terminal, key presses and polling, and always restores the terminal when
+//! it returns. `model` and `screen` are pure, so their tests need no terminal.
 
 mod model;
 mod screen;
 
-use super::status::ask::ask;
+use super::status::fetch::fetch;
 use crate::args::{Shared, duration};
 use crate::exit::Error;
 use crate::output;
@@ -18,7 +16,7 @@ use model::Model;
 use ratatui::DefaultTerminal;
 use rdb_client::{Client, ClientError};
 use rdb_proto::admin::ClusterStatusResponse;
-use screen::{Frills, draw};
+use screen::{ViewState, draw};
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -35,7 +33,7 @@ const PRESSED: usize = 16;
 
 #[derive(Args, Debug)]
 pub(crate) struct Top {
-    /// Between two looks
+    /// Refresh interval
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = duration)]
     interval: Duration,
 }
@@ -72,22 +70,21 @@ impl Top {
     pub(crate) async fn run(self, shared: &Shared) -> Result<ExitCode, Error> {
         if !io::stdout().is_terminal() || !io::stdin().is_terminal() {
             return Err(Error::Usage(
-                "`flaredb top` draws on a terminal, and there is none here: `flaredb status` prints the same once \
-                 (-o json for programs)"
+                "`flaredb top` needs a terminal; use `flaredb status` instead (with -o json for scripts)"
                     .to_owned(),
             ));
         }
         let client = shared.client()?;
         // Before the terminal is taken: what is wrong from the start is said in plain lines.
-        let first = ask(shared, &client).await?;
+        let first = fetch(shared, &client).await?;
         let mut terminal = ratatui::try_init().map_err(|error| drawing(&error))?;
-        let watched = Watched {
+        let monitor = Monitor {
             first,
             shared: shared.clone(),
             client,
             every: self.interval,
         };
-        let ended = watched.on(&mut terminal).await;
+        let ended = monitor.on(&mut terminal).await;
         ratatui::restore();
         ended.map(|()| ExitCode::SUCCESS)
     }
@@ -97,15 +94,15 @@ fn drawing(error: &io::Error) -> Error {
     Error::io("cannot draw on this terminal", error)
 }
 
-/// A cluster that is looked at again and again.
-struct Watched {
+/// Polls a cluster and redraws the screen.
+struct Monitor {
     first: ClusterStatusResponse,
     shared: Shared,
     client: Client,
     every: Duration,
 }
 
-impl Watched {
+impl Monitor {
     async fn on(self, terminal: &mut DefaultTerminal) -> Result<(), Error> {
         let (pressed, mut presses) = mpsc::channel(PRESSED);
         let wanted = Arc::new(AtomicBool::new(true));
@@ -124,9 +121,9 @@ impl Watched {
         terminal: &mut DefaultTerminal,
         presses: &mut mpsc::Receiver<Press>,
     ) -> Result<(), Error> {
-        let mut frills = Frills {
+        let mut view = ViewState {
             plain: !output::colours(),
-            ..Frills::default()
+            ..ViewState::default()
         };
         let mut model = Model::of(None, &self.first);
         let mut before = self.first;
@@ -135,15 +132,15 @@ impl Watched {
         let mut looking = JoinSet::new();
         looking.spawn(look(self.shared, self.client, self.every, told));
         loop {
-            let show = |frame: &mut ratatui::Frame<'_>| draw(frame, &model, &frills);
+            let show = |frame: &mut ratatui::Frame<'_>| draw(frame, &model, &view);
             terminal.draw(show).map_err(|error| drawing(&error))?;
             tokio::select! {
                 press = presses.recv() => match press {
                     None | Some(Press::Quit) => return Ok(()),
-                    Some(Press::Up(rows)) => frills.skipped = frills.skipped.saturating_sub(rows),
+                    Some(Press::Up(rows)) => view.skipped = view.skipped.saturating_sub(rows),
                     Some(Press::Down(rows)) => {
                         let last = model.namespaces.len().saturating_sub(1);
-                        frills.skipped = frills.skipped.saturating_add(rows).min(last);
+                        view.skipped = view.skipped.saturating_add(rows).min(last);
                     }
                     Some(Press::Redraw) => {}
                 },
@@ -152,9 +149,9 @@ impl Watched {
                     Some(Ok(answer)) => {
                         model = Model::of(Some(&before), &answer);
                         before = answer;
-                        frills.stale.clear();
+                        view.stale.clear();
                     }
-                    Some(Err(error)) => frills.stale = why(&error),
+                    Some(Err(error)) => view.stale = why(&error),
                 },
             }
         }
@@ -173,7 +170,7 @@ async fn look(
     ticks.tick().await;
     loop {
         ticks.tick().await;
-        if told.send(ask(&shared, &client).await).await.is_err() {
+        if told.send(fetch(&shared, &client).await).await.is_err() {
             return;
         }
     }

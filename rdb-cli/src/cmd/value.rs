@@ -1,6 +1,4 @@
-//! A value on the command line: the argument itself, standard input, or a file.
-//!
-//! Owns the reading. Bounded: what no store would take is not read whole.
+//! Reads a value from an argument, standard input or a file, up to a size limit.
 
 use crate::exit::Error;
 use bytes::Bytes;
@@ -13,10 +11,10 @@ const MAX_READ_BYTES: u64 = 64 << 20;
 
 #[derive(Args, Debug)]
 pub(crate) struct ValueArg {
-    /// The value, or - for standard input (after -- where it begins with a dash)
+    /// The value, or - for standard input (put -- before a value that starts with a dash)
     #[arg(conflicts_with = "file", allow_negative_numbers = true)]
     value: Option<String>,
-    /// Take the value from a file
+    /// Read the value from a file
     #[arg(long, value_name = "PATH")]
     file: Option<PathBuf>,
 }
@@ -39,7 +37,7 @@ impl ValueArg {
                 .ok_or_else(|| too_large(&"standard input")),
             (None, Some(text)) => Ok(Bytes::copy_from_slice(text.as_bytes())),
             (None, None) => Err(Error::Usage(
-                "no value was given: name it, - for standard input, or --file PATH".into(),
+                "no value was given: pass VALUE, - for standard input, or --file PATH".into(),
             )),
         }
     }
@@ -60,7 +58,7 @@ fn unreadable(path: &Path, error: &std::io::Error) -> Error {
 
 fn too_large(what: &dyn std::fmt::Display) -> Error {
     Error::Usage(format!(
-        "{what} holds more than {} MiB; no store takes such a value",
+        "{what} is larger than {} MiB, which exceeds any store's value limit",
         MAX_READ_BYTES >> 20
     ))
 }

@@ -1,16 +1,15 @@
-//! `flaredb verify`: whether all replicas of a namespace hold the same data.
+//! `flaredb verify`: checks that all replicas of a namespace hold the same data.
 //!
-//! Owns the asking, the printing and the exit code; what can be compared, and what it says, is
-//! `verify/cut.rs`.
+//! This module polls and prints. `compare` decides the result.
 
-pub(crate) mod cut;
+pub(crate) mod compare;
 
 use super::ns::mode;
 use super::status::name_of;
 use crate::args::Shared;
 use crate::exit::{self, Error};
 use crate::output::{Item, Output};
-use cut::{Came, Cut, State};
+use compare::{Comparison, Outcome, State};
 use rdb_client::Client;
 use rdb_proto::admin::ClusterStatusResponse;
 use serde_json::json;
@@ -26,27 +25,29 @@ pub(crate) struct Verify {
 }
 
 /// Between two looks.
-const AGAIN: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-const REPLICA: &[&str] = &["REGION", "STORE", "MODE", "CUT", "KEYS", "DIGEST", "STATE"];
+const REPLICA: &[&str] = &[
+    "REGION", "STORE", "MODE", "POSITION", "KEYS", "DIGEST", "STATE",
+];
 
 impl Verify {
     pub(crate) async fn run(self, shared: &Shared) -> Result<ExitCode, Error> {
         let client = shared.client()?;
-        let came = look(&client, &self.name, shared.timeout).await?;
+        let comparison = poll(&client, &self.name, shared.timeout).await?;
         let mut out = Output::list(shared.output, REPLICA);
-        for region in &came.regions {
+        for region in &comparison.regions {
             for replica in &region.replicas {
                 let store = replica.store_id;
                 let digest = hexadecimal(&replica.digest);
-                let cut = region.cut_of(replica);
+                let position = region.position_of(replica);
                 let state = region.state_of(replica);
                 out.add(Item {
                     row: vec![
                         region.id.to_string(),
                         store.to_string(),
                         mode(region.mode).to_owned(),
-                        cut.clone(),
+                        position.clone(),
                         replica.keys.to_string(),
                         digest.clone(),
                         state.as_str().to_owned(),
@@ -55,7 +56,7 @@ impl Verify {
                         "region_id": region.id.to_string(),
                         "store_id": store,
                         "mode": mode(region.mode),
-                        "cut": cut,
+                        "cut": position,
                         "keys": replica.keys.to_string(),
                         "digest": digest,
                         "state": state.as_str(),
@@ -66,66 +67,69 @@ impl Verify {
             }
         }
         out.end()?;
-        let verdict = tell(&self.name, &came, shared.timeout);
+        let verdict = report(&self.name, &comparison, shared.timeout);
         let status = client.cluster_status().await;
-        let damaged = status.map_or_else(|_| Vec::new(), |status| damaged(&status, &came));
-        if damaged.is_empty() {
+        let corrupt = status.map_or_else(|_| Vec::new(), |status| corrupt(&status, &comparison));
+        if corrupt.is_empty() {
             return Ok(verdict);
         }
         exit::note(&format!(
-            "flaredb: digests are of what was written; of what is on the disks, some is DAMAGED: {}. `flaredb status` \
-             says what to do",
-            damaged.join(", ")
+            "flaredb: digests cover the data as it was written, but some data on disk is CORRUPT: \
+             {}. See `flaredb status` for advice",
+            corrupt.join(", ")
         ));
         Ok(ExitCode::from(exit::ERROR))
     }
 }
 
 /// Stores that have met damage in the namespace's regions, since they were started.
-fn damaged(status: &ClusterStatusResponse, cut: &Cut) -> Vec<String> {
-    let in_cut = |id: u64| cut.regions.iter().any(|region| region.id == id);
+fn corrupt(status: &ClusterStatusResponse, comparison: &Comparison) -> Vec<String> {
+    let compared = |id: u64| comparison.regions.iter().any(|region| region.id == id);
     let stores = status.stores.iter();
     let reports = stores.flat_map(|store| {
         let regions = store.status.iter().flat_map(|status| &status.regions);
         regions.map(|region| (name_of(store).0, region))
     });
     reports
-        .filter(|(_, region)| !region.damage.is_empty() && in_cut(region.region_id))
+        .filter(|(_, region)| !region.damage.is_empty() && compared(region.region_id))
         .map(|(store, region)| format!("region {} on store {store}", region.region_id))
         .collect()
 }
 
 /// Asks until all replicas can be compared, or the time is up.
-async fn look(client: &Client, name: &str, patience: Duration) -> Result<Cut, Error> {
-    let give_up = Instant::now() + patience;
+async fn poll(client: &Client, name: &str, timeout: Duration) -> Result<Comparison, Error> {
+    let give_up = Instant::now() + timeout;
     let mut before = None;
     loop {
-        let cut = Cut::of(client.replication_status(name).await?, before.as_ref());
-        if cut.came != Came::Apart || Instant::now() + AGAIN >= give_up {
-            return Ok(cut);
+        let comparison = Comparison::of(client.replication_status(name).await?, before.as_ref());
+        if comparison.outcome != Outcome::Inconclusive || Instant::now() + POLL_INTERVAL >= give_up
+        {
+            return Ok(comparison);
         }
-        before = Some(cut);
-        sleep(AGAIN).await;
+        before = Some(comparison);
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-fn tell(name: &str, cut: &Cut, patience: Duration) -> ExitCode {
-    match cut.came {
-        Came::Equal => {
+fn report(name: &str, comparison: &Comparison, timeout: Duration) -> ExitCode {
+    match comparison.outcome {
+        Outcome::Equal => {
             exit::note(&format!(
                 "flaredb: all replicas of {name} hold the same data"
             ));
             ExitCode::SUCCESS
         }
-        Came::Different => {
+        Outcome::Different => {
             exit::note(&format!(
-                "flaredb: replicas of {name} that have applied the same writes hold DIFFERENT data: a defect, or a damaged disk. \
-                 An eventual namespace repairs itself within seconds (see the log of the stores); of a strong one keep the data and report it"
+                "flaredb: replicas of {name} that have applied the same writes hold DIFFERENT \
+                 data, which indicates a bug or disk corruption. An eventual namespace repairs \
+                 itself within seconds (see the store logs). For a strong namespace, keep the \
+                 data and report the problem"
             ));
             ExitCode::from(exit::ERROR)
         }
-        Came::Apart => {
-            let states = cut
+        Outcome::Inconclusive => {
+            let states = comparison
                 .regions
                 .iter()
                 .flat_map(|region| region.replicas.iter().map(|it| region.state_of(it)));
@@ -133,10 +137,11 @@ fn tell(name: &str, cut: &Cut, patience: Duration) -> ExitCode {
             let why = if away {
                 "a store does not answer: start it again, or check the network to it"
             } else {
-                "replicas have not applied the same writes yet: give it more time (--timeout); `flaredb status` shows who is behind"
+                "replicas have not applied the same writes yet: raise --timeout; `flaredb status` \
+                 shows which are behind"
             };
             exit::note(&format!(
-                "flaredb: the replicas of {name} could not be compared within {patience:?}: {why}"
+                "flaredb: the replicas of {name} could not be compared within {timeout:?}: {why}"
             ));
             ExitCode::from(exit::UNAVAILABLE)
         }

@@ -26,19 +26,19 @@ const HEADER: &[&str] = &["WHAT", "KEY", "VERSION", "VALUE"];
 /// Arguments of `watch`.
 #[derive(Args, Debug)]
 pub(crate) struct Watch {
-    /// This key alone; without it, and without --prefix, the whole namespace
+    /// The key to watch [default: the whole namespace, unless --prefix is given]
     #[arg(conflicts_with = "prefix", value_parser = NonEmptyStringValueParser::new())]
     key: Option<String>,
-    /// Keys that begin with this
+    /// Only keys with this prefix
     #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
     prefix: Option<String>,
-    /// Begin with this revision of a strong namespace; past ones are told as far as they are held
+    /// Start at this revision of a strong namespace, if it is still retained
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(u64).range(1..))]
     from_revision: Option<u64>,
-    /// Go on behind this token: of a watch that ended, or `session` of a receipt; base64
+    /// Resume after this base64 token, from an earlier watch or a receipt's `session`
     #[arg(long, value_name = "TOKEN", conflicts_with = "from_revision")]
     session: Option<String>,
-    /// KEY and --prefix are base64 of the keys' bytes
+    /// Decode KEY and --prefix from base64
     #[arg(long)]
     base64_key: bool,
 }
@@ -52,7 +52,7 @@ impl Watch {
         let session = match &self.session {
             // Of a command that has failed: a watch from now on would miss what came since.
             Some(token) if token.is_empty() => {
-                let text = "--session is empty: it wants the `session` of a receipt, or of a watch that ended";
+                let text = "--session is empty: pass the `session` of a receipt or the token of an earlier watch";
                 return Err(Error::Usage(text.to_owned()));
             }
             Some(token) => STANDARD.decode(token).map_err(|error| {
@@ -152,10 +152,10 @@ fn refused(mut error: ClientError) -> Error {
             .into_iter()
             .filter_map(|(name, flag)| Some(format!("{flag} {}", error.metadata.get(name)?)));
         let held: Vec<String> = held.collect();
-        error.message += "\n  `flaredb scan --receipt` says on stderr, as `session`, where to watch from: --session TOKEN";
+        error.message += "\n  Run `flaredb scan --receipt`, then pass the `session` that it prints on stderr to --session";
         if !held.is_empty() {
             error.message += &format!(
-                "\n  Without what changed until then, that store tells all from here on: {}",
+                "\n  To skip the compacted changes, resume from the oldest that this store retains: {}",
                 held.join(" or ")
             );
         }
@@ -175,7 +175,7 @@ fn close(mut out: Output) -> Result<(), Error> {
 fn going_on(token: &[u8]) {
     if !token.is_empty() {
         exit::note(&format!(
-            "flaredb: to go on from here: --session {}",
+            "flaredb: to resume: --session {}",
             STANDARD.encode(token)
         ));
     }

@@ -7,7 +7,7 @@ use super::cluster::Cluster;
 use super::load::Shared;
 use super::screen::{Screen, grouped, spent};
 use super::story::PATIENCE;
-use crate::cmd::verify::cut::{Came, Cut};
+use crate::cmd::verify::compare::{self, Comparison};
 use crate::cmd::verify::hexadecimal;
 use crate::exit::Error;
 use bytes::Bytes;
@@ -161,8 +161,8 @@ pub(super) async fn converge(client: &Client, healed: Instant) -> Result<Duratio
     loop {
         let why = match client.replication_status(NAMESPACE).await {
             Ok(regions) => {
-                let cut = Cut::of(regions, None);
-                if cut.came == Came::Equal {
+                let cut = Comparison::of(regions, None);
+                if cut.outcome == compare::Outcome::Equal {
                     return Ok(healed.elapsed());
                 }
                 let behind = cut.regions.iter().flat_map(|region| &region.replicas);
@@ -193,14 +193,14 @@ pub(super) async fn gather(
         conflicts.push((conflict.key, conflict.value));
     }
     let status = shared.client.replication_status(NAMESPACE).await?;
-    let cut = Cut::of(status, None);
+    let cut = Comparison::of(status, None);
     let mut replicas = Vec::new();
     for store in cluster.ids() {
         let digests = cut.regions.iter().filter_map(|region| {
             let mut replicas = region.replicas.iter();
             let replica = replicas.find(|it| it.store_id == u32::from(store.get()))?;
             let digest = hexadecimal(&replica.digest);
-            Some((region.id, region.cut_of(replica), digest))
+            Some((region.id, region.position_of(replica), digest))
         });
         let scan = cluster
             .probe(store)?

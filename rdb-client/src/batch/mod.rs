@@ -1,21 +1,20 @@
-//! Many callers on one Batch stream.
+//! Multiplexes many callers on one Batch stream.
 //!
-//! A caller hands its operation to a [`Session`] and waits. Nobody waits for company: what is there
-//! when the connection can take bytes goes as one message, so a single caller is sent at once and a
-//! crowd shares messages by itself.
+//! A caller submits an operation to a [`Session`] and waits. There is no batching delay: whatever
+//! is queued when the connection becomes writable is sent as one message.
 //!
 //! ```text
-//!   callers --queue (bounded)--> Gather (polled by the connection when it can send) --> wire
+//!   callers --queue (bounded)--> Batcher (polled by the connection when it can send) -> wire
 //!      ^                            | enters each operation before it is sent
 //!      |                            v
 //!      +------ answers ------ Outstanding <--ids-- reader task <-- wire
 //! ```
 //!
-//! Invariant: an operation is in [`outstanding::Outstanding`] from just before it is sent until it is
-//! answered or forgotten. So whoever finds it there knows that it may be applied, and whoever does
-//! not, and has no answer, knows that it never was sent.
+//! Invariant: an operation is in [`outstanding::Outstanding`] from just before it is sent until it
+//! is answered or abandoned. If it is there, it may have been applied. If it is absent and has no
+//! response, it was never sent.
 
-mod gather;
+mod batcher;
 mod outstanding;
 mod session;
 

@@ -1,9 +1,7 @@
-//! Operations that were sent and are not answered yet.
+//! The table of in-flight operations, from id to waiting caller.
 //!
-//! Owns the table from id to waiting caller. Knows nothing of messages beyond their ids.
-//!
-//! Invariants: answers are handed over while the table is locked, so that a caller who finds its id
-//! gone and no answer was never sent; once closed the table takes nothing.
+//! Responses are delivered under the table's lock, so an operation with neither an entry nor a
+//! response was never sent. A closed table accepts no entries.
 
 use super::Answer;
 use crate::failure::Failure;

@@ -1,9 +1,8 @@
-//! One Batch stream, from its opening to its end.
+//! One Batch stream, with its send queue and the task that reads its responses.
 //!
-//! Owns the queue to it and the task that reads its answers. A session that ended stays ended; its
-//! endpoint opens another. Knows nothing of retries.
+//! A closed session is never reused. Its endpoint opens a new one.
 
-use super::gather::Gather;
+use super::batcher::Batcher;
 use super::outstanding::Outstanding;
 use super::{Answer, Submission};
 use crate::failure::Failure;
@@ -37,7 +36,7 @@ impl Session {
         options: &ClientOptions,
         max_message_bytes: usize,
     ) -> Session {
-        let (session, gather, end) = Session::parts(address, options, max_message_bytes);
+        let (session, batcher, end) = Session::parts(address, options, max_message_bytes);
         // Whatever ends the task, also its runtime, nobody is left waiting.
         let closer = Closer {
             outstanding: session.outstanding.clone(),
@@ -45,7 +44,7 @@ impl Session {
             _end: end,
         };
         tokio::spawn(async move {
-            let status = read(&closer.address, &connection, gather, &closer.outstanding).await;
+            let status = read(&closer.address, &connection, batcher, &closer.outstanding).await;
             let failure = match &status {
                 Ok(()) => Failure::stream_ended(&closer.address),
                 Err(status) => Failure::from_stream_end(&closer.address, status),
@@ -71,12 +70,12 @@ impl Session {
         address: &str,
         options: &ClientOptions,
         max_message_bytes: usize,
-    ) -> (Session, Gather, oneshot::Sender<()>) {
+    ) -> (Session, Batcher, oneshot::Sender<()>) {
         let address: Arc<str> = address.into();
         let outstanding = Arc::new(Outstanding::default());
         let (queue, queued) = mpsc::channel(options.max_queued_ops.max(1));
         let (end, ended) = oneshot::channel();
-        let gather = Gather {
+        let batcher = Batcher {
             queue: queued,
             outstanding: outstanding.clone(),
             ended,
@@ -92,7 +91,7 @@ impl Session {
                 outstanding,
                 next_id: AtomicU64::new(1),
             },
-            gather,
+            batcher,
             end,
         )
     }
@@ -105,21 +104,21 @@ impl Session {
     pub(crate) async fn call(&self, op: kv::batch_request::Op, deadline: Instant) -> Answer {
         let (reply, answer) = oneshot::channel();
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        let room = match self.queue.try_reserve() {
-            Ok(room) => room,
+        let permit = match self.queue.try_reserve() {
+            Ok(permit) => permit,
             Err(mpsc::error::TrySendError::Closed(())) => {
                 return Err(Failure::not_sent(&self.address));
             }
             Err(mpsc::error::TrySendError::Full(())) => {
                 match timeout_at(deadline, self.queue.reserve()).await {
-                    Ok(Ok(room)) => room,
+                    Ok(Ok(permit)) => permit,
                     Ok(Err(_)) => return Err(Failure::not_sent(&self.address)),
                     Err(_) => return Err(Failure::deadline(&self.address, false)),
                 }
             }
         };
         let body_bytes = body_bytes(&op);
-        room.send(Submission {
+        permit.send(Submission {
             id,
             encoded_bytes: body_bytes + FRAME_BYTES,
             op,
@@ -132,7 +131,7 @@ impl Session {
             answer,
         };
         let answered = loop {
-            let until = deadline.min(Instant::now() + LOOK_AGAIN);
+            let until = deadline.min(Instant::now() + LIVENESS_INTERVAL);
             let answered = timeout_at(until, &mut ticket.answer).await;
             let answered = answered.map(Result::ok);
             if answered.is_ok() || until == deadline {
@@ -158,7 +157,7 @@ impl Session {
 }
 
 /// How often a caller looks whether its stream is still there.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+const LIVENESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What carries an operation in a message: its id, its timeout and the lengths, a little generously.
 const FRAME_BYTES: usize = 32;
@@ -182,12 +181,12 @@ fn body_bytes(op: &kv::batch_request::Op) -> usize {
 async fn read(
     address: &str,
     connection: &Connection,
-    gather: Gather,
+    batcher: Batcher,
     outstanding: &Outstanding,
 ) -> Result<(), tonic::Status> {
     let mut client =
         KvClient::new(connection.channel.clone()).max_decoding_message_size(MAX_ANSWER_BYTES);
-    let mut answers = client.batch(gather).await?.into_inner();
+    let mut answers = client.batch(batcher).await?.into_inner();
     while let Some(mut message) = answers.message().await? {
         let also = std::mem::take(&mut message.also);
         outstanding.answer(std::iter::once(message).chain(also).map(|answer| {
@@ -196,7 +195,7 @@ async fn read(
                     Err(Failure::from_wire(failure))
                 }
                 Some(result) => Ok(result),
-                None => Err(Failure::nonsense(address, "without a result")),
+                None => Err(Failure::bad_response(address, "without a result")),
             };
             (answer.id, result)
         }));
@@ -276,18 +275,18 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn when_the_stream_ends_only_what_was_sent_may_be_applied() {
-        let (session, mut gather, end) = Session::parts("a:1", &ClientOptions::default(), 1 << 20);
+        let (session, mut batcher, end) = Session::parts("a:1", &ClientOptions::default(), 1 << 20);
         let mut first = pin!(session.call(put(b"1"), soon()));
         let mut second = pin!(session.call(put(b"2"), soon()));
         assert!(poll!(&mut first).is_pending() && poll!(&mut second).is_pending());
-        assert_eq!(values(&gather.next().await.unwrap()), [b"1", b"2"]);
+        assert_eq!(values(&batcher.next().await.unwrap()), [b"1", b"2"]);
         let mut third = pin!(session.call(put(b"3"), soon()));
         assert!(poll!(&mut third).is_pending());
 
         drop(end);
         session.outstanding.close(&Failure::stream_ended("a:1"));
-        assert!(gather.next().await.is_none(), "nothing more is sent");
-        drop(gather);
+        assert!(batcher.next().await.is_none(), "nothing more is sent");
+        drop(batcher);
         for sent in [first.await, second.await] {
             assert!(sent.unwrap_err().may_be_applied);
         }
@@ -304,10 +303,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_deadline_tells_what_was_sent_from_what_was_not() {
-        let (session, mut gather, _end) = Session::parts("a:1", &ClientOptions::default(), 1 << 20);
+        let (session, mut batcher, _end) =
+            Session::parts("a:1", &ClientOptions::default(), 1 << 20);
         let mut sent = pin!(session.call(put(b"1"), soon()));
         assert!(poll!(&mut sent).is_pending());
-        let message = gather.next().await.unwrap();
+        let message = batcher.next().await.unwrap();
         assert_eq!(message.timeout_ms, 1000);
         let mut unsent = pin!(session.call(put(b"2"), soon()));
         assert!(poll!(&mut unsent).is_pending());
@@ -324,31 +324,33 @@ mod tests {
         // The late one is not sent to be answered to nobody.
         let mut last = pin!(session.call(put(b"3"), soon()));
         assert!(poll!(&mut last).is_pending());
-        assert_eq!(values(&gather.next().await.unwrap()), [b"3"]);
+        assert_eq!(values(&batcher.next().await.unwrap()), [b"3"]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn what_is_too_late_is_not_sent_any_more() {
-        let (session, mut gather, _end) = Session::parts("a:1", &ClientOptions::default(), 1 << 20);
+        let (session, mut batcher, _end) =
+            Session::parts("a:1", &ClientOptions::default(), 1 << 20);
         let mut late = pin!(session.call(put(b"1"), soon()));
         assert!(poll!(&mut late).is_pending());
         // The connection can send again only now; the caller has not looked at the clock yet.
         tokio::time::advance(Duration::from_secs(2)).await;
         let mut next = pin!(session.call(put(b"2"), soon()));
         assert!(poll!(&mut next).is_pending());
-        assert_eq!(values(&gather.next().await.unwrap()), [b"2"]);
+        assert_eq!(values(&batcher.next().await.unwrap()), [b"2"]);
         assert!(!late.await.unwrap_err().may_be_applied);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_caller_that_goes_away_leaves_nothing_behind() {
-        let (session, mut gather, _end) = Session::parts("a:1", &ClientOptions::default(), 1 << 20);
+        let (session, mut batcher, _end) =
+            Session::parts("a:1", &ClientOptions::default(), 1 << 20);
         let (mut sent, mut stays) = (
             Box::pin(session.call(put(b"1"), soon())),
             Box::pin(session.call(put(b"2"), soon())),
         );
         assert!(poll!(&mut sent).is_pending() && poll!(&mut stays).is_pending());
-        let message = gather.next().await.unwrap();
+        let message = batcher.next().await.unwrap();
         assert_eq!(session.outstanding.len(), 2);
         drop(sent);
         assert_eq!(session.outstanding.len(), 1, "forgotten though it was sent");
@@ -364,7 +366,7 @@ mod tests {
         drop(unsent);
         let mut next = pin!(session.call(put(b"4"), soon()));
         assert!(poll!(&mut next).is_pending());
-        assert_eq!(values(&gather.next().await.unwrap()), [b"4"], "never sent");
+        assert_eq!(values(&batcher.next().await.unwrap()), [b"4"], "never sent");
     }
 
     #[tokio::test(start_paused = true)]
@@ -374,7 +376,7 @@ mod tests {
             max_batch_ops: 3,
             ..ClientOptions::default()
         };
-        let (session, mut gather, _end) = Session::parts("a:1", &options, options.max_batch_bytes);
+        let (session, mut batcher, _end) = Session::parts("a:1", &options, options.max_batch_bytes);
         let large: &'static [u8] = &[7; 100];
         let calls = [large, large, b"3", b"4", b"5", b"6", b"7"]
             .map(|value| Box::pin(session.call(put(value), soon())));
@@ -384,7 +386,7 @@ mod tests {
         }
         let mut sizes = Vec::new();
         for _ in 0..3 {
-            let message = gather.next().await.unwrap();
+            let message = batcher.next().await.unwrap();
             sizes.push(values(&message).len());
         }
         assert_eq!(sizes, [1, 3, 3]);

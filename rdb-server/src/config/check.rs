@@ -1,50 +1,48 @@
-//! Which values go together.
+//! Validation rules that involve more than one key.
 //!
-//! Owns: the rules that look at more than one key. Does not know: how values are written.
-//!
-//! Invariants: a rule is asked only where each of its values is what its author wrote, so that
-//! one slip makes one error; the error stands at the place that was set last, never at a default.
+//! A rule runs only if its keys are individually valid, so one mistake gives one error. The error
+//! points at the key that was set last, never at a default.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::error::{ConfigError, Origin, Problem};
-use super::layer::{Assembly, is_peer_path, peer_path};
+use super::layer::{Builder, is_peer_path, peer_path};
 use super::units::{ByteSize, show_duration};
 
-/// Adds what is wrong, and what is legal but odd, to `assembly`.
-pub(crate) fn check(assembly: &mut Assembly) {
+/// Adds what is wrong, and what is legal but odd, to `builder`.
+pub(crate) fn check(builder: &mut Builder) {
     // Nothing is known of a file that cannot be read: half a configuration proves nothing.
     let blind =
         |error: &ConfigError| matches!(error.problem, Problem::Syntax(_) | Problem::Unreadable(_));
-    if assembly.errors.iter().any(blind) {
+    if builder.errors.iter().any(blind) {
         return;
     }
-    timing(assembly);
-    sizes(assembly);
-    listening(assembly);
-    if !assembly.errors.iter().any(|error| is_peer_path(&error.key)) {
-        membership(assembly);
+    timing(builder);
+    sizes(builder);
+    listening(builder);
+    if !builder.errors.iter().any(|error| is_peer_path(&error.key)) {
+        membership(builder);
     }
 }
 
-fn timing(assembly: &mut Assembly) {
-    let raft = assembly.config.raft.clone();
-    let consistency = assembly.config.consistency.clone();
+fn timing(builder: &mut Builder) {
+    let raft = builder.config.raft.clone();
+    let consistency = builder.config.consistency.clone();
     let (heartbeat, min, max) = (
         ("raft.heartbeat", raft.heartbeat),
         ("raft.election_min", raft.election_min),
         ("raft.election_max", raft.election_max),
     );
     less(
-        assembly,
+        builder,
         heartbeat,
         min,
         "a follower would campaign against a live leader",
     );
-    if heartbeat.1 < min.1 && min.1 < heartbeat.1 * 2 && sound(assembly, &[heartbeat.0, min.0]) {
-        let (place, other) = blame(assembly, min.0, heartbeat.0);
+    if heartbeat.1 < min.1 && min.1 < heartbeat.1 * 2 && sound(builder, &[heartbeat.0, min.0]) {
+        let (place, other) = blame(builder, min.0, heartbeat.0);
         let (beat, election) = (show_duration(heartbeat.1), show_duration(min.1));
         let text = if place == min.0 {
             format!(
@@ -55,25 +53,25 @@ fn timing(assembly: &mut Assembly) {
                 "{beat} must be at most half of {other} ({election}): one late heartbeat must not call an election"
             )
         };
-        add(assembly, place, text);
+        add(builder, place, text);
     }
     less(
-        assembly,
+        builder,
         min,
         max,
-        "elections need a range to draw from, or candidates tie",
+        "election timeouts need a random range to avoid split votes",
     );
 
     let quorum = ("consistency.quorum_timeout", consistency.quorum_timeout);
     let request = ("consistency.request_timeout", consistency.request_timeout);
     odd_unless_less(
-        assembly,
+        builder,
         quorum,
         request,
-        "calls run into their deadline before NO_QUORUM can be said",
+        "requests time out before NO_QUORUM can be reported",
     );
     odd_unless_less(
-        assembly,
+        builder,
         max,
         quorum,
         "an ordinary election will be answered with NO_QUORUM",
@@ -83,35 +81,35 @@ fn timing(assembly: &mut Assembly) {
         consistency.request_id_retention,
     );
     odd_unless_less(
-        assembly,
+        builder,
         request,
         retention,
-        "a write may be repeated under its id when that is forgotten",
+        "a request id may expire while its write is still being retried",
     );
     let seal = ("consistency.seal_timeout", consistency.seal_timeout);
     let switch = ("consistency.switch_timeout", consistency.switch_timeout);
     odd_unless_less(
-        assembly,
+        builder,
         seal,
         switch,
-        "writes may be refused for longer than a switch may wait",
+        "writes may be rejected for longer than the switch timeout",
     );
 }
 
-fn sizes(assembly: &mut Assembly) {
-    let limits = assembly.config.limits.clone();
+fn sizes(builder: &mut Builder) {
+    let limits = builder.config.limits.clone();
     let request = ("limits.max_request", limits.max_request);
     let key = ("limits.max_key", limits.max_key);
     let value = ("limits.max_value", limits.max_value);
     for part in [key, value] {
-        if part.1 > request.1 && sound(assembly, &[part.0, request.0]) {
-            let (place, other) = blame(assembly, part.0, request.0);
+        if part.1 > request.1 && sound(builder, &[part.0, request.0]) {
+            let (place, other) = blame(builder, part.0, request.0);
             let text = if place == part.0 {
                 format!("{} must not be more than {} ({})", part.1, other, request.1)
             } else {
                 format!("{} must not be less than {} ({})", request.1, other, part.1)
             };
-            add(assembly, place, text);
+            add(builder, place, text);
         }
     }
     let together = limits
@@ -120,7 +118,7 @@ fn sizes(assembly: &mut Assembly) {
         .saturating_add(limits.max_value.as_bytes());
     let fits_alone = value.1 <= request.1 && key.1 <= request.1;
     if fits_alone && together > limits.max_request.as_bytes() {
-        assembly.warnings.push(format!(
+        builder.warnings.push(format!(
             "limits.max_request ({}) is less than max_key and max_value together ({}): the largest record cannot be written",
             limits.max_request,
             ByteSize::from_bytes(together)
@@ -128,17 +126,17 @@ fn sizes(assembly: &mut Assembly) {
     }
 }
 
-fn listening(assembly: &mut Assembly) {
-    let (addr, http) = (assembly.config.store.addr, assembly.config.store.http_addr);
-    let (place, other) = blame(assembly, "store.http_addr", "store.addr");
-    if overlap(addr, http) && sound(assembly, &[place, other]) {
+fn listening(builder: &mut Builder) {
+    let (addr, http) = (builder.config.store.addr, builder.config.store.http_addr);
+    let (place, other) = blame(builder, "store.http_addr", "store.addr");
+    if overlap(addr, http) && sound(builder, &[place, other]) {
         let (mine, theirs) = if place == "store.addr" {
             (addr, http)
         } else {
             (http, addr)
         };
         add(
-            assembly,
+            builder,
             place,
             format!("{mine} is taken by {other} ({theirs}): give each its own port"),
         );
@@ -151,8 +149,8 @@ fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
     a.port() != 0 && a.port() == b.port() && same_ip
 }
 
-fn membership(assembly: &mut Assembly) {
-    let config = assembly.config.clone();
+fn membership(builder: &mut Builder) {
+    let config = builder.config.clone();
     let (id, peers) = (config.store.id, &config.cluster.peers);
     let others = peers.keys().any(|peer| *peer != id);
     let advertised = config.advertised_addr();
@@ -161,27 +159,24 @@ fn membership(assembly: &mut Assembly) {
     for (peer, addr) in peers {
         match owners.get(addr.as_str()) {
             Some(owner) => {
-                let text =
-                    format!("{addr} is the address of store {owner} too: each store has its own");
-                add(assembly, &peer_path(*peer), text);
+                let text = format!(
+                    "{addr} is also the address of store {owner}: addresses must be unique"
+                );
+                add(builder, &peer_path(*peer), text);
             }
             None => {
                 owners.insert(addr, *peer);
             }
         }
     }
-    if !sound(
-        assembly,
-        &["store.id", "store.addr", "store.advertise_addr"],
-    ) {
+    if !sound(builder, &["store.id", "store.addr", "store.advertise_addr"]) {
         return;
     }
     if let Some(first) = peers.keys().next()
-        && assembly.origin("store.id") == Origin::Default
+        && builder.origin("store.id") == Origin::Default
     {
-        let text =
-            "store.id (--store-id) is not set: with peers, a store must be told which one it is";
-        add(assembly, &peer_path(*first), text.to_owned());
+        let text = "store.id (--store-id) is not set: it is required when peers are configured";
+        add(builder, &peer_path(*first), text.to_owned());
         return;
     }
     match peers.get(&id) {
@@ -194,7 +189,7 @@ fn membership(assembly: &mut Assembly) {
                 "{own} differs from {key} ({written}), and store {id} is this store: \
                  make them equal, or set store.advertise_addr to {own}"
             );
-            add(assembly, &peer_path(id), text);
+            add(builder, &peer_path(id), text);
         }
         Some(_) => {}
         None => {
@@ -202,7 +197,7 @@ fn membership(assembly: &mut Assembly) {
                 let text = format!(
                     "{advertised} is the address of this store, which is store {id} and not {owner}"
                 );
-                add(assembly, &peer_path(*owner), text);
+                add(builder, &peer_path(*owner), text);
             }
         }
     }
@@ -216,60 +211,61 @@ fn membership(assembly: &mut Assembly) {
             "store.addr"
         };
         let text = format!(
-            "other stores cannot reach {advertised}: set store.advertise_addr (--advertise-addr) to a host and port that they can"
+            "other stores cannot reach {advertised}: set store.advertise_addr (--advertise-addr) \
+             to a reachable host and port"
         );
-        add(assembly, place, text);
+        add(builder, place, text);
     }
 }
 
 /// An error unless `small` is less than `large`.
-fn less(assembly: &mut Assembly, small: (&str, Duration), large: (&str, Duration), why: &str) {
-    if small.1 < large.1 || !sound(assembly, &[small.0, large.0]) {
+fn less(builder: &mut Builder, small: (&str, Duration), large: (&str, Duration), why: &str) {
+    if small.1 < large.1 || !sound(builder, &[small.0, large.0]) {
         return;
     }
-    let (place, other) = blame(assembly, large.0, small.0);
+    let (place, other) = blame(builder, large.0, small.0);
     let (low, high) = (show_duration(small.1), show_duration(large.1));
     let text = if place == large.0 {
         format!("{high} must be more than {other} ({low}): {why}")
     } else {
         format!("{low} must be less than {other} ({high}): {why}")
     };
-    add(assembly, place, text);
+    add(builder, place, text);
 }
 
 /// A warning unless `small` is less than `large`.
 fn odd_unless_less(
-    assembly: &mut Assembly,
+    builder: &mut Builder,
     small: (&str, Duration),
     large: (&str, Duration),
     what: &str,
 ) {
-    if small.1 >= large.1 && sound(assembly, &[small.0, large.0]) {
+    if small.1 >= large.1 && sound(builder, &[small.0, large.0]) {
         let (low, high) = (show_duration(small.1), show_duration(large.1));
-        assembly.warnings.push(format!(
+        builder.warnings.push(format!(
             "{} ({low}) is not less than {} ({high}): {what}",
             small.0, large.0
         ));
     }
 }
 
-fn sound(assembly: &Assembly, paths: &[&str]) -> bool {
-    paths.iter().all(|path| assembly.is_sound(path))
+fn sound(builder: &Builder, paths: &[&str]) -> bool {
+    paths.iter().all(|path| builder.is_sound(path))
 }
 
 /// Of two keys at odds: the one that was set last, then the other. The first of the arguments
 /// where neither was set later.
-fn blame<'a>(assembly: &Assembly, first: &'a str, second: &'a str) -> (&'a str, &'a str) {
-    if assembly.origin(second) > assembly.origin(first) {
+fn blame<'a>(builder: &Builder, first: &'a str, second: &'a str) -> (&'a str, &'a str) {
+    if builder.origin(second) > builder.origin(first) {
         (second, first)
     } else {
         (first, second)
     }
 }
 
-fn add(assembly: &mut Assembly, path: &str, text: String) {
-    let origin = assembly.origin(path);
-    assembly.errors.push(ConfigError {
+fn add(builder: &mut Builder, path: &str, text: String) {
+    let origin = builder.origin(path);
+    builder.errors.push(ConfigError {
         origin,
         key: path.to_owned(),
         problem: Problem::Inconsistent(text),

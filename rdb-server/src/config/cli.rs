@@ -1,10 +1,7 @@
-//! The command line of `rdb-server`.
+//! The flags of `rdb-server` and the keys that they set.
 //!
-//! Owns: the flags, their help, and which key each is for. Does not know: types and ranges of
-//! keys: every flag is text here, so that all its errors read like those of a file and are
-//! reported together with them.
-//!
-//! Invariant: every key has a flag or is named in `--help` (a test sees to it).
+//! Values stay as text here, so they are validated and reported together with those of the file. A
+//! test checks that every key has a flag or appears in `--help`.
 
 use std::path::PathBuf;
 
@@ -19,129 +16,130 @@ use super::value::{Value, bad};
 
 /// A FlareDB store: one server process with one data directory.
 ///
-/// Without --peer the store is a cluster of one. Every value comes from a flag, else from the
-/// environment, else from the file of --config, else it is the default shown here.
+/// Without --peer, the store forms a single-store cluster. Flags override environment variables,
+/// which override the --config file, which overrides the defaults shown here.
 #[derive(Debug, Clone, Default, Parser)]
 #[command(name = "rdb-server", version, max_term_width = 100, after_long_help = AFTER_HELP)]
 pub struct Cli {
     /// Read the configuration from this TOML file (environment: FLAREDB_CONFIG)
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Check the configuration, print what is wrong with it, and exit
+    /// Validate the configuration, print any errors and exit
     #[arg(long)]
     pub check_config: bool,
 
     /// Id of this store, 1 to 1023, fixed for the life of its data directory [default: 1]
     #[arg(long, value_name = "ID", help_heading = "Store")]
     pub store_id: Option<String>,
-    /// Where to serve gRPC [default: 127.0.0.1:50051]
+    /// gRPC listen address [default: 127.0.0.1:50051]
     #[arg(long, value_name = "IP:PORT", help_heading = "Store")]
     pub addr: Option<String>,
-    /// Where to serve HTTP: metrics and probes [default: 127.0.0.1:50061]
+    /// HTTP listen address, for the API, metrics and probes [default: 127.0.0.1:50061]
     #[arg(long, value_name = "IP:PORT", help_heading = "Store")]
     pub http_addr: Option<String>,
-    /// Address under which others reach this store [default: --addr]
+    /// Address at which clients and other stores reach this store [default: --addr]
     #[arg(long, value_name = "HOST:PORT", help_heading = "Store")]
     pub advertise_addr: Option<String>,
-    /// Where to keep the data; made if it does not exist [default: ./data]
+    /// Data directory, created if missing [default: ./data]
     #[arg(long, value_name = "DIR", help_heading = "Store")]
     pub data_dir: Option<String>,
-    /// What keeps the data: rocksdb, or memory (for tests: gone at exit) [default: rocksdb]
+    /// Storage engine: rocksdb, or memory (for tests; data is lost at exit) [default: rocksdb]
     #[arg(long, value_name = "ENGINE", help_heading = "Store")]
     pub engine: Option<String>,
-    /// After SIGTERM, go on serving for this long while /readyz answers 503: longer than a load balancer takes
-    /// to see that; a minute at most [default: 0ms]
+    /// How long to keep serving after SIGTERM while /readyz returns 503, so that load balancers can
+    /// react; at most 1m [default: 0ms]
     #[arg(long, value_name = "DURATION", help_heading = "Store")]
     pub shutdown_delay: Option<String>,
 
-    /// Name of the cluster, for the log [default: flaredb]
+    /// Cluster name, used in logs [default: flaredb]
     #[arg(long, value_name = "NAME", help_heading = "Cluster")]
     pub cluster_name: Option<String>,
-    /// A first member of the cluster, this store included or not; give it once for each member.
-    /// Replaces all peers of the environment and the file
+    /// An initial cluster member; repeat for each one (this store is optional). Replaces all peers
+    /// from the environment and the file
     #[arg(long = "peer", value_name = "ID=HOST:PORT", help_heading = "Cluster")]
     pub peers: Vec<String>,
-    /// For tests: split the keyspace here when the cluster is formed; may be given again
+    /// For tests: split the keyspace at this key during bootstrap (repeatable)
     #[arg(long, value_name = "NAMESPACE_ID/KEY", hide = true)]
     pub bootstrap_split: Vec<String>,
 
-    /// Mode that this store declares for a namespace, strong or eventual; may be given again
+    /// Declare a namespace's mode, strong or eventual (repeatable)
     #[arg(long, value_name = "NAME=MODE", help_heading = "Consistency")]
     pub namespace_mode: Vec<String>,
-    /// Mode of namespaces that nobody declared: strong or eventual [default: strong]
+    /// Mode of undeclared namespaces: strong or eventual [default: strong]
     #[arg(long, value_name = "MODE", help_heading = "Consistency")]
     pub default_mode: Option<String>,
-    /// Refuse with NO_QUORUM after this long without a leader that has a quorum [default: 2s]
+    /// Return NO_QUORUM after this long without a leader that has a quorum [default: 2s]
     #[arg(long, value_name = "DURATION", help_heading = "Consistency")]
     pub quorum_timeout: Option<String>,
-    /// Deadline of a call that brings none [default: 10s]
+    /// Timeout of requests that set no deadline [default: 10s]
     #[arg(long, value_name = "DURATION", help_heading = "Consistency")]
     pub request_timeout: Option<String>,
-    /// How long a switch of modes may take before it is given up and undone [default: 10s]
+    /// Roll back a mode switch that takes longer than this [default: 10s]
     #[arg(long, value_name = "DURATION", help_heading = "Consistency")]
     pub switch_timeout: Option<String>,
-    /// How long a switch waits for a silent store once writes are refused [default: 1s]
+    /// How long a switch waits for an unresponsive store while writes are paused [default: 1s]
     #[arg(long, value_name = "DURATION", help_heading = "Consistency")]
     pub seal_timeout: Option<String>,
     /// Report a store that has not applied the cluster's mode after this long [default: 10s]
     #[arg(long, value_name = "DURATION", help_heading = "Consistency")]
     pub mismatch_after: Option<String>,
-    /// How far the clocks of stores may be apart [default: 500ms]
+    /// Maximum clock difference between stores [default: 500ms]
     #[arg(long, value_name = "DURATION", help_heading = "Consistency")]
     pub max_clock_skew: Option<String>,
-    /// How long the id of a write is remembered, so that a repeat is safe [default: 15m]
+    /// How long request ids are kept to deduplicate retries [default: 15m]
     #[arg(long, value_name = "DURATION", help_heading = "Consistency")]
     pub request_id_retention: Option<String>,
     /// Whether the first write to an unknown namespace creates it: true or false [default: true]
     #[arg(long, value_name = "BOOL", help_heading = "Consistency")]
     pub auto_create: Option<String>,
 
-    /// How often a leader shows that it is alive [default: 50ms]
+    /// Leader heartbeat interval [default: 50ms]
     #[arg(long, value_name = "DURATION", help_heading = "Raft")]
     pub heartbeat: Option<String>,
-    /// Shortest wait of a follower before it campaigns [default: 150ms]
+    /// Minimum election timeout [default: 150ms]
     #[arg(long, value_name = "DURATION", help_heading = "Raft")]
     pub election_min: Option<String>,
-    /// Longest wait of a follower before it campaigns [default: 300ms]
+    /// Maximum election timeout [default: 300ms]
     #[arg(long, value_name = "DURATION", help_heading = "Raft")]
     pub election_max: Option<String>,
     /// Log entries between two snapshots [default: 20000]
     #[arg(long, value_name = "ENTRIES", help_heading = "Raft")]
     pub snapshot_after: Option<String>,
-    /// Writes that share one log entry at most [default: 512]
+    /// Maximum writes per log entry [default: 512]
     #[arg(long, value_name = "WRITES", help_heading = "Raft")]
     pub max_batch: Option<String>,
 
-    /// Room that is kept on the disk for deletes and compactions when it is full: with less left, no more data
-    /// is taken; at most a tenth of the file system, 0 for none [default: 256MiB]
+    /// Disk space reserved for deletes and compaction; with less free, new data is rejected. Capped
+    /// at a tenth of the file system; 0 disables it [default: 256MiB]
     #[arg(long, value_name = "SIZE", help_heading = "Storage")]
     pub reserve: Option<String>,
 
-    /// Longest key [default: 4KiB]
+    /// Maximum key size [default: 4KiB]
     #[arg(long, value_name = "SIZE", help_heading = "Limits")]
     pub max_key: Option<String>,
-    /// Largest value [default: 1MiB]
+    /// Maximum value size [default: 1MiB]
     #[arg(long, value_name = "SIZE", help_heading = "Limits")]
     pub max_value: Option<String>,
-    /// Largest message, a batch included [default: 4MiB]
+    /// Maximum message size, including batches [default: 4MiB]
     #[arg(long, value_name = "SIZE", help_heading = "Limits")]
     pub max_request: Option<String>,
-    /// Requests that the store works on at a time [default: 4096]
+    /// Maximum concurrent requests [default: 4096]
     #[arg(long, value_name = "REQUESTS", help_heading = "Limits")]
     pub max_inflight: Option<String>,
-    /// Open connections of clients; stores always find a place [default: 1024]
+    /// Maximum client connections, not counting other stores [default: 1024]
     #[arg(long, value_name = "CONNECTIONS", help_heading = "Limits")]
     pub max_connections: Option<String>,
-    /// Writes that an eventual namespace keeps, in each region, for a replica that is away; one that is away
-    /// longer takes a copy [default: 1GiB]
+    /// Writes retained for offline replicas, per eventual namespace and region; a replica that
+    /// falls further behind needs an anti-entropy sync [default: 1GiB]
     #[arg(long, value_name = "SIZE", help_heading = "Limits")]
     pub origin_log: Option<String>,
-    /// Past changes that a namespace keeps in memory, in each region, for watches; 64 MiB of a region at most
+    /// Changes kept in memory for watches, per namespace and region; at most 64 MiB per region
     /// [default: 10000]
     #[arg(long, value_name = "CHANGES", help_heading = "Limits")]
     pub watch_history: Option<String>,
 
-    /// off, error, warn, info, debug or trace; and target=level after commas [default: info]
+    /// off, error, warn, info, debug or trace, with optional comma-separated target=level filters
+    /// [default: info]
     #[arg(long, value_name = "LEVEL", help_heading = "Log")]
     pub log_level: Option<String>,
     /// text or json [default: text]
@@ -157,22 +155,23 @@ File:
   --log-format is log.format, and --peer is an entry of cluster.peers = { 1 = \"host:port\" }.
 
   Keys of a namespace that have no flag:
-    namespaces.NAME.ttl           lifetime of records whose writer gave none
-  These too, for eventual namespaces:
-    namespaces.NAME.durability    sync: acknowledge after the disk has it; relaxed: before
-    namespaces.NAME.max_lag       a replica further behind is logged and counted
-    namespaces.NAME.conflict_log  room for writes that lost to a concurrent one
-  A declaration counts when the cluster begins; `flaredb ns update` changes it later.
+    namespaces.NAME.ttl           default time to live of writes
+  For eventual namespaces:
+    namespaces.NAME.durability    sync: acknowledge after the disk sync; relaxed: before
+    namespaces.NAME.max_lag       replica lag above this is logged and counted
+    namespaces.NAME.conflict_log  size limit of the conflict log
+  These apply when the namespace is created. Use `flaredb ns update` to change them later.
 
 Environment:
   FLAREDB_SECTION__KEY, with two underscores: FLAREDB_CONSISTENCY__QUORUM_TIMEOUT=2s,
   FLAREDB_NAMESPACES__LOGS__MODE=eventual, FLAREDB_CLUSTER__PEERS=1=host:port,2=host:port
 
 Values:
-  Durations are a number and ms, s, m, h or d: 500ms. Sizes are bytes, or KiB, MiB, GiB: 4MiB.
+  Durations need a unit (ms, s, m, h or d): 500ms, 1.5s, 1h30m.
+  Sizes are bytes, or have a binary (KiB, MiB, GiB) or decimal (kB, MB, GB) unit: 4MiB.
 
 Signals:
-  SIGHUP reads the configuration again, SIGTERM drains and leaves.
+  SIGHUP reloads the configuration. SIGTERM drains requests and exits.
 
 Example:
   rdb-server --store-id 1 --addr 127.0.0.1:50051 --data-dir ./cluster/1 \\

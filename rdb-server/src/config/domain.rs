@@ -1,16 +1,13 @@
-//! The few words of the domain that a configuration speaks: modes, durability, names, store ids.
+//! Parses modes, durability, namespace names and store ids by the rules of `rdb_types`.
 //!
-//! Owns: how a file, a variable or a flag gets at them. Does not know: what they mean and which are
-//! legal (`rdb_types` does), where the text came from, nor which key it was meant for.
-//!
-//! Invariant: what parses here is legal everywhere else in the system; nobody checks it again.
+//! A value that parses here is valid throughout the system and is not checked again.
 
 use std::ops::RangeInclusive;
 
 pub use rdb_types::{Durability, Mode};
 use rdb_types::{NamespaceName, StoreId};
 
-/// Legal store ids: ten bits of a stamp, without zero.
+/// Valid store ids: nonzero values that fit in the ten bits of a timestamp.
 pub(crate) const STORE_IDS: RangeInclusive<u16> = 1..=StoreId::MAX;
 
 /// The mode that is spelled `text`, if there is one.

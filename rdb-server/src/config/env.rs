@@ -1,10 +1,7 @@
-//! The environment: `FLAREDB_SECTION__KEY`.
+//! Reads `FLAREDB_SECTION__KEY` environment variables.
 //!
-//! Owns: how a variable's name spells a key. Does not know: types and ranges of keys.
-//!
-//! Invariants: a `FLAREDB_*` variable that names no key is a warning, never an error, because
-//! orchestrators inject some (`FLAREDB_SERVICE_HOST`); others are not looked at; the order of the
-//! environment does not matter.
+//! An unknown `FLAREDB_*` variable is only a warning, because orchestrators inject some
+//! (`FLAREDB_SERVICE_HOST`). Other variables are ignored, and order does not matter.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -25,10 +22,10 @@ const CLIENT_ENDPOINTS: &str = "FLAREDB_ENDPOINTS";
 /// Between section and key.
 const SEPARATOR: &str = "__";
 
-/// The variables of this process that may be ours; bytes that are no UTF-8 are replaced.
+/// Returns this process's `FLAREDB_*` variables, to pass to [`super::load`].
 ///
-/// The one impure function of the configuration, for `main` to hand to [`super::load`].
-/// (`std::env::vars` would panic at the first foreign variable that is no UTF-8.)
+/// Invalid UTF-8 is replaced, where `std::env::vars` would panic. This is the module's only impure
+/// function.
 pub fn process_env() -> impl Iterator<Item = (String, String)> {
     std::env::vars_os()
         .map(|(name, value)| {

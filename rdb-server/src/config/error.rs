@@ -1,9 +1,7 @@
-//! What can be wrong with a configuration, and where: the texts that an operator reads.
+//! Configuration errors and their messages.
 //!
-//! Owns: the form of every message. Does not know: how a problem is found.
-//!
-//! Invariant: an error names its place (file and line, variable, or flag) and, for a file, the
-//! key; it says what is wrong and what is expected instead.
+//! Every error names its origin (file, line and key; variable; or flag), the problem and what was
+//! expected.
 
 use std::fmt;
 use std::path::PathBuf;

@@ -1,11 +1,7 @@
-//! The configuration file: TOML in, settings with line numbers out.
+//! Parses the TOML file into settings with line numbers.
 //!
-//! Owns: how a file spells sections, keys, peers and namespaces, and the translation of what the
-//! TOML parser complains about. Does not know: types and ranges of keys.
-//!
-//! Invariants: every complaint carries a line; every line of a well-formed file is looked at,
-//! however many are wrong; a file that is no TOML sets nothing, since guesses about the rest of
-//! it would only add noise.
+//! Every error has a line number, and all errors in a well-formed file are reported. Invalid TOML
+//! yields no settings, because guessing would only add misleading errors.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};

@@ -1,13 +1,9 @@
-//! The table of keys: name, type, range, and whether a change is taken up while running.
+//! The table of keys, with their types, ranges and reload behaviour.
 //!
-//! Owns: which keys exist. Does not know: how they are written in a file, a variable or a flag.
+//! Every schema field has exactly one row, except the maps `cluster.peers` and `namespaces`.
+//! Parsing, printing and reloading all use that row, so they cannot disagree.
 //!
-//! Invariants: every field of the schema has exactly one row here or is a map handled by name
-//! (`cluster.peers`, `namespaces`); reading, showing and reloading all go through the row, so
-//! they cannot disagree.
-//!
-//! A row is [`Reload::Live`] only where the server reads the value anew on each use. Whoever makes
-//! a component do so (or stop doing so) changes the row with it.
+//! Mark a row [`Reload::Live`] only if the server reads the value again on each use.
 
 use std::fmt::Display;
 use std::ops::RangeInclusive;

@@ -1,11 +1,7 @@
-//! Settings of one source, and how sources are laid over each other.
+//! Merges the settings of each source by precedence and records the origin of each value.
 //!
-//! Owns: what a setting is aimed at, and the rule of precedence. Does not know: how a source
-//! spells its settings, nor which values go together.
-//!
-//! Invariants: a later layer wins key by key, except that the peers are one list, which a later
-//! layer replaces as a whole (half a membership from here and half from there is nobody's
-//! intention); inside one layer nothing is said twice; the origin of each value is remembered.
+//! A later layer overrides earlier ones key by key. The peer list is replaced as a whole, because a
+//! mix of two memberships is never intended. A duplicate within one layer is an error.
 
 use std::collections::BTreeMap;
 
@@ -92,9 +88,9 @@ pub(crate) fn is_peer_path(path: &str) -> bool {
         .is_some()
 }
 
-/// A configuration that is being put together, layer by layer.
+/// Builds a configuration layer by layer.
 #[derive(Default)]
-pub(crate) struct Assembly {
+pub(crate) struct Builder {
     pub(crate) config: Config,
     /// Where each value that is no default came from, by path.
     pub(crate) origins: BTreeMap<String, Origin>,
@@ -102,7 +98,7 @@ pub(crate) struct Assembly {
     pub(crate) warnings: Vec<String>,
 }
 
-impl Assembly {
+impl Builder {
     /// Lays `layer` over what is there.
     pub(crate) fn apply(&mut self, layer: Layer) {
         self.errors.extend(layer.errors);

@@ -1,8 +1,6 @@
-//! The configuration of a store: schema, defaults, validation, reload.
+//! Store configuration: schema, defaults, validation and reload.
 //!
-//! Owns: which keys exist, what they may say, which source wins, and every text that an operator
-//! reads about it. Does not know: how a component uses a value, nor where files and variables
-//! really are: [`load`] gets both as arguments and is a pure function of them.
+//! [`load`] is a pure function. It takes the flags, the environment and a file reader as arguments.
 //!
 //! ```text
 //! file.rs (+ outline.rs) ┐
@@ -11,10 +9,11 @@
 //! ```
 //!
 //! Invariants:
-//! - Flags win over environment over file over defaults, key by key (peers: list by list).
-//! - All errors are reported, not only the first; one slip makes one error.
-//! - A [`Config`] that [`load`] returned needs no further check by whoever uses it.
-//! - Nothing is read from the process and nothing is touched; `--check-config` is safe anywhere.
+//! - Precedence is flags, environment, file, defaults. It applies per key, and to the peer list as
+//!   a whole.
+//! - All errors are reported, and one mistake gives one error.
+//! - A [`Config`] from [`load`] needs no further validation.
+//! - Loading has no side effects, so `--check-config` is always safe.
 
 mod check;
 mod cli;
@@ -47,13 +46,12 @@ pub use schema::{
 pub use units::{ByteSize, UnitError, parse_duration, show_duration, try_parse_duration};
 pub(crate) use value::is_log_level;
 
-use layer::Assembly;
+use layer::Builder;
 
-/// The configuration in force, shared by whoever reads live keys; a reload puts another one in its
-/// place.
+/// The current configuration, shared by the readers of live keys and replaced on reload.
 pub type LiveConfig = std::sync::Arc<arc_swap::ArcSwap<Config>>;
 
-/// A configuration, and what is to be said about it.
+/// A validated configuration and its warnings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Loaded {
     /// The configuration, checked.
@@ -64,13 +62,13 @@ pub struct Loaded {
     pub file: Option<PathBuf>,
 }
 
-/// Puts the configuration together from a file, the environment and flags.
+/// Builds the configuration from a file, the environment and flags.
 ///
-/// `env` may hold foreign variables (see [`process_env`]); `read_file` is called at most once,
-/// with the path that `--config` or else `FLAREDB_CONFIG` names.
+/// `env` may include unrelated variables (see [`process_env`]). `read_file` is called at most once,
+/// with the path from `--config` or else `FLAREDB_CONFIG`.
 ///
 /// # Errors
-/// Everything that is wrong with any of the sources, each with its place.
+/// Every problem in any source, each with its origin.
 pub fn load<T: AsRef<[u8]>>(
     cli: &Cli,
     env: impl Iterator<Item = (String, String)>,
@@ -82,9 +80,9 @@ pub fn load<T: AsRef<[u8]>>(
         .collect();
     let path = cli.config.clone().or_else(|| env::config_file(&variables));
 
-    let mut assembly = Assembly::default();
+    let mut builder = Builder::default();
     if let Some(path) = &path {
-        assembly.apply(match read_file(path) {
+        builder.apply(match read_file(path) {
             Ok(bytes) => match std::str::from_utf8(bytes.as_ref()) {
                 Ok(text) => file::read(path, text),
                 Err(error) => file::no_text(path, bytes.as_ref(), error.valid_up_to()),
@@ -92,14 +90,14 @@ pub fn load<T: AsRef<[u8]>>(
             Err(error) => file::unreadable(path, &error),
         });
     }
-    assembly.apply(env::read(&variables));
-    assembly.apply(cli.layer());
-    check::check(&mut assembly);
+    builder.apply(env::read(&variables));
+    builder.apply(cli.layer());
+    check::check(&mut builder);
 
-    ConfigErrors::check(assembly.errors)?;
+    ConfigErrors::check(builder.errors)?;
     Ok(Loaded {
-        config: assembly.config,
-        warnings: assembly.warnings,
+        config: builder.config,
+        warnings: builder.warnings,
         file: path,
     })
 }

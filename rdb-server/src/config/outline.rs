@@ -1,10 +1,7 @@
-//! Which section and key a line of a TOML text belongs to, without parsing it.
+//! Guesses the section and key of each line of a TOML file that failed to parse.
 //!
-//! Owns: a line-by-line guess, good enough to name the key in a complaint about text that the
-//! parser gave up on. Does not know: values, or what keys exist.
-//!
-//! Invariant: used for the wording of errors only; a wrong guess (a bracket at the start of a line
-//! inside of a multi-line string) misnames a key and changes nothing else.
+//! Only error messages use the result. A wrong guess, such as for a bracket inside a multi-line
+//! string, only misnames a key.
 
 use std::collections::BTreeMap;
 
@@ -18,8 +15,8 @@ pub(crate) struct Outline<'a> {
     first: BTreeMap<String, usize>,
 }
 
-/// Where a complaint belongs.
-pub(crate) struct Place {
+/// The key or section that an error refers to.
+pub(crate) struct Location {
     /// Dotted; empty where there is nothing to name.
     pub(crate) path: String,
     is_header: bool,
@@ -63,16 +60,16 @@ impl<'a> Outline<'a> {
     }
 
     /// The place of a complaint about `token`, which begins on `line` (from 1).
-    pub(crate) fn place(&self, line: usize, token: &str) -> Place {
+    pub(crate) fn place(&self, line: usize, token: &str) -> Location {
         let Some((section, key)) = line.checked_sub(1).and_then(|index| self.lines.get(index))
         else {
-            return Place {
+            return Location {
                 path: String::new(),
                 is_header: false,
             };
         };
         let Some((key, _)) = key else {
-            return Place {
+            return Location {
                 path: section.clone(),
                 is_header: true,
             };
@@ -85,7 +82,7 @@ impl<'a> Outline<'a> {
             && inner
                 .bytes()
                 .all(|b| b.is_ascii_alphanumeric() || b"_-.".contains(&b));
-        Place {
+        Location {
             path: if is_inner { join(&path, &inner) } else { path },
             is_header: false,
         }
@@ -100,7 +97,7 @@ impl<'a> Outline<'a> {
     }
 
     /// The line before `line` that was first to say what `place` says.
-    pub(crate) fn first_line(&self, place: &Place, line: usize) -> Option<usize> {
+    pub(crate) fn first_line(&self, place: &Location, line: usize) -> Option<usize> {
         self.first
             .get(&place.path)
             .copied()
@@ -108,7 +105,7 @@ impl<'a> Outline<'a> {
     }
 }
 
-impl Place {
+impl Location {
     /// What a repetition of this place is called.
     pub(crate) fn noun(&self) -> &'static str {
         let is_namespace = |name: &str| !name.is_empty() && !name.contains('.');

@@ -1,10 +1,7 @@
-//! What a new configuration changes in a running store.
+//! Compares two configurations and applies the keys that `keys` marks as live.
 //!
-//! Owns: the comparison of two configurations, and the one that is in force after a reload.
-//! Does not know: how a component takes a value up; `keys.rs` says which ones do.
-//!
-//! Invariant: `a.reloaded(&b)` differs from `a` in exactly the live keys of `a.diff_reloadable(&b)`,
-//! and what it still lacks of `b` is exactly that diff's other half.
+//! Invariant: `a.reloaded(&b)` differs from `a` in exactly the live changes of
+//! `a.diff_reloadable(&b)`, and from `b` in exactly the changes that need a restart.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -26,9 +23,9 @@ pub struct KeyChange {
 }
 
 /// What the policies of a declaration are for.
-const NEW_NAMESPACES: &str = "a namespace that is created by its declaration; change one that is there with `flaredb ns update`";
+const NEW_NAMESPACES: &str = "a namespace that is created by its declaration; change an existing one with `flaredb ns update`";
 /// What the default mode is for.
-const NEW_CLUSTERS: &str = "a cluster that begins with it; this one keeps its own";
+const NEW_CLUSTERS: &str = "a new cluster; this one keeps its current default";
 
 impl fmt::Display for KeyChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

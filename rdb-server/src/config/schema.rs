@@ -1,9 +1,7 @@
-//! The configuration of a store as the rest of the server sees it, with its defaults.
+//! The typed configuration of a store, with its defaults.
 //!
-//! Owns: the typed sections and every default value. Does not know: files, variables, flags.
-//!
-//! Invariant: a `Config` that [`super::load`] returned holds only values that are legal by
-//! themselves and together; one built by hand (tests, the demo) holds what its builder put there.
+//! [`super::load`] validates a `Config`. One that is built directly, as in tests and the demo, is
+//! not validated.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -134,15 +132,15 @@ pub struct NamespaceConfig {
     pub max_lag: Option<Duration>,
     /// How long a record lives whose writer gave no lifetime; `None` for ever.
     pub ttl: Option<Duration>,
-    /// How much room losing concurrent writes get in the conflict log.
+    /// The size limit of the conflict log in each region.
     pub conflict_log: ByteSize,
 }
 
 /// `[storage]`
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StorageConfig {
-    /// Room that is kept on the disk for deletes and compactions when it is full: with less left, the store
-    /// takes no more data. At most a tenth of the file system; 0: none.
+    /// Disk space reserved for deletes and compaction. With less free, the store rejects new data.
+    /// Capped at a tenth of the file system; 0 disables it.
     pub reserve: ByteSize,
 }
 

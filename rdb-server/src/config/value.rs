@@ -1,10 +1,7 @@
-//! One value as it was written, and how each type of key reads it.
+//! Converts raw TOML or text values to typed, range-checked values, without panicking.
 //!
-//! Owns: the step from TOML or bare text to a typed value, with the ranges that make sense.
-//! Does not know: which key asks, where the value was written.
-//!
-//! Invariants: a TOML value must have the type of its key (`id = "1"` is wrong); text from a
-//! variable or a flag has no type and may stand for any; no value panics.
+//! A TOML value must have its key's type, so `id = "1"` is an error. Text from a variable or flag
+//! is untyped and can convert to any type.
 
 use std::net::{Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;

@@ -1,4 +1,4 @@
-//! What is shipped beside the program says the truth: the example file and `--help`.
+//! Checks the example file and `--help` against the real keys and defaults.
 
 use clap::CommandFactory;
 use rdb_server::config::{Cli, Config, Mode};

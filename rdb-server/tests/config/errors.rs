@@ -1,6 +1,4 @@
-//! Every complaint, word for word, and what is only worth a warning.
-//!
-//! `errors.txt` holds the cases; this file runs them and adds what does not fit its form.
+//! The exact text of errors and warnings. Most cases are in `errors.txt`.
 
 use std::io;
 
@@ -144,7 +142,7 @@ fn what_is_legal_but_odd_is_a_warning() {
     for (file, expected) in [
         (
             "[consistency]\nquorum_timeout = \"10s\"",
-            "consistency.quorum_timeout (10s) is not less than consistency.request_timeout (10s): calls run into their deadline before NO_QUORUM can be said",
+            "consistency.quorum_timeout (10s) is not less than consistency.request_timeout (10s): requests time out before NO_QUORUM can be reported",
         ),
         (
             "[consistency]\nquorum_timeout = \"200ms\"",
@@ -152,7 +150,7 @@ fn what_is_legal_but_odd_is_a_warning() {
         ),
         (
             "[consistency]\nseal_timeout = \"15s\"",
-            "consistency.seal_timeout (15s) is not less than consistency.switch_timeout (10s): writes may be refused for longer than a switch may wait",
+            "consistency.seal_timeout (15s) is not less than consistency.switch_timeout (10s): writes may be rejected for longer than the switch timeout",
         ),
         (
             "[limits]\nmax_request = \"1MiB\"",

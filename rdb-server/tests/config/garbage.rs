@@ -1,4 +1,4 @@
-//! Text that nobody would write: no panic, and every complaint has its place.
+//! Arbitrary input never causes a panic, and every error has an origin.
 
 use proptest::prelude::*;
 use rdb_server::config::{Cli, Origin, load};

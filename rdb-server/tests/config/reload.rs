@@ -1,4 +1,4 @@
-//! What a reload applies, and what it says it does not.
+//! Which changes a reload applies, and which it reports as needing a restart.
 
 use std::time::Duration;
 

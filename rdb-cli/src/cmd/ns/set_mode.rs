@@ -1,11 +1,11 @@
-//! `flaredb ns set-mode`: switching a namespace, watching it, cancelling it, or asking what it would do.
+//! `flaredb ns set-mode`: starts, follows, cancels or plans a mode switch.
 //!
-//! Owns the printing. In a table's place a person gets a line that moves on stderr, and where that is no
-//! terminal a line for each step; the last one is the result. In JSON every step is. A step is told again while it
-//! lasts, but seldom.
+//! Text formats show progress on stderr (a spinner on a terminal, otherwise a line per step) and
+//! print the last step as the result. JSON formats print every step. A long step is repeated
+//! periodically.
 //!
-//! A switch needs no store that watches it: where the asked one fails, another is asked for the same, which joins what
-//! is under way.
+//! If the store fails, the command sends the same request to another store, which joins the switch
+//! in progress.
 
 use super::{mode, mode_parser, state};
 use crate::args::Shared;
@@ -30,28 +30,29 @@ pub(crate) struct SetMode {
     /// The mode to switch to
     #[arg(value_parser = mode_parser(), required_unless_present = "cancel")]
     mode: Option<Mode>,
-    /// Only say what it would do; exit code 1: it would not succeed
+    /// Only show the plan; exit with code 1 if the switch would fail
     #[arg(long)]
     dry_run: bool,
-    /// Go on without this store (may be repeated); what only it holds is set aside when it is back, as much as conflict_log takes
+    /// Proceed without this store (repeatable); its unreplicated writes are quarantined when it
+    /// returns, up to the conflict_log limit
     #[arg(long, value_name = "ID")]
     accept_missing: Vec<u32>,
-    /// Cancel the switch that is under way: back to the mode that the namespace had
+    /// Cancel the switch in progress and return to the previous mode
     #[arg(long, conflicts_with_all = ["dry_run", "accept_missing"])]
     cancel: bool,
-    /// Return once the target is recorded
+    /// Return as soon as the target mode is recorded
     #[arg(long)]
     no_wait: bool,
 }
 
-/// How often a step that lasts is told again, off a terminal.
-const AGAIN: Duration = Duration::from_secs(5);
-/// How long who is waited for has to last to be worth a line, off a terminal.
-const LASTS: Duration = Duration::from_secs(1);
-/// How often a store is asked that may have heard the question.
-const ASKED_AGAIN: u32 = 5;
-/// How long to wait between two questions where no store answers.
-const MOMENT: Duration = Duration::from_millis(200);
+/// How often a long step is reported again when there is no terminal.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+/// The minimum time between reports that differ only in the awaited stores.
+const DEBOUNCE: Duration = Duration::from_secs(1);
+/// Retries of a request whose outcome is unknown.
+const MAX_RETRIES: u32 = 5;
+/// The delay between attempts while no store responds.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 const CHANGE: &[&str] = &["STATE", "MODE", "EPOCH", "STEP", "REGIONS", "WRITE PAUSE"];
 
@@ -75,7 +76,7 @@ impl SetMode {
             // A store tells what is new, once. What was too new to be told is told when it has lasted.
             let next = tokio::select! {
                 next = changes.next() => next,
-                () = tokio::time::sleep(LASTS) => {
+                () = tokio::time::sleep(DEBOUNCE) => {
                     screen.look_again()?;
                     continue;
                 }
@@ -89,7 +90,7 @@ impl SetMode {
                 Ok(None) if self.no_wait || screen.is_done() => break Ok(ExitCode::SUCCESS),
                 // A store that leaves may end its answer in order, and the switch goes on.
                 Ok(None) => {
-                    tokio::time::sleep(MOMENT).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                     None
                 }
                 Err(error) => Some(error),
@@ -129,7 +130,7 @@ async fn ask(
             Err(error)
                 if is_store_lost(&error)
                     && error.outcome == Outcome::Unknown
-                    && asked_again < ASKED_AGAIN =>
+                    && asked_again < MAX_RETRIES =>
             {
                 asked_again += 1;
             }
@@ -147,7 +148,7 @@ async fn ask_until(
     loop {
         match client.update_mode(request.clone()).await {
             Err(error) if is_store_lost(&error) && Instant::now() < until => {
-                tokio::time::sleep(MOMENT).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             answered => return answered,
         }
@@ -164,7 +165,7 @@ fn may_be_asked_for(error: ClientError) -> ClientError {
     match error.outcome {
         Outcome::Unknown => with(
             error,
-            "the switch may have been asked for: `flaredb ns modes` shows it, and asking again does no harm",
+            "the switch may have started: check `flaredb ns modes`, or run the command again, which is safe",
         ),
         _ => error,
     }
@@ -174,7 +175,7 @@ fn may_be_asked_for(error: ClientError) -> ClientError {
 fn goes_on(error: ClientError) -> ClientError {
     with(
         error,
-        "the switch was asked for and goes on: `flaredb ns modes` shows where it is",
+        "the switch was requested and continues: `flaredb ns modes` shows its progress",
     )
 }
 
@@ -191,7 +192,7 @@ struct Screen {
     out: Output,
     bar: Option<ProgressBar>,
     /// What was told, and when, where there is no bar.
-    told: Option<(ModeChange, Instant)>,
+    reported: Option<(ModeChange, Instant)>,
     /// The last one, where only that is the result.
     last: Option<ModeChange>,
 }
@@ -207,7 +208,7 @@ impl Screen {
         Screen {
             out,
             bar,
-            told: None,
+            reported: None,
             last: None,
         }
     }
@@ -215,8 +216,8 @@ impl Screen {
     fn add(&mut self, change: ModeChange) -> Result<(), Error> {
         match &self.bar {
             Some(bar) => bar.set_message(progress_line(&change)),
-            None if is_news(self.told.as_ref(), &change, Instant::now()) => {
-                self.told = Some((change.clone(), Instant::now()));
+            None if is_news(self.reported.as_ref(), &change, Instant::now()) => {
+                self.reported = Some((change.clone(), Instant::now()));
                 if self.out.is_text() {
                     exit::note(&format!("flaredb: {}", progress_line(&change)));
                 } else {
@@ -243,10 +244,10 @@ impl Screen {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();
         }
-        let is_told = self.told.as_ref().map(|(change, _)| change) == self.last.as_ref();
+        let is_reported = self.reported.as_ref().map(|(change, _)| change) == self.last.as_ref();
         match &self.last {
             // In JSON the last one is a line like the others.
-            Some(_) if is_told && !self.out.is_text() => {}
+            Some(_) if is_reported && !self.out.is_text() => {}
             Some(last) => self.out.add(change_item(last))?,
             // A table would be nothing but its head.
             None if self.out.is_text() => return Ok(()),
@@ -257,12 +258,12 @@ impl Screen {
 }
 
 /// Whether a change is worth a line: another step, other stores that are waited for, or again after a while.
-fn is_news(told: Option<&(ModeChange, Instant)>, change: &ModeChange, now: Instant) -> bool {
-    told.is_none_or(|(told, at)| {
+fn is_news(reported: Option<&(ModeChange, Instant)>, change: &ModeChange, now: Instant) -> bool {
+    reported.is_none_or(|(reported, at)| {
         let since = now.duration_since(*at);
-        told.step != change.step
-            || (told.waiting_for != change.waiting_for && since >= LASTS)
-            || since >= AGAIN
+        reported.step != change.step
+            || (reported.waiting_for != change.waiting_for && since >= DEBOUNCE)
+            || since >= REPORT_INTERVAL
     })
 }
 
@@ -272,7 +273,7 @@ fn progress_line(change: &ModeChange) -> String {
     // There is where an aborted one does not go any more.
     if !line.starts_with("aborted") {
         line.push_str(&format!(
-            ", {} of {} regions there",
+            ", {} of {} regions done",
             change.regions_done, change.regions_total
         ));
     }
@@ -285,7 +286,7 @@ fn progress_line(change: &ModeChange) -> String {
     if !change.waiting_for.is_empty() {
         let stores: Vec<String> = change.waiting_for.iter().map(u32::to_string).collect();
         let noun = if stores.len() == 1 { "store" } else { "stores" };
-        line.push_str(&format!(", waits for {noun} {}", stores.join(", ")));
+        line.push_str(&format!(", waiting for {noun} {}", stores.join(", ")));
     }
     if !change.why.is_empty() {
         line.push_str(&format!(" ({})", change.why));
@@ -295,7 +296,7 @@ fn progress_line(change: &ModeChange) -> String {
 
 async fn show_plan(shared: &Shared, changes: &mut ModeChanges) -> Result<ExitCode, Error> {
     let Some(change) = changes.next().await? else {
-        return Err(Error::Io("the store planned nothing".to_owned()));
+        return Err(Error::Io("the store returned no plan".to_owned()));
     };
     let plan = change.plan.clone().unwrap_or_default();
     let mut out = Output::one(shared.output, CHANGE);
@@ -329,9 +330,9 @@ fn plan_rows(change: &ModeChange, plan: &Plan) -> Vec<Vec<String>> {
             "would succeed",
             if plan.would_succeed { "yes" } else { "no" }.to_owned(),
         ),
-        ("in its way", listed(&plan.obstacles)),
+        ("obstacles", listed(&plan.obstacles)),
         (
-            "mode now",
+            "current mode",
             format!("{}, epoch {}", mode(change.mode), change.epoch),
         ),
         (
@@ -418,14 +419,14 @@ mod tests {
             regions_total: 2,
             ..Default::default()
         };
-        assert_eq!(progress_line(&change), "sealing, 1 of 2 regions there");
+        assert_eq!(progress_line(&change), "sealing, 1 of 2 regions done");
         change.step = "draining".into();
         change.remaining_writes = 12;
         change.waiting_for = vec![2, 3];
         change.why = "they do not answer".into();
         assert_eq!(
             progress_line(&change),
-            "draining, 1 of 2 regions there, 12 writes to be exchanged, waits for stores 2, 3 (they do not answer)"
+            "draining, 1 of 2 regions done, 12 writes to be exchanged, waiting for stores 2, 3 (they do not answer)"
         );
         let aborted = ModeChange {
             step: "aborted: it took too long".into(),
@@ -442,22 +443,31 @@ mod tests {
             remaining_writes,
             ..Default::default()
         };
-        let mut told = None;
+        let mut reported = None;
         let mut is_news = |change: ModeChange, now: Instant| {
-            let news = is_news(told.as_ref(), &change, now);
+            let news = is_news(reported.as_ref(), &change, now);
             if news {
-                told = Some((change, now));
+                reported = Some((change, now));
             }
             news
         };
         let now = Instant::now();
         assert!(is_news(change("draining", vec![], 9), now));
         assert!(!is_news(change("draining", vec![], 8), now));
-        assert!(!is_news(change("draining", vec![3], 8), now + LASTS / 2));
-        let now = now + LASTS;
+        assert!(!is_news(change("draining", vec![3], 8), now + DEBOUNCE / 2));
+        let now = now + DEBOUNCE;
         assert!(is_news(change("draining", vec![3], 8), now));
-        assert!(!is_news(change("draining", vec![3], 7), now + AGAIN / 2));
-        assert!(is_news(change("draining", vec![3], 7), now + AGAIN));
-        assert!(is_news(change("sealing", vec![3], 0), now + AGAIN));
+        assert!(!is_news(
+            change("draining", vec![3], 7),
+            now + REPORT_INTERVAL / 2
+        ));
+        assert!(is_news(
+            change("draining", vec![3], 7),
+            now + REPORT_INTERVAL
+        ));
+        assert!(is_news(
+            change("sealing", vec![3], 0),
+            now + REPORT_INTERVAL
+        ));
     }
 }

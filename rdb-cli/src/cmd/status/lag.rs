@@ -1,7 +1,7 @@
-//! How far the replicas of eventual namespaces are, out of a ClusterStatusResponse.
+//! Computes the replication lag of eventual namespaces from a cluster status.
 //!
-//! Pure. Invariant: a replica that answers is as far behind as its own vector says, measured against all
-//! that any replica has; of one that does not answer there is only what the others last heard.
+//! A reachable replica's lag is the difference between its version vector and the union of all
+//! vectors. An unreachable replica's lag is what the others last recorded.
 
 use super::view::{name, reports};
 use rdb_proto::admin::ClusterStatusResponse;

@@ -1,4 +1,4 @@
-//! The status of small clusters, well and not so well.
+//! Status output for healthy and unhealthy clusters.
 
 use super::verdict::Verdict;
 use super::view::Region;
@@ -86,7 +86,8 @@ fn a_store_that_hears_no_leader_is_named_though_all_answer() {
     let verdict = Verdict::of(&answer);
     assert_eq!(verdict.word(), "degraded");
     assert!(
-        verdict.degraded[0].starts_with("store 3 at s3:1 hears no leader of region 2"),
+        verdict.degraded[0]
+            .starts_with("store 3 at s3:1 has no contact with the leader of region 2"),
         "{verdict:?}"
     );
 }
@@ -130,7 +131,7 @@ fn a_store_away_is_told_but_serves() {
     );
     assert!(verdict.degraded[0].contains("store 3 at s3:1 is unreachable (connection refused)"));
     assert!(
-        verdict.degraded[1].starts_with("2 of 3 stores are left, just a quorum"),
+        verdict.degraded[1].starts_with("2 of 3 stores are left, the minimum for a quorum"),
         "{verdict:?}"
     );
     let mut of_five = answer;
@@ -188,7 +189,7 @@ fn a_cluster_that_has_not_formed_waits_for_all_first_members() {
         ..Default::default()
     };
     let screen = screen(&answer, &Verdict::of(&answer), false);
-    for part in ["no cluster yet, as store 1 sees it", "all first members"] {
+    for part in ["no cluster yet, as store 1 sees it", "all initial members"] {
         assert!(screen.contains(part), "no {part:?} in:\n{screen}");
     }
     for part in ["majority", "REGION"] {
@@ -303,7 +304,8 @@ fn an_eventual_namespace_shows_its_lag_and_whose_writes_are_held() {
     let verdict = Verdict::of(&answer);
     assert_eq!(verdict.word(), "degraded");
     assert!(
-        verdict.degraded[0].contains("the writes of store 3 to namespace default wait at store 2"),
+        verdict.degraded[0]
+            .contains("the writes of store 3 to namespace default have been held at store 2"),
         "{verdict:?}"
     );
     let screen = screen(&answer, &verdict, false);
@@ -374,12 +376,12 @@ fn a_disk_that_fills_is_told_by_how_much_is_left() {
     assert!(found(10 << 30).is_empty());
     let filling = &found(9 << 30)[0];
     assert!(
-        filling.contains("is filling (9.0 GiB of 100 GiB free, 7.0 GiB are the database's)"),
+        filling.contains("is filling (9.0 GiB of 100 GiB free, 7.0 GiB used by the database)"),
         "{filling}"
     );
     let full = &found(2 << 30)[0];
     assert!(
-        full.contains("is nearly full") && full.contains("make room at once"),
+        full.contains("is nearly full") && full.contains("free space now"),
         "{full}"
     );
 }
@@ -387,7 +389,11 @@ fn a_disk_that_fills_is_told_by_how_much_is_left() {
 #[test]
 fn a_full_disk_is_told_with_what_goes_on_and_what_to_do() {
     for (room, stalled, goes_on) in [
-        (1, false, "takes no more data (NO_SPACE), deletes"),
+        (
+            1,
+            false,
+            "rejects new data (NO_SPACE), but reads and deletes",
+        ),
         (2, false, "falls behind the other stores"),
         (2, true, "not even deletes"),
     ] {
@@ -408,16 +414,12 @@ fn a_full_disk_is_told_with_what_goes_on_and_what_to_do() {
             panic!("one finding: {found:?}");
         };
         assert!(
-            told.contains("is full (100 MiB of 100 GiB free, 256 MiB are kept"),
+            told.contains("is full (100 MiB of 100 GiB free, 256 MiB reserved"),
             "{told}"
         );
         assert!(told.contains(goes_on), "{told}");
-        assert!(told.contains("goes on by itself"), "{told}");
-        assert_eq!(
-            told.contains("delete what is not needed"),
-            !stalled,
-            "{told}"
-        );
+        assert!(told.contains("recovers automatically"), "{told}");
+        assert_eq!(told.contains("delete unneeded data"), !stalled, "{told}");
     }
 }
 
@@ -439,7 +441,10 @@ fn where_no_quorum_has_room_nothing_can_be_written() {
         ("no space", ExitCode::from(4))
     );
     let first = two.findings().next().unwrap();
-    assert!(first.starts_with("2 of 3 stores have no room"), "{first}");
+    assert!(
+        first.starts_with("2 of 3 stores are out of disk space"),
+        "{first}"
+    );
     let others = [2, 3].map(|id| store(id, &[(1, 9, 40, true)]));
     let one = Verdict::of(&cluster([vec![one], others.into()].concat()));
     assert_eq!(one.word(), "degraded", "two of three take data");
@@ -463,11 +468,11 @@ fn damage_and_a_fresh_copy_are_told() {
     });
     let found = Verdict::of(&cluster(vec![damaged, copying])).degraded;
     assert!(
-        found[0].contains("region 2 on store 1 at s1:1 is damaged (bad checksum in 12.sst)"),
+        found[0].contains("region 2 on store 1 at s1:1 is corrupt (bad checksum in 12.sst)"),
         "{found:?}"
     );
     assert!(
-        found[1].contains("store 2 at s2:1 waits for a fresh copy of region 2"),
+        found[1].contains("store 2 at s2:1 needs a snapshot resync of region 2"),
         "{found:?}"
     );
 }
@@ -488,7 +493,7 @@ fn who_does_not_follow_is_named_once() {
     let found = Verdict::of(&cluster(vec![told(1), told(2)])).degraded;
     assert_eq!(found.len(), 1, "{found:?}");
     assert!(
-        found[0].contains("store 2 has not followed namespace default, which is strong"),
+        found[0].contains("store 2 has not applied the mode of namespace default, which is strong"),
         "{found:?}"
     );
 }
@@ -515,8 +520,7 @@ fn a_switch_is_a_note_until_it_takes_long() {
     let young = switching(4_000, 2, vec![3]);
     let verdict = Verdict::of(&young);
     assert_eq!(verdict.word(), "healthy");
-    let note =
-        "namespace default switches from strong to eventual, since 4000ms (it waits for store 3)";
+    let note = "namespace default has been switching from strong to eventual for 4000ms (waiting for store 3)";
     assert_eq!(verdict.notes, [note]);
     assert!(screen(&young, &verdict, false).contains(&format!("note: {note}")));
     assert_eq!(
@@ -535,7 +539,7 @@ fn a_switch_is_a_note_until_it_takes_long() {
     );
     let undone = Verdict::of(&switching(70_000, 1, vec![]));
     assert!(
-        undone.degraded[0].contains("goes back to strong"),
+        undone.degraded[0].contains("rolling back to strong"),
         "{undone:?}"
     );
 }
@@ -549,11 +553,12 @@ fn conflicts_are_a_note_with_the_command() {
     let verdict = Verdict::of(&answer);
     assert_eq!(verdict.word(), "healthy");
     assert!(
-        verdict.notes[0].contains("lists 4 writes that lost to concurrent ones or were set aside"),
+        verdict.notes[0]
+            .contains("lists 4 writes that lost to concurrent ones or were quarantined"),
         "{verdict:?}"
     );
     assert!(
-        verdict.notes[0].contains("2 more were pushed out"),
+        verdict.notes[0].contains("2 more were evicted"),
         "{verdict:?}"
     );
     assert!(
@@ -615,7 +620,8 @@ fn findings_of_one_kind_are_folded() {
     let found = Verdict::of(&answer).degraded;
     assert_eq!(found.len(), 4, "{found:?}");
     assert!(
-        found[0].contains("namespace n1 is strong, but stores 1, 2 are configured otherwise"),
+        found[0]
+            .contains("namespace n1 is strong, but stores 1, 2 are configured with another mode"),
         "{found:?}"
     );
     assert!(
@@ -685,7 +691,7 @@ fn what_stores_declare_while_a_namespace_switches_is_a_note() {
     let verdict = Verdict::of(&answer);
     assert_eq!(verdict.word(), "healthy", "{verdict:?}");
     assert!(
-        verdict.notes[0].contains("on its way to eventual, and stores 1, 2 are configured"),
+        verdict.notes[0].contains("switching to eventual, but stores 1, 2 are configured"),
         "{verdict:?}"
     );
     // To what they declare: they wait for the switch, as everybody does.
@@ -710,7 +716,7 @@ fn without_a_quorum_it_is_told_who_is_missing_and_what_else_waits() {
     };
     let missing = Verdict::of(&cluster(vec![alone(1, false), gone(2), gone(3)]));
     assert!(
-        missing.lost[0].contains("start the missing stores again"),
+        missing.lost[0].contains("restart the missing stores"),
         "{missing:?}"
     );
     let mut answer = cluster(vec![alone(1, true), alone(2, true), alone(3, false)]);
@@ -718,7 +724,7 @@ fn without_a_quorum_it_is_told_who_is_missing_and_what_else_waits() {
     let lost = &Verdict::of(&answer).lost[0];
     assert!(!lost.contains("missing"), "{lost}");
     for part in [
-        "all stores are there",
+        "all stores are up",
         "network",
         "load",
         "nor to default, whose writes wait",

@@ -1,13 +1,15 @@
-//! The first lines of the status: "healthy", or what is wrong and what to do about it.
+//! Diagnoses cluster health from a status response. Performs no I/O.
 //!
-//! Pure. What is found is of four kinds: regions where nothing can be written, disks so full that no data is taken, what
-//! works with less to spare, and notes, which are nothing to worry about.
+//! Findings have four severities: lost quorum, no disk space, degraded, and notes. Each problem
+//! comes with advice. Only the first few namespace findings of each kind are listed, and the rest
+//! are counted.
 //!
-//! Invariant: the verdict is "healthy" only when every store answers, every region has a quorum, no data is
-//! damaged, no replica is behind its leader, no store's clock is off and none's disk is filling, every store follows the modes of the cluster, no
-//! switch takes long, and every eventual namespace is within its objective for lag, holds nobody's writes back, and
-//! has no two replicas that differ where they should not. Each finding says what to do next. However many namespaces
-//! there are, findings of one kind are a few, and the number of the others.
+//! The verdict is "healthy" only if:
+//! - every store responds and every region has a quorum;
+//! - no data is corrupt and no replica is behind its leader;
+//! - no clock is skewed and no disk is filling;
+//! - every store has applied the cluster's modes and no switch is stuck;
+//! - every eventual namespace is within `max_lag`, holds back no writes and has not diverged.
 
 mod namespaces;
 
@@ -15,7 +17,7 @@ use super::bytes;
 use super::lag;
 use super::view::{Region, name, reports, switches};
 use crate::exit;
-use namespaces::{Found, Kind, of_conflicts, of_modes, of_replica, of_switch};
+use namespaces::{Findings, Kind, of_conflicts, of_modes, of_replica, of_switch};
 use rdb_proto::admin::{ClusterStatusResponse, StoreSummary};
 use rdb_proto::convert;
 use rdb_proto::raft::{DiskStatus, NamespaceRow, RegionReport, StoreStatus};
@@ -63,8 +65,8 @@ impl Verdict {
         verdict.of_spare_stores(answer);
         verdict.of_no_space(answer);
         let rows = answer.namespaces.iter().filter(|row| !row.deleted);
-        let modes: Vec<Found> = rows.map(|row| of_modes(answer, row)).collect();
-        let switches: Vec<Found> = switches(answer).iter().map(of_switch).collect();
+        let modes: Vec<Findings> = rows.map(|row| of_modes(answer, row)).collect();
+        let switches: Vec<Findings> = switches(answer).iter().map(of_switch).collect();
         let lags = lag::of(answer);
         let replicas = lags.iter().flat_map(|(row, replicas)| {
             let replicas = replicas.iter();
@@ -82,7 +84,7 @@ impl Verdict {
     }
 
     /// What was found of namespaces: a few of each kind by name, the others by their number.
-    fn add(&mut self, found: Vec<Found>) {
+    fn add(&mut self, found: Vec<Findings>) {
         let mut kinds: BTreeMap<Kind, Vec<String>> = BTreeMap::new();
         for (kind, text) in found.into_iter().flatten() {
             kinds.entry(kind).or_default().push(text);
@@ -108,10 +110,10 @@ impl Verdict {
             }
             let do_next = match answer.stores.iter().all(|store| store.reachable) {
                 true => {
-                    "all stores are there, but they do not reach each other, or are too slow to: look at the network \
-                     between them, and at their load"
+                    "all stores are up, but they cannot reach each other in time: check the \
+                     network between them and their load"
                 }
-                false => "start the missing stores again, or mend the network between them",
+                false => "restart the missing stores, or repair the network between them",
             };
             let sealing = match &sealing(answer, region.id)[..] {
                 [] => String::new(),
@@ -133,8 +135,9 @@ impl Verdict {
         }
         if answer.regions.is_empty() {
             self.lost.push(
-                "the cluster has not formed yet: no region is known; start all first members, with the same --peer \
-                 list: it begins once every one of them answers (a store's log says whom it waits for)"
+                "the cluster has not formed yet: no region is known; start all initial members \
+                 with the same --peer list. The cluster forms once all of them respond (each \
+                 store logs which ones it is waiting for)"
                     .to_owned(),
             );
         }
@@ -165,9 +168,9 @@ impl Verdict {
         let regions: Vec<String> = regions.map(|it| it.region_id.to_string()).collect();
         if !regions.is_empty() {
             self.degraded.push(format!(
-                "store {id} at {address} hears no leader of region {}, though there is one: it refuses strong writes and \
-                 reads (NO_QUORUM); look whether the others reach it under the address that they know (`cluster.peers`, \
-                 `store.advertise_addr`)",
+                "store {id} at {address} has no contact with the leader of region {}: it rejects \
+                 strong reads and writes (NO_QUORUM); check that the other stores can reach it at \
+                 its configured address (`cluster.peers`, `store.advertise_addr`)",
                 regions.join(" and ")
             ));
         }
@@ -186,8 +189,8 @@ impl Verdict {
         let regions: Vec<String> = regions.map(|region| region.id.to_string()).collect();
         if !regions.is_empty() {
             self.degraded.push(format!(
-                "store {id} at {address} has not opened region {} yet, and counts for no quorum there: wait before you stop \
-                 another one; its log says what it is at",
+                "store {id} at {address} has not opened region {} yet and does not count toward \
+                 the quorum: wait before you stop another store; its log shows the progress",
                 regions.join(" and ")
             ));
         }
@@ -199,7 +202,8 @@ impl Verdict {
         let there = answer.stores.iter().filter(|store| store.reachable).count();
         if self.lost.is_empty() && there < all && there == all / 2 + 1 {
             self.degraded.push(format!(
-                "{there} of {all} stores are left, just a quorum: reads and writes go on, until one more is lost"
+                "{there} of {all} stores are left, the minimum for a quorum: reads and writes \
+                 continue unless another store fails"
             ));
         }
     }
@@ -213,9 +217,10 @@ impl Verdict {
         let there = answer.stores.iter().filter(|store| store.reachable).count();
         if self.lost.is_empty() && full > 0 && there - full <= all / 2 {
             self.no_space.push(format!(
-                "{full} of {all} stores have no room on their disks, so that strong namespaces take no data (NO_SPACE), \
-                 and eventual ones none at these stores; reads and deletes go on: delete what is not needed \
-                 (`flaredb ns list` shows sizes) or make room on those disks"
+                "{full} of {all} stores are out of disk space: strong namespaces reject new data \
+                 (NO_SPACE), as do eventual namespaces on these stores; reads and deletes still \
+                 work. Delete unneeded data (`flaredb ns list` shows sizes) or free space on \
+                 those disks"
             ));
         }
     }
@@ -224,17 +229,19 @@ impl Verdict {
         let (id, address) = name(store);
         for region in status.regions.iter().filter(|it| !it.damage.is_empty()) {
             self.degraded.push(format!(
-                "the data of region {} on store {id} at {address} is damaged ({}): the other stores serve on, and it \
-                 leads no more. Leave it running as long as another store is away or behind: it votes, and may hold what \
-                 they lack. Then replace its disk, and do not use the directory any more",
+                "the data of region {} on store {id} at {address} is corrupt ({}): it no longer \
+                 acts as leader, and the other stores keep serving. Leave it running while any \
+                 other store is down or behind, because it votes and may hold writes that they \
+                 lack. Then replace its disk, and do not reuse the data directory",
                 region.region_id, region.damage
             ));
         }
         for region in &status.regions {
             if region.namespaces.iter().any(|it| it.fresh_copy_needed) {
                 self.degraded.push(format!(
-                    "store {id} at {address} waits for a fresh copy of region {}, and serves nothing of it until then: it \
-                     comes by itself once another store that has it is reached",
+                    "store {id} at {address} needs a snapshot resync of region {} and does not \
+                     serve it until then: the resync starts automatically when a store with the \
+                     data is reachable",
                     region.region_id
                 ));
             }
@@ -254,8 +261,8 @@ impl Verdict {
             let side = if skew_ms < 0 { "behind" } else { "ahead of" };
             let seconds = skew_ms.unsigned_abs() as f64 / 1e3;
             self.degraded.push(format!(
-                "the clock of store {id} at {address} is {seconds:.1} s {side} the others: it refuses eventual \
-                 writes; set that machine's clock right (NTP)"
+                "the clock of store {id} at {address} is {seconds:.1} s {side} the others: it \
+                 rejects eventual writes; correct that machine's clock (NTP)"
             ));
         }
     }
@@ -271,16 +278,16 @@ impl Verdict {
         let (state, what) = if left < NEARLY_FULL {
             (
                 "nearly full",
-                "make room at once: the store takes no data on a full disk",
+                "free space now, because a store with a full disk rejects new data",
             )
         } else {
             (
                 "filling",
-                "make room, add a larger disk, or delete what is not needed (`flaredb ns list` shows sizes)",
+                "free space, enlarge the disk, or delete unneeded data (`flaredb ns list` shows sizes)",
             )
         };
         self.degraded.push(format!(
-            "the disk of store {id} at {address} is {state} ({} of {} free, {} are the database's): {what}",
+            "the disk of store {id} at {address} is {state} ({} of {} free, {} used by the database): {what}",
             bytes(disk.free_bytes),
             bytes(disk.total_bytes),
             bytes(disk.used_bytes)
@@ -289,23 +296,23 @@ impl Verdict {
 
     fn of_full_disk(&mut self, id: u32, address: &str, disk: DiskStatus, has_others: bool) {
         let goes_on = match disk.room {
-            _ if disk.stalled => "it can write nothing at all, not even deletes",
+            _ if disk.stalled => "it cannot write anything, not even deletes",
             room if room == 1 || !has_others => {
-                "it takes no more data (NO_SPACE), deletes and reads go on"
+                "it rejects new data (NO_SPACE), but reads and deletes still work"
             }
             _ => {
-                "it takes no more data (NO_SPACE) and falls behind the other stores, deletes and reads go on"
+                "it rejects new data (NO_SPACE) and falls behind the other stores, but reads and deletes still work"
             }
         };
         let do_next = match disk.stalled {
-            true => "remove what is not FlareDB's from that disk, or enlarge it",
+            true => "remove files that are not FlareDB's from that disk, or enlarge it",
             false => {
-                "delete what is not needed (`flaredb ns list` shows sizes) or make room on that disk"
+                "delete unneeded data (`flaredb ns list` shows sizes) or free space on that disk"
             }
         };
         self.degraded.push(format!(
-            "the disk of store {id} at {address} is full ({} of {} free, {} are kept, {} are the database's): {goes_on}; \
-             {do_next}, and it goes on by itself",
+            "the disk of store {id} at {address} is full ({} of {} free, {} reserved, {} used by \
+             the database): {goes_on}; {do_next}, and the store recovers automatically",
             bytes(disk.free_bytes),
             bytes(disk.total_bytes),
             bytes(disk.reserve_bytes),

@@ -1,6 +1,4 @@
-//! What a ClusterStatusResponse says about one region, store or namespace: many reports, one view.
-//!
-//! Pure. Knows nothing of printing, nor of what is good or bad.
+//! Merges the stores' reports into one view of each region, namespace and switch.
 
 use rdb_proto::admin::{ClusterStatusResponse, StoreSummary};
 use rdb_proto::raft::{NamespaceRow, RegionReport};
@@ -108,8 +106,8 @@ pub(crate) struct Switch<'a> {
 /// What switches.
 pub(crate) fn switches(answer: &ClusterStatusResponse) -> Vec<Switch<'_>> {
     let rows = answer.namespaces.iter();
-    let under_way = rows.filter(|row| !row.deleted && row.attempt > row.settled_attempt);
-    under_way
+    let in_flight = rows.filter(|row| !row.deleted && row.attempt > row.settled_attempt);
+    in_flight
         .map(|row| {
             let statuses = answer.stores.iter().flat_map(|store| &store.status);
             let known = statuses.clone().flat_map(|status| &status.switches);

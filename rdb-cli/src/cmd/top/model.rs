@@ -1,9 +1,7 @@
-//! What the screen of `flaredb top` shows: out of two answers of the cluster, one row for each thing.
+//! Builds the rows of `flaredb top` from two consecutive status responses.
 //!
-//! Pure: answers in, rows out. Owns the making of rates. A store's counters grow from its start, and its uptime tells
-//! how much time lies between two looks, so a rate is right however late an answer came.
-//!
-//! Invariant: a store that was started again, or did not answer both times, has no rate rather than a wrong one.
+//! Rates divide a store's counters by the change in its uptime, so a late response does not distort
+//! them. A store that restarted or missed either poll has no rate.
 
 use crate::cmd::status::lag;
 use crate::cmd::status::verdict::Verdict;

@@ -1,7 +1,7 @@
-//! The screen of `flaredb top`, drawn.
+//! Layout and colours of `flaredb top`.
 //!
-//! Owns layout and colours. Knows nothing of where the model came from, nor of keys; what does not fit is cut off at the
-//! bottom of its own part, never the verdict; a narrow terminal has fewer columns, and all of what is in them.
+//! Each section is truncated at its own bottom edge, and the verdict is always visible. A narrow
+//! terminal drops whole columns before it truncates any.
 
 use super::model::{Model, NamespaceRow, Rates, RegionRow, StoreRow};
 use ratatui::Frame;
@@ -11,9 +11,9 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, Borders, Paragraph, Row, Table};
 use std::ops::Range;
 
-/// What is drawn beside the model.
+/// Display state that is not part of the model.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Frills {
+pub(super) struct ViewState {
     /// Why the model is not of now; empty: it is.
     pub(super) stale: String,
     /// Namespaces scrolled past.
@@ -26,10 +26,10 @@ pub(super) struct Frills {
 const FINDINGS: usize = 4;
 
 /// Draws all of it.
-pub(super) fn draw(frame: &mut Frame<'_>, model: &Model, frills: &Frills) {
-    let paint = Paint(frills.plain);
+pub(super) fn draw(frame: &mut Frame<'_>, model: &Model, view: &ViewState) {
+    let paint = Paint(view.plain);
     let width = usize::from(frame.area().width).max(1);
-    let opening = opening(model, frills, width, paint);
+    let opening = opening(model, view, width, paint);
     let height = |rows: usize| u16::try_from(rows + 2).unwrap_or(u16::MAX);
     let [top, stores, regions, namespaces, keys] = Layout::vertical([
         Constraint::Length(u16::try_from(opening.len()).unwrap_or(u16::MAX)),
@@ -45,11 +45,11 @@ pub(super) fn draw(frame: &mut Frame<'_>, model: &Model, frills: &Frills) {
     // Its head is a line, the title above it another.
     let room = usize::from(namespaces.height.saturating_sub(2));
     let all = model.namespaces.len();
-    let skipped = frills.skipped.min(all.saturating_sub(room));
+    let skipped = view.skipped.min(all.saturating_sub(room));
     let shown = skipped..(skipped + room).min(all);
     let table = namespace_table(&model.namespaces, shown, width, paint);
     frame.render_widget(table, namespaces);
-    let keys_line = " q quit   up/down namespaces   all of it: flaredb status";
+    let keys_line = " q quit   up/down namespaces   details: flaredb status";
     frame.render_widget(Paragraph::new(keys_line).style(paint.dim()), keys);
 }
 
@@ -78,7 +78,7 @@ impl Paint {
     }
 }
 
-fn opening<'a>(model: &'a Model, frills: &Frills, width: usize, paint: Paint) -> Vec<Line<'a>> {
+fn opening<'a>(model: &'a Model, view: &ViewState, width: usize, paint: Paint) -> Vec<Line<'a>> {
     let colour = match model.verdict {
         "healthy" => Color::Green,
         "degraded" => Color::Yellow,
@@ -93,8 +93,8 @@ fn opening<'a>(model: &'a Model, frills: &Frills, width: usize, paint: Paint) ->
         verdict,
         Span::styled(cluster, paint.dim()),
     ])];
-    if !frills.stale.is_empty() {
-        let text = folded(&format!("! not of now: {}", frills.stale), width);
+    if !view.stale.is_empty() {
+        let text = folded(&format!("! out of date: {}", view.stale), width);
         let lines_of = text.into_iter();
         lines.extend(lines_of.map(|line| Line::styled(line, paint.bad(true))));
     }
@@ -301,7 +301,7 @@ fn region_table(regions: &[RegionRow], paint: Paint) -> Table<'static> {
             "LEADER",
             "TERM",
             "QUORUM",
-            "MOST LAG",
+            "MAX LAG",
             "WAITING WRITES",
         ]))
         .block(part(" regions ".to_owned(), paint))
@@ -365,9 +365,9 @@ mod tests {
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
 
-    fn drawn(model: &Model, frills: &Frills, width: u16, height: u16) -> Vec<String> {
+    fn drawn(model: &Model, view: &ViewState, width: u16, height: u16) -> Vec<String> {
         let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
-        terminal.draw(|frame| draw(frame, model, frills)).unwrap();
+        terminal.draw(|frame| draw(frame, model, view)).unwrap();
         let buffer = terminal.backend().buffer().clone();
         let line = |y| {
             let cells = (0..width).map(|x| buffer[(x, y)].symbol());
@@ -434,7 +434,7 @@ mod tests {
 
     #[test]
     fn the_verdict_comes_first_and_every_part_is_there() {
-        let lines = drawn(&model(2), &Frills::default(), 120, 24);
+        let lines = drawn(&model(2), &ViewState::default(), 120, 24);
         assert_eq!(lines[0], "degraded  cluster c1, as store 2 sees it");
         assert!(
             lines[1].starts_with("- store 3 at s3:1 is unreachable"),
@@ -465,7 +465,7 @@ mod tests {
             "store 3 at storage-03.example.net:50051 is unreachable (no answer): start it again, or look at its log".into(),
         ];
         for width in [60, 72, 80, 100, 140] {
-            let lines = drawn(&model, &Frills::default(), width, 30);
+            let lines = drawn(&model, &ViewState::default(), width, 30);
             let whole = lines.join("\n");
             let squeezed = whole.split_whitespace().collect::<Vec<_>>().join(" ");
             for part in [
@@ -480,7 +480,7 @@ mod tests {
         }
         // What fits nowhere shows that it is cut.
         model.namespaces[1].name = "n".repeat(64);
-        let whole = drawn(&model, &Frills::default(), 60, 30).join("\n");
+        let whole = drawn(&model, &ViewState::default(), 60, 30).join("\n");
         assert!(whole.contains("nnn\u{2026} eventual"), "{whole}");
     }
 
@@ -496,16 +496,16 @@ mod tests {
     fn what_does_not_fit_is_scrolled_and_the_verdict_stays() {
         let mut model = model(100);
         model.findings = (0..9).map(|number| format!("finding {number}")).collect();
-        let frills = Frills {
+        let view = ViewState {
             skipped: 50,
             stale: "no store answers".into(),
-            ..Frills::default()
+            ..ViewState::default()
         };
-        let lines = drawn(&model, &frills, 80, 24);
+        let lines = drawn(&model, &view, 80, 24);
         let whole = lines.join("\n");
         for part in [
             "degraded",
-            "! not of now: no store answers",
+            "! out of date: no store answers",
             "finding 3",
             "and 5 more: flaredb status",
             "namespaces 51 to 5",
@@ -516,14 +516,14 @@ mod tests {
             assert!(whole.contains(part), "no {part:?} in\n{whole}");
         }
         // Scrolled beyond the end, it shows the end.
-        let frills = Frills {
+        let view = ViewState {
             skipped: 5_000,
-            ..Frills::default()
+            ..ViewState::default()
         };
-        assert!(drawn(&model, &frills, 80, 24).join("\n").contains("n99"));
+        assert!(drawn(&model, &view, 80, 24).join("\n").contains("n99"));
         // However small it is.
         for (width, height) in [(1, 1), (10, 3), (300, 2)] {
-            drawn(&model, &frills, width, height);
+            drawn(&model, &view, width, height);
         }
     }
 }

@@ -1,6 +1,6 @@
-//! What is wrong with namespaces, and what to do about it: kinds of findings, of which a few are told by name.
+//! Findings about namespaces: mode mismatches, switches, lag, divergence and conflicts.
 //!
-//! Pure. Which kinds are a reason to worry is said here; how many are told, in the verdict.
+//! This module sets the severity of each kind. The verdict decides how many to list.
 
 use super::STUCK_MS;
 use crate::cmd::ns::mode;
@@ -10,8 +10,8 @@ use crate::cmd::status::view::{Switch, name, reports};
 use rdb_proto::admin::ClusterStatusResponse;
 use rdb_proto::raft::{NamespaceReport, NamespaceRow};
 
-/// What is found of a namespace.
-pub(super) type Found = Vec<(Kind, String)>;
+/// The findings about one namespace.
+pub(super) type Findings = Vec<(Kind, String)>;
 
 /// In the order in which they are told.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,18 +37,20 @@ impl Kind {
     pub(super) fn others(self) -> &'static str {
         match self {
             Kind::Declares => {
-                "namespaces that stores are configured otherwise for: `flaredb ns modes`"
+                "namespaces that stores configure with another mode: `flaredb ns modes`"
             }
-            Kind::Follows => "namespaces that stores have not followed: `flaredb ns modes`",
-            Kind::Stuck => "namespaces whose switch takes long: `flaredb ns modes`",
-            Kind::Differs => "replicas that hold other data: `flaredb verify NAME`",
-            Kind::Held => "streams of writes that wait: `flaredb status -o json`",
+            Kind::Follows => {
+                "namespaces whose mode some stores have not applied: `flaredb ns modes`"
+            }
+            Kind::Stuck => "namespaces with a stuck switch: `flaredb ns modes`",
+            Kind::Differs => "replicas that have diverged: `flaredb verify NAME`",
+            Kind::Held => "replication streams that are held back: `flaredb status -o json`",
             Kind::Lags => "replicas that are further behind than max_lag: `flaredb status -o json`",
             Kind::DeclaresOld => {
-                "namespaces that switch while stores declare another mode: `flaredb ns modes`"
+                "namespaces that are switching while stores declare another mode: `flaredb ns modes`"
             }
-            Kind::Switches => "namespaces that switch: `flaredb ns modes`",
-            Kind::Conflicts => "namespaces that list such writes: `flaredb conflicts NAME`",
+            Kind::Switches => "namespaces that are switching: `flaredb ns modes`",
+            Kind::Conflicts => "namespaces with conflicts: `flaredb conflicts NAME`",
         }
     }
 }
@@ -65,7 +67,7 @@ fn verb<'a>(stores: &[u32], one: &'a str, several: &'a str) -> &'a str {
     if stores.len() == 1 { one } else { several }
 }
 
-pub(super) fn of_modes(answer: &ClusterStatusResponse, row: &NamespaceRow) -> Found {
+pub(super) fn of_modes(answer: &ClusterStatusResponse, row: &NamespaceRow) -> Findings {
     // While it switches, the mode that it will have.
     let wanted = if row.target == 0 {
         row.mode
@@ -94,14 +96,14 @@ pub(super) fn of_modes(answer: &ClusterStatusResponse, row: &NamespaceRow) -> Fo
             Some(_) => follows.push(id),
         }
     }
-    let mut found = Found::new();
+    let mut found = Findings::new();
     let name = &row.name;
     if !declares.is_empty() && is_switching {
         found.push((
             Kind::DeclaresOld,
             format!(
-                "namespace {name} is on its way to {}, and {} {} otherwise: change what they declare, too, once it is \
-                 there",
+                "namespace {name} is switching to {}, but {} {} with another mode: update the \
+                 configuration after the switch",
                 mode(wanted),
                 named(&declares),
                 verb(&declares, "is configured", "are configured")
@@ -110,13 +112,13 @@ pub(super) fn of_modes(answer: &ClusterStatusResponse, row: &NamespaceRow) -> Fo
     } else if !declares.is_empty() {
         // Files that agree may have lost a vote: to a switch that was given up, or to one that somebody asked for.
         let next = match declares.len() == answer.stores.len() {
-            true => "switch it with `flaredb ns set-mode`, or change what they declare",
+            true => "switch it with `flaredb ns set-mode`, or change the configured mode",
             false => "make the configurations equal, or switch it with `flaredb ns set-mode`",
         };
         found.push((
             Kind::Declares,
             format!(
-                "namespace {name} is {}, but {} {} configured otherwise: {next}",
+                "namespace {name} is {}, but {} {} configured with another mode: {next}",
                 mode(row.mode),
                 named(&declares),
                 verb(&declares, "is", "are")
@@ -127,39 +129,38 @@ pub(super) fn of_modes(answer: &ClusterStatusResponse, row: &NamespaceRow) -> Fo
         found.push((
             Kind::Follows,
             format!(
-                "{} {} not followed namespace {name}, which is {}: `flaredb ns modes` says what {}, since when; {} by \
-                 {} the others, so look at {}",
+                "{} {} not applied the mode of namespace {name}, which is {}: `flaredb ns modes` \
+                 shows details; a store catches up automatically once it reaches the others, so \
+                 check its log and network",
                 named(&follows),
                 verb(&follows, "has", "have"),
                 mode(row.mode),
-                verb(&follows, "it has", "they have"),
-                verb(&follows, "it follows", "they follow"),
-                verb(&follows, "itself once it reaches", "themselves once they reach"),
-                verb(&follows, "its log and its network", "their logs and their network"),
             ),
         ));
     }
     found
 }
 
-pub(super) fn of_switch(switch: &Switch<'_>) -> Found {
+pub(super) fn of_switch(switch: &Switch<'_>) -> Findings {
     let Switch { row, for_ms, .. } = switch;
     let name = &row.name;
     let waits = match (&*switch.waiting_for, &*switch.why) {
         ([], "") => String::new(),
         ([], why) => format!(" ({why})"),
-        (stores, _) => format!(" (it waits for {})", named(stores)),
+        (stores, _) => format!(" (waiting for {})", named(stores)),
     };
     let what = match switch.undone {
-        true => format!("goes back to {}", mode(row.mode)),
-        false => format!("switches from {} to {}", mode(row.mode), mode(row.target)),
+        true => format!("rolling back to {}", mode(row.mode)),
+        false => format!("switching from {} to {}", mode(row.mode), mode(row.target)),
     };
-    let told = format!("namespace {name} {what}, since {}{waits}", age(*for_ms));
+    let told = format!(
+        "namespace {name} has been {what} for {}{waits}",
+        age(*for_ms)
+    );
     let found = if *for_ms < STUCK_MS {
         (Kind::Switches, told)
     } else if switch.undone {
-        let text =
-            "it cannot end before its regions have a quorum; start the stores that are missing";
+        let text = "it cannot finish until its regions have a quorum; start the missing stores";
         (Kind::Stuck, format!("{told}: {text}"))
     } else {
         let missing = match &*switch.waiting_for {
@@ -167,9 +168,9 @@ pub(super) fn of_switch(switch: &Switch<'_>) -> Found {
             _ => "ID".to_owned(),
         };
         let text = format!(
-            "{told}: start the stores that it waits for, or let them catch up; go on without one that does not come back \
-             soon (`flaredb ns set-mode {name} {} --accept-missing {missing}`), or take it back (`flaredb ns set-mode \
-             {name} --cancel`)",
+            "{told}: start the stores that it waits for, or let them catch up; otherwise proceed \
+             without a store (`flaredb ns set-mode {name} {} --accept-missing {missing}`) or \
+             cancel the switch (`flaredb ns set-mode {name} --cancel`)",
             mode(row.target)
         );
         (Kind::Stuck, text)
@@ -177,15 +178,16 @@ pub(super) fn of_switch(switch: &Switch<'_>) -> Found {
     vec![found]
 }
 
-pub(super) fn of_replica(row: &NamespaceRow, replica: &lag::Replica) -> Found {
+pub(super) fn of_replica(row: &NamespaceRow, replica: &lag::Replica) -> Findings {
     let (name, store) = (&row.name, replica.store);
-    let mut found = Found::new();
+    let mut found = Findings::new();
     if replica.differs {
         found.push((
             Kind::Differs,
             format!(
-                "store {store} holds other data of namespace {name} than a replica that has the same writes: a defect, \
-                 or a damaged disk; it is repaired by itself, and `flaredb verify {name}` tells when it is"
+                "store {store} has diverged in namespace {name} from a replica with the same \
+                 writes, which indicates a bug or disk corruption; repair is automatic, and \
+                 `flaredb verify {name}` shows when it is done"
             ),
         ));
     }
@@ -193,8 +195,9 @@ pub(super) fn of_replica(row: &NamespaceRow, replica: &lag::Replica) -> Found {
         found.push((
             Kind::Held,
             format!(
-                "the writes of store {} to namespace {name} wait at store {store}, since {}: they are stamped {} ahead of \
-                 its clock; mend the clock that is wrong (`flaredb advance-clock`, where store {}'s was right)",
+                "the writes of store {} to namespace {name} have been held at store {store} for \
+                 {}: their timestamps are {} ahead of its clock; correct the wrong clock (run \
+                 `flaredb advance-clock` if store {}'s was right)",
                 held.origin,
                 age(held.held_ms),
                 age(held.ahead_ms),
@@ -207,8 +210,9 @@ pub(super) fn of_replica(row: &NamespaceRow, replica: &lag::Replica) -> Found {
         found.push((
             Kind::Lags,
             format!(
-                "store {store} is {} behind in namespace {name} ({} writes), and max_lag is {}: it catches up by itself \
-                 once it is reached; is it up, is its network, is its disk slow?",
+                "store {store} is {} behind in namespace {name} ({} writes), and max_lag is {}: \
+                 it catches up automatically once reachable; check its process, network and disk \
+                 latency",
                 age(replica.lag_ms),
                 replica.lag_writes.unwrap_or(0),
                 age(objective_ms)
@@ -219,8 +223,8 @@ pub(super) fn of_replica(row: &NamespaceRow, replica: &lag::Replica) -> Found {
 }
 
 /// Those in the logs now. What is listed at one replica is what the others list, or will.
-pub(super) fn of_conflicts(answer: &ClusterStatusResponse) -> Found {
-    let mut found = Found::new();
+pub(super) fn of_conflicts(answer: &ClusterStatusResponse) -> Findings {
+    let mut found = Findings::new();
     for row in answer.namespaces.iter().filter(|row| !row.deleted) {
         let of_region = |region: u64, field: fn(&NamespaceReport) -> u64| {
             let reports = reports(answer, region).flat_map(|(_, report)| &report.namespaces);
@@ -240,14 +244,15 @@ pub(super) fn of_conflicts(answer: &ClusterStatusResponse) -> Found {
         let pushed_out = match dropped {
             0 => String::new(),
             _ => format!(
-                ", and {dropped} more were pushed out of its log and cannot be restored (raise conflict_log)"
+                ", and {dropped} more were evicted from its log and cannot be restored (raise conflict_log)"
             ),
         };
         found.push((
             Kind::Conflicts,
             format!(
-                "namespace {0} lists {listed} writes that lost to concurrent ones or were set aside by a \
-                 switch{pushed_out}: `flaredb conflicts {0}` shows them, and restores them",
+                "namespace {0} lists {listed} writes that lost to concurrent ones or were \
+                 quarantined by a switch{pushed_out}: use `flaredb conflicts {0}` to list or \
+                 restore them",
                 row.name
             ),
         ));

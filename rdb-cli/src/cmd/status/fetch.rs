@@ -1,7 +1,7 @@
-//! Asking for the cluster's status.
+//! Fetches the cluster status.
 //!
-//! One store's view is enough while that store is in touch with a quorum. Else the others are asked, too: a store that is cut
-//! off calls the cluster lost, and clients are served all the while.
+//! If the first store reports a lost quorum, the others are queried too. It may be partitioned from
+//! a majority that still serves clients.
 
 use super::verdict::Verdict;
 use super::view::name;
@@ -14,8 +14,8 @@ use std::time::Duration;
 /// How long the other stores may take: many of them are likely to be away.
 const OTHERS: Duration = Duration::from_secs(2);
 
-/// What the store sees that sees most.
-pub(crate) async fn ask(
+/// Returns the most complete view of any store.
+pub(crate) async fn fetch(
     shared: &Shared,
     client: &Client,
 ) -> Result<ClusterStatusResponse, ClientError> {

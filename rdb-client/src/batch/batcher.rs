@@ -1,10 +1,10 @@
-//! From the queue of operations to messages.
+//! Packs queued operations into batch messages.
 //!
-//! Owns how much goes into one message. It is the request stream itself: the connection polls it
-//! when it can send, so what arrives meanwhile waits in the queue and travels together.
+//! This is the request stream. The connection polls it when it can send, so operations that arrive
+//! in between share a message.
 //!
-//! Invariants: a message holds at least one operation, at most `max_ops`, and at most `max_bytes`
-//! unless a single operation is larger; operations keep their order.
+//! Invariants: a message holds 1 to `max_ops` operations, and at most `max_bytes` unless a single
+//! operation is larger. Operations keep their order.
 
 use super::Submission;
 use super::outstanding::Outstanding;
@@ -16,7 +16,7 @@ use std::task::{Context, Poll};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-pub(super) struct Gather {
+pub(super) struct Batcher {
     pub(super) queue: mpsc::Receiver<Submission>,
     pub(super) outstanding: Arc<Outstanding>,
     /// Resolves when the answers ended: then nothing more is sent.
@@ -29,7 +29,7 @@ pub(super) struct Gather {
     pub(super) paused: bool,
 }
 
-impl Stream for Gather {
+impl Stream for Batcher {
     type Item = kv::BatchRequest;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<kv::BatchRequest>> {
@@ -38,15 +38,15 @@ impl Stream for Gather {
             if this.ended.poll_unpin(cx).is_ready() {
                 return Poll::Ready(None);
             }
-            let room = this.max_ops.saturating_sub(this.taken.len());
-            if room > 0 {
-                match this.queue.poll_recv_many(cx, &mut this.taken, room) {
+            let capacity = this.max_ops.saturating_sub(this.taken.len());
+            if capacity > 0 {
+                match this.queue.poll_recv_many(cx, &mut this.taken, capacity) {
                     Poll::Ready(0) if this.taken.is_empty() => return Poll::Ready(None),
                     Poll::Pending if this.taken.is_empty() => return Poll::Pending,
                     // Callers that were woken together (by the answers of one message) ask again one
                     // after the other. Giving way once lets those who are ready join; with nobody
                     // ready it costs less than a microsecond.
-                    Poll::Ready(count) if count < room && !this.paused => {
+                    Poll::Ready(count) if count < capacity && !this.paused => {
                         this.paused = true;
                         cx.waker().wake_by_ref();
                         return Poll::Pending;
@@ -62,7 +62,7 @@ impl Stream for Gather {
     }
 }
 
-impl Gather {
+impl Batcher {
     /// A message of what was taken, as far as it fits; `None`: nobody of those waits any more.
     fn message(&mut self) -> Option<kv::BatchRequest> {
         let fitting = fitting(&self.taken, self.max_bytes);

@@ -1,11 +1,10 @@
-//! What answers have told of namespaces, and what a session has seen.
+//! Caches the modes, epochs and session tokens that receipts and errors report.
 //!
-//! Owns modes, epochs and session tokens as receipts and refusals bring them. Decides nothing: where a call
-//! goes is `endpoints.rs`, whether it is repeated `retry.rs`.
-//!
-//! Invariants: of each region the epoch only grows, unless all is forgotten, and the mode is that of the highest; an epoch that is sent was
-//! seen in every region of the namespace that answered, so a region that is behind another is never called
-//! stale for that; a session's tokens lose nothing but what a store has judged.
+//! Invariants:
+//! - A region's epoch only grows until it is evicted, and its mode is that of the highest epoch.
+//! - The client sends the lowest epoch of a namespace's known regions, so a region is never
+//!   considered stale for lagging behind another.
+//! - A session token drops a dependency only after a store has checked it.
 
 use crate::failure::Failure;
 use bytes::Bytes;
@@ -21,7 +20,7 @@ const MAX_NAMESPACES: usize = 4096;
 
 /// Modes and epochs of namespaces.
 #[derive(Default)]
-pub(crate) struct Learned(RwLock<BTreeMap<String, Namespace>>);
+pub(crate) struct ModeCache(RwLock<BTreeMap<String, Namespace>>);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Namespace {
@@ -37,7 +36,7 @@ struct Region {
     mode: Option<Mode>,
 }
 
-impl Learned {
+impl ModeCache {
     /// Takes note of how an answer was served.
     pub(crate) fn note(&self, namespace: &str, receipt: &Receipt) {
         let mode = convert::mode(receipt.mode);
@@ -45,14 +44,14 @@ impl Learned {
     }
 
     /// Takes note of a refusal, where it tells of a change of mode.
-    pub(crate) fn note_refusal(&self, namespace: &str, refusal: &Failure) {
-        let number = |key| refusal.metadata.get(key)?.parse::<u64>().ok();
+    pub(crate) fn note_rejection(&self, namespace: &str, rejection: &Failure) {
+        let number = |key| rejection.metadata.get(key)?.parse::<u64>().ok();
         let (Some(region), Some(epoch)) = (number("region"), number("epoch")) else {
             return;
         };
-        match refusal.reason {
+        match rejection.reason {
             Some(Reason::ModeChanged | Reason::ModeSwitching) => {
-                let mode = match refusal.metadata.get("state").map(String::as_str) {
+                let mode = match rejection.metadata.get("state").map(String::as_str) {
                     Some("sealing") => Some(Mode::Eventual),
                     Some(state) => state.parse().ok(),
                     None => None,
@@ -64,7 +63,7 @@ impl Learned {
                 self.learn(namespace, region, epoch, None);
             }
             // It has asked its leader, and nobody is further: the cluster was put back from a copy, or is another one.
-            Some(Reason::StaleReplica) if refusal.metadata.contains_key("confirmed") => {
+            Some(Reason::StaleReplica) if rejection.metadata.contains_key("confirmed") => {
                 self.0.write().remove(namespace);
             }
             _ => {}
@@ -158,7 +157,7 @@ impl Learned {
 
 /// What one session has seen.
 #[derive(Default)]
-pub(crate) struct Seen(Mutex<BTreeMap<String, Regions>>);
+pub(crate) struct SessionState(Mutex<BTreeMap<String, Regions>>);
 
 #[derive(Default)]
 struct Regions {
@@ -169,7 +168,7 @@ struct Regions {
     last: u64,
 }
 
-impl Seen {
+impl SessionState {
     /// Takes note of an answer to a call that brought the token `asked`, if it brought one.
     pub(crate) fn note(&self, namespace: &str, receipt: &Receipt, asked: &[u8]) {
         if receipt.session.is_empty() {
@@ -231,7 +230,7 @@ mod tests {
         }
     }
 
-    fn refusal(reason: &str, metadata: &[(&str, &str)]) -> Failure {
+    fn rejection(reason: &str, metadata: &[(&str, &str)]) -> Failure {
         let metadata = metadata.iter();
         Failure::from_wire(rdb_proto::kv::Failure {
             code: Code::Unavailable as i32,
@@ -245,64 +244,55 @@ mod tests {
 
     #[test]
     fn the_newest_epoch_tells_the_mode_and_the_slowest_region_the_epoch() {
-        let learned = Learned::default();
-        assert_eq!(
-            (learned.is_eventual("n"), learned.seen_epoch("n")),
-            (false, 0)
-        );
-        learned.note("n", &receipt(Mode::Eventual, 2, 4));
-        learned.note("n", &receipt(Mode::Strong, 2, 3));
-        assert!(learned.is_eventual("n"), "an older answer came late");
-        learned.note("n", &receipt(Mode::Eventual, 3, 2));
-        assert_eq!((learned.seen_epoch("n"), learned.common_epoch("n")), (2, 0));
-        learned.note("n", &receipt(Mode::Strong, 3, 5));
-        assert_eq!(
-            (learned.is_eventual("n"), learned.seen_epoch("n")),
-            (false, 4)
-        );
-        assert!(learned.may_be_eventual("n"), "one region still is");
-        learned.note("n", &receipt(Mode::Strong, 2, 5));
-        assert!(!learned.may_be_eventual("n"));
-        assert_eq!((learned.seen_epoch("n"), learned.common_epoch("n")), (5, 5));
+        let cache = ModeCache::default();
+        assert_eq!((cache.is_eventual("n"), cache.seen_epoch("n")), (false, 0));
+        cache.note("n", &receipt(Mode::Eventual, 2, 4));
+        cache.note("n", &receipt(Mode::Strong, 2, 3));
+        assert!(cache.is_eventual("n"), "an older answer came late");
+        cache.note("n", &receipt(Mode::Eventual, 3, 2));
+        assert_eq!((cache.seen_epoch("n"), cache.common_epoch("n")), (2, 0));
+        cache.note("n", &receipt(Mode::Strong, 3, 5));
+        assert_eq!((cache.is_eventual("n"), cache.seen_epoch("n")), (false, 4));
+        assert!(cache.may_be_eventual("n"), "one region still is");
+        cache.note("n", &receipt(Mode::Strong, 2, 5));
+        assert!(!cache.may_be_eventual("n"));
+        assert_eq!((cache.seen_epoch("n"), cache.common_epoch("n")), (5, 5));
     }
 
     #[test]
     fn a_mode_is_followed_in_both_directions_by_refusals_too() {
-        let learned = Learned::default();
-        learned.note("n", &receipt(Mode::Strong, 2, 1));
+        let cache = ModeCache::default();
+        cache.note("n", &receipt(Mode::Strong, 2, 1));
         let at = |epoch, state| [("region", "2"), ("epoch", epoch), ("state", state)];
-        learned.note_refusal("n", &refusal("MODE_CHANGED", &at("2", "eventual")));
-        assert!(learned.is_eventual("n") && learned.may_be_eventual("n"));
-        learned.note_refusal("n", &refusal("MODE_SWITCHING", &at("3", "sealing")));
-        assert!(learned.is_eventual("n"));
-        assert_eq!(learned.seen_epoch("n"), 3);
-        learned.note_refusal("n", &refusal("MODE_CHANGED", &at("4", "strong")));
-        assert!(!learned.is_eventual("n"));
+        cache.note_rejection("n", &rejection("MODE_CHANGED", &at("2", "eventual")));
+        assert!(cache.is_eventual("n") && cache.may_be_eventual("n"));
+        cache.note_rejection("n", &rejection("MODE_SWITCHING", &at("3", "sealing")));
+        assert!(cache.is_eventual("n"));
+        assert_eq!(cache.seen_epoch("n"), 3);
+        cache.note_rejection("n", &rejection("MODE_CHANGED", &at("4", "strong")));
+        assert!(!cache.is_eventual("n"));
         // Late ones, and others, change nothing.
-        learned.note_refusal("n", &refusal("MODE_CHANGED", &at("2", "eventual")));
-        learned.note_refusal("n", &refusal("NO_QUORUM", &at("9", "eventual")));
-        learned.note_refusal("n", &refusal("STALE_REPLICA", &at("1", "")));
-        assert_eq!(
-            (learned.is_eventual("n"), learned.seen_epoch("n")),
-            (false, 4)
-        );
+        cache.note_rejection("n", &rejection("MODE_CHANGED", &at("2", "eventual")));
+        cache.note_rejection("n", &rejection("NO_QUORUM", &at("9", "eventual")));
+        cache.note_rejection("n", &rejection("STALE_REPLICA", &at("1", "")));
+        assert_eq!((cache.is_eventual("n"), cache.seen_epoch("n")), (false, 4));
     }
 
     #[test]
     fn a_region_that_was_not_heard_of_is_not_stale_for_anothers_epoch() {
-        let learned = Learned::default();
-        learned.note("n", &receipt(Mode::Strong, 2, 7));
-        let stale = refusal("STALE_REPLICA", &[("region", "3"), ("epoch", "4")]);
-        learned.note_refusal("n", &stale);
-        assert_eq!(learned.seen_epoch("n"), 4);
-        assert!(!learned.is_eventual("n"));
+        let cache = ModeCache::default();
+        cache.note("n", &receipt(Mode::Strong, 2, 7));
+        let stale = rejection("STALE_REPLICA", &[("region", "3"), ("epoch", "4")]);
+        cache.note_rejection("n", &stale);
+        assert_eq!(cache.seen_epoch("n"), 4);
+        assert!(!cache.is_eventual("n"));
         // What is known of it stays: only who is asked is behind.
-        learned.note("n", &receipt(Mode::Eventual, 3, 5));
-        learned.note_refusal("n", &stale);
-        let ahead = refusal("STALE_REPLICA", &[("region", "3"), ("epoch", "6")]);
-        learned.note_refusal("n", &ahead);
-        assert!(learned.may_be_eventual("n"));
-        assert_eq!(learned.seen_epoch("n"), 5);
+        cache.note("n", &receipt(Mode::Eventual, 3, 5));
+        cache.note_rejection("n", &stale);
+        let ahead = rejection("STALE_REPLICA", &[("region", "3"), ("epoch", "6")]);
+        cache.note_rejection("n", &ahead);
+        assert!(cache.may_be_eventual("n"));
+        assert_eq!(cache.seen_epoch("n"), 5);
     }
 
     fn token(epoch: u64) -> SessionToken {
@@ -324,7 +314,7 @@ mod tests {
 
     #[test]
     fn a_session_has_seen_what_each_of_its_answers_has() {
-        let seen = Seen::default();
+        let seen = SessionState::default();
         assert!(seen.token("n", None).is_empty());
         // Two stores, neither of which had the other's write.
         seen.note("n", &answer(&after(0, &[(1, 9)])), b"");
@@ -338,7 +328,7 @@ mod tests {
 
     #[test]
     fn a_session_writes_after_the_newest_that_it_has_seen() {
-        let seen = Seen::default();
+        let seen = SessionState::default();
         assert_eq!(seen.newest("n"), 0);
         for version in [7, 9, 0, 8] {
             seen.saw("n", version);
@@ -348,7 +338,7 @@ mod tests {
 
     #[test]
     fn what_a_session_wrote_before_a_switch_is_asked_for_until_a_store_has_judged_it() {
-        let seen = Seen::default();
+        let seen = SessionState::default();
         seen.note("n", &answer(&after(0, &[(3, 7)])), b"");
         // A strong write later: no store has looked for the first one yet.
         seen.note("n", &answer(&token(3).at_revision(1)), b"");
@@ -365,7 +355,7 @@ mod tests {
 
     #[test]
     fn a_session_goes_on_after_a_loss_with_all_else_that_it_has_seen() {
-        let seen = Seen::default();
+        let seen = SessionState::default();
         seen.note("n", &answer(&after(0, &[(3, 7)])), b"");
         seen.note("n", &answer(&token(3).at_revision(4)), b"");
         let asked = seen.token("n", None);

@@ -1,26 +1,27 @@
-//! What replicas that have applied the same hold, compared.
+//! Compares the digests of replicas that have applied the same writes. Performs no I/O.
 //!
-//! Pure. Two digests of an eventual namespace can be compared where vector and expiry are equal: both
-//! come from one state of the replica. A strong one reports its digest and how far it has applied one
-//! after the other, so those are compared only where nothing moved between two looks. While writes go on neither
-//! happens, and the replicas' checkpoints are compared instead.
+//! An eventual replica reports its digest, version vector and expiry time atomically, so digests
+//! are comparable when the other two match. A strong replica reads its digest and applied index
+//! separately, so they are compared only if nothing changed between two polls. Under continuous
+//! writes neither holds, and checkpoints are compared instead.
 //!
-//! Invariant: `Equal` is said only when every replica was reached and compared, with all that any had at the first look.
+//! Invariant: the result is `Equal` only if every replica was reached and the comparison covers
+//! every write that any of them had at the first poll.
 
 use rdb_proto::raft::{RegionStatus, ReplicaStatus};
 use rdb_proto::{convert, raft};
 use rdb_types::Mode;
 use std::collections::BTreeMap;
 
-/// What a comparison came to.
+/// The result of a comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Came {
+pub(crate) enum Outcome {
     /// All replicas hold the same.
     Equal,
     /// Two that have applied the same do not.
     Different,
     /// They could not be compared.
-    Apart,
+    Inconclusive,
 }
 
 /// What is said of one replica.
@@ -46,18 +47,20 @@ impl State {
     }
 }
 
-/// A namespace, region by region, at one look.
+/// The comparison of all regions of a namespace at one poll.
 #[derive(Clone, Debug)]
-pub(crate) struct Cut {
-    pub(crate) came: Came,
+pub(crate) struct Comparison {
+    pub(crate) outcome: Outcome,
     pub(crate) regions: Vec<Region>,
 }
 
-impl Cut {
+impl Comparison {
     /// `before`: the look before this one.
-    pub(crate) fn of(regions: Vec<RegionStatus>, before: Option<&Cut>) -> Cut {
+    pub(crate) fn of(regions: Vec<RegionStatus>, before: Option<&Comparison>) -> Comparison {
         let before = |id| {
-            let mut regions = before.into_iter().flat_map(|cut| &cut.regions);
+            let mut regions = before
+                .into_iter()
+                .flat_map(|comparison| &comparison.regions);
             regions.find(|region| region.id == id)
         };
         let regions: Vec<Region> = regions
@@ -67,15 +70,15 @@ impl Cut {
                 Region::of(status, before(id))
             })
             .collect();
-        let all = || regions.iter().map(|region| region.came);
-        let came = if all().any(|came| came == Came::Different) {
-            Came::Different
-        } else if all().all(|came| came == Came::Equal) {
-            Came::Equal
+        let all = || regions.iter().map(|region| region.outcome);
+        let outcome = if all().any(|outcome| outcome == Outcome::Different) {
+            Outcome::Different
+        } else if all().all(|outcome| outcome == Outcome::Equal) {
+            Outcome::Equal
         } else {
-            Came::Apart
+            Outcome::Inconclusive
         };
-        Cut { came, regions }
+        Comparison { outcome, regions }
     }
 }
 
@@ -85,7 +88,7 @@ pub(crate) struct Region {
     pub(crate) id: u64,
     pub(crate) mode: i32,
     pub(crate) replicas: Vec<ReplicaStatus>,
-    came: Came,
+    outcome: Outcome,
     /// Nothing moved since the look before.
     still: bool,
     /// What each replica said when it was first reached in its present epoch.
@@ -118,14 +121,14 @@ impl Region {
             mode: status.mode,
             first: first.collect(),
             replicas: status.replicas,
-            came: Came::Apart,
+            outcome: Outcome::Inconclusive,
             still: false,
         };
         region.still = before.is_some_and(|before| same(before, &region));
-        region.came = region.compare();
-        match region.came {
-            Came::Apart => region.at_checkpoint().unwrap_or(region),
-            Came::Equal | Came::Different => region,
+        region.outcome = region.compare();
+        match region.outcome {
+            Outcome::Inconclusive => region.at_checkpoint().unwrap_or(region),
+            Outcome::Equal | Outcome::Different => region,
         }
     }
 
@@ -137,8 +140,8 @@ impl Region {
             still: true,
             ..self.clone()
         };
-        region.came = region.compare();
-        (region.came != Came::Apart).then_some(region)
+        region.outcome = region.compare();
+        (region.outcome != Outcome::Inconclusive).then_some(region)
     }
 
     fn is_eventual(&self) -> bool {
@@ -169,22 +172,22 @@ impl Region {
         groups
     }
 
-    fn compare(&self) -> Came {
+    fn compare(&self) -> Outcome {
         if !self.is_of_one_moment() {
-            return Came::Apart;
+            return Outcome::Inconclusive;
         }
         let groups = self.groups();
         if groups.values().any(|digests| digests.len() > 1) {
-            return Came::Different;
+            return Outcome::Different;
         }
         let reached = self.replicas.iter().all(|replica| replica.reachable);
         let known = groups
             .keys()
             .all(|applied| applied.digest_is_there && applied.partial.is_none());
         if reached && known && groups.len() == 1 {
-            Came::Equal
+            Outcome::Equal
         } else {
-            Came::Apart
+            Outcome::Inconclusive
         }
     }
 
@@ -205,8 +208,10 @@ impl Region {
         let groups = self.groups();
         let digests = groups.get(&self.applied(replica));
         match digests {
-            Some(digests) if digests.len() > 1 && self.came == Came::Different => State::Different,
-            // Of those that were reached; whether that is all, `came` says.
+            Some(digests) if digests.len() > 1 && self.outcome == Outcome::Different => {
+                State::Different
+            }
+            // Among the reachable replicas. `outcome` accounts for the others.
             Some(digests) if digests.len() == 1 && self.comparable(replica) => {
                 match (digests.values().sum(), groups.len()) {
                     (2.., _) => State::Equal,
@@ -220,7 +225,7 @@ impl Region {
     }
 
     /// Up to where a replica has applied, for people.
-    pub(crate) fn cut_of(&self, replica: &ReplicaStatus) -> String {
+    pub(crate) fn position_of(&self, replica: &ReplicaStatus) -> String {
         if !replica.reachable {
             return String::new();
         }
@@ -296,7 +301,7 @@ mod tests {
         }
     }
 
-    fn came(mode: Mode, replicas: &[ReplicaStatus], twice: bool) -> Cut {
+    fn outcome(mode: Mode, replicas: &[ReplicaStatus], twice: bool) -> Comparison {
         let status = || {
             vec![RegionStatus {
                 region_id: 2,
@@ -305,9 +310,9 @@ mod tests {
                 ..Default::default()
             }]
         };
-        let first = Cut::of(status(), None);
+        let first = Comparison::of(status(), None);
         if twice {
-            Cut::of(status(), Some(&first))
+            Comparison::of(status(), Some(&first))
         } else {
             first
         }
@@ -316,10 +321,10 @@ mod tests {
     #[test]
     fn equal_vectors_with_equal_digests_are_equal_and_nothing_less_is() {
         let equal = [replica(1, 5, 7), replica(2, 5, 7)];
-        let cut = came(Mode::Eventual, &equal, false);
-        assert_eq!(cut.came, Came::Equal);
-        assert_eq!(cut.regions[0].state_of(&equal[0]), State::Equal);
-        assert_eq!(cut.regions[0].cut_of(&equal[0]), "{1:5}");
+        let comparison = outcome(Mode::Eventual, &equal, false);
+        assert_eq!(comparison.outcome, Outcome::Equal);
+        assert_eq!(comparison.regions[0].state_of(&equal[0]), State::Equal);
+        assert_eq!(comparison.regions[0].position_of(&equal[0]), "{1:5}");
 
         let behind = [replica(1, 5, 7), replica(2, 4, 6)];
         let away = ReplicaStatus {
@@ -339,8 +344,8 @@ mod tests {
             ..replica(2, 5, 7)
         };
         for other in [behind[1].clone(), away, expired, partial, unheard] {
-            let cut = came(Mode::Eventual, &[replica(1, 5, 7), other.clone()], false);
-            assert_eq!(cut.came, Came::Apart, "{other:?}");
+            let comparison = outcome(Mode::Eventual, &[replica(1, 5, 7), other.clone()], false);
+            assert_eq!(comparison.outcome, Outcome::Inconclusive, "{other:?}");
         }
     }
 
@@ -352,9 +357,9 @@ mod tests {
         };
         for mode in [Mode::Strong, Mode::Eventual] {
             let states = |replicas: &[ReplicaStatus]| {
-                let cut = came(mode, replicas, true);
-                assert_eq!(cut.came, Came::Apart, "{mode}");
-                let region = &cut.regions[0];
+                let comparison = outcome(mode, replicas, true);
+                assert_eq!(comparison.outcome, Outcome::Inconclusive, "{mode}");
+                let region = &comparison.regions[0];
                 replicas
                     .iter()
                     .map(|replica| region.state_of(replica))
@@ -382,11 +387,11 @@ mod tests {
     #[test]
     fn equal_vectors_with_different_digests_are_a_defect() {
         let replicas = [replica(1, 5, 7), replica(2, 5, 8), replica(3, 4, 7)];
-        let cut = came(Mode::Eventual, &replicas, false);
-        assert_eq!(cut.came, Came::Different);
+        let comparison = outcome(Mode::Eventual, &replicas, false);
+        assert_eq!(comparison.outcome, Outcome::Different);
         let states: Vec<State> = replicas
             .iter()
-            .map(|it| cut.regions[0].state_of(it))
+            .map(|it| comparison.regions[0].state_of(it))
             .collect();
         assert_eq!(states, [State::Different, State::Different, State::Behind]);
     }
@@ -394,7 +399,7 @@ mod tests {
     #[test]
     fn while_writes_go_on_checkpoints_are_compared_that_hold_all_of_the_first_look() {
         for mode in [Mode::Strong, Mode::Eventual] {
-            let first = came(mode, &[replica(1, 9, 1), replica(2, 5, 2)], false);
+            let first = outcome(mode, &[replica(1, 9, 1), replica(2, 5, 2)], false);
             let later = |checkpoints: [(u64, u8); 2]| {
                 let now = [replica(1, 29, 3), replica(2, 25, 4)].into_iter();
                 let replicas =
@@ -417,22 +422,35 @@ mod tests {
                     replicas: replicas.collect(),
                     ..Default::default()
                 };
-                Cut::of(vec![region], Some(&first)).came
+                Comparison::of(vec![region], Some(&first)).outcome
             };
-            assert_eq!(later([(9, 7), (9, 7)]), Came::Equal, "{mode}");
-            assert_eq!(later([(9, 7), (9, 8)]), Came::Different, "{mode}");
-            assert_eq!(later([(9, 7), (10, 8)]), Came::Apart, "{mode}");
-            assert_eq!(later([(8, 7), (8, 7)]), Came::Apart, "{mode}: too old");
+            assert_eq!(later([(9, 7), (9, 7)]), Outcome::Equal, "{mode}");
+            assert_eq!(later([(9, 7), (9, 8)]), Outcome::Different, "{mode}");
+            assert_eq!(later([(9, 7), (10, 8)]), Outcome::Inconclusive, "{mode}");
+            assert_eq!(
+                later([(8, 7), (8, 7)]),
+                Outcome::Inconclusive,
+                "{mode}: too old"
+            );
         }
     }
 
     #[test]
     fn a_strong_namespace_is_compared_once_nothing_moves() {
         let equal = [replica(1, 5, 7), replica(2, 5, 7)];
-        assert_eq!(came(Mode::Strong, &equal, false).came, Came::Apart);
-        assert_eq!(came(Mode::Strong, &equal, true).came, Came::Equal);
+        assert_eq!(
+            outcome(Mode::Strong, &equal, false).outcome,
+            Outcome::Inconclusive
+        );
+        assert_eq!(outcome(Mode::Strong, &equal, true).outcome, Outcome::Equal);
         let different = [replica(1, 5, 7), replica(2, 5, 8)];
-        assert_eq!(came(Mode::Strong, &different, false).came, Came::Apart);
-        assert_eq!(came(Mode::Strong, &different, true).came, Came::Different);
+        assert_eq!(
+            outcome(Mode::Strong, &different, false).outcome,
+            Outcome::Inconclusive
+        );
+        assert_eq!(
+            outcome(Mode::Strong, &different, true).outcome,
+            Outcome::Different
+        );
     }
 }
