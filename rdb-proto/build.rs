@@ -1,4 +1,4 @@
-//! Compiles the three proto files with protox (pure Rust: no protoc to install).
+//! Compiles the proto files with protox, so the build does not need `protoc`.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files = ["src/kv.proto", "src/raft_server.proto", "src/admin.proto"];

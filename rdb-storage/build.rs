@@ -1,5 +1,5 @@
-//! Does nothing. It is here because Cargo ignores `[build-dependencies]` of a package without a
-//! build script; Cargo.toml says what they are for.
+//! Empty build script. Cargo ignores `[build-dependencies]` without one; Cargo.toml explains why
+//! they are needed.
 
 fn main() {
     // Without this line Cargo would run the script again whenever any file of the package changes.

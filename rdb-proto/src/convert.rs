@@ -1,7 +1,6 @@
-//! The only place where wire types and domain types meet.
+//! Conversions between protobuf and domain types.
 //!
-//! Owns small, total conversions; what can be wrong on the wire comes back as `None` or an error and
-//! never panics. Knows nothing of requests or stores.
+//! Invalid input yields `None` or an error, never a panic.
 
 use crate::{kv, raft};
 use rdb_types::{Mode, Policies, Skipped, StoreId, VersionVector};

@@ -1,8 +1,7 @@
-//! The messages of FlareDB: clients ([`kv`]), stores and mode endpoints ([`raft`]), operators
-//! ([`admin`]).
+//! Generated protobuf messages and gRPC services.
 //!
-//! Owns the generated code and, in [`convert`], the only place where wire types and domain types
-//! meet. Knows nothing of what a message means to a store.
+//! [`kv`] is the key-value API, [`raft`] the namespace API and the protocol between stores, and
+//! [`admin`] the operator API. [`convert`] maps messages to and from domain types.
 
 /// The generated modules, nested as the packages are: generated code refers to its neighbours that way.
 #[allow(

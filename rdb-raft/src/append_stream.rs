@@ -1,17 +1,11 @@
-//! Appends to one follower, several under way at once.
-//!
-//! Owns the window and the order of answers. How one request is sent is a parameter.
-//!
-//! ```text
-//! requests -> send, at most `window` under way -> answers, in the order of the requests
-//! ```
+//! Pipelines append requests to one follower, with at most `window` in flight.
 //!
 //! # Invariants
 //!
-//! - Requests are handed over in order, and answers come out in the order of their requests: openraft
-//!   takes an answer as covering all before it.
-//! - After an error, a conflict or a higher vote the stream ends: what was sent behind it built on
-//!   something that is not there. openraft opens another stream from where the follower really is.
+//! - Requests are sent in order and responses are yielded in the same order, because openraft
+//!   treats responses as cumulative.
+//! - An error, a conflict or a higher vote ends the stream, since later requests depend on the
+//!   failed one. openraft then opens a new stream at the follower's actual position.
 
 use crate::TypeConfig;
 use crate::network::{RpcError, rpc_error};

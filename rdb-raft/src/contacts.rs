@@ -1,7 +1,6 @@
-//! When this store last heard from each other one.
+//! Tracks the time of the last contact with each other store.
 //!
-//! Owns one number a store; written on every request and answer, read when somebody asks who can be
-//! reached. Knows nothing of what was said.
+//! Every request and response updates it, and reachability checks read it.
 
 use crate::transport::{Lane, SharedTransport, Transport, TransportError};
 use futures::future::BoxFuture;
@@ -12,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Times of the last contact.
+/// The time of the last contact with each store.
 pub struct Contacts {
     started: Instant,
     /// Milliseconds since `started`, plus one; 0: never.
@@ -53,7 +52,7 @@ impl Default for Contacts {
     }
 }
 
-/// A transport that notes who answered.
+/// A transport wrapper that records each response in [`Contacts`].
 pub struct Listening {
     inner: SharedTransport,
     contacts: Arc<Contacts>,

@@ -1,11 +1,10 @@
-//! Whether a leader is still followed: its followers are asked, for one round of reads after the other.
+//! Confirms leadership with a round of heartbeats for each batch of reads.
 //!
-//! Owns the questions that are under way. Knows nothing of reads, nor of who leads by openraft's own account.
+//! # Invariants
 //!
-//! Invariants:
-//! - only the answer to a heartbeat that was sent in this round counts;
-//! - a follower has one of them at a time, however many rounds go by: one that is slow with its disk is not kept from
-//!   the entries behind them.
+//! - A response counts only for the round in which its heartbeat was sent.
+//! - Each follower has at most one of these heartbeats in flight across all rounds, so they cannot
+//!   pile up ahead of entries on a follower with a slow disk.
 
 use crate::network::{RegionNetwork, RpcError};
 use crate::{TypeConfig, Vote};
@@ -24,7 +23,7 @@ struct Heard {
     answer: Result<StreamAppendResult<TypeConfig>, RpcError>,
 }
 
-/// The followers of one region's leader, as far as they were asked.
+/// A leader's in-flight confirmation heartbeats, by follower.
 pub struct Followers {
     network: RegionNetwork,
     round: u64,

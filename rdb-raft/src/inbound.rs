@@ -1,16 +1,13 @@
-//! What one region's replica does with what the others send.
-//!
-//! Owns the queue of appends of each sender, and the conversation of an incoming snapshot. Decides
-//! nothing: openraft does. Knows nothing of connections.
+//! Passes a replica's incoming Raft messages and snapshots to openraft.
 //!
 //! # Invariants
 //!
-//! - Appends of one sender reach openraft in the order of the calls of [`Inbound::append`], and a
-//!   slow disk does not hold up the next one: many are under way, answered in order.
-//! - openraft ends a stream of appends at the first that it refuses. Those that were queued behind it
-//!   are answered with `NOT_READY` and the next one opens another stream; the sender starts over from
-//!   the refused place in any case.
-//! - The queues are bounded. A sender that goes beyond its window is refused, not waited for.
+//! - Each sender's appends reach openraft in the order of the [`Inbound::append`] calls. They are
+//!   pipelined, so a slow disk does not block the next one, and are answered in order.
+//! - openraft ends an append stream at the first rejection. Appends queued behind it fail with
+//!   `NOT_READY`, and the next append opens a new stream. The sender always resumes from the
+//!   rejected position.
+//! - Queues are bounded. A sender that exceeds its window gets an error instead of blocking.
 
 use crate::snapshot_receiver::{Received, SnapshotReceiver, SnapshotSpool};
 use crate::{RaftOf, SnapshotData, TypeConfig, WireError, runtime, wire};

@@ -109,12 +109,12 @@ impl fmt::Display for Command {
     }
 }
 
-/// What applying a command answers. It never leaves the process, so it is never encoded. Empty for
-/// entries that hold no command.
+/// The result of applying a command. It never leaves the process, so it has no encoding. Empty for
+/// entries without a command.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Outcome(pub rdb_proto::raft::CommandOutcome);
 
-/// What a region's membership says of a store.
+/// A store's entry in a region's membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreNode {
     /// The identity of its data directory.
@@ -143,9 +143,9 @@ pub type LogState = openraft::storage::LogState<TypeConfig>;
 pub type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 /// A snapshot.
 pub type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
-/// An entry to apply, with whoever waits for it.
+/// An entry to apply and the responder for its proposer.
 pub type EntryResponder = openraft::storage::EntryResponder<TypeConfig>;
-/// What a replica knows of itself.
+/// The state that openraft publishes for a replica.
 pub type Metrics = openraft::RaftMetrics<TypeConfig>;
 
 /// A log id.

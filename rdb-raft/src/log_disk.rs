@@ -1,9 +1,7 @@
-//! Reading a region's log from the disk.
+//! Reads and validates the on-disk part of a region's Raft log.
 //!
-//! Owns the checks of what is found there. Knows nothing of what is still in memory or under way.
-//!
-//! Invariant: what is missing, unreadable or at the wrong place is an error that names the region and
-//! the entry. Nothing is skipped: a log with a gap has lost what somebody was promised.
+//! A missing, unreadable or misplaced entry is an error that names the region and index. Entries
+//! are never skipped, because a gap means that acknowledged data was lost.
 
 use crate::log_keys as keys;
 use crate::log_tail::ReadBudget;

@@ -1,14 +1,11 @@
-//! Where a region's log lies on the disk.
-//!
-//! Owns the keys of the families `raft_log` and `raft_state`. Knows nothing of what stands behind
-//! them.
+//! Key layout of the `raft_log` and `raft_state` column families.
 //!
 //! ```text
 //! raft_log    region (8 bytes, big endian), index (8 bytes, big endian)   -> Entry
 //! raft_state  region (8 bytes, big endian), name                          -> Vote or LogId
 //! ```
 //!
-//! Invariant: the entries of one region are neighbours, in the order of their indexes.
+//! A region's entries are contiguous and sorted by index.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use rdb_storage::KeyRange;

@@ -1,16 +1,17 @@
-//! What a region's log is at this moment, on the disk or on its way there.
+//! The in-memory state of a region's Raft log: its bounds and newest entries, including pending
+//! writes.
 //!
-//! Owns the ends of the log, its newest entries, and what each change does to them. Pure: no lock, no
-//! disk; [`super::log_store`] has both.
+//! This module is pure. [`super::log_store`] does the locking and I/O.
 //!
 //! # Invariants
 //!
-//! - The log holds the entries from `first` up to `last`, or none, and then `last` is what was purged.
-//! - What is not in the tail is on the disk.
-//! - After a failed write nothing changes any more.
-//! - What is known to be committed is never removed, and no leader has another entry in its place, unless a
-//!   store has lost what it acknowledged (an older copy of its disk, say): then all ends here, before it
-//!   spreads. openraft takes it for granted and does not look.
+//! - The log holds the entries from `first` to `last`. If it is empty, `last` is the last purged
+//!   entry.
+//! - Every entry outside the tail is on disk.
+//! - The state does not change after a failed write.
+//! - Committed entries are never truncated. A leader can contradict one only if a store has lost
+//!   acknowledged data, for example by restoring an old copy of its disk. openraft does not check
+//!   for this, so the log stops before the loss can spread.
 
 use crate::log_disk::{Stored, next_index};
 use crate::log_tail::LogTail;

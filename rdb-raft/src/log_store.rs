@@ -1,22 +1,20 @@
-//! One region's log and vote, on the disk that all regions of a store share.
+//! Implements openraft's log storage for one region on the store's shared engine.
 //!
-//! Owns what openraft's storage contract asks for: the order of writes, what may be read when, and
-//! what happens after a failed one. The committer makes batches durable, [`super::log_state`] knows
-//! what the log is; neither knows of the other. Knows nothing of what entries mean.
+//! It connects [`super::log_state`], which tracks the log's contents, to the committer, which makes
+//! batches durable.
 //!
 //! # Invariants
 //!
-//! - `purged.index < every stored index <= last.index`, without a gap. A gap that is found is damage
-//!   and named; it is never skipped.
-//! - Writes of one region reach the disk in the order of the calls: the committer keeps the order in
-//!   which batches are handed over, and there is one caller (openraft's core). So it is enough to
-//!   wait for the disk where somebody is told: an append calls back after a sync, a vote is synced
-//!   before the call returns. Truncation, purge and the commit index wait for nothing: a power loss
-//!   keeps a prefix of the order, so it can undo them only together with all that came later, and
-//!   none of that was acknowledged without a sync behind it.
-//! - The first failed write is the last one: later batches build on it. What was already on its way
-//!   behind it may still be written (after a full disk, say), so the failure is followed by a removal
-//!   of everything from the failed place on. Nobody was told that any of it is durable.
+//! - `purged.index < every stored index <= last.index`, with no gaps. A gap is reported as
+//!   corruption.
+//! - A region's writes reach the disk in call order, because openraft's core is the only caller and
+//!   the committer preserves order.
+//! - An append is synced before its callback runs, and a vote before the call returns. Truncation,
+//!   purge and commit index updates do not wait. A power loss preserves a prefix of the writes, so
+//!   it can undo these only along with all later writes, none of which was acknowledged.
+//! - No write is accepted after one fails, because later batches depend on it. Batches already in
+//!   flight may still be written (for example, after a full disk), so everything from the failed
+//!   position onward is then deleted. None of it was reported durable.
 
 use crate::log_disk;
 use crate::log_keys as keys;

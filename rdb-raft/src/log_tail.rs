@@ -1,14 +1,13 @@
-//! The newest entries of a log, in memory.
+//! An in-memory cache of the newest Raft log entries. It does no locking or I/O.
 //!
-//! Owns which entries are held and when one may be let go. Pure: no lock, no disk.
-//!
-//! A leader sends an entry to its followers while its own disk is still busy with it, and applies it
-//! a moment later: both read it here. Only a follower that fell behind needs the disk.
+//! The leader replicates entries from here while its own disk write is in progress, and applies
+//! them from here shortly after. Only a lagging follower causes disk reads.
 //!
 //! # Invariants
 //!
-//! - The entries held are consecutive and end with the last entry of the log.
-//! - An entry that is not known to be on the disk is never let go, whatever the bound says.
+//! - Cached entries are consecutive and end at the last log entry.
+//! - An entry is never evicted until it is known to be on disk, even if the cache exceeds its
+//!   limit.
 
 use crate::Entry;
 use std::collections::VecDeque;

@@ -1,15 +1,14 @@
-//! What one region's replica sends to the others.
+//! Sends a replica's Raft messages over the [transport](crate::transport).
 //!
-//! Owns which lane and which deadline each kind of message has, and what openraft hears of a failed
-//! one. The pipelining of appends is in [`super::append_stream`], the sending of snapshots in
-//! [`super::snapshot_sender`]. Knows nothing of connections: the [`Transport`](crate::transport)
-//! has them.
+//! This module selects each message's lane and deadline and converts failures to openraft errors.
+//! [`super::append_stream`] pipelines appends, and [`super::snapshot_sender`] sends snapshots.
 //!
 //! # Invariants
 //!
-//! - Heartbeats and votes never queue behind entries, and neither behind snapshots: each has a lane.
-//! - openraft offers deadlines of a heartbeat's length. Heartbeats and votes keep them. Appends and
-//!   snapshots do not: at 40 ms of latency nothing would ever be committed.
+//! - Heartbeats and votes never queue behind entries, and neither queues behind snapshots. Each
+//!   class has its own lane.
+//! - Heartbeats and votes use openraft's suggested deadline of one heartbeat interval. Appends and
+//!   snapshots do not, because nothing would commit at 40 ms of latency.
 
 use crate::append_stream::{AppendStream, Timeouts};
 use crate::transport::{Lane, SharedTransport, TransportError};
@@ -33,8 +32,8 @@ use std::time::Duration;
 
 pub(crate) type RpcError = RPCError<TypeConfig>;
 
-/// How well a leader is connected, and whether a quorum has room, as it tells its followers with each append. Whoever
-/// watches the quorum sets it, appends read it.
+/// The leader's quorum contact and whether a quorum has disk space. The quorum monitor sets it, and
+/// every append carries it to the followers.
 #[derive(Debug, Default)]
 pub struct QuorumView {
     quorum_age_ms: AtomicU64,
@@ -68,7 +67,7 @@ impl QuorumView {
     }
 }
 
-/// Deadlines and bounds of what is sent.
+/// Timeouts and limits for outgoing messages.
 #[derive(Clone, Debug)]
 pub struct NetworkSettings {
     /// How long the first append under way may take, its sync on the follower's disk included, before the stream of
@@ -129,7 +128,7 @@ pub(crate) struct Outbound {
     pub(crate) on_corruption: OnCorruption,
 }
 
-/// Hears of damage in what another replica was to get.
+/// Called when data read for another replica is corrupt.
 pub type OnCorruption = Arc<dyn Fn(&rdb_storage::StorageError) + Send + Sync>;
 
 impl RegionNetwork {

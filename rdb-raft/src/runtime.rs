@@ -1,9 +1,8 @@
-//! The async runtime that openraft and this module run on.
+//! The async runtime for openraft and this crate.
 //!
-//! Owns the only mention of it. tokio, but for three things that belong to the store and not to the
-//! process: its tasks and its chance ([`rdb_runtime::tasks`]), and channels that wake in a fixed order
-//! ([`rdb_runtime::watch`]). Everything else goes through `TypeConfig::spawn`, `TypeConfig::sleep` and their
-//! like.
+//! It is tokio with per-store tasks and RNG ([`rdb_runtime::tasks`]) and deterministic watch
+//! channels ([`rdb_runtime::watch`]). Other Raft code uses it through `TypeConfig::spawn`,
+//! `TypeConfig::sleep` and similar methods.
 
 use openraft::async_runtime::watch::{RecvError, SendError};
 use openraft::async_runtime::{AsyncRuntime, Watch, WatchReceiver, WatchSender};

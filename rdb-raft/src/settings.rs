@@ -1,16 +1,14 @@
-//! openraft's settings, and why each is what it is.
+//! Translates a store's `[raft]` configuration into openraft's, with the rationale for each
+//! setting.
 //!
-//! Owns the translation of a store's `[raft]` configuration into openraft's. Knows nothing of files
-//! and flags.
-//!
-//! Invariant: whatever is configured, pre-vote is on, a leader that restarts is not a leader, and a
-//! log that went backwards is never accepted.
+//! In every configuration, pre-vote is enabled, a restarted leader does not resume leadership, and
+//! log reversion is rejected.
 
 use openraft::{Config, SnapshotPolicy};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What of Raft can be configured.
+/// The configurable Raft settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftSettings {
     /// How often a leader shows that it is alive.
@@ -42,7 +40,7 @@ impl Default for RaftSettings {
     }
 }
 
-/// Settings that do not fit together.
+/// Invalid or inconsistent settings.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("raft settings: {0}")]
 pub struct SettingsError(String);

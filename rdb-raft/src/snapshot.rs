@@ -1,8 +1,7 @@
-//! What a snapshot is: the sorted records of a frozen view, as one stream of bytes.
+//! The snapshot format: the sorted records of an engine snapshot, encoded as one byte stream.
 //!
-//! Owns the format of the stream, reading it from a view piece by piece, and reading it back into
-//! records. Knows nothing of regions, connections or what records mean: whoever makes a snapshot
-//! names the ranges, and everything that describes the region is in one of them.
+//! Records are opaque here. The caller chooses the key ranges, which must include all region
+//! metadata.
 //!
 //! ```text
 //! stream = record*      record = length (varint) SnapshotRecord
@@ -10,10 +9,9 @@
 //!
 //! # Invariants
 //!
-//! - The stream of a snapshot is the same whenever and however often it is read: the view is frozen,
-//!   and records come in the order of the ranges and of their keys. So a transfer can go on at any
-//!   offset that it had reached.
-//! - Pieces end between records. Memory is bounded by a piece and a record, on either side.
+//! - A snapshot always yields the same bytes, because the view is frozen and records are ordered by
+//!   range and key. A transfer can therefore resume at any offset that it has reached.
+//! - Chunks end on record boundaries. Each side holds at most one chunk and one record in memory.
 
 use crate::runtime;
 use bytes::{Bytes, BytesMut};
@@ -42,7 +40,7 @@ pub struct SnapshotItem {
     pub value: Bytes,
 }
 
-/// A snapshot as openraft hands it around: one's own, or one that came from the leader.
+/// The snapshot handle passed through openraft: either local or received from the leader.
 #[derive(Debug)]
 pub enum SnapshotData {
     /// A view of this store's own.
@@ -63,9 +61,9 @@ impl SnapshotData {
     }
 }
 
-/// The snapshots that are on their way from this replica to others. A log has to reach back to each until its receiver has caught
-/// up: shortened meanwhile, it would have the next one sent when that is in place, and so on. A transfer that gets nothing across
-/// counts for nothing.
+/// The snapshots that this replica is sending. The log must keep the entries after each one until
+/// its receiver catches up, or the receiver would immediately need another snapshot. Stalled
+/// transfers are ignored.
 #[derive(Clone, Default)]
 pub struct InFlightSnapshots(Arc<Mutex<Transfers>>);
 
@@ -121,7 +119,7 @@ impl Transfers {
     }
 }
 
-/// One snapshot on its way.
+/// One outgoing snapshot transfer.
 pub struct InFlightSnapshot {
     all: InFlightSnapshots,
     number: u64,
@@ -150,8 +148,8 @@ impl Drop for InFlightSnapshot {
     }
 }
 
-/// A frozen view of some ranges. Cheap to clone. The view keeps what it shows from being compacted
-/// away, so one should not outlive its use by hours.
+/// A frozen view of some key ranges. Cheap to clone. It prevents compaction from reclaiming the
+/// data, so drop it after use.
 #[derive(Clone)]
 pub struct FrozenSnapshot {
     id: Arc<str>,
@@ -298,7 +296,7 @@ impl Position {
     }
 }
 
-/// A piece of the stream.
+/// A chunk of the snapshot stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Piece {
     /// Where in the stream it begins.
@@ -309,7 +307,7 @@ pub struct Piece {
     pub done: bool,
 }
 
-/// Reads the stream of a snapshot piece by piece.
+/// Reads a snapshot stream in chunks.
 pub struct SnapshotReader {
     snapshot: FrozenSnapshot,
     /// Where the next piece begins.

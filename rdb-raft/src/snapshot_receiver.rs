@@ -1,17 +1,15 @@
-//! A leader's snapshot, while it comes in.
-//!
-//! Owns the pieces of at most one transfer of one region, where they wait, and what is asked for
-//! next. Does not install anything and knows nothing of connections.
+//! Spools the chunks of an incoming snapshot, one transfer per region at a time. The caller
+//! installs it.
 //!
 //! # Invariants
 //!
-//! - Pieces are kept in order and without a gap: one that begins elsewhere is not taken, and the
-//!   answer names the offset that is wanted.
-//! - A transfer under a higher vote ends one under a lower vote, never the other way round.
-//! - Pieces lie where they can be thrown away: nothing of the region's own state changes before all
-//!   are there. What a crash leaves of an unfinished transfer is removed at the next start.
-//! - A finished one is durable before anybody hears of it, and stays until it is forgotten: installing
-//!   it can begin anew from there, whatever happens in between.
+//! - Chunks are stored in order with no gaps. A chunk at the wrong offset is dropped, and the
+//!   response gives the expected offset.
+//! - A transfer with a higher vote replaces one with a lower vote, never the reverse.
+//! - Region state does not change until all chunks have arrived. Partial transfers left by a crash
+//!   are deleted at the next start.
+//! - A complete snapshot is durable before it is reported and is kept until explicitly removed, so
+//!   an interrupted installation can always restart.
 
 use crate::snapshot::io_error;
 use crate::{ReceivedSnapshot, Snapshot, SnapshotData, SnapshotMeta, Vote, wire};
@@ -27,7 +25,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Where the pieces of snapshots wait. One for a store.
+/// Temporary storage for incoming snapshots. Each store has one.
 pub trait SnapshotSpool: Send + Sync + 'static {
     /// An empty place for the pieces of one snapshot.
     ///
@@ -49,10 +47,10 @@ pub trait SnapshotSpool: Send + Sync + 'static {
     fn forget(&self, region: RegionId) -> io::Result<()>;
 }
 
-/// All pieces of a snapshot, one after the other.
+/// The concatenated chunks of a snapshot.
 pub type SnapshotStream = Box<dyn Read + Send + Sync>;
 
-/// The pieces of one snapshot. They go with it when it is dropped unfinished.
+/// The spooled chunks of one snapshot. Dropping it unfinished deletes them.
 pub trait Spooled: Send {
     /// Adds a piece.
     ///
@@ -68,7 +66,7 @@ pub trait Spooled: Send {
     fn finish(self: Box<Self>) -> io::Result<SnapshotStream>;
 }
 
-/// Pieces in files of a directory that nobody else uses.
+/// Spools chunks to files in a dedicated directory.
 #[derive(Debug)]
 pub struct FileSpool {
     dir: PathBuf,
@@ -177,8 +175,8 @@ impl Spooled for SpoolFile {
     }
 }
 
-/// Pieces in memory: for simulated stores and stores without a disk. What is finished outlives a store
-/// that is opened again over the same spool, as it does on a disk.
+/// Spools chunks in memory, for simulated and diskless stores. As on disk, finished snapshots
+/// survive reopening the store with the same spool.
 #[derive(Clone, Debug, Default)]
 pub struct MemorySpool {
     finished: Arc<Mutex<BTreeMap<RegionId, VecDeque<Bytes>>>>,
@@ -243,7 +241,7 @@ impl Read for MemoryStream {
     }
 }
 
-/// What a piece led to.
+/// The result of receiving a chunk.
 #[derive(Debug)]
 pub enum Received {
     /// It was taken, or was not the one wanted: the next one begins at this offset.

@@ -1,17 +1,18 @@
-//! Sends a snapshot to a replica that is too far behind for the log.
+//! Sends a [snapshot](super::snapshot) to a replica that is too far behind to catch up from the
+//! log.
 //!
-//! Owns the conversation: one piece at a time, each answered with the offset that is wanted next.
-//! What the pieces are is [`super::snapshot`]'s business.
+//! Chunks are sent one at a time. Each response gives the next expected offset.
 //!
 //! # Invariants
 //!
-//! - A piece that was acknowledged is not sent again while the receiver keeps it: after a broken
-//!   connection the transfer goes on where the receiver says.
-//! - A piece that was lost is sent again after `snapshot_chunk_timeout`, the last one too: its answer comes
-//!   when the snapshot is in place. Until then one that is sent again hears that it is being installed, and begins nothing anew.
-//! - It ends when the snapshot is in place, when the receiver knows a higher vote, when openraft
-//!   cancels it, and when nothing got across for `snapshot_stall`. The last is no loss: the next try
-//!   has the same id if openraft has no newer snapshot, and so goes on where this one ended.
+//! - An acknowledged chunk is not resent while the receiver has it. After a disconnect, the
+//!   transfer resumes at the receiver's offset.
+//! - A chunk is resent after `snapshot_chunk_timeout`. This includes the last one, which is
+//!   answered only after installation. A duplicate that arrives during installation is told so and
+//!   restarts nothing.
+//! - The transfer ends when the snapshot is installed, the receiver has a higher vote, openraft
+//!   cancels it, or it makes no progress for `snapshot_stall`. After a stall, the next attempt has
+//!   the same id and resumes, unless openraft has a newer snapshot.
 
 use crate::inbound::INSTALLING;
 use crate::network::{Outbound, rpc_error};

@@ -1,7 +1,4 @@
-//! How a store reaches other stores.
-//!
-//! Owns the trait that everything above it speaks, so that a simulated network can stand in for the
-//! real one. Knows nothing of what a request means.
+//! The traits for communication between stores, implemented by gRPC and by simulated networks.
 
 pub mod faults;
 pub mod grpc;
@@ -40,7 +37,7 @@ impl Lane {
     ];
 }
 
-/// Why a call brought no answer.
+/// Why a call got no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransportError {
     /// The request certainly never left: there is no connection.
@@ -65,7 +62,7 @@ pub enum TransportError {
     Refused(Error),
 }
 
-/// Sends one request to a store and brings back its answer.
+/// Sends a request to a store and returns the response.
 pub trait Transport: Send + Sync + 'static {
     /// Hands the request over before it returns (that fixes the order within the lane); the future
     /// resolves with the answer, or with an error at the latest when `timeout` has passed. Dropping
@@ -80,7 +77,7 @@ pub trait Transport: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<peer_response::Body, TransportError>>;
 }
 
-/// What serves the requests of other stores: the receiving end of a [`Transport`].
+/// Serves the requests that other stores send over a [`Transport`].
 pub trait PeerHandler: Send + Sync + 'static {
     /// Takes the request into its region's queue before it returns (that keeps the sender's order);
     /// the future resolves with the answer. `RegionId(0)` is the store itself.
@@ -96,7 +93,7 @@ pub trait PeerHandler: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<peer_response::Body, Error>>;
 }
 
-/// What a caller is answered.
+/// The response to a caller's `Hello`.
 #[derive(Clone, Debug, Default)]
 pub struct Greeting {
     /// What this store says of itself.
@@ -105,8 +102,8 @@ pub struct Greeting {
     pub served: bool,
 }
 
-/// Who may talk to whom: the store's identity, asked at the start of every stream. What it allows, it
-/// allows for as long as the stream lasts.
+/// Verifies store identities at the start of each stream. The decision holds for the stream's
+/// lifetime.
 pub trait Handshake: Send + Sync + 'static {
     /// What this store says of itself when it dials `to`.
     fn hello(&self, to: StoreId) -> rdb_proto::raft::Hello;
@@ -124,5 +121,5 @@ pub trait Handshake: Send + Sync + 'static {
     fn address_of(&self, store: StoreId) -> Option<String>;
 }
 
-/// A transport that many hold.
+/// A reference-counted transport.
 pub type SharedTransport = Arc<dyn Transport>;

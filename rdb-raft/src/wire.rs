@@ -1,11 +1,8 @@
-//! openraft's types as protobuf and back.
+//! Converts openraft types to and from protobuf, for both the network and the disk.
 //!
-//! Owns both directions for everything that Raft sends or stores. Writing always succeeds; reading
-//! answers an error that names the field. Knows nothing of connections or files.
+//! Encoding cannot fail and every value round-trips. Decoding errors name the invalid field.
 //!
-//! Invariant: reading what was written gives back the same value.
-//!
-//! A log id on the wire has room for a node. It stays 0: with one leader per term, the term says it.
+//! The `node` field of an encoded log id is always 0, because each term has only one leader.
 
 use crate::{
     Command, Entry, EntryPayload, LogId, Membership, QuorumView, StoreNode, StoredMembership,
@@ -20,7 +17,7 @@ use rdb_proto::raft::append_reply::Result as AppendResult;
 use rdb_proto::raft::entry::Payload;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A message of Raft that cannot be read.
+/// A Raft message that cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
     /// A field that must be there is not.

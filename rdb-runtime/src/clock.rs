@@ -1,16 +1,18 @@
-//! The store's clock: the only reader of wall time, and the only giver of stamps.
+//! The store's clock, its only source of wall time and HLC timestamps.
 //!
-//! Owns the hybrid clock, the bound on disk above every stamp that it gave out, the offset between
-//! monotonic time and the time of day, and the consequences of what other stores' clocks say ([`skew`]
-//! judges it). Knows nothing of what is stamped, and asks nobody: readings are brought.
+//! It maintains the hybrid clock, a persisted upper bound on issued timestamps, and the offset from
+//! monotonic to wall time. The caller supplies readings of other stores' clocks, and [`skew`]
+//! evaluates them.
 //!
-//! Invariants:
-//! - no stamp is given out before a bound above it is synced, so that none is ever used twice,
-//!   whatever the wall clock does while the store is down;
-//! - the offset moves only together with a majority of the stores;
-//! - in a cluster of three or more no stamp of a strong region, and no bound, bears this store's own
-//!   time before a majority was found to agree with it, or while one is against it;
-//! - what a majority agreed to holds for as long as the machine runs, also for a process that starts alone.
+//! # Invariants
+//!
+//! - A timestamp is issued only after a higher bound is synced. None is reused, even if the wall
+//!   clock changes while the store is down.
+//! - The offset changes only in agreement with a majority of the stores.
+//! - With three or more stores, local time is used for the bound and for a strong region's
+//!   timestamps only after a majority has agreed with it, and never while a majority disagrees.
+//! - A majority's agreement holds until the machine reboots, even for a process that restarts
+//!   without its peers.
 
 pub mod skew;
 
@@ -38,7 +40,7 @@ const CONFIRM: Duration = Duration::from_secs(2);
 /// and a store that is alone has to take it within the shortest deadlines that callers have.
 const CONFIRM_WRITES: Duration = Duration::from_millis(500);
 
-/// How long a machine has run. Goes on across the processes on it, whatever its wall clock does.
+/// Time since the machine booted. Process restarts and wall clock changes do not affect it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Uptime {
     /// Which run of which machine: another one for each start of it.
@@ -50,7 +52,7 @@ pub struct Uptime {
 /// What was agreed to is written again when it has moved by more than this.
 const AGREED_WITHIN_MS: u64 = 20;
 
-/// Where physical time comes from.
+/// A source of physical time.
 pub trait PhysicalClock: Send + Sync + 'static {
     /// How long the machine has run; `None`: it does not say.
     fn uptime(&self) -> Option<Uptime>;
@@ -114,8 +116,8 @@ impl PhysicalClock for SystemClock {
     }
 }
 
-/// How the clock stands to the others, as far as was ever found out. What is found out stays until
-/// something else is: a store that is off and then cut off is still off.
+/// The last known skew state. It changes only on new evidence, so a skewed store that is then
+/// partitioned stays skewed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
     /// No majority has had its say since the store joined; until this moment that is waited for.
@@ -169,7 +171,7 @@ struct Comparison {
     told_step: bool,
 }
 
-/// Gives out stamps.
+/// Issues HLC timestamps.
 pub struct StoreClock {
     store: StoreId,
     physical: Arc<dyn PhysicalClock>,

@@ -1,33 +1,35 @@
-//! Room on the disks: what a store still takes when its own is full, or those of others are.
+//! Decides which writes to reject when disk space is low.
 //!
-//! Owns the decisions, all of them pure: how full a disk is ([`SpaceMonitor`]), whether a region still takes what
-//! grows ([`judge_region`]), which writes grow ([`WriteFilter`]); and what a store knows of the others ([`DiskLevels`]).
-//! Looking at the disk, and doing what is decided, is [`crate::store`]'s.
+//! [`SpaceMonitor`] classifies the local disk, and [`DiskLevels`] tracks the levels of all stores.
+//! [`judge_region`] decides whether a region accepts new data, and [`WriteFilter`] selects the
+//! writes that add data. The decisions are pure: `rdb-server` polls the disk and acts on them.
 //!
-//! # The rules
+//! # Rules
 //!
-//! Let *room* be what is free and what the reserve file holds, and *R* what is to be kept: `storage.reserve`,
-//! but at most a tenth of the file system. A quarter of R is held in the file.
+//! *Available* space is free space plus the reserve file. *R* is `storage.reserve`, capped at a
+//! tenth of the file system. The reserve file holds R/4.
 //!
-//! | Room | Level | The store |
+//! | Available | Level | Behavior |
 //! |---|---|---|
-//! | from R on | ample | takes everything |
-//! | below R | short | takes no data of clients: `NO_SPACE`; deletes, reads, Raft's own entries and what other stores send go on |
-//! | below R/2, or a write found none | out | takes nothing more of other stores that still take data themselves |
+//! | at least R | `Normal` | accepts everything |
+//! | below R | `AlmostFull` | rejects client data with `NO_SPACE`; deletes, reads, internal Raft entries and replication continue |
+//! | below R/2, or a write ran out of space | `Full` | also rejects replication from stores that still accept data |
 //!
-//! - A level is left a quarter of R above where it was entered, so that it does not come and go.
-//! - The file is given up when less than a quarter of it is free beside it, or a write found no room: then
-//!   deletes and compactions go on in its room. It is held again when there is room for it above R.
-//! - A strong region takes data while a quorum of its voters has ample room: a store that is short counts
-//!   like one that is down, and what it lacks in the end it fetches. A leader that is short gives the lead to a voter with
-//!   room. Where no such quorum is left, nothing grows any more, and all replicas take what is still under way.
-//! - An eventual namespace is each store's own business: another one may have room.
+//! - To prevent flapping, a store leaves a level only at R/4 above its threshold.
+//! - The reserve file is released for deletes and compactions when free space falls below a quarter
+//!   of its size or a write runs out of space. It is reallocated once it fits on top of R.
+//! - A strong region accepts data while a quorum of its voters is `Normal`. Any other voter counts
+//!   as down and catches up later. A leader that is low on space transfers leadership to a voter
+//!   that is not. Without such a quorum the region stops growing, and all replicas accept the
+//!   entries still in flight.
+//! - In an eventual namespace each store decides independently, so another store may accept the
+//!   write.
 //!
 //! # Invariants
 //!
-//! - What is refused here entered no log: `not_applied`.
-//! - Deletes are refused only while even they find no room (the committer waits).
-//! - A level is a matter of the moment: nothing of it is written down, or in a log.
+//! - A write rejected here never enters a log. Its outcome is `not_applied`.
+//! - Deletes are rejected only while the committer is stalled on a full disk.
+//! - Levels are never persisted or written to a replicated log.
 
 use crate::error::{Error, Outcome};
 use parking_lot::Mutex;
@@ -84,7 +86,7 @@ pub fn held_bytes(kept_bytes: u64) -> u64 {
     kept_bytes / QUARTER
 }
 
-/// What is to be done with the file.
+/// What to do with the reserve file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Nothing.
@@ -95,7 +97,7 @@ pub enum Action {
     GiveUp,
 }
 
-/// Decides how full a disk is, look by look.
+/// Derives the disk level from successive measurements.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SpaceMonitor {
     level: Level,
@@ -160,7 +162,7 @@ pub fn judge_region(voters: &[Voter]) -> bool {
     ample >= needed || ample + short < needed
 }
 
-/// How this store and the others are off for room.
+/// The disk levels of this store and the other stores.
 #[derive(Debug)]
 pub struct DiskLevels {
     own: AtomicU8,
@@ -216,7 +218,7 @@ impl DiskLevels {
     }
 }
 
-/// Why writes are refused for want of room.
+/// Why writes are rejected for lack of disk space.
 #[derive(Clone, Debug)]
 pub struct NoSpace {
     /// What is told.
@@ -285,8 +287,8 @@ fn grows(op: &WriteOp) -> bool {
     )
 }
 
-/// The writes of a request of which some are refused for want of room: each is answered by itself, since one
-/// message may hold writes of many callers.
+/// Tracks which writes of a request were rejected for lack of disk space. Each gets its own result,
+/// because one message may carry writes from many callers.
 #[derive(Debug)]
 pub struct WriteFilter {
     refused: Vec<bool>,

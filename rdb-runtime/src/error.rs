@@ -1,11 +1,11 @@
-//! What a store answers when it refuses: one type, one table.
+//! The server's error type, and the mapping from each [`Reason`] to a gRPC code and metadata.
 //!
-//! Owns the mapping of each [`Reason`] to a gRPC code and the metadata that goes with it. A refusal
-//! travels unchanged from the store that decided it, through a forwarding one, to the client. Knows
-//! nothing of how a request came in.
+//! A store that forwards a request passes any error back to the client unchanged.
 //!
-//! Invariants: every refusal of a write says its outcome (`not_applied` or `unknown`), and RetryInfo
-//! goes out only where a repeat is safe.
+//! # Invariants
+//!
+//! - Every write error states its outcome: `not_applied` or `unknown`.
+//! - `RetryInfo` is attached only if a retry is safe.
 
 use rdb_proto::{kv, raft};
 use rdb_types::Reason;
@@ -17,7 +17,7 @@ use tonic_types::{ErrorDetails, StatusExt};
 /// The domain of every ErrorInfo.
 pub const DOMAIN: &str = "flaredb";
 
-/// Whether a refused write may have been applied.
+/// Whether a failed write may have been applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// It never entered the log, or was rejected there.
@@ -44,7 +44,7 @@ impl Outcome {
     }
 }
 
-/// A refusal.
+/// An error returned to a client or another store.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}: {message}")]
 pub struct Error {
@@ -56,7 +56,7 @@ pub struct Error {
     pub metadata: BTreeMap<String, String>,
 }
 
-/// Why a store may not go on.
+/// Why a store must stop.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ending {
     /// In a line, with what to do.

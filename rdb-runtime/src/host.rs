@@ -1,8 +1,7 @@
-//! What the machine gives this process: memory, files, processor time, and room on the disk.
+//! Resource usage: memory, open files and CPU time from `/proc/self`, and disk space.
 //!
-//! Owns the reading of `/proc/self`. Judges nothing: what is too little is said by alerts and by `flaredb status`.
-//!
-//! Invariant: what the system does not say is absent, never zero in disguise.
+//! A value that the system does not report is absent, never zero. Alerts and `flaredb status` apply
+//! the thresholds.
 
 use parking_lot::Mutex;
 use rdb_proto::raft::DiskStatus;
@@ -12,7 +11,7 @@ use std::fs;
 /// The kernel's clock ticks a second, as it shows them to programs: 100 on every Linux.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// This process, as the system counts it.
+/// Resource usage of this process.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Process {
     /// Memory that it holds.
@@ -71,7 +70,7 @@ impl Process {
     }
 }
 
-/// The file system that a store writes to, as it was seen last.
+/// The latest measurement of the store's file system.
 #[derive(Debug, Default)]
 pub struct DiskWatch {
     seen: Mutex<Option<DiskStatus>>,

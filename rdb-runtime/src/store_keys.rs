@@ -1,6 +1,6 @@
-//! Keys of the rows that belong to the store itself and not to a region.
+//! Keys of the rows that belong to the store rather than a region.
 //!
-//! They stand in the `region` family under region 0, which no region has.
+//! They are stored in the `region` family under the reserved region id 0.
 
 use bytes::{BufMut, Bytes, BytesMut};
 

@@ -1,17 +1,14 @@
-//! The tasks of one store, and where they get chance and waiting room from.
+//! Per-store task registry, seeded RNG and blocking pool.
 //!
-//! Owns the list of what a store runs, so that nothing of a store outlives it; its random numbers; and
-//! whether work that waits for the disk gets a thread of its own. A task that is spawned with [`spawn`]
-//! inside a store's task belongs to the same store. Knows nothing of what the tasks do.
+//! A task started with [`spawn`] belongs to the same store as its parent and cannot outlive that
+//! store. Outside a store, as in a gRPC handler or a test, it is a plain runtime task and uses the
+//! system RNG.
 //!
-//! With a given seed and [`Blocking::Inline`], what a store's tasks do follows from the events that they
-//! are given and from nothing else: many stores can be run on one thread, and run again.
+//! With a fixed seed and [`Blocking::Inline`], tasks depend only on their input events. Many stores
+//! can then run reproducibly on one thread.
 //!
-//! Outside of any store (a handler of a gRPC call, a test) a task is a plain task of the runtime, and
-//! chance is the system's.
-//!
-//! Each future is boxed before anything else is done with it: some are kilobytes, which would be copied at every step
-//! on the way into the runtime, and the runtime's part would be compiled once for each of them.
+//! Futures are boxed first. Some are kilobytes in size and would otherwise be copied at each call
+//! into the runtime, whose code would also be monomorphized for each of them.
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -30,7 +27,7 @@ tokio::task_local! {
     static STORE: Tasks;
 }
 
-/// Where work is done that waits for the disk.
+/// Where blocking disk I/O runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Blocking {
     /// On a thread where nothing else waits for it.
@@ -39,7 +36,7 @@ pub enum Blocking {
     Inline,
 }
 
-/// What one store runs; clones are the same list.
+/// The task registry of one store. Clones share it.
 #[derive(Clone)]
 pub struct Tasks(Arc<Shared>);
 

@@ -1,11 +1,10 @@
-//! A value that many look at and wait on, woken in the order in which they began to wait.
+//! A watch channel that wakes receivers in the order in which they started waiting.
 //!
-//! Owns the newest value and who waits for the next one. tokio's own channel of this kind wakes in an
-//! order that it draws from a generator of its own; with this one, a run of a store that is given the
-//! same events goes the same way.
+//! tokio's watch channel randomizes the order with its own RNG, which would make simulations
+//! irreproducible.
 //!
-//! Invariant: whoever waits is woken by every change after the value that it saw last, and when the last
-//! sender goes.
+//! A waiting receiver wakes on any change after the last value it saw, and when the last sender is
+//! dropped.
 
 use parking_lot::{MappedRwLockReadGuard, Mutex, RwLock, RwLockReadGuard};
 use std::collections::BTreeMap;
@@ -27,7 +26,7 @@ pub struct Receiver<T> {
     seen: u64,
 }
 
-/// The value as it is now. The value cannot change while this is held: hold it for moments only.
+/// A borrow of the current value. It blocks updates, so hold it only briefly.
 pub type Ref<'a, T> = MappedRwLockReadGuard<'a, T>;
 
 struct Shared<T> {

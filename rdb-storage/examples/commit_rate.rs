@@ -1,11 +1,10 @@
-//! How many synced puts a second the committer reaches on this disk.
+//! Measures the committer's throughput in synced puts per second.
 //!
 //!     cargo run -p rdb-storage --example commit_rate [DIRECTORY] [SECONDS]
 //!
-//! Each row is a closed loop: so many callers, each with one put of 256 bytes under way, waiting
-//! until it is durable. Callers are threads here, or callbacks that submit the next put when the
-//! last is done (as a server with many requests under way does, without a thread for each).
-//! The directory should be on the disk that is meant: a tmpfs syncs for nothing.
+//! Each row is a closed loop in which every caller submits one 256-byte put and waits until it is
+//! durable. Callers are either threads or, as in a server, callbacks that submit the next put.
+//! Choose a directory on the disk under test: a sync on tmpfs is free.
 
 #![allow(
     clippy::print_stdout,

@@ -1,9 +1,9 @@
-//! How much memory and disk the engine takes: idle, and with 100,000 records of 256 bytes.
+//! Measures the engine's memory and disk usage when idle and with 100,000 records of 256 bytes.
 //!
 //!     cargo run -p rdb-storage --example footprint [DIRECTORY]
 //!
-//! The load is what a strong store writes: a log entry first, then the record, and a range of
-//! the log removed now and then. Resident memory is that of this process (Linux only).
+//! The workload imitates a strong namespace: a log entry, then the record, with periodic log
+//! purges. Memory is the resident size of this process (Linux only).
 
 #![allow(
     clippy::print_stdout,

@@ -1,13 +1,9 @@
-//! What is written together.
+//! Atomic write batches, independent of the engine.
 //!
-//! Owns the list of operations of one atomic write. Does not know an engine: each engine
-//! translates the list itself.
+//! Operations apply in insertion order, so the last operation on a key wins.
 //!
-//! Keys and values are copied into one buffer. A batch is filled on one thread and dropped on another, and
-//! freeing another thread's memory row by row costs more than the copy.
-//!
-//! Invariant: the operations take effect in the order in which they were added, so within
-//! one batch a later operation on a key wins over an earlier one.
+//! Keys and values are copied into one buffer. A batch is filled on one thread and dropped on
+//! another, and freeing each row across threads costs more than the copy.
 
 use crate::Family;
 

@@ -1,18 +1,18 @@
-//! The threads of a committer: one writes while the other syncs.
+//! The committer's two threads: one writes while the other syncs.
 //!
-//! Owns who does what when. Two equal threads share a desk: whoever wrote a group goes on to sync it, so a
-//! lone submitter meets no hand-over; what comes in during the sync is written by the other one, if somebody
-//! waits to read it, and waits for the next sync together. Does not know who submits or why.
+//! The threads are interchangeable. The one that wrote a group also syncs it, so a single submitter
+//! pays for no handoff. Batches that arrive during a sync share the next one. The other thread
+//! writes them early if a submitter is waiting to read them.
 //!
 //! # Invariants
 //!
-//! - One thread writes at a time, so groups reach the engine in order; one syncs at a time, so groups are
-//!   called back in order.
-//! - A sync covers the groups that were written before it began, and no others.
-//! - What failed for good is marked before anyone else gets the desk: a sync after one that failed may succeed
-//!   and have lost what the failed one was for.
-//! - What waits for the disk alone gathers until the sync under way is over: writing it earlier would make
-//!   more writes, and not a sync less.
+//! - One thread writes at a time, so groups reach the engine in order. One syncs at a time, so
+//!   callbacks run in order.
+//! - A sync covers exactly the groups written before it began.
+//! - A fatal error is recorded before another thread can take work. A sync that follows a failed
+//!   one may succeed even though the earlier data is lost.
+//! - Batches that wait only for durability accumulate until the current sync ends. Writing them
+//!   earlier would add writes without saving a sync.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},

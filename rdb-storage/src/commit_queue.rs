@@ -1,8 +1,7 @@
-//! What waits to be written, and how it is gathered into groups.
+//! The group commit queue: orders batches, merges them into groups and runs their callbacks.
 //!
-//! Owns the order of batches, the composition of a group, and who is called back when. It
-//! has no thread, no lock and no clock: [`Committer`](crate::Committer) runs it on a thread,
-//! a simulator as a task in simulated time, both with these very steps.
+//! The queue has no thread, lock or clock. [`Committer`](crate::Committer) drives it from threads,
+//! and the simulator runs the same steps as a task in simulated time.
 //!
 //! ```text
 //! push push push           take_group          write              sync
@@ -11,18 +10,17 @@
 //!
 //! # Invariants
 //!
-//! - Batches reach the engine in the order of `push`, each in exactly one group.
-//! - A callback that waits for `Written` is called after the write and before the sync; one
-//!   that waits for `Synced` after a sync that began after the write.
-//! - Every callback is called exactly once, or dropped together with a queue or group that is
-//!   dropped.
-//! - After [`CommitQueue::fail`] nothing is taken or accepted any more.
+//! - Batches reach the engine in `push` order, each in exactly one group.
+//! - A `Written` callback runs after the write and before the sync. A `Synced` callback runs after
+//!   a sync that began after the write.
+//! - Every callback runs exactly once, unless its queue or group is dropped.
+//! - After [`CommitQueue::fail`], the queue accepts and yields nothing.
 
 use std::collections::VecDeque;
 
 use crate::{Engine, StorageError, WriteBatch};
 
-/// How far a batch must have come before its submitter is called back.
+/// The stage that a batch must reach before its callback runs.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Durability {
     /// Visible to readers; a power loss may still take it.
@@ -36,7 +34,7 @@ pub enum Durability {
 /// need a lock that a submitter holds while it submits.
 pub type Done = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
 
-/// A batch and those who wait for it.
+/// A batch and its callbacks.
 #[derive(Default)]
 pub struct Submission {
     /// What to write. An empty batch writes nothing: it waits for all that was submitted
@@ -78,7 +76,7 @@ fn refuse(waiting: impl Iterator<Item = Done>, error: &StorageError) {
     }
 }
 
-/// What waits to be written, in order.
+/// Pending submissions, in order.
 #[derive(Default)]
 pub struct CommitQueue {
     waiting: VecDeque<Submission>,

@@ -1,25 +1,22 @@
-//! One write and one sync for everybody who waits.
+//! Group commit: concurrent submitters share one write and one sync.
 //!
-//! Owns what submitters hand over, the driver that runs it against the engine step by step, and the
-//! answer to a failed disk: stop. How groups are made is the queue's business; the threads that
-//! run a store's committer are those of [`crate::commit_crew`]. Does not know who submits or why.
+//! [`crate::commit_queue`] forms the groups. A store commits them on [`crate::commit_crew`]; the
+//! simulator uses [`CommitDriver`].
 //!
-//! While the disk is busy with one sync the next group gathers, so the number of syncs follows
-//! the speed of the disk and not the number of submitters: a sync costs tens of microseconds
-//! at best, and syncs from several threads do not add up. Who waits to read what it wrote does not
-//! wait for that sync.
+//! A sync takes tens of microseconds at best and does not scale across threads. The next group
+//! accumulates during each sync, so the sync rate depends on the disk, not on the number of
+//! submitters. A submitter that only needs its write to be visible does not wait for that sync.
 //!
 //! # Invariants
 //!
-//! - Submitting never blocks, so the queue has no bound of its own: the bound is what each
-//!   submitter allows itself to have under way (a peer's mailbox). [`Committer::queued_bytes`]
-//!   shows the sum; a submitter that ignores it makes the process grow.
-//! - Any error but a full disk is final: `on_fatal` is called once, everyone who waits or comes
-//!   later gets that error, nothing is tried again.
-//! - A full disk makes everybody wait: the group is tried again until there is room, and what was
-//!   submitted later stays behind it. So batches that build on each other need not know of it, and no log
-//!   has a hole. [`Committer::is_stalled`] tells; who submits on meanwhile makes the process grow. Only when
-//!   the committer is shut down first is a group refused, as a whole.
+//! - Submitting never blocks and the queue is unbounded. Each submitter must limit its own
+//!   in-flight batches, as a peer's mailbox does. [`Committer::queued_bytes`] reports the total.
+//! - Every error except a full disk is fatal. `on_fatal` runs once, all current and future
+//!   submitters receive the error, and nothing is retried.
+//! - A full disk stalls the queue. The group is retried until it fits and later batches stay behind
+//!   it, so dependent batches need no special handling and no log gets a gap. The group fails, as a
+//!   whole, only if the committer shuts down first. Submitters must check [`Committer::is_stalled`]
+//!   to keep memory bounded.
 
 use std::{
     sync::{
@@ -53,7 +50,7 @@ const TRY_AGAIN: Duration = Duration::from_millis(100);
 /// Called once when the engine can no longer be trusted. The process should end soon.
 pub type OnFatal = Box<dyn Fn(&StorageError) + Send + Sync>;
 
-/// Counters of a committer, from its start.
+/// Cumulative committer counters.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub struct CommitterStats {
     /// Bytes of batches that are not yet answered.
@@ -341,8 +338,8 @@ impl Committer {
     }
 }
 
-/// Does the work of a [`Committer`] step by step: takes groups, writes, syncs, and stops at the first
-/// error that is final. For simulators; a store has [`crate::commit_crew`].
+/// Drives a [`Committer`] step by step until the first fatal error. The simulator uses it in place
+/// of [`crate::commit_crew`].
 pub struct CommitDriver {
     shared: Arc<Shared>,
     engine: Arc<dyn Engine>,

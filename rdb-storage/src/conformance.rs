@@ -1,9 +1,6 @@
-//! What every engine must do.
+//! Conformance suite for the [`crate::engine`] contract. Every engine must pass it.
 //!
-//! Owns one suite of checks against the contract in [`crate::engine`]; both engines of this
-//! crate run it, and any further one has to. Does not know which engine it checks.
-//!
-//! Each check is a function that gets a fresh engine and panics with what it found.
+//! Each check takes a fresh engine and panics on a violation.
 
 #![allow(
     clippy::expect_used,

@@ -1,25 +1,20 @@
-//! Whose directory this is.
-//!
-//! Owns the data directory of a store: its lock, the file `STORE` that says which store it
-//! belongs to, and the refusal of every directory that does not. Does not know what the
-//! database inside contains.
+//! Locks a store's data directory and verifies its identity.
 //!
 //! ```text
-//! DIR/LOCK     held while a process uses the directory; its text is that process's id
-//! DIR/STORE    format version, store id and UUID, cluster id (the module `store_file`)
-//! DIR/RESERVE  room that is kept for the time when the disk is full (the module `reserve`)
+//! DIR/LOCK     locked while in use; contains the process id
+//! DIR/STORE    format version, store id and UUID, cluster id (see `store_file`)
+//! DIR/RESERVE  space reserved for when the disk is full (see `reserve`)
 //! DIR/db/      the database
 //! ```
 //!
-//! A store's id stands for what it has promised to others: its votes, the log entries that
-//! it acknowledged. A directory that was swapped, wiped or written by a newer release would
-//! break these promises, so each of them is refused before anything is touched.
+//! Other stores rely on the votes and log entries acknowledged under a store id. A directory that
+//! was swapped, wiped or written by a newer release cannot guarantee them, so it is rejected.
 //!
 //! # Invariants
 //!
-//! - Refusing changes nothing in the directory.
-//! - `STORE` is replaced as a whole: written beside, synced, renamed, directory synced.
-//! - The store id and UUID never change, the cluster id changes once, from unknown to known.
+//! - A rejected directory is not modified.
+//! - `STORE` is replaced atomically: write a temporary file, sync, rename, sync the directory.
+//! - The store id and UUID never change. The cluster id is set once.
 
 mod store_file;
 
@@ -45,7 +40,7 @@ pub(crate) const STORE_FILE: &str = "STORE";
 const NEW_STORE_FILE: &str = "STORE.new";
 const DB_DIRECTORY: &str = "db";
 
-/// Why a data directory is not used. Each message is one line that says what to do.
+/// Why a data directory was rejected. Each message is one line and includes the remedy.
 #[derive(Debug, Error)]
 pub enum DataDirError {
     /// Another process holds the lock.
@@ -155,7 +150,7 @@ pub enum DataDirError {
     },
 }
 
-/// A data directory that this process holds. Dropping it lets go of the lock.
+/// A locked data directory. Dropping it releases the lock.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,

@@ -1,15 +1,11 @@
-//! The contract of an engine.
-//!
-//! Owns what reading, writing and syncing mean; [`crate::conformance`] holds every engine to
-//! it. Does not know how any engine works.
+//! The storage engine traits. [`crate::conformance`] tests their contract.
 //!
 //! # Invariants
 //!
-//! - Keys are ordered as byte strings.
-//! - A [`View`] that is a snapshot never changes. Reading through the engine itself sees the
-//!   latest written state, synced or not; one scan sees one moment of it.
-//! - After `sync` returned `Ok`, everything whose `write` had returned before `sync` was
-//!   called survives a power loss.
+//! - Keys are ordered bytewise.
+//! - A snapshot [`View`] never changes. Reads through the engine see the latest writes, synced or
+//!   not. Each scan sees a single point in time.
+//! - Once `sync` returns `Ok`, every `write` that returned before the call survives a power loss.
 
 use std::sync::Arc;
 
@@ -74,7 +70,7 @@ impl KeyRange {
 /// What a scan yields: keys with their values, in order. After an error it ends.
 pub type Scan<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), StorageError>> + Send + 'a>;
 
-/// Reading. The engine (latest state) and a snapshot (frozen state) both are views.
+/// Read access to an engine (latest state) or a snapshot (frozen state).
 pub trait View: Send + Sync {
     /// The value of `key`.
     ///
@@ -100,7 +96,7 @@ pub trait View: Send + Sync {
     fn scan(&self, family: Family, range: &KeyRange, reverse: bool) -> Scan<'_>;
 }
 
-/// Writing, syncing, freezing.
+/// A storage engine: adds writes, syncs and snapshots to [`View`].
 pub trait Engine: View + 'static {
     /// Applies a batch: whole, visible to every reader when this returns. Durable only after
     /// a later [`Engine::sync`].
@@ -135,8 +131,7 @@ pub trait Engine: View + 'static {
     fn stats(&self) -> EngineStats;
 }
 
-/// Numbers that an operator looks at. Sizes are what is in use now, counters grow from zero
-/// at open.
+/// Engine statistics. Sizes are current values; counters start at zero on open.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EngineStats {
     /// Bytes of all files of the engine.

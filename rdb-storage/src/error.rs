@@ -1,16 +1,12 @@
-//! What can go wrong on a disk, in the few kinds that callers treat differently.
+//! The error type of engines and the committer, and the classification of RocksDB errors.
 //!
-//! Owns the error type of engines and committer, and the reading of RocksDB's error texts.
-//! Does not know a wire format: servers translate at their edge.
-//!
-//! Invariant: an error can be cloned, because one failed write is reported to everyone
-//! whose batch was in it.
+//! Errors are cloneable because a failed write is reported to every submitter in its group.
 
 use std::{path::Path, sync::Arc};
 
 use thiserror::Error;
 
-/// Why a read, a write or a sync did not happen.
+/// Why a read, write or sync failed.
 #[derive(Clone, Debug, Error)]
 pub enum StorageError {
     /// The file system has no room. The write had no effect, is not visible and will not

@@ -1,7 +1,7 @@
-//! The keyspaces of a store.
+//! The column families of a store.
 //!
-//! Owns their names, which are column family names on disk and therefore never change.
-//! Does not know how keys inside a family are built: that belongs to whoever writes them.
+//! Their names are stored on disk and must never change. The code that writes a family defines its
+//! key layout.
 
 use std::fmt;
 

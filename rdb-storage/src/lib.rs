@@ -1,31 +1,28 @@
-//! FlareDB's storage: ordered bytes, atomic batches, frozen views.
+//! Local storage for one store: ordered byte keys, atomic batches and snapshots.
 //!
-//! Owns what is on the disk of one store: the key families, the two engines that hold
-//! them, the thread that makes batches durable, and the identity of the data directory.
+//! Keys and values are opaque here. Raft, consistency modes, RPC and clocks belong to higher
+//! crates.
 //!
-//! Does not know what the bytes mean. There is no Raft here, no consistency mode, no RPC
-//! and no clock: those crates build keys and batches, and this one keeps them.
-//!
-//! | Read | for |
+//! | Module | Contents |
 //! |---|---|
-//! | [`family`] | the keyspaces of a store |
-//! | [`batch`] | what is written together |
-//! | [`engine`] | the contract: [`View`], [`Engine`] |
-//! | [`memory`] | an engine that can lose power on purpose; tests and the simulator use it |
-//! | [`rocks`] | the engine of production |
-//! | [`commit_queue`], [`committer`], `commit_crew` | one write and one sync for everybody who waits |
-//! | [`datadir`] | who owns a directory, and which directories are refused |
-//! | [`reserve`] | how much room the disk has, and the part of it that is kept for the time when it is full |
-//! | [`conformance`] | what every engine must do, as a suite |
+//! | [`family`] | column families |
+//! | [`batch`] | atomic write batches |
+//! | [`engine`] | the [`View`] and [`Engine`] traits |
+//! | [`memory`] | an in-memory engine with fault injection, for tests and the simulator |
+//! | [`rocks`] | the production engine |
+//! | [`commit_queue`], [`committer`], `commit_threads` | group commit |
+//! | [`datadir`] | data directory locking and identity checks |
+//! | [`reserve`] | free disk space and the reserve file |
+//! | [`conformance`] | the test suite that every engine must pass |
 //!
 //! # Invariants
 //!
-//! - A batch is visible and durable as a whole or not at all.
-//! - Batches take effect in the order in which they were given; a power loss keeps a prefix
-//!   of that order, and at least everything before the last successful sync.
-//! - A failed sync is final: nothing in this crate tries again.
-//! - Damage is reported, never skipped: only an incomplete last record of the write-ahead
-//!   log, which nobody was told about, is dropped on open.
+//! - A batch becomes visible and durable atomically.
+//! - Batches apply in submission order. A power loss preserves a prefix of that order, including
+//!   everything before the last successful sync.
+//! - A failed sync is fatal and never retried.
+//! - Corruption is reported, never skipped. Recovery drops only a torn final record of the
+//!   write-ahead log, which was never acknowledged.
 
 #![warn(missing_docs)]
 

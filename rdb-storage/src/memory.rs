@@ -1,16 +1,12 @@
-//! An engine in memory that can lose power on purpose.
-//!
-//! Owns the state of a pretended disk: what is durable, what is only written, and which
-//! faults are ordered. Tests and the simulator use it in place of RocksDB. Does not know
-//! who orders the faults or when.
+//! An in-memory engine that simulates power loss and disk faults, for tests and the simulator.
 //!
 //! # Invariants
 //!
-//! - `current` is `durable` with all of `unsynced` applied, in order (until a sync failed).
-//! - [`MemoryEngine::crash`] keeps a prefix of the unsynced batches and all synced ones.
-//! - After a failed sync nothing becomes durable any more, whatever later syncs report: the
-//!   kernel drops the pages that it could not write and reports the next sync as good. Who
-//!   tries again loses acknowledged writes at the next crash, where a simulation sees it.
+//! - Until a sync fails, `current` equals `durable` with `unsynced` applied in order.
+//! - [`MemoryEngine::crash`] keeps all synced batches and a prefix of the unsynced ones.
+//! - Nothing becomes durable after a failed sync, even if later syncs succeed. This models a kernel
+//!   that drops the pages it could not write. Code that retries a sync therefore loses acknowledged
+//!   writes at the next crash, which the simulator detects.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -187,7 +183,7 @@ struct State {
     syncs: u64,
 }
 
-/// An engine in memory; see the [module](self) for the faults it can play.
+/// An in-memory engine with fault injection; see the [module](self).
 #[derive(Debug, Default)]
 pub struct MemoryEngine {
     state: RwLock<State>,

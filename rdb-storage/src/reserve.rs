@@ -1,11 +1,12 @@
-//! The room that a store keeps for the time when the disk is full.
+//! Reports free disk space and manages the reserve file.
 //!
-//! Owns one file, `RESERVE` in the data directory, that holds nothing and takes up room: no other program can
-//! have that room, and the store gives it back to itself when it needs it. And the question how much room a
-//! file system has. Decides nothing: when the room is held and when it is given up, the store says.
+//! `RESERVE` in the data directory occupies space that the store can release when the disk fills
+//! up. The caller decides when to allocate and release it.
 //!
-//! Invariants: the file's room is real (allocated, not sparse), or the file is not there; the disk is never
-//! filled, not for a moment, by the try to hold more than there is.
+//! # Invariants
+//!
+//! - The file is either fully allocated (not sparse) or absent.
+//! - An attempt to reserve more than is free never fills the disk, even briefly.
 
 use std::{
     fs::{self, File},
@@ -22,7 +23,7 @@ const RESERVE_FILE: &str = "RESERVE";
 /// In which units `st_blocks` counts, whatever a file system's own blocks are.
 const BLOCK_BYTES: u64 = 512;
 
-/// The room of a file system.
+/// The size and free space of a file system.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Space {
     /// What a process without privileges can still write.
@@ -45,7 +46,7 @@ impl Space {
     }
 }
 
-/// The room of a store's disk, and the part of it that the store holds for itself.
+/// Measures disk space and manages the store's reserved share of it.
 pub trait Reserve: Send + Sync {
     /// How much room there is; none where that is unknown or has no bound.
     fn space(&self) -> Option<Space>;
@@ -134,7 +135,7 @@ impl Reserve for ReserveFile {
     }
 }
 
-/// Of a disk without a bound: a store in memory.
+/// A [`Reserve`] with unlimited space, for in-memory stores.
 #[derive(Copy, Clone, Debug, Default)]
 pub struct Boundless;
 

@@ -1,18 +1,20 @@
-//! The engine of production: one RocksDB, a column family for each [`Family`].
+//! The production engine: one RocksDB instance with a column family per [`Family`].
 //!
-//! Owns opening it, and the translation of batches and numbers. Reading is in `view`; the
-//! settings are in [`options`], with their reasons; the check of the write-ahead log that
-//! RocksDB's own recovery leaves out is in [`wal_check`], the one that it gets wrong after a full
-//! disk in [`wal_note`]; what keeps it from crashing a process that ends is in [`process_exit`].
-//! Does not know what is stored.
+//! | Module | Contents |
+//! |---|---|
+//! | `view` | reads, scans and snapshots |
+//! | [`options`] | settings and their rationale |
+//! | [`wal_check`] | detects write-ahead log (WAL) corruption that RocksDB misses |
+//! | [`wal_note`] | recovers from a false corruption report after a full disk |
+//! | [`process_exit`] | prevents a crash during process exit |
 //!
 //! # Invariants
 //!
-//! - A write goes to the log in the page cache and to memory, never to the disk; `sync` alone
-//!   does that, for everything written before it.
-//! - Nothing is begun that needs a new log file without room for one: RocksDB would take no write any more
-//!   before it is opened again.
-//! - A directory that has lost its `CURRENT` file is damaged, not new.
+//! - A write reaches only the memtable and the WAL in the page cache. `sync` makes all earlier
+//!   writes durable.
+//! - An operation that needs a new WAL file starts only if there is space for one. Otherwise
+//!   RocksDB would reject all writes until reopened.
+//! - A database directory without its `CURRENT` file is treated as corrupt, not as new.
 
 pub mod options;
 mod process_exit;

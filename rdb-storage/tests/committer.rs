@@ -1,5 +1,4 @@
-//! The committer: who is called back when, how often the disk is synced, and what a failure
-//! does to everyone.
+//! Tests the committer's callback order, sync counts and failure propagation.
 
 #![allow(
     clippy::expect_used,

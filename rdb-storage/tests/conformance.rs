@@ -1,4 +1,4 @@
-//! Both engines keep the contract: the suite, and random histories against a `BTreeMap`.
+//! Runs the conformance suite on both engines and checks random histories against a `BTreeMap`.
 
 #![allow(
     clippy::expect_used,

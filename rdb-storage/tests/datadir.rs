@@ -1,5 +1,5 @@
-//! A data directory is accepted once it is certain whose it is; otherwise it is refused with
-//! one clear line, and stays as it was.
+//! Tests data directory identity checks. A rejected directory gets a one-line error and is not
+//! modified.
 
 #![allow(
     clippy::expect_used,

@@ -1,9 +1,8 @@
-//! A disk that runs full: writes are refused, reads go on, what was refused never appears, once
-//! there is room the store goes on writing, and it opens again from whatever it left.
+//! Tests storage on a full disk: writes fail and never appear, reads continue, writes resume once
+//! space is freed, and the database always reopens.
 //!
-//! Each test runs itself once more with a small file system of its own, in a mount namespace that
-//! ends with it: as root, or as whom the kernel lets be root in a namespace. Elsewhere it says
-//! why it was skipped.
+//! Each test re-executes itself in a private mount namespace with a small file system. This
+//! requires root or unprivileged user namespaces. Without them, the test prints why it was skipped.
 
 #![allow(
     clippy::expect_used,

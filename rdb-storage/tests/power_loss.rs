@@ -1,7 +1,7 @@
-//! A process that is killed with -9 in the middle of its writes loses nothing that it was told
-//! is durable, and what it has is a prefix of what it wrote.
+//! Tests that SIGKILL during writes preserves a prefix of them, including every write reported
+//! durable.
 //!
-//! The test starts itself again as the writer: a thread of the same process could not be killed.
+//! The test re-executes itself as the writer, because a single thread cannot be killed.
 
 #![allow(
     clippy::expect_used,

@@ -1,8 +1,7 @@
-//! A process may end while other threads open and close databases: it ends with its own exit code.
+//! Tests that a process keeps its exit code while other threads open and close databases.
 //!
-//! Servers that refused to start ended by SIGABRT now and then ("pthread lock: Invalid argument"):
-//! the committer's thread still let go of the database while `main` had returned, and what is static
-//! in RocksDB was gone.
+//! Without the exit handler, closing a database after RocksDB's statics are destroyed raises
+//! SIGABRT ("pthread lock: Invalid argument").
 
 #![allow(
     clippy::expect_used,

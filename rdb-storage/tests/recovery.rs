@@ -1,5 +1,5 @@
-//! What RocksDB's files look like after a power loss or a bad disk, and what opening them does:
-//! a torn tail of the write-ahead log is cut, any other damage stops the open.
+//! Tests RocksDB recovery after power loss or disk faults. A torn tail of the write-ahead log is
+//! truncated; any other corruption fails the open.
 
 #![allow(
     clippy::expect_used,

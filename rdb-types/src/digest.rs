@@ -1,15 +1,15 @@
-//! A fingerprint of a namespace's live records that costs O(1) a write.
+//! An incremental digest of a namespace's live records, updated in O(1) per write.
 //!
-//! The digest is the wrapping 128-bit sum of the hashes of all records (key, stamp, expiry, value).
-//! A sum does not depend on order, and replacing a record subtracts the old hash and adds the new
-//! one. Two replicas at the same cut hold the same records exactly when their digests are equal (up
-//! to collisions of a 128-bit hash; no defence against somebody who makes collisions on purpose).
+//! The digest is the wrapping 128-bit sum of the record hashes (key, timestamp, expiry, value). It
+//! is independent of order, and an overwrite subtracts the old hash and adds the new one. Two
+//! replicas at the same checkpoint have equal digests exactly when their records are equal, barring
+//! hash collisions. The digest does not resist deliberate collisions.
 
 use crate::Record;
 use std::fmt;
 use xxhash_rust::xxh3::Xxh3;
 
-/// The sum. The default is the digest of nothing.
+/// The sum of record hashes. The default is the digest of no records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Digest(pub u128);
 

@@ -1,4 +1,4 @@
-//! Numbers that name things. Newtypes, so that a region's id is never taken for a store's.
+//! Newtypes for store, region and namespace ids and for epochs.
 
 use std::fmt;
 

@@ -1,7 +1,7 @@
-//! The global key space: namespace id (4 bytes, big endian) followed by the user's key.
+//! The global key space: a namespace id (4 bytes, big endian) followed by the user key.
 //!
-//! Invariant: global keys order as (namespace, user key) do, so a namespace is one contiguous
-//! range and a region is a range that may begin and end anywhere.
+//! Global keys sort by (namespace, user key), so each namespace is one contiguous range. A region's
+//! range may start and end at any key.
 
 use crate::NamespaceId;
 use bytes::{BufMut, Bytes, BytesMut};

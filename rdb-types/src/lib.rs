@@ -1,8 +1,8 @@
-//! The nouns of FlareDB.
+//! Domain types shared by all FlareDB crates: ids, timestamps, records, namespaces, digests and
+//! tokens.
 //!
-//! Owns what every other crate agrees on: ids, stamps and the clock that hands them out, records
-//! and their bytes on disk, namespaces and their names, digests. Does no IO, knows no wire format,
-//! reads no clock and draws no random number: all of these come in as arguments.
+//! This crate does no I/O and does not depend on the wire protocol. Time and randomness are passed
+//! in as arguments.
 
 pub mod digest;
 pub mod ids;

@@ -1,18 +1,17 @@
-//! The merge law of eventual namespaces: the newest stamp wins, tombstones included.
+//! The merge rule for eventual namespaces: the highest timestamp wins, including tombstones.
 //!
-//! Two records of one key become one, the same on every replica, in whatever order they arrive: the law
-//! is commutative, associative and idempotent, so replicas that merged the same writes hold the same
-//! records (Shapiro et al., "Conflict-free Replicated Data Types", 2011, section 3: a last-writer-wins
-//! register). Nobody else decides who wins.
+//! The rule is commutative, associative and idempotent, so replicas that merge the same writes in
+//! any order hold the same records. This is a last-writer-wins register (Shapiro et al.,
+//! "Conflict-free Replicated Data Types", 2011, section 3). No other code picks a winner.
 //!
-//! Stamps are unique, so a tie means the same write. Should damage make two contents of one stamp, the
-//! larger content wins everywhere: replicas then still agree, and their digests say that something was
-//! wrong before.
+//! Timestamps are unique, so a tie means the same write. If corruption produces two contents with
+//! one timestamp, the larger content wins. Replicas still converge, and their digests reveal the
+//! earlier mismatch.
 
 use crate::Record;
 use std::cmp::Ordering;
 
-/// Which of two records of a key stays.
+/// Which of two records of a key wins a merge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Winner {
     /// The one that is there.

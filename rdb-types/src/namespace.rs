@@ -1,4 +1,4 @@
-//! Namespaces: names, modes, policies.
+//! Namespace names, consistency modes and policies.
 
 use std::fmt;
 use std::str::FromStr;
@@ -83,7 +83,7 @@ impl FromStr for Durability {
     }
 }
 
-/// What a namespace is told beside its mode.
+/// A namespace's settings other than its mode.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Policies {
     /// When an eventual write is acknowledged.
@@ -103,7 +103,7 @@ pub const MAX_LAG_MS: u64 = 30 * 24 * 3600 * 1000;
 /// The largest bound of a conflict log: 1 TiB.
 pub const MAX_CONFLICT_LOG_BYTES: u64 = 1 << 40;
 
-/// A policy that is beyond what makes sense.
+/// A policy value that is out of range.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{field} is {value}; the limit is {limit} ({limit_text})")]
 pub struct PolicyError {

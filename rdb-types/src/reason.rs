@@ -1,4 +1,4 @@
-//! Why a request was refused: the names that clients, stores and people share.
+//! Machine-readable error reasons, shared by clients and stores.
 
 use std::fmt;
 use std::str::FromStr;

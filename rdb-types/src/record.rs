@@ -1,20 +1,18 @@
-//! One key's record, and its bytes on disk.
+//! The record stored under a key, and its on-disk encoding.
 //!
 //! ```text
 //! byte 0       format (1)
 //! byte 1       flags: 1 tombstone, 2 has an expiry
-//! bytes 2..10  stamp
-//!      10..18  origin sequence: the number of the write at the store that accepted it (eventual; else 0)
-//!      18..26  epoch of the namespace when it was written
-//!      26..34  revision of the region at this write (strong; else 0)
+//! bytes 2..10  timestamp
+//!      10..18  sequence number at the origin store (eventual; otherwise 0)
+//!      18..26  namespace epoch at the time of the write
+//!      26..34  region revision of the write (strong; otherwise 0)
 //!      34..42  revision at which the key was created
-//!      42..50  expiry, Unix milliseconds; only with flag 2
+//!      42..50  expiry in Unix milliseconds; present only with flag 2
 //!      rest    value
 //! ```
-//! Numbers are big endian.
 //!
-//! Invariant: `encode` and `decode` are inverse to each other, and a format that this build does not
-//! know is an error, never a guess.
+//! Integers are big endian. `decode` is the inverse of `encode` and rejects unknown formats.
 
 use crate::{Epoch, Timestamp};
 use bytes::{Buf, BufMut, Bytes, BytesMut};

@@ -1,7 +1,7 @@
-//! Request ids: what makes a repeated write safe.
+//! Request ids, which make writes safe to retry.
 //!
-//! Any bytes, at most 64. Ids that are UUIDs of version 7 also tell when they were made, so that one
-//! from before the table's memory can be refused instead of being taken for new.
+//! An id is up to 64 arbitrary bytes. A UUIDv7 also carries its creation time, so a store can
+//! reject an id older than its deduplication window instead of treating it as new.
 
 use bytes::Bytes;
 

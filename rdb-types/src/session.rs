@@ -1,4 +1,8 @@
-//! Session tokens: what a client has seen, in a form that it hands back unread.
+//! Session tokens, which record the state that a client has observed.
+//!
+//! A read with a token waits until the replica has that state. This provides read-your-writes and
+//! monotonic reads on any replica. Tokens are opaque to applications; FlareDB's client joins the
+//! tokens from different stores.
 //!
 //! ```text
 //! byte 0       format (3)
@@ -6,26 +10,24 @@
 //!       9..13  namespace
 //!      13..21  epoch
 //!      21..29  revision; 0: none
-//!      29..    eventual times, oldest first; for each:
-//!              epoch of the last seal before it u64 (0: none was), count u16,
-//!              count times origin u16, sequence u64
+//!      29..    eventual periods, oldest first; for each:
+//!              epoch of the preceding seal u64 (0: none), count u16,
+//!              `count` pairs of origin u16, sequence u64
 //! ```
-//! A read that brings a token waits until this replica has seen all of it, so a session reads its own
-//! writes, and never goes back, on any replica. Numbers are big endian.
 //!
-//! The log of a region makes strong writes, and changes of mode; no replica forgets any of it. So one epoch
-//! and one revision say all that was seen of it, and joined tokens say the higher ones. Eventual writes are
-//! different: a seal may leave some out, and set them aside. Numbers of origins go on beyond those, so a later
-//! vector covers them and is no proof that they are there: only the fence of the seal that ended their time is.
-//! So a token names its writes by the eventual time that they were seen in, from one seal to the next, and
-//! writes of different times are never joined into one vector.
+//! Integers are big endian.
 //!
-//! The rule for what is kept: a time stays in a session's token until a read has brought it to a store which
-//! answered. That store has compared it, with what it holds or with the fence ([`SessionToken::judged`]). An
-//! answer that merely comes later, a write's for example, or one in a mode that has no vectors, proves nothing
-//! of it, and takes nothing away.
+//! Strong writes and mode switches go through the region's Raft log and are never lost. One epoch
+//! and one revision describe them, and a join takes the maximum of each.
 //!
-//! To everybody else a token is opaque; FlareDB's own client joins those of several stores.
+//! A seal, however, may quarantine eventual writes. Sequence numbers continue past those writes, so
+//! a later vector covers them without proving that they exist. Only that seal's fence shows which
+//! writes survived. A token therefore keeps one vector per eventual period (from one seal to the
+//! next) and never joins vectors of different periods.
+//!
+//! A period stays in the token until a store answers a read that carried it, having checked it
+//! against local state or the fence ([`SessionToken::judged`]). Other responses, such as those to
+//! writes or from a mode without vectors, prove nothing about the period and do not remove it.
 
 use crate::{Epoch, NamespaceId, Record, RegionId, StoreId, VersionVector};
 use bytes::{Buf, BufMut, Bytes, BytesMut};

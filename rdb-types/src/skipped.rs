@@ -1,11 +1,11 @@
-//! Numbers of origins behind which no write stands, and none ever will.
+//! Tracks origin sequence numbers that were skipped and must not be counted as writes.
 //!
-//! A crash loses numbers that readers or clients may know of already, and a seal sets writes aside. A store never gives
-//! such numbers out again: it skips them, and one empty entry of its log stands for a whole piece. Owns which
-//! they are, so that they are not taken for writes. Knows nothing of entries.
+//! A crash can lose writes whose numbers readers or clients have seen, and a seal can quarantine
+//! writes. A store never reuses those numbers. One empty origin log entry represents each skipped
+//! range.
 //!
-//! Invariant: nobody ever holds an origin's writes up to within a piece, only up to its beginning or to its end: what was lost
-//! had not left the store.
+//! A replica's position is always at the start or end of a skipped range, never inside it, because
+//! the lost writes had not left their store.
 
 use crate::{StoreId, VersionVector};
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 /// writes.
 const KEPT: usize = 64;
 
-/// Numbers that were skipped: origin and first number -> last one.
+/// Skipped sequence ranges: (origin, first sequence) -> last sequence.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Skipped(BTreeMap<(StoreId, u64), u64>);
 

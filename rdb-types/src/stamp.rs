@@ -1,14 +1,16 @@
-//! Stamps, and the hybrid logical clock that hands them out.
+//! Timestamps and the hybrid logical clock (HLC) that issues them.
 //!
-//! A stamp is one u64: 42 bits of milliseconds since 2024-01-01 UTC, 12 bits of counter, 10 bits of
-//! store id (Kulkarni et al., "Logical Physical Clocks", packed). It is unique, totally ordered, and
-//! it is a record's version.
+//! A timestamp packs 42 bits of milliseconds since 2024-01-01 UTC, a 12-bit counter and a 10-bit
+//! store id into a `u64` (Kulkarni et al., "Logical Physical Clocks"). Timestamps are unique and
+//! totally ordered, and serve as record versions.
 //!
-//! Invariants of [`HybridClock`]:
-//! - every stamp is above every stamp given out or observed before;
-//! - no stamp reaches the persisted bound, and a restart begins at it: none is ever used twice;
-//! - on its own account the clock gets ahead by at most half of the permitted skew: of physical time, or, where it
-//!   has seen a later one elsewhere, of that time as it passes since.
+//! # Invariants
+//!
+//! - Each timestamp from a [`HybridClock`] exceeds all that it has issued or observed.
+//! - Timestamps stay below the persisted bound and a restart resumes at that bound, so none is
+//!   reused.
+//! - By itself, the clock runs at most half the permitted skew ahead of physical time. If it has
+//!   observed a later time, the limit is relative to that time plus the time elapsed since.
 
 use crate::StoreId;
 use std::fmt;
@@ -118,7 +120,7 @@ impl fmt::Debug for Timestamp {
     }
 }
 
-/// Why no stamp can be given out now.
+/// Why the clock cannot issue a timestamp yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClockWait {
     /// The persisted bound is used up: the stamps from this one on are reserved, and may be used once the bound of
@@ -136,7 +138,8 @@ pub enum ClockWait {
 /// would run ahead of time.
 const SET_BACK_MS: u64 = 1_000;
 
-/// A store's hybrid logical clock. Pure: physical time comes in, stamps and bounds come out.
+/// A store's hybrid logical clock. It is pure: the caller supplies physical time and persists the
+/// bounds.
 #[derive(Clone, Debug)]
 pub struct HybridClock {
     store: StoreId,

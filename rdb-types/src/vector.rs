@@ -1,12 +1,11 @@
-//! Version vectors: how far each origin's writes have been seen.
+//! Version vectors.
 //!
-//! A store numbers the writes that it accepts for a namespace in a region 1, 2, 3, ... without gaps. A
-//! vector says, for each such store (an *origin*), the highest number below which nothing is missing
-//! (Parker et al., "Detection of Mutual Inconsistency in Distributed Systems", 1983). Knows nothing of
-//! what the writes are.
+//! Each store (an *origin*) numbers the writes that it accepts 1, 2, 3, ... per namespace and
+//! region. A vector maps each origin to the highest sequence number seen without a gap (Parker et
+//! al., "Detection of Mutual Inconsistency in Distributed Systems", 1983).
 //!
-//! Invariant: there is one entry for each origin of which something was seen, in the order of their ids, so equal vectors
-//! compare equal.
+//! Entries are sorted by origin id and exist only for origins with a seen write, so equivalent
+//! vectors compare equal.
 
 use crate::StoreId;
 use std::fmt;

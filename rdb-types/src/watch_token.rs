@@ -1,13 +1,14 @@
-//! Tokens of watches: up to where a client was told of changes, in each region that its watch spans.
+//! Watch resume tokens, with one cursor for each region that the watch spans.
 //!
 //! ```text
 //! byte 0       format (87)
-//! bytes 1..3   count of places u16; for each:
+//! bytes 1..3   number of cursors u16; for each:
 //!              length u16, a session token of that length, index u64, nth u32, expired_through_ms u64
 //! ```
-//! A place is what a session that was told of these changes has seen ([`crate::session`]), and what that does not
-//! say: where in the region's log the next change is looked for, and up to which expiry the client was told.
-//! Numbers are big endian. To clients a token is opaque.
+//!
+//! A cursor holds a [`crate::session`] token for the delivered changes, the log position at which
+//! to resume, and the time up to which expirations were delivered. Integers are big endian. Tokens
+//! are opaque to clients.
 
 use crate::{RegionId, SessionToken};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -15,7 +16,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 const FORMAT: u8 = 87;
 const PLACE: usize = 22;
 
-/// Up to where a client was told, in one region.
+/// A watch's cursor in one region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchPlace {
     /// What it has seen.
@@ -28,7 +29,7 @@ pub struct WatchPlace {
     pub expired_through_ms: u64,
 }
 
-/// Up to where a client was told, in each region of a watch.
+/// A watch's cursors in all of its regions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WatchToken(pub Vec<WatchPlace>);
 

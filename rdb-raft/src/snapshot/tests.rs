@@ -1,4 +1,4 @@
-//! Pieces of a stream, put together again, from any place on.
+//! Tests snapshot chunking, reassembly and resumption.
 
 use super::*;
 use rdb_storage::{Engine, MemoryEngine, WriteBatch};

@@ -1,16 +1,16 @@
-//! A transport with faults, for the demo and for tests: partitions, delay, loss.
+//! Network fault injection for tests and the demo: partitions, delay and loss.
 //!
-//! Owns what is wrong with the network ([`Faults`], one for all stores of a process) and a wrapper
-//! ([`FaultyTransport`], one for each store) that makes it so. The server knows nothing of it: it is
-//! given some transport.
+//! All stores in a process share one [`Faults`]. Each store wraps its transport in a
+//! [`FaultyTransport`], transparently to the server.
 //!
-//! Invariants:
-//! - A cut is silent: the caller hears nothing, not even that a connection broke, until its own
-//!   timeout. Requests and answers that are on their way over a link when it is cut are dropped.
-//! - Requests of one lane to one store arrive in order, however they are delayed, unless reordering
-//!   was asked for.
-//! - Each lane of each ordered pair of stores draws from a generator of its own, derived from the seed:
-//!   what befalls its nth call, there and back, depends on nothing else.
+//! # Invariants
+//!
+//! - A partition is silent: the caller sees only its own timeout. Requests and responses in flight
+//!   on the link are dropped.
+//! - Requests on one lane to one store arrive in order despite delays, unless reordering is
+//!   enabled.
+//! - Each lane of each ordered store pair has its own RNG derived from the seed. The random faults
+//!   of its nth request and response are independent of other traffic.
 
 use super::{Lane, SharedTransport, Transport, TransportError};
 use futures::future::BoxFuture;
@@ -34,7 +34,7 @@ const QUEUED: usize = 16_384;
 
 type Answer = Result<peer_response::Body, TransportError>;
 
-/// What is wrong between the stores of one process. Changes take effect at once.
+/// The network faults between the stores of one process. Changes take effect immediately.
 pub struct Faults {
     seed: u64,
     state: Mutex<State>,
@@ -166,7 +166,7 @@ impl Faults {
     }
 }
 
-/// One store's transport, as the faults leave it.
+/// Applies [`Faults`] to one store's transport.
 pub struct FaultyTransport {
     me: StoreId,
     inner: SharedTransport,

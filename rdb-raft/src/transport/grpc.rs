@@ -1,18 +1,18 @@
-//! The transport of real clusters: gRPC over TCP.
+//! The production transport: gRPC over TCP.
 //!
-//! Owns the connections to other stores ([`GrpcTransport`]) and the edge that receives theirs
-//! ([`PeerService`]). To each store there is one HTTP/2 connection, on it one stream per lane, all
-//! opened when something is to be sent. Knows nothing of what a request means and decides nothing
-//! about who may talk to whom: that is the [`Handshake`]'s.
+//! [`GrpcTransport`] sends and [`PeerService`] receives. Each destination store gets one HTTP/2
+//! connection with one stream per lane, opened on demand. The [`Handshake`] decides which stores
+//! may communicate.
 //!
-//! Invariants:
-//! - No request leaves before the other store's identity was checked on that very stream.
-//! - A request that was handed to a stream which then broke fails with `NoAnswer`, one that was not
-//!   with `Unreachable`; neither is ever sent a second time.
-//! - Sockets are opened and accepted by [`Dial`] and [`Listen`] alone, which are arguments.
-//! - Every queue is bounded by `max_in_flight`. Where there is no connection nothing is queued: calls
-//!   fail at once until the next attempt is due.
-//! - After [`GrpcTransport::shutdown`], or once it is dropped, no task of it is left.
+//! # Invariants
+//!
+//! - No request is sent on a stream until the remote store's identity is verified on that stream.
+//! - When a stream breaks, requests already passed to it fail with `NoAnswer` and the rest with
+//!   `Unreachable`. Neither is resent.
+//! - Only the injected [`Dial`] and [`Listen`] open and accept sockets.
+//! - `max_in_flight` bounds every queue. During reconnect backoff, calls fail immediately instead
+//!   of queueing.
+//! - No task remains after [`GrpcTransport::shutdown`] or drop.
 
 mod accept;
 mod calls;

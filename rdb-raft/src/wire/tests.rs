@@ -1,4 +1,4 @@
-//! What was written comes back, and what cannot be read is an error.
+//! Tests protobuf round trips and the rejection of invalid messages.
 
 use super::*;
 use crate::log_id as id;

@@ -1,8 +1,8 @@
-//! Three replicas of one region in one process, in simulated time, over a network that can be cut.
+//! Test harness: three in-process replicas of one region, with simulated time and network
+//! partitions.
 //!
-//! Everything between the state machine and the transport is the real thing. A store's disk is a
-//! [`MemoryEngine`] whose committer runs as a task, so that stopping a store loses what was not
-//! synced.
+//! Everything between the state machine and the transport is production code. Each store uses a
+//! [`MemoryEngine`] whose committer runs as a task, so stopping a store loses its unsynced writes.
 
 use crate::machine::{TestMachine, contents};
 use futures::FutureExt;

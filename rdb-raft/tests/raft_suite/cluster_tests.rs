@@ -1,4 +1,4 @@
-//! Three replicas: elections, partitions, crashes, snapshots.
+//! Tests elections, partitions, crashes and snapshots with three replicas.
 
 use crate::cluster::{Cluster, eventually, keys};
 use rdb_proto::raft::{self, peer_request::Body};

@@ -1,4 +1,5 @@
-//! The log of a region: openraft's suite over both engines, and what the suite does not ask for.
+//! Tests the Raft log with openraft's storage suite on both engines, and with cases that the suite
+//! omits.
 
 use crate::machine::TestMachine;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage, RaftLogStorageExt};

@@ -1,7 +1,6 @@
-//! A state machine for tests: each command is a key, its value is the index at which it was applied.
+//! A test state machine that stores each command as a key, with its log index as the value.
 //!
-//! Keeps everything in the engine, in one batch per entry, as a real one does. Its snapshots are
-//! frozen views of that.
+//! It writes one engine batch per entry and uses engine snapshots as Raft snapshots.
 
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt};

@@ -1,7 +1,5 @@
-//! Raft without the rest of a store: the log against openraft's own suite and against crashes, and
-//! three replicas over a network that can be cut.
-//!
-//! The state machine is one of the test's own: what is judged here is everything below it.
+//! Tests the Raft layer in isolation, using a test state machine: log conformance, crash recovery
+//! and replication under partitions.
 
 #![allow(
     clippy::unwrap_used,

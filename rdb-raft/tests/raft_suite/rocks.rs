@@ -1,4 +1,4 @@
-//! The log of a region over RocksDB.
+//! Tests the Raft log on RocksDB.
 
 use crate::machine::TestMachine;
 use openraft::StorageError;

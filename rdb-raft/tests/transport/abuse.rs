@@ -1,4 +1,5 @@
-//! Callers that are wrong, half there, or not stores at all: a clear error each, the store unharmed.
+//! Tests that misconfigured, stalled and non-store callers get a clear error and do not affect the
+//! store.
 
 use crate::harness::*;
 use bytes::{Buf, BufMut, Bytes};

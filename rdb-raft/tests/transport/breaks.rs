@@ -1,4 +1,4 @@
-//! Connections that break, fall silent, or never come about.
+//! Tests connections that break, stop responding or cannot be established.
 
 use crate::harness::*;
 use rdb_raft::transport::grpc::GrpcOptions;

@@ -1,4 +1,4 @@
-//! Calls over a connection that works.
+//! Tests calls over a healthy connection.
 
 use crate::harness::*;
 use futures::future::join_all;

@@ -1,4 +1,4 @@
-//! The faults on top of a transport, over one that calls the handler in place.
+//! Tests fault injection over a transport that calls the handler directly.
 
 use crate::harness::*;
 use futures::FutureExt;

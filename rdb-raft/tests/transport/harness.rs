@@ -1,4 +1,4 @@
-//! Stores that consist of a transport and nothing else: a scripted handler behind a real server.
+//! Test harness: a real transport and gRPC server with a scripted handler.
 
 use bytes::Bytes;
 use futures::FutureExt;

@@ -1,5 +1,5 @@
-//! What the transport promises, over real TCP: order, timeouts, broken and silent connections, wrong
-//! callers, garbage, limits; and the faults that can be put on top of it.
+//! Tests the transport over TCP (ordering, timeouts, connection failures, invalid callers and
+//! input, limits) and its fault injection wrapper.
 
 #![allow(
     clippy::unwrap_used,

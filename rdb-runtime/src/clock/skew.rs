@@ -1,16 +1,15 @@
-//! How this store's clock stands to the clocks of the others: pure arithmetic on readings.
+//! Detects clock skew from the latest reading of each other store.
 //!
-//! Owns the latest reading of each other store, and the judgement. Reads no clock, asks nobody: times and
-//! readings come in, a verdict comes out. What follows from it is [`super::StoreClock`]'s.
+//! The computation is pure; [`super::StoreClock`] acts on the result. Readings are relative to
+//! local monotonic time, so they stay valid when the wall time offset changes and can be tested
+//! against any offset.
 //!
-//! Everything is counted from this store's monotonic time, whose offset to the time of day is what is
-//! being judged: so a reading stays true when the offset moves, and any offset can be tried on it.
+//! # Invariants
 //!
-//! Invariants:
-//! - a store is off only when a majority of all stores, without it, is on the same side of it by more
-//!   than `max_clock_skew`, each by more than the error of its reading; so the store in the middle of
-//!   all is never off, and nobody is in a cluster of one or two;
-//! - a verdict stands whatever the stores say that were not heard of lately.
+//! - A store is skewed only if other stores that form a cluster majority differ from it in the same
+//!   direction, each by more than `max_clock_skew` plus its reading's error. The median store is
+//!   never skewed, nor is any store in a cluster of one or two.
+//! - A verdict holds regardless of the clocks of stores that have no recent reading.
 
 use rdb_types::StoreId;
 use std::collections::BTreeMap;
@@ -35,7 +34,7 @@ impl fmt::Display for Skew {
     }
 }
 
-/// What the readings say of this store's clock.
+/// The result of comparing the local clock with the readings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// No majority without this store can be against it.

@@ -1,4 +1,4 @@
-//! A clock among others, with readings brought by hand.
+//! Tests the store clock with scripted readings from other stores.
 
 use super::*;
 use rdb_storage::{MemoryEngine, View};

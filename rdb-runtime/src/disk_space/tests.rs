@@ -1,4 +1,4 @@
-//! How full a disk is, and what follows from it.
+//! Tests disk space levels and the resulting write rejections.
 
 use super::*;
 use rdb_proto::raft::write_result;

@@ -1,7 +1,6 @@
-//! The text of the file `STORE`.
+//! Formats and parses the `STORE` file. [`DataDir`](super::DataDir) does the I/O.
 //!
-//! Owns its format, version 2: a line for each field, then a checksum of all lines before it.
-//! Reads and writes text only; files are the business of [`DataDir`](super::DataDir).
+//! Version 2 has one line per field, followed by a checksum of all preceding lines.
 //!
 //! ```text
 //! # FlareDB data directory. Do not edit: the store refuses to start with a changed file.
@@ -16,9 +15,9 @@
 //!
 //! # Invariants
 //!
-//! - `format_version` is the first field in every version to come, so that an older release
-//!   can say that a newer one wrote the file, whatever else has changed.
-//! - A file that differs in one byte from what was written is damaged.
+//! - `format_version` stays the first field in all future versions, so an older release can always
+//!   recognize a newer file.
+//! - A change to any byte is corruption.
 
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
@@ -33,7 +32,7 @@ const OLDEST_VERSION: u64 = 2;
 const COMMENT: &str =
     "# FlareDB data directory. Do not edit: the store refuses to start with a changed file.";
 
-/// Whose a data directory is.
+/// The identity of the store that owns a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreIdentity {
     /// The version of what is in the directory.

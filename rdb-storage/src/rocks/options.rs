@@ -1,9 +1,7 @@
-//! How RocksDB is set up, and why.
+//! RocksDB settings and their rationale.
 //!
-//! Owns every setting. Does not know the engine that is opened with them.
-//!
-//! The aim is a small process: an idle store takes some ten MiB, and the two budgets of
-//! [`RocksOptions`] bound what data can add to that.
+//! The goal is a small footprint. An idle store uses on the order of ten MiB, and the two budgets
+//! in [`RocksOptions`] limit how much data adds to that.
 
 use rocksdb::{
     BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, LogLevel, LruCacheOptions,

@@ -1,18 +1,15 @@
-//! No database is opened or closed while the process ends; or it ends so quickly that it does not matter.
+//! Keeps databases from opening or closing while C++ static destructors run.
 //!
-//! Owns one lock and one exit handler. Does not know databases.
-//!
-//! RocksDB needs what is static in C++ whenever it opens or closes: locks, tables. When `main` returns
-//! (or `exit` is called) that is destroyed, though other threads go on: a thread that lets go of the
-//! last handle of a database then (the committer's, one of a runtime that was shut down in the
-//! background) found a lock that was none any more, and took the process down with SIGABRT in place
-//! of its exit code.
+//! RocksDB uses static locks and tables on open and close. Returning from `main` or calling `exit`
+//! destroys them while other threads still run. If a committer or background runtime thread then
+//! drops the last database handle, the process dies with SIGABRT instead of its exit code. A lock
+//! and an exit handler prevent this. An immediate exit that skips the destructors is also safe.
 //!
 //! # Invariants
 //!
-//! - The process ends only after every opening and closing that had begun.
-//! - None begins later. A database that is open then is left as a crash leaves it, which is no loss:
-//!   what was promised to be on the disk was synced before.
+//! - A normal exit waits for every open and close in progress.
+//! - No open or close starts afterwards. A database that is still open is left as after a crash,
+//!   which is safe because everything reported durable was synced.
 
 #![allow(
     unsafe_code,

@@ -1,12 +1,9 @@
-//! Reading from RocksDB: keys, scans, snapshots.
-//!
-//! Owns what outlives a single call: the iterator behind a scan and the frozen state of a
-//! snapshot. Does not know how anything is written.
+//! RocksDB point reads, scans and snapshots.
 //!
 //! # Invariants
 //!
-//! - What is handed out is a copy: a value never keeps a block of the cache alive.
-//! - A snapshot keeps its database open and is released before it.
+//! - Results are copies, so a value never pins a cache block.
+//! - A snapshot keeps its database open and is released before the database closes.
 
 use std::sync::Arc;
 

@@ -1,26 +1,24 @@
-//! Tells a torn tail of the write-ahead log from damage before its end.
+//! Distinguishes a torn tail of the write-ahead log from corruption before its end.
 //!
-//! Owns a look at RocksDB's log files before RocksDB opens them, and the search for the place
-//! when RocksDB reports damage without one. Changes nothing. Does not know what the records
-//! contain. How a log file is laid out is in [`wal_format`](super::wal_format).
+//! The check is read-only and runs before RocksDB opens the files. It also locates corruption that
+//! RocksDB reports without a position. See [`wal_format`](super::wal_format) for the layout.
 //!
-//! RocksDB checks the checksum of each record and refuses to open on a mismatch. It trusts the
-//! header before it has checked it, though, and takes these for a torn tail, or for nothing:
+//! RocksDB rejects a record with a bad checksum, but it trusts the header before verifying it:
 //!
 //! ```text
-//! length, in the last block, points past the end of the file -> "torn", all that follows is lost
-//! type and length are zero                                   -> rest of the block is skipped
-//! type says "recycled log file", which FlareDB never has     -> the file ends here (or RocksDB
-//!                                                               looks at this byte for ever)
+//! length in the last block points past the end of the file -> treated as torn; the rest is lost
+//! type and length are zero                                 -> the rest of the block is skipped
+//! type is "recycled log file", which FlareDB never writes  -> treated as end of file, or RocksDB
+//!                                                             loops forever
 //! ```
 //!
-//! Here such a header is damage if a good record follows it in the file, or if the record is
-//! whole but for its length. Then synced, acknowledged writes would be lost by going on.
+//! This module reports such a header as corruption if a valid record follows it, or if only the
+//! record's length is wrong. Opening the database would then lose synced, acknowledged writes.
 //!
 //! # Invariants
 //!
-//! - A log that merely ends within a record passes: that is what a crash leaves.
-//! - Costs one pass over the headers. Checksums are computed only behind a strange header.
+//! - A log that simply ends within a record passes, because a crash can cause that.
+//! - The check makes one pass over the headers. It computes checksums only after a suspect header.
 
 use std::{
     fs::File,

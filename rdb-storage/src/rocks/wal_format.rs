@@ -1,8 +1,6 @@
-//! How RocksDB lays out a write-ahead log.
+//! File names and fragment headers of RocksDB's write-ahead log.
 //!
-//! Owns the names of the files and the header of a fragment. Changes nothing. Does not know which
-//! files are good: that is [`wal_check`](super::wal_check)'s, and what the fragments contain:
-//! [`wal_note`](super::wal_note)'s.
+//! Shared by [`wal_check`](super::wal_check) and [`wal_note`](super::wal_note).
 //!
 //! ```text
 //! block of 32 KiB   [crc 4][length 2][type 1][payload]  [crc][length][type][payload] ...

@@ -1,28 +1,25 @@
-//! Tells a hole between two logs from a length that was never reached.
+//! Recovers from a false report of a gap between two write-ahead log files.
 //!
-//! Owns one decision, for a database that RocksDB has refused: whether the note that opens its
-//! newest log file is wrong. Does not know what the batches contain.
-//!
-//! With `track_and_verify_wals` a log file begins with a note on its predecessor: number, length,
-//! and the sequence number of its last record. After a write that found no room, RocksDB goes on
-//! by itself: it begins a new log file and writes out everything that it has in memory. The length
-//! in the note of that file counts fragments which never reached the disk, and until everything is
-//! written out (a crash, a disk that is still full) the database cannot be opened:
+//! With `track_and_verify_wals`, each log file starts with a record of its predecessor's number,
+//! length and last sequence number. After a write fails on a full disk, RocksDB starts a new log
+//! file and flushes its memtables. The length that it records includes fragments that never reached
+//! the disk. If a crash or the full disk interrupts the flush, the database no longer opens:
 //!
 //! ```text
-//! 000004.log   [batch 17][batch 18][ba         the write of batch 19 failed; it was refused
-//! 000009.log   [note: 4, 1000 bytes, last 18]  but 000004.log has 800 bytes
+//! 000004.log   [batch 17][batch 18][ba                batch 19 failed and was rejected
+//! 000009.log   [predecessor: 4, 1000 bytes, last 18]  but 000004.log has 800 bytes
 //! ```
 //!
-//! The sequence number says all that is to be known: it is of the last batch that was accepted, so
-//! if the predecessor ends with it, nothing is missing. The newer file holds nothing then, and is
-//! emptied, as RocksDB leaves it when it dies a moment earlier.
+//! The sequence number identifies the last accepted batch, so nothing is missing if the predecessor
+//! ends with it. The newer file is then emptied, which is the state that a slightly earlier crash
+//! would have left.
 //!
 //! # Invariants
 //!
-//! - Only a file without a batch is emptied, and only if its predecessor is undamaged and ends with
-//!   the very batch that the note names.
-//! - Called only after RocksDB refused: it had its lock then, so no process is using the files.
+//! - A file is emptied only if it contains no batch and its predecessor is intact and ends with the
+//!   recorded batch.
+//! - This runs only after RocksDB failed to open. RocksDB held its lock during that attempt, so no
+//!   other process is using the files.
 
 use std::{
     fs::{self, File},

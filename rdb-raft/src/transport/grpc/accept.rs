@@ -1,15 +1,16 @@
-//! Connections that come in, bounded before anybody knows who they are from.
+//! Accepts connections and applies limits before the caller is identified.
 //!
-//! Owns where connections come from ([`Listen`]), the accepted sockets' options, and the time that a caller has to say its first words in HTTP/2,
-//! or, where clients hold every place, that it is a store. How many there may be is [`Permits`]'. Knows
-//! nothing of what is said after: from then on HTTP/2's keep-alives find the dead, and the handshake the
-//! strangers.
+//! [`Listen`] supplies the connections and [`Permits`] limits their number. After the HTTP/2
+//! preface, keepalives detect dead callers and the handshake rejects unknown stores.
 //!
-//! Invariants: a connection without a place is closed at once, so that its caller hears of it instead of
-//! waiting in the kernel's queue; one that has not sent HTTP/2's preface within [`HANDSHAKE_TIMEOUT`] is
-//! closed, and so is one on probation that is not a store's by then; one that begins with anything but the
-//! preface is told so in words, and closed; no error of one connection, or of accepting one, ends the
-//! listening.
+//! # Invariants
+//!
+//! - A connection without a permit is closed immediately, so the caller does not wait in the listen
+//!   backlog.
+//! - A connection is closed unless it sends the preface within [`HANDSHAKE_TIMEOUT`]. One on
+//!   probation must also identify itself as a store by then.
+//! - A connection that starts with anything else receives a plain-text explanation and is closed.
+//! - Connection and accept errors never stop the listener.
 
 use super::HANDSHAKE_TIMEOUT;
 use super::permits::{Kind, Permit, Permits};
@@ -46,7 +47,7 @@ const REST: Duration = Duration::from_millis(50);
 /// How often the log says that there are too many connections, or strange ones.
 const SAID_EVERY: Duration = Duration::from_secs(10);
 
-/// Where connections come from.
+/// A source of incoming connections.
 pub trait Listen: Send + Unpin + 'static {
     /// A connection.
     type Io: AsyncRead + AsyncWrite + Send + Unpin + 'static;
@@ -160,8 +161,8 @@ impl<L: Listen> Stream for Incoming<L> {
     }
 }
 
-/// An accepted connection, which ends if its caller stays silent, or is no store where only stores are
-/// let in.
+/// An accepted connection. It closes if the caller stays silent, or is on probation and is not a
+/// store.
 pub struct Accepted<I = TcpStream> {
     stream: I,
     from: SocketAddr,

@@ -1,13 +1,11 @@
-//! The calls of one lane that are under way: which wait to be sent, which for their answer.
+//! Queues one lane's requests and matches responses to callers. It uses no I/O or clock.
 //!
-//! Owns the order of requests and the matching of answers. Does no IO and reads no clock; a caller is
-//! only the sending half of a channel.
+//! # Invariants
 //!
-//! Invariants:
-//! - Requests are taken in the order in which they were entered, each once.
-//! - `queue` is sorted by id; its ids are those in `waiting` that are not `taken`.
-//! - What was taken may have left. What was not taken has not, and after [`Calls::give_up`] or
-//!   [`Calls::drain`] never will.
+//! - Requests are taken in FIFO order, once each.
+//! - `queue` is sorted by id and contains the ids in `waiting` that are not `taken`.
+//! - A taken request may have been sent. Any other has not been, and never will be after
+//!   [`Calls::give_up`] or [`Calls::drain`].
 
 use crate::transport::TransportError;
 use rdb_proto::raft::{PeerRequest, peer_response};

@@ -1,7 +1,6 @@
-//! How the connection to another store is made: the one place of the transport that opens sockets.
+//! Opens the transport's outgoing sockets.
 //!
-//! Owns [`Dial`] and its real implementation, [`Tcp`]; a simulator brings another. Knows nothing of what
-//! goes over the connection, which the endpoint says.
+//! [`Tcp`] is the production [`Dial`]. The simulator supplies its own.
 
 use tonic::transport::{Channel, Endpoint};
 

@@ -1,18 +1,19 @@
-//! One lane to one store, and the phases of its stream: idle, opening, open, resting after a failure.
+//! The client of one lane to one store. Its stream is idle, opening, open or backing off after a
+//! failure.
 //!
-//! Owns when a stream is opened and what a broken one does to the calls. Knows nothing of other lanes;
-//! what they share is in [`Link`].
+//! A call enters [`Calls`] under a lock, which fixes its order, and wakes the stream's outbound
+//! half. That half takes requests only when HTTP/2 has capacity, so only taken requests may have
+//! been sent.
 //!
-//! How it works: a call enters [`Calls`] under one lock, which fixes the order, and wakes the stream's
-//! outbound half. That half takes requests straight from there whenever HTTP/2 has room, so exactly
-//! those taken may have left. One task per stream dials, shakes hands and routes answers; it ends with
-//! the stream. The next call after the rest starts another one, so a store that nobody talks to costs
-//! nothing.
+//! One task per stream connects through the shared [`Link`], performs the handshake and routes
+//! responses. It exits when the stream ends. The first call after the backoff starts a new task, so
+//! an unused lane costs nothing.
 //!
-//! Invariants:
-//! - `attempt` numbers the streams. What belongs to an older number ends itself and changes nothing.
+//! # Invariants
+//!
+//! - `attempt` numbers the streams. Work from an older attempt exits without changing state.
 //! - No request is taken before the phase is `Open`.
-//! - While the phase is neither `Opening` nor `Open` there are no calls and there is no task.
+//! - Calls and the task exist only in the `Opening` and `Open` phases.
 
 use super::LONGEST_WAIT;
 use super::calls::{Answer, Calls, Waiting};

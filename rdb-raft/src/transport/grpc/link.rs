@@ -1,6 +1,5 @@
-//! The connection to one store, which its lanes share, and the handshake of each of their streams.
-//!
-//! Owns where the store is dialled and how HTTP/2 is set up. Knows nothing of calls.
+//! The HTTP/2 connection that all lanes to one store share, and the client side of each stream's
+//! handshake.
 
 use super::{
     CONNECTION_WINDOW_BYTES, Dial, GrpcOptions, HANDSHAKE_TIMEOUT, MESSAGE_SLACK_BYTES,

@@ -1,13 +1,15 @@
-//! Who may hold a connection to the port that clients and stores share.
+//! Connection limits for the port that clients and stores share. It uses no I/O or clock.
 //!
-//! Owns the counting. A connection is nobody's until it has spoken; it takes a client's place, and gives
-//! it back when it turns out to be another store's. Where all places of clients are taken, a few more
-//! connections are let in on probation, so that a store can always come in and say who it is. Does no
-//! IO and reads no clock.
+//! A new connection takes a client permit and returns it if it identifies itself as a store. When
+//! client permits run out, a few more connections are admitted on probation so that stores can
+//! still connect.
 //!
-//! Invariants: at most `max_clients` connections that are not stores' are served; at most
-//! [`PROBATION`] are on probation; connections of stores count for neither, since a store is one only
-//! after its Hello was accepted. Each connection is counted once, and no more once it is gone.
+//! # Invariants
+//!
+//! - At most `max_clients` non-store connections are served, and at most [`PROBATION`] are on
+//!   probation.
+//! - A connection whose `Hello` was accepted belongs to a store and counts toward neither limit.
+//! - Each connection is counted once, until it closes.
 
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -17,7 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// restarts at once, because clients who find no place stand here, too, until their time is over.
 pub const PROBATION: usize = 64;
 
-/// What a connection is.
+/// How a connection is counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A client's, or nobody's yet.
@@ -28,7 +30,7 @@ pub enum Kind {
     Store,
 }
 
-/// The counts. Shared by those who accept, those who learn who is there, and those who show it.
+/// Connection counts, shared by the listener, the handshake and status reporting.
 #[derive(Debug)]
 pub struct Permits {
     max_clients: usize,
@@ -98,7 +100,7 @@ impl Permits {
     }
 }
 
-/// What one connection holds.
+/// One connection's slot in [`Permits`].
 #[derive(Debug)]
 pub struct Permit {
     places: Arc<Permits>,

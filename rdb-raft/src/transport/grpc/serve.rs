@@ -1,13 +1,13 @@
-//! The receiving edge: what other stores send, handed to the [`PeerHandler`] in the order of each stream.
+//! The server side of the transport: passes each stream's requests to the [`PeerHandler`] in order.
 //!
-//! Owns the handshake of inbound streams and their bounds. Knows nothing of what a request means.
+//! # Invariants
 //!
-//! Invariants:
-//! - Nothing is served before Hello was accepted; a stream without one ends after [`HANDSHAKE_TIMEOUT`],
-//!   and one whose caller is told who is here and no more ends with that.
-//! - At most `max_in_flight` requests of a stream are under way. While that many are, or while the
-//!   caller does not read its answers, nothing more is read: HTTP/2 then holds the caller back.
-//! - A request that is not understood is answered with INVALID_ARGUMENT; the stream goes on.
+//! - Nothing is served until `Hello` is accepted. A stream without one closes after
+//!   [`HANDSHAKE_TIMEOUT`]. If the handshake only discloses this store's identity, the stream
+//!   closes after that reply.
+//! - A stream has at most `max_in_flight` requests in flight. Reading pauses at that limit, or
+//!   while the caller does not read responses, and HTTP/2 flow control then applies backpressure.
+//! - An unrecognized request fails with `INVALID_ARGUMENT` and the stream stays open.
 
 use super::{GrpcOptions, HANDSHAKE_TIMEOUT, LONGEST_WAIT, MESSAGE_SLACK_BYTES, Permit};
 use crate::transport::{Greeting, Handshake, PeerHandler};
