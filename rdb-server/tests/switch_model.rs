@@ -1,34 +1,35 @@
-//! The executable model of a region with three replicas: everything that can happen to them, tried in every order up to
-//! stated bounds.
+//! Model checks for a region with three replicas. Each test explores every ordering of events within stated bounds.
 //!
-//! Two worlds, so that each stays small. What decides in them is the code that ships; the world around it is the
-//! model's: a log that all agree on, replicas that write and sync, messages that come late or never, crashes that cost
-//! what was not synced, leaders that change, a store that joins.
+//! Mode switches and tombstone collection have separate models, which keeps each state space small. Production code
+//! makes the decisions. The models supply the environment: an agreed log, replicas that write and sync, delayed and
+//! lost messages, crashes that lose unsynced writes, leader changes and a joining store.
 //!
-//! | read | for |
+//! | File | Contents |
 //! |---|---|
-//! | `world.rs`, `model.rs` | a change of mode: what there is at one moment; what can happen next |
-//! | `leader.rs`, `replica.rs`, `log.rs` | what it does |
-//! | `promises.rs` | what is true at every moment |
-//! | `switches.rs`, `joins.rs` | the bounds that are tried |
-//! | `gc.rs`, `gc/` | the other world: when a tombstone may go, and what a store that joins begins with |
-//! | `rules.rs` | the rules that can be left out, to see that each is needed |
+//! | `world.rs`, `model.rs` | state and actions of the switch model |
+//! | `leader.rs`, `replica.rs`, `log.rs` | state transitions |
+//! | `properties.rs` | safety and reachability properties |
+//! | `switches.rs`, `joins.rs` | tests and their bounds |
+//! | `gc.rs`, `gc/` | the GC model: tombstone collection and the initial state of a joining store |
+//! | `rules.rs` | protocol rules that a test can disable to show that each is necessary |
 //!
-//! Driven from the server's code:
-//! - [`rdb_server::peer::switch::Drive`] asks and proposes;
-//! - [`rdb_region::switching`] takes steps, judges replicas and tells eventual times apart;
-//! - [`rdb_region::eventual::Reports`] concludes what may be forgotten;
-//! - [`rdb_region::eventual::EventualState`] says what may be merged here, what a drop does to the floor, and what a
-//!   replica goes on with that was given a copy;
-//! - [`rdb_types::merge`] says which of two records stays.
+//! Production code under test:
+//! - [`rdb_server::peer::switch::Drive`] queries replicas and proposes steps;
+//! - [`rdb_region::switching`] applies steps, validates replicas and distinguishes eventual periods;
+//! - [`rdb_region::eventual::Reports`] determines which writes are causally stable;
+//! - [`rdb_region::eventual::EventualState`] decides what may be merged, how collection advances the GC watermark,
+//!   and what a replica retains after a snapshot resync;
+//! - [`rdb_types::merge`] resolves conflicts between records.
 //!
-//! The model's own, since the server has no membership that changes yet: how a store is named a member, when it may
-//! be, that it begins with a copy and with nothing else, and as of when that copy may be. `docs/testing.md` lists these.
+//! The server does not support membership changes yet, so the models define those rules: how and when a store
+//! becomes a member, that it starts only from a snapshot, and how recent the snapshot must be. See
+//! `docs/internals/switching.md`.
 //!
-//! In neither: time (patience may be over at any moment), quorums and elections as such (consensus agrees on one
-//! log, and who leads has all of it), expiry, damaged disks, stores that leave but for one that is replaced.
+//! Neither model covers time (a timeout may fire in any state), Raft quorums and elections (there is one agreed
+//! log, and the leader has all of it), expiry, disk corruption, or the removal of a store other than by
+//! replacement.
 //!
-//! How many distinct moments there are (a promise is looked at in each) each test prints; `docs/testing.md` has them.
+//! Each test prints the number of distinct states in which it checked the properties.
 
 #![allow(
     clippy::unwrap_used,
@@ -50,8 +51,8 @@ mod leader;
 mod log;
 #[path = "switch_model/model.rs"]
 mod model;
-#[path = "switch_model/promises.rs"]
-mod promises;
+#[path = "switch_model/properties.rs"]
+mod properties;
 #[path = "switch_model/replica.rs"]
 mod replica;
 #[path = "switch_model/rules.rs"]
@@ -68,7 +69,7 @@ use std::hash::Hash;
 use std::time::Instant;
 
 /// A moment that can be told.
-trait Moment: Clone + Debug + PartialEq + Hash + Send + Sync + 'static {
+trait ModelState: Clone + Debug + PartialEq + Hash + Send + Sync + 'static {
     /// For whoever reads how it came to this.
     fn in_a_line(&self) -> String;
 }
@@ -77,7 +78,7 @@ trait Moment: Clone + Debug + PartialEq + Hash + Send + Sync + 'static {
 fn holds<M>(model: M)
 where
     M: Model + Send + Sync + 'static,
-    M::State: Moment,
+    M::State: ModelState,
     M::Action: Clone + Debug + PartialEq,
 {
     let began = Instant::now();
@@ -87,7 +88,7 @@ where
         .spawn_bfs()
         .join();
     println!(
-        "{} moments, at most {} steps from the first, in {:.1?}",
+        "{} states, maximum depth {}, in {:.1?}",
         checker.unique_state_count(),
         checker.max_depth(),
         began.elapsed()
@@ -107,7 +108,7 @@ where
 fn caught<M>(rule: Rule, model: M)
 where
     M: Model + Send + Sync + 'static,
-    M::State: Moment,
+    M::State: ModelState,
     M::Action: Clone + Debug + PartialEq,
 {
     let checker = model
@@ -125,7 +126,7 @@ where
         (property.expectation == Expectation::Always).then_some((name, told))
     });
     let Some((name, told)) = broken.min_by_key(|(name, told)| (told.len(), *name)) else {
-        panic!("nobody noticed that {rule:?} is missing");
+        panic!("no counterexample found with {rule:?} disabled");
     };
     println!(
         "{rule:?}: {} steps until \"{name}\" breaks\n{}",
@@ -135,7 +136,7 @@ where
 }
 
 /// What happened, and where it left the replicas.
-fn story<A: Debug>(path: Vec<(impl Moment, Option<A>)>) -> String {
+fn story<A: Debug>(path: Vec<(impl ModelState, Option<A>)>) -> String {
     let mut told = String::new();
     for (moment, action) in path {
         told += &format!("  {}\n", moment.in_a_line());

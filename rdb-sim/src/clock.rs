@@ -1,9 +1,8 @@
-//! A machine's wall clock, which may be anywhere, and what a process makes of it.
+//! Simulated wall clocks with arbitrary skew, and the process clocks derived from them.
 //!
-//! Owns the difference between simulated time and what the machine believes. It is the same object across
-//! restarts of the store: the machine's clock does not begin anew with the process. A process reads it at its
-//! start and counts on from there, as a real one's does ([`rdb_runtime::clock::SystemClock`]): a step of the
-//! wall clock shows beside what it counts, a clock that runs too fast or too slow in both.
+//! A machine's clock keeps its offset from simulated time across store restarts. Like
+//! [`rdb_runtime::clock::SystemClock`], a process reads the wall clock at startup and counts from there. A clock
+//! step affects only the wall reading. Drift affects both the wall reading and the count.
 
 use parking_lot::Mutex;
 use rdb_runtime::clock::{PhysicalClock, Uptime};

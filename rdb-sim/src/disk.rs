@@ -1,10 +1,10 @@
-//! A store's disk: when it writes, when it syncs, and where a crash meets it.
+//! Simulated disk timing: writes, syncs and crash points.
 //!
-//! Owns the work of a store's committer, done step by step in simulated time. What is lost in a crash is
-//! the engine's business ([`MemoryEngine`]); this decides only when things happen.
+//! This module runs a store's committer step by step in simulated time. [`MemoryEngine`] determines what a crash
+//! loses.
 //!
-//! Invariant: what is called back as synced was synced by the engine, which is why a disk that lies is an
-//! engine that lies (`bugs`), and not a change here.
+//! Invariant: a write is reported as synced only after the engine has synced it. Durability bugs are therefore
+//! planted in the engine (see `bugs`).
 
 use crate::trace::Trace;
 use parking_lot::Mutex;
@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// A moment around a sync. The whole store stops there when it is told to.
+/// A point in the write path at which a store can be made to crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Point {
     /// Handed over, not written.
@@ -43,13 +43,13 @@ impl Point {
 /// Between two tries of a write for which there was no room.
 const TRY_AGAIN: Duration = Duration::from_millis(100);
 
-/// The room on a disk: all or none.
-pub struct DiskRoom(pub Arc<MemoryEngine>);
+/// Simulated disk space. The disk is either empty or full.
+pub struct SimDiskSpace(pub Arc<MemoryEngine>);
 
 /// How large a disk is said to be.
 const DISK_BYTES: u64 = 1 << 40;
 
-impl Reserve for DiskRoom {
+impl Reserve for SimDiskSpace {
     fn space(&self) -> Option<Space> {
         let free_bytes = if self.0.is_full() { 0 } else { DISK_BYTES };
         Some(Space {
@@ -72,9 +72,9 @@ impl Reserve for DiskRoom {
     }
 }
 
-/// What is ordered of a disk.
+/// The latencies and injected faults of a disk.
 #[derive(Clone, Copy, Debug)]
-pub struct Orders {
+pub struct DiskSettings {
     /// How long a write takes, in microseconds, at most.
     pub write_us: u64,
     /// How long a sync takes, in microseconds, at most.
@@ -83,9 +83,9 @@ pub struct Orders {
     pub stop_at: Option<(Point, u32)>,
 }
 
-impl Orders {
+impl DiskSettings {
     /// A good local disk.
-    pub const FAIR: Orders = Orders {
+    pub const HEALTHY: DiskSettings = DiskSettings {
         write_us: 100,
         sync_us: 900,
         stop_at: None,
@@ -96,7 +96,7 @@ impl Orders {
 pub struct Disk {
     /// What it holds.
     pub engine: Arc<MemoryEngine>,
-    orders: Mutex<Orders>,
+    orders: Mutex<DiskSettings>,
     chance: Mutex<Xoshiro256PlusPlus>,
 }
 
@@ -105,13 +105,13 @@ impl Disk {
     pub fn new(seed: u64) -> Arc<Disk> {
         Arc::new(Disk {
             engine: Arc::new(MemoryEngine::new()),
-            orders: Mutex::new(Orders::FAIR),
+            orders: Mutex::new(DiskSettings::HEALTHY),
             chance: Mutex::new(Xoshiro256PlusPlus::seed_from_u64(seed)),
         })
     }
 
     /// Changes what is ordered.
-    pub fn order(&self, change: impl FnOnce(&mut Orders)) {
+    pub fn order(&self, change: impl FnOnce(&mut DiskSettings)) {
         change(&mut self.orders.lock());
     }
 
@@ -121,7 +121,7 @@ impl Disk {
         self.chance.lock().random_range(0..=unsynced)
     }
 
-    async fn take(&self, most_us: fn(&Orders) -> u64) {
+    async fn take(&self, most_us: fn(&DiskSettings) -> u64) {
         let most_us = most_us(&self.orders.lock());
         let us = self.chance.lock().random_range(0..=most_us);
         sleep(Duration::from_micros(us)).await;

@@ -1,14 +1,14 @@
-//! What clients of eventual namespaces do during a run, and what they saw.
+//! Client workload and history for eventual namespaces.
 //!
-//! Owns the clients: puts, deletions, writes that expire, reads and scans whose session moves between
-//! stores, repeats of a request at the same store. They talk to every store, in a minority and alone too.
-//! Each thing they see goes to the invariant that judges it. Knows nothing of faults.
+//! Clients put, delete, write with TTLs, and read and scan in sessions that move between stores. They retry a
+//! request at the same store. They contact every store, including isolated ones and those in a minority, and pass
+//! each result to the relevant invariant.
 //!
-//! Every value is a number that is written once.
+//! Every written value is a unique number.
 
+use crate::client_network::{CallError, ClientNetwork, Operation};
 use crate::clock::EPOCH_MS;
-use crate::door::{Door, Operation, Refusal};
-use crate::eventual_watch::ANY_TIME_MS;
+use crate::eventual_observer::ANY_TIME_MS;
 use crate::invariants::kept::{At, Ended, Write, Writes};
 use crate::invariants::{Findings, accepted, answered_once, in_time, sessions};
 use crate::trace::Trace;
@@ -34,9 +34,9 @@ pub const SYNCED: &str = "open";
 const KEYS: u64 = 10;
 const ERA_MS: u64 = 9_000;
 /// How long a client tries one write.
-const PATIENCE: Duration = Duration::from_secs(2);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What all clients of a run saw; clones are the same.
+/// The history of all eventual clients in a run. Clones share state.
 #[derive(Clone)]
 pub struct EventualLedger {
     findings: Findings,
@@ -123,7 +123,7 @@ impl EventualLedger {
 /// One client.
 pub struct EventualClient {
     number: u64,
-    door: Door,
+    door: ClientNetwork,
     ledger: EventualLedger,
     stores: Vec<StoreId>,
     chance: Xoshiro256PlusPlus,
@@ -140,7 +140,7 @@ impl EventualClient {
     pub fn new(
         number: u64,
         seed: u64,
-        door: Door,
+        door: ClientNetwork,
         ledger: EventualLedger,
         stores: Vec<StoreId>,
     ) -> EventualClient {
@@ -203,7 +203,7 @@ impl EventualClient {
         store: StoreId,
         what: &str,
         operation: Operation<T>,
-    ) -> Result<T, Refusal> {
+    ) -> Result<T, CallError> {
         let began = Instant::now();
         let answer = self.door.call(store, ATTEMPT * 2, operation).await;
         let took_ms = began.elapsed().as_millis() as u64;
@@ -240,7 +240,7 @@ impl EventualClient {
         );
         let (again, is_deletion) = (write.clone(), write.value.is_none());
         let number = self.ledger.shared.lock().writes.began(at.clone(), write);
-        let give_up = Instant::now() + PATIENCE;
+        let give_up = Instant::now() + RETRY_TIMEOUT;
         let mut maybe_applied = false;
         // What was answered may be gone with a crash that came before the answer did.
         let mut sent_ms;

@@ -1,36 +1,36 @@
-//! FlareDB's simulator: whole stores on one thread and simulated time, every fault from one seed.
+//! Deterministic simulator for FlareDB. It runs whole stores on one thread in simulated time, and derives every
+//! fault from one seed.
 //!
-//! | Read | for |
+//! | Module | Purpose |
 //! |---|---|
-//! | [`world`] | a run from its beginning to its verdict |
-//! | [`plan`] | what goes wrong, and when |
-//! | [`store`], [`disk`], [`network`], [`clock`], [`door`], [`aim`] | the simulated edges of a store |
-//! | [`workload`], [`eventual_clients`], [`switched_clients`] | what clients do |
-//! | [`observer`], [`eventual_watch`], [`switch_watch`], [`invariants`] | what must hold |
-//! | [`bugs`] | rules that are broken on purpose, to see whether that is caught |
-//! | [`tcp`] | the other mode: gRPC and the client over simulated TCP |
-//! | [`search`] | many seeds, and a failing one made smaller |
+//! | [`world`] | one run, from setup to the final checks |
+//! | [`plan`], [`crash_trigger`] | the fault schedule and targeted crashes |
+//! | [`store`], [`disk`], [`network`], [`clock`], [`client_network`] | a store's simulated environment |
+//! | [`workload`], [`eventual_clients`], [`switched_clients`] | client workloads |
+//! | [`observer`], [`eventual_observer`], [`switch_observer`], [`invariants`] | correctness checks |
+//! | [`bugs`] | planted bugs that test the checks |
+//! | [`tcp`] | runs with real gRPC and the real client over simulated TCP |
+//! | [`search`] | seed search and failure minimization |
 //!
-//! The stores are those of `rdb-server`, unchanged: they are given another network, disk, clock and
-//! source of chance, and never learn of it.
+//! The stores run unmodified `rdb-server` code with an injected network, disk, clock and RNG.
 
-pub mod aim;
-pub mod ballot;
 pub mod bugs;
+pub mod client_network;
 pub mod clock;
+pub mod crash_trigger;
 pub mod disk;
-pub mod door;
 pub mod eventual_clients;
-pub mod eventual_watch;
+pub mod eventual_observer;
 pub mod invariants;
 pub mod network;
 pub mod observer;
 pub mod plan;
 pub mod search;
 pub mod store;
-pub mod switch_watch;
+pub mod switch_observer;
 pub mod switched_clients;
 pub mod tcp;
 pub mod trace;
+pub mod vote_observer;
 pub mod workload;
 pub mod world;

@@ -1,4 +1,4 @@
-//! `rdb-sim`: runs seeds.
+//! Command-line interface of the simulator.
 #![allow(clippy::print_stdout, reason = "printing is what a command does")]
 #![allow(clippy::print_stderr, reason = "so is saying what is wrong with it")]
 
@@ -20,7 +20,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 #[command(
     name = "rdb-sim",
     version,
-    about = "Runs a cluster of FlareDB under simulated faults, from a seed"
+    about = "Runs a FlareDB cluster under simulated faults generated from a seed"
 )]
 struct Cli {
     #[command(subcommand)]
@@ -29,67 +29,68 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run one seed and say what held. Exit code 1: something did not.
+    /// Run one seed and report the result. Exits with 1 if an invariant is violated.
     Run {
         /// The seed.
         #[arg(long)]
         seed: u64,
-        /// Leave these faults of the plan out, by their numbers.
+        /// Omit the faults with these numbers from the plan.
         #[arg(long, value_delimiter = ',')]
         without: Vec<usize>,
         /// Print every event to standard error.
         #[arg(long)]
         events: bool,
-        /// Print the stores' own logs to standard error. RUST_LOG chooses them.
+        /// Print the stores' logs to standard error, filtered by RUST_LOG. `RUST_LOG=rdb=debug` selects all FlareDB
+        /// crates.
         #[arg(long)]
         logs: bool,
         #[command(flatten)]
         size: Size,
     },
-    /// Run one seed after the other. Exit code 1: some failed; each is printed with the command that runs
-    /// it again, and in the end, of the first ones, the faults that it takes.
+    /// Run consecutive seeds. Prints a replay command for each failure, then shrinks the first few. Exits with 1 if
+    /// any seed fails.
     Search {
-        /// Seeds at most.
+        /// Maximum number of seeds.
         #[arg(long, default_value_t = u64::MAX, hide_default_value = true)]
         seeds: u64,
-        /// Minutes at most.
+        /// Time limit in minutes.
         #[arg(long, default_value_t = 10)]
         minutes: u64,
-        /// The first seed; without it, the search goes on where the last one in --state was stopped.
+        /// The first seed. By default, the search resumes from --state.
         #[arg(long)]
         first: Option<u64>,
-        /// Where a search notes how far it came.
+        /// File that records the search position.
         #[arg(long)]
         state: Option<PathBuf>,
         /// Stop at the first failing seed.
         #[arg(long)]
         stop: bool,
-        /// A search that ran fewer seeds has failed, too.
+        /// Fail if fewer seeds were run.
         #[arg(long, default_value_t = 1)]
         at_least_seeds: u64,
-        /// A search in which the namespace changed its mode less often has failed, too.
+        /// Fail if fewer mode switches completed.
         #[arg(long, default_value_t = 0)]
         at_least_switches: u64,
         #[command(flatten)]
         size: Size,
     },
-    /// Measure how many times real time three stores run at 200 strong writes a second, without faults.
+    /// Measure simulation speed relative to real time, with three stores, 200 strong writes per second and no
+    /// faults.
     Speed,
-    /// Leave out faults of a failing seed as long as it still fails.
+    /// Minimize the faults of a failing seed.
     Shrink {
         /// The seed.
         #[arg(long)]
         seed: u64,
-        /// Runs at most.
+        /// Maximum number of runs.
         #[arg(long, default_value_t = 100)]
         runs: usize,
         #[command(flatten)]
         size: Size,
     },
-    /// Run seeds in the other mode: real gRPC and the real client over simulated TCP. Exit code 1: some
-    /// failed.
+    /// Run seeds with real gRPC and the real client over simulated TCP. Exits with 1 if any seed fails.
     Tonic {
-        /// Seeds at most.
+        /// Maximum number of seeds.
         #[arg(long, default_value_t = 24)]
         seeds: u64,
         /// The first seed.
@@ -98,33 +99,34 @@ enum Command {
         /// Plant this bug.
         #[arg(long)]
         bug: Option<tcp::bugs::Bug>,
-        /// Plant each bug, and count the seeds until it is caught. Exit code 1: one was not.
+        /// Plant each bug and count the seeds needed to catch it. Exits with 1 if any bug is missed.
         #[arg(long, conflicts_with = "bug")]
         controls: bool,
         /// Simulated seconds of faults.
         #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..=86_400))]
         seconds: u64,
-        /// Operations a second, if answers took no time.
+        /// Operations per second, assuming zero latency.
         #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..=5_000))]
         rate: u64,
         /// Print every event to standard error.
         #[arg(long)]
         events: bool,
-        /// Print the stores' own logs to standard error. RUST_LOG chooses them.
+        /// Print the stores' logs to standard error, filtered by RUST_LOG. `RUST_LOG=rdb=debug` selects all FlareDB
+        /// crates.
         #[arg(long)]
         logs: bool,
     },
-    /// Plant each bug, and look for the first seed that catches it, and in which all holds without it. Exit code 1: one was
-    /// not caught.
+    /// For each planted bug, find the first seed that fails with it and passes without it. Exits with 1 if any bug
+    /// is missed.
     Bugs {
-        /// Seeds for each bug at most.
+        /// Maximum number of seeds per bug.
         #[arg(long, default_value_t = 200)]
         seeds: u64,
-        /// Where the seeds are noted that caught the bugs: they are tried first, and all others only where that is in
-        /// vain.
+        /// File that records the seed that caught each bug. Other seeds are tried only if that one no longer
+        /// catches it.
         #[arg(long, conflicts_with = "only")]
         known: Option<PathBuf>,
-        /// Only this one.
+        /// Test only this bug.
         #[arg(long)]
         only: Option<Bug>,
         /// With --only: the seed to try first.
@@ -140,16 +142,16 @@ struct Size {
     /// Plant this bug.
     #[arg(long)]
     bug: Option<Bug>,
-    /// Stores of the cluster.
+    /// Number of stores.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=9))]
     stores: u64,
     /// Simulated seconds of faults.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
-    /// Operations a second, if answers took no time.
+    /// Operations per second, assuming zero latency.
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..=5_000))]
     rate: u64,
-    /// Clients of strong namespaces alone, and no switches.
+    /// Run only strong clients, with no mode switches.
     #[arg(long)]
     strong: bool,
 }
@@ -243,7 +245,7 @@ fn command(command: Command) -> std::io::Result<ExitCode> {
             noted?;
             let (real, simulated) = (began.elapsed(), found.simulated);
             println!(
-                "{} seeds from {first}, {} failed; {} switches done, {} seals given up, {} snapshots; {:.0} s simulated in {:.1} s, {:.0} times real time",
+                "{} seeds from {first}, {} failed; {} switches done, {} seals aborted, {} snapshots; {:.0} s simulated in {:.1} s, {:.0} times real time",
                 found.seeds,
                 found.failed.len(),
                 found.switches,
@@ -259,7 +261,7 @@ fn command(command: Command) -> std::io::Result<ExitCode> {
             let enough = found.seeds >= at_least_seeds && found.switches >= at_least_switches;
             if !enough {
                 eprintln!(
-                    "rdb-sim: that is too little: {at_least_seeds} seeds and {at_least_switches} switches at least; give it more --seeds and --minutes"
+                    "rdb-sim: the search must cover at least {at_least_seeds} seeds and {at_least_switches} switches; increase --seeds and --minutes"
                 );
             }
             Ok(code(found.failed.is_empty() && enough))
@@ -320,7 +322,7 @@ const RUNS_TO_SHRINK: usize = 50;
 fn say_smallest(failing: &RunOptions, runs: usize, size: &Size) -> std::io::Result<bool> {
     let smallest = shrink(failing, runs)?;
     let report = run(&smallest)?;
-    println!("seed {}: these faults are enough", failing.seed);
+    println!("seed {}: these faults reproduce the failure", failing.seed);
     for (number, planned) in report.plan.iter().enumerate() {
         if !smallest.without.contains(&number) {
             println!("fault {number:>3} {planned}");
@@ -329,7 +331,7 @@ fn say_smallest(failing: &RunOptions, runs: usize, size: &Size) -> std::io::Resu
     for violation in &report.violations {
         println!("{violation}");
     }
-    println!("again: {}", again(failing.seed, &smallest.without, size));
+    println!("replay: {}", again(failing.seed, &smallest.without, size));
     Ok(report.violations.is_empty())
 }
 
@@ -353,7 +355,7 @@ fn tonic(seeds: u64, base: &tcp::Options) -> bool {
         let report = tcp::run(&options);
         simulated_ms += report.simulated_ms;
         println!(
-            "seed {seed}: {} faults, {} restarts, {} writes acknowledged, {} unknown, {} reads, {} entries looked at, {:.0} times real time, trace {:016x} of {} events",
+            "seed {seed}: {} faults, {} restarts, {} writes acknowledged, {} unknown, {} reads, {} entries checked, {:.0} times real time, trace {:016x} of {} events",
             report.plan.len(),
             report.restarts,
             report.tally.acknowledged,
@@ -373,7 +375,7 @@ fn tonic(seeds: u64, base: &tcp::Options) -> bool {
                 println!("  BROKEN {violation}");
             }
             println!(
-                "  again: rdb-sim tonic --first {seed} --seeds 1 --seconds {} --rate {}",
+                "  replay: rdb-sim tonic --first {seed} --seeds 1 --seconds {} --rate {}",
                 options.fault_s, options.rate
             );
         }
@@ -409,7 +411,7 @@ fn tonic_controls(seeds: u64, base: &tcp::Options) -> bool {
             }
             None => {
                 all_caught = false;
-                println!("{name:<28} {seeds:>6}  nobody");
+                println!("{name:<28} {seeds:>6}  not caught");
             }
         }
     }
@@ -462,7 +464,7 @@ fn bugs(seeds: u64, known: Option<&Path>, size: &Size) -> std::io::Result<ExitCo
         && now != noted
     {
         std::fs::write(file, now)?;
-        println!("noted in {}", file.display());
+        println!("recorded in {}", file.display());
     }
     Ok(code(all_caught))
 }
@@ -530,7 +532,11 @@ fn one_bug(seeds: u64, bug: Bug, first: Option<u64>, size: &Size) -> std::io::Re
             let by: Vec<_> = by.into_iter().collect();
             println!("{:<28} {:>6}  {}", name(bug), report.seed, by.join(", "));
         }
-        None => println!("{:<28} {:>6}  nobody, in {seeds} seeds", name(bug), "none"),
+        None => println!(
+            "{:<28} {:>6}  not caught in {seeds} seeds",
+            name(bug),
+            "none"
+        ),
     }
     Ok(code(sound))
 }
@@ -575,7 +581,7 @@ fn say_failed(report: &Report, size: &Size) {
     for violation in &report.violations {
         println!("  {violation}");
     }
-    println!("  again: {}", again(report.seed, &BTreeSet::new(), size));
+    println!("  replay: {}", again(report.seed, &BTreeSet::new(), size));
 }
 
 fn print(report: &Report, took: Duration) {
@@ -589,33 +595,33 @@ fn print(report: &Report, took: Duration) {
         report.restarts,
     );
     println!(
-        "writes: {} acknowledged, {} of unknown outcome; reads: {}; refusals: {:?}",
+        "writes: {} acknowledged, {} of unknown outcome; reads: {}; errors: {:?}",
         report.tally.acknowledged, report.tally.unknown, report.tally.read, report.tally.refused
     );
     println!(
-        "looked at: {} leaders of terms, {} committed entries, {} digests",
+        "checked: {} leader terms, {} committed entries, {} digests",
         report.looked.leaders, report.looked.entries, report.looked.digests
     );
     let eventual = &report.eventual;
     println!(
-        "eventual: {} acknowledged, {} entries, {} digests; equal after {} ms{}",
+        "eventual: {} acknowledged, {} entries, {} digests; converged after {} ms{}",
         eventual.acknowledged,
         eventual.entries,
         eventual.digests,
         eventual.converged_ms,
         if eventual.held > 0 {
-            ", but for streams of a store that was alone with a wild clock"
+            ", except for streams from a store that was isolated with a skewed clock"
         } else {
             ""
         }
     );
     let switches = &report.switches;
     println!(
-        "switches: {} regions became eventual, {} strong, {} seals were given up; {} began by votes; the last ended {} ms after the healing",
+        "switches: {} regions became eventual, {} strong, {} seals aborted; {} started by config votes; the last ended {} ms after healing",
         switches.opened, switches.sealed, switches.aborted, report.voted, switches.settled_ms
     );
     println!(
-        "switched: {} writes acknowledged as strong, {} as eventual; {} calls judged from a seal on, {} writes set aside",
+        "switched: {} writes acknowledged as strong, {} as eventual; {} calls checked after a seal, {} writes quarantined",
         report.switched_acknowledged.0,
         report.switched_acknowledged.1,
         switches.judged,

@@ -1,15 +1,13 @@
-//! The network between simulated stores: delay, loss, repetition, overtaking, cuts in one direction.
+//! Simulated network between stores, with delay, loss, duplication, reordering and one-way partitions.
 //!
-//! Owns every message that is on its way, and who is connected. Stands where the gRPC transport stands in
-//! a real store, handshake included. Knows nothing of what a message means; who wants to look at the
-//! messages, or to change them, is a [`Tap`].
+//! It replaces the gRPC transport, including the handshake. A [`Tap`] can inspect or alter messages.
 //!
 //! Invariants:
-//! - messages of one lane between two stores arrive in order, unless the weather lets them overtake;
-//! - a message that is on its way when its link is cut is lost; nobody is told;
-//! - a forwarded write never arrives twice: a transport may lose a request, but it is sent once, and
-//!   a write without a request id counts on that. Raft's own messages may;
-//! - what a handler does runs in the tasks of the store that it belongs to, and ends with them.
+//! - Messages on one lane between two stores arrive in order, unless [`Weather`] enables reordering.
+//! - A partition silently drops the messages in flight on its links.
+//! - A forwarded write may be lost but is never duplicated. Writes without a request id depend on this. Raft
+//!   messages may be duplicated.
+//! - A handler runs among the tasks of the receiving store, and stops with them.
 
 use crate::trace::Trace;
 use futures::future::BoxFuture;
@@ -28,10 +26,10 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-/// What a store answers, or why nothing came.
+/// A store's response, or a transport error.
 pub type Answer = Result<peer_response::Body, TransportError>;
 
-/// How the network behaves where it is not cut.
+/// Network conditions on links that are not partitioned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Weather {
     /// Shortest time that a message takes, in microseconds.
@@ -48,7 +46,7 @@ pub struct Weather {
 
 impl Weather {
     /// A quiet local network.
-    pub const FAIR: Weather = Weather {
+    pub const HEALTHY: Weather = Weather {
         fastest_us: 200,
         slowest_us: 1_500,
         lost_permille: 0,
@@ -57,9 +55,9 @@ impl Weather {
     };
 }
 
-/// A request on its way.
+/// An in-flight request.
 #[derive(Clone, Debug)]
-pub struct Letter {
+pub struct Envelope {
     /// Who sent it.
     pub from: StoreId,
     /// Whom it is for.
@@ -72,17 +70,17 @@ pub struct Letter {
     pub body: peer_request::Body,
 }
 
-/// Looks at what passes, and may change it.
+/// Inspects messages in transit, and may alter them.
 pub trait Tap: Send + Sync {
     /// A request leaves its store.
-    fn leaves(&self, _letter: &Letter) {}
+    fn leaves(&self, _letter: &Envelope) {}
     /// A request arrives. `Some`: it is answered with this instead of being delivered.
-    fn request(&self, letter: &mut Letter) -> Option<Answer>;
+    fn request(&self, letter: &mut Envelope) -> Option<Answer>;
     /// An answer leaves the store that was asked. `letter` is the request.
-    fn answer(&self, letter: &Letter, answer: &mut Answer);
+    fn answer(&self, letter: &Envelope, answer: &mut Answer);
 }
 
-/// The network of one cluster; clones are the same.
+/// The network of one cluster. Clones share state.
 #[derive(Clone)]
 pub struct Network(Arc<Shared>);
 
@@ -123,12 +121,12 @@ pub struct Endpoint {
 
 enum Event {
     Request {
-        letter: Letter,
+        letter: Envelope,
         deadline: Instant,
         reply: Option<oneshot::Sender<Answer>>,
     },
     Answer {
-        letter: Letter,
+        letter: Envelope,
         answer: Box<Answer>,
         reply: Option<oneshot::Sender<Answer>>,
     },
@@ -143,7 +141,7 @@ impl Network {
             woken: Notify::new(),
             state: Mutex::new(State {
                 chance: Xoshiro256PlusPlus::seed_from_u64(seed),
-                weather: Weather::FAIR,
+                weather: Weather::HEALTHY,
                 cut: BTreeSet::new(),
                 clogged: BTreeMap::new(),
                 stores: BTreeMap::new(),
@@ -299,7 +297,7 @@ impl Network {
 
     fn arrive_request(
         &self,
-        mut letter: Letter,
+        mut letter: Envelope,
         deadline: Instant,
         reply: Option<oneshot::Sender<Answer>>,
     ) {
@@ -343,7 +341,12 @@ impl Network {
         });
     }
 
-    fn send_answer(&self, letter: Letter, answer: Answer, reply: Option<oneshot::Sender<Answer>>) {
+    fn send_answer(
+        &self,
+        letter: Envelope,
+        answer: Answer,
+        reply: Option<oneshot::Sender<Answer>>,
+    ) {
         let (from, to, lane) = (letter.to, letter.from, letter.lane);
         let event = Event::Answer {
             letter,
@@ -354,7 +357,7 @@ impl Network {
     }
 
     /// What the two ends of a new stream say to each other before anything else.
-    fn shake_hands(&self, letter: &Letter, called: &Endpoint) -> Result<(), TransportError> {
+    fn shake_hands(&self, letter: &Envelope, called: &Endpoint) -> Result<(), TransportError> {
         let (from, to) = (letter.from, letter.to);
         let caller = {
             let state = self.0.state.lock();
@@ -395,8 +398,8 @@ impl Network {
         Ok(())
     }
 
-    fn note(&self, what: &str, letter: &Letter, bytes: usize) {
-        let Letter {
+    fn note(&self, what: &str, letter: &Envelope, bytes: usize) {
+        let Envelope {
             from, to, region, ..
         } = letter;
         let kind = kind(&letter.body);
@@ -449,7 +452,7 @@ pub fn kind(body: &peer_request::Body) -> &'static str {
     }
 }
 
-/// One store's way to the others.
+/// One store's peer transport over the simulated network.
 pub struct SimTransport {
     me: StoreId,
     network: Network,
@@ -466,7 +469,7 @@ impl Transport for SimTransport {
     ) -> BoxFuture<'static, Answer> {
         let deadline = Instant::now() + timeout.min(Duration::from_secs(3600));
         let (reply, answer) = oneshot::channel();
-        let letter = Letter {
+        let letter = Envelope {
             from: self.me,
             to,
             lane,

@@ -1,12 +1,11 @@
-//! Watches the inside of all stores: what they hold, what they say of themselves, what they send.
+//! Read-only observer of all stores' disks, status reports and Raft messages.
 //!
-//! Owns the invariants that need no client. Looks at disks and reports, and at every message of Raft as it
-//! passes; changes nothing.
+//! It checks the invariants that need no client history.
 
 use crate::invariants::{
     Findings, applied, committed, digests, nothing_to_repair, one_leader, sane_time,
 };
-use crate::network::{Answer, Letter, Tap};
+use crate::network::{Answer, Envelope, Tap};
 use crate::trace::Trace;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -31,7 +30,7 @@ struct Seen {
     committed: committed::Committed,
     applied: applied::Applied,
     digests: digests::Digests,
-    present: sane_time::Present,
+    present: sane_time::ClockReadings,
     snapshots: usize,
     /// How far any store knew each region's log to be committed.
     known_committed: BTreeMap<RegionId, u64>,
@@ -49,9 +48,9 @@ pub struct Observer {
     seen: Arc<Mutex<Seen>>,
 }
 
-/// How much was looked at: a run in which nothing happened proves nothing.
+/// Counts of what the observer checked. A run with no activity proves nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Looked {
+pub struct Coverage {
     /// Leaders of terms.
     pub leaders: usize,
     /// Committed entries.
@@ -73,9 +72,9 @@ impl Observer {
     }
 
     /// How much was looked at.
-    pub fn looked(&self) -> Looked {
+    pub fn looked(&self) -> Coverage {
         let seen = self.seen.lock();
-        Looked {
+        Coverage {
             leaders: seen.leaders.count(),
             entries: seen.committed.count(),
             digests: seen.digests.count(),
@@ -253,7 +252,7 @@ fn count(
         let (key, value) = item.map_err(|error| error.to_string())?;
         let record = Record::decode(value).map_err(|error| error.to_string())?;
         let global = GlobalKey::from_bytes(key.clone())
-            .ok_or_else(|| format!("{} is no key", key.escape_ascii()))?;
+            .ok_or_else(|| format!("{} is not a valid key", key.escape_ascii()))?;
         let namespace = global.namespace();
         let state = states.get(&namespace);
         if state.is_none_or(|state| state.counts(&record)) {
@@ -265,7 +264,7 @@ fn count(
 }
 
 impl Tap for Observer {
-    fn request(&self, letter: &mut Letter) -> Option<Answer> {
+    fn request(&self, letter: &mut Envelope) -> Option<Answer> {
         if let peer_request::Body::Append(append) = &letter.body
             && let Some(vote) = &append.vote
         {
@@ -279,7 +278,7 @@ impl Tap for Observer {
         None
     }
 
-    fn answer(&self, _: &Letter, answer: &mut Answer) {
+    fn answer(&self, _: &Envelope, answer: &mut Answer) {
         if let Ok(peer_response::Body::SnapshotChunk(reply)) = answer {
             self.seen.lock().snapshots += usize::from(reply.installed);
         }

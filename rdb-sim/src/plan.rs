@@ -1,7 +1,6 @@
-//! What goes wrong in a run, and when: a list that follows from the seed.
+//! Fault types, and the fault schedule generated from a seed.
 //!
-//! Owns the kinds of faults and the mix. A plan is made before the run, so that a failing run can be tried
-//! again with some of its faults left out. Carries nothing out.
+//! The plan is generated before the run, so a failing run can be replayed with some faults omitted.
 
 use crate::disk::Point;
 use crate::network::Weather;
@@ -80,7 +79,7 @@ pub enum Fault {
         /// Whose.
         store: StoreId,
         /// Where.
-        place: Place,
+        place: CorruptionSite,
         /// Which one of its values.
         nth: usize,
     },
@@ -109,7 +108,7 @@ impl Fault {
     }
 }
 
-/// What is asked of a namespace.
+/// A mode switch request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ask {
     /// To be the other of the two modes than it has now.
@@ -124,7 +123,7 @@ pub enum Ask {
     Cancel,
 }
 
-/// A step of a change of mode, in a region.
+/// A step of a mode switch in a region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Step {
     /// It is in the cluster's tables: no region was told yet.
@@ -150,7 +149,7 @@ impl Step {
     ];
 }
 
-/// Who drives a switch.
+/// The role that drives a switch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Driving {
     /// The leader of the meta region: the namespace as a whole.
@@ -166,7 +165,7 @@ impl Driving {
 
 /// Where a bit flips.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum CorruptionSite {
     /// In a record of a user.
     Record,
     /// In an entry of a log.
@@ -179,14 +178,14 @@ pub enum Place {
     RequestIds,
 }
 
-impl Place {
+impl CorruptionSite {
     /// Every place.
-    pub const ALL: [Place; 5] = [
-        Place::Record,
-        Place::Entry,
-        Place::LogState,
-        Place::Region,
-        Place::RequestIds,
+    pub const ALL: [CorruptionSite; 5] = [
+        CorruptionSite::Record,
+        CorruptionSite::Entry,
+        CorruptionSite::LogState,
+        CorruptionSite::Region,
+        CorruptionSite::RequestIds,
     ];
 }
 
@@ -478,7 +477,9 @@ fn fault(chance: &mut Xoshiro256PlusPlus, stores: &[StoreId]) -> Fault {
         85..87 => Fault::Full(store, true),
         87..90 => Fault::FlipBit {
             store,
-            place: *Place::ALL.choose(chance).unwrap_or(&Place::Record),
+            place: *CorruptionSite::ALL
+                .choose(chance)
+                .unwrap_or(&CorruptionSite::Record),
             nth: chance.random_range(0..10_000),
         },
         90..92 => Fault::SlowDisk(store, chance.random_range(5_000..=400_000)),

@@ -1,6 +1,6 @@
-//! Many seeds one after the other, and the smallest plan that still fails.
+//! Runs consecutive seeds, and shrinks a failing plan to the faults that it needs.
 //!
-//! Owns where a search stands, so that the next one goes on behind it. Knows nothing of what a run does.
+//! A search records its position so that the next one can resume there.
 
 use crate::world::{Layout, Report, RunOptions, run};
 use std::collections::BTreeSet;
@@ -8,7 +8,7 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// How far a search goes.
+/// The limits of a search.
 #[derive(Clone, Debug)]
 pub struct Limits {
     /// Seeds at most.
@@ -17,9 +17,9 @@ pub struct Limits {
     pub time: Duration,
 }
 
-/// What a search came to.
+/// The result of a search.
 #[derive(Clone, Debug, Default)]
-pub struct Searched {
+pub struct SearchResult {
     /// Seeds that were run.
     pub seeds: u64,
     /// Simulated time of all of them.
@@ -43,9 +43,9 @@ pub fn search(
     first: u64,
     limits: &Limits,
     mut each: impl FnMut(&Report) -> bool,
-) -> io::Result<Searched> {
+) -> io::Result<SearchResult> {
     let began = Instant::now();
-    let mut searched = Searched::default();
+    let mut searched = SearchResult::default();
     while searched.seeds < limits.seeds && began.elapsed() < limits.time {
         let options = RunOptions {
             seed: first + searched.seeds,
@@ -121,7 +121,7 @@ pub fn resume_from(file: &Path) -> io::Result<u64> {
         Err(error) => Err(error),
         Ok(text) => text.trim().parse().map_err(|_| {
             io::Error::other(format!(
-                "{} holds {text:?} and not the number of a seed; remove it to begin at seed 1",
+                "{} contains {text:?}, which is not a seed number; remove the file to start at seed 1",
                 file.display()
             ))
         }),

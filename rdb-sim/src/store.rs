@@ -1,13 +1,12 @@
-//! One simulated store: a disk and a clock that stay, and a process that comes and goes.
+//! A simulated store, whose disk and clock persist across process restarts.
 //!
-//! Owns starting the very store of `rdb-server` over simulated edges, and ending it without warning. Does
-//! not decide when.
+//! This module starts the real `rdb-server` store in the simulated environment, and crashes it on request.
 
 use crate::bugs::Bugs;
 use crate::clock::MachineClock;
-use crate::disk::{Disk, DiskRoom, Point};
+use crate::disk::{Disk, Point, SimDiskSpace};
 use crate::network::{Endpoint, Network};
-use crate::switch_watch::SwitchWatch;
+use crate::switch_observer::SwitchObserver;
 use crate::trace::Trace;
 use parking_lot::Mutex;
 use rdb_raft::MemorySpool;
@@ -22,7 +21,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
-/// What ended a store's process from inside.
+/// The reason that a store's process stopped itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
     /// It was told to stop at this point of a sync.
@@ -55,7 +54,7 @@ pub struct SimStore {
     process: Option<Process>,
 }
 
-/// What a crash takes away.
+/// The state of a running store, which is lost in a crash.
 #[derive(Clone)]
 pub struct Process {
     /// The store.
@@ -127,7 +126,7 @@ impl SimStore {
         &mut self,
         network: &Network,
         bugs: &Bugs,
-        switches: &SwitchWatch,
+        switches: &SwitchObserver,
         trace: &Trace,
         ended: &mpsc::Sender<(StoreId, Ended)>,
     ) -> Result<(), store::StartError> {
@@ -170,7 +169,7 @@ impl SimStore {
                 committer,
                 spool: self.spool.clone(),
                 store_uuid: self.uuid.clone(),
-                reserve: Arc::new(DiskRoom(self.disk.engine.clone())),
+                reserve: Arc::new(SimDiskSpace(self.disk.engine.clone())),
                 incarnation: self.seed.wrapping_add(self.incarnation),
                 data_dir: None,
             },

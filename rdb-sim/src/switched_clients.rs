@@ -1,13 +1,12 @@
-//! What clients of a namespace do that is switched between strong and eventual during a run, and what they
-//! saw.
+//! Client workload and history for a namespace that switches modes during a run.
 //!
-//! Owns the clients: they put, delete, swap, read and write things that expire in whatever mode the
-//! namespace has, at every store, and repeat a request at the same store only. What a receipt says of mode
-//! and epoch decides which invariant judges a call. Knows nothing of faults, and nothing of switches.
+//! Clients put, delete, compare-and-swap, read and write with TTLs at every store, regardless of the current mode.
+//! They retry a request only at the same store. The mode and epoch in the receipt determine which invariant checks
+//! a call.
 //!
-//! Every value is a number that is written once.
+//! Every written value is a unique number.
 
-use crate::door::{Door, Operation, Refusal};
+use crate::client_network::{CallError, ClientNetwork, Operation};
 use crate::invariants::kept::{At, Ended, Write, Writes};
 use crate::invariants::sealed_linearizable::Served;
 use crate::invariants::survives_seals::Acked;
@@ -33,9 +32,9 @@ pub const SWITCHED: &str = "switched";
 const KEYS: u64 = 6;
 const ERA_MS: u64 = 6_000;
 /// How long a client tries one write.
-const PATIENCE: Duration = Duration::from_secs(2);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What all clients of a run saw; clones are the same.
+/// The history of all clients of the switched namespace. Clones share state.
 #[derive(Clone)]
 pub struct SwitchedLedger {
     findings: Findings,
@@ -43,7 +42,7 @@ pub struct SwitchedLedger {
     shared: Arc<Mutex<Shared>>,
 }
 
-/// A receipt: region and epoch, mode, whether it is a write's, and whose.
+/// A receipt's region and epoch, its mode, whether it is for a write, and the store that issued it.
 pub type Receipt = ((RegionId, u64), Mode, bool, StoreId);
 
 #[derive(Default)]
@@ -129,7 +128,7 @@ impl SwitchedLedger {
             && let Some((key, stamp, _)) = rows.first()
         {
             let why = format!(
-                "{stamp:?} of key {} is set aside, and no switch was allowed to leave a store out",
+                "{stamp:?} of key {} is quarantined, but no switch was allowed to exclude a store",
                 key.escape_ascii()
             );
             self.findings.report(crate::invariants::kept::NAME, why);
@@ -200,7 +199,7 @@ impl SwitchedLedger {
 /// One client.
 pub struct SwitchedClient {
     number: u64,
-    door: Door,
+    door: ClientNetwork,
     ledger: SwitchedLedger,
     stores: Vec<StoreId>,
     chance: Xoshiro256PlusPlus,
@@ -224,7 +223,7 @@ impl SwitchedClient {
     pub fn new(
         number: u64,
         seed: u64,
-        door: Door,
+        door: ClientNetwork,
         ledger: SwitchedLedger,
         stores: Vec<StoreId>,
     ) -> SwitchedClient {
@@ -305,7 +304,7 @@ impl SwitchedClient {
         store: StoreId,
         what: &str,
         operation: Operation<T>,
-    ) -> Result<T, Refusal> {
+    ) -> Result<T, CallError> {
         let began = Instant::now();
         let answer = self.door.call(store, ATTEMPT * 2, operation).await;
         let took_ms = began.elapsed().as_millis() as u64;
@@ -488,7 +487,7 @@ impl SwitchedClient {
             ..write
         };
         let writes = self.ledger.shared.lock().writes.began(at.clone(), write);
-        let give_up = Instant::now() + PATIENCE;
+        let give_up = Instant::now() + RETRY_TIMEOUT;
         let mut maybe_applied = false;
         let answer = loop {
             match self.attempt(store, what, operation()).await {

@@ -1,19 +1,18 @@
-//! The other mode: whole stores with their real gRPC edges, and the real client, over simulated TCP.
+//! Simulation of whole stores with their real gRPC front ends and the real client, over simulated TCP.
 //!
-//! Owns a run of it, from its options to its verdict: stores and clients are hosts of turmoil, each with a
-//! runtime of its own in simulated time; sockets are simulated, and what goes over them is HTTP/2 as tonic
-//! writes it. The mass of seeds is run without it ([`crate::world`], many times faster): this is for what
-//! stands between a store and its sockets, and between a caller and his.
+//! Stores and clients are turmoil hosts, each with its own runtime in simulated time. The sockets carry tonic's
+//! HTTP/2 traffic. This mode tests the networking layers of the store and the client. Most seeds run in
+//! [`crate::world`] instead, which is many times faster.
 //!
-//! | Read | for |
+//! | Module | Purpose |
 //! |---|---|
-//! | [`net`] | the sockets |
+//! | [`net`] | sockets |
 //! | [`host`] | a store |
-//! | [`client`] | what is called |
-//! | [`plan`] | what goes wrong |
-//! | [`bugs`] | the controls |
+//! | [`client`] | the client workload |
+//! | [`plan`] | the fault schedule |
+//! | [`bugs`] | planted bugs |
 //!
-//! Invariant: what comes out follows from [`Options`], but for what `docs/testing.md` names.
+//! Invariant: [`Options`] determines the result, with the exceptions listed in `docs/testing.md`.
 
 pub mod bugs;
 pub mod client;
@@ -22,13 +21,13 @@ pub mod net;
 pub mod plan;
 
 use crate::invariants::{Findings, Violation, linearizable, liveness, no_panic};
-use crate::observer::{Looked, Observer};
+use crate::observer::{Coverage, Observer};
 use crate::trace::Trace;
 use crate::workload::{Ledger, Tally};
 use bugs::Bug;
 use client::Caller;
 use host::{Common, Host, name_of};
-use net::Cable;
+use net::Dialer;
 use plan::{FAIR_MS, Fault, Planned};
 use rdb_types::StoreId;
 use std::collections::BTreeMap;
@@ -53,7 +52,7 @@ const QUIET: Duration = Duration::from_secs(3);
 /// A run that is longer than this after its healing hangs.
 const LONGEST_END_MS: u64 = 120_000;
 
-/// What a run is made of.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Everything follows from it.
@@ -81,7 +80,7 @@ impl Options {
     }
 }
 
-/// What a run came to.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Report {
     /// The seed.
@@ -99,7 +98,7 @@ pub struct Report {
     /// What clients saw.
     pub tally: Tally,
     /// What was looked at inside.
-    pub looked: Looked,
+    pub looked: Coverage,
 }
 
 /// Runs it.
@@ -211,14 +210,14 @@ impl World {
             self.start_due(&mut sim, now_ms);
             match sim.step() {
                 Ok(false) if now_ms > until_ms + LONGEST_END_MS => {
-                    let what = "the run does not come to its end".to_owned();
+                    let what = "the run did not finish".to_owned();
                     self.common.findings.report(liveness::NAME, what);
                     break;
                 }
                 Ok(false) => {}
                 Ok(true) => break,
                 Err(error) => {
-                    let what = format!("a host ended: {error}");
+                    let what = format!("a host stopped: {error}");
                     self.common.findings.report(no_panic::NAME, what);
                     break;
                 }
@@ -296,7 +295,7 @@ impl World {
             sleep(client::TIMEOUT).await;
             for (at, (client, name)) in clients.iter().enumerate() {
                 if let Err(error) = client::read_all(client, &ledger, 1_000 + at as u64).await {
-                    let what = format!("{name} does not read: {error}");
+                    let what = format!("read failed at {name}: {error}");
                     ledger.findings.report(liveness::NAME, what);
                 }
             }
@@ -307,8 +306,8 @@ impl World {
         }
     }
 
-    fn cable(&self) -> Cable {
-        Cable {
+    fn cable(&self) -> Dialer {
+        Dialer {
             trace: self.common.trace.clone(),
         }
     }

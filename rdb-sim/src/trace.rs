@@ -1,7 +1,6 @@
-//! What happened in a run, as one number.
+//! Running hash of all events in a run, with optional printing.
 //!
-//! Owns the running hash of every event and, on request, their text. Two runs of one seed have equal
-//! hashes, or the simulator has lost hold of something that decides.
+//! Two runs of one seed must have equal hashes. A difference reveals a source of nondeterminism.
 
 use parking_lot::Mutex;
 use std::fmt::{self, Write};
@@ -10,7 +9,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::Xxh3;
 
-/// The events of one run; clones write to the same.
+/// The events of one run. Clones share state.
 #[derive(Clone)]
 pub struct Trace(Arc<Shared>);
 

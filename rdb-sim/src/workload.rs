@@ -1,13 +1,12 @@
-//! What clients do during a run, and what they saw.
+//! Client workload and history for strong namespaces.
 //!
-//! Owns the clients: registers that they share (read, written, swapped, deleted), keys that are put once,
-//! scans, sessions, repeats. Each thing they see goes to the invariant that judges it. Knows nothing of
-//! faults.
+//! Clients read, write, compare-and-swap and delete shared registers. They also use write-once keys, scans,
+//! sessions and retries, and pass each result to the relevant invariant.
 //!
-//! Every value is a number that is written once, so a version stands for one value, and "the version was
-//! another one" is "the register held another value".
+//! Every written value is a unique number. A version therefore identifies one value, and a version mismatch means
+//! that the register held a different value.
 
-use crate::door::{Door, Operation, Refusal};
+use crate::client_network::{CallError, ClientNetwork, Operation};
 use crate::invariants::{
     Findings, answered_once, freshness, honest_refusals, in_time, nothing_lost,
 };
@@ -33,7 +32,7 @@ const REGISTERS: u64 = 8;
 /// How long a set of registers is in use.
 const ERA_MS: u64 = 8_000;
 /// How long a client tries one operation.
-const PATIENCE: Duration = Duration::from_secs(5);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a store has for one call: the `request_timeout` of the simulated stores.
 pub const ATTEMPT: Duration = Duration::from_secs(3);
 /// The namespace of registers; the other one holds the keys that are put once.
@@ -41,7 +40,7 @@ pub const REGISTER_NAMESPACE: &str = "registers";
 /// The namespace of keys that are put once.
 pub const PUTS_NAMESPACE: &str = "puts";
 
-/// What all clients of a run saw; clones are the same.
+/// The history of all strong clients in a run. Clones share state.
 #[derive(Clone)]
 pub struct Ledger {
     /// Where violations go.
@@ -63,7 +62,7 @@ struct Shared {
     next_value: u64,
 }
 
-/// How calls ended.
+/// Counts of call outcomes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     /// Writes that were acknowledged.
@@ -181,7 +180,7 @@ impl Ledger {
 /// One client.
 pub struct Client {
     number: u64,
-    door: Door,
+    door: ClientNetwork,
     ledger: Ledger,
     stores: Vec<StoreId>,
     chance: Xoshiro256PlusPlus,
@@ -210,7 +209,13 @@ impl<T> Ended<T> {
 
 impl Client {
     /// The client of this number.
-    pub fn new(number: u64, seed: u64, door: Door, ledger: Ledger, stores: Vec<StoreId>) -> Client {
+    pub fn new(
+        number: u64,
+        seed: u64,
+        door: ClientNetwork,
+        ledger: Ledger,
+        stores: Vec<StoreId>,
+    ) -> Client {
         Client {
             number,
             door,
@@ -275,7 +280,7 @@ impl Client {
         &mut self,
         what: &str,
         operation: Operation<T>,
-    ) -> Result<T, Refusal> {
+    ) -> Result<T, CallError> {
         let store = self.store();
         let began = Instant::now();
         // Longer than the store has: whether it answers by its deadline is what is judged.
@@ -307,7 +312,7 @@ impl Client {
         repeatable: bool,
         operation: impl Fn() -> Operation<T>,
     ) -> Ended<T> {
-        let give_up = Instant::now() + PATIENCE;
+        let give_up = Instant::now() + RETRY_TIMEOUT;
         let mut maybe_applied = false;
         loop {
             match self.attempt(what, operation()).await {
@@ -561,11 +566,11 @@ impl Client {
 /// # Errors
 /// The store does not answer until `give_up`.
 pub async fn read_all(
-    door: &Door,
+    door: &ClientNetwork,
     ledger: &Ledger,
     store: StoreId,
     give_up: Instant,
-) -> Result<(), Refusal> {
+) -> Result<(), CallError> {
     let registers: BTreeSet<u64> = ledger.calls().iter().map(|call| call.key).collect();
     for register in registers {
         let message = kv::GetRequest {
@@ -588,11 +593,11 @@ pub async fn read_all(
 
 /// Calls again until it is answered.
 async fn insist<T: Send + 'static>(
-    door: &Door,
+    door: &ClientNetwork,
     store: StoreId,
     give_up: Instant,
     operation: impl Fn() -> Operation<T>,
-) -> Result<T, Refusal> {
+) -> Result<T, CallError> {
     loop {
         match door.call(store, ATTEMPT, operation()).await {
             Err(_) if Instant::now() < give_up => sleep(Duration::from_millis(20)).await,
@@ -605,7 +610,7 @@ async fn insist<T: Send + 'static>(
 ///
 /// # Errors
 /// It does not.
-pub async fn probe(door: &Door, ledger: &Ledger, store: StoreId) -> Result<(), Refusal> {
+pub async fn probe(door: &ClientNetwork, ledger: &Ledger, store: StoreId) -> Result<(), CallError> {
     for namespace in [REGISTER_NAMESPACE, PUTS_NAMESPACE] {
         // At both ends of the key space, so that each of its regions is asked.
         for at in [0, u64::MAX / 2] {
@@ -635,11 +640,11 @@ pub async fn probe(door: &Door, ledger: &Ledger, store: StoreId) -> Result<(), R
 /// # Errors
 /// It does not until `give_up`.
 pub async fn takes_writes(
-    door: &Door,
+    door: &ClientNetwork,
     store: StoreId,
     namespace: &str,
     give_up: Instant,
-) -> Result<(), Refusal> {
+) -> Result<(), CallError> {
     for key in ["a", "z"] {
         let message = kv::DeleteRequest {
             namespace: namespace.to_owned(),
@@ -689,7 +694,7 @@ fn nothing_missing(
     match missing.next() {
         None => Ok(()),
         Some(key) => Err(format!(
-            "a scan from {} on does not have {}, which was acknowledged before it was asked for",
+            "a scan from {} missed {}, which was acknowledged before the scan started",
             asked.start.escape_ascii(),
             key.escape_ascii()
         )),

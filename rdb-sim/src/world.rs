@@ -1,8 +1,7 @@
-//! One run: a cluster, its clients, its faults; then healing, then the verdict.
+//! One simulation run: starts a cluster and its clients, injects faults, heals them and checks the result.
 //!
-//! Owns the order of a run and everything in it. Pure in this sense: what comes out follows from
-//! [`RunOptions`] and from nothing else. What a fault does is in `world/faults.rs`, what must hold in the end in
-//! `world/verdict.rs`, how stores are configured in `world/setup.rs`.
+//! [`RunOptions`] alone determines the result. Fault injection is in `world/faults.rs`, the final checks are in
+//! `world/verdict.rs`, and store configuration is in `world/setup.rs`.
 
 mod faults;
 mod setup;
@@ -10,21 +9,21 @@ mod verdict;
 
 pub use setup::Layout;
 
-use crate::aim::Aim;
-use crate::ballot::Ballot;
 use crate::bugs::{Bug, Bugs};
+use crate::client_network::ClientNetwork;
 use crate::clock::MachineClock;
-use crate::door::Door;
+use crate::crash_trigger::CrashTrigger;
 use crate::eventual_clients::{EventualClient, EventualLedger};
-use crate::eventual_watch::{EventualLooked, EventualWatch};
+use crate::eventual_observer::{EventualCoverage, EventualObserver};
 use crate::invariants::{Findings, Violation, liveness, no_panic, stays_up};
 use crate::network::{Network, Tap};
-use crate::observer::{Looked, Observer};
+use crate::observer::{Coverage, Observer};
 use crate::plan::{Keep, Planned, plan};
 use crate::store::{Ended, SimStore};
-use crate::switch_watch::{SwitchWatch, Switches};
+use crate::switch_observer::{SwitchObserver, Switches};
 use crate::switched_clients::{SwitchedClient, SwitchedLedger};
 use crate::trace::Trace;
+use crate::vote_observer::VoteObserver;
 use crate::workload::{Client, Ledger, Tally};
 use futures::FutureExt;
 use rdb_server::config::Config;
@@ -40,13 +39,13 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 /// How often the inside of the stores is looked at.
-const LOOK: Duration = Duration::from_millis(100);
+const OBSERVE_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a store stays down that ended by itself.
 const RESTART: Duration = Duration::from_millis(500);
 /// Faults begin when the cluster has had time to form.
 const FIRST_FAULT_MS: u64 = 2_000;
 
-/// What a run is made of.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct RunOptions {
     /// Everything follows from it.
@@ -107,7 +106,7 @@ impl RunOptions {
     }
 }
 
-/// What a run came to.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Report {
     /// The seed.
@@ -125,9 +124,9 @@ pub struct Report {
     /// What clients saw.
     pub tally: Tally,
     /// What was looked at inside.
-    pub looked: Looked,
+    pub looked: Coverage,
     /// What was looked at of eventual namespaces.
-    pub eventual: EventualLooked,
+    pub eventual: EventualCoverage,
     /// What was looked at of switches.
     pub switches: Switches,
     /// Switches that began by the votes of files alone.
@@ -154,7 +153,7 @@ pub fn run(options: &RunOptions) -> std::io::Result<Report> {
     let Ok(mut report) = runtime.block_on(ran) else {
         let (seed, heard) = (options.seed, no_panic::heard().join("; "));
         return Err(std::io::Error::other(format!(
-            "seed {seed}: what looks at the stores panicked: {heard}"
+            "seed {seed}: the simulator panicked: {heard}"
         )));
     };
     drop(runtime);
@@ -171,13 +170,13 @@ struct World {
     ids: Vec<StoreId>,
     stores: BTreeMap<StoreId, SimStore>,
     network: Network,
-    door: Door,
+    door: ClientNetwork,
     bugs: Bugs,
-    aim: Arc<Aim>,
+    aim: Arc<CrashTrigger>,
     observer: Observer,
-    eventual: EventualWatch,
-    switches: SwitchWatch,
-    ballot: Ballot,
+    eventual: EventualObserver,
+    switches: SwitchObserver,
+    ballot: VoteObserver,
     ledger: Ledger,
     eventual_ledger: EventualLedger,
     switched_ledger: SwitchedLedger,
@@ -208,8 +207,8 @@ impl World {
         let findings = Findings::default();
         let observer = Observer::new(findings.clone(), trace.clone());
         let bugs = Bugs::new(options.bug);
-        let door = Door::new(seed ^ 0xd00);
-        let aim = Arc::new(Aim::new(door.clone()));
+        let door = ClientNetwork::new(seed ^ 0xd00);
+        let aim = Arc::new(CrashTrigger::new(door.clone()));
         let peers: BTreeMap<u16, String> = ids
             .iter()
             .map(|id| (id.get(), format!("store-{id}")))
@@ -224,7 +223,7 @@ impl World {
         });
         let stores: BTreeMap<StoreId, SimStore> = stores.collect();
         let disks = stores.iter().map(|(id, store)| (*id, store.disk.clone()));
-        let eventual = EventualWatch::new(findings.clone(), trace.clone(), disks.collect());
+        let eventual = EventualObserver::new(findings.clone(), trace.clone(), disks.collect());
         // The observers see what was sent, and the bugs change it after that.
         let mut taps: Vec<Arc<dyn Tap>> =
             vec![Arc::new(observer.clone()), Arc::new(eventual.clone())];
@@ -240,8 +239,8 @@ impl World {
             observer,
             eventual,
             aim: aim.clone(),
-            switches: SwitchWatch::new(findings.clone(), trace.clone(), aim.clone()),
-            ballot: Ballot::new(findings.clone(), trace.clone(), &ids),
+            switches: SwitchObserver::new(findings.clone(), trace.clone(), aim.clone()),
+            ballot: VoteObserver::new(findings.clone(), trace.clone(), &ids),
             ledger: Ledger::new(findings.clone(), trace.clone()),
             eventual_ledger: EventualLedger::new(findings.clone(), trace.clone()),
             switched_ledger: SwitchedLedger::new(findings.clone(), trace.clone()),
@@ -329,7 +328,7 @@ impl World {
         self.live(until, Findings::any).await;
         // What breaks under faults is the whole story of a run: nothing that comes after it would say more.
         let eventual = if self.findings.any() {
-            EventualLooked::default()
+            EventualCoverage::default()
         } else {
             self.heal_and_judge(&mut clients).await
         };
@@ -379,7 +378,7 @@ impl World {
             }
             if now >= next_look {
                 self.look();
-                next_look = now + LOOK;
+                next_look = now + OBSERVE_INTERVAL;
             }
             let due: Vec<StoreId> = self
                 .due

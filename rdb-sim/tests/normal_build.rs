@@ -1,5 +1,4 @@
-//! What users run has no part in the simulator: no planted bug can be switched on in it, because none is
-//! there.
+//! Checks that the shipped crates neither depend on the simulator nor contain a planted bug.
 #![allow(
     clippy::unwrap_used,
     reason = "a test may stop at what it did not expect"

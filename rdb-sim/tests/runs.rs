@@ -1,5 +1,6 @@
-//! The simulator itself: one seed is one run, runs hold, broken rules are caught, and a failing plan gets
-//! smaller. Short runs: the many seeds are run by `make sim`.
+//! Tests that runs are deterministic, invariants hold, planted bugs are caught and failing plans shrink.
+//!
+//! These runs are short. `make sim` runs many more seeds.
 #![allow(
     clippy::unwrap_used,
     reason = "a test may stop at what it did not expect"

@@ -1,4 +1,4 @@
-//! What one store answers of an eventual namespace while its disk is behind.
+//! Tests a store's responses in an eventual namespace while its disk lags.
 #![allow(
     clippy::unwrap_used,
     reason = "a test may stop at what it did not expect"
@@ -17,8 +17,9 @@ use rdb_runtime::error::Error;
 use rdb_server::api::{Caller, RequestContext};
 use rdb_server::config::NamespaceConfig;
 use rdb_sim::{
-    aim::Aim, bugs::Bugs, clock::MachineClock, door::Door, invariants::Findings, network::Network,
-    store::SimStore, switch_watch::SwitchWatch, trace::Trace,
+    bugs::Bugs, client_network::ClientNetwork, clock::MachineClock, crash_trigger::CrashTrigger,
+    invariants::Findings, network::Network, store::SimStore, switch_observer::SwitchObserver,
+    trace::Trace,
 };
 use rdb_storage::{Family, View};
 use rdb_types::{GlobalKey, Mode, NamespaceId, Reason, RegionId, StoreId, Timestamp};
@@ -45,8 +46,8 @@ async fn serving(seed: u64) -> (SimStore, Timestamp) {
         config.namespaces.insert(CART.0.to_owned(), eventual);
     });
     let network = Network::new(seed, trace.clone(), Vec::new());
-    let aim = Arc::new(Aim::new(Door::new(seed)));
-    let switches = SwitchWatch::new(Findings::default(), trace.clone(), aim);
+    let aim = Arc::new(CrashTrigger::new(ClientNetwork::new(seed)));
+    let switches = SwitchObserver::new(Findings::default(), trace.clone(), aim);
     let (ended, _) = tokio::sync::mpsc::channel(1);
     let started = store.start(&network, &Bugs::new(None), &switches, &trace, &ended);
     started.unwrap();

@@ -1,4 +1,4 @@
-//! What searches found, told with the fewest faults: each was a defect once, and is mended.
+//! Regression tests for defects found by seed searches, each reduced to a minimal fault plan.
 #![allow(
     clippy::unwrap_used,
     reason = "a test may stop at what it did not expect"

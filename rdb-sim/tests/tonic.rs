@@ -1,5 +1,6 @@
-//! The mode with gRPC over simulated TCP: runs hold, one seed is one run, and what is broken at its edges is
-//! caught. A few short runs: the two dozen seeds are run by `make sim`.
+//! Tests that runs over simulated TCP are deterministic, satisfy the invariants and catch planted bugs.
+//!
+//! These runs are few and short. `make sim` runs two dozen seeds.
 #![allow(
     clippy::unwrap_used,
     reason = "a test may stop at what it did not expect"

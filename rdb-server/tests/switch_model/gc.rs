@@ -1,26 +1,26 @@
-//! Dropping tombstones, and what a store that joins begins with: the bounds that are tried, and each rule left out
-//! once.
+//! Model checks for tombstone collection and the initial state of a joining store, with a counterexample for each
+//! disabled rule.
 //!
-//! One key, which has a value, is deleted, and is perhaps put; three replicas, or two and one that joins. When a
-//! tombstone may go is a matter of what each of them knows of the others, so that is what this world has: reports,
-//! floors, copies that come late. How a namespace is sealed the other world shows; here a seal is
-//! one step, for what it does to epochs and to who was left out.
+//! One key starts with a value, is deleted, and may be written again. There are three replicas, or two and one that
+//! joins. Collection depends on what each replica knows about the others, so the model includes reports, GC
+//! watermarks and delayed anti-entropy syncs. The switch model covers sealing. Here a seal is a single step that
+//! affects epochs and excluded stores.
 //!
-//! | read | for |
+//! | File | Contents |
 //! |---|---|
-//! | `gc/world.rs` | what there is at one moment, and what may still happen |
-//! | `gc/model.rs` | what can happen next |
-//! | `gc/replica.rs` | what it does |
-//! | `gc/promises.rs` | what is true at every moment |
+//! | `gc/world.rs` | state and event budget |
+//! | `gc/model.rs` | actions |
+//! | `gc/replica.rs` | state transitions |
+//! | `gc/properties.rs` | safety and reachability properties |
 //!
-//! Reports may be as old as they like: a replica acts upon the last that it heard, whenever. That is more than the
-//! server can, which remembers complete rounds of them. And logs need not be gone for a copy to be taken, at any moment:
-//! so it does not matter when they are cut, and they never are.
+//! A replica may act on its last received report at any time, however old the report is. This is more permissive
+//! than the server, which keeps complete rounds of reports. An anti-entropy sync may also start at any time, even
+//! if the log entries are still available. Log truncation therefore makes no difference and is omitted.
 
 #[path = "gc/model.rs"]
 mod model;
-#[path = "gc/promises.rs"]
-mod promises;
+#[path = "gc/properties.rs"]
+mod properties;
 #[path = "gc/replica.rs"]
 mod replica;
 #[path = "gc/world.rs"]
@@ -29,8 +29,8 @@ mod world;
 use crate::log::voters;
 use crate::rules::{Rule, Rules};
 use crate::world::Set;
-use model::Forgetting;
-use promises::Reach;
+use model::GcModel;
+use properties::Reach;
 use world::Budget;
 
 /// Nothing happens but what is named.
@@ -52,42 +52,42 @@ const DELETED: Budget = Budget {
 
 const RACE: Budget = Budget { puts: 1, ..DELETED };
 
-fn holds(mut model: Forgetting, reach: &[Reach]) {
+fn holds(mut model: GcModel, reach: &[Reach]) {
     model.reach = reach.to_vec();
     super::holds(model);
 }
 
-fn caught(rule: Rule, mut model: Forgetting) {
+fn caught(rule: Rule, mut model: GcModel) {
     model.rules = Rules::without(rule);
     super::caught(rule, model);
 }
 
 /// Two begin, and `new` joins. Its id decides who wins where two have seen the same, so it matters which.
-fn joined_by(new: u8, left: Budget) -> Forgetting {
-    let mut model = Forgetting::new(Budget { joins: 1, ..left });
+fn joined_by(new: u8, left: Budget) -> GcModel {
+    let mut model = GcModel::new(Budget { joins: 1, ..left });
     model.founders = voters((0..3).filter(|who| *who != new));
     model
 }
 
 /// The epoch is another, the time the same.
-fn given_up(left: Budget) -> Forgetting {
-    let mut model = Forgetting::new(Budget { aborts: 1, ..left });
+fn given_up(left: Budget) -> GcModel {
+    let mut model = GcModel::new(Budget { aborts: 1, ..left });
     model.deleters = vec![0];
     model.writers = vec![1];
     model
 }
 
 /// The last store may be missing when a seal ends the time, and writes.
-fn left_out() -> Forgetting {
-    let mut model = Forgetting::new(Budget { turns: 1, ..RACE });
+fn left_out() -> GcModel {
+    let mut model = GcModel::new(Budget { turns: 1, ..RACE });
     model.may_be_missing = Set::one(2);
     model
 }
 
 /// As [`left_out`]; and the store that is missing has lost its disk: another one joins under its id, which gives the same
 /// numbers again.
-fn replaced() -> Forgetting {
-    let mut model = Forgetting::new(Budget {
+fn replaced() -> GcModel {
+    let mut model = GcModel::new(Budget {
         turns: 1,
         replaced: 1,
         ..DELETED
@@ -102,7 +102,7 @@ fn replaced() -> Forgetting {
 #[test]
 fn a_deletion_and_a_write_that_race() {
     holds(
-        Forgetting::new(RACE),
+        GcModel::new(RACE),
         &[Reach::Forgotten, Reach::ForgottenHere],
     );
 }
@@ -113,7 +113,7 @@ fn two_deletions_and_a_write() {
         deletions: 2,
         ..RACE
     };
-    let mut model = Forgetting::new(left);
+    let mut model = GcModel::new(left);
     model.deleters = vec![0];
     model.writers = vec![1];
     holds(model, &[Reach::Forgotten, Reach::ForgottenHere]);
@@ -123,7 +123,7 @@ fn two_deletions_and_a_write() {
 fn a_copy_that_comes_late() {
     let left = Budget { late: 1, ..RACE };
     holds(
-        Forgetting::new(left),
+        GcModel::new(left),
         &[Reach::Forgotten, Reach::ForgottenHere],
     );
 }
@@ -135,7 +135,7 @@ fn a_deletion_and_a_crash() {
         late: 1,
         ..RACE
     };
-    let mut model = Forgetting::new(left);
+    let mut model = GcModel::new(left);
     model.deleters = vec![0];
     model.writers = vec![1];
     holds(model, &[Reach::Forgotten, Reach::ForgottenHere]);
@@ -204,7 +204,7 @@ fn a_report_of_another_epoch_that_counts_is_caught() {
 
 #[test]
 fn that_all_have_seen_it_is_not_enough() {
-    caught(Rule::OwnCoversReports, Forgetting::new(RACE));
+    caught(Rule::OwnCoversReports, GcModel::new(RACE));
 }
 
 #[test]
@@ -230,13 +230,13 @@ fn replicas_of_an_older_index_are_caught() {
 #[test]
 fn a_copy_from_before_a_drop_that_is_merged_is_caught() {
     let left = Budget { late: 1, ..DELETED };
-    caught(Rule::FloorRefuses, Forgetting::new(left));
+    caught(Rule::FloorRefuses, GcModel::new(left));
 }
 
 #[test]
 fn a_floor_that_is_looked_at_too_early_is_caught() {
     let left = Budget { late: 1, ..DELETED };
-    caught(Rule::FloorAtMerge, Forgetting::new(left));
+    caught(Rule::FloorAtMerge, GcModel::new(left));
 }
 
 #[test]
@@ -246,7 +246,7 @@ fn a_floor_that_a_crash_costs_is_caught() {
         crashes: 1,
         ..DELETED
     };
-    caught(Rule::FloorWithDrop, Forgetting::new(left));
+    caught(Rule::FloorWithDrop, GcModel::new(left));
 }
 
 #[test]
@@ -266,7 +266,7 @@ fn what_leaves_unsynced_is_caught() {
         crashes: 1,
         ..DELETED
     };
-    caught(Rule::SyncBeforeSending, Forgetting::new(left));
+    caught(Rule::SyncBeforeSending, GcModel::new(left));
 }
 
 #[test]

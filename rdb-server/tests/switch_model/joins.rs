@@ -1,12 +1,11 @@
-//! A store joins a region whose namespace changes its mode: the bounds that are tried, and each rule left out once.
+//! Model checks for a store that joins during a mode switch, with a counterexample for each disabled rule.
 //!
-//! It joins by an entry of the log, as a voter or as a learner, and begins with a copy of the region as it was
-//! behind that entry. What is dropped meanwhile, and why the copy has to be that new, is the other world's to show
-//! (`forgetting.rs`).
+//! A log entry adds the store as a voter or learner. The store starts from a snapshot taken after that entry. The
+//! GC model (`gc.rs`) covers concurrent collection and shows why the snapshot must be that recent.
 
 use super::log::voters;
-use super::model::Switching;
-use super::promises::Reach;
+use super::model::SwitchModel;
+use super::properties::Reach;
 use super::rules::Rule;
 use super::switches::{EVENTUAL, NONE, STRONG, caught, eventual, from, holds};
 use super::world::{Budget, store};
@@ -14,7 +13,7 @@ use rdb_server::peer::desired_state::Order;
 use rdb_types::Mode;
 
 /// Two begin, and the third may join.
-fn of_two(mut model: Switching, votes: bool) -> Switching {
+fn of_two(mut model: SwitchModel, votes: bool) -> SwitchModel {
     model.founders = voters([0, 1]);
     model.joins_as_voter = votes;
     model

@@ -1,14 +1,14 @@
-//! What the leader does for the switch: the code that ships, [`rdb_server::peer::switch::Drive`], with the world
-//! around it in place of its driver.
+//! Leader transitions in the switch model, which runs [`rdb_server::peer::switch::Drive`] in place of the real
+//! driver.
 //!
-//! As the driver does, it looks after everything that happens. Its question to itself is answered at once; the others'
-//! are under way as long as they like.
+//! Like the driver, the model polls it after every event. The leader's request to itself completes immediately.
+//! Requests to other replicas may stay in flight indefinitely.
 
 use super::log::{Entry, taking_part};
-use super::model::Switching;
+use super::model::SwitchModel;
 use super::rules::Rule;
 use super::world::{
-    CANCELLED_CAME_BACK, Call, Driving, LOG, NAMESPACE, Proposal, Question, REPLICAS, Said, Set,
+    CANCELLED_CAME_BACK, Call, Driving, LOG, NAMESPACE, Proposal, Question, REPLICAS, Reply, Set,
     Vector, World, Write, replica, small, store,
 };
 use rdb_proto::convert::vector;
@@ -20,7 +20,7 @@ impl World {
     /// Has the drive do something, does what it wants, and has it look again.
     pub fn drive(
         &mut self,
-        model: &Switching,
+        model: &SwitchModel,
         what: impl FnOnce(&mut Drive, Facts<'_>) -> Vec<Effect>,
     ) {
         let (Some(leader), Some(order)) = (self.leader, self.ordered) else {
@@ -75,12 +75,12 @@ impl World {
         self.driving = Driving::of(drive);
     }
 
-    pub fn look(&mut self, model: &Switching) {
+    pub fn look(&mut self, model: &SwitchModel) {
         self.drive(model, |_, _| Vec::new());
     }
 
     /// An answer reaches the leader that asked; `None`: it hears that there is none.
-    pub fn hear(&mut self, model: &Switching, call: Call, said: Option<Said>) {
+    pub fn hear(&mut self, model: &SwitchModel, call: Call, said: Option<Reply>) {
         if self.leader != Some(call.leader) {
             return;
         }
@@ -90,7 +90,7 @@ impl World {
         });
     }
 
-    fn held(&self, model: &Switching, said: Option<Said>) -> Result<Held, String> {
+    fn held(&self, model: &SwitchModel, said: Option<Reply>) -> Result<Held, String> {
         let said = said.ok_or("no answer")?;
         if said.refuses {
             return Err("it holds something else".to_owned());
@@ -109,7 +109,7 @@ impl World {
     }
 
     /// Consensus agrees on a proposal. The leader applies it at once, the others when they do.
-    pub fn append(&mut self, model: &Switching, proposal: Proposal) {
+    pub fn append(&mut self, model: &SwitchModel, proposal: Proposal) {
         let overtaken = self.log.append(proposal.entry, model.rules);
         if overtaken {
             self.broken = self.broken.with(Set::one(CANCELLED_CAME_BACK));
@@ -153,7 +153,7 @@ impl World {
     }
 
     /// A replica is elected. It has all that was agreed on, and applies it before it drives anything.
-    pub fn elect(&mut self, model: &Switching, me: u8) {
+    pub fn elect(&mut self, model: &SwitchModel, me: u8) {
         self.depose();
         self.apply_all(model.rules, me);
         let waits = self.written(me).waits();
@@ -164,13 +164,13 @@ impl World {
     }
 
     /// The leader is told that a participant promised which did not, if that is what the others promised.
-    pub fn forge(&mut self, model: &Switching, call: Call) {
+    pub fn forge(&mut self, model: &SwitchModel, call: Call) {
         let Some((fence, _)) = call.question.promise else {
             return;
         };
         let leader = call.leader;
         let data = self.written(leader).data;
-        let said = Said {
+        let said = Reply {
             epoch: call.question.epoch,
             vector: fence,
             data,
@@ -181,7 +181,7 @@ impl World {
     }
 
     /// Whether [`Rule::EveryPromise`] may be broken here.
-    pub fn forgeable(&self, model: &Switching, call: &Call) -> bool {
+    pub fn forgeable(&self, model: &SwitchModel, call: &Call) -> bool {
         let promise = call.question.promise;
         !model.rules.keep(Rule::EveryPromise)
             && self.leader == Some(call.leader)

@@ -1,7 +1,7 @@
-//! The region's log as consensus leaves it: what is committed, in one order for all replicas.
+//! The region's committed Raft log, which has the same order on all replicas.
 //!
-//! What a step does to the namespace is [`switching::take`]'s to say, the code that ships. A replica is somewhere in
-//! this log; how entries get there, what is lost with a leader and what comes late is the world's business.
+//! Production code ([`switching::take`]) applies each step to the namespace. Each replica has a position in this
+//! log. The rest of the model handles proposals, including those that are delayed or lost in a leader change.
 
 use super::rules::{Rule, Rules};
 use super::world::{NAMESPACE, Set, Vector, small};
@@ -33,7 +33,7 @@ impl Entry {
     }
 }
 
-/// What the model looks at of a namespace, all the time.
+/// The parts of a namespace's state that the model reads frequently.
 #[derive(Clone, Copy, Debug)]
 pub struct Seen {
     pub strong: bool,
@@ -54,9 +54,9 @@ impl Seen {
     }
 }
 
-/// A place in the log.
+/// A position in the log.
 #[derive(Clone, Debug)]
-pub struct Placed {
+pub struct LogPosition {
     entry: Entry,
     /// The step, if it counted, and what it changed.
     pub change: Option<(Change, SwitchStep)>,
@@ -72,7 +72,7 @@ pub struct Placed {
 /// The log. Equal logs are equal in their entries; all else follows from these.
 #[derive(Clone, Debug)]
 pub struct Log {
-    places: Arc<Vec<Placed>>,
+    places: Arc<Vec<LogPosition>>,
     hash: u64,
 }
 
@@ -101,7 +101,7 @@ impl Log {
     /// A region in which the namespace was just installed.
     pub fn new(mode: Mode, members: Members) -> Log {
         let state = NamespaceState::new(mode);
-        let first = Placed {
+        let first = LogPosition {
             entry: Entry::Put { epoch: 0 },
             change: None,
             put: false,
@@ -120,15 +120,15 @@ impl Log {
         small(self.places.len()) - 1
     }
 
-    pub fn at(&self, index: u8) -> &Placed {
+    pub fn at(&self, index: u8) -> &LogPosition {
         &self.places[usize::from(index)]
     }
 
-    pub fn last(&self) -> &Placed {
+    pub fn last(&self) -> &LogPosition {
         self.at(self.end())
     }
 
-    pub fn places(&self) -> impl Iterator<Item = (u8, &Placed)> {
+    pub fn places(&self) -> impl Iterator<Item = (u8, &LogPosition)> {
         self.places.iter().enumerate().map(|(i, p)| (small(i), p))
     }
 
@@ -191,7 +191,7 @@ impl Log {
         let mut hasher = DefaultHasher::new();
         (self.hash, &entry).hash(&mut hasher);
         self.hash = hasher.finish();
-        Arc::make_mut(&mut self.places).push(Placed {
+        Arc::make_mut(&mut self.places).push(LogPosition {
             entry,
             change,
             put,
@@ -203,7 +203,7 @@ impl Log {
     }
 }
 
-impl std::fmt::Display for Placed {
+impl std::fmt::Display for LogPosition {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match (&self.entry, &self.change) {
             (Entry::Put { epoch }, _) => write!(f, "put of epoch {epoch}, counted: {}", self.put),

@@ -1,7 +1,7 @@
-//! What can happen next, and what is true then: the model as the checker sees it.
+//! Actions of the switch model, and its interface to the model checker.
 
 use super::log::{Entry, Log, voters};
-use super::promises::{self, Reach};
+use super::properties::{self, Reach};
 use super::rules::{Rule, Rules};
 use super::world::{Budget, COPY_OF_NO_USE, Call, Late, Node, REPLICAS, Set, World, store};
 use rdb_region::switching::Members;
@@ -9,7 +9,7 @@ use rdb_server::peer::desired_state::Order;
 use rdb_types::Mode;
 use stateright::{Model, Property};
 
-/// One thing that happens. Replicas and places in the lists of [`World`] are numbers.
+/// A state transition. Numbers identify replicas and index the lists of [`World`].
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Action {
     /// What the meta region wants changes.
@@ -61,9 +61,9 @@ pub enum Action {
     Damage(u8),
 }
 
-/// A switch, its bounds, and the rules that hold.
+/// The switch model, with its bounds and enabled rules.
 #[derive(Clone, Debug)]
-pub struct Switching {
+pub struct SwitchModel {
     pub rules: Rules,
     /// Whom the region begins with.
     pub founders: Members,
@@ -84,9 +84,9 @@ pub struct Switching {
 /// Rounds of questions of one leader; more are repetitions.
 const ROUNDS: u8 = 6;
 
-impl Switching {
-    pub fn new(mode: Mode, orders: Vec<Order>, left: Budget, entries: u8) -> Switching {
-        Switching {
+impl SwitchModel {
+    pub fn new(mode: Mode, orders: Vec<Order>, left: Budget, entries: u8) -> SwitchModel {
+        SwitchModel {
             rules: Rules::default(),
             founders: voters(0..REPLICAS),
             joins_as_voter: false,
@@ -250,7 +250,7 @@ fn tidy(world: &mut World) {
     });
 }
 
-impl Model for Switching {
+impl Model for SwitchModel {
     type State = World;
     type Action = Action;
 
@@ -291,9 +291,9 @@ impl Model for Switching {
         (world != *last).then_some(world)
     }
 
-    fn properties(&self) -> Vec<Property<Switching>> {
+    fn properties(&self) -> Vec<Property<SwitchModel>> {
         let reach = self.reach.iter().map(|reach| reach.property());
-        promises::all().into_iter().chain(reach).collect()
+        properties::all().into_iter().chain(reach).collect()
     }
 
     fn within_boundary(&self, world: &World) -> bool {
@@ -301,7 +301,7 @@ impl Model for Switching {
     }
 }
 
-impl Switching {
+impl SwitchModel {
     fn act(&self, world: &mut World, action: Action) {
         let rules = self.rules;
         match action {

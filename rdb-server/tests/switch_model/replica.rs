@@ -1,12 +1,13 @@
-//! What a replica does by itself: apply the log, take writes and messages, answer the leader, take copies.
+//! Replica transitions in the switch model: applying the log, handling writes and messages, replying to the leader
+//! and resyncing.
 //!
-//! The counterpart of `peer/eventual` and `region/machine.rs`, made small. Whether a replica may become strong with
-//! what it holds, and what a copy may be merged into, is decided by the code that ships
-//! ([`switching::may_go_on`], [`switching::same_time`], [`switching::fence_after`]).
+//! This is a reduced version of `rdb_server::peer::eventual` and `rdb_region::machine`. Production code
+//! ([`switching::may_go_on`], [`switching::same_time`], [`switching::fence_after`]) decides whether a replica may
+//! become strong with its local data, and whether another replica's data may be merged into it.
 
 use super::rules::{Rule, Rules};
 use super::world::{
-    ACKNOWLEDGED_BEHIND_SEAL, Late, PARTICIPANT_LEFT_BEHIND, Question, REPLICAS, Replica, Said,
+    ACKNOWLEDGED_BEHIND_SEAL, Late, PARTICIPANT_LEFT_BEHIND, Question, REPLICAS, Replica, Reply,
     Set, Vector, World, Write, small, store,
 };
 use rdb_proto::raft::switch_step::Step;
@@ -154,7 +155,7 @@ impl World {
     }
 
     /// What a replica answers to the leader; `None`: it cannot yet. What it does for the answer is done.
-    pub fn answer(&mut self, rules: Rules, me: u8, question: Question) -> Option<Said> {
+    pub fn answer(&mut self, rules: Rules, me: u8, question: Question) -> Option<Reply> {
         let (seen, waits) = (self.seen(me), self.written(me).waits());
         if waits || seen.strong || seen.epoch != question.epoch {
             return None;
@@ -191,7 +192,7 @@ impl World {
         self.sync_for_answer(rules, me);
         let said = self.says(seen.epoch, self.written(me));
         let refuses = said.vector != fence;
-        Some(Said { refuses, ..said })
+        Some(Reply { refuses, ..said })
     }
 
     fn sync_for_answer(&mut self, rules: Rules, me: u8) {
@@ -200,8 +201,8 @@ impl World {
         }
     }
 
-    fn says(&self, epoch: u8, of: &Replica) -> Said {
-        Said {
+    fn says(&self, epoch: u8, of: &Replica) -> Reply {
+        Reply {
             epoch,
             vector: of.vector,
             data: of.data,

@@ -1,8 +1,8 @@
-//! The rules that the model can leave out, one at a time, to see that each of them is needed.
+//! Protocol rules that a test can disable, one at a time, to show that each is necessary.
 //!
-//! They are left out here, beside the code that ships: that has no switch for any of them.
+//! Only the model disables them. Production code has no such option.
 
-/// A rule of `consistency.md`.
+/// A protocol rule that a test can disable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
     /// What a replica says for a seal is synced before it says it.
@@ -77,7 +77,7 @@ pub enum Rule {
     NewTakesCopy,
 }
 
-/// The rules that are kept: all, or all but one.
+/// The enabled rules: all, or all but one.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Rules {
     broken: Option<Rule>,

@@ -1,7 +1,7 @@
-//! Changes of mode between three replicas: the bounds that are tried, and each rule left out once.
+//! Model checks for mode switches among three replicas, with a counterexample for each disabled rule.
 
-use super::model::Switching;
-use super::promises::Reach;
+use super::model::SwitchModel;
+use super::properties::Reach;
 use super::rules::{Rule, Rules};
 use super::world::{self, Budget};
 use rdb_server::peer::desired_state::Order;
@@ -26,27 +26,27 @@ pub const NONE: Budget = Budget {
 };
 
 /// A namespace that begins in `mode` and is ordered about; a log of so many entries.
-pub fn from(mode: Mode, orders: &[(Mode, &[u8])], entries: u8, left: Budget) -> Switching {
+pub fn from(mode: Mode, orders: &[(Mode, &[u8])], entries: u8, left: Budget) -> SwitchModel {
     let orders = (1..).zip(orders).map(|(attempt, (target, missing))| Order {
         target: *target,
         attempt,
         accept_missing: missing.iter().map(|who| world::store(*who)).collect(),
     });
-    Switching::new(mode, orders.collect(), left, entries)
+    SwitchModel::new(mode, orders.collect(), left, entries)
 }
 
-pub fn eventual(orders: &[(Mode, &[u8])], entries: u8, left: Budget) -> Switching {
+pub fn eventual(orders: &[(Mode, &[u8])], entries: u8, left: Budget) -> SwitchModel {
     from(Mode::Eventual, orders, entries, left)
 }
 
 /// Every promise holds everywhere, and what is named is reached.
-pub fn holds(mut model: Switching, reach: &[Reach]) {
+pub fn holds(mut model: SwitchModel, reach: &[Reach]) {
     model.reach = reach.to_vec();
     super::holds(model);
 }
 
 /// Without one rule a promise breaks.
-pub fn caught(rule: Rule, mut model: Switching) {
+pub fn caught(rule: Rule, mut model: SwitchModel) {
     model.rules = Rules::without(rule);
     super::caught(rule, model);
 }

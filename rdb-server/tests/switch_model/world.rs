@@ -1,5 +1,6 @@
-//! Everything there is at one moment: the log, three replicas, what is under way between them, and what may
-//! still happen to them. Small, since millions of these are made and compared.
+//! State of the switch model: the log, three replicas, in-flight messages and the remaining event budget.
+//!
+//! The state is compact because the checker creates and compares millions of them.
 
 use super::log::{Log, Seen};
 use rdb_server::peer::switch::Drive;
@@ -27,7 +28,7 @@ pub fn replica(store: StoreId) -> u8 {
     small(store.get()) - 1
 }
 
-/// Writes, or replicas.
+/// A set of writes or replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Set(pub u16);
 
@@ -106,8 +107,8 @@ impl Vector {
     }
 }
 
-/// A write that was acknowledged. All are of one key, which keeps all of them: so a lost one is seen even
-/// where a newer one would hide it.
+/// An acknowledged write. All writes go to one key, which retains them all, so a newer write cannot hide a lost
+/// one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Write {
     /// In which it was acknowledged.
@@ -128,7 +129,7 @@ impl Write {
     }
 }
 
-/// What a replica has, in memory or on its disk.
+/// A replica's state, in memory or on disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Replica {
     /// Up to where it has applied the log.
@@ -173,7 +174,7 @@ impl Node {
     }
 }
 
-/// What a leader asked of a replica.
+/// A leader's request to a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Question {
     pub epoch: u8,
@@ -181,9 +182,9 @@ pub struct Question {
     pub promise: Option<(Vector, [u8; REPLICAS as usize])>,
 }
 
-/// What it said.
+/// A replica's reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Said {
+pub struct Reply {
     pub epoch: u8,
     pub vector: Vector,
     pub data: Set,
@@ -192,17 +193,17 @@ pub struct Said {
     pub refuses: bool,
 }
 
-/// A question under way, or its answer.
+/// An in-flight request or its reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Call {
     pub leader: u8,
     pub to: u8,
     pub round: u8,
     pub question: Question,
-    pub answer: Option<Said>,
+    pub answer: Option<Reply>,
 }
 
-/// A message that the network kept: it comes when it comes, to whom it may, and again.
+/// A delayed message. It may arrive at any time, at any eligible replica, and more than once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Late {
     /// What a replica passed on of its eventual writes, with its epoch then.
@@ -220,7 +221,7 @@ pub enum Late {
     },
 }
 
-/// A step on its way into the log.
+/// A proposed step that is not yet in the log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Proposal {
     pub entry: super::log::Entry,
@@ -228,7 +229,7 @@ pub struct Proposal {
     pub awaited: bool,
 }
 
-/// What may still happen.
+/// The remaining number of events of each kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Budget {
     pub writes: u8,
@@ -245,7 +246,7 @@ pub struct Budget {
     pub damages: u8,
 }
 
-/// The real drive, hashed once for each change.
+/// The production switch state machine, with a hash that is computed once per change.
 #[derive(Clone, Debug)]
 pub struct Driving {
     drive: Arc<Drive>,
@@ -284,7 +285,7 @@ impl Hash for Driving {
     }
 }
 
-/// A moment.
+/// One state of the model.
 #[derive(Clone, Debug, PartialEq, Hash)]
 pub struct World {
     pub log: Log,

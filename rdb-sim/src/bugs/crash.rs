@@ -1,4 +1,4 @@
-//! A disk that comes back other than it was.
+//! Planted bugs that alter a disk between a crash and the restart.
 
 use super::Bug;
 use bytes::Bytes;

@@ -1,4 +1,4 @@
-//! An engine that does not keep its promises.
+//! Storage engine wrapper that violates the engine's guarantees.
 
 use super::Bug;
 use bytes::Bytes;
@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const FORGOTTEN: u64 = 300;
 
 /// Wraps the real engine of a store while one process of it runs.
-pub(super) struct Lying {
+pub(super) struct FaultyEngine {
     bug: Bug,
     store: StoreId,
     real: Arc<MemoryEngine>,
@@ -25,14 +25,14 @@ pub(super) struct Lying {
     records: AtomicU64,
 }
 
-impl Lying {
+impl FaultyEngine {
     pub(super) fn new(
         bug: Bug,
         store: StoreId,
         real: Arc<MemoryEngine>,
         unsynced: Arc<Mutex<BTreeMap<StoreId, Vec<WriteBatch>>>>,
-    ) -> Lying {
-        Lying {
+    ) -> FaultyEngine {
+        FaultyEngine {
             bug,
             store,
             real,
@@ -89,7 +89,7 @@ impl Lying {
     }
 }
 
-impl View for Lying {
+impl View for FaultyEngine {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         if family == Family::RaftState
             && let Some(vote) = self.votes.lock().get(key)
@@ -112,7 +112,7 @@ impl View for Lying {
     }
 }
 
-impl Engine for Lying {
+impl Engine for FaultyEngine {
     fn write(&self, batch: &WriteBatch) -> Result<(), StorageError> {
         let mut passed: WriteBatch = batch.ops().filter(|op| self.passes(*op)).collect();
         if let Some(rewritten) = super::eventual::rewrite(self.bug, self.store, &self.real, &passed)

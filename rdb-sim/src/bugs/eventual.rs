@@ -1,4 +1,4 @@
-//! Broken rules of eventual namespaces: in what is written, in what is sent, in what a restart finds.
+//! Planted bugs in the writes, messages and recovery of eventual namespaces.
 
 use super::Bug;
 use bytes::Bytes;
@@ -167,11 +167,11 @@ pub(super) fn forge_push(bug: Bug, from: StoreId, push: &mut PushOrigins, now_an
     }
 }
 
-/// What each replica said last that it has.
+/// The last version vector that each replica reported.
 #[derive(Default)]
-pub(super) struct LastTold(Mutex<BTreeMap<(StoreId, RegionId, NamespaceId), VersionVector>>);
+pub(super) struct LastReported(Mutex<BTreeMap<(StoreId, RegionId, NamespaceId), VersionVector>>);
 
-impl LastTold {
+impl LastReported {
     /// Leaves out of a report what whoever asked does not have itself: so a tombstone that all have seen
     /// is dropped whatever is still under way.
     pub(super) fn trim(

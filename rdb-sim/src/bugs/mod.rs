@@ -1,11 +1,10 @@
-//! Bugs that are planted to see whether they are caught: one rule broken at a time.
+//! Planted bugs, each of which breaks one rule to verify that the invariants detect it.
 //!
-//! Owns the list, and the adapters that break the rules: an engine that lies ([`engine`]), a network that
-//! lies ([`wire`]), a disk that comes back other than it was ([`crash`]); what of them concerns eventual
-//! namespaces is in [`eventual`], and what concerns changes of mode in [`switching`], [`promises`] and [`votes`]. The server's code
-//! has no part in it and no hook for it: it is handed a worse world.
+//! Adapters inject the bugs into the storage engine (`engine`), the network (`wire`) and crashed disks (`crash`).
+//! Bugs in eventual namespaces are in `eventual`. Bugs in mode switches are in `switching`, `promises` and `votes`.
+//! The server has no hooks for them.
 //!
-//! Invariant: without a bug, every adapter hands through what it is given.
+//! Invariant: if no bug is selected, every adapter passes its input through unchanged.
 
 mod crash;
 mod engine;
@@ -22,7 +21,7 @@ use rdb_types::StoreId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// A rule that is broken.
+/// A planted bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Bug {
     /// A sync returns before anything is durable.
@@ -31,11 +30,11 @@ pub enum Bug {
     VoteNotPersisted,
     /// A follower's linearizable read does not ask the leader.
     ReadIndexSkipped,
-    /// A conflicting end of the log stays on the disk behind the new entries.
+    /// A conflicting log suffix stays on disk after the new entries.
     TruncationIgnored,
-    /// A batch that was being written at a crash is half there: data without applied index, or the reverse.
+    /// A crash persists half a batch: the data without the applied index, or the reverse.
     TornBatch,
-    /// A restart takes the last synced entry for a torn tail and cuts it.
+    /// Recovery mistakes the last synced entry for a torn tail and truncates it.
     TailCutAtRestart,
     /// A snapshot comes without the table of request ids.
     RequestIdsNotInSnapshot,
@@ -45,7 +44,7 @@ pub enum Bug {
     AcknowledgeWithoutStoring,
     /// A vote is granted to anybody who asks.
     VoteAlwaysGranted,
-    /// Entries of a deposed leader are taken as the present one's.
+    /// Entries from a deposed leader are accepted as the current leader's.
     OldTermAccepted,
     /// The leader counts entries as committed as soon as they are sent.
     CommittedTooEarly,
@@ -55,49 +54,49 @@ pub enum Bug {
     RequestIdDropped,
     /// A wiped disk comes back under its old identity, and votes.
     WipedDiskVotes,
-    /// A restart finds the members of a region as they were when it had one.
+    /// Recovery restores a region's old single-member configuration.
     StaleMembership,
-    /// A record is now and then not written.
+    /// A record write is occasionally dropped.
     RecordNotWritten,
-    /// Who passes an entry on gives it a new stamp.
+    /// A store assigns a new timestamp to an entry that it relays.
     RestampOnRelay,
-    /// A restart finds a vector that ends before what the replica had.
+    /// Recovery restores an outdated version vector.
     VectorLostOnRestart,
     /// A deletion leaves no tombstone.
     TombstoneDroppedEarly,
-    /// A copy, or a snapshot of the region, removes what the replica accepted itself.
+    /// An anti-entropy sync or a region snapshot removes the replica's own writes.
     CopyWipesOwnWrites,
-    /// An entry that is missing is taken as seen.
+    /// A missing entry is marked as seen.
     GapAccepted,
-    /// Now and then a stamp gets onto a disk that is an hour ahead.
+    /// A timestamp one hour in the future is occasionally persisted.
     FarFutureStampMerged,
-    /// Entries of origin logs are taken as synced when they are written.
+    /// Origin log entries are treated as synced as soon as they are written.
     UnsyncedEntrySent,
-    /// A tombstone is dropped once all have seen it, whatever older is still under way.
+    /// A tombstone is collected once all replicas have seen it, even if older writes are in flight.
     NaiveTombstoneRule,
-    /// A fence is drawn without what one of the replicas holds: another one's report counts for it.
+    /// A fence omits one replica's writes, because another replica's report is counted in its place.
     DrainOneShort,
     /// A promise counts for two replicas.
     PromiseCountedTwice,
-    /// A store's vote for another mode, in its file, counts for another store, too.
+    /// One store's config vote for a mode also counts for another store.
     VotesCountedTwice,
-    /// A replica promises without looking whether it holds the fence.
+    /// A replica promises without checking that it holds the fence.
     FenceSkipped,
-    /// A replica that has promised merges more.
+    /// A replica keeps merging writes after it has promised.
     PromiseNotBinding,
-    /// A replica says that it takes no more writes before that is synced.
+    /// A replica reports that it has stopped accepting writes before that state is synced.
     ReportBeforeSync,
-    /// A restart forgets that a seal was begun.
+    /// Recovery loses the record that a seal has begun.
     BeginForgottenAtRestart,
-    /// Entries are taken whatever epoch they are of, where they arrive and where they are applied.
+    /// The epoch of an entry is checked neither on arrival nor on apply.
     EpochUnchecked,
-    /// What a fresh copy would have set aside is lost.
+    /// A snapshot resync drops the writes that it should quarantine.
     LateWritesDropped,
-    /// A fresh copy is put over what a replica held, which stays where the copy has nothing.
+    /// A snapshot resync keeps local records that are absent from the snapshot.
     CopyMergedAcrossSeal,
-    /// At a seal the answers to requests of the eventual time are forgotten.
+    /// A seal discards the stored responses to requests from the eventual period.
     IdsForgottenAtSeal,
-    /// A switch leaves a store out that nobody allowed it to leave out.
+    /// A switch excludes a store without permission.
     LeftOutUnasked,
 }
 
@@ -125,7 +124,12 @@ impl Bugs {
         self.disks.lock().insert(store, real.clone());
         match self.bug {
             None => real,
-            Some(bug) => Arc::new(engine::Lying::new(bug, store, real, self.unsynced.clone())),
+            Some(bug) => Arc::new(engine::FaultyEngine::new(
+                bug,
+                store,
+                real,
+                self.unsynced.clone(),
+            )),
         }
     }
 

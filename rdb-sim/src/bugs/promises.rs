@@ -1,11 +1,10 @@
-//! Promises for a seal that are not kept, or not those that were asked for.
+//! Planted bugs that break or forge seal promises by altering messages between the leader and the participants.
 //!
-//! Owns the forging of questions and answers between the leader of a region and those that promise. A forged promise
-//! has the digest of an honest one, or the seal would be given up at once: so somebody promises honestly first, and is
-//! held back, or stays honest.
+//! A forged promise needs the digest of a genuine one, or the seal would abort immediately. One replica therefore
+//! makes a genuine promise first, which is either withheld or left intact.
 
 use super::Bug;
-use crate::network::{Answer, Letter};
+use crate::network::{Answer, Envelope};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
@@ -25,10 +24,10 @@ type Seal = (RegionId, u32, u64);
 pub(super) type Disks = Arc<Mutex<BTreeMap<StoreId, Arc<MemoryEngine>>>>;
 
 /// Answers that are held back of each seal.
-const PATIENCE: u32 = 4;
+const MAX_WITHHELD: u32 = 4;
 
 #[derive(Default)]
-struct Heard {
+struct Intercepted {
     /// Whom each seal's leader asked first for a promise.
     first: BTreeMap<Seal, StoreId>,
     /// The digest of an honest promise.
@@ -43,9 +42,9 @@ struct Heard {
     held_back: BTreeMap<Seal, u32>,
 }
 
-/// What was said of seals.
+/// Intercepted seal messages, used to forge promises.
 pub(super) struct Promises {
-    heard: Mutex<Heard>,
+    heard: Mutex<Intercepted>,
     disks: Disks,
 }
 
@@ -58,7 +57,7 @@ impl Promises {
     }
 
     /// Bends a question; or answers it in the place of who was asked.
-    pub(super) fn request(&self, bug: Bug, letter: &mut Letter) -> Option<Answer> {
+    pub(super) fn request(&self, bug: Bug, letter: &mut Envelope) -> Option<Answer> {
         let (region, from, to) = (letter.region, letter.from, letter.to);
         let mut heard = self.heard.lock();
         match &mut letter.body {
@@ -99,7 +98,7 @@ impl Promises {
     }
 
     /// Bends an answer.
-    pub(super) fn answer(&self, bug: Bug, letter: &Letter, answer: &mut Answer) {
+    pub(super) fn answer(&self, bug: Bug, letter: &Envelope, answer: &mut Answer) {
         let peer_request::Body::AskSealing(ask) = &letter.body else {
             return;
         };
@@ -127,7 +126,7 @@ impl Promises {
         }
         // It is asked again, and an honest promise is known by then; unless nobody gives one.
         let held_back = heard.held_back.entry(seal).or_default();
-        if *held_back < PATIENCE {
+        if *held_back < MAX_WITHHELD {
             *held_back += 1;
             *answer = Err(TransportError::Unreachable {
                 to,

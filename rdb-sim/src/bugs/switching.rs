@@ -1,7 +1,7 @@
-//! Broken rules of changes of mode: in what is written, in what is read, in what is sent.
+//! Planted bugs in the writes, reads and messages of mode switches.
 
 use super::Bug;
-use crate::network::{Answer, Letter};
+use crate::network::{Answer, Envelope};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
@@ -116,7 +116,7 @@ pub(super) fn read(bug: Bug, family: Family, key: &[u8], value: Bytes) -> Bytes 
 type Question = (RegionId, u32, u64, bool);
 
 /// The question in which one store is left out, if this is it.
-fn short(bug: Bug, letter: &Letter) -> Option<Question> {
+fn short(bug: Bug, letter: &Envelope) -> Option<Question> {
     let peer_request::Body::AskSealing(ask) = &letter.body else {
         return None;
     };
@@ -129,16 +129,16 @@ fn short(bug: Bug, letter: &Letter) -> Option<Question> {
     counts.then_some((letter.region, ask.namespace_id, ask.epoch, ask.promise))
 }
 
-/// What stores told of seals and of their epochs.
+/// The seal replies and epochs that stores have reported.
 #[derive(Default)]
-pub(super) struct Told {
+pub(super) struct Reported {
     answers: Mutex<BTreeMap<Question, (StoreId, SealingReply)>>,
     epochs: Mutex<BTreeMap<(StoreId, RegionId, u32), u64>>,
 }
 
-impl Told {
+impl Reported {
     /// What another store answered already, which counts for the one that is asked now, too.
-    pub(super) fn counts_already(&self, bug: Bug, letter: &Letter) -> Option<SealingReply> {
+    pub(super) fn counts_already(&self, bug: Bug, letter: &Envelope) -> Option<SealingReply> {
         let place = short(bug, letter)?;
         let answers = self.answers.lock();
         let (first, reply) = answers.get(&place)?;
@@ -146,7 +146,7 @@ impl Told {
     }
 
     /// The first store's answer is counted as that of every other one, too.
-    pub(super) fn count_twice(&self, bug: Bug, letter: &Letter, answer: &mut Answer) {
+    pub(super) fn count_twice(&self, bug: Bug, letter: &Envelope, answer: &mut Answer) {
         let Some(place) = short(bug, letter) else {
             return;
         };
@@ -167,7 +167,7 @@ impl Told {
     }
 
     /// A store tells another its epoch, which hears that it is its own.
-    pub(super) fn tells(&self, letter: &Letter, namespace: u32, epoch: &mut u64) {
+    pub(super) fn tells(&self, letter: &Envelope, namespace: u32, epoch: &mut u64) {
         let mut epochs = self.epochs.lock();
         if *epoch > 0 {
             epochs.insert((letter.to, letter.region, namespace), *epoch);

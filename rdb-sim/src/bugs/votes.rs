@@ -1,24 +1,24 @@
-//! Votes of configurations that count for more than the store that gave them.
+//! Planted bug that counts one store's config vote for another store as well.
 
-use crate::network::{Answer, Letter};
+use crate::network::{Answer, Envelope};
 use parking_lot::Mutex;
 use prost::Message;
 use rdb_proto::raft::{Command, RegisterStore, command, peer_request};
 use rdb_raft::transport::TransportError;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What stores told the cluster that they are and declare, by their ids.
+/// Intercepted store registrations, by store id.
 #[derive(Default)]
-pub(super) struct Told(Mutex<Heard>);
+pub(super) struct Reported(Mutex<Intercepted>);
 
 #[derive(Default)]
-struct Heard {
+struct Intercepted {
     told: BTreeMap<u32, RegisterStore>,
     /// Whose letter counts for another store, and is answered as if it had never arrived: it is sent again.
     forged: BTreeSet<u32>,
 }
 
-fn registration(letter: &Letter) -> Option<RegisterStore> {
+fn registration(letter: &Envelope) -> Option<RegisterStore> {
     let peer_request::Body::Propose(propose) = &letter.body else {
         return None;
     };
@@ -28,9 +28,9 @@ fn registration(letter: &Letter) -> Option<RegisterStore> {
     }
 }
 
-impl Told {
+impl Reported {
     /// A changed declaration counts for another store first.
-    pub(super) fn request(&self, letter: &mut Letter) -> Option<()> {
+    pub(super) fn request(&self, letter: &mut Envelope) -> Option<()> {
         let register = registration(letter)?;
         let id = register.member.as_ref()?.store_id;
         let mut heard = self.0.lock();
@@ -55,7 +55,7 @@ impl Told {
         Some(())
     }
 
-    pub(super) fn answer(&self, letter: &Letter, answer: &mut Answer) {
+    pub(super) fn answer(&self, letter: &Envelope, answer: &mut Answer) {
         let from = u32::from(letter.from.get());
         if registration(letter).is_some() && self.0.lock().forged.remove(&from) {
             *answer = Err(TransportError::Unreachable {

@@ -1,7 +1,7 @@
-//! A network that changes what is said.
+//! Network tap that injects planted bugs by altering messages.
 
 use super::Bug;
-use crate::network::{Answer, Letter, Tap};
+use crate::network::{Answer, Envelope, Tap};
 use parking_lot::Mutex;
 use rdb_proto::raft::{self, append_reply, peer_request, peer_response};
 use rdb_raft::transport::TransportError;
@@ -18,10 +18,10 @@ pub(super) struct Forger {
     seen: AtomicU64,
     /// The newest leader's vote of each region.
     newest: Mutex<BTreeMap<RegionId, raft::Vote>>,
-    told: super::eventual::LastTold,
-    seals: super::switching::Told,
+    told: super::eventual::LastReported,
+    seals: super::switching::Reported,
     promises: super::promises::Promises,
-    votes: super::votes::Told,
+    votes: super::votes::Reported,
 }
 
 impl Forger {
@@ -30,10 +30,10 @@ impl Forger {
             bug,
             seen: AtomicU64::new(0),
             newest: Mutex::default(),
-            told: super::eventual::LastTold::default(),
-            seals: super::switching::Told::default(),
+            told: super::eventual::LastReported::default(),
+            seals: super::switching::Reported::default(),
             promises: super::promises::Promises::new(disks),
-            votes: super::votes::Told::default(),
+            votes: super::votes::Reported::default(),
         }
     }
 
@@ -43,7 +43,7 @@ impl Forger {
 }
 
 impl Tap for Forger {
-    fn request(&self, letter: &mut Letter) -> Option<Answer> {
+    fn request(&self, letter: &mut Envelope) -> Option<Answer> {
         if matches!(self.bug, Bug::FenceSkipped | Bug::PromiseNotBinding) {
             return self.promises.request(self.bug, letter);
         }
@@ -106,7 +106,7 @@ impl Tap for Forger {
         }
     }
 
-    fn answer(&self, letter: &Letter, answer: &mut Answer) {
+    fn answer(&self, letter: &Envelope, answer: &mut Answer) {
         match (self.bug, answer) {
             (Bug::NaiveTombstoneRule, Ok(peer_response::Body::Reports(reply))) => {
                 for report in &mut reply.reports {

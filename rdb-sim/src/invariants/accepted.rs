@@ -1,5 +1,6 @@
-//! An eventual write is always accepted: also by a store that reaches nobody, which has served the
-//! namespace once. But for one whose disk is full: what it took before that waits for room.
+//! A store that has once served an eventual namespace accepts writes to it, even when isolated.
+//!
+//! A store with a full disk is exempt. Writes that it admitted earlier wait for disk space.
 
 use rdb_types::StoreId;
 
@@ -13,7 +14,9 @@ pub const NAME: &str = "eventual writes are accepted alone";
 pub fn check(store: StoreId, reason: &str, served_before: bool, full: bool) -> Result<(), String> {
     let needs_others = ["NO_QUORUM", "NOT_LEADER", "DEADLINE_EXCEEDED"].contains(&reason);
     if served_before && needs_others && !(full && reason == "DEADLINE_EXCEEDED") {
-        return Err(format!("store {store} refused an eventual write: {reason}"));
+        return Err(format!(
+            "store {store} rejected an eventual write: {reason}"
+        ));
     }
     Ok(())
 }
@@ -25,7 +28,7 @@ pub fn check(store: StoreId, reason: &str, served_before: bool, full: bool) -> R
 pub fn despite_clock(store: StoreId, reason: &str, clocks_are_right: bool) -> Result<(), String> {
     if reason == "CLOCK_SKEW" && clocks_are_right {
         return Err(format!(
-            "store {store} says {reason}, and all clocks are right"
+            "store {store} returned {reason}, but no clock is skewed"
         ));
     }
     Ok(())

@@ -1,11 +1,11 @@
-//! A request id has one answer, however often and wherever the request is repeated.
+//! All retries of a request id get the same response, at any store.
 
 use std::collections::BTreeMap;
 
 /// Its name.
 pub const NAME: &str = "request ids answered once";
 
-/// The versions that writes with request ids came back with.
+/// The version returned for each write request id.
 #[derive(Default)]
 pub struct Answers(BTreeMap<Vec<u8>, String>);
 

@@ -1,4 +1,4 @@
-//! A store applies only what is committed, and never goes back while it runs.
+//! A store applies only committed entries, and its applied index never decreases while it runs.
 
 use rdb_types::{RegionId, StoreId};
 use std::collections::BTreeMap;
@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 /// Its name.
 pub const NAME: &str = "applied <= committed";
 
-/// What each running process had applied when it was looked at last.
+/// The last observed applied indexes of each running process.
 #[derive(Default)]
 pub struct Applied(BTreeMap<(StoreId, RegionId), u64>);
 
@@ -25,12 +25,12 @@ impl Applied {
         let before = self.0.insert((store, region), applied).unwrap_or(0);
         if applied > committed {
             return Err(format!(
-                "store {store} applied entry {applied} of region {region}, and only {committed} are committed"
+                "store {store} applied entry {applied} of region {region}, but the commit index is {committed}"
             ));
         }
         if applied < before {
             return Err(format!(
-                "store {store} had applied {before} entries of region {region}, and now {applied}"
+                "the applied index of region {region} at store {store} fell from {before} to {applied}"
             ));
         }
         Ok(())

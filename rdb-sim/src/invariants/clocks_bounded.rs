@@ -1,5 +1,7 @@
-//! A wild clock stays where it is: no stamp of another store gets onto a disk that is further ahead of the
-//! simulated time than drift and skew explain, however wrong one store's clock is.
+//! Clock skew does not spread between stores.
+//!
+//! However wrong one clock is, no store persists another store's timestamp that is further ahead of simulated time
+//! than the allowed drift and skew.
 
 use rdb_types::{StoreId, Timestamp};
 
@@ -21,7 +23,7 @@ pub fn check(store: StoreId, origin: StoreId, stamp: Timestamp, now_ms: u64) -> 
         return Ok(());
     }
     Err(format!(
-        "store {store} holds a write of store {origin} that is stamped {ahead_ms} ms ahead"
+        "store {store} holds a write from store {origin} whose timestamp is {ahead_ms} ms ahead"
     ))
 }
 

@@ -1,5 +1,5 @@
-//! An entry that was committed never changes (Ongaro and Ousterhout, section 5.4, Leader Completeness and
-//! State Machine Safety).
+//! A committed entry never changes (Ongaro and Ousterhout, section 5.4, Leader Completeness and State Machine
+//! Safety).
 
 use rdb_types::{RegionId, StoreId};
 use std::collections::BTreeMap;
@@ -32,7 +32,7 @@ impl Committed {
             return Ok(());
         }
         Err(format!(
-            "entry {index} of region {region} was committed in term {known_term} (seen at store {by}); store {store} has another one, of term {term}, as committed"
+            "entry {index} of region {region} was committed in term {known_term} (seen at store {by}), but store {store} committed a different entry of term {term}"
         ))
     }
 

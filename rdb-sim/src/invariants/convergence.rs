@@ -1,5 +1,7 @@
-//! Replicas converge: equal vectors mean equal data, at any time; and once all is healed, the vectors are
-//! equal soon, and digests, records on disk and what is told of them agree.
+//! Eventual replicas converge.
+//!
+//! Equal version vectors always imply equal data. Soon after all faults heal, the vectors are equal, and the
+//! digests, stored records and reported statistics agree.
 
 use rdb_types::{Digest, NamespaceId, RegionId, StoreId, VersionVector};
 use std::collections::BTreeMap;
@@ -10,14 +12,14 @@ pub const NAME: &str = "eventual replicas converge";
 /// How long that may take once everything is healed, in simulated milliseconds.
 pub const WITHIN_MS: u64 = 10_000;
 
-/// What a replica of a namespace says it holds.
-pub type Moment = (RegionId, NamespaceId, u64, String, u64);
+/// Identifies the state that a replica reports for a namespace.
+pub type ReplicaVersion = (RegionId, NamespaceId, u64, String, u64);
 
-/// The digest that was told for each vector.
+/// The digest reported for each version vector.
 #[derive(Default)]
-pub struct Told(BTreeMap<Moment, (Digest, StoreId)>);
+pub struct Reported(BTreeMap<ReplicaVersion, (Digest, StoreId)>);
 
-impl Told {
+impl Reported {
     /// A replica reported this digest at this vector, with what expired until then taken out.
     ///
     /// # Errors
@@ -75,7 +77,7 @@ mod tests {
         let (one, two) = (StoreId::new(1).unwrap(), StoreId::new(2).unwrap());
         let place = (RegionId(2), NamespaceId(1), 1);
         let vector: VersionVector = [(one, 4)].into_iter().collect();
-        let mut told = Told::default();
+        let mut told = Reported::default();
         told.seen(place, &vector, 5, Digest(1), one).unwrap();
         told.seen(place, &vector, 6, Digest(2), two).unwrap();
         assert!(told.seen(place, &vector, 5, Digest(2), two).is_err());

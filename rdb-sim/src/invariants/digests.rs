@@ -1,4 +1,4 @@
-//! Equal index, equal digest, on all stores and at all times; and the digest is that of the data.
+//! Replicas at the same applied index always have the same digest, and the digest matches the data.
 
 use rdb_types::{Digest, NamespaceId, RegionId, StoreId};
 use std::collections::BTreeMap;
@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 /// Its name.
 pub const NAME: &str = "equal index, equal digest";
 
-/// The digest that each namespace of each region had at each index that somebody looked at.
+/// The observed digests, by region, namespace and index.
 #[derive(Default)]
 pub struct Digests(BTreeMap<(RegionId, u64, NamespaceId), (Digest, StoreId)>);
 
@@ -56,7 +56,7 @@ pub fn agree(
         return Ok(());
     }
     Err(format!(
-        "store {store} holds other records in namespace {namespace} of region {region} than its digest says"
+        "the records of store {store} in namespace {namespace} of region {region} do not match its digest"
     ))
 }
 

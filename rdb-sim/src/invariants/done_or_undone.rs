@@ -1,5 +1,7 @@
-//! A switch ends: soon after the healing every replica of every region is where the cluster's tables say,
-//! or back where it was.
+//! Every switch terminates.
+//!
+//! Soon after all faults heal, every replica of every region has either reached the mode in the cluster tables or
+//! rolled back.
 
 /// Its name.
 pub const NAME: &str = "a switch is done or undone";
@@ -14,7 +16,7 @@ pub const WITHIN_MS: u64 = 30_000;
 pub fn check(why: Option<&str>) -> Result<(), String> {
     match why {
         None => Ok(()),
-        Some(why) => Err(format!("{WITHIN_MS} ms after everything was healed {why}")),
+        Some(why) => Err(format!("{WITHIN_MS} ms after all faults healed: {why}")),
     }
 }
 

@@ -1,5 +1,7 @@
-//! An entry of an origin's log never changes: one origin and one number, one content, on every disk and on
-//! every wire; and a log has no gap up to its replica's vector.
+//! Origin log entries never change.
+//!
+//! An origin and sequence number identify the same content on every disk and in every message. A log has no gaps up
+//! to its replica's version vector.
 
 use rdb_types::{NamespaceId, RegionId, StoreId};
 use std::collections::BTreeMap;
@@ -9,11 +11,11 @@ pub const NAME: &str = "entries never change";
 /// The name of its other half.
 pub const GAPS: &str = "vectors have no gap";
 
-/// The log of one origin, in one eventual time (the epoch of the seal before it): a number whose write was
-/// set aside is an empty entry in the next.
+/// Identifies an origin's log in one eventual period, by the epoch of the preceding seal. In the next period, the
+/// sequence number of a quarantined write holds an empty entry.
 pub type Log = (RegionId, NamespaceId, StoreId, u64);
 
-/// What stood under which number, wherever it was seen first.
+/// The first observed content of each origin log entry.
 #[derive(Default)]
 pub struct Entries(BTreeMap<(Log, u64), (u64, String)>);
 
@@ -38,7 +40,7 @@ impl Entries {
         }
         let (region, namespace, origin, _) = log;
         Err(format!(
-            "entry {sequence} of store {origin} in namespace {namespace} of region {region} is one thing {first} and another {place}"
+            "entry {sequence} of store {origin} in namespace {namespace} of region {region} has two versions: one {first} and another {place}"
         ))
     }
 
@@ -58,7 +60,7 @@ pub fn follows(store: StoreId, log: Log, have: u64, first: u64) -> Result<(), St
     }
     let (region, namespace, origin, _) = log;
     Err(format!(
-        "store {store} has entry {first} of store {origin} in namespace {namespace} of region {region}, and nothing after {have}"
+        "store {store} has entry {first} of store {origin} in namespace {namespace} of region {region}, but a gap after {have}"
     ))
 }
 

@@ -1,7 +1,9 @@
-//! No answer is older than it says: a linearizable read sees every write that was acknowledged before it
-//! was asked, a stale read every write that was acknowledged before its bound, a session its own writes.
+//! Reads are as fresh as they claim to be.
 //!
-//! Works on revisions: a region numbers its writes, and a receipt says up to which one it was answered.
+//! A linearizable read sees every write acknowledged before it started. A stale read sees every write acknowledged
+//! before its staleness bound. A session sees its own writes.
+//!
+//! The check compares revisions: a region numbers its writes, and a receipt gives the revision that a read saw.
 
 use rdb_types::RegionId;
 use std::collections::BTreeMap;
@@ -9,7 +11,7 @@ use std::collections::BTreeMap;
 /// Its name.
 pub const NAME: &str = "no answer is older than it says";
 
-/// What was acknowledged, and when.
+/// Acknowledged revisions and their times.
 #[derive(Default)]
 pub struct Freshness {
     /// For each region: time of an acknowledgement in milliseconds, and the highest revision until then.
@@ -48,7 +50,7 @@ impl Freshness {
         let newest = self.before(region, asked_ms.saturating_sub(bound_ms));
         if revision < newest {
             return Err(format!(
-                "a read asked at {asked_ms} ms with a bound of {bound_ms} ms was answered at revision {revision} of region {region}; {newest} was acknowledged before"
+                "a read started at {asked_ms} ms with a bound of {bound_ms} ms saw revision {revision} of region {region}, but {newest} was already acknowledged"
             ));
         }
         if revision < session {

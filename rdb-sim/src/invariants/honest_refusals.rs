@@ -1,7 +1,7 @@
-//! A refusal is honest: what a store said it did not apply, for want of a quorum or whatever else, is not there.
+//! A write that was rejected as not applied never takes effect, whatever the reason for the rejection.
 //!
-//! Looks at keys that are put once and never again, and of which every attempt was refused so. The same promise for keys that
-//! are written again is part of [`super::linearizable`]: a refused write has no place in any order.
+//! This check covers write-once keys for which every attempt was rejected in that way. [`super::linearizable`]
+//! covers overwritten keys, because a rejected write cannot appear in any linearization.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ pub fn check(refused: &BTreeSet<u64>, found: &BTreeSet<u64>) -> Result<(), Strin
     match refused.intersection(found).next() {
         None => Ok(()),
         Some(key) => Err(format!(
-            "key {key} is there, and its put was refused as not applied"
+            "key {key} exists, but its put was rejected as not applied"
         )),
     }
 }

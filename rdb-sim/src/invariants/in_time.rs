@@ -1,4 +1,4 @@
-//! Every call is answered by its deadline, whatever is broken: nothing hangs.
+//! Every call completes by its deadline, under any fault.
 
 /// Its name.
 pub const NAME: &str = "answered in time";
@@ -15,7 +15,7 @@ pub fn check(what: &str, allowed_ms: u64, took_ms: u64) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "{what} was answered after {took_ms} ms and had {allowed_ms} ms"
+        "{what} took {took_ms} ms, exceeding its timeout of {allowed_ms} ms"
     ))
 }
 

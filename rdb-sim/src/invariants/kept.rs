@@ -1,8 +1,10 @@
-//! No acknowledged eventual write is lost unless a newer one of that key won, none comes from nowhere,
-//! and a key that was deleted, and not written later by stamp, stays absent.
+//! Acknowledged eventual writes are durable.
 //!
-//! Owns what clients did to each key, and the verdict on what a replica holds under it in the end. Under
-//! relaxed durability a write may be gone if its store lost unsynced writes soon after it was acknowledged.
+//! Only a newer write to the same key may replace one. Every stored value comes from a client. A deleted key stays
+//! absent unless it has a write with a later timestamp.
+//!
+//! The check compares each replica's final records with the client history. Under relaxed durability, a write may
+//! be missing if its store lost unsynced writes shortly after acknowledging it.
 
 use bytes::Bytes;
 use rdb_types::{Record, StoreId, Timestamp};
@@ -23,7 +25,7 @@ const RIGHT_CLOCKS_MS: u64 = 1_000;
 /// A namespace and a key of it.
 pub type At = (&'static str, Bytes);
 
-/// How a write ended for its client.
+/// The outcome of a write, as seen by its client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
     /// Not yet, or without an answer: it is there or not.
@@ -69,7 +71,7 @@ impl Write {
     }
 }
 
-/// What all clients did.
+/// The write history of all clients.
 #[derive(Default)]
 pub struct Writes {
     of: BTreeMap<At, Vec<Write>>,
@@ -228,10 +230,10 @@ impl Writes {
             if !written.clone().any(explains) {
                 let acknowledged = written.find_map(Write::stamp);
                 let why = acknowledged.map_or_else(
-                    || "it was refused as not applied".to_owned(),
+                    || "that write was rejected as not applied".to_owned(),
                     |stamp| {
                         format!(
-                            "it has the stamp {:?}, and was acknowledged under {stamp:?}",
+                            "its timestamp is {:?}, but it was acknowledged with {stamp:?}",
                             record.stamp
                         )
                     },
@@ -252,7 +254,7 @@ impl Writes {
                 Err((
                     name,
                     format!(
-                        "{shown} holds {value} of {:?}, and {:?} of {stamp:?} was acknowledged",
+                        "{shown} holds {value} at {:?}, but {:?} at {stamp:?} was acknowledged",
                         record.stamp, newest.value
                     ),
                 ))
@@ -263,7 +265,7 @@ impl Writes {
                 Err((
                     NAME,
                     format!(
-                        "{shown} is absent, and {:?} of {stamp:?} was acknowledged",
+                        "{shown} is absent, but {:?} at {stamp:?} was acknowledged",
                         newest.value
                     ),
                 ))

@@ -1,4 +1,4 @@
-//! What clients read and wrote through strong namespaces is linearizable, key by key (Herlihy and Wing).
+//! The client history of each key in a strong namespace is linearizable (Herlihy and Wing).
 
 use rdb_check::{Call, Outcome, Verdict, check_linearizable};
 

@@ -1,4 +1,4 @@
-//! What a store has set aside is soon listed by all stores, whatever the mode is by then: so it is not lost with a disk.
+//! All stores soon list every quarantined write, in either mode, so that it survives the loss of a disk.
 
 use bytes::Bytes;
 use rdb_types::{StoreId, Timestamp};
@@ -16,7 +16,7 @@ pub fn check(lists: &BTreeMap<StoreId, Vec<(Bytes, Timestamp)>>) -> Result<(), S
         for (other, theirs) in lists {
             if let Some((key, stamp)) = list.iter().find(|row| !theirs.contains(row)) {
                 return Err(format!(
-                    "store {store} lists write {stamp:?} of {key:?} as set aside, and store {other} does not"
+                    "store {store} lists write {stamp:?} of {key:?} as quarantined, but store {other} does not"
                 ));
             }
         }

@@ -1,4 +1,4 @@
-//! Once everything is healed, writes and linearizable reads go on at every store.
+//! After all faults heal, every store serves writes and linearizable reads.
 
 /// Its name.
 pub const NAME: &str = "goes on after healing";

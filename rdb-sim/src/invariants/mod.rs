@@ -1,52 +1,52 @@
-//! What must hold in every run, one file each.
+//! Invariants that must hold in every run, and the collection of their violations.
 //!
-//! Owns the list of invariants and what was found against them. Each takes what it needs as it happens, or
-//! judges what was gathered; none of them knows how a run is made.
+//! Each invariant has its own file. It checks either events as they occur or the recorded history, and is
+//! independent of how the run is set up.
 //!
-//! | Invariant | looks at |
+//! | Invariant | Checks |
 //! |---|---|
-//! | [`one_leader`] | who acts as leader of a term |
-//! | [`committed`] | entries below the commit index, on every disk, at any time |
+//! | [`one_leader`] | at most one leader per term |
+//! | [`committed`] | committed entries never change on any disk |
 //! | [`applied`] | applied <= committed |
-//! | [`digests`] | equal index, equal digest; and digest and data agree |
-//! | [`sane_time`] | the times in stamps, beside what the stores' clocks show |
-//! | [`linearizable`] | what clients read and wrote |
-//! | [`nothing_lost`] | keys whose puts were acknowledged |
-//! | [`honest_refusals`] | keys whose puts were refused: `NO_QUORUM` and all other refusals are honest |
-//! | [`freshness`] | no answer is older than it says |
-//! | [`answered_once`] | a request id has one answer |
-//! | [`in_time`] | every call is answered by its deadline |
-//! | [`no_panic`] | whether a task of a store panics |
-//! | [`liveness`] | after everything healed, writes and reads go on |
-//! | [`stays_up`] | whether a store says by itself that it may not go on |
+//! | [`digests`] | equal indexes imply equal digests, which match the data |
+//! | [`sane_time`] | timestamps are bounded by the majority's clocks |
+//! | [`linearizable`] | the client history is linearizable |
+//! | [`nothing_lost`] | acknowledged puts are present |
+//! | [`honest_refusals`] | puts rejected with `NO_QUORUM` or any other reason are absent |
+//! | [`freshness`] | reads meet their staleness bounds |
+//! | [`answered_once`] | a request id has one response |
+//! | [`in_time`] | every call completes by its deadline |
+//! | [`no_panic`] | no store task panics |
+//! | [`liveness`] | reads and writes resume after healing |
+//! | [`stays_up`] | no store with a healthy disk stops itself |
 //!
-//! Of eventual namespaces:
+//! For eventual namespaces:
 //!
-//! | Invariant | looks at |
+//! | Invariant | Checks |
 //! |---|---|
-//! | [`convergence`] | equal vectors, equal data; equal soon after the healing |
-//! | [`kept`] | acknowledged writes, and deletions, in the end |
-//! | [`sessions`] | what a session has seen, at any replica |
-//! | [`accepted`] | whether a store that is cut off takes writes |
-//! | [`synced_first`] | every entry, vector and record on the wire |
-//! | [`entries_fixed`] | every entry on every wire and disk; and gaps |
-//! | [`clocks_bounded`] | stamps of others on every disk |
+//! | [`convergence`] | equal vectors imply equal data, and replicas converge after healing |
+//! | [`kept`] | the final state reflects acknowledged writes and deletes |
+//! | [`sessions`] | session guarantees hold at every replica |
+//! | [`accepted`] | an isolated store accepts writes |
+//! | [`synced_first`] | entries, vectors and records are synced before they are sent |
+//! | [`entries_fixed`] | origin logs are immutable and have no gaps |
+//! | [`clocks_bounded`] | skewed timestamps do not reach other stores' disks |
 //!
-//! Of namespaces that are switched between the two:
+//! For namespaces that switch modes:
 //!
-//! | Invariant | looks at |
+//! | Invariant | Checks |
 //! |---|---|
-//! | [`one_mode`] | every step of a change of mode on every disk, and every receipt |
-//! | [`sealed_alike`] | what each replica holds at the moment at which a seal takes effect |
-//! | [`promises_bind`] | what a participant of a seal holds that is replaced by a copy |
-//! | [`nothing_to_repair`] | how often a store found that another replica holds other data |
-//! | [`old_times`] | every entry that is written to a log, and the seal before it |
-//! | [`survives_seals`] | acknowledged writes, in every seal behind them |
-//! | [`sealed_linearizable`] | what clients read and wrote between a seal and the next eventual time |
-//! | [`kept`] | acknowledged writes in the end, or where they are listed as set aside |
-//! | [`listed_by_all`] | what each store lists as set aside in the end |
-//! | [`done_or_undone`] | whether a switch ends, once everything is healed |
-//! | [`voted_by_all`] | switches that nobody asked for, and what the stores' files declare |
+//! | [`one_mode`] | all disks and receipts agree on the mode of an epoch |
+//! | [`sealed_alike`] | replicas hold the same data when a seal takes effect |
+//! | [`promises_bind`] | a seal participant has nothing to quarantine at a resync |
+//! | [`nothing_to_repair`] | no store reports divergence from another replica |
+//! | [`old_times`] | no entry from before the last seal enters a log |
+//! | [`survives_seals`] | every later seal includes an acknowledged write |
+//! | [`sealed_linearizable`] | the history between a seal and the next eventual period is linearizable |
+//! | [`kept`] | acknowledged writes are in the final state or quarantined |
+//! | [`listed_by_all`] | all stores list the same quarantined writes at the end |
+//! | [`done_or_undone`] | every switch terminates after healing |
+//! | [`voted_by_all`] | all config files declare the target of an unrequested switch |
 
 pub mod accepted;
 pub mod answered_once;
@@ -99,7 +99,7 @@ impl fmt::Display for Violation {
     }
 }
 
-/// Everything that was found in a run; clones write to the same.
+/// The violations found in a run. Clones share state.
 #[derive(Clone, Default)]
 pub struct Findings(Arc<Mutex<Vec<Violation>>>);
 

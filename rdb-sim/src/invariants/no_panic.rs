@@ -1,7 +1,7 @@
-//! No task of a store panics: what comes from outside is answered, and what must not be is not.
+//! No store task panics, whether from external input or from a failed assertion.
 //!
-//! A panic inside a task is caught by the runtime and would go unseen; so this listens where panics are
-//! announced, on the thread that runs the simulation.
+//! The runtime catches panics in tasks, which would hide them. A panic hook therefore records those on the
+//! simulation thread.
 
 use std::cell::RefCell;
 use std::sync::Once;

@@ -1,6 +1,6 @@
-//! What was acknowledged is there, and nothing else but what may have been applied.
+//! Every acknowledged put is present, and every present key comes from a put that may have been applied.
 //!
-//! Looks at keys that are put once and never again, so that each has one fate.
+//! The check uses write-once keys, so each key has a single outcome.
 
 use rdb_check::set;
 use std::collections::BTreeSet;
@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 /// Its name.
 pub const NAME: &str = "nothing lost, nothing from nowhere";
 
-/// The fate of keys that are put once.
+/// The outcomes of puts to write-once keys.
 #[derive(Default)]
 pub struct Puts {
     /// Certainly there.
@@ -26,14 +26,14 @@ impl Puts {
         let report = set::check(&self.acknowledged, &self.unknown, found);
         if let Some(key) = report.missing.first() {
             return Err(format!(
-                "{} of {} acknowledged keys are missing, key {key} for one",
+                "{} of {} acknowledged keys are missing, including key {key}",
                 report.missing.len(),
                 self.acknowledged.len()
             ));
         }
         if let Some(key) = report.unexpected.first() {
             return Err(format!(
-                "key {key} is there, and no put of it may have been applied"
+                "key {key} exists, but no put of it can have been applied"
             ));
         }
         Ok(())

@@ -1,5 +1,7 @@
-//! No replica takes another for damaged: where two have seen the same writes they hold the same data, whatever else
-//! happens. A look at the wrong moment that finds them different wakes an operator.
+//! No replica reports another as corrupt.
+//!
+//! Replicas that have seen the same writes hold the same data under any fault. A badly timed comparison that found
+//! a difference would raise a false alert.
 
 use rdb_types::StoreId;
 
@@ -14,7 +16,7 @@ pub fn check(store: StoreId, repairs: u64) -> Result<(), String> {
     match repairs {
         0 => Ok(()),
         _ => Err(format!(
-            "store {store} found {repairs} times that a replica with the same writes holds other data"
+            "store {store} detected divergence from a replica with the same writes {repairs} times"
         )),
     }
 }

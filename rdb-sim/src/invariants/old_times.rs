@@ -1,7 +1,7 @@
-//! Nothing old sneaks in: what a replica takes into its logs was accepted behind the last seal. What a seal
-//! left out is set aside, and never becomes part of a later time by itself.
+//! A replica appends to its origin logs only writes accepted after the last seal.
 //!
-//! Looks at what is written, not at what is left in the end: a later write would hide it.
+//! Writes that a seal excluded are quarantined, and never enter a later eventual period automatically. The check
+//! inspects each append, because a later write could hide a violation in the final state.
 
 use rdb_types::{Dot, Epoch, NamespaceId, RegionId, StoreId};
 
@@ -23,7 +23,7 @@ pub fn check(
         return Ok(());
     }
     Err(format!(
-        "store {store} takes entry {} of store {}, namespace {namespace}, region {region}, accepted in epoch {epoch}, and a seal began epoch {sealed}",
+        "store {store} appended entry {} of store {}, namespace {namespace}, region {region}, accepted in epoch {epoch}, after a seal began epoch {sealed}",
         dot.sequence, dot.origin
     ))
 }

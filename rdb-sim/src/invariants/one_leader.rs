@@ -1,4 +1,4 @@
-//! At most one leader in a term (Ongaro and Ousterhout, section 5.2, Election Safety).
+//! A term has at most one leader (Ongaro and Ousterhout, section 5.2, Election Safety).
 
 use rdb_types::{RegionId, StoreId};
 use std::collections::BTreeMap;
@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 /// Its name.
 pub const NAME: &str = "one leader per term";
 
-/// Who was seen to lead which term.
+/// The observed leader of each term.
 #[derive(Default)]
 pub struct Leaders(BTreeMap<(RegionId, u64), StoreId>);
 

@@ -1,4 +1,4 @@
-//! One epoch has one mode: of a namespace in a region, on all replicas, on disk and in every receipt.
+//! Each epoch of a namespace in a region has one mode, on every replica's disk and in every receipt.
 
 use rdb_types::{Mode, NamespaceId, RegionId, StoreId};
 use std::collections::BTreeMap;
@@ -8,7 +8,7 @@ pub const NAME: &str = "one mode per epoch";
 
 /// How a namespace is served in an epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Way {
+pub struct EpochMode {
     /// The mode.
     pub mode: Mode,
     /// Whether it is being sealed: it takes no writes.
@@ -16,18 +16,23 @@ pub struct Way {
 }
 
 /// A namespace in a region, and an epoch of it.
-pub type Place = (RegionId, NamespaceId, u64);
+pub type EpochKey = (RegionId, NamespaceId, u64);
 
-/// What each epoch was, wherever it was seen first.
+/// The first observed mode of each epoch.
 #[derive(Default)]
-pub struct Modes(BTreeMap<Place, (Way, StoreId)>);
+pub struct Modes(BTreeMap<EpochKey, (EpochMode, StoreId)>);
 
 impl Modes {
     /// A replica has an epoch. Answers whether it is the first to have it.
     ///
     /// # Errors
     /// Another replica had it with another mode.
-    pub fn seen(&mut self, place: Place, way: Way, store: StoreId) -> Result<bool, String> {
+    pub fn seen(
+        &mut self,
+        place: EpochKey,
+        way: EpochMode,
+        store: StoreId,
+    ) -> Result<bool, String> {
         let mut first = false;
         let (known, by) = *self.0.entry(place).or_insert_with(|| {
             first = true;
@@ -48,7 +53,7 @@ impl Modes {
     /// The epoch was another one, or took no writes and acknowledged one all the same.
     pub fn served(
         &self,
-        place: Place,
+        place: EpochKey,
         mode: Mode,
         wrote: bool,
         store: StoreId,
@@ -58,7 +63,7 @@ impl Modes {
             // A namespace that was never switched has no row before its first write.
             None => Ok(()),
             Some((way, _)) if way.mode != mode => Err(format!(
-                "store {store} served epoch {epoch} of namespace {namespace} in region {region} as {mode}, and it is {}",
+                "store {store} served epoch {epoch} of namespace {namespace} in region {region} as {mode}, but the epoch is {}",
                 way.mode
             )),
             Some((way, _)) if way.sealing && wrote => Err(format!(
@@ -77,7 +82,7 @@ mod tests {
     fn two_modes_of_one_epoch_are_seen() {
         let (one, two) = (StoreId::new(1).unwrap(), StoreId::new(2).unwrap());
         let place = (RegionId(2), NamespaceId(5), 3);
-        let way = |mode, sealing| Way { mode, sealing };
+        let way = |mode, sealing| EpochMode { mode, sealing };
         let mut modes = Modes::default();
         assert_eq!(modes.seen(place, way(Mode::Eventual, true), one), Ok(true));
         assert_eq!(modes.seen(place, way(Mode::Eventual, true), two), Ok(false));

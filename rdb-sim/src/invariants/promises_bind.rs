@@ -1,5 +1,6 @@
-//! A promise binds: a replica that a seal counts on holds the fence when the seal takes effect. It may fall
-//! behind later, and take a snapshot then, but has nothing to set aside.
+//! Seal promises are binding: each participant holds the fence when the seal takes effect.
+//!
+//! A participant may later fall behind and install a snapshot, but it then has no writes to quarantine.
 
 use rdb_types::{NamespaceId, RegionId, StoreId, VersionVector};
 
@@ -20,7 +21,7 @@ pub fn check(
         return Ok(());
     }
     Err(format!(
-        "store {store} takes part in a seal of namespace {namespace} in region {region} with the fence {fence}, and holds {held}"
+        "store {store} participates in a seal of namespace {namespace} in region {region} with fence {fence}, but holds {held}"
     ))
 }
 

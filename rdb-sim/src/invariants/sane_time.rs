@@ -1,5 +1,6 @@
-//! A region's time (the largest stamp applied) is never beyond what a majority of the stores had for the
-//! present: one wild clock moves nothing. Two of three that are wild together are the majority.
+//! A region's time (its highest applied timestamp) never exceeds the time that a majority of clocks have shown.
+//!
+//! One skewed clock therefore has no effect. Two skewed clocks out of three form a majority.
 
 use rdb_types::{RegionId, StoreId, Timestamp};
 use std::collections::BTreeMap;
@@ -11,9 +12,9 @@ pub const NAME: &str = "sane time";
 /// apart anyway; in milliseconds. Clocks that jump do so by far more, or by far less.
 const SLACK_MS: u64 = 10_000;
 
-/// What the stores took for the present.
+/// The stores' clock readings, which bound a region's time.
 #[derive(Default)]
-pub struct Present {
+pub struct ClockReadings {
     /// For each store, what its clock showed, and when, in simulated milliseconds.
     shown: BTreeMap<StoreId, (u64, u64)>,
     /// What the time of day was at the most, by the middle of all, when the simulation began. Stores that agreed on a time go on
@@ -22,7 +23,7 @@ pub struct Present {
     now_ms: u64,
 }
 
-impl Present {
+impl ClockReadings {
     /// The clock of `store` shows `unix_ms` at `now_ms` of the simulation.
     pub fn shows(&mut self, store: StoreId, unix_ms: u64, now_ms: u64) {
         self.shown.insert(store, (unix_ms, now_ms));
@@ -50,7 +51,7 @@ impl Present {
             return Ok(());
         }
         Err(format!(
-            "region {region} at store {store} has a stamp of store {} that is {ahead_ms} ms beyond the middle of all clocks",
+            "region {region} at store {store} has a timestamp from store {} that is {ahead_ms} ms ahead of the median clock",
             last.store_bits()
         ))
     }
@@ -64,11 +65,11 @@ mod tests {
     fn one_wild_clock_is_seen_and_two_are_the_majority() {
         let store = |id| StoreId::new(id).unwrap();
         let (now, hour) = (2_000_000_000_000, 3_600_000);
-        let mut present = Present::default();
+        let mut present = ClockReadings::default();
         for (id, clock) in [(1, now), (2, now + 300), (3, now + hour)] {
             present.shows(store(id), clock, 0);
         }
-        let applied = |present: &Present, at| {
+        let applied = |present: &ClockReadings, at| {
             present.applied(store(1), RegionId(2), Timestamp::pack(at, 0, store(3)))
         };
         assert!(applied(&present, now + 300).is_ok());

@@ -1,5 +1,7 @@
-//! What becomes strong is one thing: every replica that goes on with its own data at a seal takes part in
-//! it, holds just the fence, and holds the same records as all others.
+//! Replicas agree at a seal.
+//!
+//! Every replica that keeps its local data is a participant, holds exactly the fence, and has the same records as
+//! the others.
 
 use bytes::Bytes;
 use rdb_types::{Record, StoreId, VersionVector};
@@ -8,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Its name.
 pub const NAME: &str = "all seal the same";
 
-/// A seal, as the first replica that applied it had it.
+/// The state of the first replica to apply a seal.
 #[derive(Clone, Debug)]
 pub struct Sealed {
     /// Who.
@@ -35,12 +37,12 @@ pub fn check(
 ) -> Result<(), String> {
     if !first.participants.contains(&store) {
         return Err(format!(
-            "store {store} goes on as strong, and the seal was made without it"
+            "store {store} became strong with its local data, but the seal excluded it"
         ));
     }
     if *held != first.fence {
         return Err(format!(
-            "store {store} goes on as strong with {held}, and the fence is {}",
+            "store {store} became strong with {held}, but the fence is {}",
             first.fence
         ));
     }
@@ -49,7 +51,7 @@ pub fn check(
     match different.min() {
         None => Ok(()),
         Some(key) => Err(format!(
-            "stores {} and {store} sealed the same writes, and hold under key {}: {:?} and {:?}",
+            "stores {} and {store} sealed the same writes, but differ at key {}: {:?} and {:?}",
             first.by,
             key.escape_ascii(),
             first.records.get(key),

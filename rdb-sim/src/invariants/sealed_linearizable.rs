@@ -1,5 +1,6 @@
-//! From a seal on a namespace is linearizable, until it is eventual again: each strong time by itself, key
-//! by key, beginning with what was sealed.
+//! A namespace is linearizable from a seal until it becomes eventual again.
+//!
+//! Each strong period and key is checked separately, starting from the sealed value.
 
 use bytes::Bytes;
 use rdb_check::{Call, Op, Outcome, Verdict, check_linearizable};

@@ -1,8 +1,8 @@
-//! A session reads its own writes and never goes back, on any replica, or is told `STALE_REPLICA`; and what it writes is newer
-//! than all that it has seen.
+//! Session guarantees hold at every replica.
 //!
-//! Owns what each session knows of each key. An absence is judged in the end, when every deletion's stamp
-//! is known.
+//! A session gets read-your-writes and monotonic reads, or a `STALE_REPLICA` error. Its writes are newer than
+//! everything it has seen. Reads that found no value are checked at the end of the run, when the timestamps of all
+//! deletes are known.
 
 use super::kept::{At, Writes};
 use rdb_types::Timestamp;
@@ -23,7 +23,7 @@ struct Known {
     at_ms: u64,
 }
 
-/// A session found nothing where it knew of something.
+/// A read that found no value for a key that its session had seen.
 #[derive(Clone, Debug)]
 pub struct Absence {
     /// Which key.
@@ -49,7 +49,7 @@ pub fn wrote(stamp: Timestamp, after: Timestamp) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "a write of a session was stamped {stamp:?}, and the session had seen {after:?} before"
+        "a write got timestamp {stamp:?}, but its session had already seen {after:?}"
     ))
 }
 
@@ -90,13 +90,13 @@ impl Session {
         let excused = writes.may_have_gone(at, known.stamp, known.at_ms);
         match found {
             Some(stamp) if stamp < known.stamp && !excused => Err(format!(
-                "{by} answers {stamp:?} under {} of {}, and the session has seen {:?}",
+                "{by} returned {stamp:?} for key {} of {}, but the session had seen {:?}",
                 at.1.escape_ascii(),
                 at.0,
                 known.stamp
             )),
             Some(stamp) if stamp == known.stamp && known.gone && !excused => Err(format!(
-                "{by} answers {stamp:?} under {} of {}, and the session has seen it gone",
+                "{by} returned {stamp:?} for key {} of {}, but the session had seen it removed",
                 at.1.escape_ascii(),
                 at.0,
             )),
@@ -141,7 +141,7 @@ pub fn explained(absence: &Absence, writes: &Writes) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "{} found nothing under {} of {}, and the session had seen {known:?}",
+        "{} found no value for key {} of {}, but the session had seen {known:?}",
         absence.by,
         at.1.escape_ascii(),
         at.0

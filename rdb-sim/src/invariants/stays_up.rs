@@ -1,7 +1,7 @@
-//! No store stops itself while its disk is sound.
+//! No store stops itself while its disk is healthy.
 //!
-//! A store says that it may not go on where its disk contradicts what the cluster has seen. Whoever runs it starts it again,
-//! so that a store which is wrong about that would go unseen.
+//! A store stops if its disk contradicts what the cluster has seen. It is then restarted, so a false detection
+//! would go unnoticed without this check.
 
 /// Its name.
 pub const NAME: &str = "stays up";

@@ -1,7 +1,7 @@
-//! No write is acknowledged under a stale epoch: what a store acknowledged before a seal that it took part
-//! in is in what was sealed, or something newer is.
+//! No write is acknowledged under a stale epoch.
 //!
-//! Looks at every seal, not only at the end: what a later write hides was lost all the same.
+//! If a store acknowledges a write and then participates in a seal, the sealed data contains that write or a newer
+//! one. Every seal is checked, because a later write could hide the loss in the final state.
 
 use super::kept::{At, Writes};
 use super::sealed_alike::Sealed;

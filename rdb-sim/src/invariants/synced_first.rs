@@ -1,5 +1,4 @@
-//! Nothing leaves a store before it is synced: every entry, vector and record on the wire is on the
-//! sender's disk for good.
+//! Every entry, version vector and record that a store sends is already durable on its disk.
 
 use rdb_types::{NamespaceId, RegionId, StoreId, VersionVector};
 
@@ -20,7 +19,7 @@ pub fn vector(
         return Ok(());
     }
     Err(format!(
-        "store {store} tells {told} of namespace {} in region {}, and has {durable} synced",
+        "store {store} reported {told} for namespace {} in region {}, but has synced only {durable}",
         place.1, place.0
     ))
 }
@@ -39,7 +38,7 @@ pub fn entry(
         return Ok(());
     }
     Err(format!(
-        "store {store} sent entry {sequence} of store {} in namespace {} of region {}, which is not synced there",
+        "store {store} sent entry {sequence} of store {} in namespace {} of region {} before syncing it",
         place.2, place.1, place.0
     ))
 }
@@ -53,7 +52,7 @@ pub fn epoch(store: StoreId, region: RegionId, told: u64, durable: u64) -> Resul
         return Ok(());
     }
     Err(format!(
-        "store {store} answered for a seal in epoch {told} of region {region}, and has epoch {durable} synced"
+        "store {store} replied to a seal request in epoch {told} of region {region}, but has synced only epoch {durable}"
     ))
 }
 

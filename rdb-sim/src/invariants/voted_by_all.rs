@@ -1,4 +1,4 @@
-//! A switch that nobody asked for is wanted by the files of all stores.
+//! A switch starts without a request only if all stores' config files declare its target mode.
 
 use rdb_types::{Mode, StoreId};
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ pub fn check(
         let mut times = declared.iter().zip(ends);
         if !times.any(|((_, mode), ends_ms)| *mode == target && ends_ms > from_ms) {
             return Err(format!(
-                "attempt {attempt} to {target} began without being asked for, and the file of store {store} has not declared that since {from_ms} ms: {declared:?}"
+                "attempt {attempt} to switch to {target} began without a request, but the config file of store {store} has not declared that mode since {from_ms} ms: {declared:?}"
             ));
         }
     }

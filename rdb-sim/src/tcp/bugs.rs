@@ -1,11 +1,10 @@
-//! Bugs that are planted at the edges that only this mode has: the transport of stores, and a client.
+//! Planted bugs for the layers that only TCP runs exercise: the peer transport and the client.
 //!
-//! Owns the list and the transport that goes wrong. As with [`crate::bugs`], the server and the client have
-//! no part in it.
+//! As with [`crate::bugs`], the server and client have no hooks for them.
 //!
-//! Invariant: without a bug, what passes is what was sent.
+//! Invariant: if no bug is selected, messages pass through unchanged.
 
-use crate::network::{Answer, Letter, Tap};
+use crate::network::{Answer, Envelope, Tap};
 use crate::observer::Observer;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -18,18 +17,18 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// A rule that is broken.
+/// A planted bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Bug {
-    /// The transport between stores delivers an answer to another call than its own.
+    /// The peer transport delivers a response to the wrong call.
     AnswerToWrongCall,
-    /// A client repeats a write whose outcome is unknown, without a request id.
+    /// A client retries a write with an unknown outcome without a request id.
     RepeatedWithoutId,
-    /// A crash takes what was acknowledged: a sync returns before anything is durable.
+    /// A sync returns before the data is durable, so a crash loses acknowledged writes.
     SyncIsALie,
 }
 
-/// The transport of a store, seen by the observer, and broken if that is asked for.
+/// Wraps a store's transport to feed the observer and inject the selected bug.
 pub struct Watched {
     me: StoreId,
     inner: SharedTransport,
@@ -71,7 +70,7 @@ impl Transport for Watched {
         body: peer_request::Body,
         timeout: Duration,
     ) -> BoxFuture<'static, Answer> {
-        let mut letter = Letter {
+        let mut letter = Envelope {
             from: self.me,
             to,
             lane,

@@ -1,13 +1,13 @@
-//! What clients of this mode do: `rdb-client`, with its retries, its shared streams and its discovery.
+//! Client workload for TCP runs. It exercises the retries, shared streams and discovery of `rdb-client`.
 //!
-//! Owns the callers of one client and the auditor that comes after healing. What they see goes into the
-//! ledger of [`crate::workload`]. Knows nothing of faults.
+//! Several callers share one client, and an auditor reads the data after healing. Results go into the ledger of
+//! [`crate::workload`].
 //!
-//! Invariant: request ids and pauses come from here, because those of the client are drawn from the system.
+//! Invariant: this module generates request ids and backoff delays, because the client would use the system RNG.
 
 use super::bugs::Bug;
 use super::host::PORT;
-use super::net::Cable;
+use super::net::Dialer;
 use crate::invariants::{in_time, liveness};
 use crate::workload::{
     Ledger, PUTS_NAMESPACE, REGISTER_NAMESPACE, key, number, number_of, value_of,
@@ -37,7 +37,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// The names are none.
-pub fn connect(stores: &[String], batch: bool, cable: &Cable) -> Result<Client, ClientError> {
+pub fn connect(stores: &[String], batch: bool, cable: &Dialer) -> Result<Client, ClientError> {
     let options = ClientOptions {
         request_timeout: TIMEOUT,
         // Jitter is drawn from the system: without it a seed is one run.

@@ -1,11 +1,10 @@
-//! One store of this mode: a disk that stays, and a process on a simulated host that comes and goes.
+//! A store on a simulated TCP host, whose disk persists across process restarts.
 //!
-//! Owns starting the store of `rdb-server` with its real gRPC edges over simulated sockets, and looking at
-//! it from inside while it runs. Does not decide when it ends: the host's runtime is dropped, with every
-//! task and socket in it.
+//! This module starts the `rdb-server` store with its real gRPC front ends, and inspects it while it runs. A crash
+//! drops the host's runtime with all its tasks and sockets.
 
 use super::bugs::{Bug, Watched};
-use super::net::{Cable, Port};
+use super::net::{Dialer, Port};
 use crate::bugs::Bugs;
 use crate::clock::EPOCH_MS;
 use crate::disk::Disk;
@@ -31,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 /// Where stores listen.
 pub const PORT: u16 = 50051;
 /// How often the inside of a store is looked at.
-const LOOK: Duration = Duration::from_millis(100);
+const OBSERVE_INTERVAL: Duration = Duration::from_millis(100);
 /// What all hosts of a run share.
 #[derive(Clone)]
 pub struct Common {
@@ -184,7 +183,7 @@ impl Host {
             address: format!("{}:{PORT}", name_of(self.id)),
             http_address: format!("{}:80", name_of(self.id)),
         };
-        let cable = Arc::new(Cable {
+        let cable = Arc::new(Dialer {
             trace: trace.clone(),
         });
         let (seen, bug) = (observer.clone(), self.common.bug);
@@ -201,7 +200,7 @@ impl Host {
         let failure = core.failure();
         core.start();
         while failure.borrow().is_none() && !self.has_failed() {
-            sleep(LOOK).await;
+            sleep(OBSERVE_INTERVAL).await;
             let disk = self.disk.engine.as_ref();
             observer.clock(self.id, core, trace.now_ms());
             observer.look(self.id, core, disk);

@@ -1,12 +1,10 @@
-//! Simulated TCP in the places where gRPC opens and accepts sockets.
+//! Adapts turmoil's sockets for gRPC: stores listen on a [`Port`], and stores and clients connect with a [`Dialer`].
 //!
-//! Owns the edges that turn turmoil's sockets into what a store listens on ([`Port`]), dials other stores
-//! with and what a client dials with ([`Cable`]). Every write goes into the trace: a dialler's with its length,
-//! an acceptor's without, because hyper puts the date of the real clock into the headers of answers. No bytes:
-//! a message with a map in it (error details) is not encoded in one order.
+//! The trace records every write. It includes the length only on the dialing side, because hyper puts the real date
+//! in response headers. It omits payloads, because maps (in error details) have no fixed encoding order.
 //!
-//! Invariant: a simulated connection is never repaired. After a cut its bytes are lost, and whoever uses it
-//! has to notice and let it go, as with TCP whose peer is gone.
+//! Invariant: a broken connection never recovers. After a partition its bytes are lost, and its user must detect
+//! that and close it, as with a dead TCP peer.
 
 use crate::trace::Trace;
 use futures::FutureExt;
@@ -23,7 +21,7 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use turmoil::net::{TcpListener, TcpStream};
 
 /// A connection whose traffic is in the trace.
-pub struct Wire {
+pub struct TracedStream {
     stream: TcpStream,
     /// Who holds this end, and who the other.
     ends: String,
@@ -31,11 +29,11 @@ pub struct Wire {
     trace: Trace,
 }
 
-impl Wire {
-    fn new(stream: TcpStream, dialled: bool, trace: &Trace) -> io::Result<Wire> {
+impl TracedStream {
+    fn new(stream: TcpStream, dialled: bool, trace: &Trace) -> io::Result<TracedStream> {
         let ends = format!("{} > {}", stream.local_addr()?, stream.peer_addr()?);
         trace.note(format_args!("tcp {ends} open"));
-        Ok(Wire {
+        Ok(TracedStream {
             stream,
             ends,
             dialled,
@@ -44,7 +42,7 @@ impl Wire {
     }
 }
 
-impl AsyncRead for Wire {
+impl AsyncRead for TracedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -54,7 +52,7 @@ impl AsyncRead for Wire {
     }
 }
 
-impl AsyncWrite for Wire {
+impl AsyncWrite for TracedStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -82,7 +80,7 @@ impl AsyncWrite for Wire {
 
 type Accepting = BoxFuture<'static, io::Result<(TcpStream, SocketAddr)>>;
 
-/// What a store listens on.
+/// A store's listening socket.
 pub struct Port {
     listener: Arc<TcpListener>,
     accepting: Option<Accepting>,
@@ -105,9 +103,12 @@ impl Port {
 }
 
 impl server::Listen for Port {
-    type Io = Wire;
+    type Io = TracedStream;
 
-    fn poll_accept(&mut self, context: &mut Context<'_>) -> Poll<io::Result<(Wire, SocketAddr)>> {
+    fn poll_accept(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<(TracedStream, SocketAddr)>> {
         let listener = &self.listener;
         let accepting = self.accepting.get_or_insert_with(|| {
             let listener = listener.clone();
@@ -116,25 +117,25 @@ impl server::Listen for Port {
         let accepted = ready!(accepting.poll_unpin(context));
         self.accepting = None;
         let (stream, from) = accepted?;
-        Poll::Ready(Ok((Wire::new(stream, false, &self.trace)?, from)))
+        Poll::Ready(Ok((TracedStream::new(stream, false, &self.trace)?, from)))
     }
 }
 
-/// What stores and clients dial with.
+/// Opens connections for stores and clients.
 #[derive(Clone)]
-pub struct Cable {
+pub struct Dialer {
     /// Where the traffic is noted.
     pub trace: Trace,
 }
 
-impl Cable {
-    async fn connect(self, address: String) -> io::Result<Wire> {
+impl Dialer {
+    async fn connect(self, address: String) -> io::Result<TracedStream> {
         let stream = TcpStream::connect(address.as_str()).await?;
-        Wire::new(stream, true, &self.trace)
+        TracedStream::new(stream, true, &self.trace)
     }
 }
 
-impl server::Dial for Cable {
+impl server::Dial for Dialer {
     fn channel(&self, endpoint: &Endpoint) -> Channel {
         let cable = self.clone();
         endpoint.connect_with_connector_lazy(tower::service_fn(move |uri: Uri| {
@@ -145,7 +146,7 @@ impl server::Dial for Cable {
     }
 }
 
-impl rdb_client::Dial for Cable {
+impl rdb_client::Dial for Dialer {
     fn dial(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn rdb_client::Io>>> {
         let connecting = self.clone().connect(address.to_owned());
         async move { Ok(Box::new(connecting.await?) as Box<dyn rdb_client::Io>) }.boxed()

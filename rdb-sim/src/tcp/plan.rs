@@ -1,6 +1,6 @@
-//! What goes wrong in a run over simulated TCP: a list that follows from the seed.
+//! Fault types for TCP runs, and the fault schedule generated from a seed.
 //!
-//! Owns the kinds of faults and the mix. Carries nothing out. Hosts are named as the network names them.
+//! Faults identify hosts by their network names.
 
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::IndexedRandom;

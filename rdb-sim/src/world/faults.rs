@@ -1,11 +1,9 @@
-//! What a plan does to the stores of a run, and how all of it is taken back.
-//!
-//! Owns nothing: the stores, the network and the clocks are the run's.
+//! Injects a plan's faults into the stores, network and clocks, and heals them.
 
 use super::World;
-use crate::disk::Orders;
+use crate::disk::DiskSettings;
 use crate::network::Weather;
-use crate::plan::{Ask, Fault, Keep, Place, Step};
+use crate::plan::{Ask, CorruptionSite, Fault, Keep, Step};
 use crate::store::SimStore;
 use crate::switched_clients;
 use rdb_proto::convert;
@@ -77,11 +75,11 @@ impl World {
             Fault::SlowDisk(id, us) => self.on_disk(*id, |orders| orders.sync_us = *us),
             Fault::FlipBit { store, place, nth } => {
                 let family = match place {
-                    Place::Record => Family::Data,
-                    Place::Entry => Family::RaftLog,
-                    Place::LogState => Family::RaftState,
-                    Place::Region => Family::Region,
-                    Place::RequestIds => Family::RequestIds,
+                    CorruptionSite::Record => Family::Data,
+                    CorruptionSite::Entry => Family::RaftLog,
+                    CorruptionSite::LogState => Family::RaftState,
+                    CorruptionSite::Region => Family::Region,
+                    CorruptionSite::RequestIds => Family::RequestIds,
                 };
                 if let Some(store) = self.stores.get(store) {
                     store.disk.engine.damage(family, *nth);
@@ -208,7 +206,7 @@ impl World {
         }
     }
 
-    fn on_disk(&self, id: StoreId, change: impl FnOnce(&mut Orders)) {
+    fn on_disk(&self, id: StoreId, change: impl FnOnce(&mut DiskSettings)) {
         if let Some(store) = self.stores.get(&id) {
             store.disk.order(change);
         }
@@ -218,14 +216,14 @@ impl World {
     pub(super) async fn heal(&mut self) {
         self.trace.note(format_args!("healing"));
         self.network.set_cuts(BTreeSet::new());
-        self.network.set_weather(Weather::FAIR);
+        self.network.set_weather(Weather::HEALTHY);
         self.network.unclog();
         self.aim.lower();
         let mut with_failed_sync = Vec::new();
         for (id, store) in &self.stores {
             store.disk.engine.set_full(false);
             self.eventual_ledger.set_full(*id, false);
-            store.disk.order(|orders| *orders = Orders::FAIR);
+            store.disk.order(|orders| *orders = DiskSettings::HEALTHY);
             if store.disk.engine.is_failing() {
                 with_failed_sync.push(*id);
             }

@@ -1,6 +1,6 @@
-//! What simulated stores are configured to: as shipped, but for what would make rare things too rare.
+//! Configuration, namespaces and region layout of a simulated cluster.
 //!
-//! Owns the namespaces of a run and the regions that they lie in. Knows nothing of faults.
+//! Stores use the default settings, except where those would make an event too rare to test.
 
 use super::RunOptions;
 use crate::eventual_clients::{RELAXED, SYNCED};
@@ -9,7 +9,7 @@ use crate::workload::{ATTEMPT, PUTS_NAMESPACE, REGISTER_NAMESPACE};
 use rdb_server::config::{ByteSize, Config, NamespaceConfig, SplitKey};
 use rdb_types::{Durability, Mode, NamespaceId};
 
-/// How the namespaces lie in data regions.
+/// How namespaces are distributed across data regions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Layout {
     /// All in one, as shipped: what a switch does to a replica, it does beside every other namespace.

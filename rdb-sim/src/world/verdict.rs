@@ -1,15 +1,16 @@
-//! What is waited for once everything is mended, and what is judged then.
+//! Final checks, run after all faults have healed.
 //!
-//! Owns the order of it: every store serves, switches end, replicas become equal, everything is read and compared.
+//! They wait in turn for every store to serve, for switches to finish and for replicas to converge. They then read
+//! and compare all data.
 
-use super::{LOOK, World};
-use crate::door::Refusal;
+use super::{OBSERVE_INTERVAL, World};
+use crate::client_network::CallError;
 use crate::eventual_clients::{RELAXED, SYNCED};
-use crate::eventual_watch::EventualLooked;
+use crate::eventual_observer::EventualCoverage;
 use crate::invariants::kept::Writes;
 use crate::invariants::{convergence, done_or_undone, linearizable, liveness};
 use crate::store::SimStore;
-use crate::switch_watch::SwitchWatch;
+use crate::switch_observer::SwitchObserver;
 use crate::switched_clients::SWITCHED;
 use crate::workload;
 use rdb_region::layout::eventual as layout;
@@ -21,11 +22,13 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 impl World {
     /// Mends everything, and holds what clients saw and stores hold against what must be.
-    pub(super) async fn heal_and_judge(&mut self, clients: &mut JoinSet<()>) -> EventualLooked {
+    pub(super) async fn heal_and_judge(&mut self, clients: &mut JoinSet<()>) -> EventualCoverage {
         self.heal().await;
         let healed = Instant::now();
         // Calls that were under way end by their own deadlines.
-        while let Ok(Some(_)) = timeout_at(Instant::now() + LOOK, clients.join_next()).await {}
+        while let Ok(Some(_)) =
+            timeout_at(Instant::now() + OBSERVE_INTERVAL, clients.join_next()).await
+        {}
         // Before anything else is waited for: what stands still holds up a switch, too, and that has longer.
         self.probe(healed).await;
         self.follow(healed).await;
@@ -62,7 +65,7 @@ impl World {
     async fn tell(&mut self) {
         let give_up = Instant::now() + Duration::from_millis(liveness::WITHIN_MS);
         while self.stores.values().any(has_untold) && Instant::now() < give_up {
-            self.live_until(Instant::now() + LOOK).await;
+            self.live_until(Instant::now() + OBSERVE_INTERVAL).await;
         }
     }
 
@@ -79,10 +82,10 @@ impl World {
             for id in &self.ids {
                 let taken = workload::takes_writes(&self.door, *id, namespace, give_up).await;
                 let verdict = taken.map_err(
-                    |Refusal {
+                    |CallError {
                          reason, message, ..
                      }| {
-                        format!("store {id} takes no write to {namespace}: {reason}: {message}")
+                        format!("write to {namespace} failed at store {id}: {reason}: {message}")
                     },
                 );
                 self.findings.check(liveness::NAME, verdict);
@@ -102,7 +105,7 @@ impl World {
             if why.is_none() || took_ms >= done_or_undone::WITHIN_MS {
                 // A store that was alone with a wild clock: nobody takes its writes, and it answers, so that no seal comes
                 // about without them ("What is left open" in ARCHITECTURE.md).
-                let by_design = !self.wild.is_empty() && SwitchWatch::is_held(&running);
+                let by_design = !self.wild.is_empty() && SwitchObserver::is_held(&running);
                 let why = why.filter(|_| !by_design);
                 return self.switches.settled(took_ms, why.as_deref());
             }
@@ -112,7 +115,7 @@ impl World {
     }
 
     /// Waits until all replicas of eventual namespaces have seen the same.
-    async fn converge(&mut self) -> EventualLooked {
+    async fn converge(&mut self) -> EventualCoverage {
         let began = Instant::now();
         loop {
             let running = self.door.running();
@@ -120,16 +123,16 @@ impl World {
             let took_ms = began.elapsed().as_millis() as u64;
             let late = took_ms >= convergence::WITHIN_MS;
             let Some(why) = differs.filter(|_| !late || held == 0) else {
-                return EventualLooked {
+                return EventualCoverage {
                     held: if late { held } else { 0 },
                     converged_ms: took_ms,
-                    ..EventualLooked::default()
+                    ..EventualCoverage::default()
                 };
             };
             if late {
                 let verdict = convergence::in_time(None, &why);
                 self.findings.check(convergence::NAME, verdict);
-                return EventualLooked::default();
+                return EventualCoverage::default();
             }
             self.live_until(Instant::now() + Duration::from_millis(50))
                 .await;
@@ -202,10 +205,10 @@ impl World {
         for id in self.ids.clone() {
             let read = workload::read_all(&self.door, &self.ledger, id, give_up).await;
             if let Err(refusal) = read {
-                let Refusal {
+                let CallError {
                     reason, message, ..
                 } = refusal;
-                let what = format!("store {id} does not read: {reason}: {message}");
+                let what = format!("read failed at store {id}: {reason}: {message}");
                 self.findings.report(liveness::NAME, what);
             }
         }

@@ -1,6 +1,6 @@
-//! What can happen next: the model as the checker sees it.
+//! Actions of the GC model, and its interface to the model checker.
 
-use super::promises::{self, Reach};
+use super::properties::{self, Reach};
 use super::world::{Budget, Heard, Node, Replica, World, Write};
 use crate::log::{Entry, Log, voters};
 use crate::rules::{Rule, Rules};
@@ -13,7 +13,7 @@ use rdb_region::switching::Members;
 use rdb_types::{Digest, Mode};
 use stateright::{Model, Property};
 
-/// One thing that happens. Replicas and places in the lists of [`World`] are numbers.
+/// A state transition. Numbers identify replicas and index the lists of [`World`].
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Action {
     Put(u8),
@@ -68,9 +68,9 @@ pub enum Action {
     },
 }
 
-/// A key, what may happen to it, and the rules that hold.
+/// The GC model for one key, with its bounds and enabled rules.
 #[derive(Clone, Debug)]
-pub struct Forgetting {
+pub struct GcModel {
     pub rules: Rules,
     /// Whom the region begins with.
     pub founders: Members,
@@ -87,9 +87,9 @@ pub struct Forgetting {
     pub reach: Vec<Reach>,
 }
 
-impl Forgetting {
-    pub fn new(left: Budget) -> Forgetting {
-        Forgetting {
+impl GcModel {
+    pub fn new(left: Budget) -> GcModel {
+        GcModel {
             rules: Rules::default(),
             founders: voters(0..REPLICAS),
             joins_as_voter: false,
@@ -204,7 +204,7 @@ impl Forgetting {
     }
 }
 
-impl Model for Forgetting {
+impl Model for GcModel {
     type State = World;
     type Action = Action;
 
@@ -258,13 +258,13 @@ impl Model for Forgetting {
         (world != *last).then_some(world)
     }
 
-    fn properties(&self) -> Vec<Property<Forgetting>> {
+    fn properties(&self) -> Vec<Property<GcModel>> {
         let reach = self.reach.iter().map(|reach| reach.property());
-        promises::all().into_iter().chain(reach).collect()
+        properties::all().into_iter().chain(reach).collect()
     }
 }
 
-impl Forgetting {
+impl GcModel {
     /// Takes out what makes no difference any more, so that worlds that go on alike are alike.
     fn tidy(&self, world: &mut World) {
         if world.left.crashes == 0 {
@@ -384,7 +384,10 @@ impl Forgetting {
             step: Some(step),
         };
         world.log.append(Entry::step(&step), self.rules);
-        assert!(world.log.last().change.is_some(), "it has to count");
+        assert!(
+            world.log.last().change.is_some(),
+            "the step must take effect"
+        );
     }
 
     /// How a seal comes about is the other world's to show: here all that take part hold the fence, and go on

@@ -1,8 +1,8 @@
-//! What a replica does: takes writes, brings and takes entries, tells what it has, forgets, takes copies.
+//! Replica transitions in the GC model: writes, replication, reports, collection, anti-entropy syncs and resyncs.
 //!
-//! The counterpart of `peer/eventual` and `eventual/fold.rs`, made small. What may be forgotten, which copy may be
-//! merged, what a drop does to the floor and what is kept when a copy replaces all is decided by the code that ships
-//! ([`Reports::settled`], [`EventualState`]).
+//! This is a reduced version of `rdb_server::peer::eventual` and `rdb_region::eventual::applier`. Production code
+//! ([`Reports::settled`], [`EventualState`]) decides what may be collected, which sync may be merged, how the GC
+//! watermark advances and what survives a snapshot resync.
 
 use super::world::{Heard, Replica, World, Write};
 use crate::rules::{Rule, Rules};

@@ -1,8 +1,7 @@
-//! Everything there is at one moment: the log, three replicas of one key, what the network keeps, and what may
-//! still happen.
+//! State of the GC model: the log, three replicas of one key, delayed messages and the remaining event budget.
 //!
-//! The key had a value before the first moment. From then on it is written and deleted; what a replica has under it,
-//! and what it knows that others have, is all that matters here.
+//! The key has a value initially, and is then written and deleted. The model tracks only each replica's record and
+//! its knowledge of what the other replicas hold.
 
 use crate::log::Log;
 use crate::world::{LOG, REPLICAS, Vector, store};
@@ -10,7 +9,7 @@ use rdb_region::eventual::EventualState;
 use rdb_types::merge::{Winner, winner};
 use rdb_types::{Record, Timestamp};
 
-/// A write, whole: it never changes.
+/// An immutable write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Write {
     /// In which eventual time it was acknowledged: the epoch of the seal before it.
@@ -39,7 +38,7 @@ impl Write {
     }
 }
 
-/// What a replica has, in memory or on its disk.
+/// A replica's state, in memory or on disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Replica {
     /// Up to where it has applied the log.
@@ -96,7 +95,7 @@ impl Replica {
     }
 }
 
-/// What a replica heard of another, for as long as its process lives.
+/// A report received from another replica. It is lost on restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Heard {
     pub applied: u8,
@@ -116,7 +115,7 @@ pub struct Node {
     pub arrived: Option<Replica>,
 }
 
-/// What may still happen.
+/// The remaining number of events of each kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Budget {
     pub puts: u8,
@@ -133,7 +132,7 @@ pub struct Budget {
     pub replaced: u8,
 }
 
-/// A moment.
+/// One state of the model.
 #[derive(Clone, Debug, PartialEq, Hash)]
 pub struct World {
     pub log: Log,

@@ -1,8 +1,9 @@
-//! What has to be true at every moment, and what has to happen somewhere, or the bounds are too tight to say
-//! anything.
+//! Safety and reachability properties of the switch model.
+//!
+//! The reachability properties detect bounds that are too tight for a test to be meaningful.
 
-use super::Moment;
-use super::model::Switching;
+use super::ModelState;
+use super::model::SwitchModel;
 use super::world::{
     ACKNOWLEDGED_BEHIND_SEAL, CANCELLED_CAME_BACK, COPY_OF_NO_USE, PARTICIPANT_LEFT_BEHIND,
     REPLICAS, Replica, Set, Vector, World, Write, small, store,
@@ -11,8 +12,8 @@ use rdb_region::switching::Change;
 use stateright::Property;
 
 /// All of them.
-pub fn all() -> Vec<Property<Switching>> {
-    let always = Property::<Switching>::always;
+pub fn all() -> Vec<Property<SwitchModel>> {
+    let always = Property::<SwitchModel>::always;
     vec![
         always("an epoch has one mode", |_, world| one_mode(world)),
         always("a strong replica holds the fence", |_, world| {
@@ -68,7 +69,7 @@ pub fn all() -> Vec<Property<Switching>> {
     ]
 }
 
-/// What has to happen somewhere.
+/// A condition that some reachable state must satisfy.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Reach {
     Strong,
@@ -96,8 +97,8 @@ impl Reach {
         }
     }
 
-    pub fn property(self) -> Property<Switching> {
-        let is_there: fn(&Switching, &World) -> bool = match self {
+    pub fn property(self) -> Property<SwitchModel> {
+        let is_there: fn(&SwitchModel, &World) -> bool = match self {
             Reach::Strong => |_, world| changes(world, Change::Sealed) > 0,
             Reach::StrongWithWritesOfTwo => |_, world| {
                 let fence = world.log.last().seen.fence;
@@ -116,7 +117,7 @@ impl Reach {
             },
             Reach::StrongWrite => |_, world| world.writes.iter().any(|write| write.is_strong()),
         };
-        Property::<Switching>::sometimes(self.name(), is_there)
+        Property::<SwitchModel>::sometimes(self.name(), is_there)
     }
 }
 
@@ -181,7 +182,7 @@ fn equal(world: &World) -> bool {
 
 /// A write that was acknowledged is on a disk; every replica beyond the seal that ended its time, or beyond its
 /// own place in the log, holds it; or the seal was allowed to leave a store behind, and there it is.
-fn is_kept(model: &Switching, world: &World, at: u8) -> bool {
+fn is_kept(model: &SwitchModel, world: &World, at: u8) -> bool {
     let write = world.writes[usize::from(at)];
     let nodes = || world.nodes.iter().map(|node| &node.durable);
     if write.is_strong() {
@@ -235,7 +236,7 @@ fn newest(world: &World, mine: &Replica) -> bool {
     puts.is_empty() || !seen.strong || world.newest(puts) == world.newest(mine.data)
 }
 
-impl Moment for World {
+impl ModelState for World {
     fn in_a_line(&self) -> String {
         let name = |set: Set| {
             let places = (0..small(self.writes.len())).filter(|at| set.has(*at));

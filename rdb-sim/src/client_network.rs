@@ -1,7 +1,7 @@
-//! How simulated clients reach stores: one call of one operation, with a network of its own in between.
+//! Simulated network between clients and stores.
 //!
-//! Owns which stores are running as clients see it, and what becomes of a call whose store dies or whose
-//! answer is lost. Calls the very service that gRPC calls in a real store; decides nothing about repeats.
+//! It tracks which stores are running, and fails a call if its store crashes or its response is lost. Calls go to
+//! the same service that gRPC calls in production. Retries are left to the caller.
 
 use crate::store::Process;
 use futures::future::BoxFuture;
@@ -15,12 +15,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// A call of the service, which is given it when the call arrives.
+/// A client operation, invoked with the store's service when the call arrives.
 pub type Operation<T> = Box<dyn FnOnce(Arc<Api>) -> BoxFuture<'static, ApiResult<T>> + Send>;
 
-/// Why an operation brought no answer.
+/// The reason that a client call failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
+pub struct CallError {
     /// In a word, as ErrorInfo has it.
     pub reason: String,
     /// In words; empty: nobody said any.
@@ -31,19 +31,19 @@ pub struct Refusal {
     pub said: bool,
 }
 
-/// The way to all stores; clones are the same.
+/// Delivers client calls to stores. Clones share state.
 #[derive(Clone)]
-pub struct Door(Arc<Shared>);
+pub struct ClientNetwork(Arc<Shared>);
 
 struct Shared {
     running: Mutex<BTreeMap<StoreId, Process>>,
     chance: Mutex<Xoshiro256PlusPlus>,
 }
 
-impl Door {
+impl ClientNetwork {
     /// Nobody runs.
-    pub fn new(seed: u64) -> Door {
-        Door(Arc::new(Shared {
+    pub fn new(seed: u64) -> ClientNetwork {
+        ClientNetwork(Arc::new(Shared {
             running: Mutex::default(),
             chance: Mutex::new(Xoshiro256PlusPlus::seed_from_u64(seed)),
         }))
@@ -74,7 +74,7 @@ impl Door {
         store: StoreId,
         patience: Duration,
         operation: Operation<T>,
-    ) -> Result<T, Refusal> {
+    ) -> Result<T, CallError> {
         let deadline = Instant::now() + patience;
         let (there_us, back_us, lost) = {
             let mut chance = self.0.chance.lock();
@@ -87,7 +87,7 @@ impl Door {
         sleep(Duration::from_micros(there_us)).await;
         let process = self.0.running.lock().get(&store).cloned();
         let Some(process) = process else {
-            return Err(Refusal {
+            return Err(CallError {
                 reason: "nobody is there".to_owned(),
                 message: String::new(),
                 maybe_applied: false,
@@ -95,7 +95,7 @@ impl Door {
             });
         };
         let call = process.tasks.spawn(operation(process.api));
-        let silence = |why: &str| Refusal {
+        let silence = |why: &str| CallError {
             reason: why.to_owned(),
             message: String::new(),
             maybe_applied: true,
@@ -115,9 +115,9 @@ impl Door {
     }
 }
 
-fn refusal(ApiError { error, .. }: ApiError) -> Refusal {
+fn refusal(ApiError { error, .. }: ApiError) -> CallError {
     let outcome = error.metadata.get("outcome");
-    Refusal {
+    CallError {
         reason: error.reason.as_str().to_owned(),
         message: error.message,
         maybe_applied: outcome.is_none_or(|outcome| outcome != "not_applied"),

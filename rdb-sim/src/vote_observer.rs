@@ -1,10 +1,10 @@
-//! What the stores' files declare of the switched namespace, who asked for a switch, and whether one began of which
-//! neither is the cause.
+//! Checks that every mode switch was either requested or declared in all stores' config files.
 //!
-//! Owns both as they really were, beside the cluster's tables, which say what the stores have told. Changes nothing.
+//! The observer is read-only. It records the actual requests and file contents, independently of the cluster
+//! tables, which hold only what the stores have reported.
 //!
-//! A switch that was asked for by somebody who heard nothing of it is told by what it leads to: so one that nobody asked
-//! for may pass for such a one, but none that was asked for passes for one by votes.
+//! A request that got no response is matched to a switch by its target mode. An unrequested switch can therefore be
+//! mistaken for a requested one, but a requested switch is never attributed to config votes.
 
 use crate::invariants::{Findings, voted_by_all};
 use crate::switched_clients::SWITCHED;
@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// How long a store may take to tell the cluster what its file declared, in milliseconds.
-const TOLD_WITHIN_MS: u64 = 10_000;
+const REPORTED_WITHIN_MS: u64 = 10_000;
 
 #[derive(Default)]
 struct Seen {
@@ -38,21 +38,21 @@ struct Seen {
     voted: u64,
 }
 
-/// Watches one cluster; clones are the same.
+/// Observes the config votes and switch requests of one cluster. Clones share state.
 #[derive(Clone)]
-pub struct Ballot {
+pub struct VoteObserver {
     findings: Findings,
     trace: Trace,
     seen: Arc<Mutex<Seen>>,
 }
 
-/// A switch that somebody asks for.
-pub struct Asking {
-    ballot: Ballot,
+/// An in-flight switch request.
+pub struct PendingSwitch {
+    ballot: VoteObserver,
     number: u64,
 }
 
-impl Asking {
+impl PendingSwitch {
     /// It is in the tables.
     pub fn answered(self, attempt: u64) {
         let mut seen = self.ballot.seen.lock();
@@ -66,7 +66,7 @@ impl Asking {
     }
 }
 
-impl Drop for Asking {
+impl Drop for PendingSwitch {
     fn drop(&mut self) {
         let mut seen = self.ballot.seen.lock();
         if let Some(mode) = seen.open.remove(&self.number) {
@@ -75,16 +75,16 @@ impl Drop for Asking {
     }
 }
 
-impl Ballot {
+impl VoteObserver {
     /// All files declare the namespace strong.
-    pub fn new(findings: Findings, trace: Trace, stores: &[StoreId]) -> Ballot {
+    pub fn new(findings: Findings, trace: Trace, stores: &[StoreId]) -> VoteObserver {
         let files = stores.iter().map(|store| (*store, vec![(0, Mode::Strong)]));
         let seen = Seen {
             files: files.collect(),
             mode: Mode::Strong,
             ..Seen::default()
         };
-        Ballot {
+        VoteObserver {
             findings,
             trace,
             seen: Arc::new(Mutex::new(seen)),
@@ -99,12 +99,12 @@ impl Ballot {
     }
 
     /// Somebody asks for a mode; `None`: for the one before.
-    pub fn asks(&self, mode: Option<Mode>) -> Asking {
+    pub fn asks(&self, mode: Option<Mode>) -> PendingSwitch {
         let mut seen = self.seen.lock();
         seen.numbered += 1;
         let number = seen.numbered;
         seen.open.insert(number, mode);
-        Asking {
+        PendingSwitch {
             ballot: self.clone(),
             number,
         }
@@ -146,7 +146,7 @@ impl Ballot {
             return;
         }
         seen.voted += 1;
-        let from_ms = since_ms.saturating_sub(TOLD_WITHIN_MS);
+        let from_ms = since_ms.saturating_sub(REPORTED_WITHIN_MS);
         let verdict = voted_by_all::check(row.attempt, target, &seen.files, from_ms);
         self.findings.check(voted_by_all::NAME, verdict);
     }

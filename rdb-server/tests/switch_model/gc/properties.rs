@@ -1,14 +1,14 @@
-//! What has to be true at every moment, and what has to happen somewhere.
+//! Safety and reachability properties of the GC model.
 
-use super::model::Forgetting;
+use super::model::GcModel;
 use super::world::{Replica, World, Write};
-use crate::Moment;
+use crate::ModelState;
 use crate::world::{REPLICAS, Vector, store};
 use stateright::Property;
 
 /// All of them.
-pub fn all() -> Vec<Property<Forgetting>> {
-    let always = Property::<Forgetting>::always;
+pub fn all() -> Vec<Property<GcModel>> {
+    let always = Property::<GcModel>::always;
     vec![
         always("the newest of what was seen is there", |_, world| {
             serving(world).all(|mine| shows_newest(world, mine))
@@ -37,7 +37,7 @@ pub fn all() -> Vec<Property<Forgetting>> {
     ]
 }
 
-/// What has to happen somewhere.
+/// A condition that some reachable state must satisfy.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Reach {
     /// Every replica has dropped a tombstone.
@@ -53,28 +53,28 @@ pub enum Reach {
 }
 
 impl Reach {
-    pub fn property(self) -> Property<Forgetting> {
+    pub fn property(self) -> Property<GcModel> {
         match self {
             Reach::Forgotten => {
-                Property::<Forgetting>::sometimes("a tombstone is gone everywhere", |_, world| {
+                Property::<GcModel>::sometimes("a tombstone is gone everywhere", |_, world| {
                     serving(world).count() == usize::from(REPLICAS)
                         && serving(world).all(|mine| has_dropped(world, mine))
                 })
             }
             Reach::ForgottenHere => {
-                Property::<Forgetting>::sometimes("a tombstone is gone somewhere", |_, world| {
+                Property::<GcModel>::sometimes("a tombstone is gone somewhere", |_, world| {
                     serving(world).any(|mine| has_dropped(world, mine))
                         && serving(world).any(|mine| mine.standing.is_some_and(|w| w.deletion))
                 })
             }
             Reach::NewOneWrites => {
-                Property::<Forgetting>::sometimes("the store that joined writes", |model, world| {
+                Property::<GcModel>::sometimes("the store that joined writes", |model, world| {
                     let new = |who: u8| !model.founders.all.contains(&store(who));
                     world.writes.iter().any(|write| new(write.origin))
                 })
             }
             Reach::NumberAgain => {
-                Property::<Forgetting>::sometimes("a number is given by two disks", |_, world| {
+                Property::<GcModel>::sometimes("a number is given by two disks", |_, world| {
                     let again = |one: &Write, other: &Write| {
                         (one.origin, one.sequence) == (other.origin, other.sequence)
                             && one.disk != other.disk
@@ -85,16 +85,15 @@ impl Reach {
                         .any(|one| writes.iter().any(|other| again(one, other)))
                 })
             }
-            Reach::CameBack => Property::<Forgetting>::sometimes(
-                "a store that was left out is back",
-                |_, world| {
+            Reach::CameBack => {
+                Property::<GcModel>::sometimes("a store that was left out is back", |_, world| {
                     world.log.last().seen.last_seal > 0
                         && world.nodes.iter().all(|node| {
                             let mine = &node.written;
                             !mine.waits() && mine.applied == world.log.end()
                         })
-                },
-            ),
+                })
+            }
         }
     }
 }
@@ -139,7 +138,7 @@ fn shows_newest(world: &World, mine: &Replica) -> bool {
 }
 
 /// It is on a disk, in a vector; or a seal left its store out, as it was allowed to.
-fn is_kept(model: &Forgetting, world: &World, write: Write) -> bool {
+fn is_kept(model: &GcModel, world: &World, write: Write) -> bool {
     let end = world.log.end();
     if fence_of(world, write, end).is_some_and(|fence| !write.within(fence)) {
         return model.may_be_missing.has(write.origin);
@@ -148,7 +147,7 @@ fn is_kept(model: &Forgetting, world: &World, write: Write) -> bool {
     nodes.any(|mine| !mine.blank && has_seen(world, mine, write))
 }
 
-impl Moment for World {
+impl ModelState for World {
     fn in_a_line(&self) -> String {
         let replicas = self.nodes.iter().map(|node| {
             let mine = node.written;

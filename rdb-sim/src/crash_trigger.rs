@@ -1,12 +1,10 @@
-//! Crashes that are aimed at a moment: right after a vote has left its store, or when a step of a change of
-//! mode takes effect.
+//! Triggers a crash just after a store sends a vote, or when a step of a mode switch takes effect.
 //!
-//! Owns who is aimed at. A vote that was answered and not kept is the classic hole of an election, and
-//! chance alone hardly ever hits the moment after it; a switch is over in milliseconds, and whoever drives it
-//! may die at each of its steps.
+//! Random timing rarely hits these windows. Granting a vote without persisting it is a classic election bug. A
+//! switch takes only milliseconds, and its driver can crash at any step.
 
-use crate::door::Door;
-use crate::network::{Answer, Letter, Tap};
+use crate::client_network::ClientNetwork;
+use crate::network::{Answer, Envelope, Tap};
 use crate::plan::{Driving, Step};
 use crate::store::Ended;
 use parking_lot::Mutex;
@@ -14,17 +12,17 @@ use rdb_proto::raft::peer_response;
 use rdb_types::{RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Whom to stop after how many votes, and at which steps.
-pub struct Aim {
-    door: Door,
+/// Pending crashes, each triggered by a vote count or a switch step.
+pub struct CrashTrigger {
+    door: ClientNetwork,
     at: Mutex<BTreeMap<StoreId, u32>>,
     steps: Mutex<BTreeSet<(Step, Driving)>>,
 }
 
-impl Aim {
+impl CrashTrigger {
     /// At nobody.
-    pub fn new(door: Door) -> Aim {
-        Aim {
+    pub fn new(door: ClientNetwork) -> CrashTrigger {
+        CrashTrigger {
             door,
             at: Mutex::default(),
             steps: Mutex::default(),
@@ -69,12 +67,12 @@ impl Aim {
     }
 }
 
-impl Tap for Aim {
-    fn request(&self, _: &mut Letter) -> Option<Answer> {
+impl Tap for CrashTrigger {
+    fn request(&self, _: &mut Envelope) -> Option<Answer> {
         None
     }
 
-    fn answer(&self, letter: &Letter, answer: &mut Answer) {
+    fn answer(&self, letter: &Envelope, answer: &mut Answer) {
         let Ok(peer_response::Body::Vote(reply)) = answer else {
             return;
         };

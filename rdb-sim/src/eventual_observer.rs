@@ -1,13 +1,12 @@
-//! Watches eventual namespaces inside all stores: what their disks hold for good, what they send.
+//! Read-only observer of the durable state and messages of eventual namespaces.
 //!
-//! Owns the invariants of eventual namespaces that need no client, and the look at what all replicas hold
-//! in the end. Changes nothing.
+//! It checks the invariants that need no client history, and compares all replicas at the end of a run.
 
 use crate::clock::EPOCH_MS;
 use crate::disk::Disk;
 use crate::eventual_clients::{EventualLedger, RELAXED, SYNCED, value_of};
 use crate::invariants::{Findings, clocks_bounded, convergence, entries_fixed, kept, synced_first};
-use crate::network::{Answer, Letter, Tap};
+use crate::network::{Answer, Envelope, Tap};
 use crate::store::Process;
 use crate::trace::Trace;
 use bytes::Bytes;
@@ -32,14 +31,14 @@ pub const ANY_TIME_MS: u64 = u64::MAX / 2;
 #[derive(Default)]
 struct Seen {
     entries: entries_fixed::Entries,
-    told: convergence::Told,
+    told: convergence::Reported,
     /// Up to where each log on each disk was looked at.
     looked_at: BTreeMap<(StoreId, entries_fixed::Log), u64>,
 }
 
-/// How much was looked at.
+/// Counts of what the eventual observer checked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct EventualLooked {
+pub struct EventualCoverage {
     /// Entries of origin logs.
     pub entries: usize,
     /// Digests at a vector.
@@ -54,7 +53,7 @@ pub struct EventualLooked {
 
 /// Watches one cluster.
 #[derive(Clone)]
-pub struct EventualWatch {
+pub struct EventualObserver {
     findings: Findings,
     trace: Trace,
     disks: Arc<BTreeMap<StoreId, Arc<Disk>>>,
@@ -70,14 +69,14 @@ fn eventual_of(peer: &Peer) -> Vec<NamespaceId> {
     })
 }
 
-impl EventualWatch {
+impl EventualObserver {
     /// Reports to `findings`.
     pub fn new(
         findings: Findings,
         trace: Trace,
         disks: BTreeMap<StoreId, Arc<Disk>>,
-    ) -> EventualWatch {
-        EventualWatch {
+    ) -> EventualObserver {
+        EventualObserver {
             findings,
             trace,
             disks: Arc::new(disks),
@@ -86,12 +85,12 @@ impl EventualWatch {
     }
 
     /// How much was looked at.
-    pub fn looked(&self) -> EventualLooked {
+    pub fn looked(&self) -> EventualCoverage {
         let seen = self.seen.lock();
-        EventualLooked {
+        EventualCoverage {
             entries: seen.entries.count(),
             digests: seen.told.count(),
-            ..EventualLooked::default()
+            ..EventualCoverage::default()
         }
     }
 
@@ -209,7 +208,7 @@ impl EventualWatch {
                                 if state.partial.is_empty() {
                                     ""
                                 } else {
-                                    ", a copy is under way"
+                                    ", an anti-entropy sync is in progress"
                                 },
                             ));
                         }
@@ -340,7 +339,7 @@ impl EventualWatch {
             self.findings.report(
                 convergence::NAME,
                 format!(
-                    "store {store} holds other records in namespace {namespace} of region {} than its digest says: {keys} live ones, and it counts {}",
+                    "the records of store {store} in namespace {namespace} of region {} do not match its digest: found {keys} live keys, reported {}",
                     peer.id(),
                     state.keys
                 ),
@@ -349,7 +348,7 @@ impl EventualWatch {
         Ok(rows)
     }
 
-    fn sent(&self, letter: &Letter, push: &raft::PushOrigins) {
+    fn sent(&self, letter: &Envelope, push: &raft::PushOrigins) {
         let Some(disk) = self.durable(letter.from) else {
             return;
         };
@@ -405,7 +404,7 @@ impl EventualWatch {
         (state.last_seal == written.last_seal).then_some(state)
     }
 
-    fn told(&self, letter: &Letter, namespace: u32, told: &[raft::VectorPart]) {
+    fn told(&self, letter: &Envelope, namespace: u32, told: &[raft::VectorPart]) {
         let (store, namespace) = (letter.to, NamespaceId(namespace));
         let (Some(disk), Some(told)) = (self.durable(store), vector(told)) else {
             return;
@@ -418,7 +417,7 @@ impl EventualWatch {
     }
 
     /// A store says how it stands while a namespace is being sealed: that it takes no more writes is synced.
-    fn is_there(&self, letter: &Letter, namespace: u32, epoch: u64) {
+    fn is_there(&self, letter: &Envelope, namespace: u32, epoch: u64) {
         let (Some(durable), Some(written)) = (self.durable(letter.to), self.disks.get(&letter.to))
         else {
             return;
@@ -437,7 +436,7 @@ impl EventualWatch {
         self.findings.check(synced_first::NAME, verdict);
     }
 
-    fn copied(&self, letter: &Letter, namespace: u32, reply: &raft::CompareRangeReply) {
+    fn copied(&self, letter: &Envelope, namespace: u32, reply: &raft::CompareRangeReply) {
         self.told(letter, namespace, &reply.vector);
         let Some(disk) = self.durable(letter.to) else {
             return;
@@ -458,7 +457,7 @@ impl EventualWatch {
             let dead = record.tombstone || record.expires_at_ms > 0;
             if newest.is_none_or(|newest| newest.stamp < record.stamp) && !dead {
                 let why = format!(
-                    "store {} sent a record of namespace {namespace} in a copy, which is not synced there",
+                    "store {} sent an unsynced record of namespace {namespace} during anti-entropy",
                     letter.to
                 );
                 self.findings.report(synced_first::NAME, why);
@@ -469,7 +468,7 @@ impl EventualWatch {
 
 fn decode(bytes: &Bytes) -> Result<OriginEntry, StorageError> {
     OriginEntry::decode(bytes.clone())
-        .map_err(|error| StorageError::corruption("an entry of a log", error.to_string()))
+        .map_err(|error| StorageError::corruption("an origin log entry", error.to_string()))
 }
 
 fn different(
@@ -488,26 +487,26 @@ fn different(
         record.map_or_else(|| "nothing".to_owned(), |record| format!("{record:?}"))
     };
     format!(
-        "stores {one} and {two} have equal vectors in namespace {namespace} of region {region}, and under key {}: {} and {}",
+        "stores {one} and {two} have equal vectors in namespace {namespace} of region {region}, but differ at key {}: {} and {}",
         first.map_or_else(String::new, |key| key.escape_ascii().to_string()),
         shown(of_one),
         shown(of_two)
     )
 }
 
-impl Tap for EventualWatch {
+impl Tap for EventualObserver {
     // Not when it arrives: a sync takes less time than the way.
-    fn leaves(&self, letter: &Letter) {
+    fn leaves(&self, letter: &Envelope) {
         if let peer_request::Body::PushOrigins(push) = &letter.body {
             self.sent(letter, push);
         }
     }
 
-    fn request(&self, _: &mut Letter) -> Option<Answer> {
+    fn request(&self, _: &mut Envelope) -> Option<Answer> {
         None
     }
 
-    fn answer(&self, letter: &Letter, answer: &mut Answer) {
+    fn answer(&self, letter: &Envelope, answer: &mut Answer) {
         match answer {
             Ok(peer_response::Body::PushOrigins(reply)) => {
                 for part in &reply.vectors {

@@ -1,13 +1,12 @@
-//! Watches changes of mode inside all stores, as their disks see them, and judges them in the end.
+//! Read-only observer of mode switches on all stores' disks, and the final checks on them.
 //!
-//! Owns an engine in front of each store's disk that sees every batch before it is written: so each step of
-//! a change of mode is seen at the very moment at which it takes effect, with what the replica holds then.
-//! Changes nothing.
+//! An engine wrapper sees every batch before it is written. It thus observes each switch step as it takes effect,
+//! together with the replica's data at that point.
 
-use crate::aim::Aim;
 use crate::clock::EPOCH_MS;
+use crate::crash_trigger::CrashTrigger;
 use crate::disk::Disk;
-use crate::eventual_watch::ANY_TIME_MS;
+use crate::eventual_observer::ANY_TIME_MS;
 use crate::invariants::sealed_alike::{self, Sealed};
 use crate::invariants::{
     Findings, convergence, digests, done_or_undone, kept, listed_by_all, one_mode,
@@ -36,7 +35,7 @@ use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Record, RegionId, StoreId, 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// How much was looked at.
+/// Counts of what the switch observer checked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Switches {
     /// Regions that became eventual.
@@ -58,24 +57,24 @@ struct Seen {
     /// What each region holds.
     regions: BTreeMap<RegionId, RegionDescriptor>,
     modes: one_mode::Modes,
-    sealed: BTreeMap<one_mode::Place, Sealed>,
+    sealed: BTreeMap<one_mode::EpochKey, Sealed>,
     damaged: BTreeSet<StoreId>,
     count: Switches,
 }
 
 /// Watches one cluster.
 #[derive(Clone)]
-pub struct SwitchWatch {
+pub struct SwitchObserver {
     findings: Findings,
     trace: Trace,
-    aim: Arc<Aim>,
+    aim: Arc<CrashTrigger>,
     seen: Arc<Mutex<Seen>>,
 }
 
-impl SwitchWatch {
+impl SwitchObserver {
     /// Reports to `findings`, and tells `aim` of steps.
-    pub fn new(findings: Findings, trace: Trace, aim: Arc<Aim>) -> SwitchWatch {
-        SwitchWatch {
+    pub fn new(findings: Findings, trace: Trace, aim: Arc<CrashTrigger>) -> SwitchObserver {
+        SwitchObserver {
             findings,
             trace,
             aim,
@@ -176,7 +175,7 @@ impl SwitchWatch {
             return Ok(());
         }
         let place = (region, namespace, new.epoch.0);
-        let way = one_mode::Way {
+        let way = one_mode::EpochMode {
             mode: new.mode,
             sealing: new.sealing.is_some(),
         };
@@ -265,7 +264,9 @@ impl SwitchWatch {
             };
             let known = tables.stores.get(store).map(|row| &row.declared);
             if known.is_none_or(|known| *known != process.core.manager().declared()) {
-                return Some(format!("store {store} has not told what its file declares"));
+                return Some(format!(
+                    "store {store} has not reported the mode in its config file"
+                ));
             }
             if row.settled_attempt != row.attempt {
                 return Some(format!(
@@ -275,7 +276,7 @@ impl SwitchWatch {
                 ));
             }
             if *wanted.get_or_insert((row.target, row.attempt)) != (row.target, row.attempt) {
-                return Some(format!("store {store} has other tables"));
+                return Some(format!("store {store} has different cluster tables"));
             }
             let namespace = NamespaceId(row.id);
             for peer in process.core.manager().data_peers() {
@@ -566,7 +567,7 @@ fn listed(
 struct Watched {
     store: StoreId,
     inner: Arc<dyn Engine>,
-    watch: SwitchWatch,
+    watch: SwitchObserver,
 }
 
 impl View for Watched {
