@@ -77,6 +77,9 @@ fn shipped_code_has_no_name_of_a_planted_bug() {
     let mut read = 0;
     let mut open: Vec<_> = [
         "rdb-server",
+        "rdb-region",
+        "rdb-raft",
+        "rdb-runtime",
         "rdb-storage",
         "rdb-types",
         "rdb-client",
