@@ -328,7 +328,7 @@ runs_the_unit() {
   on flaredb put greeting hello >/dev/null
   [[ $(on flaredb get greeting) == hello ]]
   says healthy on flaredb status
-  ! journal_says 'does not tell how long it runs' || fail "the unit hides the machine's uptime from the store"
+  ! journal_says 'system uptime is unavailable' || fail "the unit hides the machine's uptime from the store"
   ok "systemd: the store starts and serves in the unit's sandbox"
 
   store=$(unit MainPID)

@@ -42,7 +42,7 @@ impl Timeouts {
     fn poll_over(&mut self, context: &mut Context<'_>) -> Poll<RpcError> {
         ready!(self.timer.as_mut().poll(context));
         let (to, ms) = (self.to, self.each.as_millis());
-        let why = format!("none within {ms} ms");
+        let why = format!("timed out after {ms} ms");
         Poll::Ready(rpc_error(TransportError::NoAnswer { to, why }))
     }
 }

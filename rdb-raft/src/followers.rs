@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// What came back from a follower, and in which round it was asked.
-struct Heard {
+struct HeartbeatResult {
     from: u64,
     round: u64,
     answer: Result<StreamAppendResult<TypeConfig>, RpcError>,
@@ -29,7 +29,7 @@ pub struct Followers {
     round: u64,
     /// Who has a question without an answer, and the answers to come.
     asked: BTreeSet<u64>,
-    answers: FuturesUnordered<BoxFuture<'static, Heard>>,
+    answers: FuturesUnordered<BoxFuture<'static, HeartbeatResult>>,
 }
 
 impl Followers {
@@ -96,7 +96,7 @@ impl Followers {
         }
         let round = self.round;
         let answer = self.network.heartbeat(to, heartbeat, timeout);
-        let heard = answer.map(move |answer| Heard {
+        let heard = answer.map(move |answer| HeartbeatResult {
             from: id,
             round,
             answer,

@@ -54,7 +54,7 @@ where
 }
 
 /// How long no snapshot is taken after one that did not fit on the disk.
-const FIT_AGAIN: Duration = Duration::from_secs(5 * 60);
+const NO_SPACE_BACKOFF: Duration = Duration::from_secs(5 * 60);
 
 /// What says of a refused piece that all of them are there, and are being put in place.
 pub(crate) const INSTALLING: &str = "installing";
@@ -95,8 +95,9 @@ where
             *self.did_not_fit.lock() = Some(Instant::now());
             tracing::warn!(
                 region = self.region.0,
-                "a snapshot does not fit on the disk: what had come of it is removed, and it is taken again in {} minutes",
-                FIT_AGAIN.as_secs() / 60
+                "not enough disk space for a snapshot; discarded the partial transfer and will \
+                 accept it again in {} minutes",
+                NO_SPACE_BACKOFF.as_secs() / 60
             );
         }
     }
@@ -104,7 +105,7 @@ where
     /// Whether a snapshot did not fit on the disk just now.
     pub fn did_not_fit(&self) -> bool {
         let at = *self.did_not_fit.lock();
-        at.is_some_and(|at| at.elapsed() < FIT_AGAIN)
+        at.is_some_and(|at| at.elapsed() < NO_SPACE_BACKOFF)
     }
 
     /// Serves a request that is Raft's own; any other comes back. It is queued when this returns, so
@@ -282,7 +283,8 @@ where
                     open.answer(&result);
                     if refused {
                         open.give_up(|| {
-                            let message = format!("an append to region {region} before this one was refused; start over from there");
+                            let message = format!("an earlier append to region {region} was rejected; resend from that \
+                             position");
                             Error::new(Reason::NotReady, message).with("region", region)
                         });
                         return Some(());
@@ -360,7 +362,7 @@ where
     let mut receiver = tokio::time::timeout(Duration::from_secs(1), snapshots.lock_owned())
         .await
         .map_err(|_| {
-            Error::new(Reason::NotReady, "a snapshot is being put in place")
+            Error::new(Reason::NotReady, "a snapshot is being installed")
                 .with("region", region)
                 .with(INSTALLING, true)
         })?;
@@ -376,7 +378,7 @@ where
         Received::Installed => reply(0, sender, true),
         Received::HigherVote(vote) => reply(0, vote, false),
         Received::Complete { vote, snapshot } => {
-            tracing::info!(region = region.0, snapshot = %id, "all of a snapshot was received; installing it");
+            tracing::info!(region = region.0, snapshot = %id, "snapshot received; installing it");
             let answer = raft
                 .install_full_snapshot(vote, snapshot)
                 .await

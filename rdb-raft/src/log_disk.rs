@@ -103,7 +103,7 @@ fn damage(region: RegionId, index: Option<u64>, detail: String) -> StorageError 
 
 fn index_of(region: RegionId, key: &[u8]) -> Result<u64, StorageError> {
     keys::index_of(region, key)
-        .ok_or_else(|| damage(region, None, format!("{key:?} is no key of an entry")))
+        .ok_or_else(|| damage(region, None, format!("{key:?} is not an entry key")))
 }
 
 fn decode(region: RegionId, index: u64, value: Bytes) -> Result<Entry, StorageError> {
@@ -112,7 +112,7 @@ fn decode(region: RegionId, index: u64, value: Bytes) -> Result<Entry, StorageEr
         .and_then(wire::entry)
         .map_err(|error| damage(region, Some(index), error.to_string()))?;
     if decoded.log_id.index != index {
-        let detail = format!("it says that it is entry {}", decoded.log_id);
+        let detail = format!("it contains entry {}", decoded.log_id);
         return Err(damage(region, Some(index), detail));
     }
     Ok(decoded)

@@ -166,7 +166,7 @@ impl LogContents {
         {
             self.contradicted = Some(committed);
             return Err(io::Error::other(format!(
-                "entry {} is to be removed, and all up to entry {} is committed here",
+                "cannot remove entry {}: the log is committed here up to entry {}",
                 next_index(last),
                 committed.index
             )));

@@ -138,7 +138,11 @@ impl RaftLogStore {
     pub fn contradicted(&self) -> Option<String> {
         let committed = self.shared.contents.lock().contradicted()?;
         Some(format!(
-            "region {} has stopped: the leader's log contradicts what is committed here up to entry {}. A store has lost what it had acknowledged (an older copy of its data directory?), so this store goes on no more and changes nothing. Keep all data directories as they are: this one holds acknowledged writes that the leader does not have",
+            "region {} has stopped: the leader's log contradicts what is committed here up to \
+             entry {}. A store has lost acknowledged writes, possibly by starting from an older \
+             copy of its data directory. This store is stopping without changing its data. Keep \
+             all data directories as they are: this one holds acknowledged writes that the leader \
+             does not have",
             self.shared.region, committed.index
         ))
     }
@@ -240,7 +244,7 @@ impl Shared {
             return; // shutting down: nothing that came later was taken either
         }
         if first {
-            tracing::error!(region = self.region.0, %error, "the log cannot be written any more");
+            tracing::error!(region = self.region.0, %error, "the Raft log is no longer writable");
         }
         self.remove_from(damaged_from);
     }
@@ -253,7 +257,7 @@ impl Shared {
         let done = move |result: Result<(), StorageError>| {
             if let Err(error) = result {
                 // Opening finds the gap, if there is one, and refuses it.
-                tracing::error!(region = region.0, index, %error, "what follows a failed write could not be removed");
+                tracing::error!(region = region.0, index, %error, "could not remove the log entries after a failed write");
             }
         };
         self.committer
@@ -291,26 +295,26 @@ impl RaftLogReader<TypeConfig> for RaftLogStore {
         RB: RangeBounds<u64> + Clone + Debug + Send,
     {
         let (start, end) = bounds(&range);
-        let reader = Pieces {
+        let reader = RangeRead {
             log: self.clone(),
             next: start,
             end,
             piece: VecDeque::new(),
         };
-        futures::stream::try_unfold(reader, Pieces::next)
+        futures::stream::try_unfold(reader, RangeRead::next)
     }
 }
 
 /// A range that is being read piece by piece.
-struct Pieces {
+struct RangeRead {
     log: RaftLogStore,
     next: u64,
     end: u64,
     piece: VecDeque<Entry>,
 }
 
-impl Pieces {
-    async fn next(mut self) -> io::Result<Option<(Entry, Pieces)>> {
+impl RangeRead {
+    async fn next(mut self) -> io::Result<Option<(Entry, RangeRead)>> {
         if self.piece.is_empty() {
             let limit_bytes = self.log.shared.options.read_bytes;
             self.piece = self

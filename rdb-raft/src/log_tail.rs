@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 /// What an entry costs beside its bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 96;
 
-struct Held {
+struct CachedEntry {
     entry: Entry,
     /// As it is encoded.
     size_bytes: usize,
@@ -25,7 +25,7 @@ struct Held {
 
 /// The newest entries of a log.
 pub(crate) struct LogTail {
-    held: VecDeque<Held>,
+    held: VecDeque<CachedEntry>,
     size_bytes: usize,
     limit_bytes: usize,
     /// All writes up to this one are on the disk.
@@ -61,7 +61,7 @@ impl LogTail {
                 .is_none_or(|last| last.entry.log_id.index + 1 == entry.log_id.index)
         );
         self.size_bytes += size_bytes + ENTRY_OVERHEAD_BYTES;
-        self.held.push_back(Held {
+        self.held.push_back(CachedEntry {
             entry,
             size_bytes,
             write,
@@ -120,7 +120,7 @@ impl LogTail {
         }
     }
 
-    fn drop_one(&mut self, pop: fn(&mut VecDeque<Held>) -> Option<Held>) {
+    fn drop_one(&mut self, pop: fn(&mut VecDeque<CachedEntry>) -> Option<CachedEntry>) {
         if let Some(held) = pop(&mut self.held) {
             self.size_bytes -= held.size_bytes + ENTRY_OVERHEAD_BYTES;
         }

@@ -197,7 +197,7 @@ impl PeerClient {
         StoreId::new(self.target).ok_or_else(|| {
             let region = self.outbound.region;
             unreachable_error(format!(
-                "region {region} has a member {}, which is no store's id",
+                "region {region} has member {}, which is not a valid store id",
                 self.target
             ))
         })
@@ -400,12 +400,12 @@ fn unexpected(request: &str, answer: &peer_response::Body) -> RpcError {
     // Without its content, which may be users' data.
     let kind = match answer {
         peer_response::Body::Error(_) => "an error",
-        peer_response::Body::Append(_) => "an answer to an append",
-        peer_response::Body::Vote(_) => "an answer to a vote",
-        peer_response::Body::SnapshotChunk(_) => "an answer to a piece of a snapshot",
-        _ => "an answer of another kind",
+        peer_response::Body::Append(_) => "an append response",
+        peer_response::Body::Vote(_) => "a vote response",
+        peer_response::Body::SnapshotChunk(_) => "a snapshot chunk response",
+        _ => "of an unexpected type",
     };
-    unreachable_error(format!("the answer to {request} was {kind}"))
+    unreachable_error(format!("the response to {request} was {kind}"))
 }
 
 #[cfg(test)]

@@ -75,7 +75,7 @@ pub fn raft_config(name: &str, settings: &RaftSettings) -> Result<Arc<Config>, S
     ] {
         if duration.as_millis() == 0 || duration.subsec_nanos() % 1_000_000 != 0 {
             return Err(SettingsError(format!(
-                "{what} is {duration:?}; it must be whole milliseconds and more than none"
+                "{what} is {duration:?}; it must be positive and in whole milliseconds"
             )));
         }
     }

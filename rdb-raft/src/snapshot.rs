@@ -213,7 +213,7 @@ impl FrozenSnapshot {
 
     fn into_records(self) -> impl Iterator<Item = Result<SnapshotItem, StorageError>> + Send {
         // A scan borrows its view, so it is taken up again behind the last key of each handful.
-        const HANDFUL: usize = 256;
+        const SCAN_BATCH_RECORDS: usize = 256;
         let mut at = Some(Position::start(&self.ranges));
         let mut handful = Vec::new().into_iter();
         std::iter::from_fn(move || {
@@ -224,7 +224,7 @@ impl FrozenSnapshot {
                 let mut items = Vec::new();
                 let read = self.walk(at.take()?, |item, _| {
                     items.push(item);
-                    items.len() < HANDFUL
+                    items.len() < SCAN_BATCH_RECORDS
                 });
                 match read {
                     Ok(next) => at = next,
@@ -298,7 +298,7 @@ impl Position {
 
 /// A chunk of the snapshot stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Piece {
+pub struct Chunk {
     /// Where in the stream it begins.
     pub offset: u64,
     /// Whole records.
@@ -323,7 +323,7 @@ impl SnapshotReader {
     ///
     /// # Errors
     /// The disk fails. `Ok(None)`: no piece ever began at this offset.
-    pub fn read(&mut self, offset: u64, max_bytes: usize) -> Result<Option<Piece>, StorageError> {
+    pub fn read(&mut self, offset: u64, max_bytes: usize) -> Result<Option<Chunk>, StorageError> {
         let Some(start) = self.seek(offset)? else {
             return Ok(None);
         };
@@ -339,7 +339,7 @@ impl SnapshotReader {
         };
         self.at = next.unwrap_or(end);
         self.before = Some(start);
-        Ok(Some(Piece {
+        Ok(Some(Chunk {
             offset,
             data: data.freeze(),
             done,
@@ -372,7 +372,7 @@ impl SnapshotReader {
         mut self,
         offset: u64,
         max_bytes: usize,
-    ) -> (Option<SnapshotReader>, Result<Option<Piece>, StorageError>) {
+    ) -> (Option<SnapshotReader>, Result<Option<Chunk>, StorageError>) {
         let read = move || {
             let piece = self.read(offset, max_bytes);
             (self, piece)
@@ -479,14 +479,14 @@ fn read_length(stream: &mut impl Read) -> Result<Option<u64>, String> {
             Err(error) if shift == 0 && error.kind() == std::io::ErrorKind::UnexpectedEof => {
                 return Ok(None);
             }
-            Err(error) => return Err(format!("the length of a record: {error}")),
+            Err(error) => return Err(format!("invalid record length: {error}")),
         }
         length |= u64::from(byte[0] & 0x7f).checked_shl(shift).unwrap_or(0);
         if byte[0] & 0x80 == 0 {
             return Ok(Some(length));
         }
     }
-    Err("the length of a record does not end".to_owned())
+    Err("unterminated record length".to_owned())
 }
 
 /// A family's number in a stream. Part of the wire format: it does not follow the order of the enum.

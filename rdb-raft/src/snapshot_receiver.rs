@@ -154,7 +154,7 @@ impl Drop for SpoolFile {
         if !self.finished
             && let Err(error) = std::fs::remove_file(&self.path)
         {
-            tracing::warn!(path = %self.path.display(), %error, "a received snapshot could not be removed; it will be at the next start");
+            tracing::warn!(path = %self.path.display(), %error, "could not remove a received snapshot; it will be removed at the next start");
         }
     }
 }
@@ -373,7 +373,7 @@ impl SnapshotReceiver {
     /// Lets go of a snapshot that was received as a whole.
     pub fn forget(&mut self) {
         if let Err(error) = self.spool.forget(self.region) {
-            tracing::warn!(region = self.region.0, %error, "a received snapshot could not be removed; the next one takes its place");
+            tracing::warn!(region = self.region.0, %error, "could not remove a received snapshot; the next one will replace it");
         }
     }
 }
@@ -528,11 +528,11 @@ mod tests {
     #[test]
     fn a_disk_that_refuses_ends_the_transfer_and_the_next_try_begins_anew() {
         struct Full(std::sync::atomic::AtomicBool);
-        struct FullPieces;
+        struct FullSpooled;
         impl SnapshotSpool for Full {
             fn create(&self, region: RegionId) -> io::Result<Box<dyn Spooled>> {
                 match self.0.swap(false, Ordering::Relaxed) {
-                    true => Ok(Box::new(FullPieces)),
+                    true => Ok(Box::new(FullSpooled)),
                     false => MemorySpool::default().create(region),
                 }
             }
@@ -543,7 +543,7 @@ mod tests {
                 Ok(())
             }
         }
-        impl Spooled for FullPieces {
+        impl Spooled for FullSpooled {
             fn append(&mut self, _: &Bytes) -> io::Result<()> {
                 Err(io::ErrorKind::StorageFull.into())
             }

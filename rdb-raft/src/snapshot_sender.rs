@@ -16,7 +16,7 @@
 
 use crate::inbound::INSTALLING;
 use crate::network::{Outbound, rpc_error};
-use crate::snapshot::Piece;
+use crate::snapshot::Chunk;
 use crate::transport::{Lane, TransportError};
 use crate::{Snapshot, SnapshotData, SnapshotMeta, TypeConfig, Vote, wire};
 use futures::future::{Either, select};
@@ -70,7 +70,7 @@ impl Transfer<'_> {
     async fn run(&self, data: SnapshotData) -> Result<SnapshotResponse<TypeConfig>, Failure> {
         let SnapshotData::Frozen(frozen) = data else {
             return Err(unreadable(
-                "the state machine offered one that it received, not one of its own",
+                "the state machine supplied a received snapshot instead of a local one",
             ));
         };
         let settings = &self.outbound.settings;
@@ -84,7 +84,7 @@ impl Transfer<'_> {
         let mut pauses = settings.backoff();
         let mut last_progress = now();
         let (region, term) = (self.outbound.region.0, self.meta_term());
-        tracing::info!(region, term, to = %self.to, snapshot = %id, "sending a snapshot: the store is further behind than the log goes back");
+        tracing::info!(region, term, to = %self.to, snapshot = %id, "sending a snapshot: the store needs log entries that were purged");
         loop {
             let (back, piece) = reader
                 .read_async(offset, settings.snapshot_chunk_bytes)
@@ -124,7 +124,7 @@ impl Transfer<'_> {
                         return Ok(SnapshotResponse::new(vote));
                     }
                     if reply.installed {
-                        tracing::info!(region, term, to = %self.to, snapshot = %id, bytes = end, "the snapshot was sent, and is installed there");
+                        tracing::info!(region, term, to = %self.to, snapshot = %id, bytes = end, "snapshot sent and installed");
                         way.arrived();
                         return Ok(SnapshotResponse::new(self.vote));
                     }
@@ -157,7 +157,7 @@ impl Transfer<'_> {
             if stalled >= patience {
                 return Err(failure);
             }
-            tracing::debug!(region = self.outbound.region.0, to = %self.to, offset, %failure, "a piece of a snapshot did not get across");
+            tracing::debug!(region = self.outbound.region.0, to = %self.to, offset, %failure, "could not send a snapshot chunk");
             TypeConfig::sleep(pauses.next().unwrap_or(settings.backoff_max)).await;
         }
     }
@@ -171,7 +171,7 @@ impl Transfer<'_> {
     async fn send_piece(
         &self,
         id: &str,
-        piece: Piece,
+        piece: Chunk,
     ) -> Result<raft::SnapshotChunkReply, TransportError> {
         let timeout = self.outbound.settings.snapshot_chunk_timeout;
         let chunk = raft::SnapshotChunk {
@@ -194,7 +194,7 @@ impl Transfer<'_> {
             peer_response::Body::SnapshotChunk(reply) => Ok(reply),
             _ => Err(TransportError::NoAnswer {
                 to: self.to,
-                why: "it answered something else".to_owned(),
+                why: "unexpected response type".to_owned(),
             }),
         }
     }

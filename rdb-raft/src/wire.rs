@@ -306,7 +306,7 @@ pub fn append_reply(
             if matching < prev || matching > last {
                 return Err(WireError::invalid(
                     MESSAGE,
-                    "a partial success outside of what was sent",
+                    "a partial success outside the range of entries sent",
                 ));
             }
             Ok(Ok(matching))

@@ -222,7 +222,8 @@ impl StoreClock {
         let uptime = physical.uptime();
         if uptime.is_none() {
             tracing::info!(
-                "this machine does not tell how long it runs: started without the others, the store goes by its last stamps"
+                "system uptime is unavailable; if this store starts without its peers, it will \
+                 rely on its last timestamps"
             );
         }
         let agreed_ms = match (agreed, uptime) {
@@ -312,7 +313,9 @@ impl StoreClock {
             (Standing::Off(_), Standing::Off(_)) => {}
             (_, Standing::Off(skew)) => tracing::warn!(
                 skew_ms = skew.0,
-                "the clock of this store is {skew}, a majority of the stores: it takes no eventual writes and gives its lead away until the machine's clock is set right (NTP)"
+                "the clock of this store is {skew} (a majority of the stores); it rejects \
+                 eventual writes and transfers leadership until the system clock is corrected \
+                 (NTP)"
             ),
             (Standing::Off(_), _) => {
                 tracing::info!("the clock of this store agrees with the others again");
@@ -353,7 +356,8 @@ impl StoreClock {
         if readings.agree_to_move(now_ms, compared.offset_ms, wall_offset_ms) {
             tracing::info!(
                 step_ms,
-                "the machine's clock was set to what a majority of the stores has: followed"
+                "the system clock changed and agrees with a majority of the stores; adopted the \
+                 new time"
             );
             compared.offset_ms = wall_offset_ms;
             compared.told_step = false;
@@ -364,7 +368,8 @@ impl StoreClock {
         } else if !std::mem::replace(&mut compared.told_step, true) {
             tracing::warn!(
                 step_ms,
-                "the machine's clock was set to what no majority of the stores has: not followed; set it right (NTP)"
+                "the system clock changed but does not agree with a majority of the stores; \
+                 ignored the change. Correct the system clock (NTP)"
             );
         }
     }
@@ -494,7 +499,9 @@ impl StoreClock {
         Error::new(
             Reason::ClockSkew,
             format!(
-                "the clock of store {store} is {skew}, so it takes no eventual writes; {}. Set that machine's clock right (NTP): the store follows by itself; meanwhile write at another store",
+                "the clock of store {store} is {skew}, so it rejects eventual writes; {}. Correct \
+                 that machine's clock (NTP) and the store recovers automatically; until then, \
+                 write to another store",
                 Outcome::NotApplied.clause("the write")
             ),
         )

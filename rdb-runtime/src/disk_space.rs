@@ -42,7 +42,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// R is at most this part of the file system.
-const LARGEST_PART: u64 = 10;
+const RESERVE_CAP_DIVISOR: u64 = 10;
 /// The part of R that the file holds, and that leaving a level takes more than entering it.
 const QUARTER: u64 = 4;
 /// What a store said of its room counts for so long. Stores ask each other every second.
@@ -78,7 +78,7 @@ impl Level {
 
 /// How much is to be kept on a file system of this size: R.
 pub fn kept_bytes(reserve_bytes: u64, total_bytes: u64) -> u64 {
-    reserve_bytes.min(total_bytes / LARGEST_PART)
+    reserve_bytes.min(total_bytes / RESERVE_CAP_DIVISOR)
 }
 
 /// How much of it the file holds.
@@ -231,17 +231,20 @@ impl NoSpace {
     /// This store takes no more data into an eventual namespace.
     pub fn here(me: StoreId, region: RegionId) -> NoSpace {
         let why = format!(
-            "the disk of store {me} is full: less is free than its reserve (storage.reserve), so it takes no more data"
+            "the disk of store {me} is full: free space is below the reserve (storage.reserve), \
+             so it rejects new data"
         );
-        let next = "Delete what is not needed (deletes are taken) or make room on that disk, and it goes on by itself; meanwhile write at another store";
+        let next = "Delete unneeded keys (deletes are still accepted) or free space on that disk, and the \
+         store goes on by itself; until then, write to another store";
         NoSpace::new(region, &[me], &why, next, false)
     }
 
     /// Not even a delete can be written.
     pub fn stalled(me: StoreId, region: RegionId) -> NoSpace {
-        let why =
-            format!("the disk of store {me} is full, its reserve included: nothing finds room");
-        let next = "Make room on that disk, and it goes on by itself within seconds";
+        let why = format!(
+            "the disk of store {me} is full, including its reserve, so it rejects all writes"
+        );
+        let next = "Free space on that disk, and the store goes on by itself within seconds";
         NoSpace::new(region, &[me], &why, next, true)
     }
 
@@ -253,10 +256,12 @@ impl NoSpace {
             _ => ("stores", "have"),
         };
         let why = format!(
-            "the disks are full: {stores} {} {have} less room than the reserve (storage.reserve), so region {region} takes no more data",
+            "the disks are full: {stores} {} {have} less free space than the reserve \
+             (storage.reserve), so region {region} rejects new data",
             names.join(", ")
         );
-        let next = "Delete what is not needed (deletes are taken) or make room on those disks, and it goes on by itself";
+        let next = "Delete unneeded keys (deletes are still accepted) or free space on those disks, and the \
+         region goes on by itself";
         NoSpace::new(region, short, &why, next, false)
     }
 

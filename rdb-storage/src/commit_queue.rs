@@ -141,7 +141,7 @@ impl CommitQueue {
 
     /// Accepts nothing more and gives back all that waits, to be called back with `error`
     /// outside of any lock. The first failure stays the reason for every later refusal.
-    #[must_use = "those who wait are to be called back"]
+    #[must_use = "the submitters' callbacks must be run"]
     pub fn fail(&mut self, error: &StorageError) -> Refused {
         // A failure outweighs an orderly close: later submitters should learn of the damage.
         if matches!(self.refusal, None | Some(StorageError::Closed)) {
@@ -290,7 +290,7 @@ impl Group {
 }
 
 /// A group that is visible; some of its submitters may still wait for it to be durable.
-#[must_use = "those who wait for durability are to be called back"]
+#[must_use = "the callbacks that wait for durability must be run"]
 pub struct WrittenGroup {
     synced: Vec<Done>,
 }

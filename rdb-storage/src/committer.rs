@@ -1,6 +1,6 @@
 //! Group commit: concurrent submitters share one write and one sync.
 //!
-//! [`crate::commit_queue`] forms the groups. A store commits them on [`crate::commit_crew`]; the
+//! [`crate::commit_queue`] forms the groups. A store commits them on [`crate::commit_threads`]; the
 //! simulator uses [`CommitDriver`].
 //!
 //! A sync takes tens of microseconds at best and does not scale across threads. The next group
@@ -34,8 +34,8 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::{
     Done, Durability, Engine, Group, StorageError, Submission, WriteBatch,
-    commit_crew::{self, Desk},
     commit_queue::WrittenGroup,
+    commit_threads::{self, WorkState},
 };
 
 /// How much one group may hold. Large enough that a sync is a small part of the time it takes
@@ -45,7 +45,7 @@ pub(crate) const MAX_GROUP_BYTES: usize = 8 << 20;
 
 /// Between two tries of a group for which there was no room. RocksDB looks for room every five seconds once
 /// it had none, and refuses at once until then.
-const TRY_AGAIN: Duration = Duration::from_millis(100);
+const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Called once when the engine can no longer be trusted. The process should end soon.
 pub type OnFatal = Box<dyn Fn(&StorageError) + Send + Sync>;
@@ -64,7 +64,7 @@ pub struct CommitterStats {
 /// What submitters and whoever does the work share.
 #[derive(Default)]
 pub(crate) struct Shared {
-    pub(crate) desk: Mutex<Desk>,
+    pub(crate) work_state: Mutex<WorkState>,
     /// Wakes a thread.
     pub(crate) waiting: Condvar,
     /// Wakes a driver that runs as a task.
@@ -78,7 +78,7 @@ pub(crate) struct Shared {
 
 impl Shared {
     fn close(&self) {
-        self.desk.lock().queue.close();
+        self.work_state.lock().queue.close();
         self.waiting.notify_all();
         self.notify.notify_one();
     }
@@ -96,14 +96,14 @@ impl Shared {
                 Ok(written) => return Ok(Some(written)),
                 Err((error, None)) => return Err(error),
                 Err((error, Some(back))) => {
-                    if self.desk.lock().queue.is_closed() {
+                    if self.work_state.lock().queue.is_closed() {
                         self.refuse(*back, &error);
                         // What comes behind it may find room, and builds on it.
                         self.give_back(&error);
                         return Ok(None);
                     }
                     group = *back;
-                    thread::sleep(TRY_AGAIN);
+                    thread::sleep(FULL_DISK_RETRY_INTERVAL);
                 }
             }
         }
@@ -116,7 +116,7 @@ impl Shared {
         engine: &dyn Engine,
     ) -> Result<WrittenGroup, (StorageError, Option<Box<Group>>)> {
         let bytes = group.size_bytes();
-        let lost = self.desk.lock().fatal.clone();
+        let lost = self.work_state.lock().fatal.clone();
         if let Some(error) = lost {
             self.refuse(group, &error);
             return Err((error, None));
@@ -141,10 +141,10 @@ impl Shared {
     /// called the first time.
     pub(crate) fn fail(&self, error: &StorageError, on_fatal: &OnFatal) {
         let (first, written) = {
-            let mut desk = self.desk.lock();
-            desk.lose(error);
-            let first = !std::mem::replace(&mut desk.fatal_told, true);
-            (first, std::mem::take(&mut desk.written))
+            let mut work_state = self.work_state.lock();
+            work_state.lose(error);
+            let first = !std::mem::replace(&mut work_state.fatal_told, true);
+            (first, std::mem::take(&mut work_state.written))
         };
         if first {
             on_fatal(error);
@@ -158,11 +158,11 @@ impl Shared {
     /// Closes the queue with `error` and calls back all that waits in it.
     pub(crate) fn give_back(&self, error: &StorageError) {
         let refused = {
-            let mut desk = self.desk.lock();
-            let waiting_bytes = desk.queue.waiting_bytes();
+            let mut work_state = self.work_state.lock();
+            let waiting_bytes = work_state.queue.waiting_bytes();
             self.queued_bytes
                 .fetch_sub(waiting_bytes, Ordering::Relaxed);
-            desk.queue.fail(error)
+            work_state.queue.fail(error)
         };
         self.waiting.notify_all();
         refused.call_back();
@@ -195,7 +195,7 @@ impl Committer {
     /// The operating system refuses to start a thread.
     pub fn start(engine: Arc<dyn Engine>, on_fatal: OnFatal) -> Self {
         let shared = Arc::new(Shared::default());
-        let threads = commit_crew::start(&shared, engine, on_fatal);
+        let threads = commit_threads::start(&shared, engine, on_fatal);
         Self {
             handle: Arc::new(Handle {
                 shared,
@@ -264,7 +264,8 @@ impl Committer {
             receiver.await.unwrap_or_else(|_| {
                 Err(StorageError::Internal {
                     doing: "committing a batch",
-                    detail: "the committer ended before it answered; the outcome is unknown".into(),
+                    detail: "the committer stopped before it responded; the outcome is unknown"
+                        .into(),
                 })
             })
         }
@@ -313,15 +314,15 @@ impl Committer {
     fn submit_submission(&self, submission: Submission) {
         let shared = &self.handle.shared;
         let bytes = submission.batch.size_bytes();
-        let mut desk = shared.desk.lock();
-        let was_empty = desk.queue.is_empty();
-        match desk.queue.push(submission) {
+        let mut work_state = shared.work_state.lock();
+        let was_empty = work_state.queue.is_empty();
+        match work_state.queue.push(submission) {
             Ok(()) => {
                 // Before the lock is released, so that the driver cannot subtract first.
                 shared.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
                 shared.submissions.fetch_add(1, Ordering::Relaxed);
-                let wakes = desk.wakes();
-                drop(desk);
+                let wakes = work_state.wakes();
+                drop(work_state);
                 if wakes {
                     shared.waiting.notify_one();
                 }
@@ -331,7 +332,7 @@ impl Committer {
                 }
             }
             Err(refused) => {
-                drop(desk);
+                drop(work_state);
                 refused.call_back();
             }
         }
@@ -339,7 +340,7 @@ impl Committer {
 }
 
 /// Drives a [`Committer`] step by step until the first fatal error. The simulator uses it in place
-/// of [`crate::commit_crew`].
+/// of [`crate::commit_threads`].
 pub struct CommitDriver {
     shared: Arc<Shared>,
     engine: Arc<dyn Engine>,
@@ -349,7 +350,11 @@ pub struct CommitDriver {
 impl CommitDriver {
     /// The next group, if something waits.
     pub fn try_group(&mut self) -> Option<Group> {
-        self.shared.desk.lock().queue.take_group(MAX_GROUP_BYTES)
+        self.shared
+            .work_state
+            .lock()
+            .queue
+            .take_group(MAX_GROUP_BYTES)
     }
 
     /// The next group, as soon as something waits. None once the committer was shut down or has
@@ -357,11 +362,11 @@ impl CommitDriver {
     pub async fn next_group(&mut self) -> Option<Group> {
         loop {
             {
-                let mut desk = self.shared.desk.lock();
-                if let Some(group) = desk.queue.take_group(MAX_GROUP_BYTES) {
+                let mut work_state = self.shared.work_state.lock();
+                if let Some(group) = work_state.queue.take_group(MAX_GROUP_BYTES) {
                     return Some(group);
                 }
-                if desk.queue.is_closed() {
+                if work_state.queue.is_closed() {
                     return None;
                 }
             }
@@ -391,7 +396,7 @@ impl CommitDriver {
         self.try_write(group).unwrap_or_else(|group| {
             let error = StorageError::NoSpace {
                 doing: "committing a group",
-                detail: "whoever drives this committer does not wait for room".into(),
+                detail: "this commit driver does not wait for free space".into(),
             };
             self.shared.refuse(group, &error);
             None
@@ -400,7 +405,7 @@ impl CommitDriver {
 
     /// Syncs a group if someone waits for that, and calls them back.
     pub fn sync(&mut self, group: WrittenGroup) {
-        let lost = self.shared.desk.lock().fatal.clone();
+        let lost = self.shared.work_state.lock().fatal.clone();
         if let Some(error) = lost {
             group.refuse(&error);
         } else if let Err(error) = group.sync(self.engine.as_ref()) {

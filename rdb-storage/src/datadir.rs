@@ -115,8 +115,8 @@ pub enum DataDirError {
     },
     /// `STORE` cannot be understood.
     #[error(
-        "{file}, line {line}: {what}; the file was damaged or edited: undo the change of this one \
-         file. Never put an older copy of the whole directory in its place"
+        "{file}, line {line}: {what}; the file was corrupted or edited: restore only this file. \
+         Never replace the whole directory with an older copy"
     )]
     Damaged {
         /// The file.
@@ -129,7 +129,7 @@ pub enum DataDirError {
     /// The database is gone.
     #[error(
         "data directory {path} has lost its database (db/ is missing or empty); store {store_id} \
-         must not come back without its data: bring back the directory that it used last (never an \
+         must not restart without its data: restore the directory that it used last (never an \
          older copy of it)"
     )]
     Wiped {

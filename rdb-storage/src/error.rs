@@ -20,9 +20,9 @@ pub enum StorageError {
     },
     /// Bytes on disk are not what was written.
     #[error(
-        "stored data is damaged ({at}): {detail}; leave this store out and keep the directory: \
-         an older copy of it must not take its place, it lacks what the store acknowledged since. \
-         The other stores serve on without this one while they are a majority"
+        "stored data is damaged ({at}): {detail}; keep this store stopped and preserve its \
+         directory. Do not replace it with an older copy, which would lack acknowledged writes. \
+         The other stores keep serving as long as they form a majority"
     )]
     Corruption {
         /// The directory or file, with the offset where it is known.

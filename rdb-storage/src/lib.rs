@@ -27,8 +27,8 @@
 #![warn(missing_docs)]
 
 pub mod batch;
-mod commit_crew;
 pub mod commit_queue;
+mod commit_threads;
 pub mod committer;
 pub mod conformance;
 pub mod datadir;

@@ -41,7 +41,7 @@ impl Cell {
             let at = format!("{} in {}", key.escape_ascii(), family.name());
             return Err(StorageError::corruption(
                 at,
-                "the memory engine was told to damage it",
+                "corruption injected into the memory engine",
             ));
         }
         Ok(self.value.clone())
@@ -320,7 +320,7 @@ impl Engine for MemoryEngine {
         if state.full {
             return Err(StorageError::NoSpace {
                 doing: "writing a batch",
-                detail: "the memory engine was told to be full".into(),
+                detail: "full disk injected into the memory engine".into(),
             });
         }
         state.current.apply(batch);
@@ -339,7 +339,7 @@ impl Engine for MemoryEngine {
             state.sync_failed = true;
             return Err(StorageError::Io {
                 doing: "syncing",
-                detail: "the memory engine was told to fail this sync".into(),
+                detail: "sync failure injected into the memory engine".into(),
             });
         }
         if !state.sync_failed {

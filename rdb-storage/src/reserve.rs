@@ -114,7 +114,7 @@ impl Reserve for ReserveFile {
         // The call takes all that is left before it finds that it is too little: others would meet a full disk.
         match self.space() {
             Some(Space { free_bytes, .. }) if free_bytes < bytes => {
-                let left = format!("{bytes} bytes are wanted, {free_bytes} are left");
+                let left = format!("{bytes} bytes requested, {free_bytes} free");
                 return Err(io::Error::new(io::ErrorKind::StorageFull, left));
             }
             _ => {}

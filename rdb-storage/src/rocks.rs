@@ -5,7 +5,7 @@
 //! | `view` | reads, scans and snapshots |
 //! | [`options`] | settings and their rationale |
 //! | [`wal_check`] | detects write-ahead log (WAL) corruption that RocksDB misses |
-//! | [`wal_note`] | recovers from a false corruption report after a full disk |
+//! | [`wal_predecessor`] | recovers from a false corruption report after a full disk |
 //! | [`process_exit`] | prevents a crash during process exit |
 //!
 //! # Invariants
@@ -21,7 +21,7 @@ mod process_exit;
 mod view;
 pub mod wal_check;
 mod wal_format;
-mod wal_note;
+mod wal_predecessor;
 
 use std::{
     fs, io,
@@ -38,7 +38,7 @@ use rocksdb::{ColumnFamily, ColumnFamilyDescriptor, DB, ReadOptions, properties}
 pub use self::options::{MAX_OPEN_FILES, RocksOptions};
 pub use self::process_exit::end_at_once;
 use self::{
-    process_exit::{ClosedBeforeTheEnd, before_the_end},
+    process_exit::{DropBeforeExit, before_exit},
     view::RocksSnapshot,
 };
 use crate::{
@@ -55,7 +55,7 @@ pub struct RocksEngine {
 
 /// What an engine and its snapshots share; the database closes when the last of them goes.
 struct Database {
-    db: ClosedBeforeTheEnd<DB>,
+    db: DropBeforeExit<DB>,
     path: PathBuf,
     spare_disk_bytes: u64,
     /// Shared by all families; kept to ask for its usage.
@@ -71,7 +71,7 @@ impl RocksEngine {
     /// damaged before its end. [`StorageError::Locked`]: it is open elsewhere. Otherwise the
     /// operating system refused something. [`StorageError::Closed`]: the process is ending.
     pub fn open(path: &Path, options: RocksOptions) -> Result<Self, StorageError> {
-        before_the_end(|| Self::open_now(path, options)).unwrap_or(Err(StorageError::Closed))
+        before_exit(|| Self::open_now(path, options)).unwrap_or(Err(StorageError::Closed))
     }
 
     fn open_now(path: &Path, options: RocksOptions) -> Result<Self, StorageError> {
@@ -95,16 +95,18 @@ impl RocksEngine {
                 .map_err(|error| opening(&error))
         };
         let db = match open() {
-            Err(error) if error.is_corruption() => match wal_note::forget_wrong_length(path)? {
-                true => open()?,
-                // RocksDB says what is wrong with its log, but not where.
-                false => return Err(wal_check::locate_damage(path)?.unwrap_or(error)),
-            },
+            Err(error) if error.is_corruption() => {
+                match wal_predecessor::discard_wrong_length(path)? {
+                    true => open()?,
+                    // RocksDB says what is wrong with its log, but not where.
+                    false => return Err(wal_check::locate_damage(path)?.unwrap_or(error)),
+                }
+            }
             opened => opened?,
         };
         Ok(Self {
             database: Arc::new(Database {
-                db: ClosedBeforeTheEnd::new(db),
+                db: DropBeforeExit::new(db),
                 path: path.to_owned(),
                 spare_disk_bytes,
                 cache: settings.cache,

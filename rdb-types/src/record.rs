@@ -48,15 +48,17 @@ pub struct Record {
 pub enum RecordError {
     /// Written by a newer build, or damaged.
     #[error(
-        "record format {0} is not known to this build (it knows {FORMAT}): it was written by a newer one, or is damaged"
+        "record format {0} is not known to this build (it supports {FORMAT}): the record was \
+         written by a newer build or is corrupt"
     )]
     Format(u8),
     /// Shorter than its header says.
-    #[error("record of {0} bytes is too short: it is damaged")]
+    #[error("record of {0} bytes is too short: it is corrupt")]
     Short(usize),
     /// Flags that no build ever wrote.
     #[error(
-        "record flags {0:#x} are not known to this build: it was written by a newer one, or is damaged"
+        "record flags {0:#x} are not known to this build: the record was written by a newer build \
+         or is corrupt"
     )]
     Flags(u8),
 }

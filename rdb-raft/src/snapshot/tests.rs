@@ -29,7 +29,7 @@ fn frozen() -> FrozenSnapshot {
     snapshot
 }
 
-fn pieces(reader: &mut SnapshotReader, mut offset: u64, max_bytes: usize) -> Vec<Piece> {
+fn pieces(reader: &mut SnapshotReader, mut offset: u64, max_bytes: usize) -> Vec<Chunk> {
     let mut pieces = Vec::new();
     loop {
         let piece = reader.read(offset, max_bytes).unwrap().unwrap();
@@ -104,7 +104,7 @@ fn an_empty_snapshot_is_one_empty_piece() {
         let sent = pieces(&mut snapshot.reader(), 0, 100);
         assert_eq!(
             sent,
-            [Piece {
+            [Chunk {
                 offset: 0,
                 data: Bytes::new(),
                 done: true

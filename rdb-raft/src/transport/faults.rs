@@ -27,7 +27,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 /// Delays and timeouts beyond this are taken for this: it keeps points in time representable.
-const LONGEST_WAIT: Duration = Duration::from_secs(3600);
+const MAX_WAIT: Duration = Duration::from_secs(3600);
 
 /// Delayed requests per lane; what is sent beyond them is lost.
 const QUEUED: usize = 16_384;
@@ -45,16 +45,16 @@ struct State {
     delay: RangeInclusive<Duration>,
     loss_percent: u8,
     reorder: bool,
-    generators: BTreeMap<(StoreId, StoreId, Lane), Generator>,
+    generators: BTreeMap<(StoreId, StoreId, Lane), SplitMix64>,
 }
 
 /// What becomes of a call, there and back. Cuts come on top: they are looked at as time goes by.
-struct Fate {
-    request: Passage,
-    answer: Passage,
+struct CallFaults {
+    request: MessageFaults,
+    answer: MessageFaults,
 }
 
-struct Passage {
+struct MessageFaults {
     lost: bool,
     delay: Duration,
 }
@@ -136,7 +136,7 @@ impl Faults {
     }
 
     /// Draws what becomes of a call.
-    fn fate(&self, from: StoreId, to: StoreId, lane: Lane) -> Fate {
+    fn fate(&self, from: StoreId, to: StoreId, lane: Lane) -> CallFaults {
         let mut state = self.state.lock();
         let State {
             delay,
@@ -146,7 +146,7 @@ impl Faults {
         } = &mut *state;
         let generator = generators
             .entry((from, to, lane))
-            .or_insert_with(|| Generator::for_lane(self.seed, from, to, lane));
+            .or_insert_with(|| SplitMix64::for_lane(self.seed, from, to, lane));
         // Four draws for every call, so that the nth draws belong to the nth call whatever is on.
         let mut passage = || {
             let (loss, fraction) = (generator.below(100), generator.below(1 << 20));
@@ -154,12 +154,12 @@ impl Faults {
             let delay = delay
                 .start()
                 .saturating_add(spread.mul_f64(fraction as f64 / f64::from(1 << 20)));
-            Passage {
+            MessageFaults {
                 lost: loss < u64::from(*loss_percent),
-                delay: delay.min(LONGEST_WAIT),
+                delay: delay.min(MAX_WAIT),
             }
         };
-        Fate {
+        CallFaults {
             request: passage(),
             answer: passage(),
         }
@@ -280,7 +280,7 @@ impl Transport for FaultyTransport {
         timeout: Duration,
     ) -> BoxFuture<'static, Answer> {
         let now = Instant::now();
-        let deadline = now + timeout.min(LONGEST_WAIT);
+        let deadline = now + timeout.min(MAX_WAIT);
         let fate = self.faults.fate(self.me, to, lane);
         let (sent, answer) = oneshot::channel();
         if !fate.request.lost && !self.faults.is_cut(self.me, to) {
@@ -314,7 +314,7 @@ impl Transport for FaultyTransport {
             sleep_until(deadline).await;
             Err(TransportError::NoAnswer {
                 to,
-                why: format!("none within {} ms", timeout.as_millis()),
+                why: format!("timed out after {} ms", timeout.as_millis()),
             })
         })
     }
@@ -329,13 +329,13 @@ impl Drop for FaultyTransport {
 }
 
 /// SplitMix64: small, seedable from anything, good enough to roll dice.
-struct Generator(u64);
+struct SplitMix64(u64);
 
-impl Generator {
-    fn for_lane(seed: u64, from: StoreId, to: StoreId, lane: Lane) -> Generator {
+impl SplitMix64 {
+    fn for_lane(seed: u64, from: StoreId, to: StoreId, lane: Lane) -> SplitMix64 {
         let number = u64::from(from.get()) << 24 | u64::from(to.get()) << 8 | lane as u64;
         // One step over the number keeps neighbouring lanes from neighbouring sequences.
-        Generator(seed ^ Generator(number).next())
+        SplitMix64(seed ^ SplitMix64(number).next())
     }
 
     fn next(&mut self) -> u64 {

@@ -29,7 +29,7 @@ pub use serve::PeerService;
 
 use super::{Handshake, Lane, Transport, TransportError};
 use futures::future::BoxFuture;
-use line::Line;
+use line::LaneClient;
 use link::Link;
 use parking_lot::RwLock;
 use rdb_proto::raft::{peer_request, peer_response};
@@ -55,7 +55,7 @@ const CONNECTION_WINDOW_BYTES: u32 = STREAM_WINDOW_BYTES * Lane::ALL.len() as u3
 const MESSAGE_SLACK_BYTES: usize = 1024;
 
 /// A longer timeout than this is taken for this: it keeps deadlines representable.
-const LONGEST_WAIT: Duration = Duration::from_secs(3600);
+const MAX_WAIT: Duration = Duration::from_secs(3600);
 
 /// Settings of connections between stores.
 #[derive(Clone, Debug)]
@@ -110,7 +110,7 @@ pub struct GrpcTransport {
 struct Routes {
     shut: bool,
     links: BTreeMap<StoreId, Arc<Link>>,
-    lines: BTreeMap<(StoreId, Lane), Arc<Line>>,
+    lines: BTreeMap<(StoreId, Lane), Arc<LaneClient>>,
 }
 
 impl GrpcTransport {
@@ -153,7 +153,7 @@ impl GrpcTransport {
     }
 
     /// The line for a lane, made when it is first used. `None` after a shutdown.
-    fn line(&self, to: StoreId, lane: Lane) -> Option<Arc<Line>> {
+    fn line(&self, to: StoreId, lane: Lane) -> Option<Arc<LaneClient>> {
         {
             let routes = self.routes.read();
             if routes.shut {
@@ -174,7 +174,7 @@ impl GrpcTransport {
         });
         let line = lines
             .entry((to, lane))
-            .or_insert_with(|| Line::new(lane, Arc::clone(link)));
+            .or_insert_with(|| LaneClient::new(lane, Arc::clone(link)));
         Some(Arc::clone(line))
     }
 }

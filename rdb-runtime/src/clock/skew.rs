@@ -20,7 +20,7 @@ pub(crate) const FRESH_MS: u64 = 5_000;
 /// A longer round trip tells of a pause (a frozen process), not of a clock; in milliseconds.
 pub const LONGEST_TRIP_MS: u64 = 1_000;
 /// Readings are whole milliseconds, cut off at both ends.
-const GRAIN_MS: u64 = 1;
+const RESOLUTION_MS: u64 = 1;
 
 /// How far this store's clock is ahead of the others, in milliseconds; negative: behind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -89,7 +89,7 @@ impl Readings {
         let middle_ms = asked_ms + trip_ms / 2;
         let reading = Reading {
             offset_ms: signed(its_unix_ms).saturating_sub(signed(middle_ms)),
-            error_ms: trip_ms.div_ceil(2) + GRAIN_MS,
+            error_ms: trip_ms.div_ceil(2) + RESOLUTION_MS,
             at_ms: answered_ms,
         };
         self.latest.insert(store, reading);

@@ -11,7 +11,7 @@ const HOUR: i64 = 3_600_000;
 
 /// A clock whose hands are moved by the test, beside monotonic time that stands unless it is moved.
 #[derive(Default)]
-struct Hands {
+struct ManualClock {
     monotonic_ms: AtomicU64,
     wall_ahead_ms: AtomicI64,
     /// What the machine had run for when monotonic time was zero, and its how manieth run that is.
@@ -19,7 +19,7 @@ struct Hands {
     run: u128,
 }
 
-impl PhysicalClock for Hands {
+impl PhysicalClock for ManualClock {
     fn uptime(&self) -> Option<Uptime> {
         Some(Uptime {
             run: self.run,
@@ -38,7 +38,7 @@ impl PhysicalClock for Hands {
 }
 
 struct Place {
-    hands: Arc<Hands>,
+    hands: Arc<ManualClock>,
     engine: Arc<MemoryEngine>,
     clock: Arc<StoreClock>,
 }
@@ -54,10 +54,10 @@ fn clock_on(engine: Arc<MemoryEngine>, began_ms: u64) -> Place {
 
 /// As [`clock_on`], on a machine that has run for so long, in this run of it.
 fn clock_of(engine: Arc<MemoryEngine>, began_ms: u64, run: u128, up_ms: i64) -> Place {
-    let hands = Arc::new(Hands {
+    let hands = Arc::new(ManualClock {
         up_ms: up_ms - began_ms as i64,
         run,
-        ..Hands::default()
+        ..ManualClock::default()
     });
     hands.monotonic_ms.store(began_ms, Ordering::Relaxed);
     let committer = Committer::start(engine.clone(), Box::new(|error| panic!("{error}")));

@@ -105,7 +105,7 @@ impl StoreIdentity {
             });
         }
         if format_version < 1 {
-            return Err(damaged(lines.line, "there is no such format version"));
+            return Err(damaged(lines.line, "unknown format version"));
         }
         if format_version < OLDEST_VERSION {
             return Err(ParseError::Older {

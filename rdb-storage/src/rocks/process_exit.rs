@@ -13,7 +13,7 @@
 
 #![allow(
     unsafe_code,
-    reason = "the C library alone can run something at exit, before what is static in C++ is destroyed"
+    reason = "only libc can run an exit handler before the C++ static destructors"
 )]
 
 use std::{ffi::c_int, mem::ManuallyDrop, ops::Deref};
@@ -42,7 +42,7 @@ extern "C" fn end() {
 
 /// Does `action` and lets the process end only afterwards. None if it is ending already: then
 /// nothing was done.
-pub(super) fn before_the_end<T>(action: impl FnOnce() -> T) -> Option<T> {
+pub(super) fn before_exit<T>(action: impl FnOnce() -> T) -> Option<T> {
     let ending = ENDING.read();
     let done = (!*ending).then(action);
     // Handlers and destructors run in reverse order of registration, and some of what is static in
@@ -53,15 +53,15 @@ pub(super) fn before_the_end<T>(action: impl FnOnce() -> T) -> Option<T> {
 }
 
 /// A value that is dropped before the process ends, or not at all.
-pub(super) struct ClosedBeforeTheEnd<T>(ManuallyDrop<T>);
+pub(super) struct DropBeforeExit<T>(ManuallyDrop<T>);
 
-impl<T> ClosedBeforeTheEnd<T> {
+impl<T> DropBeforeExit<T> {
     pub(super) fn new(value: T) -> Self {
         Self(ManuallyDrop::new(value))
     }
 }
 
-impl<T> Deref for ClosedBeforeTheEnd<T> {
+impl<T> Deref for DropBeforeExit<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
@@ -69,10 +69,10 @@ impl<T> Deref for ClosedBeforeTheEnd<T> {
     }
 }
 
-impl<T> Drop for ClosedBeforeTheEnd<T> {
+impl<T> Drop for DropBeforeExit<T> {
     fn drop(&mut self) {
         // SAFETY: `self` is being dropped, so nobody uses the value afterwards, and this happens
         // once.
-        before_the_end(|| unsafe { ManuallyDrop::drop(&mut self.0) });
+        before_exit(|| unsafe { ManuallyDrop::drop(&mut self.0) });
     }
 }

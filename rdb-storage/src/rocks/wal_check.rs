@@ -58,13 +58,13 @@ pub fn locate_damage(path: &Path) -> Result<Option<StorageError>, StorageError> 
 
 /// A bad record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Damage {
+pub(super) struct CorruptRecord {
     /// Where its header begins in the file.
     offset: u64,
     what: String,
 }
 
-impl Damage {
+impl CorruptRecord {
     fn into_error(self, file: &Path) -> StorageError {
         StorageError::corruption(
             format_args!("{} at byte {}", file.display(), self.offset),
@@ -74,7 +74,10 @@ impl Damage {
 }
 
 /// The first damage in the log file at `path`; see [`scan`].
-pub(super) fn find_damage(path: &Path, checksums: bool) -> Result<Option<Damage>, StorageError> {
+pub(super) fn find_damage(
+    path: &Path,
+    checksums: bool,
+) -> Result<Option<CorruptRecord>, StorageError> {
     File::open(path)
         .and_then(|mut file| scan(&mut file, checksums))
         .map_err(|error| StorageError::from_io("checking the write-ahead log", path, &error))
@@ -82,11 +85,11 @@ pub(super) fn find_damage(path: &Path, checksums: bool) -> Result<Option<Damage>
 
 /// The first damage in a log file. With `checksums` every record's checksum is computed, and a
 /// wrong one counts.
-fn scan(file: &mut impl Read, checksums: bool) -> io::Result<Option<Damage>> {
+fn scan(file: &mut impl Read, checksums: bool) -> io::Result<Option<CorruptRecord>> {
     let mut block = vec![0; BLOCK_BYTES];
     let mut block_offset = 0;
     // A strange header seen before, which is damage if a good record follows.
-    let mut strange: Option<Damage> = None;
+    let mut strange: Option<CorruptRecord> = None;
     loop {
         let filled = read_full(file, &mut block)?;
         let bytes = &block[..filled];
@@ -96,10 +99,10 @@ fn scan(file: &mut impl Read, checksums: bool) -> io::Result<Option<Damage>> {
                 Walk::Whole => {}
                 Walk::Damaged { position, what } => {
                     let offset = block_offset + position as u64;
-                    return Ok(Some(Damage { offset, what }));
+                    return Ok(Some(CorruptRecord { offset, what }));
                 }
                 Walk::Strange { position: at, what } => {
-                    strange = Some(Damage {
+                    strange = Some(CorruptRecord {
                         offset: block_offset + at as u64,
                         what,
                     });
@@ -111,7 +114,7 @@ fn scan(file: &mut impl Read, checksums: bool) -> io::Result<Option<Damage>> {
             && let Some(good) = find_record(bytes, position)
         {
             damage.what += &format!(
-                ", yet a good record follows at byte {}",
+                ", but a valid record follows at byte {}",
                 block_offset + good as u64
             );
             return Ok(strange);
@@ -156,7 +159,7 @@ fn walk(block: &[u8], checksums: bool) -> Walk {
                 return Walk::Damaged { position, what };
             }
             let what = format!(
-                "the header says {} bytes, {} are there",
+                "the header declares {} bytes, but {} are present",
                 header.length,
                 rest.len() - HEADER_BYTES
             );

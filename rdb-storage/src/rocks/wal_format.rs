@@ -1,6 +1,6 @@
 //! File names and fragment headers of RocksDB's write-ahead log.
 //!
-//! Shared by [`wal_check`](super::wal_check) and [`wal_note`](super::wal_note).
+//! Shared by [`wal_check`](super::wal_check) and [`wal_predecessor`](super::wal_predecessor).
 //!
 //! ```text
 //! block of 32 KiB   [crc 4][length 2][type 1][payload]  [crc][length][type][payload] ...

@@ -42,10 +42,10 @@ Use a gRPC client or `flaredb --endpoints HOST:PORT` here; probes and metrics ar
 
 /// How long accepting rests after an error. Most often there are no file descriptors left, and
 /// trying again at once would only burn the processor.
-const REST: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// How often the log says that there are too many connections, or strange ones.
-const SAID_EVERY: Duration = Duration::from_secs(10);
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A source of incoming connections.
 pub trait Listen: Send + Unpin + 'static {
@@ -88,7 +88,7 @@ pub struct Incoming<L = TcpListener> {
 
 /// Whether it is time to say something again.
 fn is_due(said: &mut Option<Instant>) -> bool {
-    let due = said.is_none_or(|said| said.elapsed() >= SAID_EVERY);
+    let due = said.is_none_or(|said| said.elapsed() >= WARNING_INTERVAL);
     if due {
         *said = Some(Instant::now());
     }
@@ -116,7 +116,8 @@ impl<L: Listen> Incoming<L> {
             %from,
             limit = self.places.max_clients(),
             refused = self.places.refused(),
-            "clients hold every connection that limits.max_connections allows; only stores are let in: raise it, or let clients share connections"
+            "client connections have reached limits.max_connections, so only stores are let in; \
+             raise the limit or share connections between clients"
         );
     }
 }
@@ -134,7 +135,7 @@ impl<L: Listen> Stream for Incoming<L> {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     tracing::warn!(%error, "a connection could not be accepted");
-                    self.rest = Some(Box::pin(sleep(REST)));
+                    self.rest = Some(Box::pin(sleep(ACCEPT_BACKOFF)));
                     continue;
                 }
             };
@@ -221,17 +222,17 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Accepted<I> {
         }
         if is_due(&mut self.said_strange.lock()) {
             let looks_like = match bytes {
-                [0x16, 3, ..] => "TLS, which this port does not speak",
+                [0x16, 3, ..] => "TLS, which this port does not support",
                 bytes if bytes.windows(8).any(|part| part == b" HTTP/1.") => {
                     "HTTP/1; probes and metrics are on the port of --http-addr"
                 }
-                _ => "no protocol that is spoken here",
+                _ => "an unknown protocol",
             };
-            tracing::info!(from = %self.from, looks_like, "a connection to the gRPC port is closed: it does not begin as HTTP/2 does");
+            tracing::info!(from = %self.from, looks_like, "closing a connection to the gRPC port: it did not start with the HTTP/2 preface");
         }
         Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            "not HTTP/2's preface",
+            "invalid HTTP/2 preface",
         ))
     }
 }
@@ -265,7 +266,8 @@ impl<I: AsyncRead + AsyncWrite + Unpin> AsyncRead for Accepted<I> {
         {
             return Poll::Ready(Err(io::Error::new(
                 io::ErrorKind::TimedOut,
-                "no HTTP/2 preface in time, or no place for a client",
+                "timed out waiting for the HTTP/2 preface, or the client connection limit was \
+                 reached",
             )));
         }
         let before = buffer.filled().len();

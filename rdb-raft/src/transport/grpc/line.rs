@@ -15,7 +15,7 @@
 //! - No request is taken before the phase is `Open`.
 //! - Calls and the task exist only in the `Opening` and `Open` phases.
 
-use super::LONGEST_WAIT;
+use super::MAX_WAIT;
 use super::calls::{Answer, Calls, Waiting};
 use super::link::{Link, NoStream, explain};
 use crate::transport::{Lane, TransportError};
@@ -40,7 +40,7 @@ const BACK_OFF_MIN: Duration = Duration::from_millis(20);
 const BACK_OFF_MAX: Duration = Duration::from_millis(500);
 
 /// One lane to one store.
-pub(super) struct Line {
+pub(super) struct LaneClient {
     lane: Lane,
     link: Arc<Link>,
     state: Mutex<State>,
@@ -68,13 +68,13 @@ enum Phase {
     /// Requests leave.
     Open,
     /// The stream ended. Calls fail at once until then; the first one after opens the next stream.
-    Resting { until: Instant },
+    Backoff { until: Instant },
     /// Shut down, for good.
     Shut,
 }
 
-impl Line {
-    pub(super) fn new(lane: Lane, link: Arc<Link>) -> Arc<Line> {
+impl LaneClient {
+    pub(super) fn new(lane: Lane, link: Arc<Link>) -> Arc<LaneClient> {
         let state = State {
             phase: Phase::Idle,
             attempt: 0,
@@ -84,7 +84,7 @@ impl Line {
             outbound: None,
             task: None,
         };
-        Arc::new(Line {
+        Arc::new(LaneClient {
             lane,
             link,
             state: Mutex::new(state),
@@ -93,12 +93,12 @@ impl Line {
 
     /// See [`crate::transport::Transport::call`].
     pub(super) fn call(
-        self: Arc<Line>,
+        self: Arc<LaneClient>,
         region: RegionId,
         body: peer_request::Body,
         timeout: Duration,
     ) -> BoxFuture<'static, Answer> {
-        let timeout = timeout.min(LONGEST_WAIT);
+        let timeout = timeout.min(MAX_WAIT);
         let deadline = Instant::now() + timeout;
         let (id, answer) = match self.enter(region, body, deadline) {
             Ok(entered) => entered,
@@ -116,7 +116,7 @@ impl Line {
             match outcome {
                 Ok(Ok(answer)) => answer,
                 // Nothing drops a sender without an answer; were it so, the request may have left.
-                Ok(Err(_dropped)) => Err(call.line.no_answer("the call was forgotten")),
+                Ok(Err(_dropped)) => Err(call.line.no_answer("the call was dropped")),
                 Err(_elapsed) => Err(call.line.time_out(call.id, timeout)),
             }
         })
@@ -124,7 +124,7 @@ impl Line {
 
     /// Takes a request in, or says why not.
     fn enter(
-        self: &Arc<Line>,
+        self: &Arc<LaneClient>,
         region: RegionId,
         body: peer_request::Body,
         deadline: Instant,
@@ -147,10 +147,10 @@ impl Line {
         let mut state = self.state.lock();
         match state.phase {
             Phase::Shut => return Err(self.unreachable("this store is shutting down")),
-            Phase::Resting { until } if Instant::now() < until => {
+            Phase::Backoff { until } if Instant::now() < until => {
                 return Err(self.unreachable(&state.why));
             }
-            Phase::Idle | Phase::Resting { .. } | Phase::Opening | Phase::Open => {}
+            Phase::Idle | Phase::Backoff { .. } | Phase::Opening | Phase::Open => {}
         }
         let in_flight = state.calls.len();
         if in_flight >= self.link.options.max_in_flight {
@@ -160,7 +160,7 @@ impl Line {
             )));
         }
         let entered = state.calls.enter(request, deadline);
-        if matches!(state.phase, Phase::Idle | Phase::Resting { .. }) {
+        if matches!(state.phase, Phase::Idle | Phase::Backoff { .. }) {
             state.attempt += 1;
             state.phase = Phase::Opening;
             state.task = Some(tasks::spawn(Arc::clone(self).run(state.attempt)).abort_handle());
@@ -175,7 +175,7 @@ impl Line {
     }
 
     /// One stream, from dialling to its end.
-    async fn run(self: Arc<Line>, attempt: u64) {
+    async fn run(self: Arc<LaneClient>, attempt: u64) {
         let outbound = Outbound {
             line: Arc::clone(&self),
             attempt,
@@ -246,7 +246,7 @@ impl Line {
                 Err(TransportError::Refused(Error::from_wire(error)))
             }
             Some(body) => Ok(body),
-            None => Err(self.no_answer("it answered with something that this build does not know")),
+            None => Err(self.no_answer("it sent a response type that this build does not know")),
         });
     }
 
@@ -265,7 +265,7 @@ impl Line {
                 _ if was_open => {}
                 _ => state.failures = state.failures.saturating_add(1),
             }
-            state.phase = Phase::Resting {
+            state.phase = Phase::Backoff {
                 until: Instant::now() + back_off(state.failures),
             };
             state.why = why.to_owned();
@@ -281,7 +281,7 @@ impl Line {
                 tracing::warn!(store = %self.link.to, lane = ?self.lane, why, "refused");
             }
             NoStream::NotYet(_) => {
-                tracing::debug!(store = %self.link.to, lane = ?self.lane, why, "nothing to be said yet");
+                tracing::debug!(store = %self.link.to, lane = ?self.lane, why, "handshake not ready yet");
             }
             NoStream::Broken(_) => {
                 tracing::info!(store = %self.link.to, lane = ?self.lane, why, "disconnected");
@@ -324,7 +324,7 @@ impl Line {
     fn time_out(&self, id: u64, after: Duration) -> TransportError {
         let after_ms = after.as_millis();
         if self.state.lock().calls.give_up(id) {
-            self.no_answer(&format!("none within {after_ms} ms"))
+            self.no_answer(&format!("timed out after {after_ms} ms"))
         } else {
             self.unreachable(&format!(
                 "the request could not be sent within {after_ms} ms"
@@ -358,7 +358,7 @@ impl State {
 /// A call under way. Dropped before its answer came, it gives the answer up, not the request; but entries of a log, which are
 /// sent again from wherever the other store is, are taken back, or a slow link would be full of copies.
 struct Call {
-    line: Arc<Line>,
+    line: Arc<LaneClient>,
     id: u64,
     open: bool,
 }
@@ -378,7 +378,7 @@ impl Drop for Call {
 
 /// The sending half of one stream, which tonic polls whenever HTTP/2 has room.
 struct Outbound {
-    line: Arc<Line>,
+    line: Arc<LaneClient>,
     attempt: u64,
 }
 

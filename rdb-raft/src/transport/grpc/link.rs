@@ -118,7 +118,10 @@ impl Link {
             Some(peer_response::Body::Hello(reply)) => {
                 match self.handshake.check_reply(self.to, &reply) {
                     Ok(()) => Ok(answers),
-                    Err(error) => Err(NoStream::judged("this store does not talk to it", &error)),
+                    Err(error) => Err(NoStream::judged(
+                        "this store rejected its handshake",
+                        &error,
+                    )),
                 }
             }
             Some(peer_response::Body::Error(error)) => Err(NoStream::judged(
@@ -126,7 +129,7 @@ impl Link {
                 &Error::from_wire(error),
             )),
             Some(_) => Err(NoStream::Broken(
-                "it answered Hello with something else".to_owned(),
+                "it sent an unexpected response to Hello".to_owned(),
             )),
             None => Err(NoStream::Broken(
                 "it closed the stream during the handshake".to_owned(),

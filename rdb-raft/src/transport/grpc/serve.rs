@@ -9,7 +9,7 @@
 //!   while the caller does not read responses, and HTTP/2 flow control then applies backpressure.
 //! - An unrecognized request fails with `INVALID_ARGUMENT` and the stream stays open.
 
-use super::{GrpcOptions, HANDSHAKE_TIMEOUT, LONGEST_WAIT, MESSAGE_SLACK_BYTES, Permit};
+use super::{GrpcOptions, HANDSHAKE_TIMEOUT, MAX_WAIT, MESSAGE_SLACK_BYTES, Permit};
 use crate::transport::{Greeting, Handshake, PeerHandler};
 use futures::Stream;
 use futures::future::BoxFuture;
@@ -127,7 +127,7 @@ impl Peer for PeerService {
         if let Some(place) = place {
             place.is_a_store();
         }
-        let serving = Serving {
+        let serving = InboundStream {
             from,
             requests,
             handler: Arc::clone(&self.handler),
@@ -143,7 +143,7 @@ impl Peer for PeerService {
 }
 
 /// One accepted stream, as the stream of its answers: being polled for answers, it reads requests.
-struct Serving {
+struct InboundStream {
     from: StoreId,
     requests: Streaming<PeerRequest>,
     handler: Arc<dyn PeerHandler>,
@@ -158,7 +158,7 @@ struct Serving {
     closed: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
-impl Stream for Serving {
+impl Stream for InboundStream {
     type Item = Result<PeerResponse, Status>;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -191,7 +191,7 @@ impl Stream for Serving {
     }
 }
 
-impl Serving {
+impl InboundStream {
     /// Hands a request over, in the order of the stream, and keeps what will be its answer.
     fn start(&mut self, request: PeerRequest) {
         let PeerRequest {
@@ -211,7 +211,7 @@ impl Serving {
                 "the request is empty, or of a kind that this build does not know",
             )),
         };
-        let limit = Duration::from_millis(timeout_ms).clamp(Duration::from_millis(1), LONGEST_WAIT);
+        let limit = Duration::from_millis(timeout_ms).clamp(Duration::from_millis(1), MAX_WAIT);
         let max_bytes = self.max_message_bytes;
         self.running.push(match body {
             Err(error) => Box::pin(std::future::ready(Some(respond(id, Err(error), max_bytes)))),

@@ -30,7 +30,7 @@ use crate::{
 
 /// What waits, and who is at work.
 #[derive(Default)]
-pub(crate) struct Desk {
+pub(crate) struct WorkState {
     /// To be written.
     pub(crate) queue: CommitQueue,
     /// Written, and to be synced.
@@ -53,7 +53,7 @@ enum Task {
     End,
 }
 
-impl Desk {
+impl WorkState {
     fn may_write(&self) -> bool {
         let waits = !self.syncing
             || self.queue.wants_written()
@@ -130,57 +130,57 @@ fn guarded(shared: &Shared, engine: &dyn Engine, on_fatal: &OnFatal) {
             detail: "a thread of the committer panicked".into(),
         };
         {
-            let mut desk = shared.desk.lock();
-            desk.lose(&error);
-            (desk.writing, desk.syncing) = (false, false);
+            let mut work_state = shared.work_state.lock();
+            work_state.lose(&error);
+            (work_state.writing, work_state.syncing) = (false, false);
         }
         shared.fail(&error, on_fatal);
     }
 }
 
 fn run(shared: &Shared, engine: &dyn Engine, on_fatal: &OnFatal) {
-    let mut desk = shared.desk.lock();
+    let mut work_state = shared.work_state.lock();
     loop {
-        match desk.next() {
+        match work_state.next() {
             Task::Write(group) => {
-                let result = MutexGuard::unlocked(&mut desk, || shared.write(group, engine));
-                desk.writing = false;
+                let result = MutexGuard::unlocked(&mut work_state, || shared.write(group, engine));
+                work_state.writing = false;
                 match result {
-                    Ok(Some(written)) if desk.fatal.is_none() => {
+                    Ok(Some(written)) if work_state.fatal.is_none() => {
                         if written.needs_sync() {
-                            desk.written.push(written);
+                            work_state.written.push(written);
                         }
                     }
                     // The other thread has lost the disk meanwhile.
                     Ok(Some(written)) => {
-                        if let Some(error) = desk.fatal.clone() {
-                            MutexGuard::unlocked(&mut desk, || written.refuse(&error));
+                        if let Some(error) = work_state.fatal.clone() {
+                            MutexGuard::unlocked(&mut work_state, || written.refuse(&error));
                         }
                     }
                     Ok(None) => {}
                     Err(error) => {
-                        desk.lose(&error);
-                        MutexGuard::unlocked(&mut desk, || shared.fail(&error, on_fatal));
+                        work_state.lose(&error);
+                        MutexGuard::unlocked(&mut work_state, || shared.fail(&error, on_fatal));
                     }
                 }
             }
             Task::Sync(groups) => {
-                let wakes = desk.wakes();
-                let result = MutexGuard::unlocked(&mut desk, || {
+                let wakes = work_state.wakes();
+                let result = MutexGuard::unlocked(&mut work_state, || {
                     if wakes {
                         shared.waiting.notify_one();
                     }
                     groups.sync(engine)
                 });
-                desk.syncing = false;
+                work_state.syncing = false;
                 if let Err(error) = result {
-                    desk.lose(&error);
-                    MutexGuard::unlocked(&mut desk, || shared.fail(&error, on_fatal));
+                    work_state.lose(&error);
+                    MutexGuard::unlocked(&mut work_state, || shared.fail(&error, on_fatal));
                 }
             }
             Task::Wait => {
-                shared.waiting.wait(&mut desk);
-                desk.woken = false;
+                shared.waiting.wait(&mut work_state);
+                work_state.woken = false;
             }
             Task::End => {
                 // The other one may wait for this one to be done.
@@ -196,28 +196,30 @@ mod tests {
     use super::*;
     use crate::{Durability, Family, MemoryEngine, Submission, WriteBatch};
 
-    fn submit(desk: &mut Desk, durability: Durability) {
+    fn submit(work_state: &mut WorkState, durability: Durability) {
         let mut batch = WriteBatch::new();
         batch.put(Family::Data, &b"key"[..], &b"value"[..]);
         let submission = Submission::new(batch, durability, Box::new(|_| {}));
-        assert!(desk.queue.push(submission).is_ok());
+        assert!(work_state.queue.push(submission).is_ok());
     }
 
     /// The next sync would pass, and prove nothing of what the failed one was for.
     #[test]
     fn nothing_is_begun_once_the_disk_is_lost_whoever_looks_first() {
         let engine = MemoryEngine::new();
-        let mut desk = Desk::default();
-        submit(&mut desk, Durability::Synced);
-        let Task::Write(group) = desk.next() else {
+        let mut work_state = WorkState::default();
+        submit(&mut work_state, Durability::Synced);
+        let Task::Write(group) = work_state.next() else {
             panic!("there is something to write");
         };
-        desk.written.push(group.write(&engine).expect("memory"));
-        desk.writing = false;
-        submit(&mut desk, Durability::Written);
+        work_state
+            .written
+            .push(group.write(&engine).expect("memory"));
+        work_state.writing = false;
+        submit(&mut work_state, Durability::Written);
 
-        desk.lose(&StorageError::Closed);
-        assert!(matches!(desk.next(), Task::Wait));
-        assert!(!desk.wakes());
+        work_state.lose(&StorageError::Closed);
+        assert!(matches!(work_state.next(), Task::Wait));
+        assert!(!work_state.wakes());
     }
 }

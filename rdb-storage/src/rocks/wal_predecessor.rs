@@ -41,7 +41,7 @@ const BATCH_HEAD_BYTES: usize = 8 + 4;
 ///
 /// # Errors
 /// A log file cannot be read or emptied.
-pub(super) fn forget_wrong_length(path: &Path) -> Result<bool, StorageError> {
+pub(super) fn discard_wrong_length(path: &Path) -> Result<bool, StorageError> {
     let files = log_files(path)?;
     let [.., before, newest] = &files[..] else {
         return Ok(false);
@@ -86,14 +86,14 @@ fn log_number(file: &Path) -> Option<u64> {
 
 /// What a log file says of the one before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Note {
+struct Predecessor {
     log_number: u64,
     length_bytes: u64,
     /// That with which the last batch begins; 0 if there is none.
     last_sequence: u64,
 }
 
-impl Note {
+impl Predecessor {
     fn parse(payload: &[u8]) -> Option<Self> {
         let (numbers, []) = payload.as_chunks::<8>() else {
             return None;
@@ -148,7 +148,7 @@ impl Batch {
 /// What a log file without damage holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Contents {
-    note: Option<Note>,
+    note: Option<Predecessor>,
     /// The last one that is whole.
     last: Option<Batch>,
     /// Whether every fragment was of a kind known here, and in its place.
@@ -198,7 +198,7 @@ impl Contents {
             (3, Some(begun)) => *open = Some(head(begun)),
             // Once, and before all batches.
             (130, None) if self.note.is_none() && self.last.is_none() => {
-                self.note = Note::parse(payload);
+                self.note = Predecessor::parse(payload);
                 self.understood &= self.note.is_some();
             }
             _ => self.understood = false,
@@ -215,7 +215,7 @@ impl Contents {
 mod tests {
     use super::{super::wal_format::record, *};
 
-    const NOTE: u8 = 130;
+    const PREDECESSOR_TYPE: u8 = 130;
 
     fn batch(sequence: u64, operations: u32) -> Vec<u8> {
         let mut payload = sequence.to_le_bytes().to_vec();
@@ -240,10 +240,10 @@ mod tests {
         let parent = tempfile::tempdir().expect("a temporary directory");
         let old = parent.path().join("000004.log");
         let new = parent.path().join("000009.log");
-        let opened = [&record(NOTE, noted), after].concat();
+        let opened = [&record(PREDECESSOR_TYPE, noted), after].concat();
         fs::write(&old, before).expect("it can be written");
         fs::write(&new, &opened).expect("it can be written");
-        let emptied = forget_wrong_length(parent.path()).expect("both can be read");
+        let emptied = discard_wrong_length(parent.path()).expect("both can be read");
         assert_eq!(fs::read(&old).expect("it can be read"), before);
         let left = fs::read(&new).expect("it can be read");
         assert_eq!(left, if emptied { Vec::new() } else { opened });
@@ -299,7 +299,7 @@ mod tests {
         assert!(!is_emptied(&whole, &note(4, 150, 18), &more));
         let strange = record(10, &[1; 8]);
         assert!(!is_emptied(&whole, &note(4, 150, 18), &strange));
-        let second = record(NOTE, &note(4, 98, 18));
+        let second = record(PREDECESSOR_TYPE, &note(4, 98, 18));
         assert!(!is_emptied(&whole, &note(4, 150, 18), &second));
         assert!(!is_emptied(&whole, &note(4, 150, 18)[..23], &[]));
     }
