@@ -1,13 +1,13 @@
-//! What one log entry does to a region: from (state, entry) to (rows, answer).
+//! Applies Raft log entries to a region: a function from (state, entry) to (rows, response).
 //!
-//! Owns the rules of strong writes: request ids, epochs, compare-and-swap, revisions, stamps in log
-//! order, expiry. Knows nothing of who leads, who waits or when anything is written: it collects rows
-//! in a [`WriteBatch`] that the caller writes as a whole.
+//! Implements the rules for strong writes: request ids, epochs, compare-and-swap, revisions, timestamps in log
+//! order, and expiry. Rows are collected in a [`WriteBatch`] that the caller writes atomically.
 //!
-//! Invariants:
-//! - deterministic: the same entries over the same state give the same rows and answers anywhere;
-//! - an entry that is refused leaves no trace but the region's time;
-//! - entries see what entries before them in the same batch did.
+//! # Invariants
+//!
+//! - Apply is deterministic: the same entries and state produce the same rows and responses on every replica.
+//! - A rejected entry changes nothing but the region's time.
+//! - An entry sees the effects of earlier entries in the same batch.
 
 use crate::change::{At, Change, Kind as Happened};
 use crate::dropping;

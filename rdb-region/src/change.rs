@@ -1,4 +1,4 @@
-//! One visible change of a key, and its place in the order of a region.
+//! A visible change to a key, and its position in the region's change order.
 
 use bytes::Bytes;
 use rdb_types::{Dot, Epoch, Mode, Record};
@@ -15,8 +15,7 @@ pub enum Kind {
     Expire,
 }
 
-/// A stretch of a namespace's life in one mode. Ordered as they follow each other: strong, then eventual, then the seal
-/// and strong again.
+/// A period that a namespace spends in one mode. Periods sort chronologically: strong, eventual, sealing, strong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Time {
     /// The epoch of the last seal before it; 0: there was none.
@@ -35,7 +34,7 @@ impl Time {
     }
 }
 
-/// Where a change stands in the order of its time.
+/// The position of a change within its period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum At {
     /// In the region's log, which is the same on every replica.
@@ -63,7 +62,7 @@ pub struct Own {
     pub expired_through_ms: u64,
 }
 
-/// A user's key and a value in one piece of memory: every write is kept, and few are ever told to a watch.
+/// A key and value in one allocation, because every write is retained but few are delivered to a watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pair {
     joined: Bytes,

@@ -1,11 +1,11 @@
-//! Checkpoints: the cuts at which replicas are compared while writes go on.
+//! Digest checkpoints, for comparing replicas while writes continue.
 //!
-//! Replicas that are written to are hardly ever at the same place at the same moment. So each keeps the digest that it had as of
-//! the last multiple of [`PERIOD_MS`] in the time of stamps, which needs no agreement (as at fixed sequence numbers in Castro and
-//! Liskov, "Practical Byzantine Fault Tolerance", section 4.3). Owns those times, and what is told. How one is taken is the business
-//! of [`crate::state`] in a strong namespace, and of [`crate::eventual::checkpoints`] in an eventual one.
+//! Replicas under load are rarely at the same position at the same moment. Each therefore keeps its digest as of
+//! the last multiple of [`PERIOD_MS`] in HLC time, which needs no coordination (compare the fixed sequence numbers
+//! in Castro and Liskov, "Practical Byzantine Fault Tolerance", section 4.3). [`crate::state`] takes checkpoints of
+//! strong namespaces, and [`crate::eventual::checkpoints`] of eventual ones.
 //!
-//! Invariant: checkpoints are in memory only, and nothing but comparisons depends on them.
+//! Invariant: checkpoints exist only in memory and are used only for comparisons.
 
 use rdb_proto::convert::{vector, vector_to_wire};
 use rdb_proto::raft;

@@ -1,8 +1,6 @@
-//! What a replica holds of a namespace, in all families: what goes when the namespace is deleted.
+//! The key ranges, in all column families, to remove when a namespace is deleted.
 //!
-//! Owns the list. Knows nothing of why a namespace goes, or of what is kept in memory.
-//!
-//! Invariants: nothing of another namespace, or of another region, lies in the ranges; each has an end.
+//! Invariant: every range is bounded and contains no rows of another namespace or region.
 
 use crate::eventual::state::load_ids;
 use crate::layout;

@@ -1,17 +1,22 @@
-//! Eventual namespaces, decided without doing: every replica accepts writes, the newest stamp wins.
+//! Decision logic for eventual namespaces: every replica accepts writes, and the newest timestamp wins.
 //!
-//! Owns the rules by which a replica accepts, merges, expires and forgets ([`applier`]), what it keeps of a
-//! namespace ([`state`], [`layout`], [`conflicts`], [`listing`], [`checkpoints`]), what it concludes from the vectors of the others
-//! ([`reports`]), and what it sends to whom ([`outbox`], [`window`]). All of it is pure: rows come in through a view,
-//! time and stamps as arguments, and a batch goes out. Doing it (the loop, the network, the disk) is
-//! [`crate::peer::eventual`]'s. Who wins between two records is [`rdb_types::merge`]'s alone.
+//! - [`applier`] accepts, merges, expires and garbage-collects writes.
+//! - [`state`], [`conflicts`], [`listing`] and [`checkpoints`] hold and read a replica's per-namespace state.
+//!   [`crate::layout::eventual`] defines its keys.
+//! - [`reports`] evaluates the version vectors of the other replicas.
+//! - [`outbox`] and [`window`] decide what to send to each replica.
 //!
-//! Invariants, of one namespace in one region:
-//! - only the store that accepts a write stamps and numbers it; nobody changes either;
-//! - a replica applies an origin's writes in the order of their numbers, without a gap: its vector says
-//!   up to which number it has all;
-//! - vector, digest, records and logs change in one atomic batch;
-//! - nothing leaves a store before it is synced: no entry, no vector, no range.
+//! All of it is pure: it reads rows through a view, takes times as arguments and returns a batch.
+//! `rdb_server::peer::eventual` does the I/O. Only [`rdb_types::merge`] decides which of two records wins.
+//!
+//! # Invariants
+//!
+//! For each namespace in each region:
+//!
+//! - The store that accepts a write assigns its timestamp and sequence number. Neither ever changes.
+//! - A replica applies each origin's writes in sequence, without gaps. Its vector records the last one.
+//! - The vector, digest, records and origin logs change in one atomic batch.
+//! - No entry, vector or range leaves a store before it is synced.
 
 pub mod applier;
 pub mod checkpoints;

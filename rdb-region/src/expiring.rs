@@ -1,6 +1,4 @@
-//! Looking into the index of what expires, across namespaces.
-//!
-//! Owns the walk: one look for each namespace that has rows, however many namespaces there are.
+//! Scans the expiry index across namespaces, with one seek for each namespace that has rows in it.
 
 use crate::layout;
 use rdb_storage::{Family, StorageError, View};

@@ -1,24 +1,23 @@
-//! The last changes of a region, for watches: what was applied here, in the order in which it was.
+//! A region's recent changes in apply order, kept in memory for watches.
 //!
-//! | File | Owns |
+//! | Module | Contents |
 //! |---|---|
-//! | [`change`] | one change, and its place in the order |
-//! | [`position`] | how far a watch is, which survives stores and changes of mode: pure |
-//! | [`ring`] | the changes of one namespace, and what a watch is told next: pure |
+//! | [`crate::change`] | one change and its position |
+//! | [`position`] | a watch's position, valid across stores and mode switches (pure) |
+//! | [`ring`] | one namespace's changes, and what to deliver next (pure) |
 //!
-//! Fed by the state machine and by the writer of eventual namespaces, each after its batch can be read. Watches
-//! read from it at their own speed and hold nothing of it: a reader that is too slow finds its place gone. Knows
-//! nothing of requests.
+//! The state machine and the eventual writer append changes once their batch is readable. Watches read at their own
+//! pace and pin nothing: a slow reader finds its position evicted.
 //!
-//! Why memory and not the logs: a log says what was asked for, not what came of it (a compare-and-swap that lost, a write
-//! that lost to a newer one, what expired); and no reader of it makes a writer wait.
+//! Watches do not use the logs, which record requests and not outcomes (a failed compare-and-swap, a write that
+//! lost, an expiry). Nor can a slow reader of the history stall a writer.
 //!
-//! Invariants:
-//! - changes of a strong time come in the order of the log, those of an eventual time in the order in which they
-//!   became visible here;
-//! - at most so many changes of a namespace are held, or those of one batch if it has more; at most
-//!   [`HISTORY_BYTES`] of a region, whatever that costs;
-//! - writers wait for readers for as long as one looks through a few thousand changes, at most.
+//! # Invariants
+//!
+//! - Changes are in log order in strong mode, and in the order of local visibility in eventual mode.
+//! - A namespace retains at most the configured number of changes, or one batch if that is larger. A region never
+//!   retains more than [`HISTORY_BYTES`].
+//! - A reader blocks writers only while it scans a few thousand changes.
 
 pub mod position;
 pub mod ring;
@@ -56,7 +55,7 @@ struct Inner {
     bytes: usize,
 }
 
-/// A place that is not held any more.
+/// The requested position has been evicted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Compacted {
     /// The oldest one that is.

@@ -1,24 +1,23 @@
-//! Filling a region from a snapshot, in bounded memory.
+//! Installs a snapshot into a region, crash-safely and in bounded memory.
 //!
-//! Owns the steps between the old region and the new one, and the row that says that they are under way.
-//! The finished snapshot lies in the spool, durable, before the first step; so a crash in the middle
-//! loses nothing: the row is found at the next start, and filling begins anew from the same bytes.
-//! Knows nothing of leaders or of where a snapshot came from.
+//! The complete snapshot is durable in the spool before the first step, and a marker row records that an install is
+//! in progress. After a crash, startup finds the marker and repeats the install from the same bytes.
 //!
 //! ```text
-//! check all records, plan | mark, delete the old rows | fill, some MiB at a time | last rows, unmark, sync
-//!      nothing changed         half-filled: nobody may read, apply, or lead           the new region
+//! validate records, plan | set marker, delete old rows | write batches | last rows, clear marker, sync
+//!    nothing changed         incomplete: no reads, apply or leadership          the new region
 //! ```
 //!
-//! A snapshot holds the data of eventual namespaces, too, as the donor had it. A replica that is in the same
-//! eventual time goes on with its own; in any other case that is replaced, after what it alone may hold
-//! was set aside ([`super::quarantine`]).
+//! A snapshot includes the source's data of eventual namespaces. A replica in the same eventual period keeps its
+//! own data. Any other replica first quarantines the writes that only it may hold ([`super::quarantine`]), then
+//! replaces its data.
 //!
-//! Invariants:
-//! - Nothing is deleted before every record was read, and found to belong to the region and to end at
-//!   the index that the snapshot claims; nor before what is set aside is safe.
-//! - While the mark is there the region's rows are not used; whoever opens the region fills it first.
-//! - Memory is bounded by two batches of [`FILL_BYTES`] and a record.
+//! # Invariants
+//!
+//! - Nothing is deleted until all records are verified to belong to the region and to end at the snapshot's index,
+//!   and quarantined writes are durable.
+//! - The region's rows are not used while the marker exists. Opening the region completes the install first.
+//! - Memory is bounded by two batches of [`FILL_BYTES`] plus one record.
 
 use crate::dropping;
 use crate::eventual::EventualState;
@@ -42,7 +41,7 @@ use std::sync::Arc;
 /// Bytes of rows in one batch of a filling, at most one record more.
 const FILL_BYTES: usize = 4 << 20;
 
-/// What filling works with.
+/// Installs snapshots into a region.
 pub(crate) struct Installer {
     pub(crate) me: StoreId,
     pub(crate) descriptor: RegionDescriptor,

@@ -1,4 +1,4 @@
-//! Keys of a region's rows.
+//! Key layout of a region's rows.
 //!
 //! ```text
 //! data         namespace u32, user key                        -> Record
@@ -9,12 +9,11 @@
 //!              region u64, namespace u32, 1, origin u16, sequence u64         -> global key
 //!              region u64, namespace u32, 2, global key                       -> epoch u64, stamp u64
 //! ```
-//! Numbers are big endian, so that rows order as their parts do. The second kind of `expiry` rows names the
-//! dead of a namespace that is or was eventual: tombstones and expired records that still stand in `data`. The third
-//! notes what was removed with nothing left in its place, while somebody may ask.
+//! Integers are big-endian, so keys sort by their components. Kind 1 of `expiry` indexes the dead records of a
+//! namespace that is or was eventual: tombstones and expired records still in `data`. Kind 2 holds removal markers
+//! ([`crate::removals`]).
 //!
-//! All kinds, like `data`, lie together by namespace, so that they go from one owner to another with a
-//! change of mode and nothing is written again.
+//! Like `data`, all kinds are grouped by namespace, so a mode switch transfers ownership without rewriting them.
 
 pub mod eventual;
 

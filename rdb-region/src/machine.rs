@@ -1,9 +1,8 @@
-//! The edge between a region's state and the consensus library.
+//! The Raft state machine of a region, and the only writer of the region's state.
 //!
-//! Owns the region's state and is its only writer: entries come in here in log order, become one batch
-//! ([`Applier`]), and are answered once the batch was written. Not synced: the log is, and it is purged
-//! only by a write that stands behind these in the write-ahead log, so that a crash can cost a replay
-//! but never an entry.
+//! Entries arrive in log order, become one batch ([`Applier`]), and are answered once it is written. The batch is
+//! not synced. The Raft log is, and a log purge always follows the batch in the write-ahead log, so a crash can
+//! cause a replay but cannot lose an entry.
 
 mod cell;
 

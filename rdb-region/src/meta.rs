@@ -1,10 +1,13 @@
-//! The meta region's rows: namespaces, stores, the region map.
+//! The meta region's tables (namespaces, stores, region map) and the commands that change them.
 //!
-//! Owns what the meta region's commands do to them; what they do to modes is in [`modes`]. The rows are ordinary records of namespace 0, so
-//! that snapshots, digests and reads need nothing special. Knows nothing of who asks.
+//! Mode commands are in [`modes`]. The rows are ordinary records of namespace 0, so snapshots, digests and reads
+//! need no special cases.
 //!
-//! Invariants: namespace ids are never reused; a name stands for at most one namespace that is not
-//! deleted; initialising twice changes nothing.
+//! # Invariants
+//!
+//! - Namespace ids are never reused.
+//! - A name refers to at most one live namespace.
+//! - Initialisation is idempotent.
 
 pub mod modes;
 
@@ -20,7 +23,7 @@ const CLUSTER: &[u8] = b"cluster";
 const NAMESPACE: &[u8] = b"namespace/";
 const STORE: &[u8] = b"store/";
 
-/// What the rows say.
+/// The decoded tables of the meta region.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct MetaState {
     /// `None` until the cluster was initialised.

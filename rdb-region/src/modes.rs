@@ -1,12 +1,10 @@
-//! The modes of namespaces as the cluster sees them: how far each region has followed, and what disagrees.
+//! Cluster-wide view of namespace modes, merged from the stores' reports of each region.
 //!
-//! Owns the joining of what stores report to one view of each region. When a switch is over is decided in
-//! [`reconciler`], which stores disagree with the cluster in [`mismatch`], for how long a switch has been under way
-//! in [`since`]. All of it is pure: reports,
-//! rows and times come as arguments. What a region does to follow is the region's own business.
+//! [`reconciler`] decides when a switch ends, [`mismatch`] finds stores that disagree with the cluster, and
+//! [`since`] tracks the age of switches. All are pure: reports, rows and times are arguments.
 //!
-//! Invariant: a report is a committed fact of its region's log. So of the reports of one region the newest
-//! counts, whoever brings it, and an old one does no harm.
+//! Invariant: a report reflects committed state of its region. The newest report wins, whichever store sends it,
+//! and stale reports are harmless.
 
 pub mod mismatch;
 pub mod reconciler;

@@ -1,13 +1,13 @@
-//! Writes that may no longer be merged: they go to the conflict log before a fresh copy takes their place.
+//! Quarantines writes that can no longer be merged, before a snapshot resync replaces them.
 //!
-//! Owns finding them: everything that a replica holds of an eventual time beyond the fence that ended it,
-//! of whatever origin, in its logs or, where those were shortened, in its records; and taking those off the list again that
-//! the fresh copy holds all the same. They wait on a list of this replica's own until the region's log says them
-//! (`telling`, a part of [`crate::peer`]).
+//! Finds the writes of any origin beyond the fence that ended an eventual period: in the origin logs or, if those
+//! were truncated, in the records. Writes that the snapshot turns out to contain are released again. The rest stay
+//! on a local list in the conflict log until `rdb_server::peer::quarantine` replicates them through Raft.
 //!
-//! Invariants:
-//! - Reads only; the rows come as batches that the caller writes, and syncs before anything goes.
-//! - Done twice, each step does the same: so a crash between two batches costs nothing but time.
+//! # Invariants
+//!
+//! - This module only reads. The caller writes the returned batches and syncs them before it deletes anything.
+//! - Every step is idempotent, so a crash between batches loses nothing.
 
 use crate::eventual::{EventualState, conflicts};
 use crate::layout as rows;
@@ -24,7 +24,7 @@ const BATCH_BYTES: usize = 4 << 20;
 /// Why a write is in the list.
 const REASON: &str = "it was not exchanged before the namespace became strong without this store";
 
-/// The walk over everything beyond a fence, a batch at a time.
+/// Scans for writes beyond a fence, one batch at a time.
 pub(crate) struct Beyond {
     region: RegionId,
     namespace: NamespaceId,
@@ -147,7 +147,7 @@ impl Beyond {
     }
 }
 
-/// The look at what the walk has found, once the fresh copy is in its place.
+/// Checks quarantined writes against the installed snapshot.
 pub(crate) struct Compared {
     /// What is still to be looked through.
     left: Option<KeyRange>,

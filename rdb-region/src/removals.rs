@@ -1,8 +1,8 @@
-//! When a key was removed that is not there any more.
+//! Removal markers, which record when an absent key was removed.
 //!
-//! A deletion of a strong namespace, and a tombstone that is swept, leave nothing under their key. While writes that a
-//! switch has set aside may still be restored, a note is left instead; and, once there was a seal, of a record of the log
-//! that expires in an eventual time. Owns the form of the notes; when one is written, `apply_switch.rs` and the eventual writer say.
+//! A strong delete or a swept tombstone leaves no record. While quarantined writes can still be restored, it leaves
+//! a marker instead. After a namespace's first seal, so does a record written through Raft that expires in eventual
+//! mode. This module defines the format; `apply/switch.rs` and the eventual writer decide when to write a marker.
 
 use crate::layout;
 use crate::state::NamespaceState;

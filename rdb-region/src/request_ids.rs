@@ -1,12 +1,11 @@
-//! The table of request ids: what makes a repeated write safe.
+//! The request-id table, which makes retried writes idempotent.
 //!
-//! Ids are kept in two generations, the current and the one before. A generation ends when it is as
-//! old as the retention, or full; then the one before the last is forgotten with one range delete. So
-//! an id is remembered for one to two retentions, look-up costs at most two gets, and forgetting
-//! costs nothing per id.
+//! Ids are kept in two generations, current and previous. When the current one reaches the retention age or is
+//! full, one range delete drops the previous one. An id is thus retained for one to two retention periods, a lookup
+//! costs at most two gets, and expiry has no per-id cost.
 //!
-//! Invariant: an id that is forgotten is not taken for new if its age can be told. The time-ordered
-//! ids of the client crate can; ids of another make that come back after the retention are new.
+//! Invariant: an expired id is not treated as new if its age is known, as it is for the time-ordered ids of
+//! `rdb-client`. Other ids are treated as new after the retention period.
 
 use crate::layout;
 use bytes::Bytes;
@@ -20,7 +19,7 @@ use xxhash_rust::xxh3::Xxh3;
 /// Ids in one generation at most. Some 70 bytes each on disk; two generations are kept.
 pub(crate) const MAX_IDS_PER_GENERATION: u64 = 4_000_000;
 
-/// Where the table stands. Part of the region's row.
+/// The state of the request-id table, stored in the region's row.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct IdTable {
     /// Number of the current generation; the one before it is kept too.
@@ -57,7 +56,7 @@ pub fn fingerprint(op: &raft::WriteOp) -> u64 {
     hash.digest()
 }
 
-/// A write that brought an id.
+/// A write with a request id.
 #[derive(Clone, Copy)]
 pub struct Asked<'a> {
     /// Where it is applied.

@@ -1,21 +1,23 @@
-//! Session tokens of requests: what a read that brings one has to wait for here.
+//! Decides what a read with a session token must wait for.
 //!
-//! Owns that decision, as a pure function of the token and of what this replica knows; waiting is the router's.
-//! What a token is, and how tokens are joined, [`rdb_types::session`] says.
+//! The decision is a pure function of the token and the replica's state. The router does the waiting.
+//! [`rdb_types::session`] defines tokens and how they merge.
 //!
 //! ```text
-//! the token names                      the replica                                 the read
-//! a higher epoch                       has not applied so far                      waits for its log
-//! writes of an eventual time           is in that time                             waits for the writes
-//!                                      has the fence of its end: it covers them    goes on: every replica has them
-//!                                      it does not cover them                      SESSION_LOST: they were set aside
-//!                                      does not remember its end                   SESSION_LOST: nobody can tell
-//! a revision                           has not applied so far                      waits for its log
+//! token contains     replica                                   read
+//! a higher epoch     has not applied it                        waits for the Raft log
+//! eventual writes    is in the same eventual period            waits for the writes
+//!                    has the period's fence, covering them     proceeds: every replica has them
+//!                    has the fence, not covering them          SESSION_LOST: they were quarantined
+//!                    no longer has the fence                   SESSION_LOST: their fate is unknown
+//! a revision         has not applied it                        waits for the Raft log
 //! ```
-//! Invariants:
-//! - all replicas that have applied the token's epoch tell the same of a time that has ended;
-//! - the fresh token of a `SESSION_LOST` asks for all else that the old one asked for, and is never answered
-//!   with another `SESSION_LOST` for the same writes.
+//!
+//! # Invariants
+//!
+//! - All replicas that have applied the token's epoch reach the same verdict on a finished period.
+//! - The new token in a `SESSION_LOST` keeps all other requirements of the old one, and never causes another
+//!   `SESSION_LOST` for the same writes.
 
 use crate::state::{FENCES_KEPT, Fence, NamespaceState};
 use base64::Engine;
@@ -28,7 +30,7 @@ pub use rdb_types::SessionToken;
 /// In the metadata of a `SESSION_LOST`: the token to go on with, base64.
 const FRESH: &str = "session";
 
-/// A token that came back.
+/// A session token presented by a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Token {
     /// Of an answer.

@@ -1,7 +1,7 @@
-//! What is known about a region's data, in memory and as rows.
+//! A region's metadata, in memory and as stored rows.
 //!
-//! [`RegionState`] belongs to the state machine alone. [`Summary`] is the part that readers need; it
-//! is replaced after the batch that it describes was written.
+//! Only the state machine uses [`RegionState`]. Readers use [`Summary`], which is replaced after the batch that it
+//! describes is written.
 
 use crate::checkpoint::{Checkpoint, due_ms};
 use crate::layout;
@@ -58,7 +58,7 @@ pub struct NamespaceState {
     pub changed: Option<(u64, u32)>,
 }
 
-/// The list of writes that were set aside, as the log says: counted, since it has a bound.
+/// Size accounting for the bounded, replicated list of quarantined writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Quarantine {
     /// Writes in it.
@@ -76,7 +76,7 @@ pub struct Sealing {
     pub participants: BTreeSet<StoreId>,
 }
 
-/// What an eventual time ended with.
+/// The final state of an eventual period.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fence {
     /// The epoch that the seal began.

@@ -1,22 +1,22 @@
-//! What a step of a change of mode does to a namespace in a region.
+//! State transitions of a mode switch within one region.
 //!
-//! Owns the rules of the log's side of switching: which step counts in which state, and what the state is
-//! then. Knows nothing of who proposes steps ([`crate::peer::switch`]) or of records: what becomes of them,
-//! [`super::apply`] does.
+//! Decides which step is valid in which state. `rdb_server::peer::switch` proposes the steps, and [`super::apply`]
+//! applies their effects to the records.
 //!
 //! ```text
 //! strong   (e)  SetEventual                -> eventual (e+1)
 //! eventual (e)  BeginSeal                  -> sealing  (e+1)
 //! sealing  (e)  Seal{fence, digest, ..}    -> strong   (e+1)
 //! sealing  (e)  AbortSeal{why}             -> eventual (e+1)
-//! any      (e)  AbortSeal                  -> the same (e), told of the attempt
+//! any      (e)  AbortSeal                  -> the same (e), attempt recorded
 //! ```
 //!
-//! Invariants:
-//! - a step counts only in the epoch that it names, and only if no higher attempt was told: so nothing that
-//!   was delayed comes back;
-//! - one epoch has one mode, on all replicas;
-//! - participants of a seal are a quorum of the voters at least.
+//! # Invariants
+//!
+//! - A step is valid only in the epoch that it names, and only if no higher attempt was recorded. Delayed steps
+//!   therefore have no effect.
+//! - An epoch has the same mode on all replicas.
+//! - The participants of a seal include a quorum of the voters.
 
 use crate::eventual::EventualState;
 pub use crate::members::Members;

@@ -1,35 +1,38 @@
-//! Who belongs to the cluster, and how it begins.
+//! Cluster membership and bootstrap.
 //!
-//! Owns a store's membership: its identity, its promise, the plan that its cluster started from, and the
-//! handshake with every store that it meets; what a meeting comes to is [`handshake`](mod@judge)d. Knows nothing of
-//! regions beyond their descriptors, and does no IO: what has to be on disk first is a [`Step`].
+//! Holds a store's identity, its promise and the bootstrap config (`ClusterPlan`), and validates other stores with
+//! [`handshake`]. This module does no I/O: it returns a [`Step`] for anything that must be persisted first.
 //!
-//! A cluster begins like this. Every store of a `--peer` list starts without a cluster and dials all
-//! others. The one with the smallest id is the planner. Every other one promises itself to the disk that
-//! answers at the planner's address: it syncs that promise, and only then says so in its handshakes.
-//! When everybody who answers the planner lists the same peers and has promised itself to the planner's
-//! very disk, the planner draws up a plan (cluster id, members with the UUIDs of their disks, regions),
-//! syncs it, and tells the others, who adopt it unchanged. Killed at any step, a store goes on from what
-//! is on disk.
+//! # Bootstrap
 //!
-//! Why at most one cluster comes of one list, whatever is killed when, and however many processes run
-//! under one id (a disk is a data directory with its UUID; its lock admits one process at a time):
-//! 1. A disk promises itself once. The promise is one row; the only task that writes it does so while
-//!    there is none, and a start whose list has another planner is refused ([`keeps_promise`]).
-//! 2. A plan by disk `u` names, besides `u`, only disks that hold a promise to `u`: the planner counts
-//!    none without, and what a store says of its promise is on its disk already.
-//! 3. One disk draws up one plan. The same task syncs it before anybody hears of it, and plans, adopts
-//!    and promises nothing once there is one. A disk that has promised itself to another plans nothing.
-//! 4. So two plans have no disk in common: were it a planner's in one, it has no promise to the other's
-//!    (3); were it promised in both, it would hold two promises (1, 2). A second cluster out of one list
-//!    would need a second data directory for every id of the list, which is to start all over again.
+//! Every store in a `--peer` list starts without a cluster and dials the others. The store with the smallest id is
+//! the coordinator (`planner`). Each other store promises itself to the disk that answers at the coordinator's
+//! address, and syncs the promise before it announces it in handshakes. Once all stores list the same peers and
+//! have promised themselves to its disk, the coordinator creates the bootstrap config: cluster id, members with
+//! their disk UUIDs, and regions. It syncs the config and sends it to the others, which adopt it unchanged. A store
+//! killed at any step resumes from its disk.
 //!
-//! Invariants:
-//! - a disk is named by at most one plan, and adopts none that does not name it;
-//! - nothing but the handshake is served unless both stores hold the same cluster's plan, which neither
-//!   ever loses: so nothing of another cluster is served, and no stream outlives its judgement;
-//! - a disk that was wiped never votes again under its old id: its UUID is not the one in the plan;
-//! - nor does an older copy of a disk, once it meets a store that has met a start which it lacks ([`incarnations`]).
+//! One list yields at most one cluster, whatever crashes and however many processes share an id. A *disk* is a data
+//! directory with its UUID, and its lock admits one process at a time.
+//!
+//! 1. A disk promises once. A single task writes the promise row, and only if it is absent. A start whose list has
+//!    a different coordinator is rejected ([`keeps_promise`]).
+//! 2. A config created by disk `u` names only `u` and disks promised to `u`. The coordinator counts no others, and
+//!    an announced promise is already durable.
+//! 3. A disk creates at most one config. The same task syncs it before announcing it, and afterwards creates,
+//!    adopts and promises nothing. A disk promised to another creates no config.
+//! 4. Two configs therefore share no disk. The coordinator of one has no promise to the other's (3), and a disk
+//!    promised in both would hold two promises (1, 2). A second cluster would need a second data directory for
+//!    every id in the list, which amounts to starting over.
+//!
+//! # Invariants
+//!
+//! - At most one config names a disk, and a disk adopts only a config that names it.
+//! - Only the handshake is served unless both stores hold the same cluster's config. Neither ever loses it, so no
+//!   other cluster is served and a stream's validation never goes stale.
+//! - A wiped disk never votes under its old id, because its UUID is not in the config.
+//! - An older copy of a disk stops voting once it meets a store that has seen an incarnation it lacks
+//!   ([`incarnations`]).
 
 mod handshake;
 pub mod incarnations;
@@ -65,7 +68,7 @@ pub struct Cluster {
 /// must not be durable before it.
 pub type NoteSeen = Box<dyn Fn(u32, Start) + Send + Sync>;
 
-/// What a store finds on its disk.
+/// The membership state loaded from disk.
 #[derive(Default)]
 pub struct Kept {
     /// What its cluster started from.

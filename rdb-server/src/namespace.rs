@@ -1,10 +1,7 @@
-//! Namespaces by name: found in this store's copy of the meta region, created by a first write,
-//! installed in the regions that hold them.
+//! Resolves namespace names in the local replica of the meta region, creates namespaces on first write, and
+//! installs them in their regions.
 //!
-//! Owns the way from a name to a row of the namespace table. Knows regions only as places where a
-//! namespace has to be installed; never looks at a key.
-//!
-//! Invariant: a name is reported as unknown only after a linearizable look into the meta region.
+//! Invariant: a name is reported as unknown only after a linearizable read of the meta region.
 
 use crate::peer::Peer;
 use crate::peer::desired_state::Order;

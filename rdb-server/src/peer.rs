@@ -1,10 +1,9 @@
-//! One region's replica on this store.
+//! A peer: one region's replica on this store.
 //!
-//! Owns the region's consensus, its queue of writes ([`strong`]), its read rounds ([`reads`]) and its
-//! knowledge of the quorum ([`quorum`]) and of damage to its data ([`corruption`]). Knows regions, keys and namespace ids, never a namespace's
-//! name, and nothing of gRPC.
+//! Combines the region's Raft node, write queue ([`strong`]), read rounds ([`reads`]), quorum tracking ([`quorum`])
+//! and corruption state ([`corruption`]). A peer addresses namespaces by id and is independent of gRPC.
 //!
-//! Invariant: the region's data has one writer, the state machine; everything here only asks it.
+//! Invariant: only the state machine writes the region's Raft-replicated data.
 
 pub mod admission;
 mod commits;

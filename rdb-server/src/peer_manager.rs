@@ -1,7 +1,4 @@
-//! The peers of this store: from a region's id to its replica.
-//!
-//! Owns the map and the life of the peers, and takes the requests of other stores to them. Never looks
-//! into a log, and knows no namespace's name.
+//! Maps region ids to this store's peers, manages their lifecycle, and dispatches requests from other stores.
 
 pub(crate) mod watches;
 

@@ -1,8 +1,8 @@
-//! From a request about keys to the regions that hold them, and back to one answer.
+//! Routes key requests to their regions and combines the results and receipts.
 //!
-//! Owns: which region a key lies in, one barrier for all reads of a request, one queue entry for all
-//! its writes in a region, receipts. How a region serves a namespace, and what does not fit that, is in [`route`]; scans are in
-//! [`scan`] and [`pages`], watches in [`watch`]. Knows nothing of gRPC or HTTP; the edges decode and validate.
+//! A request uses one barrier for all its reads, and one queue entry for all its writes to a region. [`route`]
+//! checks the mode and epoch, [`scan`] and [`pages`] serve scans, and [`watch`] serves watches. The router is
+//! protocol-neutral and expects decoded, validated requests.
 
 mod pages;
 mod route;

@@ -1,12 +1,10 @@
-//! What the process tells the service manager that started it: systemd with `Type=notify`, or whoever listens
-//! at `NOTIFY_SOCKET`. Where nobody does, nothing is said.
+//! Notifies the service manager at `NOTIFY_SOCKET`, if there is one (systemd with `Type=notify`).
 //!
-//! Owns the words: READY, RELOADING, STOPPING, a STATUS line, and the sign of life that a watchdog waits for.
-//! Decides nothing, and does not know what a store is.
+//! Sends READY, RELOADING, STOPPING, STATUS and watchdog keep-alives.
 //!
-//! READY means that both ports are served, not that the store is ready (`/readyz`): one that waits for the other
-//! members of its first cluster may wait for days, and whoever waits for READY (a boot, an upgrade, the script that
-//! starts three machines one after the other) must not wait with it, or kill it. STATUS says what it waits for.
+//! READY means that both ports are served, not that `/readyz` succeeds. A new store may wait days for the other
+//! initial members. A boot, an upgrade or a script that starts machines in sequence must not block on that or kill
+//! the store. STATUS shows what the store is waiting for.
 
 use sd_notify::NotifyState;
 use std::time::Duration;

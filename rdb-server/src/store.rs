@@ -1,8 +1,9 @@
-//! A store without its ports: what it is whatever network, disk and clock it is given.
+//! The core of a store, independent of its network, disk and clock implementations.
 //!
-//! Owns the wiring of a store's parts and its life: join the cluster ([`joining`]), compare clocks, look after
-//! the room on its disk ([`disk_monitor`]), open the regions, and keep the cluster's tables and regions in agreement ([`switches`], [`mismatches`]). Listening, dialling and the process around it are
-//! [`crate::server`]'s; a simulator brings edges of its own and runs this very code.
+//! Wires the components together and runs their lifecycle: joins the cluster ([`joining`]), compares clocks,
+//! monitors disk space ([`disk_monitor`]), opens the regions, and reconciles them with the cluster metadata
+//! ([`switches`], [`mismatches`]). [`crate::server`] adds listeners, connections and process handling. The
+//! simulator runs the same core with simulated I/O.
 
 pub(crate) mod clocks;
 pub mod disk_monitor;

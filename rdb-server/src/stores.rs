@@ -1,4 +1,4 @@
-//! What the other stores say of themselves, asked now.
+//! Queries the other stores for their current status.
 
 use crate::peer_manager::PeerManager;
 use futures::future::join_all;

@@ -1,10 +1,9 @@
-//! The list of writes that were set aside, as the region's log says: one list, the same on every replica and in
-//! either mode.
+//! The replicated, bounded list of quarantined writes. It is the same on every replica and in both modes.
 //!
-//! Owns the list and its bound. Looks at no data of the namespace, since replicas differ in it while that is eventual: what a
-//! row says was found out where it was set aside ([`super::super::quarantine`]).
+//! This module never reads the namespace's data, which differs between replicas in eventual mode. The replica that
+//! quarantines a write determines the contents of its row ([`crate::quarantine`]).
 //!
-//! Invariant: the namespace's row counts what is in the list.
+//! Invariant: the counts in the namespace's row match the list.
 
 use super::{Applier, done, refuse};
 use crate::eventual::conflicts;

@@ -1,11 +1,13 @@
-//! Steps of a change of mode: what they do to this replica's rows.
+//! Applies the steps of a mode switch to this replica's rows.
 //!
-//! The data of a namespace has one owner at a time: the log while it is strong, this replica's own writer
-//! while it is eventual. Owns the handing over. Which step counts is [`super::super::switching`]'s to say.
+//! A namespace's data has one owner at a time: the Raft log in strong mode, the local writer in eventual mode. This
+//! module transfers ownership. [`crate::switching`] decides which steps are valid.
 //!
-//! Invariants:
-//! - nothing here grows with the number of records: they stay where they are;
-//! - a seal is applied only by a replica that [`switching::may_go_on`]; others take a fresh copy first.
+//! # Invariants
+//!
+//! - The cost of a step does not depend on the number of records, which stay in place.
+//! - A replica applies a seal only if it passes [`switching::may_go_on`]. Otherwise it first resyncs from a
+//!   snapshot.
 
 use super::{Applier, done, newer, not_installed, refuse};
 use crate::eventual::EventualState;

@@ -1,4 +1,4 @@
-//! Apply against a memory engine, and against a plain model.
+//! Tests apply on the memory engine and against a reference model.
 
 use super::*;
 use proptest::prelude::*;

@@ -1,18 +1,16 @@
-//! What a write does to a replica of an eventual namespace: from (state, write) to (rows, answer).
+//! Applies writes to a replica of an eventual namespace: a function from (state, write) to (rows, response).
 //!
-//! Owns acceptance (stamp, number, request id) and merging of what other replicas accepted; expiry and the
-//! dropping of tombstones and logs are `fold/forgetting.rs`, the finding of conflicts `fold/causality.rs`,
-//! copies `fold/copies.rs`. Knows nothing of who waits or who is
-//! told: it collects rows in a [`WriteBatch`] that the caller writes as a whole, and the states that are
-//! true once it was written.
+//! Accepts local writes (timestamp, sequence number, request id) and merges those of other replicas. The result is
+//! a [`WriteBatch`], which the caller writes atomically, and the states that hold afterwards. Submodules handle
+//! expiry and garbage collection (`gc`), conflict detection (`causality`) and synced ranges (`anti_entropy`).
 //!
-//! Invariants:
-//! - what comes later in a batch sees what came earlier in it;
-//! - an entry is applied only when everything before it of the same origin was;
-//! - a record changes only by [`rdb_types::merge`]'s law, or leaves when it is dead and nobody can bring
-//!   anything older;
-//! - a write that loses to one that had not seen it is in the conflict log; one that was overwritten in
-//!   sequence is not.
+//! # Invariants
+//!
+//! - A write sees the effects of earlier writes in the same batch.
+//! - An entry is applied only after all earlier entries of its origin.
+//! - A record changes only through [`rdb_types::merge`]. It is removed only when it is dead and no older write can
+//!   still arrive.
+//! - A write that loses to a concurrent write enters the conflict log. A causally overwritten write does not.
 
 mod anti_entropy;
 mod causality;
@@ -73,7 +71,7 @@ enum Source<'a> {
     Copy { of: &'a VersionVector },
 }
 
-/// A batch under way.
+/// Builds one batch of changes to eventual namespaces.
 pub struct EventualApplier<'a> {
     me: StoreId,
     region: RegionId,
@@ -99,7 +97,7 @@ pub struct EventualApplier<'a> {
     changes: Vec<(NamespaceId, Change)>,
 }
 
-/// What a batch makes true.
+/// The results of a batch, valid once it is written.
 pub struct AppliedBatch {
     /// The rows.
     pub batch: WriteBatch,

@@ -1,4 +1,4 @@
-//! What searches and reading found in the fold, told with the fewest writes; each was a defect once.
+//! Minimal regression tests for the eventual applier.
 
 use super::applier::AppliedBatch;
 use super::state::EventualState;

@@ -1,13 +1,13 @@
-//! Taking [`Checkpoint`]s of a region's eventual namespaces, without holding up a write.
+//! Takes [`Checkpoint`]s of a region's eventual namespaces without blocking writes.
 //!
-//! A checkpoint is the digest of an imagined replica whose time has stopped: it takes the writes that were stamped before, however
-//! late they come, and no others. It begins as this replica is when the first later thing happens, and differs from it only in
-//! the keys that were touched since; of those it keeps stamp and hash. Owns that bookkeeping. Knows nothing of rows, or of who
-//! compares.
+//! A checkpoint is the digest of a hypothetical replica that accepts only writes with earlier timestamps, however
+//! late they arrive. It forks from this replica at the first later event. It differs only in the keys modified
+//! since, and keeps a timestamp and hash for each of them.
 //!
-//! Invariants:
-//! - a checkpoint's digest is that of the newest writes within its vector, without what expires before its time;
-//! - it may be let go at any moment: what was told of it stays true.
+//! # Invariants
+//!
+//! - A checkpoint's digest covers the newest writes within its vector, except those that expire before its time.
+//! - A checkpoint may be discarded at any time. Earlier reports of it remain valid.
 
 use super::EventualState;
 use crate::checkpoint::{Checkpoint, due_ms};

@@ -1,10 +1,9 @@
-//! The conflict log: writes that lost to one that their writer, or the winner's writer, had not seen.
+//! The bounded conflict log, which holds writes that lost to a concurrent write.
 //!
-//! Owns the rows and their bound. Whether a write lost, and whether in sequence, [`super::applier`] knows.
-//! Every replica merges every write and so finds the same conflicts by itself; a listing joins what the
-//! replicas found.
+//! [`super::applier`] detects conflicts. Every replica merges every write and so finds the same conflicts
+//! independently. A listing combines the results of the replicas.
 //!
-//! Invariant: a row by stamp has exactly one row by key, and the state counts both.
+//! Invariant: each row by timestamp has exactly one row by key, and the state counts both.
 
 use super::state::EventualState;
 use crate::layout::eventual as layout;
@@ -99,7 +98,7 @@ pub fn is_within(row: &ConflictRow, vector: &VersionVector) -> bool {
         .all(|write| write.is_some_and(|dot| vector.has(dot)))
 }
 
-/// What a batch knows of the logs of a region: rows that it changed, over those that it read.
+/// A batch's pending changes to the conflict logs, overlaid on the stored rows.
 #[derive(Default)]
 pub struct ConflictChanges {
     /// By (namespace, key, stamp); `None`: removed.

@@ -1,7 +1,6 @@
-//! What a replica lists of writes that lost, or were set aside: its lists read as one.
+//! Merges a replica's lists of conflicts and quarantined writes into one listing.
 //!
-//! Owns the joining. What stands in each list is the business of whoever writes it: [`super::applier`] what this
-//! replica found, [`crate`] what was set aside.
+//! Conflicts come from [`super::applier`], and quarantined writes from [`crate::quarantine`].
 
 use super::conflicts::decode;
 use crate::layout::eventual as layout;

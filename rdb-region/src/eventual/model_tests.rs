@@ -1,8 +1,8 @@
-//! Replicas that accept, bring each other entries, take copies, expire and forget, in any order: they end
-//! with the same data, and it is the data of the newest writes.
+//! Property tests of convergence: replicas end with the newest writes after any order of accepting, replicating,
+//! syncing, expiring and garbage-collecting.
 //!
-//! Every schedule is drawn by proptest; time is a number. What holds here holds for the rules alone; that
-//! they are kept under crashes is the simulator's to show.
+//! proptest generates the schedules, and time is simulated. These tests cover only the decision logic. The
+//! simulator covers crashes.
 
 use super::checkpoints::Checkpoints;
 use super::*;

@@ -1,10 +1,12 @@
-//! What is sent to one other replica, and what it has.
+//! Tracks one remote replica's progress and selects the entries to send to it.
 //!
-//! Owns the choice of entries: every store pushes what it accepted itself; what others accepted it passes
-//! on only where nobody else does; what was lost goes out again. Knows nothing of bytes, connections or time.
+//! Every store pushes the writes that it accepted. It relays those of other origins only if no other store does,
+//! and resends lost pushes.
 //!
-//! Invariant: nothing is chosen beyond the synced vector, nor anything that the other is known to have; and
-//! when no push is under way, everything that the other is not known to have can be chosen.
+//! # Invariants
+//!
+//! - No selected entry is beyond the synced vector or known to be on the remote replica.
+//! - With no push in flight, every entry not known to be on the remote replica can be selected.
 
 use rdb_types::{NamespaceId, StoreId, VersionVector};
 use std::collections::BTreeMap;

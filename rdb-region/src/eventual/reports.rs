@@ -1,15 +1,14 @@
-//! What the other replicas say they hold, and what follows from it.
+//! Evaluates the progress reports of the other replicas. Does no I/O and reads no clock.
 //!
-//! Owns the conclusions: what may be forgotten, how far each replica is behind, how old the data here may
-//! be, who needs a relay, when a copy is needed and from whom, and whose digest differs. Does no IO and
-//! reads no clock.
+//! Reports determine what can be garbage-collected, each replica's lag, local staleness, which replicas need a
+//! relay, when and from where to run an anti-entropy sync, and whose digest differs.
 //!
-//! Invariants:
-//! - a report counts only in the epoch that this replica is in, and not when it comes from a log that is
-//!   ahead of this replica's;
-//! - what is *settled* was seen by every replica, as this replica knows from reports all of which its
-//!   own vector has caught up with since: so nothing older than it can still be under way to here. ("All
-//!   have seen the tombstone" is not enough: an older write may be.)
+//! # Invariants
+//!
+//! - A report counts only in this replica's epoch, and only if the sender's log is not ahead of this replica's.
+//! - A write is *causally stable* (`settled`) once every replica has reported it and the local vector has caught up
+//!   with all those reports. No older write can then be in flight to this replica. It is not enough that all
+//!   replicas have seen a tombstone: an older write could still arrive.
 
 use super::EventualState;
 use crate::checkpoint::Checkpoint;

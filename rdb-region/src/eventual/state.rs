@@ -1,7 +1,7 @@
-//! What a replica keeps of an eventual namespace in a region, and its row.
+//! A replica's local state of an eventual namespace, and its stored row.
 //!
-//! The mode and its epoch are the region's ([`crate::state`]), decided by its log. This is the
-//! replica's own: two replicas differ in it while writes are under way.
+//! This state differs between replicas while writes are in flight. The mode and epoch are replicated through the
+//! Raft log instead ([`crate::state`]).
 
 use crate::checkpoint::Checkpoint;
 use crate::layout::eventual as layout;

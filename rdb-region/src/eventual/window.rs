@@ -1,9 +1,8 @@
-//! How many bytes of pushes may be under way to one other replica, and how large one is.
+//! Adaptive flow control for pushes to one replica: limits the bytes in flight and the size of each push.
 //!
-//! Owns the size of the window, which follows what the way there carries. Knows nothing of what is pushed: that is
-//! [`super::outbox`].
+//! The window follows the link's throughput. [`super::outbox`] selects the entries.
 //!
-//! Invariant: with nothing under way it is open, however large the next entry is.
+//! Invariant: the window is open when nothing is in flight, however large the next entry is.
 
 /// Bytes under way, at least and at most; one push may pass them.
 const WINDOW_BYTES: (usize, usize) = (48 << 10, 1536 << 10);

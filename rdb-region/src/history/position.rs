@@ -1,15 +1,14 @@
-//! How far a watch is: which changes it is still to be told, and whether a history still holds them.
+//! Watch positions: which changes remain to be delivered, and whether a history still holds them.
 //!
-//! Owns the order of changes across regions' logs, eventual times and changes of mode, as pure functions. Knows
-//! nothing of who watches, nor of how changes are kept.
+//! Pure functions order changes across Raft logs, eventual periods and mode switches.
 //!
-//! Invariants:
-//! - in a strong time a place is a place in the region's log: the same on every replica, so that going on from
-//!   it anywhere tells every change once;
-//! - in an eventual time it is a vector: what it covers was told, or was overwritten by what was. Another replica may
-//!   tell some of it again, and leaves nothing out. It never covers what the replica that tells has not applied: else
-//!   something older that this one tells could stay the last that its reader hears of a key;
-//! - of a time that is over, everything beyond the place is told before anything of the next.
+//! # Invariants
+//!
+//! - In strong mode a position refers to the Raft log. Resuming from it on any replica delivers each change once.
+//! - In eventual mode a position is a vector. Every write that it covers was delivered, or overwritten by one that
+//!   was. Another replica may repeat changes but omits none. The vector never covers writes that the serving
+//!   replica has not applied: otherwise an older value could be the last that the reader receives for a key.
+//! - All remaining changes of a finished period are delivered before any change of the next.
 
 use crate::change::{At, Change, Kind, Own, Time};
 use crate::state::{FENCES_KEPT, NamespaceState};
@@ -24,7 +23,7 @@ pub enum LogPosition {
     After(u64),
 }
 
-/// How far a watch is in a region.
+/// A watch's position in a region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Position {
     /// In which time.
@@ -41,7 +40,7 @@ pub struct Position {
     pub expired_through_ms: Option<u64>,
 }
 
-/// What a history does not hold any more, or never did.
+/// The changes that a history has evicted or never held.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lost {
     /// The time of the newest of it.

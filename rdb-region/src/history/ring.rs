@@ -1,9 +1,11 @@
-//! The last changes of one namespace in a region, and the looking through them.
+//! Ring buffer of the recent changes of one namespace in a region.
 //!
-//! Owns their numbers, which count on for as long as the store runs and mean nothing anywhere else.
+//! Its sequence numbers are local to the running store.
 //!
-//! Invariants: what is held is one piece without a gap up to the newest change; what is not is covered by
-//! [`Lost`]; a turn (a change of mode) and a break (a snapshot came) are never passed unnoticed.
+//! # Invariants
+//!
+//! - Retained changes are contiguous up to the newest. [`Evicted`] covers all others.
+//! - A cursor never silently passes a mode switch or a snapshot install.
 
 use super::position::{Lost, Position};
 use crate::change::{At, Change, Own, Time};
@@ -69,7 +71,7 @@ pub struct Cursor {
     pub place: Position,
 }
 
-/// What a look came to.
+/// The result of one read from a ring.
 #[derive(Clone, Debug, Default)]
 pub struct Piece {
     /// To be told, in this order.

@@ -1,4 +1,4 @@
-//! Watches over histories of one namespace: what is told once, what again, and what is not held any more.
+//! Tests delivery, redelivery and eviction in the watch history.
 
 use super::position::{LogPosition, Lost, Position};
 use super::ring::{Cursor, Ended, Head, Keys, Ring};

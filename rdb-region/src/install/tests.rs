@@ -1,4 +1,4 @@
-//! Filling a region, and a crash after each of its batches.
+//! Tests snapshot installation, with a crash after each batch.
 
 use super::*;
 use crate::RegionMachine;

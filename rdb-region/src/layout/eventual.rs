@@ -1,4 +1,4 @@
-//! Keys of the rows of eventual namespaces.
+//! Key layout of the rows of eventual namespaces.
 //!
 //! ```text
 //! region        0, "eventual/", region u64, namespace u32        -> EventualRow
@@ -11,15 +11,14 @@
 //!               region u64 | TOP, namespace u32, 0, stamp u64, user key     -> ConflictRow
 //! request_ids   region u64 | TOP, ...                            -> RequestIdRow
 //! ```
-//! Numbers are big endian, so that rows order as their parts do. What expires and what is dead stands where it
-//! does in strong namespaces, too ([`crate::layout`]).
+//! Integers are big-endian, so keys sort by their components. Expiring and dead records are indexed as in strong
+//! namespaces ([`crate::layout`]).
 //!
-//! `conflicts` holds three lists: what this replica found, by stamp and by key; what was set aside here and the
-//! region's log does not say yet; and what it says, the same on every replica.
+//! `conflicts` holds three lists: locally detected conflicts (by timestamp and by key), locally quarantined writes
+//! that are not yet in the Raft log, and the replicated quarantine list.
 //!
-//! `request_ids` and `conflicts` hold rows of the region's log beside the replica's own. The log's go along in its
-//! snapshots, and a snapshot that replaces them must not touch the others; so one of the two stands under the region's
-//! number with its top bit set ([`beside`]).
+//! `request_ids` and `conflicts` hold both replicated and local rows. A snapshot replaces the replicated rows and
+//! must leave the local ones alone, so one of the two sets uses the region id with its top bit set ([`beside`]).
 
 use bytes::{BufMut, Bytes, BytesMut};
 use rdb_storage::KeyRange;

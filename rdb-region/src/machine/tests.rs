@@ -1,4 +1,4 @@
-//! What readers see of a region changes with the entry that changed it.
+//! Tests that the published state changes together with the entry that caused the change.
 
 use super::*;
 use rdb_raft::{Entry, Membership, MemorySpool, StoreNode, log_id};

@@ -1,8 +1,7 @@
-//! What namespaces shall become: targets, attempts, and the votes of stores' configurations.
+//! Mode targets, switch attempts and configuration votes in the namespace table.
 //!
-//! Owns the rules by which the meta region's rows of namespaces change when a switch is asked for, ends,
-//! is given up or cancelled, and when a store declares another mode than before. Knows nothing of
-//! regions: what they have followed is looked at by [`crate::modes`], which proposes the end.
+//! Defines how a namespace's row changes when a switch is requested, completed, aborted or cancelled, and when a
+//! store declares a different mode. [`crate::modes`] tracks the regions and decides when a switch ends.
 //!
 //! ```text
 //!                     SetTarget, or the last vote
@@ -13,10 +12,12 @@
 //!        └────────────────────────────────── settled ◄──── target = mode, attempt + 1: being undone
 //! ```
 //!
-//! Invariants: `settled_attempt <= attempt`, and a switch is under way just where they differ; an attempt's
-//! number stands for one target and one set of missing stores, and is never used again; `mode` changes
-//! only with `settled_attempt`; there are votes only for a mode that is not in force, and none while a
-//! switch is under way.
+//! # Invariants
+//!
+//! - `settled_attempt <= attempt`. A switch is in progress exactly when they differ.
+//! - An attempt number identifies one target and one set of missing stores, and is never reused.
+//! - `mode` changes only together with `settled_attempt`.
+//! - Votes exist only for a mode that is not in effect, and never during a switch.
 
 use super::{MetaState, Rows, not_found};
 use rdb_proto::convert;

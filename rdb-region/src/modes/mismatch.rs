@@ -1,11 +1,12 @@
-//! Which stores declare or apply another mode than the cluster's, and since when.
+//! Tracks stores that declare or apply a mode other than the cluster's. Pure: findings and times are arguments.
 //!
-//! Owns what counts as a mismatch, its words, and the memory of when each began. Pure: it is told what was
-//! found, and when. A declaration that differs counts at once; a store that has not applied the cluster's
-//! mode and epoch counts once it has not for some time, as every change needs a moment. The memory is
-//! this store's own: after a restart everything began anew.
+//! A differing declaration is a mismatch immediately. A store that has not applied the cluster's mode and epoch
+//! gets a grace period, because changes take time to propagate. Start times are local and reset on restart.
 //!
-//! Invariants: the committed mode wins whatever is found here; each mismatch begins once and ends once.
+//! # Invariants
+//!
+//! - The committed mode always takes precedence.
+//! - Each mismatch begins once and ends once.
 
 use super::{RegionView, text_of};
 use rdb_proto::raft::{ModeMismatch, NamespaceReport, NamespaceRow, RegionReport};
@@ -134,7 +135,7 @@ struct Since {
     applies: String,
 }
 
-/// Since when stores mismatch.
+/// The current mismatches and their start times.
 #[derive(Debug, Default)]
 pub struct Mismatches(BTreeMap<(NamespaceId, StoreId), Since>);
 

@@ -1,13 +1,13 @@
-//! When a switch is over, as the leader of the meta region decides it.
+//! Decides, on the meta region's leader, when a mode switch completes or is aborted.
 //!
-//! Owns the decision, and the words for why a switch was given up. It looks at states, not at events: the
-//! row of the namespace, what its regions report, and for how long this leader has seen the attempt. So
-//! it may be asked at any time, by any store, again and again, and a leader that comes new goes on where
-//! the other was. The only thing that it is given beside states is a time, and a new leader's clock
-//! begins anew: at worst a switch that cannot end is given up later.
+//! The decision is level-triggered. It depends only on the namespace's row, the regions' reports and how long this
+//! leader has seen the attempt, so any store can repeat it at any time and a new leader can take over. A new leader
+//! restarts the timer, which at worst delays the abort of a stuck switch.
 //!
-//! Invariants: an attempt is settled only when every region has followed it; one that leads back is never
-//! given up, as there is nothing else to go to.
+//! # Invariants
+//!
+//! - An attempt completes only when every region has followed it.
+//! - A rollback is never aborted, because there is no other state to return to.
 
 use super::{RegionView, text_of};
 use crate::meta::modes::{being_undone, under_way};

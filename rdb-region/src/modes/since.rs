@@ -1,9 +1,8 @@
-//! For how long each switch of modes has been under way, as far as this store knows.
+//! Tracks how long each mode switch has been in progress. Pure: rows and times are arguments.
 //!
-//! Owns the memory of when each began. Pure: rows and times come as arguments. Every store keeps its own, so that
-//! a switch that nobody ends is seen by whoever is left; after a restart it begins anew.
+//! Every store keeps its own timers, so any surviving store can report a stuck switch. They reset on restart.
 //!
-//! Invariant: a switch that is given up and undone is one that goes on, until the namespace is as the tables say.
+//! Invariant: an aborted switch counts as in progress until its rollback is complete.
 
 use crate::meta::modes::under_way;
 use rdb_proto::raft::NamespaceRow;

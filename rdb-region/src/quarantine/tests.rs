@@ -1,4 +1,4 @@
-//! The walk over what a fence left out, and a crash after each of its batches.
+//! Tests the scan for writes beyond a fence, with a crash after each batch.
 
 use super::*;
 use rdb_storage::{Engine, MemoryEngine};

@@ -1,4 +1,4 @@
-//! Each step of a change of mode, and each that does not count.
+//! Tests the valid and invalid steps of a mode switch.
 
 use super::*;
 use rdb_proto::raft::{AbortSeal, BeginSeal, Seal, SetEventual};

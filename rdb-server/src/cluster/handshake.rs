@@ -1,11 +1,8 @@
-//! What two stores that meet are to each other.
+//! Validates the handshake between two stores, as a pure function of what each reports about itself.
 //!
-//! Owns the judgement, as a pure function of what both say of themselves. Keeps nothing, and knows
-//! neither disk nor network.
-//!
-//! Invariant: [`Verdict::Member`] is the only one that lets requests through, and what it rests on (both
-//! disks hold the plan of one cluster, and go on where the other saw them last) never changes again while
-//! both processes live. So a stream is judged once, at its start.
+//! Invariant: only [`Verdict::Member`] admits requests. It requires that both disks hold the same bootstrap config
+//! and continue from the incarnation that the other last saw. Neither fact changes while both processes run, so a
+//! stream is validated once, when it opens.
 
 use super::incarnations::goes_on;
 use rdb_proto::raft::{ClusterPlan, Member, Start, Starts};
@@ -13,7 +10,7 @@ use rdb_runtime::error::Error;
 use rdb_types::Reason;
 use std::collections::BTreeSet;
 
-/// What a store says of itself when it meets another.
+/// What a store reports about itself in a handshake.
 #[derive(Clone, Debug, Default)]
 pub struct HandshakeInfo {
     /// Wire version.
@@ -44,7 +41,7 @@ impl HandshakeInfo {
     }
 }
 
-/// On which end of the meeting this store stands.
+/// This store's side of the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
     /// It dialled: the other one is what listens at its listed address, of which there is one.
@@ -53,7 +50,7 @@ pub enum End {
     Called,
 }
 
-/// What a meeting comes to.
+/// The result of a handshake.
 #[derive(Debug)]
 pub enum Verdict {
     /// Both belong to one cluster: they may talk.

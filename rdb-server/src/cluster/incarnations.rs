@@ -1,20 +1,18 @@
-//! Whether a data directory goes on where others saw it last.
+//! Detects a data directory that was restored from an older copy.
 //!
-//! A store's id stands for what it has acknowledged and voted for, and so does its directory. An older copy
-//! of the directory has the same UUID and has forgotten some of it. So each start of a directory is counted
-//! and draws a number at random, the **incarnation**; both are on the disk before any other store hears of
-//! them. Every store keeps the last start that it has seen of each other one, and a directory goes on from
-//! there only if that start is one of its own.
+//! An older copy has the same UUID but lacks some of the store's acknowledged writes and votes. Each start
+//! therefore increments a counter and draws a random number, the **incarnation**. Both are synced before any other
+//! store learns of them. Every store records the last incarnation that it saw of each other store, and accepts a
+//! directory only if that incarnation is in the directory's history.
 //!
-//! Why the count alone does not do: a copy that is started often enough has been started more often. So a
-//! store tells the incarnations of its last [`REMEMBERED`] starts. Of one that was seen longer ago nothing
-//! can be told, and it is believed; a copy does not get there by being started again and again, because the
-//! first refusal is kept in it (`refused`).
+//! The counter alone is not enough, because restarting a copy often enough overtakes it. A store therefore reports
+//! its last [`REMEMBERED`] incarnations. An older one cannot be checked and is trusted. A copy cannot reach that
+//! point by restarting, because it persists its first rejection (`refused`).
 //!
-//! What this does not find out: a copy that was made in the run that the others saw last (there was no
-//! start in between), and one that meets only stores which never met the starts that it lacks.
+//! Two cases go undetected: a copy made during the run that the others last saw, and a copy that meets only stores
+//! that never saw the incarnations it lacks.
 //!
-//! Owns the arithmetic. Knows no disk; `store::incarnations` keeps the rows.
+//! This module is pure. `store::incarnations` persists the rows.
 
 use rdb_proto::raft::{Start, Starts};
 

@@ -1,4 +1,4 @@
-//! How clusters begin, without disk and network: stores that meet in memory.
+//! Tests cluster bootstrap in memory, without disk or network.
 
 use super::*;
 

@@ -1,9 +1,7 @@
-//! How much may wait in a region's queue of writes, or be read at a store.
+//! Admission limiter for a region's write queue and a store's reads. Counts operations and bytes.
 //!
-//! Owns the counting of operations and bytes. Knows nothing of what they are.
-//!
-//! Invariant: one more than the bound is refused with `OVERLOADED`, but one large request is let in when
-//! nothing else waits.
+//! Invariant: a request over the limit is rejected with `OVERLOADED`, except that one large request is admitted
+//! when nothing else is waiting.
 
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::Reason;
@@ -13,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// Bytes of operations that may wait in one queue.
 const QUEUE_BYTES: usize = 64 << 20;
 
-/// What waits in a queue; clones count together.
+/// Limits queued operations and bytes. Clones share the counts.
 #[derive(Clone)]
 pub struct AdmissionLimiter {
     max_ops: usize,
@@ -26,7 +24,7 @@ struct Count {
     bytes: AtomicUsize,
 }
 
-/// The operations and bytes that a piece of work counts for, given back when it is gone.
+/// A permit for operations and bytes, released on drop.
 pub struct Slots {
     ops: usize,
     bytes: usize,

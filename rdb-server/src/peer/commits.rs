@@ -1,7 +1,6 @@
-//! How far behind the committed log the other replicas are, as their leader sees it.
+//! History of the commit index, from which a leader estimates its followers' lag in time.
 //!
-//! Owns when the region's log was committed how far: looked at several times a second, and remembered the coarser the longer
-//! ago it was. Pure: the time comes in.
+//! The index is sampled several times a second, and older samples are thinned out. Pure: the time is an argument.
 
 use std::collections::VecDeque;
 use tokio::time::Instant;

@@ -1,6 +1,4 @@
-//! A region's consensus as it is opened: log, state machine, network.
-//!
-//! Owns what belongs together before anybody uses it. Knows nothing of requests.
+//! Opens a region's Raft node with its log, state machine and network.
 
 use super::PeerContext;
 use super::corruption::{Corruption, ReadOf};

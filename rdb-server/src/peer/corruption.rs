@@ -1,8 +1,7 @@
-//! What is known to be damaged of a region's data on this disk.
+//! Records corruption found in a region's local data.
 //!
-//! Owns the finding: said in the log once for each kind of read, counted, and kept until the process
-//! ends, since damage does not mend itself. Does not read anything, and decides nothing; what a damaged
-//! replica no longer does is in [`super`].
+//! Corruption is counted, logged once for each kind of read, and remembered until the process exits, because it
+//! does not repair itself. [`super`] decides what a corrupt replica stops doing.
 
 use parking_lot::Mutex;
 use rdb_runtime::error::Error;

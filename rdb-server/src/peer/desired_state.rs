@@ -1,16 +1,15 @@
-//! What the meta region wants of each namespace, for the regions that hold it.
+//! The desired mode of each namespace, according to the meta region.
 //!
-//! Owns the book that the store keeps up to date from its own copy of the cluster's tables, and that the
-//! regions look into. An order is a state, not an event: who finds its region not as the order says, and
-//! leads it, takes the next step. Knows nothing of steps.
+//! The store updates it from its local copy of the cluster metadata. It is level-triggered: a region leader whose
+//! state differs takes the next step.
 //!
-//! Invariant: of two orders of one namespace the one with the higher attempt is the later.
+//! Invariant: of two targets for one namespace, the one with the higher attempt is newer.
 
 use rdb_runtime::watch;
 use rdb_types::{Mode, NamespaceId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What a namespace shall be.
+/// The desired mode of one namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Order {
     /// In which mode.
@@ -21,7 +20,7 @@ pub struct Order {
     pub accept_missing: BTreeSet<StoreId>,
 }
 
-/// The orders of all namespaces.
+/// The desired modes of all namespaces.
 pub struct DesiredState(watch::Sender<BTreeMap<NamespaceId, Order>>);
 
 impl Default for DesiredState {

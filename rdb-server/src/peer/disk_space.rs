@@ -1,10 +1,9 @@
-//! What a region's replica does when disks are full.
+//! Enforces the disk space policy of [`rdb_runtime::disk_space`] on a replica.
 //!
-//! Owns asking [`rdb_runtime::disk_space`] at the right moments: before writes are taken, before another store's are, and
-//! before the lead is kept; and letting go of the log early. The rules are there, and what a store knows of its disk and the
-//! others'.
+//! The replica checks it before accepting writes from clients or other stores, and to decide whether to keep
+//! leadership or purge the Raft log early.
 //!
-//! Invariant: what is refused here was not queued.
+//! Invariant: a write rejected here was never queued.
 
 use super::Peer;
 use rdb_proto::raft::{WriteOp, WriteResult, peer_request};

@@ -1,17 +1,20 @@
-//! Eventual namespaces of a region, done: accept, replicate, exchange, keep house.
+//! Runs a region's eventual namespaces: accepts, replicates, repairs and garbage-collects writes.
 //!
-//! Owns the queue of writes and what other stores push ([`writer`]), one sender for each other replica
-//! ([`link`]), how far that is behind ([`lag`]), copies for who fell behind and repairs ([`anti_entropy`]), and the regular duties ([`maintenance`]).
-//! What a write does, and what may be sent, dropped or concluded, is decided in [`rdb_region::eventual`].
-//! Knows no namespace's name, and nothing of gRPC.
+//! - [`writer`] applies client writes and pushes from other stores.
+//! - [`link`] sends to one other replica, and [`lag`] measures how far behind it is.
+//! - [`anti_entropy`] catches up or repairs a replica.
+//! - [`maintenance`] runs the periodic work.
 //!
-//! Invariants:
-//! - one task changes the data of the region's eventual namespaces: the writer; it takes them over from the
-//!   region's log, and gives them back, with a change of mode ([`SummaryCell::own`]);
-//! - nothing that is not synced leaves the store: senders, reports and copies read what *is durable*,
-//!   readers what *is written*;
-//! - mode and epoch come from the region's replicated state, and are checked for every request and for
-//!   every message of another store.
+//! The decision logic is in [`rdb_region::eventual`].
+//!
+//! # Invariants
+//!
+//! - Only the writer task changes eventual data. A mode switch transfers ownership between it and the Raft log
+//!   ([`SummaryCell::own`]).
+//! - Only synced data goes to other stores. Senders, reports and anti-entropy read the *durable* state; client
+//!   reads see the *written* state.
+//! - The mode and epoch come from the region's replicated state, and are checked for every request and every
+//!   message from another store.
 
 mod anti_entropy;
 mod lag;
@@ -100,7 +103,7 @@ pub trait Counters: Send + Sync + 'static {
     fn lag_breached(&self, namespace: NamespaceId, store: StoreId);
 }
 
-/// What the eventual namespaces of a region work with.
+/// Dependencies of a region's eventual namespaces.
 pub struct EventualCore {
     /// This store.
     pub me: StoreId,
@@ -136,7 +139,7 @@ pub struct EventualCore {
     pub request_id_retention: Duration,
 }
 
-/// A stream that is held: an origin's stamps are further ahead than any clock may be.
+/// An origin's stream that is paused because its timestamps exceed the clock skew limit.
 #[derive(Clone, Copy, Debug)]
 pub struct Hold {
     /// Since when.

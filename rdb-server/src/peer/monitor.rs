@@ -1,7 +1,7 @@
-//! What a replica does by itself for as long as it lives: it watches its quorum and its lead, and moves time on.
+//! A replica's background task: logs leader and quorum changes, transfers leadership when needed, and proposes the
+//! ticks that expire records.
 //!
-//! Owns the turns, what is said in the log of leaders and quorums, when a lead is offered to another store, and the
-//! ticks by which records expire. What is known of the quorum is [`super::quorum`]'s.
+//! Quorum state comes from [`super::quorum`].
 
 use super::Peer;
 use super::corruption::ReadOf;

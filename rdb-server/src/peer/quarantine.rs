@@ -1,13 +1,13 @@
-//! Telling all replicas of a region of the writes that were set aside here.
+//! Replicates locally quarantined writes through the region's Raft log.
 //!
-//! Owns the way from this replica's list of them to the one that the region's log has. Until a write is there it is
-//! listed by this store alone. The log is there whatever the mode of the namespace, and so is its list.
+//! Until then, only this store lists them. The Raft log and its quarantine list exist in both modes.
 //!
-//! Invariants:
-//! - a write leaves this replica's list only after this replica has applied it from the log: it is on one of its lists at
-//!   any time, and whoever lists all replicas finds it. Told twice changes nothing;
-//! - it is told only once the copy is in place that it was set aside for: until then its own time goes on here, and the
-//!   copy may turn out to hold it.
+//! # Invariants
+//!
+//! - A write leaves the local list only after this replica has applied it from the log. It is always on one of the
+//!   lists, so a listing of all replicas finds it. Reporting is idempotent.
+//! - A write is reported only after the snapshot resync completes. Until then its eventual period continues
+//!   locally, and the snapshot may turn out to contain it.
 
 use super::Peer;
 use super::eventual::PolicyTable;
@@ -30,7 +30,7 @@ const ENTRY_BYTES: usize = 512 << 10;
 /// How long an entry may take.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What the task works with.
+/// Proposes locally quarantined writes to the Raft log.
 pub(super) struct QuarantineReporter {
     pub(super) peer: Weak<Peer>,
     pub(super) engine: Arc<dyn Engine>,

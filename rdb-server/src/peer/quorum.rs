@@ -1,9 +1,8 @@
-//! Whether a region has a leader with a quorum, as far as this replica can know.
+//! Tracks whether a region has a leader with a quorum.
 //!
-//! A leader knows by the acknowledgements that it gets; a follower by the leader's requests, which say
-//! how old the leader's own knowledge is. So a follower of a leader that was cut off from the rest
-//! learns of it, too. The consensus library never makes an isolated leader step down: it is this that
-//! keeps its callers from hanging.
+//! A leader knows from its acknowledgements. A follower knows from the leader's requests, which carry the age of
+//! the leader's last quorum contact, so it also detects a leader in a minority partition. openraft never makes an
+//! isolated leader step down; this module keeps its callers from hanging.
 
 use crate::config::LiveConfig;
 use parking_lot::Mutex;

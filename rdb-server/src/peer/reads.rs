@@ -1,20 +1,17 @@
-//! Linearizable reads without a log entry: one read index for all reads that wait.
+//! Linearizable reads with a batched read index and no log entry.
 //!
-//! A read may be served once this replica has applied everything that was committed when the read
-//! came (Ongaro, "Consensus: Bridging Theory and Practice", 6.4). A round asks the leader once for all
-//! reads that came before the round began; reads that come later wait for the next. Leases are not
-//! used: they need clocks that drift within bounds.
+//! A read can be served once this replica has applied everything committed when the read arrived (Ongaro,
+//! "Consensus: Bridging Theory and Practice", 6.4). Each round asks the leader once for all reads that arrived
+//! before the round began. Leases are not used, because they need bounded clock drift.
 //!
-//! That it still leads, the leader asks its followers itself ([`Followers`]). openraft's own ReadIndex counts
-//! an answer that was long under way for a later message that ends at the same entry: a leader that had stood still
-//! answered a read out of the past.
+//! The leader confirms its leadership directly with its [`Followers`]. openraft's ReadIndex can count a delayed
+//! response towards a later message that ends at the same entry, which lets a paused leader serve a stale read.
 //!
-//! A replica that is **behind** does not let its readers wait: where what was committed [`TIMEOUT`] ago is
-//! not applied here yet, reads are refused with `STALE_REPLICA`, at once while that is known, and another
-//! store answers them. [`BEHIND`] is when the store says of itself that it is not ready. Both are times and
-//! not numbers of entries, because what makes readers wait is how long the rest takes.
+//! A lagging replica fails fast. If it has not applied what was committed [`TIMEOUT`] ago, it rejects reads with
+//! `STALE_REPLICA` so that another store can serve them. After [`BEHIND`] the store reports itself not ready. Both
+//! limits are durations, not entry counts, because readers wait for the time that catching up takes.
 //!
-//! Invariant: a read is answered only by a round that began after the read came.
+//! Invariant: a read is answered only by a round that began after the read arrived.
 
 use super::quorum::{QuorumWatch, Route};
 use parking_lot::Mutex;
@@ -104,7 +101,7 @@ impl Known {
     }
 }
 
-/// What the rounds work with.
+/// Dependencies of the read rounds.
 pub struct ReadCore {
     /// Which store.
     pub me: StoreId,

@@ -1,9 +1,8 @@
-//! What a replica holds on its disk, read while snapshots may replace it.
+//! Reads a replica's stored records and detects concurrent snapshot installs.
 //!
-//! Owns the looks at records: each says whether what it saw may be half of two things. Whether it may be seen by
-//! anybody (linearizable, live, in a session) is the caller's to judge.
+//! The caller checks visibility (linearizability, expiry, session).
 //!
-//! Invariant: nothing that was read while a snapshot replaced the region is given out.
+//! Invariant: nothing read during a snapshot install is returned.
 
 use super::Peer;
 use super::corruption::ReadOf;

@@ -1,6 +1,4 @@
-//! What a replica knows of itself, for status, metrics and other stores.
-//!
-//! Owns the reports. Changes nothing, and asks nobody.
+//! Read-only reports of a replica's local state, for status, metrics and other stores.
 
 use super::Peer;
 use rdb_proto::{convert, raft};

@@ -1,9 +1,7 @@
-//! Fetching a region from another replica, for a replica that may not go on with what it holds.
+//! Snapshot resync: fetches the region for a replica that cannot continue with its own data.
 //!
-//! Owns the conversation: whom to ask, piece after piece, anew after a failure. Knows nothing of what a snapshot
-//! means; the pieces go into a slot of the spool, and whoever asked installs them.
-//!
-//! Any replica will do that has applied the entry in question and is clean itself, leader or not.
+//! Selects a source, downloads chunks into a spool slot, and retries on failure. The caller installs the snapshot.
+//! Any replica can be the source if it has applied the required entry and needs no resync itself.
 
 use futures::future::BoxFuture;
 use rdb_proto::raft::{ReadRegion, SnapshotPiece, peer_request, peer_response};
@@ -32,7 +30,7 @@ const REST: Duration = Duration::from_millis(200);
 /// writes to this disk.
 const FIT_AGAIN: Duration = Duration::from_secs(5 * 60);
 
-/// Where fresh copies come from.
+/// Fetches snapshots from other replicas.
 pub(super) struct Resync {
     /// This store.
     pub me: StoreId,

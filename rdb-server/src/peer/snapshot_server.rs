@@ -1,10 +1,11 @@
-//! Giving the region to a replica that may not go on with what it holds.
+//! Serves snapshots to replicas that resync ([`super::resync`]).
 //!
-//! Owns a copy for each replica that asks, frozen, from which that reads piece by piece. Who reads, and why, is
-//! [`rdb_region::fresh_copy`]'s.
+//! Keeps one frozen snapshot for each requester, which reads it in chunks.
 //!
-//! Invariant: what is given was applied up to the entry that the other names, and is synced; a replica that waits for a
-//! fresh copy itself gives none.
+//! # Invariants
+//!
+//! - A served snapshot is synced and includes the requested entry.
+//! - A replica that is waiting for a resync serves no snapshot.
 
 use super::Peer;
 use parking_lot::Mutex;
@@ -17,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A copy of the region that another replica takes, piece by piece.
+/// A snapshot that another replica is downloading in chunks.
 pub(super) struct ServedSnapshot {
     id: String,
     meta: raft::SnapshotMeta,

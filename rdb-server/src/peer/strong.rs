@@ -1,15 +1,14 @@
-//! Strong writes: collect what waits, get it into the log once, answer after apply.
+//! The strong write queue: batches writes and commands, proposes them, and responds after apply.
 //!
-//! Owns the queue of a region's writes and commands, and the decision what becomes of them: proposed
-//! here or forwarded to the leader ([`attempt`]), kept until there is one, or refused. Reads are in
-//! [`super::reads`]; what a write does is in [`rdb_region::apply`].
+//! Queued work is proposed locally or forwarded to the leader ([`attempt`]), held until there is a leader, or
+//! rejected. [`rdb_region::apply`] applies it. Reads are in [`super::reads`].
 //!
-//! Invariants:
-//! - a write is reported as `not_applied` only if it certainly never entered a log;
-//! - a write that may be in a log is proposed again only if it carries a request id;
-//! - nothing waits longer than its deadline, or than `quorum_timeout` without a leader that has a
-//!   quorum;
-//! - operations and bytes in the queue are bounded; one more is refused with `OVERLOADED`.
+//! # Invariants
+//!
+//! - A write is reported as `not_applied` only if it certainly never entered a log.
+//! - A write that may be in a log is proposed again only if it has a request id.
+//! - Nothing waits past its deadline, or longer than `quorum_timeout` without a leader that has a quorum.
+//! - Queued operations and bytes are bounded. Excess is rejected with `OVERLOADED`.
 
 mod attempt;
 
@@ -298,7 +297,7 @@ fn may_begin(under_way: usize, since_last: Duration) -> bool {
     under_way < IN_FLIGHT || (under_way < MOST_IN_FLIGHT && since_last >= SPACING)
 }
 
-/// What the region's loop works with.
+/// Dependencies of the write queue's task.
 pub struct StrongCore {
     /// Which region.
     pub region: RegionId,

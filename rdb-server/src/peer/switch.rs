@@ -1,29 +1,27 @@
-//! The change of a namespace's mode, as the leader of a region drives it: decided without doing.
+//! Pure state machine with which a region's leader drives a mode switch.
 //!
-//! Owns what to ask of whom and what to propose next, given what the region's log says, what the meta region
-//! wants, and what the replicas answered. Knows nothing of time, networks or records: the edge asks
-//! ([`driver`]), the log decides ([`rdb_region::switching`]), replicas answer ([`super::eventual`]).
+//! Chooses the next request or proposal from the region's committed state, the desired mode and the replicas'
+//! responses. [`driver`] does the I/O, [`rdb_region::switching`] validates the steps, and [`super::eventual`]
+//! responds on each replica.
 //!
 //! ```text
-//! the log says             it is wanted   step
-//! strong                   eventual       SetEventual
-//! eventual                 strong         drain: ask all what they hold, again and again, until little is missing;
-//!                                         then BeginSeal
-//! sealing                  strong         report: ask each participant once more, it takes no writes any more;
-//!                                         promise: tell the fence, and ask each to hold just that;
-//!                                         all hold the same: Seal; patience is over, or they differ: AbortSeal
-//! sealing                  anything else  AbortSeal
-//! what is wanted already                  AbortSeal, so that the region was told
+//! current      desired     step
+//! strong       eventual    SetEventual
+//! eventual     strong      drain: poll all replicas until the backlog is small, then BeginSeal
+//! sealing      strong      report: poll each participant again, now that it rejects writes
+//!                          promise: send the fence, and ask each to hold exactly that
+//!                          Seal if all agree; AbortSeal on timeout or mismatch
+//! sealing      otherwise   AbortSeal
+//! already as desired       AbortSeal, to record the attempt in the region
 //! ```
 //!
-//! Invariants:
-//! - nothing is remembered that the log and the replicas do not know, but who failed a seal that can do without it:
-//!   a new leader begins anew at the state that it finds, and comes to the same fence, since participants take no
-//!   writes;
-//! - BeginSeal is proposed only when every participant has answered, and little is missing anywhere: until
-//!   then writes go on;
-//! - Seal is proposed only with the promise of every participant, in the epoch of the seal, of one vector
-//!   and one digest.
+//! # Invariants
+//!
+//! - All state can be rebuilt from the log and the replicas, except which optional participants failed a seal. A
+//!   new leader reaches the same fence, because participants accept no writes.
+//! - `BeginSeal` is proposed only when every participant has responded and has a small backlog. Writes continue
+//!   until then.
+//! - `Seal` is proposed only when every participant has promised the same vector and digest in the seal's epoch.
 
 pub mod driver;
 

@@ -1,10 +1,11 @@
-//! The pages of a scan on their way to its reader.
+//! Streams the pages of a scan to its reader, with backpressure.
 //!
-//! Owns the wait for a reader, and how the scan ended. Knows nothing of what is in a page.
+//! # Invariants
 //!
-//! Invariants: a page is read when there is room for it, so that a slow reader holds no thread; a reader that
-//! takes no page for as long as its [`PageTimeout`] is cut; there are no more pages only where all were sent: every other
-//! end is an error, which needs no room among the pages.
+//! - A page is read only when the channel has capacity, so a slow reader holds no thread.
+//! - The scan is aborted if the reader takes no page within its [`PageTimeout`].
+//! - The stream ends normally only after all pages were sent. Any other end is an error, which needs no channel
+//!   capacity.
 
 use rdb_proto::kv::ScanResponse;
 use rdb_runtime::error::Error;

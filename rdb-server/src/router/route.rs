@@ -1,9 +1,8 @@
-//! A region as it serves a namespace: in which mode and epoch, what may be done there, and what is seen now.
+//! The route to a namespace in one region: its mode, epoch and record visibility.
 //!
-//! Owns the refusals of requests that do not fit the mode or the epoch. Knows nothing of requests as a whole, nor of how
-//! reads wait and writes are done.
+//! Rejects requests that do not match the mode or epoch.
 //!
-//! Invariant: what a place says is as of when it was taken; the region's log judges each write anew.
+//! Invariant: a route is a point-in-time view. The region validates each write again when it applies it.
 
 use crate::peer::Peer;
 use rdb_proto::convert;
@@ -227,7 +226,7 @@ pub(super) fn time_of(place: &Route, namespace: NamespaceId) -> Timestamp {
     }
 }
 
-/// How a region's records look at this moment.
+/// Determines which of a region's records are currently visible.
 pub(super) struct Look {
     /// What whoever sees them has seen.
     pub(super) token: SessionToken,

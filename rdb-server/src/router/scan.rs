@@ -1,10 +1,12 @@
-//! Scans: one frozen moment of all regions that hold a range, in pages.
+//! Paged scans over one snapshot of all regions that hold a range.
 //!
-//! Owns where a scan stands, its pages and their receipts, and how many scans there may be. What may be
-//! read at all, and how fresh, the router says; how pages get to their reader, [`super::pages`].
+//! The router checks consistency and freshness, and [`super::pages`] delivers the pages.
 //!
-//! Invariants: a page holds [`PAGE_BYTES`] at most, or one entry; there are at most [`SCANS`]; at least one page is sent, so
-//! that an empty answer has a receipt, too.
+//! # Invariants
+//!
+//! - A page holds at most [`PAGE_BYTES`], or a single entry.
+//! - At most [`SCANS`] scans run at once.
+//! - At least one page is sent, so an empty result also has a receipt.
 
 use super::pages::Pages;
 use super::route::{look, time_of};

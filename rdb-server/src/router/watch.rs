@@ -1,16 +1,17 @@
-//! Watches: what changes in a namespace, told as it is applied here.
+//! Watches: streams a namespace's changes as they are applied on this store.
 //!
-//! Owns where a watch begins, the merging of regions, when progress is told, and how many watches there may be.
-//! What there is to tell, and how far a watch is, [`rdb_region::history`] says.
+//! Resolves the start position, merges regions and sends progress notifications. Changes and positions come from
+//! [`rdb_region::history`].
 //!
-//! A watch has no task and no buffer. It is a place in the history, and looks there when its reader has room for
-//! more: so one that is not read holds nothing, makes nobody wait, and finds its place gone when it comes back.
+//! A watch has no task or buffer. It is a cursor into the history that advances when its reader polls. An unread
+//! watch therefore pins nothing and blocks nobody, but its position may be evicted.
 //!
-//! Invariants:
-//! - every message says up to where its reader was told, so that what follows it can be asked for anywhere;
-//! - the changes of a region come in its own order; those of several regions lie between each other as it happens;
-//! - the first message comes at once, and there is none for [`PROGRESS`] at most;
-//! - there are at most [`WATCHES`].
+//! # Invariants
+//!
+//! - Every message carries a position from which the watch can resume on any store.
+//! - Each region's changes arrive in order. Changes of different regions interleave arbitrarily.
+//! - The first message is sent immediately, and later ones at most [`PROGRESS`] apart.
+//! - The number of watches on a store is limited (`peer_manager::watches`).
 
 use super::route::{Route as Served, deleted, place_in, reach};
 use super::{CATCH_UP, Router, without_outcome};

@@ -1,9 +1,8 @@
-//! What the clocks of a cluster have to do with each other.
+//! Polls the other stores for their time and disk space, and advances the cluster's clocks on request.
 //!
-//! Owns the asking what time it is at the other stores, and how they are off for room: every second, and more often
-//! while this store's clock is not confirmed, so that a majority's word is there before an election needs it. What the
-//! answers mean is [`rdb_runtime::clock`]'s and [`rdb_runtime::disk_space`]'s. And the one act by which an operator moves all clocks: a
-//! tick of the meta region, which every store's clock follows.
+//! Polling runs every second, and faster while the local clock is unconfirmed, so that a majority confirms it
+//! before an election needs it. [`rdb_runtime::clock`] and [`rdb_runtime::disk_space`] interpret the responses. An
+//! operator advances all clocks with a tick in the meta region, which every store follows.
 
 use super::StoreCore;
 use crate::cluster::Cluster;

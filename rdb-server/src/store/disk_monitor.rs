@@ -1,10 +1,9 @@
-//! Looking after the room on this store's disk.
+//! Monitors this store's free disk space several times a second.
 //!
-//! Owns the looking, a few times a second, and the doing: telling the store's own level, holding and giving up
-//! the reserve, saying in the log what changed, and asking the engine for the room of what was deleted. What is decided
-//! is [`rdb_runtime::disk_space`]'s.
+//! Publishes and logs the level, allocates and releases the reserve, and asks the engine to reclaim the space of
+//! deleted data. The policy is in [`rdb_runtime::disk_space`].
 //!
-//! Invariant: nothing here waits for the committer, which may itself wait for room.
+//! Invariant: nothing here waits for the committer, which may itself be waiting for space.
 
 use super::StoreCore;
 use crate::peer_manager::PeerManager;

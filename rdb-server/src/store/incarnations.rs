@@ -1,9 +1,8 @@
-//! The starts of this data directory, and those that it has seen of others, on its disk.
+//! Persists this data directory's incarnations and those seen of other stores. See
+//! [`crate::cluster::incarnations`].
 //!
-//! Owns the rows; what they mean is [`crate::cluster::incarnations`]'s.
-//!
-//! Invariant: a start is synced before anything is served or dialled: [`count_start`] is called while the
-//! store is put together, and waits for the disk.
+//! Invariant: an incarnation is synced before the store serves or dials. [`count_start`] runs during construction
+//! and waits for the sync.
 
 use super::StartError;
 use crate::cluster::{NoteSeen, incarnations};

@@ -1,10 +1,10 @@
-//! How a store comes to belong to a cluster, and makes itself known in it.
+//! Executes the bootstrap steps that [`crate::cluster`] decides, and registers the store in its cluster.
 //!
-//! Owns the carrying out of what [`crate::cluster`] decides: asking the others, keeping promise and plan on
-//! the disk before anybody hears of them, the first entries of the meta region. Decides nothing itself.
+//! Contacts the other stores, persists the promise and bootstrap config before announcing them, and proposes the
+//! meta region's first entries.
 //!
-//! Invariant: [`StoreCore::join`] alone writes promise and plan, one after the other. Ended at any of its
-//! awaits, it has written the row or not; either is where the next start goes on.
+//! Invariant: only [`StoreCore::join`] writes the promise and the config, in sequence. If it is cancelled at any
+//! await, the row is either written or absent, and the next start resumes from either state.
 
 use super::{StartError, StoreCore};
 use crate::cluster::{Step, first_members, keeps_promise};

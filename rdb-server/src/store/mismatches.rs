@@ -1,8 +1,7 @@
-//! What a store's configuration declares, told to the cluster; and who disagrees with the cluster.
+//! Publishes the modes that this store's configuration declares, and checks for mode mismatches.
 //!
-//! Owns the telling of changed declarations, each of which may be a vote (the meta region decides that),
-//! and the looking: every store looks after itself, and the one that leads the meta region after all.
-//! What counts as a mismatch is [`rdb_region::modes::mismatch`]'s.
+//! The meta region decides whether a changed declaration is a vote. Every store checks itself, and the meta
+//! region's leader checks all stores. [`rdb_region::modes::mismatch`] defines a mismatch.
 
 use super::StoreCore;
 use rdb_proto::raft::{DeclaredNamespace, StoreStatus};

@@ -1,10 +1,9 @@
-//! Which other stores this one hears of, said in its log.
+//! Logs when other stores become unreachable and when they return.
 //!
-//! Owns what counts as silence, and the memory of what was said. Pure: the table of stores and the ages of
-//! contacts come as arguments. What follows from silence (elections, lag, copies) is decided elsewhere, each by its
-//! own measure; this is for people.
+//! Pure: the store table and the contact ages are arguments. The result is only for operators. Elections, lag and
+//! anti-entropy use their own thresholds.
 //!
-//! Invariant: each silence is told once when it begins and once when it ends.
+//! Invariant: each outage is logged once when it begins and once when it ends.
 
 use rdb_proto::raft::StoreRow;
 use rdb_types::StoreId;

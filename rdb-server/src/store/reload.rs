@@ -1,8 +1,8 @@
-//! Taking up a new configuration while the store runs.
+//! Reloads the configuration of a running store.
 //!
-//! Owns the order of things: read it, compare it with the one in force, put what may change now into force,
-//! wake who waits for that, say what changed. Where a configuration comes from is the process's business, and
-//! so is its log, whose level can be changed beside the configuration.
+//! Reads the new configuration, compares it with the active one, applies the reloadable settings, notifies waiters
+//! and logs the changes. The host process supplies the configuration source and the logger, whose level can also be
+//! set separately.
 
 use crate::config::{Config, KeyChange, LiveConfig};
 use crate::telemetry::logging::LogLevel;
@@ -34,7 +34,7 @@ pub struct Reloaded {
     pub warnings: Vec<String>,
 }
 
-/// Takes up new configurations. Apart from the store, so that who asks for it keeps no disk open.
+/// Reloads the configuration. It is separate from the store so that holding it does not keep the database open.
 pub struct Reloader {
     config: LiveConfig,
     /// Held while it is read and taken up: of two that come at once the later one counts.

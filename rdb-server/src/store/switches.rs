@@ -1,10 +1,9 @@
-//! Switches of modes, as a store drives them.
+//! A store's reconciliation loop for mode switches.
 //!
-//! Owns the doing around two states that are looked at again and again: what the cluster's tables want is
-//! told to the regions of this store, whose leaders act on it; and where this store leads the meta region,
-//! a switch that all regions have followed is settled, and one that takes too long is given up. What is
-//! decided is [`rdb_region::modes::reconciler`]'s. Nothing is kept but timers: a store that is killed at any
-//! step leaves all that matters in logs, and whoever leads next goes on.
+//! Passes the desired modes from the cluster metadata to the local regions, whose leaders act on them. On the meta
+//! region's leader, it also completes switches that all regions have followed and aborts those that time out, as
+//! [`rdb_region::modes::reconciler`] decides. Its only state is timers, so the next leader can resume after a crash
+//! at any step.
 
 use super::StoreCore;
 use super::neighbours::{self, Neighbours};

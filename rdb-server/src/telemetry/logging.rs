@@ -1,9 +1,8 @@
-//! Where a store's log lines go: standard error, as text or JSON, at a level that can be changed while it runs.
+//! Logging to standard error, as text or JSON, with a level that can be changed at run time.
 //!
-//! Owns the filter and what stands in it now, and the one way out of this process ([`writer`]: nobody waits for who reads
-//! the log). Does not know who asks for another level (a reload, an operator).
+//! Output goes through the non-blocking [`writer`].
 //!
-//! Invariant: a level that the configuration would refuse changes nothing.
+//! Invariant: a level that is invalid in the configuration is rejected and changes nothing.
 
 mod targets;
 mod writer;

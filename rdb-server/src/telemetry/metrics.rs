@@ -1,8 +1,7 @@
-//! The numbers of a store, as `/metrics` shows them.
+//! The metrics registry behind `/metrics`.
 //!
-//! Owns the registry: what is counted as it happens is here, what can be read off the regions and the engine is
-//! read when somebody scrapes ([`regions`], [`machine`]). All of it is listed in [`catalog`]. No key ever stands in a
-//! label; a namespace's name does only if it exists.
+//! Events are counted here as they happen. Region and engine metrics are collected at scrape time ([`regions`],
+//! [`machine`]). [`catalog`] lists all metrics. Labels never contain keys, and name only namespaces that exist.
 
 pub mod catalog;
 mod machine;
@@ -67,7 +66,7 @@ struct SwitchLabels {
     outcome: &'static str,
 }
 
-/// All numbers of a store.
+/// All metrics of a store.
 pub struct Metrics {
     registry: OnceLock<Registry>,
     requests: Series<RequestLabels, Counter>,

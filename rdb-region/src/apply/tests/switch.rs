@@ -1,4 +1,4 @@
-//! A namespace goes from one owner to the other and back; what it holds stays where it is.
+//! Tests that a mode switch transfers ownership of a namespace's data without moving it.
 
 use super::*;
 use crate::eventual::state::load_ids;

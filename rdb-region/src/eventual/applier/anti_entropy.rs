@@ -1,9 +1,7 @@
-//! What a copy of another replica does to this one.
+//! Merges the records of an anti-entropy sync, which arrive without log entries, and then advances the vector.
 //!
-//! Owns how its records come in without their entries, and how the vector follows them in the end. Knows nothing of who gives
-//! it or how it travels.
-//!
-//! Invariant: while records are here that the vector does not tell of, the state says up to where (`partial`).
+//! Invariant: while the replica holds records that its vector does not cover, the state's `partial` field bounds
+//! them.
 
 use super::{EventualApplier, READ_TOGETHER, Source};
 use crate::layout::eventual as layout;

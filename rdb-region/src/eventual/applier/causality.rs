@@ -1,9 +1,8 @@
-//! Which of two writes had seen the other, and the conflict log that follows from it.
+//! Determines whether two writes were concurrent, and updates the conflict log accordingly.
 //!
-//! Owns the answers to "had its writer seen that one?" and what goes into the conflict log or leaves it for
-//! them. Knows nothing of who wins: that is the law of [`rdb_types::merge`].
+//! [`rdb_types::merge`] decides which write wins.
 //!
-//! Invariant: what was overwritten in sequence is not in the log.
+//! Invariant: a causally overwritten write is not in the conflict log.
 
 use super::{EventualApplier, Source, corrupt};
 use crate::eventual::conflicts;

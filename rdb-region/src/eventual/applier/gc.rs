@@ -1,10 +1,11 @@
-//! What leaves a replica of an eventual namespace: expired records, tombstones, entries of logs.
+//! Expires records and garbage-collects dead records and origin log entries, in bounded batches.
 //!
-//! Owns the burial of what has expired and the dropping of what is dead, a bounded piece at a time. When that may
-//! be is the caller's to say ([`crate::eventual::reports`]).
+//! The caller decides when collection is safe ([`crate::eventual::reports`]).
 //!
-//! Invariants: what is buried stays, hidden, until it is dropped, unless it came through the log; dropping raises
-//! the floor below which no copy is merged.
+//! # Invariants
+//!
+//! - An expired record stays, hidden, until it is collected, unless it was written through the Raft log.
+//! - Collection raises the GC watermark, below which no anti-entropy sync is merged.
 
 use super::{EventualApplier, corrupt};
 use crate::change::{At, Change, Kind as Happened};

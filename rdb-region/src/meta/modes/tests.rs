@@ -1,4 +1,4 @@
-//! Every rule of [`super`], told as what is asked and what the row is then.
+//! Tests each rule of [`super`] as a command and the resulting row.
 
 use super::*;
 use rdb_proto::raft::{

@@ -1,17 +1,14 @@
-//! Comparing ranges with another replica and taking over what differs.
+//! Anti-entropy sync: compares key ranges with another replica and merges those that differ.
 //!
-//! One way for two needs: a replica that is so far behind that no log goes back to where it is, and one
-//! whose data was found to differ. The one that wants to know says, range by range, what it
-//! has; the other answers with the records of the ranges that differ, and in the end with its conflicts. Nobody keeps anything for the
-//! other in between, and memory is bounded by a message.
+//! It is used when a replica is behind every origin log, or when its data has diverged. The requester summarises
+//! its data range by range. The source returns the records of the differing ranges, and finally its conflicts.
+//! Neither side keeps state for the other between messages, and memory is bounded by one message.
 //!
-//! Invariants:
-//! - the answer holds everything up to the vector that comes with it, and nothing beyond but what it says, and was
-//!   synced before it left;
-//! - what is taken over is merged, never put in the place of something newer: a replica's own writes that
-//!   nobody else has yet survive;
-//! - while a copy is under way the replica counts as partial; it is done when its vector says all that
-//!   was merged.
+//! # Invariants
+//!
+//! - A response is synced before it is sent. It contains everything up to its vector, and declares anything beyond.
+//! - Records are merged and never replace newer ones, so unreplicated local writes survive.
+//! - The replica is partial during a sync, until its vector covers everything merged.
 
 mod request;
 
@@ -52,7 +49,7 @@ pub(super) enum Need {
     Repair,
 }
 
-/// What taking a copy came to.
+/// The result of an anti-entropy sync.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SyncedRange {
     /// Records that were brought.

@@ -1,7 +1,6 @@
-//! How far the other replicas of a region are behind in an eventual namespace: in writes, and in time.
+//! Replication lag of an eventual namespace, in writes and in time.
 //!
-//! Owns the question for how long a write has been missing, which the logs answer. What is missing,
-//! [`rdb_region::eventual::reports`] concludes from what the others say.
+//! [`rdb_region::eventual::reports`] determines which writes a replica lacks. The origin logs give their age.
 
 use super::Shared;
 use prost::Message;

@@ -1,7 +1,8 @@
-//! Sending to one other replica: entries as they are synced, and a regular question what it has.
+//! Replication to one other replica: pushes entries as they are synced, polls its progress and backs off on
+//! failure.
 //!
-//! Owns the connection's rhythm: when to ask, when to rest after a failure. What is sent and what again,
-//! [`rdb_region::eventual::outbox`] decides, and how much at a time [`rdb_region::eventual::window`]; the order on the way is the transport's.
+//! [`rdb_region::eventual::outbox`] selects the entries, [`rdb_region::eventual::window`] limits the bytes in
+//! flight, and the transport handles ordering.
 //!
 //! Invariant: only synced entries are read.
 

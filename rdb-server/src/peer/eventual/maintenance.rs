@@ -1,9 +1,9 @@
-//! The regular duties of a region's eventual namespaces.
+//! Maintenance worker for a region's eventual namespaces.
 //!
-//! Owns their rhythm: senders for the other replicas, expiry, forgetting, copies, repairs, and the
-//! objectives for lag. Whether something is due, [`rdb_region::eventual::reports`] says.
+//! Periodically starts senders, expires records, collects garbage, runs anti-entropy and checks lag objectives.
+//! [`rdb_region::eventual::reports`] decides what is due.
 //!
-//! Invariant: one copy at a time.
+//! Invariant: at most one anti-entropy sync runs at a time.
 
 use super::{Served, Shared, anti_entropy, link};
 use rdb_region::eventual::EventualState;

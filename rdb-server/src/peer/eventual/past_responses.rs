@@ -1,9 +1,8 @@
-//! What writes were answered in the eventual times of a namespace that is strong by now.
+//! Deduplicates retries of eventual writes after the namespace has become strong.
 //!
-//! Owns the look into this replica's own table of answers: a request that is repeated after a switch is answered, and not
-//! applied again over what was written since. Knows nothing of the log's own table but how to look into it.
+//! A retry is answered from this replica's local request-id table, so it does not overwrite later writes.
 //!
-//! Invariant: a write that may have been answered where this replica does not know is not proposed from here.
+//! Invariant: this replica does not propose a write that may have been acknowledged without its knowledge.
 
 use super::Eventual;
 use crate::peer::quorum::QuorumWatch;
@@ -16,7 +15,7 @@ use rdb_storage::Engine;
 use rdb_types::{NamespaceId, Reason, RegionId, RequestId, Timestamp};
 use std::sync::Arc;
 
-/// The answers of a namespace.
+/// A namespace's recorded responses to eventual writes.
 pub struct PastAnswers {
     engine: Arc<dyn Engine>,
     region: RegionId,
@@ -24,7 +23,7 @@ pub struct PastAnswers {
     ids: IdTable,
     /// That of the region's log.
     log_ids: IdTable,
-    /// See [`rdb_region::eventual::EventualState::unanswered_through_ms`].
+    /// See `EventualState::unanswered_through_ms`.
     unanswered_through_ms: u64,
     quorum: Arc<QuorumWatch>,
 }

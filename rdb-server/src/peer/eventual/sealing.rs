@@ -1,14 +1,14 @@
-//! What a replica does for a seal: it says what it holds, and promises.
+//! The participant's side of a seal: reports what the replica holds and promises to hold exactly the fence.
 //!
-//! Owns the answers to [`AskSealing`] and [`FetchOrigins`]. Who asks, and what follows from the answers, is
-//! [`crate::peer::switch`]'s.
+//! Handles [`AskSealing`] and [`FetchOrigins`]. The leader's side is [`crate::peer::switch`].
 //!
-//! Invariants:
-//! - an answer in a sealing epoch is given after the writer has done all that came before, and behind a
-//!   sync: that this replica takes no more writes is as durable as what it says it holds;
-//! - while a namespace is sealed, it changes by what is asked for here alone, and never beyond the fence.
-//!   Since no participant takes writes, the join of what they hold never changes either: so a promise
-//!   binds without being written down, whoever leads.
+//! # Invariants
+//!
+//! - In a sealing epoch, a response is sent only after the writer has finished and synced all earlier work. That
+//!   the replica accepts no more writes is thus as durable as the data it reports.
+//! - During a seal, only these requests change the namespace, and never beyond the fence. No participant accepts
+//!   writes, so the join of their vectors is constant. A promise therefore holds under any leader without being
+//!   persisted.
 
 use super::Shared;
 use super::writer::{Job, SealWork};

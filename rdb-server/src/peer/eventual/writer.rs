@@ -1,13 +1,13 @@
-//! The one task that changes the data of a region's eventual namespaces.
+//! The single task that writes the data of a region's eventual namespaces.
 //!
-//! Owns the order of changes: everything that waits goes into one batch, written as a whole and then
-//! synced; the next batch begins once this one can be read. Answers go out when their stage is reached:
-//! a relaxed write once it is written, everything else once it is synced. What is asked is `writer/job.rs`, what
-//! may be done of it `writer/round.rs`, what a change does [`EventualApplier`]'s business.
+//! Queued jobs form one batch, which is written atomically and then synced. The next batch starts once this one is
+//! readable. A relaxed write is acknowledged when written, and everything else when synced. [`job`] defines the
+//! jobs, [`round`] validates them and [`EventualApplier`] applies them.
 //!
-//! Invariants:
-//! - a write that is refused left no trace; one whose batch failed half-way is `unknown`;
-//! - one batch at a time is in the making, and sees all that was written before it.
+//! # Invariants
+//!
+//! - A rejected write has no effect. If its batch fails partway, its outcome is `unknown`.
+//! - One batch is built at a time, and it sees all earlier writes.
 
 mod job;
 mod round;

@@ -1,10 +1,6 @@
-//! One attempt to get a batch of writes into the log, and what became of it.
+//! One attempt to propose or forward a batch of writes, and the interpretation of its result.
 //!
-//! Owns proposing and forwarding, and the reading of what consensus, the leader or the transport answer.
-//! What waits, and when to try, is the queue's.
-//!
-//! Invariant: what an attempt does not answer it gives back, and says of each piece whether it may be in
-//! a log.
+//! Invariant: an attempt returns all unanswered work to the queue, and marks each item that may be in a log.
 
 use super::{Attempt, LAST_WORDS, Proposer, StrongCore, Waiting, Work};
 use prost::Message;

@@ -1,9 +1,9 @@
-//! Driving the changes of mode of a region's namespaces, while this replica leads it.
+//! Runs a region's mode switches while this replica is the leader.
 //!
-//! Owns the rhythm: when to look, how long to wait for an answer, when the patience with a seal is over. What is asked
-//! and proposed, [`super::Drive`] decides.
+//! Handles polling, request timeouts and the seal timeout. [`super::SwitchMachine`] decides what to send and
+//! propose.
 //!
-//! Invariant: nothing is kept that outlives the lead; whoever leads looks at what the log says.
+//! Invariant: no state outlives leadership. A new leader starts from the committed state.
 
 use super::{Drive, Effect, Facts, Held};
 use crate::config::LiveConfig;
@@ -53,7 +53,7 @@ impl Progress {
     }
 }
 
-/// What the driver works with.
+/// Dependencies of the switch driver.
 pub struct DriverCore {
     /// This store.
     pub me: StoreId,

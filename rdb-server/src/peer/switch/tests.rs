@@ -1,4 +1,4 @@
-//! Golden scripts: what the leader of a region does, event by event. `<` is what happened, `>` what it does.
+//! Golden scripts of a region leader's mode switch. `<` marks an event and `>` the resulting action.
 
 use super::*;
 use rdb_region::switching;

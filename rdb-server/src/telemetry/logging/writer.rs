@@ -1,10 +1,13 @@
-//! The way from a line of the log to standard error, which may be a pipe that nobody reads.
+//! Non-blocking log writer for standard error, which may be a pipe that nobody reads.
 //!
-//! Owns the queue of lines, the thread that writes them (`tracing-appender`'s), what was dropped, and the last words of
-//! a thread or of the process. Does not know which lines there are, nor their format, but for its own.
+//! Lines are queued for a `tracing-appender` thread. This module also writes panic and exit messages.
 //!
-//! Invariants: whoever logs never waits for who reads the log; at most [`WAITING_LINES`] wait, what comes beyond them is
-//! dropped and counted, and the log says so once it is read again; ending the process takes [`END`] at most for its log.
+//! # Invariants
+//!
+//! - Logging never waits for the log's reader.
+//! - At most [`WAITING_LINES`] lines are queued. Further lines are dropped, and their count is logged once output
+//!   resumes.
+//! - Flushing the log delays process exit by at most [`END`].
 
 use crate::config::LogFormat;
 use parking_lot::Mutex;
@@ -30,7 +33,7 @@ const LAST_WORDS: Duration = Duration::from_secs(1);
 /// Last words of threads that may wait for a reader: each holds a thread of its own.
 const WAITING_WORDS: usize = 8;
 
-/// The way out of this process: there is one standard error.
+/// The process-wide writer to standard error.
 pub(super) struct LogWriter {
     lines: NonBlocking,
     dropped: ErrorCounter,

@@ -1,10 +1,9 @@
-//! Every metric that a store exports, by the name that a query uses, with its labels.
+//! Catalog of all exported metrics, with their query names and labels.
 //!
-//! Owns the list that dashboards, alert rules and the operator's page are held against (`tests/test_operations`), and
-//! a live cluster's own page is. Counts nothing.
+//! `tests/test_operations` checks the dashboards, alert rules, documentation and a live cluster against it.
 //!
-//! Invariant: a store exports just these, with just these labels. Never a key in a label; a namespace does only if it
-//! exists.
+//! Invariant: a store exports exactly these metrics and labels. Labels never contain keys, and name only namespaces
+//! that exist.
 
 /// What kind of number it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

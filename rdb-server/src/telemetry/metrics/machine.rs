@@ -1,6 +1,6 @@
-//! What is read off the engine, the clock, the connections and the process when somebody scrapes.
+//! Engine, clock, connection and process metrics, collected at scrape time.
 //!
-//! Owns the names of these numbers. Counts nothing itself. What the system does not say is absent.
+//! Values that the operating system does not provide are omitted.
 
 use super::regions::{gauges, number, seconds};
 use crate::namespace::Namespaces;
@@ -18,7 +18,7 @@ use rdb_storage::EngineStats;
 use std::fmt;
 use std::sync::{Arc, Weak};
 
-/// What a store has beside its regions.
+/// Collects engine, clock, connection and process metrics.
 pub(super) struct Machine {
     manager: Weak<PeerManager>,
     places: Arc<Permits>,

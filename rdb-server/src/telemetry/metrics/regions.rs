@@ -1,6 +1,4 @@
-//! What is read off the regions and the cluster's tables when somebody scrapes.
-//!
-//! Owns the names of these numbers. Counts nothing itself.
+//! Region and cluster metadata metrics, collected at scrape time.
 
 use super::mode_label;
 use crate::namespace::Namespaces;
@@ -21,7 +19,7 @@ use std::sync::Weak;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// What is read off the regions when somebody scrapes.
+/// Collects region metrics at scrape time.
 pub(super) struct Regions {
     manager: Weak<PeerManager>,
 }

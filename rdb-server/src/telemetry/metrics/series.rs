@@ -1,7 +1,6 @@
-//! Numbers with labels, of which some can be let go again.
+//! A labelled metric family whose series can be removed.
 //!
-//! Owns the series of one metric. As the library's own family, which cannot say which series it has, so that nobody
-//! can take those of a namespace that was deleted out of it.
+//! The library's own family cannot enumerate its series, so it cannot drop those of a deleted namespace.
 
 use parking_lot::RwLock;
 use prometheus_client::encoding::{EncodeLabelSet, EncodeMetric, MetricEncoder};

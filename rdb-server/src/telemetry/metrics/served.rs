@@ -1,9 +1,8 @@
-//! How many operations clients asked of each namespace, for a store's status.
+//! Per-namespace counts of client operations, for a store's status.
 //!
-//! Owns these counts: the same as `flaredb_requests_total`, added up to what a screen of a few columns shows. A rate
-//! is the difference of two looks, and made by who looks.
+//! These aggregate `flaredb_requests_total` into a few columns. The caller derives rates from two samples.
 //!
-//! Invariant: as many entries as there are namespaces, and one for all other names.
+//! Invariant: there is one entry for each namespace, and one for all unknown names.
 
 use parking_lot::RwLock;
 use rdb_proto::raft::ServedRequests;

@@ -1,10 +1,10 @@
-//! Waiting for a large answer: long where the way is slow, not where the question was lost.
+//! Retry policy for a request with a large response: waits on a slow link, but retries a lost request early.
 //!
-//! Owns when a question is asked again. Knows nothing of what is asked, but that it may be asked twice, and that a store which is
-//! still at the first time refuses the second as `OVERLOADED`.
+//! The request must be idempotent. A store that is still serving the first attempt rejects the second with
+//! `OVERLOADED`.
 //!
-//! A lane is one stream. So a small question behind the large one tells the two cases apart: its answer cannot pass a large
-//! answer that is under way.
+//! A small probe sent after the request distinguishes the two cases. A lane is a single stream, so the probe's
+//! response cannot overtake a large response in flight.
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;

@@ -1,9 +1,7 @@
-//! What the writer of a region's eventual namespaces is asked to do, and how whoever asked is answered.
+//! Jobs of the eventual writer, their outcomes, and the stage at which each is acknowledged.
 //!
-//! Owns the jobs, what each came to, and at which stage its answer goes out. Does nothing of it itself.
-//!
-//! Invariant: a relaxed write is acknowledged before its sync only under a number below the synced bound, so that a
-//! crash cannot give the number to another write.
+//! Invariant: a relaxed write is acknowledged before its sync only if its sequence number is below the synced
+//! reservation, so the number cannot be reused after a crash.
 
 use super::super::{Shared, leaving};
 use crate::peer::admission::Slots;
@@ -188,7 +186,7 @@ impl Job {
     }
 }
 
-/// What a job came to.
+/// The outcome of a job.
 pub(super) enum Came {
     Writes {
         results: Vec<WriteResult>,

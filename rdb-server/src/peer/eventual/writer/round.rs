@@ -1,11 +1,12 @@
-//! A batch of the writer under way: each job handed to [`EventualApplier`], or refused.
+//! Builds one batch of the eventual writer: validates each job and passes it to [`EventualApplier`].
 //!
-//! Owns the checks before anything is folded: is the namespace served here and in this epoch, does the region hold the
-//! key, is the stamp one that a clock may have. Knows nothing of when the batch is written or who is told.
+//! Checks that the namespace is served here in this epoch, that the region holds the key, and that the timestamp is
+//! within the clock skew limit.
 //!
-//! Invariants:
-//! - a job that is refused left no trace in the batch, but for entries before the one that cannot be taken;
-//! - an entry whose stamp is wild holds its origin's stream and touches neither clock nor disk.
+//! # Invariants
+//!
+//! - A rejected job adds nothing to the batch, except for the entries before the rejected one.
+//! - An entry with a skewed timestamp pauses its origin's stream and affects neither the clock nor the disk.
 
 use super::super::{Hold, Served, Shared, leaving};
 use super::job::{Came, Job, Piece, SealWork};
