@@ -337,7 +337,7 @@ runs_the_unit() {
   ! on systemctl reload flaredb 2>/dev/null || fail "an invalid configuration was reloaded"
   mv "$config.good" "$config"
   on systemctl reload flaredb
-  until_true "the store has read its configuration again" journal_says 'configuration read again'
+  until_true "the store has read its configuration again" journal_says 'configuration reloaded'
   unit_is MainPID "$store"
   ok "systemd: a valid reload succeeds and an invalid one fails, without a restart"
 

@@ -16,7 +16,7 @@ use crate::eventual::conflicts::ConflictChanges;
 use crate::expiring;
 use crate::layout;
 use crate::meta;
-use crate::request_ids::{Asked, FreshIds, Known, fingerprint};
+use crate::request_ids::{FreshIds, IdentifiedWrite, Known, fingerprint};
 use crate::state::{NamespaceState, RegionState};
 use bytes::Bytes;
 use rdb_proto::convert;
@@ -247,7 +247,7 @@ impl<'a> Applier<'a> {
         let global = GlobalKey::new(NamespaceId(op.namespace_id), &op.key);
         let region = self.state.id();
         let id = RequestId::new(op.request_id.clone());
-        let asked = id.as_ref().map(|id| Asked {
+        let asked = id.as_ref().map(|id| IdentifiedWrite {
             region,
             namespace: NamespaceId(op.namespace_id),
             fingerprint: fingerprint(op),
@@ -361,7 +361,7 @@ impl<'a> Applier<'a> {
         if state.epoch.0 != op.epoch || state.mode != rdb_types::Mode::Strong {
             return Err(Error::new(
                 Reason::ModeChanged,
-                "the namespace was switched while this write was under way; repeat it",
+                "the namespace was switched while this write was in flight; retry it",
             )
             .with("namespace", namespace)
             .with("region", region)

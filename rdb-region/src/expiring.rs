@@ -19,7 +19,7 @@ pub fn firsts(
             };
             let Some(namespace) = layout::namespace_of(&key) else {
                 return Some(Err(StorageError::corruption(
-                    format!("the index of what expires in region {region}"),
+                    format!("the expiry index of region {region}"),
                     "a key is too short",
                 )));
             };

@@ -29,10 +29,10 @@ use crate::change::{Change, Own, Time};
 use crate::eventual::EventualState;
 use crate::state::{NamespaceState, RegionState};
 use parking_lot::RwLock;
-use position::{Lost, Position};
+use position::{Evicted, Position};
 use rdb_runtime::watch;
 use rdb_types::{Mode, NamespaceId};
-use ring::{Cursor, Ended, Head, Keys, Piece, Ring};
+use ring::{ChangeBatch, Cursor, Ended, Head, Keys, Ring};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -94,8 +94,8 @@ pub enum Begin {
 }
 
 /// Everything that has happened to a namespace so far.
-fn all(state: &NamespaceState, own: Option<&EventualState>, head: Head) -> Lost {
-    let mut lost = Lost {
+fn all(state: &NamespaceState, own: Option<&EventualState>, head: Head) -> Evicted {
+    let mut lost = Evicted {
         time: time_of(state),
         next: state.changed.unwrap_or((head.next_index, 0)),
         revision: head.revision,
@@ -308,7 +308,7 @@ impl History {
         namespace: NamespaceId,
         cursor: &mut Cursor,
         keys: &Keys,
-    ) -> Result<Piece, Ended> {
+    ) -> Result<ChangeBatch, Ended> {
         let inner = self.inner.read();
         match inner.rings.get(&namespace) {
             Some(ring) => ring.look(cursor, keys, inner.head),

@@ -23,7 +23,7 @@ use crate::dropping;
 use crate::eventual::EventualState;
 use crate::layout;
 use crate::layout::eventual as own;
-use crate::quarantine::{Beyond, Compared};
+use crate::quarantine::{FenceScan, SnapshotCheck};
 use crate::state::{NamespaceState, RegionState};
 use crate::switching;
 use prost::Message;
@@ -100,14 +100,14 @@ impl Installer {
         let Some(row) = stored.map_err(io::Error::other)? else {
             return Ok(None);
         };
-        let at = format!("the mark of an installation in region {}", self.region());
+        let at = format!("the snapshot install marker of region {}", self.region());
         let wrong = |why: String| io::Error::other(StorageError::corruption(at.clone(), why));
         let mark = raft::InstallMark::decode(row).map_err(|error| wrong(error.to_string()))?;
         let meta = mark.meta.clone().unwrap_or_default();
         let meta = wire::snapshot_meta(&meta).map_err(|error| wrong(error.to_string()))?;
         tracing::info!(
             region = self.descriptor.id,
-            "going on to install a snapshot that the last run did not finish"
+            "resuming an interrupted snapshot install"
         );
         self.replace(mark).await?;
         Ok(Some(meta))
@@ -204,7 +204,7 @@ impl Installer {
                 mark.answered.push(namespace.0);
             }
             if let Some(fence) = replaced.fence {
-                let mut beyond = Beyond::new(&self.descriptor, namespace, fence, &here);
+                let mut beyond = FenceScan::new(&self.descriptor, namespace, fence, &here);
                 // Durably, before anything goes.
                 self.walk(Durability::Synced, move |view| beyond.next_batch(view))
                     .await?;
@@ -274,7 +274,7 @@ impl Installer {
             self.commit(batch, Durability::Written).await?;
         }
         for namespace in mark.own.keys() {
-            let mut compared = Compared::new(region, NamespaceId(*namespace));
+            let mut compared = SnapshotCheck::new(region, NamespaceId(*namespace));
             self.walk(Durability::Written, move |view| compared.next_batch(view))
                 .await?;
         }
@@ -301,7 +301,7 @@ impl Installer {
         let region = self.region();
         let stream = self.spool.finished(slot)?.ok_or_else(|| {
             io::Error::other(format!(
-                "region {region} was being filled from a snapshot, which is not in the directory of snapshots any more: put the missing file back, or leave this store out. Never use an older copy of the directory; the other stores serve on while they are a majority"
+                "region {region} was installing a snapshot that is no longer in the snapshot directory: put the missing file back, or leave this store out. Never use an older copy of the directory; the other stores keep serving while they are a majority"
             ))
         })?;
         let received = ReceivedSnapshot::new(format!("of region {region}"), stream);

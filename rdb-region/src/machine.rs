@@ -141,19 +141,19 @@ impl RegionMachine {
             region = region.0,
             index,
             why,
-            "this replica cannot go on with what it holds: it takes a fresh copy, and sets aside what nobody else has"
+            "this replica needs a snapshot resync; writes that no other replica has will be quarantined"
         );
         self.cell.begin_resync(why);
         let Some(source) = &self.source else {
             return Err(io::Error::other(format!(
-                "region {region} needs a fresh copy, and there is no other replica: {why}"
+                "region {region} needs a snapshot resync, but there is no other replica: {why}"
             )));
         };
         let slot = self.installer.fetched_slot();
         let members = self.state.members();
         let meta = source.fetch(&members.all, index, slot).await?;
         self.install(&meta, slot).await?;
-        tracing::info!(region = region.0, index, "the fresh copy is in place");
+        tracing::info!(region = region.0, index, "snapshot resync complete");
         Ok(())
     }
 

@@ -222,7 +222,7 @@ impl MetaState {
                 }
                 return Err(Error::new(
                     Reason::AlreadyExists,
-                    format!("namespace {name} exists already, with other settings; describe it to see them"),
+                    format!("namespace {name} already exists with other settings; describe it to see them"),
                 )
                 .with("namespace", &name)
                 .outcome(Outcome::NotApplied));
@@ -231,7 +231,7 @@ impl MetaState {
             Some(row) if row.last_epoch == 0 => {
                 return Err(Error::new(
                     Reason::NotReady,
-                    format!("namespace {name} was deleted, and regions still have to let go of it; try again"),
+                    format!("namespace {name} was deleted, but some regions have not dropped it yet; try again"),
                 )
                 .with("namespace", &name)
                 .outcome(Outcome::NotApplied));
@@ -302,7 +302,7 @@ impl MetaState {
         if known.name == NamespaceName::DEFAULT {
             return Err(Error::invalid(
                 "name",
-                "namespace \"default\" is where requests go that name none: it cannot be deleted"
+                "namespace \"default\" serves requests that name no namespace: it cannot be deleted"
                     .to_owned(),
             )
             .outcome(Outcome::NotApplied));
@@ -337,7 +337,7 @@ impl MetaState {
         let stores = older.join(", ");
         Err(Error::new(
             Reason::Unimplemented,
-            format!("to {what}, every store has to run a build that can, and has to have been up with it once; upgrade or start first: {stores}"),
+            format!("to {what}, every store must have started at least once with a build that supports it; upgrade or start first: {stores}"),
         )
         .with("stores", stores)
         .outcome(Outcome::NotApplied))
@@ -384,7 +384,7 @@ impl MetaState {
             return Err(Error::new(
                 Reason::Refused,
                 format!(
-                    "store {id} is known by another data directory ({}); this one ({}) is new or was wiped",
+                    "store {id} is registered with another data directory ({}); this one ({}) is new or was wiped",
                     known.store_uuid, member.store_uuid
                 ),
             ));

@@ -25,7 +25,7 @@ const BATCH_BYTES: usize = 4 << 20;
 const REASON: &str = "it was not exchanged before the namespace became strong without this store";
 
 /// Scans for writes beyond a fence, one batch at a time.
-pub(crate) struct Beyond {
+pub(crate) struct FenceScan {
     region: RegionId,
     namespace: NamespaceId,
     fence: VersionVector,
@@ -33,14 +33,14 @@ pub(crate) struct Beyond {
     left: Vec<(Family, KeyRange)>,
 }
 
-impl Beyond {
+impl FenceScan {
     /// A walk at its beginning. `own` is the namespace as it is on disk.
     pub(crate) fn new(
         descriptor: &RegionDescriptor,
         namespace: NamespaceId,
         fence: VersionVector,
         own: &EventualState,
-    ) -> Beyond {
+    ) -> FenceScan {
         let region = RegionId(descriptor.id);
         let mut held = own.vector.clone();
         held.join(&own.partial);
@@ -65,7 +65,7 @@ impl Beyond {
             let range = layout::entries(region, namespace, origin, first, last);
             (Family::OriginLog, range)
         }));
-        Beyond {
+        FenceScan {
             region,
             namespace,
             fence,
@@ -148,17 +148,17 @@ impl Beyond {
 }
 
 /// Checks quarantined writes against the installed snapshot.
-pub(crate) struct Compared {
+pub(crate) struct SnapshotCheck {
     /// What is still to be looked through.
     left: Option<KeyRange>,
     region: RegionId,
     namespace: NamespaceId,
 }
 
-impl Compared {
+impl SnapshotCheck {
     /// A look at its beginning.
-    pub(crate) fn new(region: RegionId, namespace: NamespaceId) -> Compared {
-        Compared {
+    pub(crate) fn new(region: RegionId, namespace: NamespaceId) -> SnapshotCheck {
+        SnapshotCheck {
             left: Some(layout::all_untold(region, namespace)),
             region,
             namespace,

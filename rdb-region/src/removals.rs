@@ -44,7 +44,7 @@ pub fn removed_in(
     match (part(0..8), part(8..16)) {
         (Some(epoch), Some(stamp)) => Ok(Some((Epoch(epoch), Timestamp(stamp)))),
         _ => Err(StorageError::corruption(
-            format!("the note of a removal in region {region}"),
+            format!("a removal marker in region {region}"),
             "it is too short",
         )),
     }

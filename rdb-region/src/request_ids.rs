@@ -58,7 +58,7 @@ pub fn fingerprint(op: &raft::WriteOp) -> u64 {
 
 /// A write with a request id.
 #[derive(Clone, Copy)]
-pub struct Asked<'a> {
+pub struct IdentifiedWrite<'a> {
     /// Where it is applied.
     pub region: RegionId,
     /// In which namespace.
@@ -77,7 +77,7 @@ fn row(region: RegionId, stored: Bytes) -> Result<raft::RequestIdRow, StorageErr
     })
 }
 
-impl Asked<'_> {
+impl IdentifiedWrite<'_> {
     fn key(&self, generation: u64) -> Bytes {
         layout::request_id(self.region, generation, self.namespace, self.id.as_bytes())
     }
@@ -137,10 +137,10 @@ impl IdTable {
         &self,
         view: &dyn View,
         fresh: &FreshIds,
-        asked: Asked<'_>,
+        asked: IdentifiedWrite<'_>,
         retention_ms: u64,
     ) -> Result<Result<Known, Error>, StorageError> {
-        let Asked {
+        let IdentifiedWrite {
             region, id, now, ..
         } = asked;
         for generation in self.remembered() {
@@ -155,7 +155,7 @@ impl IdTable {
             if row.fingerprint != asked.fingerprint {
                 return Ok(Err(Error::invalid(
                     "request_id",
-                    "this request id was used for another write before; make a fresh id for every write, and repeat one only with the same request",
+                    "this request id was already used for another write; use a fresh id for every write, and reuse one only to retry the same request",
                 )
                 .outcome(Outcome::NotApplied)));
             }
@@ -171,7 +171,7 @@ impl IdTable {
         if too_old {
             return Ok(Err(Error::new(
                 Reason::RequestIdExpired,
-                format!("this request id is older than ids are remembered ({} s, less where very many are written), or was made by a clock that is far behind the cluster's time (then use ids that tell no time, such as UUIDs of version 4): whether the write was applied is not known here; read the key, then write with a fresh id", retention_ms / 1000),
+                format!("this request id is older than the retention period ({} s, less under heavy write load), or comes from a clock far behind the cluster's (in that case use ids without a timestamp, such as version 4 UUIDs): whether the write was applied is not known here; read the key, then write with a fresh id", retention_ms / 1000),
             )
             .with("retention", format!("{retention_ms}ms"))
             .outcome(Outcome::Unknown)));
@@ -184,7 +184,7 @@ impl IdTable {
         &mut self,
         batch: &mut WriteBatch,
         fresh: &mut FreshIds,
-        asked: Asked<'_>,
+        asked: IdentifiedWrite<'_>,
         applied: Applied,
     ) {
         let key = asked.key(self.generation);

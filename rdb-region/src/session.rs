@@ -54,7 +54,7 @@ pub fn decode(bytes: &[u8]) -> Result<Option<Token>, Error> {
     token.map(Some).ok_or_else(|| {
         Error::invalid(
             "session",
-            "this is not a session token; hand back what an answer's receipt or a watch's message holds, or nothing",
+            "this is not a session token; pass the token from a receipt or a watch message, or omit it",
         )
     })
 }
@@ -73,7 +73,7 @@ pub fn decode_for(region: RegionId, bytes: &[u8]) -> Result<Option<SessionToken>
 
 /// What a replica knows of a namespace in a region.
 #[derive(Clone, Copy, Debug)]
-pub struct Here<'h> {
+pub struct LocalState<'h> {
     /// Which region.
     pub region: RegionId,
     /// Which namespace.
@@ -115,7 +115,7 @@ pub enum Missing {
 
 /// Judges a token. One of another region says nothing here, and one of another namespace only how far the
 /// region was.
-pub fn judge(token: &SessionToken, here: Here<'_>) -> Verdict {
+pub fn judge(token: &SessionToken, here: LocalState<'_>) -> Verdict {
     if token.region() != here.region {
         return Verdict::Ready;
     }
@@ -172,7 +172,7 @@ fn end_of(since: Epoch, fences: &[Fence]) -> Option<&Fence> {
 }
 
 /// The refusal of a read whose time is up before this replica has seen it.
-pub fn not_seen(store: StoreId, here: Here<'_>, missing: &Missing) -> Error {
+pub fn not_seen(store: StoreId, here: LocalState<'_>, missing: &Missing) -> Error {
     let refuse = |has: String, seen: String| {
         Error::new(
             Reason::StaleReplica,
@@ -203,14 +203,14 @@ pub fn lost(region: RegionId, name: &str, fresh: &SessionToken, writes: Option<u
         Some(writes) => Error::new(
             Reason::SessionLost,
             format!(
-                "{writes} of the writes that this session has seen were set aside when namespace {name:?} became strong without the store that held them: `flaredb conflicts` lists them. Go on with the session token of this answer"
+                "{writes} of the writes that this session has seen were quarantined when namespace {name:?} became strong without the store that held them: `flaredb conflicts` lists them. Continue with the session token in this response"
             ),
         )
         .with("lost", writes),
         None => Error::new(
             Reason::SessionLost,
             format!(
-                "this session has slept through so many changes of mode of namespace {name:?} that nobody can tell any more whether all that it has seen is there. Go on with the session token of this answer"
+                "namespace {name:?} has switched modes too often since this session was last used to verify that the writes it has seen still exist. Continue with the session token in this response"
             ),
         ),
     };
@@ -254,7 +254,7 @@ mod tests {
         revision: u64,
         own: &[(u64, u64)],
     ) -> Verdict {
-        let here = Here {
+        let here = LocalState {
             region: REGION,
             namespace: NAMESPACE,
             state: Some(state),
@@ -406,7 +406,7 @@ mod tests {
 
     #[test]
     fn a_namespace_that_is_not_installed_yet_is_in_its_first_epoch() {
-        let here = Here {
+        let here = LocalState {
             region: REGION,
             namespace: NAMESPACE,
             state: None,

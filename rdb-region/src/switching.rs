@@ -54,7 +54,7 @@ pub fn take(
         return Err(stale(
             namespace,
             format!(
-                "attempt {} was overtaken by attempt {}",
+                "attempt {} was superseded by attempt {}",
                 step.attempt, state.attempt
             ),
         ));
@@ -75,13 +75,13 @@ pub fn take(
         }
         (Some(Step::BeginSeal(begin)), Mode::Eventual, None) => {
             let missing = stores_from_wire(&begin.accept_missing)
-                .ok_or_else(|| stale(namespace, "it names a store that cannot be".to_owned()))?;
+                .ok_or_else(|| stale(namespace, "it contains an invalid store id".to_owned()))?;
             let participants: BTreeSet<StoreId> =
                 members.all.difference(&missing).copied().collect();
             if !members.is_quorum(&participants) {
                 return Err(stale(
                     namespace,
-                    "its participants are no quorum of the voters".to_owned(),
+                    "its participants are not a quorum of the voters".to_owned(),
                 ));
             }
             state.sealing = Some(Sealing { participants });
@@ -89,7 +89,7 @@ pub fn take(
         }
         (Some(Step::Seal(seal)), _, Some(sealing)) => {
             if stores_from_wire(&seal.participants).as_ref() != Some(&sealing.participants) {
-                return Err(stale(namespace, "its participants are others".to_owned()));
+                return Err(stale(namespace, "its participants do not match".to_owned()));
             }
             let (Some(fence), Some(digest)) = (
                 convert::vector(&seal.fence),
@@ -165,10 +165,10 @@ pub fn may_go_on(
         ));
     }
     if !own.partial.is_empty() {
-        return Err("a copy that was being taken here is not complete".to_owned());
+        return Err("an anti-entropy sync on this replica is incomplete".to_owned());
     }
     if own.digest.to_bytes()[..] != seal.digest[..] {
-        return Err("this replica has seen the same writes and holds other data".to_owned());
+        return Err("this replica has seen the same writes and holds different data".to_owned());
     }
     Ok(())
 }
@@ -191,7 +191,7 @@ pub fn fence_after<'s>(earlier: &NamespaceState, later: &'s NamespaceState) -> O
 fn stale(namespace: NamespaceId, why: String) -> Error {
     Error::new(
         Reason::StaleEpoch,
-        format!("the step of a change of mode does not count: {why}"),
+        format!("the mode switch step was rejected: {why}"),
     )
     .with("namespace", namespace)
     .outcome(Outcome::NotApplied)

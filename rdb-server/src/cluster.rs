@@ -70,7 +70,7 @@ pub type NoteSeen = Box<dyn Fn(u32, Start) + Send + Sync>;
 
 /// The membership state loaded from disk.
 #[derive(Default)]
-pub struct Kept {
+pub struct StoredMembership {
     /// What its cluster started from.
     pub plan: Option<ClusterPlan>,
     /// The planner's disk that it has promised itself to.
@@ -186,7 +186,7 @@ impl State {
                 (Ok(false), news)
             }
             Verdict::Stranger(error) if end == End::Called => {
-                tracing::warn!(store = them.store_id, %error, "shown the cluster, in which it has no place");
+                tracing::warn!(store = them.store_id, %error, "sent the bootstrap config to a store that is not a member");
                 (Ok(false), false)
             }
             Verdict::Stranger(error) | Verdict::Refuse(error) => (Err(error), false),
@@ -208,10 +208,10 @@ impl Cluster {
     pub fn new(
         me: Member,
         peers: &BTreeMap<StoreId, String>,
-        kept: Kept,
+        kept: StoredMembership,
         note: NoteSeen,
     ) -> Option<Arc<Cluster>> {
-        let Kept {
+        let StoredMembership {
             plan,
             promised,
             starts,
@@ -223,7 +223,7 @@ impl Cluster {
         for member in plan.iter().flat_map(|plan| &plan.members) {
             let given = StoreId::new(u64::from(member.store_id)).and_then(|id| peers.get(&id));
             if let Some(given) = given.filter(|given| **given != member.address) {
-                tracing::warn!(store = member.store_id, %given, known = member.address, "--peer gives another address of a store than the cluster began with: the one given is dialled");
+                tracing::warn!(store = member.store_id, %given, known = member.address, "a store's --peer address differs from the bootstrap config; using the --peer address");
             }
         }
         let card = HandshakeInfo {

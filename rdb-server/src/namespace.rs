@@ -156,7 +156,7 @@ impl Namespaces {
             Some(_) => Err(meta::not_found(name.as_str())),
             None => Err(Error::new(
                 Reason::NotReady,
-                format!("this store has not heard yet whether there is a namespace {name}; ask another store or try again"),
+                format!("this store does not know yet whether namespace {name} exists; ask another store or try again"),
             )
             .with("namespace", &name)),
         }
@@ -202,7 +202,7 @@ impl Namespaces {
             command_outcome::Outcome::Namespace(row) => Ok(row),
             command_outcome::Outcome::Error(error) => Err(Error::from_wire(error)),
             _ => Err(
-                Error::new(Reason::NotReady, "the meta region answered something else")
+                Error::new(Reason::NotReady, "unexpected response from the meta region")
                     .outcome(Outcome::Unknown),
             ),
         }
@@ -293,7 +293,7 @@ impl Namespaces {
             // The namespace exists from here on; a region that cannot be told now is told by the first
             // write to it, or by the reconciler.
             if let Err(error) = self.install(&peer, &row, deadline).await {
-                tracing::warn!(namespace = %row.name, region = peer.id().0, %error, "the region is not told of the namespace yet");
+                tracing::warn!(namespace = %row.name, region = peer.id().0, %error, "could not install the namespace in the region yet");
             }
         }
         Ok(row)
@@ -340,9 +340,9 @@ impl Namespaces {
                 .ok_or_else(|| may_be_deleted(error))?,
             answered => answered?,
         };
-        tracing::info!(namespace = %row.name, id = row.id, mode = convert::mode(row.mode).map_or("none", Mode::as_str), "namespace is deleted");
+        tracing::info!(namespace = %row.name, id = row.id, mode = convert::mode(row.mode).map_or("none", Mode::as_str), "namespace deleted");
         if let Err(error) = self.finish_deletion(&row, deadline).await {
-            tracing::warn!(namespace = %row.name, %error, "not all regions have let go of a deleted namespace yet");
+            tracing::warn!(namespace = %row.name, %error, "some regions have not dropped a deleted namespace yet");
         }
         Ok(())
     }
@@ -382,7 +382,7 @@ impl Namespaces {
                 peer.barrier(deadline).await?;
             }
             let epoch = dropped().ok_or_else(|| {
-                let text = format!("region {region} has not let go of it here");
+                let text = format!("region {region} has not dropped it on this store");
                 Error::new(Reason::NotReady, text)
             })?;
             last_epoch = epoch.0.max(last_epoch);
@@ -441,7 +441,7 @@ fn may_be_deleted(mut error: Error) -> Error {
 fn may_switch(mut error: Error) -> Error {
     if error.is_unknown() {
         error.message.push_str(
-            "; the switch may have been asked for: `flaredb ns modes` shows it, and asking again does no harm",
+            "; the switch may have been requested: `flaredb ns modes` shows it, and it is safe to retry",
         );
     }
     error

@@ -379,7 +379,7 @@ impl Peer {
                         if !error.is_unknown() {
                             continue;
                         }
-                        let text = "this store leads since the write was sent to another one, and does not know whether it was applied there; repeat it only with its request id, or read first";
+                        let text = "this store became leader after the write was sent to another one, and does not know whether it was applied there; repeat it only with its request id, or read first";
                         let error = Error::new(Reason::OutcomeUnknown, text);
                         vec![error.outcome(Outcome::Unknown).to_write_result(); count]
                     }
@@ -444,7 +444,7 @@ impl Peer {
             if !self.log.agrees(append) {
                 // The process ends; see [`monitor`].
                 let message = format!(
-                    "region {} has another history on this store, which stops",
+                    "region {} has a divergent history on this store; stopping the store",
                     self.id()
                 );
                 let refused = Error::new(Reason::Refused, message).with("region", self.id());
@@ -577,7 +577,7 @@ impl Peer {
                 return Ok(true);
             }
             if !self.quorum.voters().contains(&to) {
-                let why = format!("store {to} has no vote in region {}", self.id());
+                let why = format!("store {to} is not a voter in region {}", self.id());
                 return Err(Error::invalid("to_store", why).with("region", self.id()));
             }
         }

@@ -245,7 +245,7 @@ impl PeerManager {
         let deadline = Instant::now() + limit;
         for peer in self.peers() {
             if let Err(error) = peer.transfer_leader(None).await {
-                tracing::warn!(region = peer.id().0, %error, "the lead is not handed over");
+                tracing::warn!(region = peer.id().0, %error, "could not transfer leadership");
             }
         }
         while Instant::now() < deadline

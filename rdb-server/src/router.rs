@@ -20,7 +20,7 @@ use bytes::Bytes;
 use rdb_proto::convert;
 use rdb_proto::kv::{self, Consistency, Receipt};
 use rdb_proto::raft::{NamespaceRow, WriteOp, write_result::Applied};
-use rdb_region::session::{self, Here, SessionToken, Verdict};
+use rdb_region::session::{self, LocalState, SessionToken, Verdict};
 use rdb_region::state::Summary;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{
@@ -120,7 +120,7 @@ fn too_large_together() -> Error {
     Error::new(
         Reason::Overloaded,
         format!(
-            "the values that this message asks for have more than {} MiB together: ask for the rest in another one",
+            "the requested values exceed {} MiB in total: request the rest separately",
             ANSWER_BYTES >> 20
         ),
     )
@@ -353,7 +353,7 @@ impl Router {
         }
         Err(Error::new(
             Reason::ModeSwitching,
-            "the namespace was switched again and again while this read waited; repeat it",
+            "the namespace was switched repeatedly while this read waited; retry it",
         )
         .with("namespace", &row.name)
         .with("region", place.peer.id())
@@ -707,8 +707,8 @@ fn here<'h>(
     summary: &'h Summary,
     namespace: NamespaceId,
     vector: &'h VersionVector,
-) -> Here<'h> {
-    Here {
+) -> LocalState<'h> {
+    LocalState {
         region: peer.id(),
         namespace,
         state: summary.namespaces.get(&namespace),

@@ -11,12 +11,12 @@ use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 
 /// How often the status is looked at, and a sign of life given.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Lost words change nothing about the store: they are worth a line for whoever looks for them.
 fn tell(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
-        tracing::debug!(%error, "the service manager cannot be told");
+        tracing::debug!(%error, "could not notify the service manager");
     }
 }
 
@@ -35,7 +35,7 @@ pub fn reloading() {
     // `Type=notify-reload` (systemd 253) matches the answer with its question by the time.
     match NotifyState::monotonic_usec_now() {
         Ok(now) => tell(&[NotifyState::Reloading, now]),
-        Err(error) => tracing::debug!(%error, "the service manager is not told of the reload"),
+        Err(error) => tracing::debug!(%error, "could not notify the service manager of the reload"),
     }
 }
 
@@ -59,7 +59,7 @@ pub async fn keep_told(missing: impl Fn() -> Option<String>) {
     }
     let watchdog = sd_notify::watchdog_enabled();
     // Twice within the time that it allows, as it asks for.
-    let every = watchdog.map_or(LOOK, |limit| LOOK.min(limit / 2));
+    let every = watchdog.map_or(POLL_INTERVAL, |limit| POLL_INTERVAL.min(limit / 2));
     let mut ticks = tokio::time::interval(every.max(Duration::from_millis(1)));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut told = None;

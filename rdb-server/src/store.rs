@@ -14,7 +14,7 @@ mod neighbours;
 pub mod reload;
 mod switches;
 
-use crate::cluster::{Cluster, Kept, first_members};
+use crate::cluster::{Cluster, StoredMembership, first_members};
 use crate::config::{Config, LiveConfig};
 use crate::namespace::Namespaces;
 use crate::peer::PeerContext;
@@ -51,7 +51,7 @@ fn remedy(source: &std::io::Error) -> &'static str {
         std::io::ErrorKind::AddrNotAvailable => {
             "no interface of this machine has that address: use one that it has"
         }
-        std::io::ErrorKind::PermissionDenied => "ask for the permission that the port needs",
+        std::io::ErrorKind::PermissionDenied => "obtain permission to bind the port",
         _ => "stop what uses it",
     }
 }
@@ -213,7 +213,7 @@ impl StoreCore {
             }
             None => Some(first_members(me, &peers)),
         };
-        let kept = Kept {
+        let kept = StoredMembership {
             promised: stored_promise(engine.as_ref(), &member, list.as_ref())?,
             plan,
             seen: incarnations::seen(engine.as_ref())?,
@@ -358,11 +358,11 @@ impl StoreCore {
                 let (engine, why) = (core.engine.as_ref(), &outdated.message);
                 // Where this fails, the next start is refused by the other stores again.
                 if let Err(error) = incarnations::refuse(engine, &core.committer, why).await {
-                    tracing::warn!(%error, "that this directory is not to be used is not kept in it");
+                    tracing::warn!(%error, "could not mark this data directory as unusable");
                 }
             }
             if let Err(error) = lived {
-                tracing::error!(%error, "this store cannot go on");
+                tracing::error!(%error, "this store cannot continue");
                 core.failed.send_replace(Some(error.message.into()));
             }
         })

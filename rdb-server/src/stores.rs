@@ -65,7 +65,7 @@ impl Stores {
             .await?
         {
             peer_response::Body::Status(status) => Ok(status),
-            _ => Err("it answered something else".to_owned()),
+            _ => Err("unexpected response".to_owned()),
         }
     }
 

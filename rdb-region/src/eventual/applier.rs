@@ -22,7 +22,7 @@ use super::state::{EventualState, write_ids};
 use crate::change::{At, Change, Kind as Happened};
 use crate::layout as rows;
 use crate::layout::eventual as layout;
-use crate::request_ids::{Asked, FreshIds, IdTable, Known, fingerprint};
+use crate::request_ids::{FreshIds, IdTable, IdentifiedWrite, Known, fingerprint};
 use bytes::Bytes;
 use foldhash::HashMap;
 use prost::Message;
@@ -244,7 +244,7 @@ impl<'a> EventualApplier<'a> {
         let namespace = NamespaceId(op.namespace_id);
         let id = RequestId::new(op.request_id.clone());
         let print = if id.is_some() { fingerprint(op) } else { 0 };
-        let asked = id.as_ref().map(|id| Asked {
+        let asked = id.as_ref().map(|id| IdentifiedWrite {
             region: layout::beside(self.region),
             namespace,
             fingerprint: print,
@@ -263,7 +263,7 @@ impl<'a> EventualApplier<'a> {
             }
             // It may have been asked for when the namespace was strong.
             if let Some(log_ids) = self.log_ids.filter(|_| epoch > Epoch::FIRST) {
-                let of_log = Asked {
+                let of_log = IdentifiedWrite {
                     region: self.region,
                     ..asked
                 };
@@ -415,7 +415,7 @@ impl<'a> EventualApplier<'a> {
         if let Some(id) = RequestId::new(entry.request_id.clone()) {
             // Not the time of a write that comes late: what is forgotten by then was answered since.
             self.turn_ids(now, retention_ms);
-            let asked = Asked {
+            let asked = IdentifiedWrite {
                 region: layout::beside(self.region),
                 namespace,
                 fingerprint: entry.fingerprint,

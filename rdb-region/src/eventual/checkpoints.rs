@@ -22,20 +22,20 @@ const KEYS: usize = 57_000;
 
 /// What stands under a key in a checkpoint.
 #[derive(Clone, Copy, Default)]
-struct Standing {
+struct KeyVersion {
     stamp: Timestamp,
     is_live: bool,
     /// Of nothing, unless it is alive.
     digest: Digest,
 }
 
-impl Standing {
-    fn of(global: &GlobalKey, record: &Record, is_live: bool) -> Standing {
+impl KeyVersion {
+    fn of(global: &GlobalKey, record: &Record, is_live: bool) -> KeyVersion {
         let mut digest = Digest::default();
         if is_live {
             digest.add(&global.as_bytes()[PREFIX_BYTES..], record);
         }
-        Standing {
+        KeyVersion {
             stamp: record.stamp,
             is_live,
             digest,
@@ -58,7 +58,7 @@ impl Open {
             && (record.expires_at_ms == 0 || record.expires_at_ms >= self.checkpoint.at_ms)
     }
 
-    fn replace(&mut self, standing: &mut Standing, new: Standing) {
+    fn replace(&mut self, standing: &mut KeyVersion, new: KeyVersion) {
         let checkpoint = &mut self.checkpoint;
         checkpoint.digest.replace(standing.digest, new.digest);
         checkpoint.keys =
@@ -74,7 +74,7 @@ pub struct Checkpoints {
     at_ms: u64,
     open: BTreeMap<NamespaceId, Open>,
     /// By a hash of the global key, so that long keys take no more room.
-    touched: HashMap<u128, Standing>,
+    touched: HashMap<u128, KeyVersion>,
 }
 
 impl Checkpoints {
@@ -131,7 +131,7 @@ impl Checkpoints {
         if is_next && incoming.stamp.unix_ms() < open.checkpoint.at_ms {
             open.checkpoint.vector.raise(dot.origin, dot.sequence);
             if incoming.stamp > standing.stamp {
-                let new = Standing::of(global, incoming, open.is_live(incoming));
+                let new = KeyVersion::of(global, incoming, open.is_live(incoming));
                 open.replace(standing, new);
             }
         }
@@ -172,7 +172,7 @@ impl Checkpoints {
         global: &GlobalKey,
         state: &EventualState,
         current: Option<&Record>,
-    ) -> Option<(&mut Open, &mut Standing)> {
+    ) -> Option<(&mut Open, &mut KeyVersion)> {
         if self.touched.len() >= KEYS {
             self.close();
         }
@@ -180,11 +180,11 @@ impl Checkpoints {
         let hash = xxh3_128(global.as_bytes());
         let standing = self.touched.entry(hash).or_insert_with(|| {
             let Some(current) = current else {
-                return Standing::default();
+                return KeyVersion::default();
             };
-            let mut standing = Standing::of(global, current, state.is_live(current));
+            let mut standing = KeyVersion::of(global, current, state.is_live(current));
             if !open.is_live(current) {
-                open.replace(&mut standing, Standing::of(global, current, false));
+                open.replace(&mut standing, KeyVersion::of(global, current, false));
             }
             standing
         });

@@ -57,7 +57,7 @@ pub struct Lag {
 }
 
 #[derive(Clone, Debug)]
-struct Heard {
+struct ReceivedReport {
     report: Report,
     /// What it says was answered with a copy or a repair, which the next report tells of.
     acted_on: bool,
@@ -83,8 +83,8 @@ struct Round {
 }
 
 #[derive(Clone, Debug, Default)]
-struct Of {
-    heard: BTreeMap<StoreId, Heard>,
+struct NamespaceReports {
+    heard: BTreeMap<StoreId, ReceivedReport>,
     round: Option<Round>,
     /// Checkpoints up to this time (Unix) may be from before the last copy or repair.
     mended_ms: u64,
@@ -95,7 +95,7 @@ struct Of {
 
 /// The reports of a region's other replicas.
 #[derive(Clone, Debug, Default)]
-pub struct Reports(BTreeMap<NamespaceId, Of>);
+pub struct Reports(BTreeMap<NamespaceId, NamespaceReports>);
 
 impl Reports {
     /// Takes a report. `asked` is when it was asked for: it says what was there then, or later.
@@ -111,7 +111,7 @@ impl Reports {
         let chasing = (asked, report.vector.clone());
         let heard = match of.heard.remove(&from) {
             Some(old) if old.at > asked => old,
-            Some(old) => Heard {
+            Some(old) => ReceivedReport {
                 before: if asked - old.before.1 >= STALLED * 2 {
                     (old.report.vector, old.at)
                 } else {
@@ -126,7 +126,7 @@ impl Reports {
                 applied_index,
                 at: asked,
             },
-            None => Heard {
+            None => ReceivedReport {
                 before: (report.vector.clone(), asked),
                 chasing: Some(chasing),
                 fresh_as_of: None,

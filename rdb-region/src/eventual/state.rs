@@ -148,7 +148,7 @@ impl EventualState {
         };
         let row = raft::EventualRow::decode(row).map_err(|error| damaged(&error.to_string()))?;
         let read = |parts: &[raft::VectorPart]| {
-            vector(parts).ok_or_else(|| damaged("it names a store that cannot be"))
+            vector(parts).ok_or_else(|| damaged("it contains an invalid store id"))
         };
         Ok(EventualState {
             epoch: Epoch(row.epoch),
@@ -165,7 +165,7 @@ impl EventualState {
             sequence_bound: row.sequence_bound,
             accounted_for: false,
             skipped: skipped(&row.skipped)
-                .ok_or_else(|| damaged("numbers that were skipped make no sense"))?,
+                .ok_or_else(|| damaged("the skipped sequence numbers are invalid"))?,
             conflicts: row.conflicts,
             conflict_bytes: row.conflict_bytes,
             conflicts_dropped: row.conflicts_dropped,

@@ -42,7 +42,7 @@ pub struct Position {
 
 /// The changes that a history has evicted or never held.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Lost {
+pub struct Evicted {
     /// The time of the newest of it.
     pub time: Time,
     /// In a strong time: the place right behind it.
@@ -53,7 +53,7 @@ pub struct Lost {
     pub own: Own,
 }
 
-impl Lost {
+impl Evicted {
     /// One more change is lost.
     pub fn add(&mut self, change: &Change) {
         if self.time < change.time() {
@@ -174,7 +174,7 @@ impl Position {
     }
 
     /// Whether all that is beyond this place is held where this was lost.
-    pub fn is_held(&self, lost: &Lost) -> bool {
+    pub fn is_held(&self, lost: &Evicted) -> bool {
         match lost.time.cmp(&self.time) {
             std::cmp::Ordering::Less => true,
             std::cmp::Ordering::Greater => false,

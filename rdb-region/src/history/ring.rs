@@ -7,7 +7,7 @@
 //! - Retained changes are contiguous up to the newest. [`Evicted`] covers all others.
 //! - A cursor never silently passes a mode switch or a snapshot install.
 
-use super::position::{Lost, Position};
+use super::position::{Evicted, Position};
 use crate::change::{At, Change, Own, Time};
 use bytes::Bytes;
 use rdb_types::Epoch;
@@ -15,7 +15,7 @@ use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 
 /// Changes that are looked at in one piece: a watch holds the history's lock for that long.
-const LOOKED_AT: usize = 4096;
+const SCAN_LIMIT: usize = 4096;
 /// Bytes of changes at which a piece is full.
 const PIECE_BYTES: usize = 64 << 10;
 
@@ -73,7 +73,7 @@ pub struct Cursor {
 
 /// The result of one read from a ring.
 #[derive(Clone, Debug, Default)]
-pub struct Piece {
+pub struct ChangeBatch {
     /// To be told, in this order.
     pub changes: Vec<Change>,
     /// There may be more already.
@@ -87,7 +87,7 @@ pub struct Ring {
     /// The number of the first of them.
     first: u64,
     bytes: usize,
-    lost: Option<Lost>,
+    lost: Option<Evicted>,
     time: Time,
     epoch: Epoch,
     /// The region's revision when that time began here.
@@ -111,7 +111,7 @@ pub struct Head {
 
 impl Ring {
     /// Nothing has happened yet, or `lost` has.
-    pub fn new(time: Time, epoch: Epoch, own: Own, lost: Option<Lost>) -> Ring {
+    pub fn new(time: Time, epoch: Epoch, own: Own, lost: Option<Evicted>) -> Ring {
         Ring {
             changes: VecDeque::new(),
             first: 0,
@@ -138,7 +138,7 @@ impl Ring {
     }
 
     /// What it does not hold.
-    pub fn lost(&self) -> Option<&Lost> {
+    pub fn lost(&self) -> Option<&Evicted> {
         self.lost.as_ref()
     }
 
@@ -171,7 +171,7 @@ impl Ring {
     }
 
     /// Other rows stand in the place of those that were there: nobody knows what changed.
-    pub fn replace(&mut self, time: Time, epoch: Epoch, own: Own, lost: Lost) {
+    pub fn replace(&mut self, time: Time, epoch: Epoch, own: Own, lost: Evicted) {
         self.first = self.end();
         self.changes.clear();
         self.bytes = 0;
@@ -207,7 +207,7 @@ impl Ring {
         match &mut self.lost {
             Some(lost) => lost.add(&change),
             none => {
-                let mut lost = Lost {
+                let mut lost = Evicted {
                     time: change.time(),
                     next: (0, 0),
                     revision: 0,
@@ -311,7 +311,7 @@ impl Ring {
     ///
     /// # Errors
     /// It ends.
-    pub fn look(&self, cursor: &mut Cursor, keys: &Keys, head: Head) -> Result<Piece, Ended> {
+    pub fn look(&self, cursor: &mut Cursor, keys: &Keys, head: Head) -> Result<ChangeBatch, Ended> {
         if cursor.breaks != self.breaks {
             return Err(Ended::Replaced);
         }
@@ -321,9 +321,9 @@ impl Ring {
         let turned = cursor.turns != self.turns;
         let end = if turned { self.turned } else { self.end() };
         let skipped = usize::try_from(cursor.next - self.first).unwrap_or(usize::MAX);
-        let mut piece = Piece::default();
+        let mut piece = ChangeBatch::default();
         let mut bytes = 0;
-        for change in self.changes.iter().skip(skipped).take(LOOKED_AT) {
+        for change in self.changes.iter().skip(skipped).take(SCAN_LIMIT) {
             if cursor.next >= end || bytes >= PIECE_BYTES {
                 break;
             }

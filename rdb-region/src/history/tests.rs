@@ -1,6 +1,6 @@
 //! Tests delivery, redelivery and eviction in the watch history.
 
-use super::position::{LogPosition, Lost, Position};
+use super::position::{Evicted, LogPosition, Position};
 use super::ring::{Cursor, Ended, Head, Keys, Ring};
 use super::{Begin, HISTORY_BYTES, History};
 use crate::change::{At, Change, Kind, Own, Time};
@@ -186,7 +186,7 @@ fn a_snapshot_ends_watches_and_only_what_comes_behind_it_is_held() {
     let mut ring = strong([logged(Kind::Put, 1, 0, 1)]);
     let mut cursor = ring.watch_from_now(head(2, 1));
     let before = cursor.place.clone();
-    let lost = Lost {
+    let lost = Evicted {
         time: STRONG,
         next: (9, 0),
         revision: 8,
@@ -387,7 +387,7 @@ fn memory_is_bounded_whatever_is_written() {
 /// A replica that began to keep a history at an entry and keeps this many changes.
 fn replica(changes: &[Change], began: u64, most: usize, upto: u64) -> (Ring, Head) {
     let before = changes.iter().filter(|change| entry(change) < began);
-    let lost = Lost {
+    let lost = Evicted {
         time: STRONG,
         next: (began, 0),
         revision: before.map(|change| change.revision).max().unwrap_or(0),

@@ -27,7 +27,7 @@ use rdb_types::{Dot, NamespaceId, RegionId, StoreId, Timestamp};
 const STATES: &str = "eventual/";
 const BY_STAMP: u8 = 0;
 const BY_KEY: u8 = 1;
-const UNTOLD: u8 = 2;
+const UNREPORTED: u8 = 2;
 
 /// The region's other number, in families that hold rows of its log and of the replica: that of eventual namespaces'
 /// request ids, and that of the log's list of writes that were set aside.
@@ -226,7 +226,7 @@ pub fn untold(
     user_key: &[u8],
 ) -> Bytes {
     let mut key = namespace_prefix(region, namespace, 9 + user_key.len());
-    key.put_u8(UNTOLD);
+    key.put_u8(UNREPORTED);
     key.put_u64(stamp.0);
     key.put_slice(user_key);
     key.freeze()
@@ -235,7 +235,7 @@ pub fn untold(
 /// All of these of a namespace, the oldest write first.
 pub fn all_untold(region: RegionId, namespace: NamespaceId) -> KeyRange {
     let mut key = namespace_prefix(region, namespace, 1);
-    key.put_u8(UNTOLD);
+    key.put_u8(UNREPORTED);
     KeyRange::prefix(&key)
 }
 

@@ -268,12 +268,12 @@ pub(super) fn in_progress(row: &NamespaceRow) -> Error {
         let end = row.last_switch.clone().unwrap_or_default();
         let to = text_of(end.to);
         let mut text = format!(
-            "the switch of {name} to {to} ended ({}) and is being undone: wait until all of it is {mode} again, which `flaredb ns modes` shows, and ask again",
+            "the switch of {name} to {to} ended ({}) and is being undone: wait until `flaredb ns modes` shows it as {mode} again, then retry",
             end.why
         );
         if convert::mode(row.mode) == Some(Mode::Strong) {
             text += &format!(
-                "; where that waits for a store that does not come back: `flaredb ns set-mode {name} strong --accept-missing ID`"
+                "; if it is waiting for a store that will not return: `flaredb ns set-mode {name} strong --accept-missing ID`"
             );
         }
         (to, text)

@@ -96,7 +96,7 @@ impl Has {
     /// What it applies that is not the cluster's, in words.
     pub fn applies(&self) -> String {
         let copy = if self.fresh_copy_needed {
-            ", and waits for a fresh copy"
+            ", and is waiting for a snapshot resync"
         } else {
             ""
         };

@@ -95,10 +95,10 @@ pub fn why_of(progress: &SwitchProgress) -> &str {
 /// What keeps a region, in words.
 fn reason(id: RegionId, region: &RegionView, attempt: u64) -> String {
     if region.replicas == 0 {
-        return format!("nobody says how region {id} is");
+        return format!("no store reports the state of region {id}");
     }
     let Some(progress) = progress_of(region, attempt) else {
-        return format!("region {id} has no leader that takes it there");
+        return format!("region {id} has no leader to drive the switch");
     };
     let mut text = format!("region {id}");
     let stores: Vec<String> = progress.waiting_for.iter().map(u32::to_string).collect();
@@ -233,7 +233,7 @@ mod tests {
         assert_eq!(
             why,
             "it was not strong within 10000 ms: region 2 waits for store 3 (it does not answer), with 12 writes \
-             still to be exchanged; region 4 has no leader that takes it there; nobody says how region 5 is"
+             still to be exchanged; region 4 has no leader to drive the switch; no store reports the state of region 5"
         );
     }
 }

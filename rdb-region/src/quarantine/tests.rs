@@ -76,11 +76,11 @@ fn replica() -> MemoryEngine {
     engine
 }
 
-fn walk(engine: &MemoryEngine) -> Beyond {
+fn walk(engine: &MemoryEngine) -> FenceScan {
     let mut fence = VersionVector::default();
     fence.raise(origin(), FENCE);
     let own = EventualState::load(REGION, NAMESPACE, engine).unwrap();
-    Beyond::new(&descriptor(), NAMESPACE, fence, &own)
+    FenceScan::new(&descriptor(), NAMESPACE, fence, &own)
 }
 
 /// Walks on and gives how many batches it took.
@@ -149,11 +149,11 @@ fn what_the_fresh_copy_holds_all_the_same_is_not_set_aside() {
     }
     engine.write(&batch).unwrap();
     // A crash in the middle of it has it done again.
-    let mut compared = Compared::new(REGION, NAMESPACE);
+    let mut compared = SnapshotCheck::new(REGION, NAMESPACE);
     let first = compared.next_batch(&engine).unwrap().unwrap();
     engine.write(&first).unwrap();
     for _ in 0..2 {
-        let mut compared = Compared::new(REGION, NAMESPACE);
+        let mut compared = SnapshotCheck::new(REGION, NAMESPACE);
         let batches = finish(&engine, || compared.next_batch(&engine));
         assert!(batches > 3, "{batches} batches");
         let listed = untold(&engine);

@@ -110,7 +110,7 @@ pub fn judge(me: &HandshakeInfo, them: &HandshakeInfo, end: End) -> Verdict {
         (None, Some(plan)) => match place_in(plan, me) {
             Ok(()) => judge_disks(me, them).unwrap_or_else(|| Verdict::Adopt(plan.clone())),
             Err(error) => Verdict::Fatal(Error {
-                message: format!("{} (says store {theirs}, which is in it)", error.message),
+                message: format!("{} (reported by store {theirs}, a member)", error.message),
                 ..error
             }),
         },
@@ -131,7 +131,7 @@ fn judge_disks(me: &HandshakeInfo, them: &HandshakeInfo) -> Option<Verdict> {
 fn older_copy(of: &HandshakeInfo, seen: Start, by: &HandshakeInfo) -> Error {
     let id = of.member.store_id;
     refused(format!(
-        "the data directory of store {id} (UUID {}, start {}) is an older copy: store {} has met start {} of store {id}, which this one knows nothing of, so what store {id} acknowledged and voted for since the copy was made is missing here. Never start it again; bring back the directory that store {id} used last, or leave store {id} out: the others serve on while they are a majority",
+        "the data directory of store {id} (UUID {}, start {}) is an older copy: store {} has seen start {} of store {id}, which this directory has no record of, so it lacks the writes and votes of store {id} since the copy was made. Never start it again; bring back the directory that store {id} used last, or leave store {id} out: the others keep serving while they are a majority",
         of.member.store_uuid, of.starts.count, by.member.store_id, seen.count
     ))
 }
@@ -175,7 +175,7 @@ fn two_planners(me: &HandshakeInfo, mine: &Member, them: &HandshakeInfo, theirs:
     };
     let other = if me.is_planner() { mine } else { theirs };
     refused(format!(
-        "store {} has promised itself to the data directory {} of store {} (at {}), and here is another directory {} of that store (at {}): one of the two must go, for only one may begin the cluster. Run store {} with the directory that the promise was given to; if that one is gone for good and no cluster was begun with it, remove the data directory of store {} as well (it holds nothing yet) and start both again",
+        "store {} has promised itself to the data directory {} of store {} (at {}), but found another directory {} of that store (at {}): only one of the two may bootstrap the cluster. Run store {} with the directory that the promise was given to; if that one is permanently lost and no cluster was bootstrapped with it, remove the data directory of store {} as well (it holds nothing yet) and start both again",
         bound.member.store_id,
         to.store_uuid,
         to.store_id,

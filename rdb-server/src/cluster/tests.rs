@@ -15,9 +15,9 @@ fn store(id: u32, uuid: &str) -> Arc<Cluster> {
     let peers = (1..=3)
         .map(|id| (StoreId::new(id).unwrap(), format!("host{id}:1")))
         .collect();
-    let kept = Kept {
+    let kept = StoredMembership {
         starts: incarnations::started(Starts::default(), 1),
-        ..Kept::default()
+        ..StoredMembership::default()
     };
     Cluster::new(member(id, uuid), &peers, kept, Box::new(|_, _| ())).unwrap()
 }
@@ -49,7 +49,7 @@ fn dial_and_write(caller: &Cluster, called: &Cluster) {
 /// The same store with what it has on disk, or a copy of it.
 fn started_again(store: &Cluster, incarnation: u64) -> Arc<Cluster> {
     let card = store.card_for(0);
-    let kept = Kept {
+    let kept = StoredMembership {
         promised: card
             .promised
             .filter(|to| to.store_id != card.member.store_id),

@@ -25,13 +25,13 @@ struct Count {
 }
 
 /// A permit for operations and bytes, released on drop.
-pub struct Slots {
+pub struct AdmissionPermit {
     ops: usize,
     bytes: usize,
     count: Arc<Count>,
 }
 
-impl Drop for Slots {
+impl Drop for AdmissionPermit {
     fn drop(&mut self) {
         self.count.ops.fetch_sub(self.ops, Ordering::AcqRel);
         self.count.bytes.fetch_sub(self.bytes, Ordering::AcqRel);
@@ -51,10 +51,10 @@ impl AdmissionLimiter {
     ///
     /// # Errors
     /// Too much waits already.
-    pub fn take(&self, ops: usize, bytes: usize) -> Result<Slots, Error> {
+    pub fn take(&self, ops: usize, bytes: usize) -> Result<AdmissionPermit, Error> {
         self.count_in(ops, bytes).map_err(|(before, bytes_before)| {
             let message = format!(
-                "{before} writes of {bytes_before} bytes wait in this region already; slow down, or raise limits.max_inflight ({})",
+                "{before} writes of {bytes_before} bytes are already queued in this region; slow down, or raise limits.max_inflight ({})",
                 self.max_ops
             );
             self.refusal(message).outcome(Outcome::NotApplied)
@@ -65,10 +65,14 @@ impl AdmissionLimiter {
     ///
     /// # Errors
     /// Too many are under way already.
-    pub(crate) fn take_reads(&self, reads: usize, key_bytes: usize) -> Result<Slots, Error> {
+    pub(crate) fn take_reads(
+        &self,
+        reads: usize,
+        key_bytes: usize,
+    ) -> Result<AdmissionPermit, Error> {
         self.count_in(reads, key_bytes).map_err(|(before, _)| {
             self.refusal(format!(
-                "{before} reads are under way at this store already; slow down, or raise limits.max_inflight ({})",
+                "{before} reads are already in flight on this store; slow down, or raise limits.max_inflight ({})",
                 self.max_ops
             ))
             .of_this_store()
@@ -80,10 +84,10 @@ impl AdmissionLimiter {
     }
 
     /// `Err`: how many there are, and of how many bytes, which leaves no place.
-    fn count_in(&self, ops: usize, bytes: usize) -> Result<Slots, (usize, usize)> {
+    fn count_in(&self, ops: usize, bytes: usize) -> Result<AdmissionPermit, (usize, usize)> {
         let before = self.count.ops.fetch_add(ops, Ordering::AcqRel);
         let bytes_before = self.count.bytes.fetch_add(bytes, Ordering::AcqRel);
-        let slots = Slots {
+        let slots = AdmissionPermit {
             ops,
             bytes,
             count: self.count.clone(),

@@ -1,7 +1,7 @@
 //! Opens a region's Raft node with its log, state machine and network.
 
 use super::PeerContext;
-use super::corruption::{Corruption, ReadOf};
+use super::corruption::{Corruption, ReadKind};
 use super::resync::Resync;
 use rdb_proto::raft;
 use rdb_raft::{
@@ -52,7 +52,7 @@ impl Consensus {
         .map_err(|error| {
             Error::new(
                 Reason::NotReady,
-                format!("region {region} does not open: {error}"),
+                format!("cannot open region {region}: {error}"),
             )
         })?;
         let cell = machine.cell();
@@ -67,7 +67,7 @@ impl Consensus {
             NetworkSettings::default(),
             {
                 let damage = damage.clone();
-                Arc::new(move |error| damage.met(ReadOf::Sent, error))
+                Arc::new(move |error| damage.met(ReadKind::Sent, error))
             },
         );
         let raft = Replica::start(

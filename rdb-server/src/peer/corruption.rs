@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// What was read when damage was found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ReadOf {
+pub enum ReadKind {
     /// One record.
     Record,
     /// A range of records.
@@ -31,7 +31,7 @@ pub enum ReadOf {
 pub struct Corruption {
     region: RegionId,
     first: OnceLock<String>,
-    said: Mutex<BTreeSet<ReadOf>>,
+    said: Mutex<BTreeSet<ReadKind>>,
     found: AtomicU64,
 }
 
@@ -50,7 +50,7 @@ impl Corruption {
     ///
     /// # Errors
     /// That of the read, for the caller.
-    pub fn check<T>(&self, read: ReadOf, result: Result<T, StorageError>) -> Result<T, Error> {
+    pub fn check<T>(&self, read: ReadKind, result: Result<T, StorageError>) -> Result<T, Error> {
         result.map_err(|error| {
             self.met(read, &error);
             Error::from(error).with("where", format!("region {}", self.region))
@@ -58,7 +58,7 @@ impl Corruption {
     }
 
     /// Remembers an error of a read that nobody waits for, if it is damage.
-    pub fn met(&self, read: ReadOf, error: &StorageError) {
+    pub fn met(&self, read: ReadKind, error: &StorageError) {
         // A disk that does not give what it holds is as bad as one that gives something else.
         if error.is_bad_read() {
             self.note(read, error.to_string());
@@ -66,13 +66,13 @@ impl Corruption {
     }
 
     /// A record whose bytes are sound and mean nothing.
-    pub fn record(&self, read: ReadOf, error: &rdb_types::record::RecordError) -> Error {
+    pub fn record(&self, read: ReadKind, error: &rdb_types::record::RecordError) -> Error {
         let text = format!("a record in region {} cannot be read: {error}", self.region);
         self.note(read, text.clone());
         Error::new(Reason::Corruption, text).with("where", format!("region {}", self.region))
     }
 
-    fn note(&self, read: ReadOf, text: String) {
+    fn note(&self, read: ReadKind, text: String) {
         self.found.fetch_add(1, Ordering::Relaxed);
         if self.said.lock().insert(read) {
             tracing::error!(
@@ -103,13 +103,13 @@ mod tests {
     #[test]
     fn damage_is_kept_and_counted_and_other_errors_pass() {
         let damage = Corruption::none(RegionId(2));
-        assert!(damage.check(ReadOf::Record, Ok(1)).is_ok());
-        let closed = damage.check::<()>(ReadOf::Record, Err(StorageError::Closed));
+        assert!(damage.check(ReadKind::Record, Ok(1)).is_ok());
+        let closed = damage.check::<()>(ReadKind::Record, Err(StorageError::Closed));
         assert_ne!(closed.unwrap_err().reason, Reason::Corruption);
         assert_eq!((damage.first(), damage.found()), (None, 0));
         for at in ["000007.sst", "000009.sst"] {
             let read = Err(StorageError::corruption(at, "checksum mismatch"));
-            let error = damage.check::<()>(ReadOf::Scan, read).unwrap_err();
+            let error = damage.check::<()>(ReadKind::Scan, read).unwrap_err();
             assert_eq!(error.reason, Reason::Corruption);
             assert_eq!(
                 error.metadata.get("where").map(String::as_str),

@@ -118,7 +118,7 @@ impl Peer {
     fn tell(&self, takes: bool) {
         let region = self.id().0;
         if takes {
-            tracing::info!(region, "a quorum has room again: data is taken");
+            tracing::info!(region, "a quorum has disk space again: accepting writes");
             return;
         }
         let voters = self.quorum.voters().into_iter();
@@ -129,7 +129,7 @@ impl Peer {
         tracing::warn!(
             region,
             ?short,
-            "no quorum has room on its disks: data is refused (NO_SPACE), deletes and reads go on"
+            "no quorum has disk space: writes are rejected (NO_SPACE); deletes and reads continue"
         );
     }
 
@@ -160,10 +160,10 @@ impl Peer {
             Ok(true) if !std::mem::replace(told, true) => tracing::warn!(
                 region,
                 to = best.get(),
-                "the lead is offered to another store, because the disk here is full"
+                "transferring leadership because the local disk is full"
             ),
             Ok(_) => {}
-            Err(error) => tracing::debug!(region, %error, "the lead is kept for now"),
+            Err(error) => tracing::debug!(region, %error, "could not transfer leadership"),
         }
     }
 
@@ -187,10 +187,10 @@ impl Peer {
         held.then(|| {
             let why = match level {
                 Level::Normal => {
-                    "a snapshot did not fit on it, and is taken again minutes after that"
+                    "a snapshot did not fit on it; the transfer is retried after a few minutes"
                 }
                 Level::AlmostFull | Level::Full => {
-                    "it is full, and takes nothing more until there is room"
+                    "it is full and accepts no data until space is freed"
                 }
             };
             let message = format!("the disk of store {}, region {}: {why}", self.me, self.id());

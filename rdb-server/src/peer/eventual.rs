@@ -281,7 +281,7 @@ impl Eventual {
             Err(_) => Err(Error::new(
                 Reason::DeadlineExceeded,
                 format!(
-                    "the deadline passed while the write was under way; {}",
+                    "the deadline passed while the write was in flight; {}",
                     Outcome::Unknown.clause("it")
                 ),
             )
@@ -371,7 +371,7 @@ impl Eventual {
         let after = after.map(|after| (Timestamp(after.stamp), &after.key[..]));
         let namespace = NamespaceId(read.namespace_id);
         let judged = vector(&read.judged)
-            .ok_or_else(|| Error::invalid("judged", "it names a store that cannot be"))?;
+            .ok_or_else(|| Error::invalid("judged", "it contains an invalid store id"))?;
         // Of one moment: rows go from one list to another.
         let view = self.0.core.engine.snapshot();
         let mut page = raft::ReadConflictsReply::default();
@@ -667,7 +667,7 @@ fn leaving() -> Error {
 fn overloaded() -> Error {
     Error::new(
         Reason::Overloaded,
-        "too much waits in this region already; slow down",
+        "too many requests are queued in this region; slow down",
     )
     .with("limit", INBOX)
     .of_this_store()

@@ -4,7 +4,7 @@
 //! Quorum state comes from [`super::quorum`].
 
 use super::Peer;
-use super::corruption::ReadOf;
+use super::corruption::ReadKind;
 use rdb_proto::raft;
 use rdb_raft::RaftStatus;
 use rdb_region::expiring;
@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 impl Peer {
     fn expiry_due(&self, now_ms: u64) -> bool {
         for first in expiring::firsts(self.engine.as_ref(), self.id()) {
-            match self.damage.check(ReadOf::Expiry, first) {
+            match self.damage.check(ReadKind::Expiry, first) {
                 Ok((namespace, at_ms)) if at_ms <= now_ms && self.is_strong(namespace) => {
                     return true;
                 }
@@ -66,10 +66,12 @@ impl Peer {
         match self.transfer_leader(None).await {
             Ok(true) if !std::mem::replace(told, true) => tracing::warn!(
                 region = self.id().0,
-                "the lead is offered to another store, because the clock here is {wrong}"
+                "transferring leadership because the local clock is {wrong}"
             ),
             Ok(_) => {}
-            Err(error) => tracing::debug!(region = self.id().0, %error, "the lead is kept for now"),
+            Err(error) => {
+                tracing::debug!(region = self.id().0, %error, "could not transfer leadership")
+            }
         }
     }
 
@@ -84,10 +86,12 @@ impl Peer {
         match self.transfer_leader(None).await {
             Ok(true) => tracing::warn!(
                 region = self.id().0,
-                "the lead is offered to another store, because the data here is damaged"
+                "transferring leadership because local data is corrupt"
             ),
             Ok(false) => {}
-            Err(error) => tracing::debug!(region = self.id().0, %error, "the lead is kept for now"),
+            Err(error) => {
+                tracing::debug!(region = self.id().0, %error, "could not transfer leadership")
+            }
         }
     }
 }
@@ -143,12 +147,7 @@ pub(super) async fn watch_over(
         if now != leader {
             match now {
                 Some(last) if before == Some((now, term)) && !peer.quorum.is_leader() => {
-                    tracing::info!(
-                        region,
-                        term,
-                        leader = last.get(),
-                        "the last leader that is known of"
-                    );
+                    tracing::info!(region, term, leader = last.get(), "last known leader");
                 }
                 Some(elected) => tracing::info!(
                     region,
@@ -191,7 +190,7 @@ pub(super) async fn watch_over(
             && !stop.is_cancelled()
         {
             let why = format!(
-                "region {region} has stopped: {error}. Free disk space or mend the disk if that is the cause, and start the store again"
+                "region {region} has stopped: {error}. Free disk space or repair the disk if that is the cause, and start the store again"
             );
             tracing::error!(region, %error, "the region has stopped");
             let _ = fatal.send(Some(why.into()));

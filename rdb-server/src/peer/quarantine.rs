@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// How often to look.
-const TURN: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Bytes of rows in one entry, at most one row more.
 const ENTRY_BYTES: usize = 512 << 10;
 /// How long an entry may take.
@@ -53,7 +53,7 @@ impl QuarantineReporter {
             tokio::select! {
                 biased;
                 () = self.stop.cancelled() => return,
-                () = tokio::time::sleep(TURN) => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
             let Some(peer) = self.peer.upgrade() else {
                 return;
@@ -82,14 +82,14 @@ impl QuarantineReporter {
                         namespace_id = namespace.0,
                         writes,
                         without_room = dropped().saturating_sub(before),
-                        "writes that this store held alone are set aside: `flaredb conflicts` lists and restores them, but for those that found no room in conflict_log"
+                        "writes that only this store held were quarantined: `flaredb conflicts` lists and restores them, except those that exceeded the conflict_log limit"
                     ),
                     Err(error) => tracing::debug!(
                         region = peer.id().0,
                         namespace = self.policies.name_of(namespace),
                         namespace_id = namespace.0,
                         %error,
-                        "the other stores are not told of the writes set aside here yet"
+                        "could not replicate the quarantined writes yet"
                     ),
                 }
             }

@@ -176,7 +176,7 @@ impl QuorumWatch {
                 .to_owned(),
         };
         let but = if reached >= needed {
-            ", but none that leads"
+            ", but no leader"
         } else {
             ""
         };

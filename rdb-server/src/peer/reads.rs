@@ -34,7 +34,7 @@ const ATTEMPT: Duration = Duration::from_millis(500);
 /// And at most. Stores may be far apart, and disks slow: each attempt that fails has the next take twice as long.
 const LONGEST_ATTEMPT: Duration = Duration::from_secs(4);
 /// How soon a round under way notices that the quorum was lost.
-const LOOK_AGAIN: Duration = Duration::from_millis(25);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(25);
 
 /// How long a read waits for the replica to apply what it needs; less, where the deadline is near.
 pub const TIMEOUT: Duration = Duration::from_secs(1);
@@ -43,7 +43,7 @@ pub(crate) const BEHIND: Duration = Duration::from_secs(2);
 /// How long a round waits for what it needs, before another one asks anew.
 const APPLIES: Duration = Duration::from_secs(5);
 /// How often a read or a round that waits looks whether it waits in vain.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 struct Waiter {
     forwarded: bool,
@@ -163,7 +163,7 @@ impl Reads {
         let left = deadline.saturating_duration_since(Instant::now());
         let patience = TIMEOUT.min(left / 2);
         loop {
-            let look = deadline.min(Instant::now() + LOOK);
+            let look = deadline.min(Instant::now() + POLL_INTERVAL);
             match tokio::time::timeout_at(look, &mut wait).await {
                 Ok(done) => return done,
                 Err(_) if Instant::now() >= deadline => return Err(too_late()),
@@ -292,7 +292,7 @@ impl ReadCore {
             tokio::select! {
                 biased;
                 done = &mut round => return done,
-                () = tokio::time::sleep(LOOK_AGAIN) => {
+                () = tokio::time::sleep(RECHECK_INTERVAL) => {
                     if !self.quorum.available() {
                         return Err(Some(self.quorum.lost(None)));
                     }
@@ -324,7 +324,7 @@ impl ReadCore {
         let give_up = Instant::now() + APPLIES;
         let mut applied = std::pin::pin!(self.cell.wait_applied(index));
         loop {
-            match tokio::time::timeout(LOOK, &mut applied).await {
+            match tokio::time::timeout(POLL_INTERVAL, &mut applied).await {
                 Ok(()) => return Ok(index),
                 Err(_) if Instant::now() >= give_up => return Err(None),
                 Err(_) if leads && !matches!(self.quorum.route(), Route::Lead) => return Err(None),
@@ -377,7 +377,7 @@ impl ReadCore {
     /// Resolves when `leader` is followed no more: one that stands still, or is gone, has its callers wait for nothing.
     async fn deposed(&self, leader: StoreId) {
         while matches!(self.quorum.route(), Route::Follow(now) if now == leader) {
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(RECHECK_INTERVAL).await;
         }
     }
 }

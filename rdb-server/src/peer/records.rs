@@ -5,7 +5,7 @@
 //! Invariant: nothing read during a snapshot install is returned.
 
 use super::Peer;
-use super::corruption::ReadOf;
+use super::corruption::ReadKind;
 use rdb_region::eventual::state::load_ids;
 use rdb_region::layout::eventual as eventual_layout;
 use rdb_region::removals;
@@ -95,11 +95,11 @@ impl Peer {
 
     fn read(&self, global: &[u8]) -> Result<Option<Record>, Error> {
         let stored = self.engine.get(Family::Data, global);
-        let stored = self.damage.check(ReadOf::Record, stored)?;
+        let stored = self.damage.check(ReadKind::Record, stored)?;
         stored
             .map(Record::decode)
             .transpose()
-            .map_err(|error| self.damage.record(ReadOf::Record, &error))
+            .map_err(|error| self.damage.record(ReadKind::Record, &error))
     }
 
     /// What this store holds under a global key of a strong namespace of this region.

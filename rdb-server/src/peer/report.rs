@@ -84,7 +84,7 @@ impl Peer {
             quorum_age_ms: self.quorum.age().as_millis() as u64,
             behind: match (self.quorum.available(), self.quorum.confirmed()) {
                 (_, true) => self.behind().unwrap_or_default(),
-                (true, false) => "it has heard of no leader since it was started".to_owned(),
+                (true, false) => "it has heard of no leader since it started".to_owned(),
                 // Nobody to be behind.
                 (false, false) => String::new(),
             },

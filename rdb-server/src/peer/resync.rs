@@ -25,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// back, and less than a donor keeps its copy.
 const LOST: Duration = Duration::from_secs(10);
 /// How long to rest when no replica could give the region, or a piece did not come.
-const REST: Duration = Duration::from_millis(200);
+const BACKOFF: Duration = Duration::from_millis(200);
 /// And after a copy for which there was no room: it takes the region's size, and each try takes that from everybody else who
 /// writes to this disk.
 const FIT_AGAIN: Duration = Duration::from_secs(5 * 60);
@@ -76,13 +76,13 @@ impl Resync {
     ) -> io::Result<SnapshotMeta> {
         let mut told = false;
         loop {
-            let mut rest = REST;
+            let mut rest = BACKOFF;
             for donor in replicas.iter().filter(|store| **store != self.me) {
                 if self.disk_levels.own() != Level::Normal {
                     if !std::mem::replace(&mut told, true) {
                         tracing::warn!(
                             region = self.region.0,
-                            "a fresh copy of the region waits for room on the disk here, and nothing of the region is served until it is there"
+                            "a snapshot resync is waiting for disk space; the region is not served here until it completes"
                         );
                     }
                     break;
@@ -98,7 +98,7 @@ impl Resync {
                         region = self.region.0,
                         donor = donor.get(),
                         why,
-                        "no fresh copy from there"
+                        "could not fetch a snapshot from this source"
                     ),
                     // What was fetched so far is gone with its file, and there may be room later.
                     Err(error) if is_full(&error) => {
@@ -106,7 +106,7 @@ impl Resync {
                             region = self.region.0,
                             %error,
                             again_s = FIT_AGAIN.as_secs(),
-                            "a fresh copy of the region does not fit on the disk here, and nothing of the region is served until it does: make room on it"
+                            "the resync snapshot does not fit on the disk; the region is not served here until space is freed"
                         );
                         rest = FIT_AGAIN;
                         break;
@@ -139,7 +139,7 @@ impl Resync {
                 Err(TransportError::Unreachable { .. } | TransportError::NoAnswer { .. })
                     if offset > 0 && came.elapsed() < LOST =>
                 {
-                    tokio::time::sleep(REST).await;
+                    tokio::time::sleep(BACKOFF).await;
                     continue;
                 }
                 Err(error) => return Ok(Err(error.to_string())),
@@ -149,7 +149,7 @@ impl Resync {
                 return Ok(Err("it names no snapshot".to_owned()));
             };
             if piece.offset != offset || (offset > 0 && meta.snapshot_id != id) {
-                return Ok(Err("it answered with another piece".to_owned()));
+                return Ok(Err("it returned the wrong chunk".to_owned()));
             }
             id.clone_from(&meta.snapshot_id);
             offset += piece.data.len() as u64;
@@ -197,7 +197,7 @@ impl Resync {
             Ok(peer_response::Body::RegionPiece(piece)) => Ok(piece),
             Ok(_) => Err(TransportError::NoAnswer {
                 to: donor,
-                why: "it answered something else".to_owned(),
+                why: "unexpected response".to_owned(),
             }),
             Err(error) => Err(error),
         }

@@ -78,14 +78,14 @@ impl Peer {
         read: raft::ReadRegion,
     ) -> Result<raft::SnapshotPiece, Error> {
         let refuse = |why: &str| {
-            let text = format!("region {} is not given from here: {why}", self.id());
+            let text = format!("cannot serve a snapshot of region {}: {why}", self.id());
             Error::new(Reason::NotReady, text).with("region", self.id())
         };
         let (applied, waits) = self
             .cell
             .with(|summary| (summary.applied_index, summary.fresh_copy.is_some()));
         if waits || applied < read.min_index {
-            return Err(refuse("this replica is not that far itself"));
+            return Err(refuse("this replica has not caught up itself"));
         }
         let mut served_snapshots = self.served_snapshots.lock().await;
         if read.snapshot_id.is_empty() {
@@ -105,11 +105,11 @@ impl Peer {
             .get_mut(&to)
             .filter(|given| read.snapshot_id.is_empty() || given.id == read.snapshot_id)
         else {
-            return Err(refuse("another copy was begun"));
+            return Err(refuse("another snapshot transfer has started"));
         };
         given.asked = Instant::now();
         // Also the last one may have to be read again: it may not get across.
         let piece = given.read(read.offset).await?;
-        piece.ok_or_else(|| refuse("no piece begins there"))
+        piece.ok_or_else(|| refuse("no chunk starts at that offset"))
     }
 }

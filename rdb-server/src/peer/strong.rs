@@ -14,7 +14,7 @@ mod attempt;
 
 pub use attempt::result_of;
 
-use super::admission::{AdmissionLimiter, Slots};
+use super::admission::{AdmissionLimiter, AdmissionPermit};
 use super::quorum::{QuorumWatch, Route};
 use bytes::Bytes;
 use rdb_proto::raft::{WriteOp, WriteResult, command_outcome};
@@ -47,9 +47,9 @@ const ENTRY_BYTES: usize = 1 << 20;
 /// that no follower takes would stand before all others for ever.
 const LARGEST_BYTES: usize = 15 << 20;
 /// How long the answer of a leader that was followed by another is still waited for.
-const LAST_WORDS: Duration = Duration::from_millis(100);
+const OLD_LEADER_GRACE: Duration = Duration::from_millis(100);
 /// How soon a request looks again when nobody leads.
-const LOOK_AGAIN: Duration = Duration::from_millis(5);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// What a region's queue needs to know.
 pub struct StrongSettings {
@@ -93,7 +93,7 @@ struct Waiting {
     proposer: Proposer,
     /// An earlier attempt may have put it into a log.
     maybe_applied: bool,
-    _slots: Slots,
+    _slots: AdmissionPermit,
 }
 
 impl Work {
@@ -280,10 +280,10 @@ impl StrongQueue {
                 Reason::DeadlineExceeded,
                 match name {
                     Some(name) => format!(
-                        "the deadline passed while {name} was under way; {}",
+                        "the deadline passed while {name} was in flight; {}",
                         Outcome::Unknown.clause("it")
                     ),
-                    None => "the deadline passed while the cluster's tables were being changed"
+                    None => "the deadline passed while the cluster metadata was being changed"
                         .to_owned(),
                 },
             )
@@ -331,7 +331,7 @@ impl StrongCore {
                     // outcome is unknown.
                     if let Ok(attempt) = attempt {
                         if attempt.pause && !attempt.again.is_empty() {
-                            pause_until = Some(Instant::now() + LOOK_AGAIN);
+                            pause_until = Some(Instant::now() + RECHECK_INTERVAL);
                         }
                         for waiting in attempt.again.into_iter().rev() {
                             queue.push_front(waiting);
@@ -344,7 +344,7 @@ impl StrongCore {
                     }
                     queue.extend(taken.drain(..));
                 }
-                () = tokio::time::sleep(LOOK_AGAIN), if !idle => {}
+                () = tokio::time::sleep(RECHECK_INTERVAL), if !idle => {}
             }
             queue.retain(|waiting| !waiting.abandoned());
             if pause_until.is_some_and(|until| Instant::now() < until) {

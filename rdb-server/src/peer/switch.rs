@@ -156,7 +156,7 @@ impl Drive {
         let overtaken = order.attempt > state.attempt;
         match (&state.sealing, state.mode, order.target) {
             (Some(_), _, target) if overtaken || target != Mode::Strong => {
-                self.propose(facts, abort("the switch was cancelled, or asked for anew"))
+                self.propose(facts, abort("the switch was cancelled or superseded"))
             }
             (Some(sealing), _, _) => self.ask(facts, sealing.participants.clone(), None),
             (None, Mode::Strong, Mode::Eventual) => {
@@ -339,11 +339,11 @@ impl Drive {
         for (store, answer) in &answers {
             let why = match answer {
                 Err(why) => Some(why.clone()),
-                Ok(held) if held.partial => Some("it is taking a copy".to_owned()),
+                Ok(held) if held.partial => Some("it is running an anti-entropy sync".to_owned()),
                 Ok(held) if is_lost(&held.vector, logs()) => {
                     missing += held.vector.missing(&known);
                     Some(
-                        "it lacks writes that are in no log any more, and has to take a copy first"
+                        "it lacks writes that are no longer in any log, and needs an anti-entropy sync first"
                             .to_owned(),
                     )
                 }
@@ -390,7 +390,7 @@ impl Drive {
             match answer {
                 Ok(answer) if answer.partial => {
                     self.waiting_for
-                        .insert(store, "a copy that it takes is not complete".to_owned());
+                        .insert(store, "its anti-entropy sync is incomplete".to_owned());
                 }
                 Ok(answer) => {
                     held.insert(store, answer);
@@ -411,7 +411,7 @@ impl Drive {
         if digests.any(|other| other != digest) || held.values().any(|held| held.vector != fence) {
             let stores: Vec<_> = held.keys().map(StoreId::to_string).collect();
             let why = format!(
-                "stores {} have seen the same writes and hold other data; it is compared and repaired while the namespace is eventual",
+                "stores {} have seen the same writes and hold different data; it is compared and repaired while the namespace is eventual",
                 stores.join(", ")
             );
             return self.propose(facts, abort(&why));

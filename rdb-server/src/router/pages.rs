@@ -99,7 +99,7 @@ async fn send_all(
 fn broken_off(why: impl std::fmt::Display) -> Error {
     Error::new(
         Reason::NotReady,
-        format!("the scan broke off: {why}; scan again from behind the last key"),
+        format!("the scan was interrupted: {why}; resume after the last key"),
     )
 }
 
@@ -108,7 +108,7 @@ fn too_slow(patience: PageTimeout) -> Error {
     Error::new(
         Reason::Overloaded,
         format!(
-            "this scan was read too slowly: no page was taken for {limit}; scan again from behind the last key"
+            "this scan was read too slowly: no page was taken for {limit}; resume after the last key"
         ),
     )
     .with("limit", limit)

@@ -50,7 +50,7 @@ pub(super) fn place_in(
         Some(why) => Err(waits_for_copy(&peer, why)),
         None if summary.dropped.contains_key(&namespace) => Err(deleted(&row.name)),
         None if summary.replacing.contains(&namespace) => {
-            Err(waits_for_copy(&peer, "it is being put in its place"))
+            Err(waits_for_copy(&peer, "the snapshot is being installed"))
         }
         None => Ok(summary.namespaces.get(&namespace).map(|state| {
             let sealing = state.sealing.is_some();
@@ -103,7 +103,7 @@ fn waits_for_copy(peer: &Peer, why: &str) -> Error {
     Error::new(
         Reason::StaleReplica,
         format!(
-            "region {} waits for a fresh copy here ({why}); ask another store",
+            "region {} is waiting for a snapshot resync here ({why}); ask another store",
             peer.id()
         ),
     )
@@ -125,7 +125,7 @@ pub(super) fn not_installed(peer: &Peer, row: &NamespaceRow) -> Error {
     Error::new(
         Reason::NotReady,
         format!(
-            "region {} has not heard of namespace {:?} here yet; try again",
+            "region {} has not installed namespace {:?} on this store yet; try again",
             peer.id(),
             row.name
         ),
@@ -171,7 +171,7 @@ pub(super) fn not_strong(place: &Route, row: &NamespaceRow, what: &str, hint: &s
         return Error::new(
             Reason::ModeSwitching,
             format!(
-                "{what} needs a strong namespace, and {:?} is being switched to strong, which takes moments: repeat it",
+                "{what} needs a strong namespace, and {:?} is being switched to strong; retry shortly",
                 row.name
             ),
         )
@@ -227,7 +227,7 @@ pub(super) fn time_of(place: &Route, namespace: NamespaceId) -> Timestamp {
 }
 
 /// Determines which of a region's records are currently visible.
-pub(super) struct Look {
+pub(super) struct Visibility {
     /// What whoever sees them has seen.
     pub(super) token: SessionToken,
     /// The last seal, while the namespace is eventual.
@@ -238,7 +238,11 @@ pub(super) struct Look {
 
 /// Taken before or after a record was read or written, and with what the session had seen before. The namespace may
 /// have been switched since `place` was: the token is then of what is known now, which is no less.
-pub(super) fn look(place: &Route, namespace: NamespaceId, asked: Option<&SessionToken>) -> Look {
+pub(super) fn look(
+    place: &Route,
+    namespace: NamespaceId,
+    asked: Option<&SessionToken>,
+) -> Visibility {
     let peer = &place.peer;
     let (revision, said) = peer.cell().with(|summary| {
         let state = summary.namespaces.get(&namespace);
@@ -249,7 +253,7 @@ pub(super) fn look(place: &Route, namespace: NamespaceId, asked: Option<&Session
     let epoch = epoch.max(Epoch(place.epoch));
     let token = |epoch| SessionToken::new(peer.id(), namespace, epoch);
     if mode == Mode::Strong {
-        return Look {
+        return Visibility {
             token: token(epoch).at_revision(revision),
             since: None,
             whole: None,
@@ -264,7 +268,7 @@ pub(super) fn look(place: &Route, namespace: NamespaceId, asked: Option<&Session
     if let Some(seen) = asked.and_then(|asked| asked.writes(since)) {
         token = token.with_writes(since, seen);
     }
-    Look {
+    Visibility {
         token,
         since: Some(since),
         whole: (!state.partial.is_empty()).then(|| state.vector.clone()),

@@ -12,7 +12,7 @@ use super::pages::Pages;
 use super::route::{look, time_of};
 use super::{Router, ScanSpec, Waits, is_stale, without_outcome};
 use crate::peer::Peer;
-use crate::peer::corruption::ReadOf;
+use crate::peer::corruption::ReadKind;
 use bytes::{BufMut, Bytes, BytesMut};
 use rdb_proto::convert;
 use rdb_proto::kv::{self, KeyValue, Receipt};
@@ -99,7 +99,7 @@ impl Router {
             return Err(Error::joining());
         };
         let Ok(permit) = self.scans.clone().try_acquire_owned() else {
-            return Err(Error::new(Reason::Overloaded, format!("{SCANS} scans are under way at this store; try again, or read the open ones to their end")).with("limit", SCANS).of_this_store());
+            return Err(Error::new(Reason::Overloaded, format!("{SCANS} scans are already open on this store; try again, or finish reading the open ones")).with("limit", SCANS).of_this_store());
         };
         let view = first.peer.snapshot();
         for part in &mut parts {
@@ -128,7 +128,7 @@ struct Part {
     receipt: Receipt,
     /// What whoever reads it has seen.
     token: SessionToken,
-    /// See [`super::route::Look`].
+    /// See [`super::route::Visibility`].
     since: Option<Epoch>,
     /// See there.
     whole: Option<VersionVector>,
@@ -233,14 +233,14 @@ impl Reading {
         let (mut bytes, mut read) = (0, 0);
         let damage = part.peer.damage();
         for item in self.view.scan(Family::Data, &part.range, self.reverse) {
-            let (key, value) = damage.check(ReadOf::Scan, item)?;
+            let (key, value) = damage.check(ReadKind::Scan, item)?;
             if read >= READ_BYTES {
                 page.rest = Some(from(&part.range, key, self.reverse));
                 return Ok(page);
             }
             read += key.len() + value.len();
             let record =
-                Record::decode(value).map_err(|error| damage.record(ReadOf::Scan, &error))?;
+                Record::decode(value).map_err(|error| damage.record(ReadKind::Scan, &error))?;
             let is_there = !record.tombstone && !record.is_expired(part.now);
             let value_bytes = if self.keys_only {
                 0

@@ -53,7 +53,7 @@ pub struct WatchSpec {
 }
 
 /// A watch.
-pub struct Watching {
+pub struct ActiveWatch {
     watches: Watches,
     namespace: NamespaceId,
     name: String,
@@ -86,7 +86,7 @@ impl Router {
         spec: WatchSpec,
         deadline: Instant,
         until: Option<Instant>,
-    ) -> Result<Watching, Error> {
+    ) -> Result<ActiveWatch, Error> {
         let row = self.namespaces.find(namespace, deadline).await;
         let row = row.map_err(without_outcome)?;
         let namespace = NamespaceId(row.id);
@@ -99,7 +99,7 @@ impl Router {
             return Err(Error::invalid(
                 "from_revision",
                 format!(
-                    "these keys lie in {} regions, which count their revisions apart: go on from the session token of a watch's message",
+                    "these keys span {} regions with independent revisions: resume from the session token of a watch message",
                     peers.len()
                 ),
             ));
@@ -119,7 +119,7 @@ impl Router {
                 grown,
             });
         }
-        Ok(Watching {
+        Ok(ActiveWatch {
             watches,
             namespace,
             name: row.name,
@@ -274,7 +274,7 @@ fn begin(
         Some(_) if from_revision > 0 => {
             return Err(Error::invalid(
                 "from_revision",
-                "give a revision or a session token to go on from, not both",
+                "give a revision or a session token to resume from, not both",
             ));
         }
         Some(Token::Session(token)) if token.region() == region => From::Session(token.clone()),
@@ -285,7 +285,7 @@ fn begin(
             return Err(Error::invalid(
                 "session",
                 format!(
-                    "this token says nothing of region {region}, which holds keys of this watch: go on from a token of a watch of the same keys"
+                    "this token does not cover region {region}, which holds keys of this watch: resume from a token of a watch of the same keys"
                 ),
             ));
         }
@@ -293,13 +293,13 @@ fn begin(
     match from.session() {
         Some(token) if token.namespace() != namespace => Err(Error::invalid(
             "session",
-            "this token is of another namespace",
+            "this token belongs to another namespace",
         )),
         _ => Ok(from),
     }
 }
 
-impl Watching {
+impl ActiveWatch {
     /// The next message; `None` behind the last. It is an error that ends a watch.
     pub async fn next(&mut self) -> Option<Result<WatchResponse, Error>> {
         if self.ended {
@@ -413,7 +413,7 @@ impl Watching {
                 Error::new(
                     Reason::Overloaded,
                     format!(
-                        "this watch was read too slowly: what it was to be told next is not held any more. Watch again from the session token of the last message, and where that is COMPACTED, scan region {} and watch from the scan's",
+                        "this watch was read too slowly: its next changes were evicted. Watch again from the session token of the last message; if that returns COMPACTED, scan region {} and watch from the scan's token",
                         peer.id()
                     ),
                 )
@@ -446,14 +446,11 @@ fn event(change: Change) -> watch_response::Event {
 }
 
 fn over() -> Error {
-    Error::new(
-        Reason::DeadlineExceeded,
-        "the time that the caller gave this watch is over",
-    )
+    Error::new(Reason::DeadlineExceeded, "the watch's deadline passed")
 }
 
 fn no_revisions(served: &Served, row: &NamespaceRow) -> Error {
-    let hint = "go on from a session token";
+    let hint = "resume from a session token";
     Error::new(
         Reason::WrongMode,
         format!(
@@ -476,7 +473,7 @@ fn gone(peer: &Peer, namespace: NamespaceId, name: &str, oldest: Option<Position
     let error = Error::new(
         Reason::Compacted,
         format!(
-            "not all that has changed in namespace {name:?} since then is held here (limits.watch_history): ask another store, or scan again and watch from the scan's session token"
+            "this store does not retain all changes to namespace {name:?} since that position (limits.watch_history): ask another store, or scan again and watch from the scan's session token"
         ),
     )
     .with("namespace", name)

@@ -42,8 +42,7 @@ pub(crate) async fn advance(
     deadline: Instant,
 ) -> Result<(), Error> {
     if to_unix_ms > LATEST_UNIX_MS {
-        let why =
-            format!("{to_unix_ms} is beyond the year 2100; milliseconds since 1970 are meant");
+        let why = format!("{to_unix_ms} is beyond the year 2100; expected milliseconds since 1970");
         return Err(Error::invalid("to_unix_ms", why).outcome(Outcome::NotApplied));
     }
     let meta = manager.peer(RegionId::META);
@@ -60,7 +59,7 @@ pub(crate) async fn advance(
     clock.observe(stamp);
     tracing::warn!(
         to_unix_ms,
-        "the stamps of all stores go on from a later time, as an operator asked"
+        "advanced the timestamps of all stores at an operator's request"
     );
     Ok(())
 }
@@ -78,7 +77,7 @@ impl StoreCore {
                     if let Some(ahead_ms) = clock.is_wild(stamp) {
                         tracing::warn!(
                             ahead_ms,
-                            "the stamps of this store go on from a later time: the clocks of the cluster were advanced"
+                            "advanced this store's timestamps because the cluster's clocks were advanced"
                         );
                     }
                     clock.observe(stamp);
@@ -139,7 +138,7 @@ async fn ask(
             clock.heard(store, asked_ms, reading.unix_ms);
             clock.compare();
         }
-        Ok(_) => tracing::debug!(store = store.get(), "its clock: it answered something else"),
-        Err(error) => tracing::debug!(store = store.get(), %error, "its clock is not known"),
+        Ok(_) => tracing::debug!(store = store.get(), "unexpected response to a clock probe"),
+        Err(error) => tracing::debug!(store = store.get(), %error, "clock probe failed"),
     }
 }

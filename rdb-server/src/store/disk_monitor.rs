@@ -20,20 +20,20 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// Between two looks: what can be written meanwhile must be little beside the reserve.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Between two looks at what the files of the store take, for its status.
-const LOOK_AT_FILES: Duration = Duration::from_secs(2);
+const FILE_SIZE_INTERVAL: Duration = Duration::from_secs(2);
 /// Between two tries to hold what could not be held.
 const HOLD_AGAIN: Duration = Duration::from_secs(60);
 /// Writes that wait for so long with room on the disk wait in vain: RocksDB looks every five seconds, and then has to
 /// flush.
 const STUCK: Duration = Duration::from_secs(60);
 /// What is room in any case, but on a disk that is not twice as large: there it is half of it.
-const ROOM_ENOUGH: u64 = 256 << 20;
+const ENOUGH_FREE_BYTES: u64 = 256 << 20;
 /// After a reclaim nothing is reclaimed for so long, and for so many times what it took: it rewrites much for
 /// a few deletes.
-const REST: Duration = Duration::from_secs(5);
-const REST_TIMES: u32 = 5;
+const BACKOFF: Duration = Duration::from_secs(5);
+const BACKOFF_FACTOR: u32 = 5;
 
 impl StoreCore {
     /// Looks after the room for as long as the store lives.
@@ -51,7 +51,7 @@ impl StoreCore {
         self.tasks.spawn(async move {
             loop {
                 watch.look().await;
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         });
         // By itself: it reads the whole directory, and the reserve cannot wait for that.
@@ -62,7 +62,7 @@ impl StoreCore {
                 if blocking(move || manager.look_at_disk()).await.is_err() {
                     return;
                 }
-                tokio::time::sleep(LOOK_AT_FILES).await;
+                tokio::time::sleep(FILE_SIZE_INTERVAL).await;
             }
         });
     }
@@ -105,7 +105,7 @@ impl Watch {
         };
         let context = self.manager.context();
         if removed {
-            let why = "the data directory was removed under the running store: what it acknowledges from here on would be lost. Bring the directory back; only a cluster of one can begin anew with an empty one";
+            let why = "the data directory was removed under the running store: further acknowledged writes would be lost. Bring the directory back; only a single-store cluster can start over with an empty one";
             tracing::error!("{why}");
             let _ = context.fatal.send(Some(why.to_owned().into()));
             return;
@@ -122,19 +122,19 @@ impl Watch {
                 match blocking(move || reserve.give_up()).await {
                     Ok(Ok(())) => tracing::warn!(
                         held_bytes = held,
-                        "the reserve is given up: deletes and compactions have its room"
+                        "released the disk reserve for deletes and compactions"
                     ),
-                    Ok(Err(error)) => tracing::error!(%error, "the reserve cannot be given up"),
+                    Ok(Err(error)) => tracing::error!(%error, "could not release the disk reserve"),
                     Err(_) => {}
                 }
             }
             Action::Hold(bytes) if Instant::now() >= self.hold_after => {
                 let reserve = self.reserve.clone();
                 match blocking(move || reserve.hold(bytes)).await {
-                    Ok(Ok(())) => tracing::info!(held_bytes = bytes, "a reserve is held"),
+                    Ok(Ok(())) => tracing::info!(held_bytes = bytes, "disk reserve allocated"),
                     Ok(Err(error)) => {
                         self.hold_after = Instant::now() + HOLD_AGAIN;
-                        tracing::warn!(%error, "no reserve can be held: once other programs have filled the disk, deletes find no room");
+                        tracing::warn!(%error, "could not allocate the disk reserve: deletes will fail if other programs fill the disk");
                     }
                     Err(_) => {}
                 }
@@ -153,7 +153,7 @@ impl Watch {
         let reserve_bytes = self.manager.context().reserve_bytes;
         let has_room = space.is_some_and(|space| {
             let kept = disk_space::kept_bytes(reserve_bytes, space.total_bytes);
-            space.free_bytes >= kept.max(ROOM_ENOUGH.min(space.total_bytes / 2))
+            space.free_bytes >= kept.max(ENOUGH_FREE_BYTES.min(space.total_bytes / 2))
         });
         if !(stalled && has_room) {
             self.stuck_since = None;
@@ -161,7 +161,7 @@ impl Watch {
         }
         let since = *self.stuck_since.get_or_insert_with(Instant::now);
         if since.elapsed() > STUCK {
-            let why = "the disk was full, and the database does not go on by itself although there is room again: start the store again; nothing acknowledged is lost";
+            let why = "the disk was full, and the database did not resume after space was freed: start the store again; nothing acknowledged is lost";
             tracing::error!("{why}");
             let _ = self.manager.context().fatal.send(Some(Ending {
                 why: why.to_owned(),
@@ -184,20 +184,20 @@ impl Watch {
                 free_bytes,
                 held_bytes,
                 reserve_bytes,
-                "the disk has room again"
+                "disk space is available again"
             ),
             Level::AlmostFull => tracing::warn!(
                 free_bytes,
                 held_bytes,
                 reserve_bytes,
-                "the disk is full: this store takes no more data, deletes and reads go on"
+                "the disk is full: this store rejects new data; deletes and reads continue"
             ),
             Level::Full => tracing::warn!(
                 free_bytes,
                 held_bytes,
                 reserve_bytes,
                 waiting = stalled,
-                "the disk is full and its reserve is used: what other stores send is held back, too"
+                "the disk is full and its reserve is used: replication from other stores is also paused"
             ),
         }
     }
@@ -234,7 +234,7 @@ impl Reclaim {
             };
             // That may be long ago: while there is room nobody looks.
             let ended = ended.unwrap_or_else(|_| Instant::now());
-            let rest = ((ended - began) * REST_TIMES).max(REST);
+            let rest = ((ended - began) * BACKOFF_FACTOR).max(BACKOFF);
             self.rest_until = Some(ended + rest);
         }
         let rests = self.rest_until.is_some_and(|until| Instant::now() < until);
@@ -258,10 +258,10 @@ async fn reclaim(manager: Arc<PeerManager>, stop: CancellationToken) -> Instant 
     match blocking(move || engine.reclaim(&|| stop.is_cancelled())).await {
         Ok(Ok(())) => tracing::info!(
             took_ms = began.elapsed().as_millis() as u64,
-            "the room of what was deleted is given back"
+            "reclaimed the space of deleted data"
         ),
         Ok(Err(error)) => {
-            tracing::warn!(%error, "the room of what was deleted is not given back yet");
+            tracing::warn!(%error, "could not reclaim the space of deleted data yet");
         }
         Err(_) => {}
     }

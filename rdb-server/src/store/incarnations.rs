@@ -35,7 +35,7 @@ pub(super) fn seen(engine: &dyn Engine) -> Result<BTreeMap<u32, Start>, StorageE
     for row in engine.scan(Family::Region, &KeyRange::prefix(&prefix), false) {
         let (key, value) = row?;
         let damaged =
-            |what: String| StorageError::corruption("the starts of the other stores", what);
+            |what: String| StorageError::corruption("the incarnations of the other stores", what);
         let store = std::str::from_utf8(&key[prefix.len()..])
             .ok()
             .and_then(|id| id.parse().ok())
@@ -55,7 +55,7 @@ pub(super) fn notes(committer: Committer) -> NoteSeen {
         batch.put(Family::Region, key, start.encode_to_vec());
         let done = move |result: Result<(), StorageError>| {
             if let Err(error) = result {
-                tracing::warn!(store, %error, "which start of that store was met is not kept");
+                tracing::warn!(store, %error, "could not persist another store's incarnation");
             }
         };
         committer.submit(batch, Durability::Synced, Box::new(done));
@@ -81,8 +81,9 @@ const SEEN: &str = "seen/";
 fn stored(engine: &dyn Engine) -> Result<Starts, StorageError> {
     match engine.get(Family::Region, &layout::row("starts"))? {
         None => Ok(Starts::default()),
-        Some(stored) => Starts::decode(stored)
-            .map_err(|error| StorageError::corruption("the count of starts", error.to_string())),
+        Some(stored) => Starts::decode(stored).map_err(|error| {
+            StorageError::corruption("the incarnation counter", error.to_string())
+        }),
     }
 }
 

@@ -31,7 +31,7 @@ pub(super) fn stored_plan(engine: &dyn Engine) -> Result<Option<ClusterPlan>, St
         None => Ok(None),
         Some(stored) => ClusterPlan::decode(stored)
             .map(Some)
-            .map_err(|error| StorageError::corruption("the cluster's plan", error.to_string())),
+            .map_err(|error| StorageError::corruption("the bootstrap config", error.to_string())),
     }
 }
 
@@ -44,8 +44,12 @@ pub(super) fn stored_promise(
     let Some(stored) = engine.get(Family::Region, &layout::row("promise"))? else {
         return Ok(None);
     };
-    let promised = Member::decode(stored)
-        .map_err(|error| StorageError::corruption("the promise to a planner", error.to_string()))?;
+    let promised = Member::decode(stored).map_err(|error| {
+        StorageError::corruption(
+            "the promise to the bootstrap coordinator",
+            error.to_string(),
+        )
+    })?;
     if let Some(list) = list {
         keeps_promise(me, list, &promised).map_err(StartError::Disk)?;
     }
@@ -68,7 +72,7 @@ pub(super) fn same_members(
         return Ok(());
     }
     Err(StartError::Disk(format!(
-        "the data directory belongs to cluster {} with the members {members:?}, but --peer lists {listed:?}: use the directory of this cluster, or the --peer list of that one; a directory that began a cluster by mistake (a start without --peer) and holds no data can be removed",
+        "the data directory belongs to cluster {} with the members {members:?}, but --peer lists {listed:?}: use the directory of this cluster, or the --peer list of that one; a directory that bootstrapped a cluster by mistake (a start without --peer) and holds no data can be removed",
         plan.cluster_id
     )))
 }
@@ -212,7 +216,10 @@ impl StoreCore {
         let id = uuid::Uuid::parse_str(&plan.cluster_id).map_err(|error| {
             Error::new(
                 Reason::Corruption,
-                format!("the cluster's id {:?} is no UUID: {error}", plan.cluster_id),
+                format!(
+                    "the cluster's id {:?} is not a UUID: {error}",
+                    plan.cluster_id
+                ),
             )
         })?;
         data_dir
@@ -232,7 +239,7 @@ impl StoreCore {
                     Ok(()) => break,
                     Err(error) if error.reason == Reason::Refused => return Err(error),
                     Err(error) => {
-                        tracing::debug!(%error, "the cluster's tables cannot be written yet");
+                        tracing::debug!(%error, "could not write the cluster metadata yet");
                         tokio::time::sleep(Duration::from_millis(100)).await;
                     }
                 }

@@ -37,14 +37,14 @@ impl StoreCore {
                 match self.register_store().await {
                     Ok(()) => {
                         told = false;
-                        tracing::info!("the cluster knows which modes this store declares now");
+                        tracing::info!("published this store's declared modes");
                     }
                     Err(error) if !told => {
                         told = true;
-                        tracing::warn!(%error, "the cluster is not told yet which modes this store declares now");
+                        tracing::warn!(%error, "could not publish this store's declared modes yet");
                     }
                     Err(error) => {
-                        tracing::debug!(%error, "the cluster is still not told which modes this store declares");
+                        tracing::debug!(%error, "still cannot publish this store's declared modes");
                     }
                 }
             }
@@ -119,7 +119,7 @@ fn tell(namespace: &str, change: &Change) {
             declared,
             applied,
             epoch = has.epoch,
-            "a store disagrees with the cluster about a namespace's mode: it {}, and the cluster's counts",
+            "a store disagrees with the cluster about a namespace's mode: it {}, but the cluster's mode takes precedence",
             change.differs
         );
     } else {

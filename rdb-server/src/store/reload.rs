@@ -72,7 +72,8 @@ impl Reloader {
     /// It is no level, or the log is not this store's.
     pub fn set_log_level(&self, level: &str) -> Result<(String, String), Error> {
         let Some(log) = self.log_level.get() else {
-            let text = "this store runs in a process that has a log of its own: its level is changed there";
+            let text =
+                "this store is embedded in a process with its own logger: change the level there";
             return Err(Error::new(Reason::Refused, text));
         };
         if level.is_empty() {
@@ -96,17 +97,14 @@ impl Reloader {
     pub fn reload(&self) -> Result<Reloaded, Error> {
         let read = self.read.lock();
         let Some(read) = read.as_ref() else {
-            let text = "this store was given its configuration by the process that it runs in, and reads none";
+            let text = "this store is embedded and configured by its host process, so it has no configuration to reload";
             return Err(Error::new(Reason::Refused, text));
         };
         let new = read().map_err(|errors| {
             for error in &errors {
-                tracing::error!(%error, "the new configuration is not taken up");
+                tracing::error!(%error, "the new configuration was rejected");
             }
-            let text = format!(
-                "the new configuration is not taken up: {}",
-                errors.join("; ")
-            );
+            let text = format!("the new configuration was rejected: {}", errors.join("; "));
             Error::invalid("config", text)
         })?;
         let (mut changed, mut waiting) = self.take_up(&new.config);
@@ -126,12 +124,12 @@ impl Reloader {
             tracing::info!(%change, "configuration changed");
         }
         for change in &waiting {
-            tracing::warn!(%change, "this change waits for a restart");
+            tracing::warn!(%change, "this change requires a restart");
         }
         tracing::info!(
             changed = changed.len(),
             waiting = waiting.len(),
-            "configuration read again"
+            "configuration reloaded"
         );
         Ok(Reloaded {
             changed,

@@ -152,7 +152,7 @@ impl StoreCore {
             }
             Ok(after) => self.settled(row, &after, &views, since.elapsed()),
             Err(error) => {
-                tracing::debug!(namespace = %row.name, %error, "the end of a switch cannot be written down yet");
+                tracing::debug!(namespace = %row.name, %error, "could not record the end of a mode switch yet");
             }
         }
     }
@@ -225,7 +225,7 @@ fn announce(row: &NamespaceRow) {
     let (mode, target) = (text_of(row.mode), text_of(row.target));
     if being_undone(row) {
         let end = row.last_switch.clone().unwrap_or_default();
-        tracing::info!(namespace = %row.name, mode, attempt = row.attempt, why = %end.why, "a namespace goes back to its mode");
+        tracing::info!(namespace = %row.name, mode, attempt = row.attempt, why = %end.why, "mode switch rollback started");
     } else {
         tracing::info!(namespace = %row.name, from = mode, to = target, attempt = row.attempt, accept_missing = ?row.accept_missing, "a namespace switches its mode");
     }

@@ -65,7 +65,7 @@ impl LogLevel {
 fn filter(level: &str) -> Result<EnvFilter, String> {
     if !is_log_level(level) {
         return Err(format!(
-            "{level:?} is no log level: off, error, warn, info, debug, trace, or directives such as info,rdb_server::raft=debug"
+            "{level:?} is not a log level: off, error, warn, info, debug, trace, or directives such as info,rdb_server::raft=debug"
         ));
     }
     // Consensus and HTTP/2 talk about themselves in detail; who leads and what is lost, the store says.

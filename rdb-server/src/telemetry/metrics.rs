@@ -169,12 +169,12 @@ impl Metrics {
         );
         registry.register(
             "quorum_rejections",
-            "Requests refused for want of a quorum",
+            "Requests rejected because there was no quorum",
             self.quorum_rejections.clone(),
         );
         registry.register(
             "no_space_rejections",
-            "Requests refused because disks are full, this store's or so many that no quorum has room",
+            "Requests rejected because this store's disk is full or no quorum has disk space",
             self.no_space_rejections.clone(),
         );
         registry.register_with_unit(
@@ -185,12 +185,12 @@ impl Metrics {
         );
         registry.register(
             "conflicts",
-            "Eventual writes that were found to have lost to a concurrent one",
+            "Eventual writes that lost to a concurrent write",
             self.conflicts.clone(),
         );
         registry.register(
             "clock_skew_rejections",
-            "Requests refused because a clock is off, here or where they were stamped, and streams of other stores that were held for it",
+            "Requests rejected and replication streams paused because of local or remote clock skew",
             self.wild_stamps.clone(),
         );
         registry.register(
@@ -205,12 +205,12 @@ impl Metrics {
         );
         registry.register(
             "mode_switches",
-            "Switches of modes that ended while this store led the meta region",
+            "Mode switches that ended while this store led the meta region",
             self.switches.clone(),
         );
         registry.register_with_unit(
             "mode_switch_write_pause",
-            "Time without writes in a switch of modes",
+            "Duration of the write pause in a mode switch",
             Unit::Seconds,
             self.write_pauses.clone(),
         );

@@ -17,13 +17,13 @@ use rdb_types::{Dot, Epoch, GlobalKey, NamespaceId, Record, StoreId, VersionVect
 use std::collections::BTreeSet;
 
 /// Dead records that one batch drops, and expiring ones that it buries, at most.
-const BURIED_PER_BATCH: usize = 1000;
+const COLLECTED_PER_BATCH: usize = 1000;
 /// Entries by which one batch shortens a log, and their bytes, at most: they are read for it.
-const SHORTENED_PER_BATCH: usize = 20_000;
-const SHORTENED_BYTES: u64 = 32 << 20;
+const TRUNCATED_PER_BATCH: usize = 20_000;
+const TRUNCATED_BYTES: u64 = 32 << 20;
 /// So many entries are removed one by one, more as a range. RocksDB sorts all removed ranges of a buffer anew after each one
 /// more, and whoever reads a log waits for that; with a thousand namespaces that are written now and then that was most of the time.
-const CUT_ONE_BY_ONE: u64 = 1000;
+const MAX_POINT_DELETES: u64 = 1000;
 
 impl EventualApplier<'_> {
     /// Buries what has expired up to `through_ms`, as much as fits a batch. Such a record keeps its stamp
@@ -58,7 +58,8 @@ impl EventualApplier<'_> {
             let (at_ms, global) = rows::parse_expiring(&key)
                 .ok_or_else(|| corrupt(self.region, "an expiry", "its key is too short"))?;
             // Whole milliseconds only: the state says up to which one all are buried.
-            if due.len() >= BURIED_PER_BATCH && due.last().is_some_and(|(last, _)| *last < at_ms) {
+            if due.len() >= COLLECTED_PER_BATCH && due.last().is_some_and(|(last, _)| *last < at_ms)
+            {
                 all = false;
                 limit_ms = at_ms - 1;
                 break;
@@ -173,7 +174,7 @@ impl EventualApplier<'_> {
         for (origin, last) in settled.iter() {
             let range = rows::dead_through(self.region, namespace, origin, last);
             for item in self.view.scan(Family::Expiry, &range, false) {
-                if buried.len() >= BURIED_PER_BATCH {
+                if buried.len() >= COLLECTED_PER_BATCH {
                     all = false;
                     break;
                 }
@@ -253,7 +254,7 @@ impl EventualApplier<'_> {
             .filter(|(origin, first, last)| last > first && *last <= state.vector.get(*origin))
             .collect();
         for (origin, first, last) in &gone {
-            if last - first <= CUT_ONE_BY_ONE {
+            if last - first <= MAX_POINT_DELETES {
                 for sequence in first + 1..=*last {
                     let dot = Dot {
                         origin: *origin,
@@ -305,7 +306,7 @@ impl EventualApplier<'_> {
         for item in self
             .view
             .scan(Family::OriginLog, &range, false)
-            .take(SHORTENED_PER_BATCH)
+            .take(TRUNCATED_PER_BATCH)
         {
             let (key, entry) = match item {
                 Ok(entry) => entry,
@@ -318,7 +319,7 @@ impl EventualApplier<'_> {
             };
             freed += (key.len() + entry.len()) as u64;
             through = layout::sequence_of(&key);
-            if freed >= excess.min(SHORTENED_BYTES) {
+            if freed >= excess.min(TRUNCATED_BYTES) {
                 break;
             }
         }

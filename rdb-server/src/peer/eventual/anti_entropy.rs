@@ -235,7 +235,7 @@ pub(super) async fn take(
         return Ok(SyncedRange::default());
     };
     let range = held(shared, namespace);
-    let taking = Taking {
+    let taking = SyncSession {
         shared,
         from,
         namespace,
@@ -248,7 +248,7 @@ pub(super) async fn take(
     loop {
         // All of it may be new here, and nobody holds it back.
         if shared.core.disk_levels.own() == Level::Full {
-            let why = "the disk here has no room for a copy: make room on it";
+            let why = "not enough disk space for an anti-entropy sync: free some space";
             return Err(Error::new(Reason::NoSpace, why));
         }
         let (view, held, at) = (shared.core.engine.snapshot(), range.clone(), start.clone());
@@ -264,12 +264,15 @@ pub(super) async fn take(
             return Err(something_else());
         };
         let read = |parts| {
-            vector(parts).ok_or_else(|| Error::invalid("vector", "it names a store that cannot be"))
+            vector(parts).ok_or_else(|| Error::invalid("vector", "it contains an invalid store id"))
         };
         let (mut of, mut beyond) = (read(&reply.vector)?, read(&reply.beyond)?);
         // It is done by now, or an earlier build that does not say what is beyond: its next report tells.
         if need == (Need::Copy { of_partial: true }) && whole.is_none() && beyond.is_empty() {
-            return Err(Error::new(Reason::NotReady, "its own copy has just ended"));
+            return Err(Error::new(
+                Reason::NotReady,
+                "its own anti-entropy sync has just ended",
+            ));
         }
         if shared.serves(namespace) != Some(served) || reply.epoch != served.epoch.0 {
             return Err(Error::new(Reason::StaleEpoch, "the namespace was switched"));
@@ -311,14 +314,14 @@ fn is_beyond(stored: &StoredRecord, vector: &VersionVector) -> bool {
 }
 
 /// The two ends of a copy: the donor, and the writer here.
-struct Taking<'s> {
+struct SyncSession<'s> {
     shared: &'s Shared,
     from: StoreId,
     namespace: NamespaceId,
     epoch: Epoch,
 }
 
-impl Taking<'_> {
+impl SyncSession<'_> {
     async fn ask(&self, request: peer_request::Body) -> Result<peer_response::Body, Error> {
         let (transport, region) = (&self.shared.core.transport, self.shared.region);
         let call =
@@ -357,7 +360,7 @@ impl Taking<'_> {
                 // It would say so for ever, and the data is all here.
                 Err(error) if error.reason == Reason::Corruption => {
                     let (namespace, from) = (self.shared.name_of(self.namespace), self.from.get());
-                    tracing::warn!(region = self.shared.region.0, namespace, from, %error, "not all conflicts came with the copy");
+                    tracing::warn!(region = self.shared.region.0, namespace, from, %error, "the anti-entropy sync did not transfer all conflicts");
                     return Ok(());
                 }
                 Err(error) => return Err(error),
@@ -373,7 +376,7 @@ impl Taking<'_> {
 }
 
 fn something_else() -> Error {
-    Error::new(Reason::NotReady, "it answered something else")
+    Error::new(Reason::NotReady, "unexpected response")
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@
 //! Invariant: only synced entries are read.
 
 use super::{Shared, report_from_wire};
-use crate::peer::corruption::ReadOf;
+use crate::peer::corruption::ReadKind;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -36,7 +36,7 @@ const ASK_EVERY: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(2);
 const ASKED: Duration = Duration::from_secs(1);
 /// How long sending rests after a failure: at first, and at most.
-const REST: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
 /// What came back.
 enum Answer {
@@ -58,7 +58,7 @@ pub(super) async fn run(shared: Arc<Shared>, to: StoreId) {
         shared: shared.clone(),
         to,
         next: NamespaceId(0),
-        rest: REST.0,
+        rest: BACKOFF.0,
         resting: None,
         window: Window::default(),
     };
@@ -106,7 +106,7 @@ pub(super) async fn run(shared: Arc<Shared>, to: StoreId) {
             tokio::select! {
                 biased;
                 () = shared.stop.cancelled() => return,
-                () = tokio::time::sleep(REST.1) => {}
+                () = tokio::time::sleep(BACKOFF.1) => {}
             }
             if !shared.others().contains(&to) {
                 return;
@@ -225,12 +225,12 @@ impl Link {
             }
         }
         if self.outbox.answered(runs) {
-            self.rest = REST.0;
+            self.rest = BACKOFF.0;
         } else {
             self.resting = Some(Instant::now() + self.rest);
             // Once for all that were under way together.
             if self.outbox.is_open() {
-                self.rest = (self.rest * 2).min(REST.1);
+                self.rest = (self.rest * 2).min(BACKOFF.1);
             }
         }
     }
@@ -323,7 +323,7 @@ impl Link {
             let (key, value) = match item {
                 Ok(entry) => entry,
                 Err(error) => {
-                    shared.core.damage.met(ReadOf::Sent, &error);
+                    shared.core.damage.met(ReadKind::Sent, &error);
                     break;
                 }
             };

@@ -20,11 +20,11 @@ use tokio::time::Instant;
 use super::writer::Job;
 
 /// How often everything is looked at.
-const TURN: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long no other copy begins after one that was not complete.
-const COPY_AGAIN: Duration = Duration::from_secs(2);
+const SYNC_BACKOFF: Duration = Duration::from_secs(2);
 /// How often the log says again that an objective is missed.
-const SAY_AGAIN: Duration = Duration::from_secs(30);
+const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The task. Ends with the region.
 pub(super) async fn run(shared: Arc<Shared>) {
@@ -40,7 +40,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
         tokio::select! {
             biased;
             () = shared.stop.cancelled() => return,
-            () = tokio::time::sleep(TURN) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
         shared.forget_dropped();
         keeper.copying.take_if(|(_, task)| task.is_finished());
@@ -52,7 +52,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
         let (first, served) = (keeper.first, &served);
         for (&namespace, &served) in served.range(first..).chain(served.range(..first)) {
             if let Err(error) = keeper.keep(namespace, served).await {
-                tracing::debug!(region = shared.region.0, namespace = shared.name_of(namespace), namespace_id = namespace.0, %error, "not kept now");
+                tracing::debug!(region = shared.region.0, namespace = shared.name_of(namespace), namespace_id = namespace.0, %error, "namespace maintenance failed");
             }
         }
     }
@@ -170,7 +170,7 @@ impl MaintenanceWorker {
                 continue;
             }
             let said = self.said.get(&(namespace, store));
-            if said.is_none_or(|said| now.saturating_duration_since(*said) >= SAY_AGAIN) {
+            if said.is_none_or(|said| now.saturating_duration_since(*said) >= WARN_INTERVAL) {
                 if said.is_none() {
                     self.shared.core.counters.lag_breached(namespace, store);
                 }
@@ -218,7 +218,7 @@ impl MaintenanceWorker {
                     namespace = name,
                     namespace_id = namespace.0,
                     from = from.get(),
-                    "what is missing here is in no log any more: taking a copy"
+                    "the missing writes are no longer in any origin log: starting an anti-entropy sync"
                 );
                 (from, anti_entropy::Need::Copy { of_partial })
             }
@@ -229,7 +229,7 @@ impl MaintenanceWorker {
                     namespace_id = namespace.0,
                     store = from.get(),
                     vector = %own.vector,
-                    "two replicas have seen the same writes and hold different data, which is a defect or a damaged disk: comparing ranges and merging"
+                    "two replicas have seen the same writes and hold different data, which is a bug or disk corruption: comparing ranges and merging"
                 );
                 shared.core.counters.repaired(namespace);
                 (from, anti_entropy::Need::Repair)
@@ -247,8 +247,8 @@ impl MaintenanceWorker {
                     "the copy is complete"
                 ),
                 Err(error) => {
-                    tracing::warn!(region, namespace = name, namespace_id = namespace.0, %error, "the copy is not complete; another one begins");
-                    tokio::time::sleep(COPY_AGAIN).await;
+                    tracing::warn!(region, namespace = name, namespace_id = namespace.0, %error, "anti-entropy sync incomplete; retrying");
+                    tokio::time::sleep(SYNC_BACKOFF).await;
                 }
             }
             // What it said before is answered by now.

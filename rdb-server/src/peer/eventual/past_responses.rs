@@ -9,14 +9,14 @@ use crate::peer::quorum::QuorumWatch;
 use rdb_proto::raft::{WriteOp, WriteResult, write_result};
 use rdb_region::eventual::state::load_ids;
 use rdb_region::layout::eventual as layout;
-use rdb_region::request_ids::{Asked, FreshIds, IdTable, Known, fingerprint};
+use rdb_region::request_ids::{FreshIds, IdTable, IdentifiedWrite, Known, fingerprint};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::Engine;
 use rdb_types::{NamespaceId, Reason, RegionId, RequestId, Timestamp};
 use std::sync::Arc;
 
 /// A namespace's recorded responses to eventual writes.
-pub struct PastAnswers {
+pub struct PastResponses {
     engine: Arc<dyn Engine>,
     region: RegionId,
     namespace: NamespaceId,
@@ -36,7 +36,7 @@ impl Eventual {
     pub(crate) fn past_answers(
         &self,
         namespace: NamespaceId,
-    ) -> Result<Option<PastAnswers>, Error> {
+    ) -> Result<Option<PastResponses>, Error> {
         let (was_eventual, log_ids) = self.0.core.cell.with(|summary| {
             let state = summary.namespaces.get(&namespace);
             let was_eventual = state.is_some_and(|state| !state.fences.is_empty());
@@ -46,7 +46,7 @@ impl Eventual {
             return Ok(None);
         }
         let engine = self.0.core.engine.clone();
-        Ok(Some(PastAnswers {
+        Ok(Some(PastResponses {
             region: self.0.region,
             namespace,
             ids: load_ids(self.0.region, engine.as_ref())?,
@@ -58,7 +58,7 @@ impl Eventual {
     }
 }
 
-impl PastAnswers {
+impl PastResponses {
     /// What a write was answered then; `None`: it is new, as far as this replica knows.
     ///
     /// # Errors
@@ -68,7 +68,7 @@ impl PastAnswers {
             return Ok(None);
         };
         let look_up = |ids: &IdTable, region| {
-            let asked = Asked {
+            let asked = IdentifiedWrite {
                 region,
                 namespace: self.namespace,
                 fingerprint: fingerprint(op),
@@ -99,7 +99,7 @@ impl PastAnswers {
                 }
                 return Err(Error::new(
                     Reason::RequestIdExpired,
-                    "this write may have been applied while the namespace was eventual, when this replica was away or so long ago that it has forgotten: whether it was is not known here; read the key, then write with a fresh id",
+                    "this write may have been applied while the namespace was eventual, but this replica was unreachable or its record has expired: the outcome is not known here; read the key, then write with a fresh id",
                 )
                 .outcome(Outcome::Unknown));
             }

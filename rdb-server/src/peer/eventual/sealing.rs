@@ -38,7 +38,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) async fn answer(shared: &Arc<Shared>, ask: AskSealing) -> Result<SealingReply, Error> {
     let (namespace, epoch) = (NamespaceId(ask.namespace_id), Epoch(ask.epoch));
     let fence = vector(&ask.fence)
-        .ok_or_else(|| Error::invalid("fence", "it names a store that cannot be"))?;
+        .ok_or_else(|| Error::invalid("fence", "it contains an invalid store id"))?;
     reach(shared, namespace, epoch).await?;
     let Some(served) = shared.serves(namespace) else {
         return Err(Error::new(
@@ -176,7 +176,7 @@ async fn gather(
             let Some(holder) = holder else {
                 return Err(Error::new(
                     Reason::NotReady,
-                    format!("nobody holds the writes of store {origin} that are missing here"),
+                    format!("no replica holds the writes of store {origin} that are missing here"),
                 ));
             };
             let fetch = FetchOrigins {
@@ -211,7 +211,7 @@ async fn fetch_from(
     let failed = |why: String| {
         Error::new(
             Reason::NotReady,
-            format!("store {holder} does not give the writes that are missing here: {why}"),
+            format!("cannot fetch the missing writes from store {holder}: {why}"),
         )
     };
     let request = peer_request::Body::FetchOrigins(fetch);
@@ -232,7 +232,7 @@ async fn fetch_from(
 pub(super) fn fetched(shared: &Shared, fetch: &FetchOrigins) -> Result<FetchOriginsReply, Error> {
     let namespace = NamespaceId(fetch.namespace_id);
     let origin = StoreId::new(u64::from(fetch.origin))
-        .ok_or_else(|| Error::invalid("origin", "that is not a store"))?;
+        .ok_or_else(|| Error::invalid("origin", "invalid store id"))?;
     let served = shared.serves(namespace);
     if served.is_none_or(|served| served.epoch.0 != fetch.epoch) {
         return Err(stale(namespace, Epoch(fetch.epoch)));

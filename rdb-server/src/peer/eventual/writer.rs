@@ -13,7 +13,7 @@ mod job;
 mod round;
 
 use super::{Shared, leaving};
-use crate::peer::corruption::ReadOf;
+use crate::peer::corruption::ReadKind;
 use job::Answer;
 pub(super) use job::{Job, Piece, SealWork};
 use parking_lot::Mutex;
@@ -278,7 +278,7 @@ async fn do_batch(
                 }
                 // Damage is answered, and remembered; what is sound is served on.
                 return if error.is_bad_read() {
-                    shared.core.damage.met(ReadOf::Changed, &error);
+                    shared.core.damage.met(ReadKind::Changed, &error);
                     Ok(())
                 } else {
                     Err(error.to_string())
@@ -343,7 +343,7 @@ async fn do_batch(
             }
             return if full { Ok(()) } else { Err(error.to_string()) };
         }
-        Err(_) => return Err("the committer has gone".to_owned()),
+        Err(_) => return Err("the committer has stopped".to_owned()),
     }
     (carried.ids, carried.checkpoints) = (folded.ids, folded.checkpoints);
     let counters = &shared.core.counters;

@@ -2,7 +2,7 @@
 //!
 //! Invariant: an attempt returns all unanswered work to the queue, and marks each item that may be in a log.
 
-use super::{Attempt, LAST_WORDS, Proposer, StrongCore, Waiting, Work};
+use super::{Attempt, OLD_LEADER_GRACE, Proposer, StrongCore, Waiting, Work};
 use prost::Message;
 use rdb_proto::raft::{
     self, WriteOp, WriteResult, command, command_outcome, peer_request, peer_response, write_result,
@@ -54,7 +54,7 @@ impl StrongCore {
             // Appended and then overwritten here; another replica may still hold it.
             Err(ProposeError::Discarded) => self.after_unknown(
                 batch,
-                "the leader was deposed while the write was under way",
+                "the leader was deposed while the write was in flight",
             ),
             Err(ProposeError::Stopped(error)) => {
                 refuse_all(batch, &error.outcome(Outcome::Unknown));
@@ -188,7 +188,7 @@ impl StrongCore {
             }
             Ok(_) => refuse_all(
                 batch,
-                &Error::new(Reason::NotReady, "the leader answered something else")
+                &Error::new(Reason::NotReady, "unexpected response from the leader")
                     .outcome(Outcome::Unknown),
             ),
             Err(TransportError::Unreachable { .. }) => {
@@ -237,7 +237,7 @@ impl StrongCore {
         loop {
             tokio::time::sleep(Duration::from_millis(25)).await;
             if self.quorum.leader().is_some_and(|now| now != leader) {
-                return tokio::time::sleep(LAST_WORDS).await;
+                return tokio::time::sleep(OLD_LEADER_GRACE).await;
             }
         }
     }
@@ -280,7 +280,7 @@ fn not_known(result: &mut WriteResult) {
     let (reason, text) = match error.reason {
         Reason::NoSpace => (
             Reason::NoSpace,
-            "the region's stores have no room; whether an earlier attempt at this write was applied is not known",
+            "the region's stores have no disk space; whether an earlier attempt at this write was applied is not known",
         ),
         // A new leader that has not applied what the last one left does not know the id yet. The client must not take the write
         // for one that was never made, and make it anew.
@@ -303,7 +303,7 @@ fn answer(batch: Vec<Waiting>, outcome: Option<command_outcome::Outcome>) {
     let unknown = || {
         Error::new(
             Reason::OutcomeUnknown,
-            "the log answered something else: whether the write was applied is not known",
+            "unexpected response from the Raft log: whether the write was applied is not known",
         )
         .outcome(Outcome::Unknown)
     };
@@ -347,7 +347,7 @@ pub fn result_of(result: WriteResult) -> Result<write_result::Applied, Error> {
         Some(write_result::Outcome::Applied(applied)) => Ok(applied),
         Some(write_result::Outcome::Error(error)) => Err(Error::from_wire(error)),
         None => Err(
-            Error::new(Reason::OutcomeUnknown, "the leader answered nothing")
+            Error::new(Reason::OutcomeUnknown, "empty response from the leader")
                 .outcome(Outcome::Unknown),
         ),
     }

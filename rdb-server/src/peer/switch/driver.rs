@@ -1,6 +1,6 @@
 //! Runs a region's mode switches while this replica is the leader.
 //!
-//! Handles polling, request timeouts and the seal timeout. [`super::SwitchMachine`] decides what to send and
+//! Handles polling, request timeouts and the seal timeout. [`super::Drive`] decides what to send and
 //! propose.
 //!
 //! Invariant: no state outlives leadership. A new leader starts from the committed state.
@@ -85,7 +85,7 @@ struct Driven {
 }
 
 /// What came back.
-enum Came {
+enum Completion {
     Answer {
         namespace: NamespaceId,
         from: StoreId,
@@ -130,7 +130,7 @@ pub async fn run(core: DriverCore) {
 struct Driver {
     core: DriverCore,
     driven: BTreeMap<NamespaceId, Driven>,
-    under_way: FuturesUnordered<BoxFuture<'static, Came>>,
+    under_way: FuturesUnordered<BoxFuture<'static, Completion>>,
 }
 
 /// What the log says of a namespace, and who replicates it.
@@ -233,9 +233,9 @@ impl Driver {
         }
     }
 
-    fn take(&mut self, peer: &Arc<Peer>, came: Came) {
+    fn take(&mut self, peer: &Arc<Peer>, came: Completion) {
         match came {
-            Came::Answer {
+            Completion::Answer {
                 namespace,
                 from,
                 round,
@@ -257,7 +257,7 @@ impl Driver {
                 self.publish(namespace, &seen);
                 self.perform(peer, namespace, effects);
             }
-            Came::Proposed {
+            Completion::Proposed {
                 namespace,
                 result,
                 was_abort,
@@ -267,7 +267,7 @@ impl Driver {
                         region = peer.id().0,
                         namespace_id = namespace.0,
                         %error,
-                        "a step of a switch is not in the log"
+                        "could not commit a mode switch step"
                     );
                 }
                 if let Some(driven) = self.driven.get_mut(&namespace) {
@@ -306,7 +306,7 @@ impl Driver {
         to: StoreId,
         ask: AskSealing,
         round: u64,
-    ) -> BoxFuture<'static, Came> {
+    ) -> BoxFuture<'static, Completion> {
         let asked = Instant::now();
         let request = peer_request::Body::AskSealing(ask);
         let answer: BoxFuture<'static, Result<peer_response::Body, String>> = if to == self.core.me
@@ -323,11 +323,11 @@ impl Driver {
         Box::pin(async move {
             let answer = match tokio::time::timeout(ASKED, answer).await {
                 Ok(Ok(peer_response::Body::Sealing(reply))) => held(&reply),
-                Ok(Ok(_)) => Err("it answered something else".to_owned()),
+                Ok(Ok(_)) => Err("unexpected response".to_owned()),
                 Ok(Err(why)) => Err(why),
                 Err(_) => Err(format!("no answer within {} ms", ASKED.as_millis())),
             };
-            Came::Answer {
+            Completion::Answer {
                 namespace,
                 from: to,
                 round,
@@ -339,7 +339,7 @@ impl Driver {
 }
 
 fn held(reply: &SealingReply) -> Result<Held, String> {
-    let broken = || "its answer makes no sense".to_owned();
+    let broken = || "invalid response".to_owned();
     Ok(Held {
         epoch: Epoch(reply.epoch),
         vector: vector(&reply.vector).ok_or_else(broken)?,
@@ -352,7 +352,11 @@ fn held(reply: &SealingReply) -> Result<Held, String> {
     })
 }
 
-fn propose(peer: Arc<Peer>, namespace: NamespaceId, step: SwitchStep) -> BoxFuture<'static, Came> {
+fn propose(
+    peer: Arc<Peer>,
+    namespace: NamespaceId,
+    step: SwitchStep,
+) -> BoxFuture<'static, Completion> {
     use rdb_proto::raft::switch_step::Step;
     let told = match &step.step {
         Some(Step::SetEventual(_)) => "the namespace becomes eventual",
@@ -385,7 +389,7 @@ fn propose(peer: Arc<Peer>, namespace: NamespaceId, step: SwitchStep) -> BoxFutu
                     epoch,
                     attempt,
                     why,
-                    "the seal was given up: the namespace goes on as eventual"
+                    "seal aborted: the namespace stays eventual"
                 );
             }
             Ok(()) if !told.is_empty() => {
@@ -393,7 +397,7 @@ fn propose(peer: Arc<Peer>, namespace: NamespaceId, step: SwitchStep) -> BoxFutu
             }
             _ => {}
         }
-        Came::Proposed {
+        Completion::Proposed {
             namespace,
             result,
             was_abort: !why.is_empty(),

@@ -482,7 +482,7 @@ fn a_cancelled_switch_ends_the_seal_and_tells_every_region() {
         region.told(),
         [
             "< look",
-            "> AbortSeal \"the switch was cancelled, or asked for anew\": eventual in epoch 3",
+            "> AbortSeal \"the switch was cancelled or superseded\": eventual in epoch 3",
             "< look",
         ]
     );

@@ -28,10 +28,10 @@ const WAITING_LINES: usize = 16_384;
 const END: Duration = Duration::from_secs(2);
 
 /// How long a thread that panics waits until its words are out.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+const PANIC_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Last words of threads that may wait for a reader: each holds a thread of its own.
-const WAITING_WORDS: usize = 8;
+const MAX_PANIC_MESSAGES: usize = 8;
 
 /// The process-wide writer to standard error.
 pub(super) struct LogWriter {
@@ -149,12 +149,12 @@ impl LogWriter {
 
     /// A word that must get out although the queue may be full, past what waits there.
     pub(super) fn at_once(&self, word: &str) {
-        if self.waiting.fetch_add(1, Ordering::AcqRel) >= WAITING_WORDS {
+        if self.waiting.fetch_add(1, Ordering::AcqRel) >= MAX_PANIC_MESSAGES {
             self.waiting.fetch_sub(1, Ordering::AcqRel);
             return;
         }
         let (word, waiting) = (self.line(word), self.waiting.clone());
-        aside(LAST_WORDS, move || {
+        aside(PANIC_FLUSH_TIMEOUT, move || {
             let _ = io::stderr().write_all(word.as_bytes());
             waiting.fetch_sub(1, Ordering::AcqRel);
         });

@@ -53,7 +53,7 @@ impl Collector for Machine {
         gauges(
             &mut encoder,
             "connections",
-            "Open connections to the client port; on probation is who found no client's place and may be a store",
+            "Open connections to the client port; those on probation exceed the client limit but may be from a store",
             kinds.into_iter().map(|(name, kind)| {
                 let open = self.places.open(kind) as u64;
                 (vec![("kind", name.to_owned())], number(open))
@@ -70,10 +70,10 @@ impl Collector for Machine {
 
 fn of_store(encoder: &mut DescriptorEncoder<'_>, manager: &Arc<PeerManager>) -> fmt::Result {
     let info = Info::new([("version", env!("CARGO_PKG_VERSION"))]);
-    let help = "The build that runs";
+    let help = "Build information";
     info.encode(encoder.encode_descriptor("build", help, None, info.metric_type())?)?;
     let uptime = std::iter::once((Vec::new(), manager.uptime()));
-    seconds(encoder, "uptime", "For how long this store has run", uptime)?;
+    seconds(encoder, "uptime", "Uptime of this store", uptime)?;
     let tables = Namespaces::new(manager.clone()).tables();
     let others = tables
         .stores
@@ -82,7 +82,7 @@ fn of_store(encoder: &mut DescriptorEncoder<'_>, manager: &Arc<PeerManager>) -> 
     seconds(
         encoder,
         "store_contact_age",
-        "How long ago this store heard of another one; of one that it never heard of, how long it has run itself",
+        "Time since the last contact with another store, or uptime if there has been none",
         others.map(|store| {
             let labels = vec![("store", store.get().to_string())];
             (labels, manager.contact_age(*store))
@@ -96,19 +96,19 @@ fn of_clock(encoder: &mut DescriptorEncoder<'_>, manager: &PeerManager) -> fmt::
     gauges(
         encoder,
         "clock_off",
-        "1 while a majority of the stores is against this store's clock",
+        "1 while a majority of the stores disagrees with this store's clock",
         std::iter::once((Vec::new(), i64::from(clock.off().is_some()))),
     )?;
     gauges(
         encoder,
         "clock_skew_ms",
-        "How far this store's clock is ahead of the middle of those read lately; absent: none was",
+        "Offset of this store's clock ahead of the median of recently sampled clocks; absent without samples",
         clock.skew().map(|skew| (Vec::new(), skew.0)).into_iter(),
     )?;
     gauges(
         encoder,
         "clock_max_skew_ms",
-        "How far a store's clock may be from the others', as max_clock_skew says",
+        "Configured max_clock_skew",
         std::iter::once((Vec::new(), number(most.as_millis() as u64))),
     )
 }
@@ -139,17 +139,17 @@ fn of_sizes(
         ),
         (
             "storage_reserve_bytes",
-            "With less room than this on its disk the store takes no more data",
+            "Free disk space below which the store rejects new data",
             total.map(|total| kept_bytes(context.reserve_bytes, total)),
         ),
         (
             "storage_reserve_held_bytes",
-            "Bytes that the reserve file holds, to be given up when the disk is full",
+            "Size of the reserve file, which is released when the disk is full",
             total.map(|_| context.reserve.held_bytes()),
         ),
         (
             "storage_room_level",
-            "0: there is room. 1: the disk is full, no data is taken. 2: half of the reserve is used, and nothing is taken of stores that still take data",
+            "0: normal. 1: the disk is full and new data is rejected. 2: half of the reserve is used, and replication from stores that still accept data is also rejected",
             Some(u64::from(context.disk_levels.own().to_wire())),
         ),
         (
@@ -174,27 +174,27 @@ fn of_sizes(
         ),
         (
             "storage_pending_compaction_bytes",
-            "Bytes that compaction has still to rewrite",
+            "Bytes pending compaction",
             Some(engine.pending_compaction_bytes),
         ),
         (
             "process_resident_memory_bytes",
-            "Memory that the process holds",
+            "Resident memory of the process",
             process.resident_bytes,
         ),
         (
             "process_anonymous_memory_bytes",
-            "Of it, what is no file's",
+            "Resident memory that is not backed by files",
             process.anonymous_bytes,
         ),
         (
             "process_open_files",
-            "Files and connections that are open",
+            "Open file descriptors",
             process.open_files,
         ),
         (
             "process_max_files",
-            "Files and connections that may be open; absent: there is no limit",
+            "Limit on open file descriptors; absent if unlimited",
             process.max_files,
         ),
         ("process_threads", "Threads of the process", process.threads),
@@ -217,17 +217,17 @@ fn of_counters(
     let rows: [(&str, &str, u64); 7] = [
         (
             "log_dropped_lines",
-            "Lines of the log that were dropped, because whoever reads standard error did not take them",
+            "Log lines dropped because standard error was not read",
             logging::dropped_lines(),
         ),
         (
             "connections_refused",
-            "Connections closed because clients held all that limits.max_connections allows",
+            "Connections closed because limits.max_connections was reached",
             places.refused(),
         ),
         (
             "storage_background_errors",
-            "Errors of the engine's background work; any means that the disk is not sound",
+            "Background errors of the storage engine; any error indicates a disk problem",
             engine.background_errors,
         ),
         (
@@ -247,7 +247,7 @@ fn of_counters(
         ),
         (
             "storage_commit_groups",
-            "Groups that the committer wrote; batches per group is how well a sync is shared",
+            "Group commits; batches per group shows how well syncs are shared",
             committer.groups,
         ),
     ];
@@ -258,7 +258,7 @@ fn of_counters(
     }
     if let Some(cpu) = process.cpu_seconds {
         let counter = ConstCounter::new(cpu);
-        let (name, help) = ("process_cpu", "Processor time of all threads together");
+        let (name, help) = ("process_cpu", "Total CPU time of all threads");
         let descriptor =
             encoder.encode_descriptor(name, help, Some(&Unit::Seconds), counter.metric_type())?;
         counter.encode(descriptor)?;

@@ -124,7 +124,11 @@ fn encode_watches(encoder: &mut DescriptorEncoder<'_>, watches: &Watches) -> fmt
     let descriptor = encoder.encode_descriptor(name, help, None, open.metric_type())?;
     open.encode(descriptor)?;
     for (name, help, count) in [
-        ("watch_events", "Changes told to watches", watches.events()),
+        (
+            "watch_events",
+            "Changes delivered to watches",
+            watches.events(),
+        ),
         (
             "watch_cuts",
             "Watches that were ended because they were read too slowly",
@@ -153,7 +157,7 @@ fn encode_namespaces(
         ),
         (
             "namespace_epoch",
-            "Grows with every step of a mode change",
+            "Mode epoch, which increases with every step of a mode switch",
             |of| of.epoch,
         ),
     ];
@@ -168,7 +172,7 @@ fn encode_namespaces(
         labels.push(("mode", mode_label(of.mode).to_owned()));
         (labels, 1)
     });
-    gauges(encoder, "namespace_mode", "1 for the mode in force", modes)?;
+    gauges(encoder, "namespace_mode", "1 for the active mode", modes)?;
 
     let eventual = || totals.iter().filter(|(_, of)| of.is_eventual());
     let of_store = |name: &str, store: &u32| {
@@ -184,13 +188,13 @@ fn encode_namespaces(
         let lags = of.lags.iter();
         lags.map(|(store, (writes, _))| (of_store(name, store), number(*writes)))
     });
-    let help = "Writes that another replica has not reported to have, as this store knows; of strong namespaces entries of the log, as their leader knows";
+    let help = "Writes that another replica has not acknowledged to this store; for strong namespaces, Raft log entries as seen by the leader";
     gauges(encoder, "replication_lag_writes", help, writes)?;
     let held = eventual().flat_map(|(name, of)| {
         let held = of.held.iter();
         held.map(|(origin, streams)| (of_store(name, origin), number(*streams)))
     });
-    let help = "Regions in which the writes of that store wait here, for a stamp further ahead than any clock may be";
+    let help = "Regions in which replication from that store is paused by a timestamp beyond the clock skew limit";
     gauges(encoder, "held_streams", help, held)?;
 
     let oldest = totals.iter().flat_map(|(name, of)| {
@@ -199,11 +203,11 @@ fn encode_namespaces(
             (of_store(name, store), Duration::from_millis(*oldest_ms))
         })
     });
-    let help = "Age of the oldest write that another replica has not reported to have, as this store knows";
+    let help = "Age of the oldest write that another replica has not acknowledged to this store";
     seconds(encoder, "replication_lag", help, oldest)?;
     let (name, help) = (
         "conflicts_dropped",
-        "Writes that the bound of the conflict log pushed out of it on this store",
+        "Writes evicted from this store's conflict log by its size limit",
     );
     let counter = ConstCounter::new(0u64);
     let mut descriptor = encoder.encode_descriptor(name, help, None, counter.metric_type())?;
@@ -229,7 +233,7 @@ impl Collector for Regions {
         let fields: [(&str, &str, Field); 6] = [
             (
                 "waiting_writes",
-                "Writes of clients that were taken here and are not answered yet",
+                "Client writes in flight on this store",
                 |(report, _)| report.waiting_writes,
             ),
             (
@@ -278,11 +282,11 @@ impl Collector for Regions {
         gauges(
             &mut encoder,
             "raft_follower_lag_entries",
-            "Entries of the region's log that another store has not said to have; from the store that leads it, once it has heard that one",
+            "Raft log entries that another store has not acknowledged; reported by the leader after its first contact with that store",
             followers,
         )?;
         let name = "storage_damaged_reads";
-        let help = "Reads that found stored data damaged";
+        let help = "Reads that found corrupt data";
         let counter = ConstCounter::new(0u64);
         let mut descriptor = encoder.encode_descriptor(name, help, None, counter.metric_type())?;
         for peer in manager.peers() {
@@ -305,7 +309,7 @@ impl Collector for Regions {
         gauges(
             &mut encoder,
             "namespace_mode_mismatch",
-            "1 while a store declares or applies another mode than the cluster's; each store knows of itself, the one that leads the meta region of all",
+            "1 while a store declares or applies a mode other than the cluster's; each store reports itself, and the meta region's leader reports all",
             rows.map(|(id, row)| {
                 let labels = vec![("namespace", row.name.clone())];
                 (labels, i64::from(mismatched.contains(id)))
@@ -320,7 +324,7 @@ impl Collector for Regions {
         seconds(
             &mut encoder,
             "replication_lag_objective",
-            "How far a replica may be behind, as the namespace's max_lag says; absent: it says nothing",
+            "The namespace's max_lag; absent if unset",
             policies,
         )?;
         let under_way = manager.switches().under_way(Instant::now());
@@ -337,7 +341,7 @@ impl Collector for Regions {
         seconds(
             &mut encoder,
             "mode_switch_under_way",
-            "For how long a switch of modes has been under way, being undone included, as this store knows; absent: none is",
+            "Age of the mode switch in progress, including rollback, as seen by this store; absent if there is none",
             switches,
         )
     }

@@ -17,9 +17,9 @@ use tokio::time::{Instant, sleep};
 /// How long an answer may take.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// How long it is waited for before the small question is asked, and how long the answer to that.
-const DOUBT: Duration = Duration::from_secs(3);
+const PROBE_AFTER: Duration = Duration::from_secs(3);
 /// Longer than a connection takes to come back.
-const REST: Duration = Duration::from_millis(500);
+const BACKOFF: Duration = Duration::from_millis(500);
 
 type Answer = Result<peer_response::Body, TransportError>;
 
@@ -40,9 +40,9 @@ pub(super) async fn ask<F: Future<Output = Answer>>(
         asked.push(call(question.clone(), left));
         let is_passed = async {
             loop {
-                sleep(DOUBT).await;
+                sleep(PROBE_AFTER).await;
                 let small = peer_request::Body::Reports(ReportsRequest {});
-                if let Ok(_) | Err(TransportError::Refused(_)) = call(small, DOUBT).await {
+                if let Ok(_) | Err(TransportError::Refused(_)) = call(small, PROBE_AFTER).await {
                     return;
                 }
             }
@@ -70,7 +70,7 @@ pub(super) async fn ask<F: Future<Output = Answer>>(
             // It is busy with a question that nobody waits for any more.
             None => {}
         }
-        sleep(REST).await;
+        sleep(BACKOFF).await;
     }
 }
 

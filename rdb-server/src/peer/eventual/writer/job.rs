@@ -4,7 +4,7 @@
 //! reservation, so the number cannot be reused after a crash.
 
 use super::super::{Shared, leaving};
-use crate::peer::admission::Slots;
+use crate::peer::admission::AdmissionPermit;
 use bytes::Bytes;
 use rdb_proto::convert::vector_to_wire;
 use rdb_proto::raft::{
@@ -23,14 +23,14 @@ pub(in crate::peer::eventual) enum Job {
     Writes {
         ops: Vec<WriteOp>,
         reply: Reply<Vec<WriteResult>>,
-        _slots: Slots,
+        _slots: AdmissionPermit,
     },
     /// Entries that another store brought.
     Push {
         from: StoreId,
         runs: Vec<OriginRun>,
         reply: Reply<PushOriginsReply>,
-        _slots: Slots,
+        _slots: AdmissionPermit,
     },
     /// A piece of a copy.
     SyncedRange {
@@ -187,7 +187,7 @@ impl Job {
 }
 
 /// The outcome of a job.
-pub(super) enum Came {
+pub(super) enum JobOutcome {
     Writes {
         results: Vec<WriteResult>,
         /// The number of the last of them, where the namespace acknowledges before the sync.
@@ -201,7 +201,7 @@ pub(super) enum Came {
 /// A job whose outcome waits for its stage.
 pub(super) struct Answer {
     pub(super) job: Job,
-    pub(super) came: Came,
+    pub(super) came: JobOutcome,
 }
 
 impl Answer {
@@ -209,10 +209,10 @@ impl Answer {
     pub(super) fn send(self, shared: &Shared) {
         // Whoever asked may have gone.
         match (self.job, self.came) {
-            (Job::Writes { reply, .. }, Came::Writes { results, .. }) => {
+            (Job::Writes { reply, .. }, JobOutcome::Writes { results, .. }) => {
                 drop(reply.send(Ok(results)));
             }
-            (Job::Push { reply, .. }, Came::Push(namespaces)) => {
+            (Job::Push { reply, .. }, JobOutcome::Push(namespaces)) => {
                 let vectors = namespaces
                     .into_iter()
                     .map(|namespace| {
@@ -238,7 +238,7 @@ impl Answer {
                 Job::Keep { reply, .. } | Job::Reserve { reply, .. } | Job::Seal { reply, .. },
                 came,
             ) => {
-                drop(reply.send(Ok(matches!(came, Came::Kept(true)))));
+                drop(reply.send(Ok(matches!(came, JobOutcome::Kept(true)))));
             }
             (job, _) => job.refuse(&leaving()),
         }
@@ -249,13 +249,13 @@ impl Answer {
     pub(super) fn needs_earlier_sync(&self, shared: &Shared) -> bool {
         let is_unsynced =
             |of: &NamespaceId| shared.state(*of).vector != shared.durable_state(*of).vector;
-        matches!(&self.came, Came::Push(namespaces) if namespaces.iter().any(is_unsynced))
+        matches!(&self.came, JobOutcome::Push(namespaces) if namespaces.iter().any(is_unsynced))
     }
 
     /// Whether it need not wait for the sync.
     pub(super) fn is_early(&self, shared: &Shared) -> bool {
         match &self.came {
-            Came::Writes {
+            JobOutcome::Writes {
                 early: Some((namespace, last)),
                 ..
             } => *last < shared.durable_state(*namespace).sequence_bound,

@@ -9,7 +9,7 @@
 //! - An entry with a skewed timestamp pauses its origin's stream and affects neither the clock nor the disk.
 
 use super::super::{Hold, Served, Shared, leaving};
-use super::job::{Came, Job, Piece, SealWork};
+use super::job::{Job, JobOutcome, Piece, SealWork};
 use bytes::Bytes;
 use prost::Message;
 use rdb_proto::raft::{OriginEntry, OriginRun, StoredRecord, WriteOp, WriteResult, write_result};
@@ -62,7 +62,7 @@ impl Round<'_, '_> {
     }
 
     /// Does a job, as far as it may be done. `Err` inside is for whoever asked.
-    pub(super) fn fold(&mut self, job: &Job) -> Result<Result<Came, Error>, StorageError> {
+    pub(super) fn fold(&mut self, job: &Job) -> Result<Result<JobOutcome, Error>, StorageError> {
         match job {
             Job::Writes { ops, .. } => self.writes(ops),
             Job::Push { from, runs, .. } => self.push(*from, runs),
@@ -88,7 +88,7 @@ impl Round<'_, '_> {
                     Piece::Whole(whole) => self.end_copy(*namespace, whole),
                 };
                 self.bound_conflicts(*namespace)?;
-                Ok(merged.map(|()| Came::Done))
+                Ok(merged.map(|()| JobOutcome::Done))
             }
             Job::Keep {
                 namespace,
@@ -99,7 +99,7 @@ impl Round<'_, '_> {
                 ..
             } => {
                 if self.enter_open(*namespace).is_none() {
-                    return Ok(Ok(Came::Kept(true)));
+                    return Ok(Ok(JobOutcome::Kept(true)));
                 }
                 let mut all = self.fold.expire(*namespace, *expired_through_ms)?;
                 if all {
@@ -111,7 +111,7 @@ impl Round<'_, '_> {
                 }
                 all &= self.fold.shorten(*namespace, *log_bytes)?;
                 self.bound_conflicts(*namespace)?;
-                Ok(Ok(Came::Kept(all)))
+                Ok(Ok(JobOutcome::Kept(all)))
             }
             Job::Reserve {
                 namespace, count, ..
@@ -119,7 +119,7 @@ impl Round<'_, '_> {
                 if self.enter_open(*namespace).is_some() {
                     self.fold.reserve(*namespace, *count);
                 }
-                Ok(Ok(Came::Kept(true)))
+                Ok(Ok(JobOutcome::Kept(true)))
             }
             Job::RemoveConflicts {
                 namespace, rows, ..
@@ -130,7 +130,7 @@ impl Round<'_, '_> {
                 for (key, stamp) in rows {
                     self.fold.remove_conflict(*namespace, key, *stamp)?;
                 }
-                Ok(Ok(Came::Done))
+                Ok(Ok(JobOutcome::Done))
             }
             Job::Seal {
                 namespace,
@@ -151,13 +151,13 @@ impl Round<'_, '_> {
         self.shared.core.request_id_retention.as_millis() as u64
     }
 
-    fn writes(&mut self, ops: &[WriteOp]) -> Result<Result<Came, Error>, StorageError> {
+    fn writes(&mut self, ops: &[WriteOp]) -> Result<Result<JobOutcome, Error>, StorageError> {
         let mut stamp = match &self.stamps {
             Ok(stamp) => *stamp,
             Err(error) => return Ok(Err(error.clone().outcome(Outcome::NotApplied))),
         };
         let Some(first) = ops.first() else {
-            return Ok(Ok(Came::Done));
+            return Ok(Ok(JobOutcome::Done));
         };
         let namespace = NamespaceId(first.namespace_id);
         let served = self.enter(namespace);
@@ -197,7 +197,7 @@ impl Round<'_, '_> {
             .fold
             .state(namespace)
             .map_or(0, |state| state.vector.get(self.shared.core.me));
-        Ok(Ok(Came::Writes {
+        Ok(Ok(JobOutcome::Writes {
             results,
             early: relaxed.then_some((namespace, last)),
         }))
@@ -212,7 +212,7 @@ impl Round<'_, '_> {
         Error::new(
             Reason::ClockSkew,
             format!(
-                "the write has to come after version {}, which is {ahead_ms} ms ahead of the clock of store {}: further than clocks may be apart. Write at the store that gave out that version, and set the clocks right (NTP)",
+                "the write must follow version {}, which is {ahead_ms} ms ahead of the clock of store {} and exceeds the clock skew limit. Write to the store that issued that version, and synchronize the clocks (NTP)",
                 op.after_version,
                 clock.store()
             ),
@@ -231,7 +231,7 @@ impl Round<'_, '_> {
         let changed = || {
             Error::new(
                 Reason::ModeChanged,
-                "the namespace was switched while this write was under way; repeat it",
+                "the namespace was switched while this write was in flight; retry it",
             )
             .with("namespace", namespace)
             .with("region", self.shared.region)
@@ -279,7 +279,7 @@ impl Round<'_, '_> {
     fn switching(&self, namespace: NamespaceId) -> Error {
         let error = Error::new(
             Reason::ModeSwitching,
-            "the namespace is being switched to strong, which takes moments: repeat it",
+            "the namespace is being switched to strong; retry shortly",
         )
         .with("namespace", namespace)
         .with("region", self.shared.region)
@@ -291,7 +291,7 @@ impl Round<'_, '_> {
         &mut self,
         from: StoreId,
         runs: &[OriginRun],
-    ) -> Result<Result<Came, Error>, StorageError> {
+    ) -> Result<Result<JobOutcome, Error>, StorageError> {
         let mut namespaces = BTreeSet::new();
         for run in runs {
             let namespace = NamespaceId(run.namespace_id);
@@ -305,7 +305,7 @@ impl Round<'_, '_> {
                 return Ok(Err(error));
             }
         }
-        Ok(Ok(Came::Push(namespaces)))
+        Ok(Ok(JobOutcome::Push(namespaces)))
     }
 
     /// Merges a run up to the first entry that cannot be taken.
@@ -316,7 +316,7 @@ impl Round<'_, '_> {
         run: &OriginRun,
     ) -> Result<Result<(), Error>, StorageError> {
         let Some(origin) = StoreId::new(u64::from(run.origin)) else {
-            return Ok(Err(Error::invalid("origin", "that is not a store")));
+            return Ok(Err(Error::invalid("origin", "invalid store id")));
         };
         let state = self.fold.state(namespace);
         let have = state.map_or(0, |state| state.vector.get(origin));
@@ -349,7 +349,7 @@ impl Round<'_, '_> {
                 if !sound {
                     return Ok(Err(Error::invalid(
                         "entries",
-                        "an entry was not stamped by its origin, or lies outside of the region",
+                        "an entry has a timestamp from another origin, or is outside the region",
                     )));
                 }
                 if self.is_held(namespace, origin, stamp) {
@@ -380,10 +380,10 @@ impl Round<'_, '_> {
         namespace: NamespaceId,
         epoch: Epoch,
         work: &SealWork,
-    ) -> Result<Result<Came, Error>, StorageError> {
+    ) -> Result<Result<JobOutcome, Error>, StorageError> {
         let served = self.enter(namespace);
         if matches!(work, SealWork::Look) && served.is_some_and(|served| served.open) {
-            return Ok(Ok(Came::Kept(true)));
+            return Ok(Ok(JobOutcome::Kept(true)));
         }
         if served.is_none_or(|served| served.open || served.epoch != epoch) {
             return Ok(Err(Error::new(
@@ -392,10 +392,10 @@ impl Round<'_, '_> {
             )));
         }
         match work {
-            SealWork::Look => Ok(Ok(Came::Kept(true))),
+            SealWork::Look => Ok(Ok(JobOutcome::Kept(true))),
             SealWork::Bury { cut_ms } => {
                 let all = self.fold.expire(namespace, *cut_ms)?;
-                Ok(Ok(Came::Kept(all)))
+                Ok(Ok(JobOutcome::Kept(all)))
             }
             SealWork::Gather {
                 origin,
@@ -411,11 +411,11 @@ impl Round<'_, '_> {
         origin: StoreId,
         entries: &[Bytes],
         fence: &VersionVector,
-    ) -> Result<Result<Came, Error>, StorageError> {
+    ) -> Result<Result<JobOutcome, Error>, StorageError> {
         let refuse = |why: &str| {
             Ok(Err(Error::new(
                 Reason::NotReady,
-                format!("writes of store {origin} cannot be taken for the seal: {why}"),
+                format!("writes of store {origin} cannot be accepted for the seal: {why}"),
             )))
         };
         let retention_ms = self.retention_ms();
@@ -428,7 +428,7 @@ impl Round<'_, '_> {
             }
             let stamp = Timestamp(entry.stamp);
             if entry.filler_from == 0 && self.is_held(namespace, origin, stamp) {
-                return refuse("one is stamped further ahead than any clock may be");
+                return refuse("one has a timestamp beyond the clock skew limit");
             }
             let merged =
                 self.fold
@@ -438,7 +438,7 @@ impl Round<'_, '_> {
             }
         }
         self.bound_conflicts(namespace)?;
-        Ok(Ok(Came::Kept(true)))
+        Ok(Ok(JobOutcome::Kept(true)))
     }
 
     /// Somebody has writes of this store that it does not know: its disk is an old copy. It must not give
@@ -450,7 +450,7 @@ impl Round<'_, '_> {
         tracing::error!(
             region = self.shared.region.0,
             why,
-            "this store cannot go on"
+            "this store cannot continue"
         );
         let _ = self.shared.core.fatal.send(Some(why.into()));
     }
@@ -465,7 +465,7 @@ impl Round<'_, '_> {
                     namespace = self.shared.name_of(namespace),
                     namespace_id = namespace.0,
                     origin = origin.get(),
-                    "the stream goes on"
+                    "replication stream resumed"
                 );
             }
             return false;
@@ -478,7 +478,7 @@ impl Round<'_, '_> {
                 namespace_id = namespace.0,
                 origin = origin.get(),
                 ahead_ms,
-                "a write is stamped further ahead than any clock may be: this origin's writes wait. Mend the clock of the store that is wrong"
+                "a write's timestamp exceeds the clock skew limit: replication from its origin is paused. Correct the skewed store's clock"
             );
             self.shared.core.counters.wild_stamp(namespace);
             Hold {
@@ -515,7 +515,7 @@ impl Round<'_, '_> {
             {
                 return Ok(Err(Error::new(
                     Reason::ClockSkew,
-                    "a copy holds a stamp that is further ahead than any clock may be",
+                    "an anti-entropy sync contains a timestamp beyond the clock skew limit",
                 )));
             }
             decoded.push((stored.key.clone(), record));
@@ -523,7 +523,7 @@ impl Round<'_, '_> {
         if !self.fold.merge_copied(namespace, decoded, of, beyond)? {
             return Ok(Err(Error::new(
                 Reason::StaleReplica,
-                "the copy is from before a tombstone was dropped here: a newer one is asked for",
+                "the anti-entropy sync predates the GC watermark: requesting a newer one",
             )));
         }
         Ok(Ok(()))
