@@ -1,7 +1,6 @@
-//! How soon a write that one store accepted is applied at the others, as the stores themselves count.
-//!
-//! Owns reading their histograms. Pure: the text of `/metrics` in, a bound out.
+//! Reads the replication delay of eventual writes from the stores' histograms.
 
+use rdb_testkit::metrics::Sample;
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -11,28 +10,15 @@ pub struct Buckets(BTreeMap<u64, u64>);
 
 impl Buckets {
     /// Those of `flaredb_convergence_seconds` of a namespace, of all stores together.
-    pub fn of(texts: &[String], namespace: &str) -> Buckets {
+    pub fn of(samples: &[Sample], namespace: &str) -> Buckets {
         let mut all: BTreeMap<u64, u64> = BTreeMap::new();
-        let label = format!("namespace=\"{namespace}\"");
-        for text in texts {
-            let lines = text.lines().filter(|line| {
-                line.starts_with("flaredb_convergence_seconds_bucket{") && line.contains(&label)
-            });
-            for line in lines {
-                let bound = line
-                    .split("le=\"")
-                    .nth(1)
-                    .and_then(|rest| rest.split('"').next());
-                let count = line
-                    .rsplit(' ')
-                    .next()
-                    .and_then(|count| count.parse::<u64>().ok());
-                let bound: Option<f64> =
-                    bound.and_then(|bound| bound.replace("+Inf", "inf").parse().ok());
-                if let (Some(bound), Some(count)) = (bound, count) {
-                    // Not negative, so ordered as its bits are.
-                    *all.entry(bound.to_bits()).or_default() += count;
-                }
+        for sample in samples {
+            if sample.name == "flaredb_convergence_seconds_bucket"
+                && sample.label("namespace") == Some(namespace)
+                && let Some(Ok(bound)) = sample.label("le").map(str::parse::<f64>)
+            {
+                // Non-negative floats sort like their bit patterns.
+                *all.entry(bound.to_bits()).or_default() += sample.number as u64;
             }
         }
         Buckets(all)
@@ -80,7 +66,7 @@ impl fmt::Display for Buckets {
         let (count, half, most) = (self.count(), half * 1e3, most * 1e3);
         write!(
             f,
-            "{count}, half within {half:.0} ms, 99 of 100 within {most:.0} ms"
+            "{count}, p50 within {half:.0} ms, p99 within {most:.0} ms"
         )
     }
 }
@@ -98,10 +84,11 @@ mod tests {
                     "flaredb_convergence_seconds_bucket{{le=\"{bound}\",namespace=\"cart\"}} {count}\n"
                 );
             }
-            text + "flaredb_convergence_seconds_bucket{le=\"0.05\",namespace=\"other\"} 9\n"
+            text += "flaredb_convergence_seconds_bucket{le=\"0.05\",namespace=\"other\"} 9\n";
+            rdb_testkit::metrics::parse(&(text + "# EOF\n")).unwrap()
         };
-        let before = Buckets::of(&[text([1, 1, 1])], "cart");
-        let after = Buckets::of(&[text([90, 100, 100]), text([1, 10, 11])], "cart");
+        let before = Buckets::of(&text([1, 1, 1]), "cart");
+        let after = Buckets::of(&[text([90, 100, 100]), text([1, 10, 11])].concat(), "cart");
         let counted = after.since(&before);
         assert_eq!(counted.count(), 110);
         assert_eq!(counted.quantile(0.5), Some(0.0125));

@@ -1,17 +1,17 @@
-//! Three `etcd` processes on loopback, reached through their gRPC interface: at the leader for what is
-//! measured, at every node for what is judged.
+//! A three-node etcd cluster on loopback and its gRPC client.
 //!
-//! Owns how they are started, who leads, how many connections share the callers, and the calls.
+//! Benchmarks call the leader. Correctness checks call every node.
 
-use crate::BenchError;
-use crate::process::{Cluster, NODES, Port};
+use crate::NODES;
 use crate::target::{Caller, Kind, Target};
 use bytes::Bytes;
 use proto::kv_client::KvClient;
 use proto::maintenance_client::MaintenanceClient;
-use std::path::{Path, PathBuf};
+use rdb_testkit::Error;
+use rdb_testkit::cluster::Cluster;
+use std::path::Path;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+
 use tonic::transport::{Channel, Endpoint};
 
 #[allow(
@@ -26,9 +26,6 @@ use tonic::transport::{Channel, Endpoint};
 mod proto {
     tonic::include_proto!("etcdserverpb");
 }
-
-/// How long the nodes may take to be ready.
-const START: Duration = Duration::from_secs(30);
 
 /// Callers that share a connection. One connection is served by one goroutine on etcd's side, so many
 /// callers on one would measure that; etcd's own benchmark uses several, too.
@@ -47,89 +44,55 @@ pub struct Etcd {
 pub struct EtcdCaller(KvClient<Channel>);
 
 impl Etcd {
-    /// Starts it, and waits until it takes writes.
-    pub async fn start(program: &Path) -> Result<Etcd, BenchError> {
-        let ports = (0..2 * NODES)
-            .map(|_| Port::reserve())
-            .collect::<Result<Vec<_>, _>>()?;
-        let urls: Vec<String> = ports
-            .iter()
-            .map(|port| format!("http://{}", port.addr()))
-            .collect();
-        let (client_urls, peer_urls) = urls.split_at(NODES);
-        let members = peer_urls
-            .iter()
-            .enumerate()
-            .map(|(node, url)| format!("n{node}={url}"));
-        let members = members.collect::<Vec<_>>().join(",");
-        let mut cluster = Cluster::new("etcd", ports)?;
-        for node in 0..NODES {
-            let name = format!("n{node}");
-            let data_dir = cluster.next_dir().display().to_string();
-            let args = [
-                ("--name", name.as_str()),
+    /// Starts the cluster and waits until it accepts writes.
+    pub async fn start(program: &Path) -> Result<Etcd, Error> {
+        let mut cluster = Cluster::prepare(program, NODES.len(), &[])?;
+        let endpoints = NODES
+            .map(|n| format!("http://{}", cluster.addr(n)))
+            .to_vec();
+        let peers = NODES.map(|n| format!("http://{}", cluster.http_addr(n)));
+        let members = NODES.map(|n| format!("n{n}={}", peers[n])).join(",");
+        for (n, node) in cluster.nodes.iter_mut().enumerate() {
+            let data_dir = node.data_dir().display().to_string();
+            node.replace_flags(&[
+                ("--name", &format!("n{n}")),
                 ("--data-dir", &data_dir),
-                ("--listen-client-urls", &client_urls[node]),
-                ("--advertise-client-urls", &client_urls[node]),
-                ("--listen-peer-urls", &peer_urls[node]),
-                ("--initial-advertise-peer-urls", &peer_urls[node]),
+                ("--listen-client-urls", &endpoints[n]),
+                ("--advertise-client-urls", &endpoints[n]),
+                ("--listen-peer-urls", &peers[n]),
+                ("--initial-advertise-peer-urls", &peers[n]),
                 ("--initial-cluster", &members),
                 ("--initial-cluster-state", "new"),
                 ("--initial-cluster-token", "flaredb-bench"),
                 ("--log-level", "error"),
-            ];
-            let args: Vec<String> = args
-                .iter()
-                .flat_map(|(name, value)| [(*name).to_owned(), (*value).to_owned()])
-                .collect();
-            cluster.start(program, &args)?;
+            ]);
+            node.launch()?;
         }
-        let endpoints = client_urls.to_vec();
-        let mut started = Etcd {
+        let probe = async || Etcd::find_leader(&endpoints).await;
+        let (leader, version) = cluster.wait_for(&NODES, "etcd is ready", probe).await?;
+        Ok(Etcd {
             cluster,
             endpoints,
-            leader: String::new(),
-            version: String::new(),
-        };
-        started.wait().await?;
-        Ok(started)
+            leader,
+            version,
+        })
     }
 
     /// A caller at each node, in the order of their numbers.
-    pub async fn caller_at_each_node(&self) -> Result<Vec<EtcdCaller>, BenchError> {
+    pub async fn caller_at_each_node(&self) -> Result<Vec<EtcdCaller>, Error> {
         let mut callers = Vec::new();
         for endpoint in &self.endpoints {
             let channel = connect(endpoint)
                 .await
-                .map_err(|error| BenchError::because("cannot connect to etcd", error))?;
+                .map_err(|error| Error::because("cannot connect to etcd", error))?;
             callers.push(EtcdCaller(KvClient::new(channel)));
         }
         Ok(callers)
     }
 
-    async fn wait(&mut self) -> Result<(), BenchError> {
-        let give_up = Instant::now() + START;
-        loop {
-            self.cluster.check()?;
-            let error = match self.find_leader().await {
-                Ok(()) => return Ok(()),
-                Err(error) => error,
-            };
-            if Instant::now() > give_up {
-                let what = format!(
-                    "etcd takes no writes within {} s ({})",
-                    START.as_secs(),
-                    self.cluster.last_words(0)
-                );
-                return Err(BenchError::because(what, error));
-            }
-            sleep(Duration::from_millis(100)).await;
-        }
-    }
-
-    /// Finds who leads, and that it takes a write.
-    async fn find_leader(&mut self) -> Result<(), String> {
-        for endpoint in &self.endpoints {
+    /// Returns the leader's endpoint and version, once it accepts a write.
+    async fn find_leader(endpoints: &[String]) -> Result<(String, String), String> {
+        for endpoint in endpoints {
             let channel = connect(endpoint).await?;
             let status = MaintenanceClient::new(channel.clone())
                 .status(proto::StatusRequest {})
@@ -142,9 +105,7 @@ impl Etcd {
                 EtcdCaller(KvClient::new(channel))
                     .put(Bytes::from_static(b"ready"), Bytes::from_static(b"yes"))
                     .await?;
-                self.leader.clone_from(endpoint);
-                self.version = status.version;
-                return Ok(());
+                return Ok((endpoint.clone(), status.version));
             }
         }
         Err("no node leads yet".to_owned())
@@ -160,14 +121,6 @@ async fn connect(endpoint: &str) -> Result<Channel, String> {
     endpoint.connect().await.map_err(|error| error.to_string())
 }
 
-/// Where `etcd` is: the first on the PATH, if there is one.
-pub fn find() -> Option<PathBuf> {
-    let path = std::env::var_os("PATH")?;
-    std::env::split_paths(&path)
-        .map(|dir| dir.join("etcd"))
-        .find(|program| program.is_file())
-}
-
 impl Target for Etcd {
     type Caller = EtcdCaller;
 
@@ -179,12 +132,12 @@ impl Target for Etcd {
         self.version.clone()
     }
 
-    async fn callers(&self, count: usize) -> Result<Vec<EtcdCaller>, BenchError> {
+    async fn callers(&self, count: usize) -> Result<Vec<EtcdCaller>, Error> {
         let mut clients = Vec::new();
         for _ in 0..count.div_ceil(CALLERS_PER_CONNECTION) {
             let channel = connect(&self.leader)
                 .await
-                .map_err(|error| BenchError::because("cannot connect to etcd", error))?;
+                .map_err(|error| Error::because("cannot connect to etcd", error))?;
             clients.push(KvClient::new(channel));
         }
         Ok((0..count)
@@ -261,6 +214,6 @@ impl Caller for EtcdCaller {
         let found = self.read(key).await?;
         found
             .map(|(_, value)| value.len())
-            .ok_or_else(|| "a loaded key is not there".to_owned())
+            .ok_or_else(|| "a preloaded key is missing".to_owned())
     }
 }

@@ -1,36 +1,27 @@
-//! Three `rdb-server` processes on loopback, reached through `rdb-client` as a program would.
-//!
-//! Owns how they are started and when they are ready.
+//! A three-store FlareDB cluster on loopback, called through `rdb-client`.
 
-use crate::BenchError;
-use crate::link::{Way, carry_all};
-use crate::process::{Cluster, NODES, Port};
+use crate::NODES;
 use crate::target::{Caller, Kind, Target};
 use bytes::Bytes;
 use rdb_client::{Client, ClientOptions, PutOptions, ReadOptions};
+use rdb_testkit::Error;
+use rdb_testkit::cluster::Cluster;
+use rdb_testkit::mesh::Mesh;
+use rdb_testkit::metrics::{Sample, scrape};
+use rdb_testkit::node::Node;
 use rdb_types::{Durability, Mode, Policies};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpListener;
-use tokio::sync::watch;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
 
 /// The namespace of everything; it is strong, and exists from the start.
 pub(crate) const NAMESPACE: &str = "default";
 
-/// How long the stores may take to be ready.
-const START: Duration = Duration::from_secs(30);
-
-/// The cluster.
+/// A running cluster. As a [`Target`], it uses the strong default namespace.
 pub struct FlareDb {
-    cluster: Cluster,
-    client: Client,
-    http: Vec<String>,
+    pub(crate) cluster: Cluster,
+    pub(crate) client: Client,
     version: String,
-    /// Between its stores, where they are apart.
-    _ways: JoinSet<()>,
+    _mesh: Option<Mesh>,
 }
 
 /// A namespace of it.
@@ -61,7 +52,7 @@ impl FlareDb {
     ///
     /// # Errors
     /// It does not.
-    pub async fn namespace(&self, kind: Kind) -> Result<FlareNamespace<'_>, BenchError> {
+    pub async fn namespace(&self, kind: Kind) -> Result<FlareNamespace<'_>, Error> {
         let namespace = namespace_of(kind);
         if namespace != NAMESPACE {
             let policies = Policies {
@@ -75,45 +66,29 @@ impl FlareDb {
             self.client
                 .create_namespace(namespace, Some(Mode::Eventual), Some(policies))
                 .await
-                .map_err(|error| BenchError::because("no eventual namespace", error))?;
+                .map_err(|error| Error::because("no eventual namespace", error))?;
         }
         let put = self
             .client
             .put(namespace, "ready", "yes", PutOptions::default());
         put.await
-            .map_err(|error| BenchError::because(format!("{kind} takes no writes"), error))?;
+            .map_err(|error| Error::because(format!("{kind} rejects writes"), error))?;
         Ok(FlareNamespace { whole: self, kind })
     }
 
-    /// What a store's HTTP port says at `/metrics`, of each store.
-    ///
-    /// # Errors
-    /// One does not answer.
-    pub async fn metrics(&self) -> Result<Vec<String>, BenchError> {
-        let mut texts = Vec::new();
-        for addr in &self.http {
-            texts.push(
-                metrics_of(addr).await.map_err(|error| {
-                    BenchError::because(format!("no metrics from {addr}"), error)
-                })?,
-            );
+    /// The metrics of all stores.
+    pub async fn metrics(&self) -> Result<Vec<Sample>, Error> {
+        let mut samples = Vec::new();
+        for store in NODES {
+            let page = scrape(self.cluster.http_addr(store)).await;
+            samples.extend(page.map_err(|error| Error::because("cannot read metrics", error))?);
         }
-        Ok(texts)
-    }
-
-    /// The client that its callers share.
-    pub(crate) fn client(&self) -> &Client {
-        &self.client
-    }
-
-    /// Its processes; store `n` is number `n - 1`.
-    pub(crate) fn cluster(&mut self) -> &mut Cluster {
-        &mut self.cluster
+        Ok(samples)
     }
 
     /// Starts it, and waits until it takes writes. `batch`: callers share the batch stream (the
     /// client's default), or each call is a plain gRPC call.
-    pub async fn start(program: &Path, batch: bool) -> Result<FlareDb, BenchError> {
+    pub async fn start(program: &Path, batch: bool) -> Result<FlareDb, Error> {
         Self::start_apart(program, batch, Duration::ZERO).await
     }
 
@@ -123,136 +98,35 @@ impl FlareDb {
         program: &Path,
         batch: bool,
         round_trip: Duration,
-    ) -> Result<FlareDb, BenchError> {
-        let ports = (0..2 * NODES)
-            .map(|_| Port::reserve())
-            .collect::<Result<Vec<_>, _>>()?;
-        let addrs: Vec<String> = ports.iter().map(|port| port.addr().to_string()).collect();
-        let (grpc, http) = addrs.split_at(NODES);
-        let mut cluster = Cluster::new("FlareDB", ports)?;
-        let mut ways = JoinSet::new();
-        for node in 0..NODES {
-            let mut args = vec![
-                "--store-id".to_owned(),
-                (node + 1).to_string(),
-                "--addr".to_owned(),
-                grpc[node].clone(),
-                "--http-addr".to_owned(),
-                http[node].clone(),
-                "--data-dir".to_owned(),
-                cluster.next_dir().display().to_string(),
-                "--log-level".to_owned(),
-                "warn".to_owned(),
-            ];
-            for (peer, addr) in grpc.iter().enumerate() {
-                let addr = if peer == node || round_trip.is_zero() {
-                    addr.clone()
-                } else {
-                    longer_way(&mut ways, addr, round_trip / 2).await?
-                };
-                args.extend(["--peer".to_owned(), format!("{}={addr}", peer + 1)]);
-            }
-            cluster.start(program, &args)?;
-        }
+    ) -> Result<FlareDb, Error> {
+        let mut cluster = Cluster::prepare(program, NODES.len(), &["--log-level", "warn"])?;
+        let mesh = match round_trip {
+            Duration::ZERO => None,
+            _ => Some(Mesh::between(&mut cluster.nodes, round_trip / 2).await?),
+        };
+        cluster.nodes.iter_mut().try_for_each(Node::launch)?;
         let client = Client::new(ClientOptions {
             batch,
-            ..ClientOptions::new(grpc.to_vec())
-        });
-        let client = client.map_err(|error| BenchError::because("no client for FlareDB", error))?;
-        let mut started = FlareDb {
-            cluster,
-            client,
-            http: http.to_vec(),
-            version: String::new(),
-            _ways: ways,
-        };
-        started.wait().await?;
-        Ok(started)
-    }
-
-    async fn wait(&mut self) -> Result<(), BenchError> {
-        let give_up = Instant::now() + START;
-        loop {
-            self.cluster.check()?;
+            ..ClientOptions::new(cluster.endpoints())
+        })?;
+        let probe = async || {
             let options = PutOptions {
-                timeout: Some(Duration::from_secs(1)),
+                timeout: Some(Duration::from_secs(1) + 4 * round_trip),
                 ..PutOptions::default()
             };
-            let error = match self.client.put(NAMESPACE, "ready", "yes", options).await {
-                Ok(_) => break,
-                Err(error) => error,
-            };
-            if Instant::now() > give_up {
-                let what = format!(
-                    "FlareDB takes no writes within {} s ({})",
-                    START.as_secs(),
-                    self.cluster.last_words(0)
-                );
-                return Err(BenchError::because(what, error));
-            }
-            sleep(Duration::from_millis(50)).await;
-        }
-        let status = self
-            .client
-            .cluster_status()
-            .await
-            .map_err(|error| BenchError::because("FlareDB's status", error))?;
-        let versions = status
-            .stores
-            .into_iter()
-            .filter_map(|store| store.status)
-            .map(|status| status.version);
-        self.version = versions.into_iter().next().unwrap_or_default();
-        Ok(())
+            let put = client.put(NAMESPACE, "ready", "yes", options).await;
+            put.map_err(|error| error.to_string())
+        };
+        cluster.wait_for(&NODES, "FlareDB is ready", probe).await?;
+        let mut stores = client.cluster_status().await?.stores.into_iter();
+        let version = stores.find_map(|it| it.status).unwrap_or_default().version;
+        Ok(FlareDb {
+            cluster,
+            client,
+            version,
+            _mesh: mesh,
+        })
     }
-}
-
-/// Another address of what listens at `addr`: what passes takes `delay` in each direction.
-async fn longer_way(
-    ways: &mut JoinSet<()>,
-    addr: &str,
-    delay: Duration,
-) -> Result<String, BenchError> {
-    let failed =
-        |error: &dyn std::fmt::Display| BenchError::because("no way between stores", error);
-    let target = addr.parse().map_err(|error| failed(&error))?;
-    let listener = TcpListener::bind("127.0.0.1:0")
-        .await
-        .map_err(|error| failed(&error))?;
-    let addr = listener.local_addr().map_err(|error| failed(&error))?;
-    let (_, cut) = watch::channel(false);
-    ways.spawn(carry_all(listener, target, Way { delay, cut }));
-    Ok(addr.to_string())
-}
-
-/// Where `rdb-server` is: as given, else beside this program.
-pub fn find_server(given: Option<&Path>) -> Result<PathBuf, BenchError> {
-    let program = match given {
-        Some(given) => given.to_owned(),
-        None => {
-            let own = std::env::current_exe()
-                .map_err(|error| BenchError::because("where this program is", error))?;
-            own.with_file_name("rdb-server")
-        }
-    };
-    if program.is_file() {
-        return Ok(program);
-    }
-    let what = format!("there is no rdb-server at {}", program.display());
-    Err(BenchError::because(
-        what,
-        "build it with `cargo build -p rdb-server`, or name it with --rdb-server",
-    ))
-}
-
-/// One GET; the store closes the connection after its answer.
-async fn metrics_of(addr: &str) -> std::io::Result<String> {
-    let mut stream = tokio::net::TcpStream::connect(addr).await?;
-    let request = format!("GET /metrics HTTP/1.1\r\nhost: {addr}\r\nconnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).await?;
-    let mut text = String::new();
-    stream.read_to_string(&mut text).await?;
-    Ok(text)
 }
 
 impl Target for FlareDb {
@@ -266,7 +140,7 @@ impl Target for FlareDb {
         self.version.clone()
     }
 
-    async fn callers(&self, count: usize) -> Result<Vec<FlareCaller>, BenchError> {
+    async fn callers(&self, count: usize) -> Result<Vec<FlareCaller>, Error> {
         Ok(self.callers_of(Kind::FlareDb, count))
     }
 
@@ -301,7 +175,7 @@ impl Target for FlareNamespace<'_> {
         self.whole.version.clone()
     }
 
-    async fn callers(&self, count: usize) -> Result<Vec<FlareCaller>, BenchError> {
+    async fn callers(&self, count: usize) -> Result<Vec<FlareCaller>, Error> {
         Ok(self.whole.callers_of(self.kind, count))
     }
 
@@ -327,7 +201,7 @@ impl Caller for FlareCaller {
         if answer.found {
             Ok(answer.value.len())
         } else {
-            Err("a loaded key is not there".to_owned())
+            Err("a preloaded key is missing".to_owned())
         }
     }
 }

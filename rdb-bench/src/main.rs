@@ -1,7 +1,4 @@
-//! `rdb-bench`: arguments, the run, the report.
-//!
-//! A command: it prints. Exit codes: 0 measured, 1 could not be run, 2 usage. A bad result is a
-//! result.
+//! The `rdb-bench` command. Exit codes: 0 measured (however slow), 1 could not run, 2 usage error.
 #![allow(
     clippy::print_stdout,
     clippy::print_stderr,
@@ -13,33 +10,33 @@ use rdb_bench::convergence::Buckets;
 use rdb_bench::etcd::Etcd;
 use rdb_bench::flaredb::FlareDb;
 use rdb_bench::plan::{Op, Plan, Workload};
-use rdb_bench::redis::{self, Redis};
+use rdb_bench::redis::Redis;
 use rdb_bench::report::{self, Measured, Results};
 use rdb_bench::run::{self, Sample};
 use rdb_bench::target::{Kind, Target};
-use rdb_bench::{BenchError, etcd, failover, flaredb, summary, switching};
+use rdb_bench::{failover, summary, switching};
+use rdb_testkit::Error;
+use rdb_testkit::process::{find_on_path, find_server, run_until_signal};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
-use tokio::signal::unix::{SignalKind, signal};
 
-/// Measures put and get on three-node clusters that it starts itself, FlareDB and etcd by turns, and
-/// tells the ratios. Both run on this machine, together with their clients.
+/// Benchmarks put and get on local three-node FlareDB and etcd clusters, and reports the ratios.
 #[derive(Parser, Debug)]
 #[command(name = "rdb-bench", version, args_conflicts_with_subcommands = true)]
 struct Args {
     #[command(subcommand)]
     other: Option<Other>,
-    /// What to measure; both by default, where etcd is installed
+    /// Database to measure [default: both if etcd is installed]
     #[arg(long, value_enum, value_name = "STORE")]
     target: Option<Which>,
-    /// Seconds of each measurement
+    /// Duration of each measurement in seconds
     #[arg(long, value_name = "N", default_value_t = 3.0, value_parser = seconds)]
     seconds: f64,
-    /// How often everything is measured
+    /// Number of times to repeat all measurements
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: u32,
-    /// Callers at the same time, one measurement for each number
+    /// Numbers of concurrent callers to measure
     #[arg(long, value_name = "N,...", value_delimiter = ',', default_value = "1,64,256", value_parser = clap::value_parser!(u32).range(1..=4096))]
     callers: Vec<u32>,
     /// Operations to measure
@@ -54,16 +51,16 @@ struct Args {
     /// Size of each value
     #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     value_bytes: u32,
-    /// Keys that are loaded first, and used
+    /// Number of keys to preload and use
     #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
     /// FlareDB: a plain gRPC call for each operation, instead of the client's shared stream
     #[arg(long)]
     unary: bool,
-    /// The rdb-server to measure [default: the one beside this program]
+    /// The rdb-server to measure [default: next to this program]
     #[arg(long, value_name = "FILE")]
     rdb_server: Option<PathBuf>,
-    /// Where the JSON goes
+    /// Directory for the JSON results
     #[arg(long, value_name = "DIR", default_value = "bench/results")]
     results: PathBuf,
 }
@@ -71,57 +68,57 @@ struct Args {
 /// What else can be measured.
 #[derive(clap::Subcommand, Debug)]
 enum Other {
-    /// How long writes stand still when the leader is killed (kill -9), as a client sees it
+    /// Measure how long writes are unavailable after kill -9 of the leader
     ///
-    /// FlareDB alone. The killed store is restarted and waited for each time. Exit code 1 also when a
-    /// write under way fails or an acknowledged one is lost.
+    /// FlareDB only. The killed store restarts and catches up before the next kill. Exits with 1 if
+    /// a write fails or an acknowledged write is lost.
     Failover {
-        /// How often
+        /// Number of repetitions
         #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=1000))]
         times: u32,
-        /// The rdb-server to measure [default: the one beside this program]
+        /// The rdb-server to measure [default: next to this program]
         #[arg(long, value_name = "FILE")]
         rdb_server: Option<PathBuf>,
     },
-    /// How long writes stand still when a namespace changes its mode, as clients and stores see it
+    /// Measure write pauses while a namespace switches to strong and back under load
     ///
-    /// FlareDB alone, under load. Exit code 1 also when a write fails or an acknowledged one is lost.
+    /// FlareDB only. Exits with 1 if a write fails or an acknowledged write is lost.
     Switch {
-        /// How often there and back, at each number of keys
+        /// Number of repetitions
         #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
         times: u32,
-        /// Keys in the namespace, growing
+        /// Namespace sizes to measure, in increasing order
         #[arg(long, value_name = "N,...", value_delimiter = ',', default_value = "1000,100000,1000000", value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
         keys: Vec<u64>,
         /// Size of each value that is written meanwhile
         #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
         value_bytes: u32,
-        /// The rdb-server to measure [default: the one beside this program]
+        /// The rdb-server to measure [default: next to this program]
         #[arg(long, value_name = "FILE")]
         rdb_server: Option<PathBuf>,
     },
-    /// Puts in a strong, an eventual and a relaxed namespace of one cluster, and in Redis, by turns
+    /// Compare puts in strong, eventual and relaxed namespaces with Redis
     ///
-    /// Redis syncs its file every second and has two replicas (Debian: redis-server); without it FlareDB is
-    /// measured alone. Also tells how soon the other stores had what one accepted.
+    /// Redis runs with two replicas and syncs every second. It is skipped unless redis-server is
+    /// installed. Also reports the replication delay of eventual writes.
     Eventual {
-        /// Milliseconds of a round trip between any two stores, a cluster for each number: 0 is side by side, 40 what
-        /// separates data centres. Clients are beside each store. Redis is measured side by side only
+        /// Round-trip times between stores to measure, such as 40 between data centres. Client
+        /// traffic is not delayed. Redis is measured only at 0
         #[arg(long, value_name = "MS,...", value_delimiter = ',', default_value = "0,40", value_parser = clap::value_parser!(u32).range(0..=1000))]
         apart: Vec<u32>,
-        /// Seconds of each measurement
+        /// Duration of each measurement in seconds
         #[arg(long, value_name = "N", default_value_t = 3.0, value_parser = seconds)]
         seconds: f64,
-        /// How often everything is measured
+        /// Number of times to repeat all measurements
         #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
         rounds: u32,
-        /// Callers at the same time, one measurement for each number
+        /// Numbers of concurrent callers to measure
         #[arg(long, value_name = "N,...", value_delimiter = ',', default_value = "1,64,256", value_parser = clap::value_parser!(u32).range(1..=4096))]
         callers: Vec<u32>,
-        /// The rdb-server to measure [default: the one beside this program]
+        /// The rdb-server to measure [default: next to this program]
         #[arg(long, value_name = "FILE")]
         rdb_server: Option<PathBuf>,
-        /// Where the JSON goes
+        /// Directory for the JSON results
         #[arg(long, value_name = "DIR", default_value = "bench/results")]
         results: PathBuf,
     },
@@ -137,30 +134,12 @@ enum Which {
 fn seconds(text: &str) -> Result<f64, String> {
     match text.parse() {
         Ok(seconds) if (0.1..=3600.0).contains(&seconds) => Ok(seconds),
-        _ => Err("seconds are a number from 0.1 to 3600".to_owned()),
+        _ => Err("expected a number from 0.1 to 3600".to_owned()),
     }
 }
 
 fn main() -> ExitCode {
-    let args = Args::parse();
-    let runtime = match tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-    {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            eprintln!("rdb-bench: cannot start: {error}");
-            return ExitCode::FAILURE;
-        }
-    };
-    let ended = runtime.block_on(async {
-        tokio::select! {
-            ended = bench(&args) => ended,
-            // Dropping the run ends every process that it started.
-            signal = interrupted() => Err(BenchError(signal)),
-        }
-    });
-    match ended {
+    match run_until_signal(bench(&Args::parse())) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("rdb-bench: {error}");
@@ -169,24 +148,9 @@ fn main() -> ExitCode {
     }
 }
 
-/// Waits to be told to end.
-async fn interrupted() -> String {
-    let terminate = signal(SignalKind::terminate());
-    let terminated = async {
-        match terminate {
-            Ok(mut terminate) => terminate.recv().await,
-            Err(_) => std::future::pending().await,
-        }
-    };
-    tokio::select! {
-        _ = tokio::signal::ctrl_c() => "interrupted".to_owned(),
-        _ = terminated => "told to end".to_owned(),
-    }
-}
-
-async fn bench(args: &Args) -> Result<(), BenchError> {
+async fn bench(args: &Args) -> Result<(), Error> {
     if let Some(Other::Failover { times, rdb_server }) = &args.other {
-        let program = flaredb::find_server(rdb_server.as_deref())?;
+        let program = find_server(rdb_server.as_deref())?;
         let failovers = failover::measure(&program, *times, |line| println!("{line}")).await?;
         println!("\n{failovers}");
         return Ok(());
@@ -198,9 +162,10 @@ async fn bench(args: &Args) -> Result<(), BenchError> {
         rdb_server,
     }) = &args.other
     {
-        let program = flaredb::find_server(rdb_server.as_deref())?;
-        let tell = |line| println!("{line}");
-        let found = switching::measure(&program, *times, keys, *value_bytes as usize, tell).await?;
+        let program = find_server(rdb_server.as_deref())?;
+        let progress = |line| println!("{line}");
+        let found =
+            switching::measure(&program, *times, keys, *value_bytes as usize, progress).await?;
         println!();
         for switches in found {
             println!("{switches}");
@@ -229,7 +194,7 @@ async fn bench(args: &Args) -> Result<(), BenchError> {
             keys: 100_000,
             value_bytes: 256,
         };
-        let program = flaredb::find_server(rdb_server.as_deref())?;
+        let program = find_server(rdb_server.as_deref())?;
         for (number, apart) in apart.iter().enumerate() {
             let line = if number == 0 { "" } else { "\n" };
             println!("{line}stores {apart} ms apart:");
@@ -256,15 +221,13 @@ async fn bench(args: &Args) -> Result<(), BenchError> {
     };
     let flaredb = match args.target {
         Some(Which::Etcd) => None,
-        Some(Which::Flaredb | Which::Both) | None => {
-            Some(flaredb::find_server(args.rdb_server.as_deref())?)
-        }
+        Some(Which::Flaredb | Which::Both) | None => Some(find_server(args.rdb_server.as_deref())?),
     };
-    let etcd = match (args.target, etcd::find()) {
+    let etcd = match (args.target, find_on_path("etcd")) {
         (Some(Which::Flaredb), _) => None,
         (_, Some(program)) => Some(program),
         (Some(Which::Etcd | Which::Both), None) => {
-            return Err(BenchError("etcd is not on the PATH; install it (Debian: etcd-server), or measure --target flaredb".to_owned()));
+            return Err(Error::Harness("etcd is not on the PATH; install it (Debian: etcd-server), or measure --target flaredb".to_owned()));
         }
         (None, None) => {
             println!(
@@ -294,10 +257,14 @@ async fn bench(args: &Args) -> Result<(), BenchError> {
     for round in 1..=plan.rounds {
         for &workload in &plan.workloads {
             if let Some(target) = &flaredb {
-                samples.push(tell(run::measure(target, &plan, workload, round).await?));
+                samples.push(progress(
+                    run::measure(target, &plan, workload, round).await?,
+                ));
             }
             if let Some(target) = &etcd {
-                samples.push(tell(run::measure(target, &plan, workload, round).await?));
+                samples.push(progress(
+                    run::measure(target, &plan, workload, round).await?,
+                ));
             }
         }
     }
@@ -329,11 +296,11 @@ async fn eventual(
     program: &Path,
     apart: Duration,
     results: &Path,
-) -> Result<(), BenchError> {
+) -> Result<(), Error> {
     let whole = FlareDb::start_apart(program, true, apart).await?;
     let namespace = whole.namespace(Kind::Eventual).await?;
     let relaxed = whole.namespace(Kind::Relaxed).await?;
-    let redis = match redis::find() {
+    let redis = match find_on_path("redis-server") {
         // Its replicas are asked nothing before a write is answered: a distance would tell nothing.
         _ if !apart.is_zero() => None,
         Some(program) => Some(Redis::start(&program).await?),
@@ -344,19 +311,23 @@ async fn eventual(
             None
         }
     };
-    let counted = async || Ok::<_, BenchError>(Buckets::of(&whole.metrics().await?, "eventual"));
+    let counted = async || Ok::<_, Error>(Buckets::of(&whole.metrics().await?, "eventual"));
     let mut converged = vec![Buckets::default(); plan.workloads.len()];
     let mut samples = Vec::new();
     for round in 1..=plan.rounds {
         for (&workload, converged) in plan.workloads.iter().zip(&mut converged) {
             let before = counted().await?;
-            samples.push(tell(run::measure(&whole, &plan, workload, round).await?));
-            samples.push(tell(
+            samples.push(progress(
+                run::measure(&whole, &plan, workload, round).await?,
+            ));
+            samples.push(progress(
                 run::measure(&namespace, &plan, workload, round).await?,
             ));
-            samples.push(tell(run::measure(&relaxed, &plan, workload, round).await?));
+            samples.push(progress(
+                run::measure(&relaxed, &plan, workload, round).await?,
+            ));
             if let Some(redis) = &redis {
-                samples.push(tell(run::measure(redis, &plan, workload, round).await?));
+                samples.push(progress(run::measure(redis, &plan, workload, round).await?));
             }
             // Only now: the writes that took longest arrived after their measurement had ended.
             converged.add(&counted().await?.since(&before));
@@ -412,7 +383,7 @@ async fn loaded<T: Target>(
     target: T,
     plan: &Plan,
     measured: &mut Vec<Measured>,
-) -> Result<T, BenchError> {
+) -> Result<T, Error> {
     println!(
         "{} {} runs; loading {} keys",
         target.kind(),
@@ -431,7 +402,7 @@ async fn loaded<T: Target>(
 }
 
 /// A line for a sample as it comes.
-fn tell(sample: Sample) -> Sample {
+fn progress(sample: Sample) -> Sample {
     println!(
         "round {} {:>16} {:>8} {:>9.0} ops/s  p50 {:>8.2} ms  p99 {:>8.2} ms",
         sample.round,

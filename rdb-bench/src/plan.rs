@@ -1,6 +1,4 @@
-//! What is measured.
-//!
-//! Owns the choices of a run and the making of keys and values. Pure, but for the dice.
+//! The parameters of a run, and generation of keys and values.
 
 use bytes::Bytes;
 use rand::RngExt;

@@ -1,21 +1,16 @@
-//! A `redis-server` and two replicas of it on loopback, with the append-only file synced every second:
-//! what Redis is when it is asked to keep data and be quick. A write is acknowledged before any sync and
-//! before any replica has it.
+//! A Redis primary with two replicas on loopback, using `appendfsync everysec`.
 //!
-//! Owns how they are started and when they are ready.
+//! Redis acknowledges a write before it is synced or replicated.
 
-use crate::BenchError;
-use crate::process::{Cluster, NODES, Port};
+use crate::NODES;
 use crate::target::{Caller, Kind, Target};
 use bytes::Bytes;
+use rdb_testkit::Error;
+use rdb_testkit::cluster::Cluster;
+use rdb_testkit::wait::ensure;
 use redis::AsyncCommands;
 use redis::aio::MultiplexedConnection;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
-use tokio::time::{Instant, sleep};
-
-/// How long the nodes may take to be ready.
-const START: Duration = Duration::from_secs(30);
+use std::path::Path;
 
 /// The servers.
 pub struct Redis {
@@ -30,66 +25,44 @@ pub struct Redis {
 pub struct RedisCaller(MultiplexedConnection);
 
 impl Redis {
-    /// Starts it, and waits until both replicas follow.
-    ///
-    /// # Errors
-    /// They do not.
-    pub async fn start(program: &Path) -> Result<Redis, BenchError> {
-        let ports = (0..NODES)
-            .map(|_| Port::reserve())
-            .collect::<Result<Vec<_>, _>>()?;
-        let addrs: Vec<_> = ports.iter().map(Port::addr).collect();
-        let mut cluster = Cluster::new("Redis", ports)?;
-        for (node, addr) in addrs.iter().enumerate() {
-            let dir = cluster.next_dir();
-            std::fs::create_dir_all(&dir)
-                .map_err(|error| BenchError::because("no directory for Redis", error))?;
-            let mut args = vec![
-                ("--port", addr.port().to_string()),
-                ("--bind", "127.0.0.1".to_owned()),
-                ("--dir", dir.display().to_string()),
-                ("--appendonly", "yes".to_owned()),
-                ("--appendfsync", "everysec".to_owned()),
-                ("--save", String::new()),
-                ("--repl-diskless-sync-delay", "0".to_owned()),
-            ];
-            if node > 0 {
-                args.push(("--replicaof", format!("127.0.0.1 {}", addrs[0].port())));
+    /// Starts the servers and waits until both replicas are online.
+    pub async fn start(program: &Path) -> Result<Redis, Error> {
+        let mut cluster = Cluster::prepare(program, NODES.len(), &[])?;
+        let primary = cluster.addr(0);
+        for node in &mut cluster.nodes {
+            let (port, dir) = (node.addr().port(), node.data_dir().display().to_string());
+            std::fs::create_dir_all(&dir).map_err(|error| Error::because(&dir, error))?;
+            node.replace_flags(&[
+                ("--port", &port.to_string()),
+                ("--bind", "127.0.0.1"),
+                ("--dir", &dir),
+                ("--appendonly", "yes"),
+                ("--appendfsync", "everysec"),
+                ("--save", ""),
+                ("--repl-diskless-sync-delay", "0"),
+            ]);
+            if node.addr() != primary {
+                node.set_flag("--replicaof", &format!("127.0.0.1 {}", primary.port()));
             }
-            let args: Vec<String> = args
-                .into_iter()
-                .flat_map(|(name, value)| [name.to_owned(), value])
-                .collect();
-            cluster.start(program, &args)?;
+            node.launch()?;
         }
-        let failed = |error| BenchError::because("no client for Redis", error);
-        let client = redis::Client::open(format!("redis://{}", addrs[0])).map_err(failed)?;
-        let give_up = Instant::now() + START;
-        loop {
-            cluster.check()?;
-            let info = info(&client).await;
-            if let Ok((connection, info)) = &info
-                && info.contains("connected_slaves:2")
-                && info.matches("state=online").count() == 2
-            {
-                let version = info
-                    .lines()
-                    .find_map(|line| line.strip_prefix("redis_version:"));
-                return Ok(Redis {
-                    cluster,
-                    connection: connection.clone(),
-                    version: version.unwrap_or_default().trim().to_owned(),
-                });
-            }
-            if Instant::now() > give_up {
-                let what = format!("Redis has no two replicas within {} s", START.as_secs());
-                let why = info
-                    .err()
-                    .map_or_else(String::new, |error| error.to_string());
-                return Err(BenchError::because(what, why));
-            }
-            sleep(Duration::from_millis(50)).await;
-        }
+        let client = redis::Client::open(format!("redis://{primary}"))
+            .map_err(|error| Error::because("cannot create a Redis client", error))?;
+        let probe = async || {
+            let (connection, info) = info(&client).await.map_err(|error| error.to_string())?;
+            let online = info.matches("state=online").count();
+            ensure(online == 2, format!("{online} replicas are online"))?;
+            let version = info
+                .lines()
+                .find_map(|it| it.strip_prefix("redis_version:"));
+            Ok((connection, version.unwrap_or_default().trim().to_owned()))
+        };
+        let (connection, version) = cluster.wait_for(&NODES, "Redis is ready", probe).await?;
+        Ok(Redis {
+            cluster,
+            connection,
+            version,
+        })
     }
 }
 
@@ -99,14 +72,6 @@ async fn info(
     let mut connection = client.get_multiplexed_async_connection().await?;
     let info = redis::cmd("INFO").query_async(&mut connection).await?;
     Ok((connection, info))
-}
-
-/// Where `redis-server` is, if it is installed.
-pub fn find() -> Option<PathBuf> {
-    let path = std::env::var_os("PATH")?;
-    std::env::split_paths(&path)
-        .map(|dir| dir.join("redis-server"))
-        .find(|program| program.is_file())
 }
 
 impl Target for Redis {
@@ -120,7 +85,7 @@ impl Target for Redis {
         self.version.clone()
     }
 
-    async fn callers(&self, count: usize) -> Result<Vec<RedisCaller>, BenchError> {
+    async fn callers(&self, count: usize) -> Result<Vec<RedisCaller>, Error> {
         Ok(vec![RedisCaller(self.connection.clone()); count])
     }
 
@@ -141,7 +106,7 @@ impl Caller for RedisCaller {
         let got: Result<Option<Vec<u8>>, _> = connection.get(&key[..]).await;
         match got {
             Ok(Some(value)) => Ok(value.len()),
-            Ok(None) => Err("a loaded key is not there".to_owned()),
+            Ok(None) => Err("a preloaded key is missing".to_owned()),
             Err(error) => Err(error.to_string()),
         }
     }

@@ -1,13 +1,11 @@
-//! The table and the JSON file.
-//!
-//! Owns how results are told, and where they are kept.
+//! Formats results as a table and saves them as JSON.
 
-use crate::BenchError;
 use crate::plan::Plan;
 use crate::run::Sample;
 use crate::summary::{Line, Ratio, Spread};
 use crate::target::Kind;
 use comfy_table::{CellAlignment, Table, presets};
+use rdb_testkit::Error;
 use serde::Serialize;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -105,9 +103,9 @@ pub fn table(results: &Results) -> String {
 }
 
 /// Writes the results beside those of earlier runs under this name; where to.
-pub fn write(results: &Results, dir: &Path, name: &str) -> Result<PathBuf, BenchError> {
+pub fn write(results: &Results, dir: &Path, name: &str) -> Result<PathBuf, Error> {
     let failed = |error: &dyn std::fmt::Display| {
-        BenchError::because(format!("cannot write results to {}", dir.display()), error)
+        Error::because(format!("cannot write results to {}", dir.display()), error)
     };
     fs::create_dir_all(dir).map_err(|error| failed(&error))?;
     let mut json = serde_json::to_string_pretty(results).map_err(|error| failed(&error))?;

@@ -1,16 +1,14 @@
-//! The closed loop, and the alternation of targets.
+//! The closed-loop load generator.
 //!
-//! Owns when what is measured. Does not know what a target is.
-//!
-//! A measurement begins when all callers are connected and ends when the window does; calls that are
-//! under way then are waited for, and not counted.
+//! A measurement starts once all callers are connected. Calls still in flight at its end are awaited
+//! but not counted.
 
-use crate::BenchError;
 use crate::plan::{Op, Plan, Workload};
 use crate::target::{Caller, Kind, Target};
 use hdrhistogram::Histogram;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
+use rdb_testkit::Error;
 use serde::Serialize;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -49,7 +47,7 @@ pub struct Sample {
 }
 
 /// Writes all keys once. How long that took.
-pub async fn load<T: Target>(target: &T, plan: &Plan) -> Result<Duration, BenchError> {
+pub async fn load<T: Target>(target: &T, plan: &Plan) -> Result<Duration, Error> {
     let began = Instant::now();
     let callers = target.callers(LOADERS as usize).await?;
     let mut tasks = JoinSet::new();
@@ -66,8 +64,8 @@ pub async fn load<T: Target>(target: &T, plan: &Plan) -> Result<Duration, BenchE
         });
     }
     while let Some(loaded) = tasks.join_next().await {
-        let loaded = loaded.map_err(|error| BenchError::because("a loader broke", error))?;
-        loaded.map_err(|error| BenchError::because(format!("loading {}", target.kind()), error))?;
+        let loaded = loaded.map_err(|error| Error::because("a loader panicked", error))?;
+        loaded.map_err(|error| Error::because(format!("loading {}", target.kind()), error))?;
     }
     Ok(began.elapsed())
 }
@@ -78,7 +76,7 @@ pub async fn measure<T: Target>(
     plan: &Plan,
     workload: Workload,
     round: usize,
-) -> Result<Sample, BenchError> {
+) -> Result<Sample, Error> {
     let callers = target.callers(workload.callers).await?;
     let mut tasks = JoinSet::new();
     let began = Instant::now();
@@ -90,7 +88,7 @@ pub async fn measure<T: Target>(
     }
     let mut total = Tally::new()?;
     while let Some(tally) = tasks.join_next().await {
-        let tally = tally.map_err(|error| BenchError::because("a caller broke", error))??;
+        let tally = tally.map_err(|error| Error::because("a caller panicked", error))??;
         total.add(tally)?;
     }
     Ok(Sample {
@@ -115,9 +113,9 @@ struct Tally {
 }
 
 impl Tally {
-    fn new() -> Result<Tally, BenchError> {
+    fn new() -> Result<Tally, Error> {
         let latencies_us = Histogram::new_with_bounds(1, HIGHEST_US, 3)
-            .map_err(|error| BenchError::because("no histogram", error))?;
+            .map_err(|error| Error::because("no histogram", error))?;
         Ok(Tally {
             latencies_us,
             errors: 0,
@@ -132,7 +130,7 @@ impl Tally {
         op: Op,
         end: Instant,
         seed: u64,
-    ) -> Result<Tally, BenchError> {
+    ) -> Result<Tally, Error> {
         let mut tally = Tally::new()?;
         let mut random = SmallRng::seed_from_u64(seed);
         loop {
@@ -167,10 +165,10 @@ impl Tally {
         }
     }
 
-    fn add(&mut self, other: Tally) -> Result<(), BenchError> {
+    fn add(&mut self, other: Tally) -> Result<(), Error> {
         self.latencies_us
             .add(&other.latencies_us)
-            .map_err(|error| BenchError::because("histograms do not add up", error))?;
+            .map_err(|error| Error::because("histograms do not add up", error))?;
         self.errors += other.errors;
         self.error = self.error.take().or(other.error);
         Ok(())
@@ -219,7 +217,7 @@ mod tests {
             String::new()
         }
 
-        async fn callers(&self, count: usize) -> Result<Vec<Fixed>, BenchError> {
+        async fn callers(&self, count: usize) -> Result<Vec<Fixed>, Error> {
             Ok(vec![self.clone(); count])
         }
 

@@ -1,9 +1,7 @@
-//! Medians, ratios and their spread.
+//! Computes medians and ratios from samples.
 //!
-//! Owns the arithmetic. Pure: samples in, summary out.
-//!
-//! A ratio is taken within a round, between neighbours in time, and the median of the rounds' ratios
-//! is told with the smallest and the largest: where machines are noisy, that spread is the news.
+//! Ratios are computed within a round. The summary gives their median, minimum and maximum, which
+//! shows how noisy the machine was.
 
 use crate::plan::Workload;
 use crate::run::Sample;

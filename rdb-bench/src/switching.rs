@@ -1,16 +1,14 @@
-//! How long writes stand still when a namespace changes its mode, as clients see it and as the stores do.
+//! Measures write pauses during mode switches, at several namespace sizes.
 //!
-//! Owns the rounds: strong, eventual and back under load, at several numbers of keys. Does not know how a
-//! cluster is started. What is timed is the longest time between two acknowledgements of one caller around
-//! each switch: a switch that nobody could see shows the time of a write.
-//!
-//! No call may fail, and in the end every key must hold the last value that was acknowledged to its only writer.
+//! The client-side figure is the longest gap between two acknowledgements to one caller, so it is
+//! never below the latency of a write. The run fails if a call fails or a key lacks its last
+//! acknowledged value.
 
-use crate::BenchError;
 use crate::flaredb::FlareDb;
 use bytes::Bytes;
-use rdb_client::proto::{convert, raft};
 use rdb_client::{Client, ClientError, PutOptions, ReadOptions};
+use rdb_testkit::Error;
+use rdb_testkit::workload::switching::switch;
 use rdb_types::Mode;
 use std::fmt;
 use std::path::Path;
@@ -24,7 +22,7 @@ use tokio::time::{Instant, sleep};
 const WRITERS: u64 = 16;
 /// Keys that each of them writes in turn.
 const KEYS: u64 = 1000;
-/// Writes under way while keys are loaded.
+/// Writes in flight while keys are loaded.
 const LOADERS: u64 = 256;
 /// Between two switches.
 const CALM: Duration = Duration::from_millis(500);
@@ -64,15 +62,11 @@ impl fmt::Display for Switches {
             };
             write!(
                 f,
-                " to {to}: longest wait of a caller {}",
+                " to {to}: longest client wait {}",
                 of(|switch| switch.gap)
             )?;
             if to == Mode::Strong {
-                write!(
-                    f,
-                    "; no writes taken by a store {};",
-                    of(|switch| switch.pause)
-                )?;
+                write!(f, "; server write pause {};", of(|switch| switch.pause))?;
             }
         }
         write!(
@@ -87,7 +81,7 @@ fn ms(time: Duration) -> f64 {
     time.as_secs_f64() * 1e3
 }
 
-/// Starts three stores and switches a namespace there and back `times` times at each number of keys. `tell`
+/// Starts three stores and switches a namespace there and back `times` times at each number of keys. `progress`
 /// gets a line for each switch. Who writes meanwhile writes values of `value_bytes`. An error: it could not be measured,
 /// or a write failed or was lost.
 pub async fn measure(
@@ -95,14 +89,14 @@ pub async fn measure(
     times: u32,
     keys: &[u64],
     value_bytes: usize,
-    tell: impl Fn(String),
-) -> Result<Vec<Switches>, BenchError> {
+    progress: impl Fn(String),
+) -> Result<Vec<Switches>, Error> {
     let stores = FlareDb::start(program, true).await?;
-    let client = stores.client().clone();
+    let client = stores.client.clone();
     client
         .create_namespace(NAMESPACE, Some(Mode::Eventual), None)
         .await
-        .map_err(|error| BenchError::because("no namespace to switch", error))?;
+        .map_err(|error| Error::because("no namespace to switch", error))?;
     let (mut loaded, mut found) = (0, Vec::new());
     for &keys in keys {
         load(&client, loaded, keys).await?;
@@ -110,13 +104,13 @@ pub async fn measure(
         let there = client
             .describe_namespace(NAMESPACE)
             .await
-            .map_err(|error| BenchError::because("the namespace cannot be described", error))?;
-        found.push(switches(&client, times, there.keys, value_bytes, &tell).await?);
+            .map_err(|error| Error::because("the namespace cannot be described", error))?;
+        found.push(switches(&client, times, there.keys, value_bytes, &progress).await?);
     }
     Ok(found)
 }
 
-async fn load(client: &Client, first: u64, last: u64) -> Result<(), BenchError> {
+async fn load(client: &Client, first: u64, last: u64) -> Result<(), Error> {
     let next = Arc::new(AtomicU64::new(first));
     let mut loaders = JoinSet::new();
     for _ in 0..LOADERS {
@@ -134,8 +128,8 @@ async fn load(client: &Client, first: u64, last: u64) -> Result<(), BenchError> 
     }
     while let Some(ended) = loaders.join_next().await {
         ended
-            .map_err(|error| BenchError::because("a loader broke", error))?
-            .map_err(|error: ClientError| BenchError::because("a key is not loaded", error))?;
+            .map_err(|error| Error::because("a loader panicked", error))?
+            .map_err(|error: ClientError| Error::because("a key is not loaded", error))?;
     }
     Ok(())
 }
@@ -145,20 +139,20 @@ async fn switches(
     times: u32,
     keys: u64,
     value_bytes: usize,
-    tell: &impl Fn(String),
-) -> Result<Switches, BenchError> {
-    let load = Load::start(client, value_bytes);
+    progress: &impl Fn(String),
+) -> Result<Switches, Error> {
+    let load = Writers::start(client, value_bytes);
     let mut switches = Vec::new();
     for round in 1..=times {
         for to in [Mode::Strong, Mode::Eventual] {
             sleep(CALM).await;
             load.waits.begin();
-            let pause = switch(client, to).await?;
+            let pause = switch(client, NAMESPACE, to).await?;
             // A write that waited for the end of it is acknowledged after it.
             sleep(CALM).await;
             let gap = load.waits.longest();
-            tell(format!(
-                "{keys} keys, {round:>3}/{times} to {to}: longest wait of a caller {:.1} ms, no writes taken for {:.1} ms",
+            progress(format!(
+                "{keys} keys, {round:>3}/{times} to {to}: longest client wait {:.1} ms, server write pause {:.1} ms",
                 ms(gap),
                 ms(pause)
             ));
@@ -171,25 +165,6 @@ async fn switches(
         switches,
         acknowledged,
     })
-}
-
-/// Switches, waits for the end, and answers how long the stores took no writes for it.
-async fn switch(client: &Client, to: Mode) -> Result<Duration, BenchError> {
-    let request = raft::UpdateNamespaceModeRequest {
-        namespace: NAMESPACE.to_owned(),
-        mode: convert::mode_to_wire(to),
-        wait: true,
-        ..raft::UpdateNamespaceModeRequest::default()
-    };
-    let failed = |error| BenchError::because("a switch did not end", error);
-    let mut changes = client.update_mode(request).await.map_err(failed)?;
-    let mut pause = Duration::ZERO;
-    while let Some(change) = changes.next().await.map_err(failed)? {
-        if to == Mode::Strong {
-            pause = Duration::from_micros(change.write_pause_us);
-        }
-    }
-    Ok(pause)
 }
 
 /// How long callers waited from one acknowledgement to the next.
@@ -237,14 +212,14 @@ impl Waits {
 }
 
 /// Callers that write one key after the other.
-struct Load {
+struct Writers {
     stop: Arc<AtomicBool>,
     waits: Arc<Waits>,
     writers: JoinSet<Result<(u64, u64), ClientError>>,
 }
 
-impl Load {
-    fn start(client: &Client, value_bytes: usize) -> Load {
+impl Writers {
+    fn start(client: &Client, value_bytes: usize) -> Writers {
         let (stop, waits) = (Arc::<AtomicBool>::default(), Arc::new(Waits::new()));
         let mut writers = JoinSet::new();
         for writer in 0..WRITERS {
@@ -259,7 +234,7 @@ impl Load {
                 Ok((writer, count))
             });
         }
-        Load {
+        Writers {
             stop,
             waits,
             writers,
@@ -267,34 +242,34 @@ impl Load {
     }
 
     /// Ends the load; the number of writes that were acknowledged. The last one of each key is there.
-    async fn stop(mut self, client: &Client) -> Result<u64, BenchError> {
+    async fn stop(mut self, client: &Client) -> Result<u64, Error> {
         self.stop.store(true, Ordering::Relaxed);
         let mut acknowledged = 0;
         let mut readers = JoinSet::new();
         while let Some(ended) = self.writers.join_next().await {
             let (writer, count) = ended
-                .map_err(|error| BenchError::because("a writer broke", error))?
-                .map_err(|error| BenchError::because("a write failed", error))?;
+                .map_err(|error| Error::because("a writer panicked", error))?
+                .map_err(|error| Error::because("a write failed", error))?;
             acknowledged += count;
             readers.spawn(check(client.clone(), writer, count));
         }
         while let Some(ended) = readers.join_next().await {
-            ended.map_err(|error| BenchError::because("a reader broke", error))??;
+            ended.map_err(|error| Error::because("a reader panicked", error))??;
         }
         Ok(acknowledged)
     }
 }
 
 /// Reads what a writer wrote last to each of its keys.
-async fn check(client: Client, writer: u64, count: u64) -> Result<(), BenchError> {
+async fn check(client: Client, writer: u64, count: u64) -> Result<(), Error> {
     for number in count.saturating_sub(KEYS)..count {
         let key = key(writer, number);
         let answer = client
             .get(NAMESPACE, key.clone(), ReadOptions::default())
             .await
-            .map_err(|error| BenchError::because("cannot read what was written", error))?;
+            .map_err(|error| Error::because("cannot read what was written", error))?;
         if !answer.value.starts_with(&number.to_be_bytes()) {
-            return Err(BenchError(format!(
+            return Err(Error::Harness(format!(
                 "LOST: write {number} was the last to {key} that was acknowledged, and it is not there"
             )));
         }
@@ -345,15 +320,15 @@ mod tests {
         };
         let text = found.to_string();
         assert!(
-            text.contains("to strong: longest wait of a caller median 30.0 ms, worst 40.0 ms"),
+            text.contains("to strong: longest client wait median 30.0 ms, worst 40.0 ms"),
             "{text}"
         );
         assert!(
-            text.contains("taken by a store median 14.0 ms, worst 30.0 ms"),
+            text.contains("server write pause median 14.0 ms, worst 30.0 ms"),
             "{text}"
         );
         assert!(
-            text.contains("to eventual: longest wait of a caller median 3.0 ms"),
+            text.contains("to eventual: longest client wait median 3.0 ms"),
             "{text}"
         );
     }

@@ -1,9 +1,7 @@
-//! What can be measured.
-//!
-//! Owns the trait that a store's client hides behind while it is measured, and which stores there are.
+//! The interface between the load generator and a database.
 
-use crate::BenchError;
 use bytes::Bytes;
+use rdb_testkit::Error;
 use serde::Serialize;
 use std::fmt;
 
@@ -55,7 +53,7 @@ pub trait Target: Send + Sync {
     fn callers(
         &self,
         count: usize,
-    ) -> impl Future<Output = Result<Vec<Self::Caller>, BenchError>> + Send;
+    ) -> impl Future<Output = Result<Vec<Self::Caller>, Error>> + Send;
     /// Resident memory of each of its processes now.
     fn resident_bytes(&self) -> Vec<u64>;
 }

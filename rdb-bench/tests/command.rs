@@ -1,5 +1,4 @@
-//! The command as users meet it: a short real run, and what it says when it cannot run. Nothing here
-//! looks at how fast anything was.
+//! Tests a short run of `rdb-bench` and its error handling. No test asserts on speed.
 
 #![allow(
     clippy::expect_used,
@@ -85,7 +84,7 @@ fn what_cannot_be_run_is_said_and_ends_with_1() {
     let dies = bench(&["--target=flaredb", "--rdb-server=/bin/false"]);
     let err = String::from_utf8_lossy(&dies.stderr);
     assert_eq!(dies.status.code(), Some(1), "{err}");
-    assert!(err.contains("ended by itself"), "{err}");
+    assert!(err.contains("exited unexpectedly"), "{err}");
 }
 
 #[test]

@@ -1,26 +1,28 @@
-//! The harness judged: it must pass a store that is right, and catch a client that is wrong.
+//! Validates the harness with the workload and checkers of a normal run.
 //!
-//! The same load and the same judge as in a run. Once against a healthy three-node etcd; once against
-//! FlareDB through clients that take `stale` reads for linearizable ones, while a follower is cut off.
+//! A healthy three-node etcd must pass. FlareDB clients that treat stale reads as linearizable must
+//! fail while a follower is partitioned.
 
-use crate::ChaosError;
-use crate::cluster::{Cluster, ClusterOptions, STORES};
 use crate::etcd::EtcdRegisters;
-use crate::load::judge::judge_history;
-use crate::load::{Load, LoadOptions};
-use crate::registers::FlareDb;
 use crate::run::load_options;
-use rdb_bench::etcd::{self, Etcd};
-use rdb_check::Verdict;
+use crate::testbed::{STORES, Testbed, TestbedOptions};
+use rdb_bench::etcd::Etcd;
+use rdb_check::{Verdict, check_linearizable};
+use rdb_client::Consistency;
+use rdb_testkit::Error;
+use rdb_testkit::cluster::DATA;
+use rdb_testkit::process::find_on_path;
+use rdb_testkit::workload::registers::FlareDb;
+use rdb_testkit::workload::{Workload, WorkloadOptions};
 use std::time::Duration;
 
 /// Writes that a control sees, at least.
 const WRITES: usize = 600;
-/// Reads at the store that is cut off, at least.
-const READS_BEHIND_THE_CUT: usize = 6;
+/// Reads at the store that is isolated, at least.
+const READS_WHILE_ISOLATED: usize = 6;
 
-fn options(seed: u64) -> LoadOptions {
-    LoadOptions {
+fn options(seed: u64) -> WorkloadOptions {
+    WorkloadOptions {
         keys: 5,
         ..load_options(seed)
     }
@@ -31,65 +33,62 @@ fn options(seed: u64) -> LoadOptions {
 /// # Errors
 ///
 /// When it does not run, or does not pass.
-pub async fn healthy_etcd(seed: u64) -> Result<Option<String>, ChaosError> {
-    let Some(program) = etcd::find() else {
+pub async fn healthy_etcd(seed: u64) -> Result<Option<String>, Error> {
+    let Some(program) = find_on_path("etcd") else {
         return Ok(None);
     };
-    let harness = |error| ChaosError::because("etcd", error);
+    let harness = |error| Error::because("etcd", error);
     let started = Etcd::start(&program).await.map_err(harness)?;
     let nodes = started.caller_at_each_node().await.map_err(harness)?;
     let nodes: Vec<EtcdRegisters> = nodes.into_iter().map(EtcdRegisters).collect();
     let options = options(seed);
     let clients =
         (0..options.clients + options.pinned).map(|number| nodes[number % nodes.len()].clone());
-    let load = Load::start(clients.collect(), options);
+    let load = Workload::start(clients.collect(), options);
     load.more(WRITES).await?;
-    let judgement = load.stop().await.judge(&nodes).await?;
-    Ok(Some(judgement.to_string()))
+    Ok(Some(load.stop().await?.check(&nodes).await?))
 }
 
-/// Clients that take stale reads for linearizable ones are caught, with a follower cut off.
+/// Clients that treat stale reads as linearizable are caught, with a follower isolated.
 ///
 /// # Errors
 ///
 /// When they are not: the harness proves nothing.
-pub async fn stale_reads(seed: u64, cluster: &ClusterOptions) -> Result<String, ChaosError> {
-    let cluster = Cluster::start(cluster).await?;
-    let options = LoadOptions {
-        // A write at the store that is cut off hangs as long, and a read has its turn after it.
+pub async fn stale_reads(seed: u64, cluster: &TestbedOptions) -> Result<String, Error> {
+    let cluster = Testbed::start(cluster).await?;
+    let options = WorkloadOptions {
+        // A write at the store that is isolated hangs as long, and a read has its turn after it.
         timeout: Duration::from_secs(2),
         ..options(seed)
     };
     let clients = FlareDb::clients(&cluster.endpoints(), &options)?;
     let broken = clients
         .into_iter()
-        .map(FlareDb::taking_stale_for_linearizable);
+        .map(|client| client.with_reads(Consistency::Stale));
     // The pinned ones come last, one for each store.
     let roaming = options.clients as u64;
-    let load = Load::start(broken.collect(), options);
+    let load = Workload::start(broken.collect(), options);
     load.more(WRITES / 4).await?;
-    let leader = cluster.leader().await?;
+    let leader = cluster.leader_of(DATA).await?;
     let follower = (leader + 1) % STORES;
-    for other in (0..STORES).filter(|other| *other != follower) {
-        cluster.network().cut(follower, other)?;
-        cluster.network().cut(other, follower)?;
-    }
+    cluster.isolate(follower)?;
     load.more(WRITES / 2).await?;
     // Its own client may hang in its writes for as long as the others need for theirs. A read of it now is
-    // mostly of a key that was written since the cut; a key that is new by then may not have been.
+    // mostly of a key that was written since the partition; a key that is new by then may not have been.
     let at_follower = roaming + follower as u64;
-    load.more_reads_of(at_follower, READS_BEHIND_THE_CUT)
+    load.more_reads_of(at_follower, READS_WHILE_ISOLATED)
         .await?;
-    cluster.network().heal()?;
+    cluster.heal()?;
     load.more(WRITES / 4).await?;
-    let calls = load.stop().await.calls();
+    let calls = load.stop().await?.calls()?;
     let count = calls.len();
-    match judge_history(calls).await? {
+    let verdict = tokio::task::spawn_blocking(move || check_linearizable(&calls)).await;
+    match verdict.map_err(|error| Error::because("the checker failed", error))? {
         Verdict::NotLinearizable(explanation) => {
             Ok(format!("{count} calls: not linearizable: {explanation}"))
         }
-        verdict => Err(ChaosError::Broken(format!(
-            "a client that takes stale reads for linearizable ones was not caught in {count} calls: \
+        verdict => Err(Error::Broken(format!(
+            "a client that treats stale reads as linearizable was not caught in {count} calls: \
              {verdict}; the harness proves nothing"
         ))),
     }

@@ -1,12 +1,10 @@
-//! Small disks: a file system of its own for each store, so that it can be filled.
+//! Gives each store a small file system that can be filled. Requires root.
 //!
-//! Owns the mounts: a sparse image with ext4 on a loop device where root allows (a real file system, that
-//! syncs), else a small tmpfs, else none.
-//!
-//! Invariant: they are unmounted when this is dropped; the processes on them are dead by then.
+//! It prefers ext4 on a sparse loop image, which really syncs, and falls back to tmpfs. Dropping
+//! [`Disks`] unmounts them, so the stores must have exited by then.
 
-use crate::ChaosError;
-use crate::place::command;
+use crate::run_dir::command;
+use rdb_testkit::Error;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use std::fs::{self, File};
 use std::io::Write;
@@ -65,21 +63,20 @@ impl Disks {
         self.kind
     }
 
-    /// Takes up all the room on a store's disk.
+    /// Takes up all the space on a store's disk.
     ///
     /// # Errors
     ///
     /// When there is still some.
-    pub fn fill(&self, store: usize) -> Result<(), ChaosError> {
-        let cannot =
-            |error: &dyn std::fmt::Display| ChaosError::because("cannot fill the disk", error);
+    pub fn fill(&self, store: usize) -> Result<(), Error> {
+        let cannot = |error: &dyn std::fmt::Display| Error::because("cannot fill the disk", error);
         let path = self.mounts[store].join(FILLER);
         let mut file = File::create(&path).map_err(|error| cannot(&error))?;
         // The store goes on writing meanwhile: what it took is not there any more, so try again with less.
         let mut begin = 0;
         for _ in 0..100 {
-            let room = statvfs(&path).map_err(|error| cannot(&error))?;
-            let free = room.f_bavail * room.f_frsize;
+            let space = statvfs(&path).map_err(|error| cannot(&error))?;
+            let free = space.f_bavail * space.f_frsize;
             if free == 0 {
                 break;
             }
@@ -97,14 +94,14 @@ impl Disks {
         Ok(())
     }
 
-    /// Gives the room back.
+    /// Gives the space back.
     ///
     /// # Errors
     ///
     /// When the filler cannot be removed.
-    pub fn empty(&self, store: usize) -> Result<(), ChaosError> {
+    pub fn empty(&self, store: usize) -> Result<(), Error> {
         fs::remove_file(self.mounts[store].join(FILLER))
-            .map_err(|error| ChaosError::because("cannot remove the filler", error))
+            .map_err(|error| Error::because("cannot remove the filler", error))
     }
 }
 

@@ -1,10 +1,9 @@
-//! What is done to the stores, and what must hold.
+//! The [`Fault`] trait and the list of faults.
 //!
-//! Owns the trait and the list. A fault is one file with one struct; its choices come from the dice when
-//! it is made, before anything runs, so that a schedule is the same on every machine. Who leads is found
-//! out when it comes to it.
+//! A fault draws all its random choices when it is created, so a schedule is the same on every
+//! machine. Only the leader is determined at run time.
 //!
-//! To add one: a file, a line in [`Kind::ALL`] and in [`Kind::make`], a section in `docs/chaos.md`.
+//! To add a fault, add a file, entries in [`Kind::ALL`] and [`Kind::make`], and its documentation.
 
 mod clocks;
 mod disk_full;
@@ -14,10 +13,10 @@ mod kill;
 mod partition;
 mod torn_tail;
 
-use crate::ChaosError;
-use crate::cluster::Cluster;
-use crate::dice::Dice;
-use crate::load::Load;
+use crate::testbed::Testbed;
+use rdb_testkit::Error;
+use rdb_testkit::rng::Rng;
+use rdb_testkit::workload::Workload;
 use std::pin::Pin;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -25,38 +24,37 @@ use tokio::time::Instant;
 pub use partition::Shape;
 
 /// A step of a fault; its result is for the reader of the run.
-pub type Step<'a, T> = Pin<Box<dyn Future<Output = Result<T, ChaosError>> + 'a>>;
+pub type Step<'a, T> = Pin<Box<dyn Future<Output = Result<T, Error>> + 'a>>;
 
-/// What a fault is inflicted on.
-pub struct Site<'a> {
+/// The cluster and workloads that a fault acts on.
+pub struct Context<'a> {
     /// The stores.
-    pub cluster: &'a mut Cluster,
+    pub cluster: &'a mut Testbed,
     /// The load on them.
-    pub load: &'a Load,
+    pub load: &'a Workload,
     /// That on an eventual namespace: client N writes at store N alone, counted from 0.
-    pub eventual: &'a Load,
+    pub eventual: &'a Workload,
 }
 
-/// What was done.
-pub struct Inflicted {
+/// The result of injecting a fault.
+pub struct Injected {
     /// When it began: writes are out from here on, if at all.
     pub at: Instant,
-    /// To whom, and what came of it at once.
-    pub story: String,
+    /// Describes what was done, for the report.
+    pub description: String,
 }
 
-/// What must hold, beside what always does: everything linearizable, nothing acknowledged lost, nothing
-/// refused applied.
+/// Recovery time targets. Linearizability and durability are checked for every fault.
 #[derive(Clone, Copy, Debug)]
-pub struct Promise {
-    /// While it lasts, writes are taken again within this. `None`: there is no quorum.
+pub struct RecoveryTargets {
+    /// Writes resume within this time of the injection. `None` if the fault leaves no quorum.
     pub during: Option<Duration>,
-    /// After it was healed, writes are taken again within this.
+    /// Writes resume within this time of healing.
     pub after: Duration,
 }
 
-/// The aims of the table in `docs/chaos.md`.
-pub(crate) const QUORUM_LEFT: Promise = Promise {
+/// The targets for a fault that leaves a quorum.
+pub(crate) const QUORUM_LEFT: RecoveryTargets = RecoveryTargets {
     during: Some(Duration::from_secs(3)),
     after: Duration::from_secs(3),
 };
@@ -65,29 +63,24 @@ pub(crate) const QUORUM_LEFT: Promise = Promise {
 pub trait Fault {
     /// What it is going to do, for the schedule.
     fn plan(&self) -> String;
-    /// Why it cannot be done here.
-    ///
-    /// # Errors
-    ///
-    /// The line that is printed instead.
-    fn possible(&self, _cluster: &Cluster) -> Result<(), String> {
+    /// Fails with the reason if this machine does not support the fault.
+    fn possible(&self, _cluster: &Testbed) -> Result<(), String> {
         Ok(())
     }
-    /// What must hold.
-    fn promise(&self) -> Promise {
+    /// The recovery targets.
+    fn targets(&self) -> RecoveryTargets {
         QUORUM_LEFT
     }
     /// How long it lasts.
     fn lasts(&self) -> Duration;
-    /// Does it.
-    fn inflict<'a>(&'a mut self, site: &'a mut Site<'_>) -> Step<'a, Inflicted>;
-    /// While it lasts: checks what only this fault promises; the rest is waited for. Gives a line, or
-    /// nothing to say.
-    fn watch<'a>(&'a mut self, _site: &'a mut Site<'_>) -> Step<'a, String> {
+    /// Injects the fault.
+    fn inject<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, Injected>;
+    /// Runs fault-specific checks while it lasts. Returns a line for the report, or an empty string.
+    fn watch<'a>(&'a mut self, _site: &'a mut Context<'_>) -> Step<'a, String> {
         Box::pin(async { Ok(String::new()) })
     }
-    /// Takes it back. The stores are waited for afterwards.
-    fn heal<'a>(&'a mut self, site: &'a mut Site<'_>) -> Step<'a, ()>;
+    /// Removes the fault. The runner then waits for the stores.
+    fn heal<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, ()>;
 }
 
 /// The kinds of faults.
@@ -101,23 +94,23 @@ pub enum Kind {
     KillAll,
     /// SIGSTOP of the leader, SIGCONT later
     FreezeLeader,
-    /// The leader is cut off from the others
+    /// Isolate the leader
     CutLeader,
-    /// A follower is cut off from the others
+    /// Isolate a follower
     CutFollower,
-    /// The leader and a follower do not hear each other; both hear the third
+    /// Partition the leader from one follower; both still reach the third store
     CutPair,
-    /// What one store sends arrives nowhere; what the others send arrives
+    /// Drop one store's outgoing traffic
     CutOneWay,
-    /// No store hears another
+    /// Isolate every store
     CutAll,
-    /// A store's disk has no room left
+    /// Fill one store's disk
     DiskFull,
-    /// What power loss leaves at the end of the write-ahead log of a killed store
+    /// Kill a store and append a torn write to its write-ahead log
     TornTail,
-    /// One bit of one file of a killed store is another
+    /// Kill a store and flip one bit in one of its files
     FlippedBit,
-    /// A store's clock is off, jumps ahead and back
+    /// Skew one store's clock and make it jump
     Clocks,
 }
 
@@ -159,46 +152,43 @@ impl Kind {
     }
 
     /// One of this kind, that lasts no longer than `longest`.
-    pub fn make(self, dice: &mut Dice, longest: Duration) -> Box<dyn Fault> {
+    pub fn make(self, rng: &mut Rng, longest: Duration) -> Box<dyn Fault> {
         match self {
-            Kind::KillOne => Box::new(kill::Kill::one(dice)),
-            Kind::KillLeader => Box::new(kill::Kill::leader(dice)),
-            Kind::KillAll => Box::new(kill::Kill::all(dice)),
-            Kind::FreezeLeader => Box::new(freeze::Freeze::new(dice, longest)),
-            Kind::CutLeader => Box::new(partition::Partition::new(Shape::Leader, dice, longest)),
-            Kind::CutFollower => {
-                Box::new(partition::Partition::new(Shape::Follower, dice, longest))
-            }
-            Kind::CutPair => Box::new(partition::Partition::new(Shape::Pair, dice, longest)),
-            Kind::CutOneWay => Box::new(partition::Partition::new(Shape::OneWay, dice, longest)),
-            Kind::CutAll => Box::new(partition::Partition::new(Shape::All, dice, longest)),
-            Kind::DiskFull => Box::new(disk_full::DiskFull::new(dice)),
-            Kind::TornTail => Box::new(torn_tail::TornTail::new(dice)),
-            Kind::FlippedBit => Box::new(flipped_bit::FlippedBit::new(dice)),
-            Kind::Clocks => Box::new(clocks::Clocks::new(dice)),
+            Kind::KillOne => Box::new(kill::Kill::one(rng)),
+            Kind::KillLeader => Box::new(kill::Kill::leader(rng)),
+            Kind::KillAll => Box::new(kill::Kill::all(rng)),
+            Kind::FreezeLeader => Box::new(freeze::Freeze::new(rng, longest)),
+            Kind::CutLeader => Box::new(partition::Partition::new(Shape::Leader, rng, longest)),
+            Kind::CutFollower => Box::new(partition::Partition::new(Shape::Follower, rng, longest)),
+            Kind::CutPair => Box::new(partition::Partition::new(Shape::Pair, rng, longest)),
+            Kind::CutOneWay => Box::new(partition::Partition::new(Shape::OneWay, rng, longest)),
+            Kind::CutAll => Box::new(partition::Partition::new(Shape::All, rng, longest)),
+            Kind::DiskFull => Box::new(disk_full::DiskFull::new(rng)),
+            Kind::TornTail => Box::new(torn_tail::TornTail::new(rng)),
+            Kind::FlippedBit => Box::new(flipped_bit::FlippedBit::new(rng)),
+            Kind::Clocks => Box::new(clocks::Clocks::new(rng)),
         }
     }
 }
 
 /// Milliseconds drawn evenly.
-fn millis(dice: &mut Dice, low: u64, high: u64) -> Duration {
-    Duration::from_millis(dice.between(low, high))
+fn millis(rng: &mut Rng, low: u64, high: u64) -> Duration {
+    Duration::from_millis(rng.between(low, high))
 }
 
-/// A store that stopped by itself, as it may: with exit code 1, without a panic, with a clear last line,
-/// which is returned.
-fn clear_end(
-    cluster: &Cluster,
+/// Checks that a store exited with code 1 and an error message, without panicking. Returns the message.
+fn clean_exit(
+    cluster: &Testbed,
     store: usize,
     status: std::process::ExitStatus,
-) -> Result<String, ChaosError> {
+) -> Result<String, Error> {
     let log = cluster.node(store).log_since_start();
     let last = log.lines().last().unwrap_or_default().trim().to_owned();
     if status.code() == Some(1) && !log.contains("panicked at") && !last.is_empty() {
         Ok(last)
     } else {
-        Err(ChaosError::Broken(format!(
-            "store {} ended with {status} and without a clear line; the last it said: {last:?}",
+        Err(Error::Broken(format!(
+            "store {} exited with {status} and no clear error; last log line: {last:?}",
             store + 1
         )))
     }

@@ -1,15 +1,15 @@
-//! A long cut, healed: both sides of it accepted writes of an eventual namespace, and have to become equal.
+//! Measures convergence after a long partition during which both sides accepted eventual writes.
 //!
-//! Owns the load of either side, what the reader sees while the lag falls, and the judgement: all replicas
-//! say the same, and one of them, read from end to end, holds what was acknowledged. Store 1 is alone on its
-//! side; store 2 takes the writes of the other one, and store 3 none at all.
+//! Store 1 is isolated, store 2 accepts the other side's writes, and store 3 accepts none. After
+//! healing, all digests must match and a full scan of store 3 must return the acknowledged data.
 
-use crate::ChaosError;
-use crate::cluster::{Cluster, ClusterOptions, DATA, STORES};
-use crate::wait::eventually;
+use crate::testbed::{STORES, Testbed, TestbedOptions};
 use bytes::Bytes;
 use futures::StreamExt;
-use rdb_bench::process::resident_bytes;
+use rdb_testkit::Error;
+use rdb_testkit::cluster::DATA;
+use rdb_testkit::wait::eventually;
+
 use rdb_client::{Client, ClientOptions, PutOptions, ReadOptions, ScanOptions};
 use rdb_proto::raft::ReplicaStatus;
 use rdb_types::Mode;
@@ -27,13 +27,13 @@ const CALLERS: usize = 256;
 /// One of so many keys is written on both sides; the others on one.
 const SHARED: u64 = 10;
 /// Until a write, or a page of the last scan, is answered; machines are busy.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// Between two looks at the load.
 const LOOK: Duration = Duration::from_secs(5);
 /// Between two looks at the lag; and how much longer than the last, of the time since the heal, until the
 /// next is told.
 const LOOK_HEALED: Duration = Duration::from_millis(250);
-const TELL_AGAIN: f64 = 1.05;
+const REPORT_BACKOFF: f64 = 1.05;
 
 /// What is done.
 #[derive(Clone, Debug)]
@@ -47,7 +47,7 @@ pub struct HealOptions {
     /// No store may hold more memory; `None`: any amount.
     pub resident_mib: Option<u64>,
     /// What it runs on.
-    pub cluster: ClusterOptions,
+    pub cluster: TestbedOptions,
 }
 
 /// What came of it, for the reader.
@@ -63,18 +63,18 @@ pub struct Healed {
     pub conflicts: (u64, u64),
 }
 
-/// Writes on both sides of a cut, heals it, and judges. `tell` gets every line for the reader.
+/// Writes on both sides of a partition, heals it, and checks. `progress` gets every line for the reader.
 ///
 /// # Errors
 /// A promise broke, or it could not be done; with the place where logs and data were kept.
 pub async fn heal(
     options: &HealOptions,
-    tell: &dyn Fn(String),
-) -> Result<Healed, (ChaosError, Option<PathBuf>)> {
-    let started = Cluster::start(&options.cluster).await;
+    progress: &dyn Fn(String),
+) -> Result<Healed, (Error, Option<PathBuf>)> {
+    let started = Testbed::start(&options.cluster).await;
     let mut cluster = started.map_err(|error| (error, None))?;
-    tell(format!("three stores; {}", cluster.notes().join("; ")));
-    let healed = on_cluster(options, &cluster, tell).await;
+    progress(format!("three stores; {}", cluster.description));
+    let healed = on_cluster(options, &cluster, progress).await;
     healed.map_err(|error| {
         cluster.keep(&error.to_string());
         (error, Some(cluster.dir().to_owned()))
@@ -83,43 +83,44 @@ pub async fn heal(
 
 async fn on_cluster(
     options: &HealOptions,
-    cluster: &Cluster,
-    tell: &dyn Fn(String),
-) -> Result<Healed, ChaosError> {
+    cluster: &Testbed,
+    progress: &dyn Fn(String),
+) -> Result<Healed, Error> {
     let clients = clients(cluster)?;
     serve(&clients).await?;
     let mut memory = Memory::default();
 
-    for other in 1..STORES {
-        cluster.network().cut(0, other)?;
-        cluster.network().cut(other, 0)?;
-    }
-    tell(format!(
-        "store 1 is cut off from the others; {} records of {} B are written at store 1, and as many at store 2",
+    cluster.isolate(0)?;
+    progress(format!(
+        "store 1 is isolated from the others; {} records of {} B are written at store 1, and as many at store 2",
         options.records, options.value_bytes
     ));
-    let sides = write(options, cluster, &clients, &mut memory, tell).await?;
+    let sides = write(options, cluster, &clients, &mut memory, progress).await?;
 
     // What every replica has to have: all that the others accepted while they did not hear it.
-    let all = eventually(PATIENCE, "every store says what it has", async || {
-        let mut all = Vector::default();
-        for replica in replicas(cluster).await.into_iter() {
-            all.join(&replica?);
-        }
-        Ok(all)
-    })
+    let all = eventually(
+        TIMEOUT,
+        "every store reports its version vector",
+        async || {
+            let mut all = Vector::default();
+            for replica in replicas(cluster).await.into_iter() {
+                all.join(&replica?);
+            }
+            Ok(all)
+        },
+    )
     .await?;
-    cluster.network().heal()?;
+    cluster.heal()?;
     let healed = Instant::now();
-    tell("healed; writes missing at each store, and its resident memory:".to_owned());
+    progress("healed; writes missing at each store, and its resident memory:".to_owned());
     let mut told = 0.0;
     let replica = loop {
         let replicas = replicas(cluster).await;
         memory.look(cluster);
         let (same, since) = (same(&replicas, &all), healed.elapsed().as_secs_f64());
-        if same.is_ok() || since >= told * TELL_AGAIN {
+        if same.is_ok() || since >= told * REPORT_BACKOFF {
             told = since;
-            tell(format!(
+            progress(format!(
                 "{since:>7.2} s  {}  {}",
                 lags(&replicas, &all),
                 memory.now()
@@ -128,7 +129,7 @@ async fn on_cluster(
         match same {
             Ok(replica) => break replica,
             Err(why) if healed.elapsed() > options.within => {
-                return Err(ChaosError::Broken(format!(
+                return Err(Error::Broken(format!(
                     "the replicas are not equal {:?} after the heal: {why}",
                     options.within
                 )));
@@ -137,24 +138,22 @@ async fn on_cluster(
         }
     };
     let equal_after = healed.elapsed();
-    tell(format!(
-        "equal after {:.2} s: vectors, digests and {} keys; store 3 is read from end to end",
+    progress(format!(
+        "equal after {:.2} s: vectors, digests and {} keys; scanning store 3",
         equal_after.as_secs_f64(),
         replica.keys
     ));
     let read = read(&clients[2], options, &sides).await?;
     memory.look(cluster);
     if read != replica.keys {
-        return Err(ChaosError::Broken(format!(
+        return Err(Error::Broken(format!(
             "store 3 counts {} keys, and {read} can be read",
             replica.keys
         )));
     }
     let over = |limit| memory.most.iter().find(|most| **most > limit);
     if let Some(most) = options.resident_mib.and_then(over) {
-        return Err(ChaosError::Broken(format!(
-            "a store held {most} MiB of memory"
-        )));
+        return Err(Error::Broken(format!("a store held {most} MiB of memory")));
     }
     Ok(Healed {
         equal_after,
@@ -165,23 +164,23 @@ async fn on_cluster(
 }
 
 /// A client for each store, that knows no other one.
-fn clients(cluster: &Cluster) -> Result<Vec<Client>, ChaosError> {
+fn clients(cluster: &Testbed) -> Result<Vec<Client>, Error> {
     let endpoints = cluster.endpoints().into_iter();
     endpoints
         .map(|endpoint| {
             let options = ClientOptions {
-                request_timeout: PATIENCE,
+                request_timeout: TIMEOUT,
                 discover: false,
                 ..ClientOptions::new([endpoint])
             };
-            Client::new(options).map_err(|error| ChaosError::because("no client", error))
+            Client::new(options).map_err(|error| Error::because("no client", error))
         })
         .collect()
 }
 
 /// Makes the namespace, and waits until every store serves it.
-async fn serve(clients: &[Client]) -> Result<(), ChaosError> {
-    let harness = |error| ChaosError::because("no eventual namespace", error);
+async fn serve(clients: &[Client]) -> Result<(), Error> {
+    let harness = |error| Error::because("no eventual namespace", error);
     clients[0]
         .create_namespace(NAMESPACE, Some(Mode::Eventual), None)
         .await
@@ -217,11 +216,11 @@ fn record(side: usize, number: u64, value_bytes: usize) -> (String, Bytes) {
 /// Has both sides write all their records.
 async fn write(
     options: &HealOptions,
-    cluster: &Cluster,
+    cluster: &Testbed,
     clients: &[Client],
     memory: &mut Memory,
-    tell: &dyn Fn(String),
-) -> Result<[Arc<Side>; 2], ChaosError> {
+    progress: &dyn Fn(String),
+) -> Result<[Arc<Side>; 2], Error> {
     let sides: [Arc<Side>; 2] = Default::default();
     let (records, value_bytes) = (options.records, options.value_bytes);
     let mut callers = JoinSet::new();
@@ -250,9 +249,11 @@ async fn write(
             Ok(None) => break,
             Ok(Some(ended)) => {
                 let ended: Result<(), rdb_client::ClientError> =
-                    ended.map_err(|error| ChaosError::because("a caller broke", error))?;
+                    ended.map_err(|error| Error::because("a caller panicked", error))?;
                 ended.map_err(|error| {
-                    ChaosError::Broken(format!("a write at a side of the cut was refused: {error}"))
+                    Error::Broken(format!(
+                        "a write at a side of the partition was rejected: {error}"
+                    ))
                 })?;
             }
             Err(_) => {}
@@ -261,7 +262,7 @@ async fn write(
         if told.elapsed() >= LOOK {
             told = Instant::now();
             let [one, two] = [0, 1].map(|side| sides[side].acknowledged.load(Ordering::Relaxed));
-            tell(format!(
+            progress(format!(
                 "{:>7.2} s  written {one:>9} | {two:>9}  {}",
                 began.elapsed().as_secs_f64(),
                 memory.now()
@@ -269,7 +270,7 @@ async fn write(
         }
     }
     let took = began.elapsed().as_secs_f64();
-    tell(format!(
+    progress(format!(
         "written in {took:.1} s, {:.0} records/s",
         2.0 * records as f64 / took.max(0.001)
     ));
@@ -277,17 +278,17 @@ async fn write(
 }
 
 /// What a store says of its own replica.
-async fn replica(cluster: &Cluster, store: usize) -> Result<ReplicaStatus, String> {
+async fn replica(cluster: &Testbed, store: usize) -> Result<ReplicaStatus, String> {
     let status = cluster.client_of(store).replication_status(NAMESPACE).await;
     let regions = status.map_err(|error| error.to_string())?;
     let regions = regions.into_iter().filter(|it| it.region_id == DATA);
     regions
         .flat_map(|region| region.replicas)
         .find(|it| it.store_id == store as u32 + 1 && it.reachable)
-        .ok_or_else(|| format!("store {} says nothing of its replica", store + 1))
+        .ok_or_else(|| format!("store {} does not report its replica", store + 1))
 }
 
-async fn replicas(cluster: &Cluster) -> Vec<Result<ReplicaStatus, String>> {
+async fn replicas(cluster: &Testbed) -> Vec<Result<ReplicaStatus, String>> {
     futures::future::join_all((0..STORES).map(|store| replica(cluster, store))).await
 }
 
@@ -334,7 +335,9 @@ fn same(replicas: &[Result<ReplicaStatus, String>], all: &Vector) -> Result<Repl
         }
         if replica.vector != first.vector || replica.expired_through_ms != first.expired_through_ms
         {
-            return Err(format!("store {id} has seen more than store 1, or less"));
+            return Err(format!(
+                "store {id} differs from store 1 in its version vector or expiry watermark"
+            ));
         }
         if (&replica.digest, replica.keys) != (&first.digest, first.keys) {
             return Err(format!("the digests of stores 1 and {id} differ"));
@@ -348,10 +351,10 @@ async fn read(
     client: &Client,
     options: &HealOptions,
     sides: &[Arc<Side>; 2],
-) -> Result<u64, ChaosError> {
+) -> Result<u64, Error> {
     let scan = ScanOptions {
         read: ReadOptions {
-            timeout: Some(PATIENCE),
+            timeout: Some(TIMEOUT),
             ..ReadOptions::default()
         },
         ..ScanOptions::default()
@@ -376,11 +379,11 @@ async fn read(
     for (key, value) in shared.chain(ready).chain(own) {
         let entry = match entries.next().await {
             Some(Ok(entry)) => entry,
-            Some(Err(error)) => return Err(ChaosError::because("cannot read store 3", error)),
-            None => return Err(ChaosError::Broken(format!("{key} is gone"))),
+            Some(Err(error)) => return Err(Error::because("cannot read store 3", error)),
+            None => return Err(Error::Broken(format!("{key} is gone"))),
         };
         if entry.key != key.as_bytes() || entry.value != value {
-            return Err(ChaosError::Broken(format!(
+            return Err(Error::Broken(format!(
                 "instead of {key} = {:?} store 3 holds {:?} = {:?}",
                 String::from_utf8_lossy(&value),
                 String::from_utf8_lossy(&entry.key),
@@ -391,11 +394,11 @@ async fn read(
     }
     match entries.next().await {
         None => Ok(count),
-        Some(Ok(entry)) => Err(ChaosError::Broken(format!(
+        Some(Ok(entry)) => Err(Error::Broken(format!(
             "nobody wrote {:?}",
             String::from_utf8_lossy(&entry.key)
         ))),
-        Some(Err(error)) => Err(ChaosError::because("cannot read store 3", error)),
+        Some(Err(error)) => Err(Error::because("cannot read store 3", error)),
     }
 }
 
@@ -407,9 +410,9 @@ struct Memory {
 }
 
 impl Memory {
-    fn look(&mut self, cluster: &Cluster) {
+    fn look(&mut self, cluster: &Testbed) {
         for store in 0..STORES {
-            let bytes = cluster.node(store).pid().and_then(resident_bytes);
+            let bytes = cluster.node(store).resident_bytes();
             self.last[store] = bytes.unwrap_or(0) >> 20;
             self.most[store] = self.most[store].max(self.last[store]);
         }

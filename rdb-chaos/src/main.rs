@@ -1,6 +1,4 @@
-//! `rdb-chaos`: arguments, a run or the controls, the report.
-//!
-//! A command: it prints. Exit codes: 0 everything held, 1 something broke or could not be done, 2 usage.
+//! The `rdb-chaos` command. Exit codes: 0 passed, 1 a check failed or could not run, 2 usage error.
 #![allow(
     clippy::print_stdout,
     clippy::print_stderr,
@@ -8,17 +6,18 @@
 )]
 
 use clap::Parser;
-use rdb_chaos::cluster::ClusterOptions;
+use rdb_chaos::control;
 use rdb_chaos::faults::Kind;
 use rdb_chaos::heal::{HealOptions, heal};
 use rdb_chaos::run::{Ended, RunOptions, run};
-use rdb_chaos::{ChaosError, control, network};
+use rdb_chaos::testbed::{NetworkKind, TestbedOptions};
+use rdb_testkit::Error;
+use rdb_testkit::process::{find_server, run_until_signal};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
-use tokio::signal::unix::{SignalKind, signal};
 
-/// Runs real FlareDB stores under faults and judges what their clients saw.
+/// Injects faults into real FlareDB stores and checks what their clients observed.
 #[derive(Parser, Debug)]
 #[command(name = "rdb-chaos", version)]
 struct Args {
@@ -28,37 +27,37 @@ struct Args {
 
 #[derive(clap::Subcommand, Debug)]
 enum Command {
-    /// One fault after the other on a cluster of three under load; exit code 1 when a promise broke
+    /// Inject faults into a three-store cluster under load; exit with 1 on a violation
     Run(Run),
-    /// Whether the harness is worth anything: a healthy etcd passes, a broken client is caught
+    /// Validate the harness: a healthy etcd must pass and a faulty client must fail
     Control {
-        /// What the clients choose
+        /// Seed of the workload
         #[arg(long, value_name = "S", default_value_t = 1)]
         seed: u64,
-        /// Leave etcd out where it is not installed, and say so, instead of failing
+        /// Skip etcd instead of failing if it is not installed
         #[arg(long)]
         etcd_if_installed: bool,
         #[command(flatten)]
         on: On,
     },
-    /// Both sides of a cut write to an eventual namespace; the cut is healed, and the lag falls
+    /// Write to an eventual namespace on both sides of a partition, then measure convergence
     ///
-    /// Exit code 1 unless all replicas become equal in time and hold what was acknowledged.
+    /// Exits with 1 unless all replicas converge in time and hold the acknowledged data.
     Heal(Heal),
 }
 
 #[derive(clap::Args, Debug)]
 struct Heal {
-    /// Records that each side writes, one in ten under a key of the other
+    /// Records that each side writes; one key in ten is written on both sides
     #[arg(long, value_name = "N", default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     records: u64,
     /// Size of each value
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     value_bytes: u32,
-    /// Seconds after the heal within which all have to be equal
+    /// Time limit for convergence after healing
     #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = clap::value_parser!(u32).range(1..))]
     within: u32,
-    /// No store may hold more memory [default: as much as it takes]
+    /// Resident memory limit for each store [default: no limit]
     #[arg(long, value_name = "MIB")]
     resident_mib: Option<u64>,
     #[command(flatten)]
@@ -67,22 +66,22 @@ struct Heal {
 
 #[derive(clap::Args, Debug)]
 struct Run {
-    /// For how long; the last round is finished [default: 10, unless --rounds is given]
+    /// Duration of the run; the last round always completes [default: 10, unless --rounds is given]
     #[arg(long, value_name = "N", value_parser = minutes)]
     minutes: Option<f64>,
-    /// How many faults, the skipped ones included
+    /// Number of faults, including skipped ones
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     rounds: Option<u32>,
-    /// Repeats a schedule [default: another one each time; it is printed]
+    /// Seed of the fault schedule [default: random, and printed]
     #[arg(long, value_name = "S")]
     seed: Option<u64>,
-    /// These kinds of faults alone
+    /// Inject only these faults
     #[arg(long, value_name = "FAULT,...", value_delimiter = ',', value_enum)]
     only: Vec<Kind>,
-    /// No freeze or cut lasts longer (it is part of the schedule)
+    /// Maximum duration of a freeze or partition (changes the schedule)
     #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..))]
     longest: u32,
-    /// Limits are that many times the aims: how slow a machine may be
+    /// Timeouts as a multiple of the recovery targets; raise it on a slow machine
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     patience: u32,
     #[command(flatten)]
@@ -91,73 +90,38 @@ struct Run {
 
 #[derive(clap::Args, Debug)]
 struct On {
-    /// The rdb-server to run [default: the one beside this program]
+    /// The rdb-server to run [default: next to this program]
     #[arg(long, value_name = "FILE")]
     rdb_server: Option<PathBuf>,
-    /// Where logs and data are while it runs, and stay when something broke
+    /// Parent directory for logs and data, which are kept after a failure
     #[arg(long, value_name = "DIR", default_value_os_t = std::env::temp_dir())]
     dir: PathBuf,
-    /// How the stores reach each other
+    /// How the stores are connected
     #[arg(long, value_enum, default_value_t)]
-    network: network::Kind,
+    network: NetworkKind,
 }
 
 fn minutes(text: &str) -> Result<f64, String> {
     match text.parse() {
         Ok(minutes) if (0.01..=100_000.0).contains(&minutes) => Ok(minutes),
-        _ => Err("minutes are a number from 0.01 to 100000".to_owned()),
+        _ => Err("expected a number from 0.01 to 100000".to_owned()),
     }
 }
 
 fn main() -> ExitCode {
-    let args = Args::parse();
-    // The main thread owns the stores: it starts them (they end with it), and drops them.
-    let runtime = match tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-    {
-        Ok(runtime) => runtime,
+    // The stores must be spawned by the main thread: they are killed when their parent thread exits.
+    match run_until_signal(execute(Args::parse().command)) {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
         Err(error) => {
-            eprintln!("rdb-chaos: cannot start: {error}");
-            return ExitCode::FAILURE;
+            eprintln!("rdb-chaos: {error}");
+            ExitCode::FAILURE
         }
-    };
-    let held = runtime.block_on(async {
-        tokio::select! {
-            held = execute(args.command) => held,
-            // Dropping what runs ends processes, mounts and networks.
-            signal = interrupted() => {
-                eprintln!("rdb-chaos: {signal}");
-                false
-            }
-        }
-    });
-    // A judge that still thinks is nobody's concern.
-    runtime.shutdown_background();
-    if held {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
     }
 }
 
-/// Waits to be told to end.
-async fn interrupted() -> &'static str {
-    let terminate = signal(SignalKind::terminate());
-    let terminated = async {
-        match terminate {
-            Ok(mut terminate) => terminate.recv().await,
-            Err(_) => std::future::pending().await,
-        }
-    };
-    tokio::select! {
-        _ = tokio::signal::ctrl_c() => "interrupted",
-        _ = terminated => "told to end",
-    }
-}
-
-async fn execute(command: Command) -> bool {
-    let done = match command {
+async fn execute(command: Command) -> Result<bool, Error> {
+    match command {
         Command::Run(args) => chaos(args).await,
         Command::Control {
             seed,
@@ -165,21 +129,13 @@ async fn execute(command: Command) -> bool {
             on,
         } => controls(seed, etcd_if_installed, on).await,
         Command::Heal(args) => healed(args).await,
-    };
-    match done {
-        Ok(held) => held,
-        Err(error) => {
-            eprintln!("rdb-chaos: {error}");
-            false
-        }
     }
 }
 
 impl On {
-    fn options(self) -> Result<ClusterOptions, ChaosError> {
-        let program = rdb_bench::flaredb::find_server(self.rdb_server.as_deref())
-            .map_err(|error| ChaosError::Harness(error.to_string()))?;
-        Ok(ClusterOptions {
+    fn options(self) -> Result<TestbedOptions, Error> {
+        let program = find_server(self.rdb_server.as_deref())?;
+        Ok(TestbedOptions {
             program,
             parent: self.dir,
             network: self.network,
@@ -188,7 +144,7 @@ impl On {
     }
 }
 
-async fn chaos(args: Run) -> Result<bool, ChaosError> {
+async fn chaos(args: Run) -> Result<bool, Error> {
     let seed = args
         .seed
         .unwrap_or_else(|| u64::from(rand::random::<u32>()));
@@ -203,10 +159,10 @@ async fn chaos(args: Run) -> Result<bool, ChaosError> {
         longest: Duration::from_secs(args.longest.into()),
         time: minutes.map(|minutes| Duration::from_secs_f64(minutes * 60.0)),
         rounds: args.rounds,
-        patience: args.patience,
+        timeout_factor: args.patience,
         cluster: args.on.options()?,
     };
-    println!("seed {seed}: the same schedule again with --seed {seed}");
+    println!("seed {seed}: repeat this schedule with --seed {seed}");
     Ok(match run(&options, &|line| println!("{line}")).await {
         Ended::Held(summary) => {
             println!("\n{summary}");
@@ -215,12 +171,12 @@ async fn chaos(args: Run) -> Result<bool, ChaosError> {
                 summary.rounds(),
                 summary.skipped()
             );
-            // Nothing inflicted is nothing proven.
+            // Nothing injected is nothing proven.
             summary.rounds() > 0
         }
         Ended::Broken { error, kept } => {
             eprintln!("\nrdb-chaos: {error}");
-            eprintln!("rdb-chaos: the same schedule again with --seed {seed}");
+            eprintln!("rdb-chaos: repeat this schedule with --seed {seed}");
             if let Some(kept) = kept {
                 eprintln!(
                     "rdb-chaos: kept in {}: store-N.log, history.txt, and the data in store-N or, as images of \
@@ -233,13 +189,13 @@ async fn chaos(args: Run) -> Result<bool, ChaosError> {
     })
 }
 
-async fn healed(args: Heal) -> Result<bool, ChaosError> {
+async fn healed(args: Heal) -> Result<bool, Error> {
     let options = HealOptions {
         records: args.records,
         value_bytes: args.value_bytes as usize,
         within: Duration::from_secs(args.within.into()),
         resident_mib: args.resident_mib,
-        cluster: ClusterOptions {
+        cluster: TestbedOptions {
             own_disks: false,
             ..args.on.options()?
         },
@@ -249,7 +205,7 @@ async fn healed(args: Heal) -> Result<bool, ChaosError> {
             let ((listed, dropped), [one, two, three]) = (healed.conflicts, healed.resident_mib);
             println!(
                 "every acknowledged write is there or lost to a newer one: {} keys, {listed} conflicts listed, \
-                 {dropped} pushed out of the list; resident at most {one} {two} {three} MiB; equal after {:.2} s",
+                 {dropped} evicted; resident at most {one} {two} {three} MiB; equal after {:.2} s",
                 healed.keys,
                 healed.equal_after.as_secs_f64()
             );
@@ -264,7 +220,7 @@ async fn healed(args: Heal) -> Result<bool, ChaosError> {
     }
 }
 
-async fn controls(seed: u64, etcd_if_installed: bool, on: On) -> Result<bool, ChaosError> {
+async fn controls(seed: u64, etcd_if_installed: bool, on: On) -> Result<bool, Error> {
     let options = on.options()?;
     let mut held = true;
     println!("a healthy etcd of three nodes must pass");
@@ -274,7 +230,7 @@ async fn controls(seed: u64, etcd_if_installed: bool, on: On) -> Result<bool, Ch
             let why =
                 "etcd is not on the PATH (Debian: etcd-server; scripts/chaos-setup.sh installs it)";
             if etcd_if_installed {
-                println!("LEFT OUT: {why}");
+                println!("SKIPPED: {why}");
             } else {
                 held = false;
                 eprintln!("rdb-chaos: control FAILED: {why}");
@@ -285,7 +241,7 @@ async fn controls(seed: u64, etcd_if_installed: bool, on: On) -> Result<bool, Ch
             eprintln!("rdb-chaos: control FAILED: {error}");
         }
     }
-    println!("FlareDB through clients that take stale reads for linearizable ones must be caught");
+    println!("FlareDB through clients that treat stale reads as linearizable must be caught");
     match control::stale_reads(seed, &options).await {
         Ok(told) => println!("caught: {told}"),
         Err(error) => {

@@ -1,19 +1,16 @@
-//! A run: load on a cluster, on a strong and an eventual namespace and on one that changes its mode all the time, one fault
-//! after the other, healing after each, the last judgement at the end.
+//! Injects and heals one fault after another, measures recovery, and runs the final checks.
 //!
-//! Owns the order of things and the measured times. What a fault does is its own; whether a history is
-//! right is [`crate::load::judge`]'s. What cannot be done on this machine is skipped, said, and counted
-//! as nothing else.
+//! Workloads run on a strong namespace, an eventual one, and one that switches modes continuously.
+//! Faults that this machine does not support are reported as skipped.
 
-use crate::ChaosError;
-use crate::cluster::{Cluster, ClusterOptions, STORES};
-use crate::faults::{Fault, Kind, Site};
-use crate::load::judge::{converged, missing};
-use crate::load::{Load, LoadOptions, Loaded};
-use crate::registers::FlareDb;
+use crate::faults::{Context, Fault, Kind};
 use crate::schedule::Schedule;
-use crate::switching::Switching;
-use crate::wait::eventually;
+use crate::testbed::{STORES, Testbed, TestbedOptions};
+use rdb_testkit::Error;
+use rdb_testkit::wait::eventually;
+use rdb_testkit::workload::registers::FlareDb;
+use rdb_testkit::workload::switching::Switching;
+use rdb_testkit::workload::{History, Workload, WorkloadOptions};
 use rdb_types::Mode;
 use std::collections::BTreeMap;
 use std::fmt::{self, Write};
@@ -34,40 +31,40 @@ pub struct RunOptions {
     pub seed: u64,
     /// Kinds of faults to choose from.
     pub kinds: Vec<Kind>,
-    /// No freeze or cut lasts longer.
+    /// No freeze or partition lasts longer.
     pub longest: Duration,
     /// No round begins later than this after the start.
     pub time: Option<Duration>,
     /// No more rounds than this, the skipped ones included.
     pub rounds: Option<u32>,
-    /// The limits are that many times the aims.
-    pub patience: u32,
+    /// The limits are that many times the targets.
+    pub timeout_factor: u32,
     /// On what.
-    pub cluster: ClusterOptions,
+    pub cluster: TestbedOptions,
 }
 
-/// The load of a run: enough to see, little enough to be judged.
-pub fn load_options(seed: u64) -> LoadOptions {
-    LoadOptions {
+/// The load of a run: enough to see, little enough to be checked.
+pub fn load_options(seed: u64) -> WorkloadOptions {
+    WorkloadOptions {
         pinned: 3,
         keys: 8,
         pace: Duration::from_millis(8),
         seed,
-        ..LoadOptions::default()
+        ..WorkloadOptions::default()
     }
 }
 
 /// The load on an eventual namespace, or on one that is eventual now and then: a caller for each store, which knows no other
 /// one and puts each key once. So every store has something to tell the others, and nothing replaces what was acknowledged.
-pub fn eventual_options(namespace: &str, seed: u64) -> LoadOptions {
-    LoadOptions {
+pub fn eventual_options(namespace: &str, seed: u64) -> WorkloadOptions {
+    WorkloadOptions {
         clients: 0,
         pinned: STORES,
         keys: 0,
         pace: Duration::from_millis(50),
         namespace: namespace.to_owned(),
         seed,
-        ..LoadOptions::default()
+        ..WorkloadOptions::default()
     }
 }
 
@@ -76,9 +73,9 @@ const SWITCHED: &str = "switched";
 
 /// What goes on beside the faults.
 struct Loads {
-    strong: Load,
-    eventual: Load,
-    switched: Load,
+    strong: Workload,
+    eventual: Workload,
+    switched: Workload,
     switching: Switching,
 }
 
@@ -90,7 +87,7 @@ pub enum Ended {
     /// Something did not.
     Broken {
         /// What, and in which round.
-        error: ChaosError,
+        error: Error,
         /// Logs, data and the history, if there was a cluster.
         kept: Option<PathBuf>,
     },
@@ -107,16 +104,16 @@ pub struct Summary {
 struct Times {
     rounds: u32,
     skipped: u32,
-    /// Writes again after the beginning, after the healing; all stores ready after the healing.
+    /// Writes again after the beginning, after healing; all stores ready after healing.
     during: Option<Duration>,
     after: Duration,
     ready: Duration,
-    /// Rounds in which an aim was missed (and the limit kept).
+    /// Rounds in which a target was missed (and the limit kept).
     slow: u32,
 }
 
 impl Summary {
-    /// Rounds in which a fault was inflicted.
+    /// Rounds in which a fault was injected.
     pub fn rounds(&self) -> u32 {
         self.kinds.values().map(|times| times.rounds).sum()
     }
@@ -157,32 +154,32 @@ impl fmt::Display for Summary {
     }
 }
 
-/// Runs. `tell` gets every line for the reader.
-pub async fn run(options: &RunOptions, tell: &dyn Fn(String)) -> Ended {
+/// Runs. `progress` gets every line for the reader.
+pub async fn run(options: &RunOptions, progress: &dyn Fn(String)) -> Ended {
     let mut summary = Summary::default();
-    match on_cluster(options, &mut summary, tell).await {
+    match on_cluster(options, &mut summary, progress).await {
         Ok(()) => Ended::Held(summary),
         Err((error, kept)) => Ended::Broken { error, kept },
     }
 }
 
-/// All rounds, and the last judgement.
+/// All rounds, and the final checks.
 async fn on_cluster(
     options: &RunOptions,
     summary: &mut Summary,
-    tell: &dyn Fn(String),
-) -> Result<(), (ChaosError, Option<PathBuf>)> {
-    let started = Cluster::start(&options.cluster).await;
+    progress: &dyn Fn(String),
+) -> Result<(), (Error, Option<PathBuf>)> {
+    let started = Testbed::start(&options.cluster).await;
     let mut cluster = started.map_err(|error| (error, None))?;
-    tell(format!(
+    progress(format!(
         "a cluster of three in {}; {}",
         cluster.dir().display(),
-        cluster.notes().join("; ")
+        cluster.description
     ));
     let loads = Loads::start(&cluster, options.seed).await;
     let loads = loads.map_err(|error| (error, None))?;
-    let held = rounds(options, &mut cluster, &loads, summary, tell).await;
-    // No mode changes while what was seen is judged.
+    let held = rounds(options, &mut cluster, &loads, summary, progress).await;
+    // No mode changes while what was seen is checked.
     let switches = match held {
         Ok(()) => loads.switching.stop().await,
         Err(error) => Err(error),
@@ -192,13 +189,15 @@ async fn on_cluster(
         loads.eventual.stop(),
         loads.switched.stop()
     );
-    let judged = match switches {
-        Ok(switches) => last_judgement(&cluster, &strong, &eventual, (&switched, &switches)).await,
+    let stopped = |history: Result<_, Error>| history.map_err(|error| (error, None));
+    let (strong, eventual, switched) = (stopped(strong)?, stopped(eventual)?, stopped(switched)?);
+    let checked = match switches {
+        Ok(switches) => final_checks(&cluster, [&strong, &eventual, &switched], &switches).await,
         Err(error) => Err(error),
     };
-    match judged {
-        Ok(judged) => {
-            tell(judged);
+    match checked {
+        Ok(checked) => {
+            progress(checked);
             Ok(())
         }
         Err(error) => {
@@ -210,16 +209,15 @@ async fn on_cluster(
 }
 
 impl Loads {
-    async fn start(cluster: &Cluster, seed: u64) -> Result<Loads, ChaosError> {
+    async fn start(cluster: &Testbed, seed: u64) -> Result<Loads, Error> {
         let endpoints = cluster.endpoints();
-        let options = load_options(seed);
-        let strong = FlareDb::clients(&endpoints, &options)?;
+
         let (eventual, switched) = (
             Loads::eventual(cluster, EVENTUAL, seed).await?,
             Loads::eventual(cluster, SWITCHED, seed).await?,
         );
         Ok(Loads {
-            strong: Load::start(strong, options),
+            strong: Workload::on(&endpoints, load_options(seed))?,
             eventual,
             switched,
             switching: Switching::start(endpoints, SWITCHED)?,
@@ -227,31 +225,26 @@ impl Loads {
     }
 
     /// Makes an eventual namespace, and has it written.
-    async fn eventual(cluster: &Cluster, namespace: &str, seed: u64) -> Result<Load, ChaosError> {
+    async fn eventual(cluster: &Testbed, namespace: &str, seed: u64) -> Result<Workload, Error> {
         let options = eventual_options(namespace, seed);
         let client = cluster.client_of(0);
         let made = client.create_namespace(namespace, Some(Mode::Eventual), None);
         made.await
-            .map_err(|error| ChaosError::because("no eventual namespace", error))?;
-        let clients = FlareDb::clients(&cluster.endpoints(), &options)?;
-        Ok(Load::start(clients, options))
+            .map_err(|error| Error::because("no eventual namespace", error))?;
+        Workload::on(&cluster.endpoints(), options)
     }
 }
 
 async fn rounds(
     options: &RunOptions,
-    cluster: &mut Cluster,
+    cluster: &mut Testbed,
     loads: &Loads,
     summary: &mut Summary,
-    tell: &dyn Fn(String),
-) -> Result<(), ChaosError> {
+    progress: &dyn Fn(String),
+) -> Result<(), Error> {
     let mut schedule = Schedule::new(options.seed, &options.kinds, options.longest);
     let (started, mut round) = (Instant::now(), 0);
-    let readers = Readers {
-        strong: cluster.readers(&load_options(options.seed))?,
-        eventual: cluster.readers(&eventual_options(EVENTUAL, options.seed))?,
-        switched: cluster.readers(&eventual_options(SWITCHED, options.seed))?,
-    };
+
     // Also when the first faults are skipped: there is something to judge.
     loads.strong.more(2 * CALM_WRITES).await?;
     loads.switching.more(2).await?;
@@ -268,155 +261,152 @@ async fn rounds(
         let head = format!("round {round:>3} {:<13}", kind.name());
         if let Err(why) = fault.possible(cluster) {
             times.skipped += 1;
-            tell(format!("{head} SKIPPED: {why}"));
+            progress(format!("{head} SKIPPED: {why}"));
             continue;
         }
-        tell(format!("{head} {}", fault.plan()));
-        let mut site = Site {
+        progress(format!("{head} {}", fault.plan()));
+        let mut ctx = Context {
             cluster,
             load: &loads.strong,
             eventual: &loads.eventual,
         };
-        let told = one_round(options, fault.as_mut(), &mut site, loads, &readers, times).await;
-        let told =
-            told.map_err(|error| error.within(&format!("round {round} ({})", kind.name())))?;
-        tell(told);
-        loads.strong.next_era();
+        let report = one_round(options, fault.as_mut(), &mut ctx, loads, times).await;
+        let report =
+            report.map_err(|error| error.within(&format!("round {round} ({})", kind.name())))?;
+        progress(report);
+        loads.strong.rotate_keys();
     }
-}
-
-/// One for each store, which asks no other one.
-struct Readers {
-    strong: Vec<FlareDb>,
-    eventual: Vec<FlareDb>,
-    switched: Vec<FlareDb>,
 }
 
 /// A fault from its beginning until everything is as it was; what there is to tell of it.
 async fn one_round(
     options: &RunOptions,
     fault: &mut dyn Fault,
-    site: &mut Site<'_>,
+    ctx: &mut Context<'_>,
     loads: &Loads,
-    readers: &Readers,
-    times: &mut Times,
-) -> Result<String, ChaosError> {
-    let promise = fault.promise();
-    let mut told = String::new();
-    let mut slow = false;
-    site.load.more(CALM_WRITES).await?;
-    let failed_before = site.load.errors();
 
-    let inflicted = fault.inflict(site).await?;
-    line(&mut told, &inflicted.story);
-    let watched = fault.watch(site).await?;
+    times: &mut Times,
+) -> Result<String, Error> {
+    let targets = fault.targets();
+    let mut report = String::new();
+    let mut slow = false;
+    ctx.load.more(CALM_WRITES).await?;
+    let failed_before = ctx.load.errors();
+
+    let injected = fault.inject(ctx).await?;
+    line(&mut report, &injected.description);
+    let watched = fault.watch(ctx).await?;
     if !watched.is_empty() {
-        line(&mut told, &watched);
+        line(&mut report, &watched);
     }
     let lasts = fault.lasts();
-    tokio::time::sleep(lasts.saturating_sub(inflicted.at.elapsed())).await;
+    tokio::time::sleep(lasts.saturating_sub(injected.at.elapsed())).await;
     let mut measured = String::new();
-    if let Some(aim) = promise.during {
-        let limit = aim * options.patience;
+    if let Some(target) = targets.during {
+        let limit = target * options.timeout_factor;
         let what = "the fault began";
-        let during = site.load.writes_again(inflicted.at, limit, what).await?;
-        let _ = write!(measured, "writes {during:.2?} after its beginning, ");
-        slow |= during > aim;
+        let during = ctx.load.writes_again(injected.at, limit, what).await?;
+        let _ = write!(measured, "writes resumed {during:.2?} after injection, ");
+        slow |= during > target;
         times.during = times.during.max(Some(during));
     }
 
     let healed = Instant::now();
-    fault.heal(site).await?;
-    let limit = promise.after * options.patience;
+    fault.heal(ctx).await?;
+    let limit = targets.after * options.timeout_factor;
     let what = "everything was healed";
-    let after = site.load.writes_again(healed, limit, what).await?;
-    site.cluster.all_ready().await?;
+    let after = ctx.load.writes_again(healed, limit, what).await?;
+    for store in 0..STORES {
+        ctx.cluster.wait_ready(store).await?;
+    }
     let ready = healed.elapsed();
-    slow |= after > promise.after;
+    slow |= after > targets.after;
     let _ = write!(
         measured,
-        "{after:.2?} after the healing; all ready {ready:.2?} after it"
+        "{after:.2?} after healing; all ready {ready:.2?} after it"
     );
     if slow {
-        measured.push_str("  (slower than the aim)");
+        measured.push_str("  (slower than the target)");
     }
-    line(&mut told, &measured);
-    let failed = site
-        .load
-        .errors()
-        .into_iter()
-        .filter_map(|(reason, count)| {
-            let more = count - failed_before.get(&reason).copied().unwrap_or_default();
-            (more > 0).then(|| format!("{reason} {more}"))
-        });
+    line(&mut report, &measured);
+    let failed = ctx.load.errors().into_iter().filter_map(|(reason, count)| {
+        let more = count - failed_before.get(&reason).copied().unwrap_or_default();
+        (more > 0).then(|| format!("{reason} {more}"))
+    });
     let failed: Vec<String> = failed.collect();
     if !failed.is_empty() {
         line(
-            &mut told,
+            &mut report,
             &format!("calls that failed meanwhile: {}", failed.join(", ")),
         );
     }
 
     // Whatever was acknowledged by now is at every store.
-    let acknowledged = site.load.acknowledged();
-    for (store, reader) in (1..).zip(&readers.strong) {
+
+    for (store, reader) in (1..).zip(&readers(ctx.cluster, ctx.load)?) {
         let lost = eventually(SCAN, "a scan of what was acknowledged", async || {
-            missing(&acknowledged, reader).await
+            ctx.load.missing(reader).await
         })
         .await?;
         if !lost.is_empty() {
-            return Err(ChaosError::Broken(format!(
+            return Err(Error::Broken(format!(
                 "LOST at store {store}: {lost:?} were acknowledged"
             )));
         }
     }
-    converged(&site.eventual.acknowledged(), &readers.eventual).await?;
+    converged(ctx.cluster, ctx.eventual).await?;
     // What the fault interrupted, and one to the other mode.
     loads.switching.more(2).await?;
-    converged(&loads.switched.acknowledged(), &readers.switched).await?;
+    converged(ctx.cluster, &loads.switched).await?;
     for store in 0..STORES {
-        let node = site.cluster.node_mut(store);
+        let node = ctx.cluster.node_mut(store);
         let runs = node.check_running();
         runs.map_err(|error| error.within(&format!("store {}", store + 1)))?;
     }
-    site.load.more(CALM_WRITES).await?;
+    ctx.load.more(CALM_WRITES).await?;
     times.rounds += 1;
     times.slow += u32::from(slow);
     times.after = times.after.max(after);
     times.ready = times.ready.max(ready);
-    Ok(told)
+    Ok(report)
 }
 
 /// A line below the head of a round.
-fn line(told: &mut String, text: &str) {
-    if !told.is_empty() {
-        told.push('\n');
+fn line(report: &mut String, text: &str) {
+    if !report.is_empty() {
+        report.push('\n');
     }
-    told.push_str("          ");
-    told.push_str(text);
+    report.push_str("          ");
+    report.push_str(text);
 }
 
-async fn last_judgement(
-    cluster: &Cluster,
-    loaded: &Loaded,
-    eventual: &Loaded,
-    (switched, switches): (&Loaded, &str),
-) -> Result<String, ChaosError> {
-    let judgement = loaded.judge(&cluster.readers(&loaded.options)?).await?;
-    let readers = cluster.readers(&eventual.options)?;
-    let kept = eventual.judge_eventual(&readers).await?;
-    let readers = cluster.readers(&switched.options)?;
-    let taken_along = switched.judge_eventual(&readers).await?;
-    let agree = cluster.replicas_agree().await?;
-    Ok(format!(
-        "{judgement}\neventual keys, at every store: {kept}\nkeys of the switched namespace, at every store: {taken_along}; {switches}\nreplicas: {agree}"
-    ))
+fn readers(cluster: &Testbed, history: &History) -> Result<Vec<FlareDb>, Error> {
+    FlareDb::readers(&cluster.endpoints(), &history.options)
+}
+
+async fn converged(cluster: &Testbed, history: &History) -> Result<(), Error> {
+    history.converged(&readers(cluster, history)?).await
+}
+
+async fn final_checks(
+    cluster: &Testbed,
+    [strong, eventual, switched]: [&History; 3],
+    switches: &str,
+) -> Result<String, Error> {
+    let mut report = strong.check(&readers(cluster, strong)?).await?;
+    for history in [eventual, switched] {
+        converged(cluster, history).await?;
+        let keys = history.check_unique(&readers(cluster, history)?).await?;
+        report += &format!("\n{} namespace: {keys}", history.options.namespace);
+    }
+    let replicas = cluster.replicas_agree().await?;
+    Ok(format!("{report}; {switches}\nreplicas: {replicas}"))
 }
 
 /// The history, a call a line, for whoever looks into a violation.
-pub(crate) fn write_history(loaded: &Loaded, dir: &Path) {
+pub(crate) fn write_history(loaded: &History, dir: &Path) {
     let mut text = String::from("# invoked_ns returned_ns process key operation: outcome\n");
-    for call in loaded.calls() {
+    for call in loaded.recorder.calls() {
         let returned = call
             .returned_ns
             .map_or_else(|| "-".to_owned(), |it| it.to_string());
@@ -426,6 +416,6 @@ pub(crate) fn write_history(loaded: &Loaded, dir: &Path) {
             call.invoked_ns, call.process, call.key, call.op, call.outcome
         );
     }
-    // It is a help; the verdict is told without it.
+    // It is a help; the verdict is report without it.
     let _ = fs::write(dir.join("history.txt"), text);
 }

@@ -1,16 +1,14 @@
-//! Which fault comes when: all of it from one seed.
+//! Derives the sequence of faults from a seed, independently of what the machine supports.
 //!
-//! Owns the order. Every kind comes once before any comes again, so that a short run has seen as much as
-//! it can; the order, and every choice of a fault, is drawn. Knows nothing of what can be done on this
-//! machine: the same seed is the same schedule everywhere.
+//! Every kind occurs once before any repeats, so a short run covers as many as possible.
 
-use crate::dice::Dice;
 use crate::faults::{Fault, Kind};
+use rdb_testkit::rng::Rng;
 use std::time::Duration;
 
 /// Faults without end.
 pub struct Schedule {
-    dice: Dice,
+    rng: Rng,
     kinds: Vec<Kind>,
     deck: Vec<Kind>,
     longest: Duration,
@@ -20,7 +18,7 @@ impl Schedule {
     /// Of these kinds (at least one), each lasting no longer than `longest` where that is open.
     pub fn new(seed: u64, kinds: &[Kind], longest: Duration) -> Schedule {
         Schedule {
-            dice: Dice::new(seed),
+            rng: Rng::new(seed),
             kinds: kinds.to_vec(),
             deck: Vec::new(),
             longest,
@@ -34,12 +32,12 @@ impl Iterator for Schedule {
     fn next(&mut self) -> Option<Self::Item> {
         if self.deck.is_empty() {
             self.deck.clone_from(&self.kinds);
-            self.dice.shuffle(&mut self.deck);
+            self.rng.shuffle(&mut self.deck);
         }
         let kind = self.deck.pop()?;
-        // Dice of its own: how much a fault draws changes nothing for the next.
-        let mut dice = Dice::new(self.dice.draw());
-        Some((kind, kind.make(&mut dice, self.longest)))
+        // Rng of its own: how much a fault draws changes nothing for the next.
+        let mut rng = Rng::new(self.rng.draw());
+        Some((kind, kind.make(&mut rng, self.longest)))
     }
 }
 

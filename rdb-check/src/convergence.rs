@@ -1,10 +1,6 @@
-//! Checks that replicas ended up equal: by their digests, and by what a scan of each returns.
+//! Checks that replicas have equal digests and equal scans.
 //!
-//! Owns the comparison. Does not know how a digest is made or a scan is run, only whether they
-//! could be had.
-//!
-//! Invariant: replicas count as equal only when at least two were compared and every one of them
-//! gave both a digest and a scan. A comparison that could not be made is a failure, never "equal".
+//! Invariant: the check passes only if there are at least two replicas and each supplied both.
 
 use std::fmt::{self, Debug};
 
@@ -130,6 +126,13 @@ where
     } else {
         Err(problems)
     }
+}
+
+/// Like [`check`], with all problems joined into one message.
+pub fn verify(
+    replicas: &[Replica<impl PartialEq + Debug, impl Ord + Debug, impl PartialEq + Debug>],
+) -> Result<(), String> {
+    check(replicas).map_err(|all| Vec::from_iter(all.iter().map(Problem::to_string)).join("; "))
 }
 
 /// Walks two ascending scans side by side.

@@ -1,8 +1,5 @@
-//! Checks a counter that clients incremented: acknowledged increments count, and those of unknown
-//! outcome count at most once.
-//!
-//! Owns one inequality: `acknowledged <= final <= acknowledged + unknown`, each the sum of its
-//! increments. Counters go up only.
+//! Checks an increment-only counter: `acknowledged <= final <= acknowledged + unknown`, where each
+//! term is a sum of increments.
 
 use std::fmt;
 

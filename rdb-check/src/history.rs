@@ -1,7 +1,4 @@
-//! The words that a history is written in: calls, what they asked for, how they ended.
-//!
-//! Owns the types and the rule which outcome an operation can have. Knows nothing of how a history
-//! came to be or what it is checked for.
+//! The types of a history: calls, operations and their possible outcomes.
 
 use std::fmt;
 
@@ -118,6 +115,18 @@ impl fmt::Display for Outcome {
             Outcome::Unknown => f.write_str("outcome unknown"),
         }
     }
+}
+
+/// Counts the calls of a history by outcome, as one line of text.
+pub fn summarize(calls: &[Call]) -> String {
+    let count = |of: fn(&Call) -> bool| calls.iter().filter(|call| of(call)).count();
+    format!(
+        "{} reads, {} writes, {} failed swaps, {} writes of unknown outcome",
+        count(|call| matches!(call.outcome, Outcome::Read(_))),
+        count(|call| call.outcome == Outcome::Done),
+        count(|call| call.outcome == Outcome::CasLost),
+        count(|call| call.outcome == Outcome::Unknown && call.op != Op::Read)
+    )
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Reads register histories in Jepsen's log format.
 //!
-//! Owns the format: one event a line, its fields separated by white space, behind an optional log
+//! The format has one event per line, its fields separated by white space, behind an optional log
 //! prefix that ends in ` - `:
 //!
 //! ```text
@@ -10,7 +10,7 @@
 //! INFO  jepsen.util - 1  :fail    :read   :timed-out
 //! ```
 //!
-//! Does not judge. Invariant: a line is understood or refused, never skipped; a history with a hole
+//! Invariant: a line is parsed or rejected, never skipped; a history with a hole
 //! in it proves nothing. The exceptions are blank lines and the events of `:nemesis`, who is not a
 //! client.
 

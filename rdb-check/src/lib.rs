@@ -1,38 +1,36 @@
-//! Judges what a cluster did by what its clients saw.
+//! Checks a database's guarantees against histories recorded by its clients.
 //!
-//! Tests, the demo and the simulator record the calls of their clients and hand them over; this
-//! crate says whether the promises held. It owns the history types ([`Call`], [`Recorder`]) and one
-//! module per promise:
-//!
-//! | promise | where |
+//! | Guarantee | Checker |
 //! |---|---|
-//! | reads and writes of a key are linearizable | [`check_linearizable`] |
-//! | nothing acknowledged is missing, nothing appears from nowhere | [`set`] |
-//! | acknowledged increments count, unknown ones at most once | [`counter`] |
-//! | replicas end up equal | [`convergence`] |
-//! | a session never goes back in time | [`session`] |
+//! | Reads and writes of a key are linearizable | [`check_linearizable`] |
+//! | No acknowledged key is lost and no other key appears | [`set`] |
+//! | Acknowledged increments count once, unknown ones at most once | [`counter`] |
+//! | Transfers preserve the total balance | [`bank`] |
+//! | Replicas converge | [`convergence`] |
+//! | The newest write wins and the others are listed as conflicts | [`lww`] |
+//! | A session has monotonic reads and reads its own writes | [`session`] |
 //!
-//! [`jepsen`] reads histories that others recorded; the checker is itself checked with them.
-//!
-//! It does not know FlareDB: no crate of the workspace is a dependency, so that a defect in one
-//! cannot hide itself here, and the same checker can judge another store.
+//! [`Recorder`] records histories, and [`jepsen`] reads them from Jepsen logs. This crate depends on
+//! no other FlareDB crate, so it shares no bugs with them and can check other databases.
 //!
 //! Invariants:
-//! - A verdict depends on the history alone: no clock, no randomness, no thread decides.
-//! - "Don't know" is never "fine": an exhausted search, a malformed history and a comparison that
-//!   could not be made are reported as such, and count as failures.
+//! - A verdict depends only on the history, never on time, randomness or scheduling.
+//! - An exhausted search, a malformed history and an incomplete comparison all count as failures.
 
+pub mod bank;
 pub mod convergence;
 pub mod counter;
 mod history;
 pub mod jepsen;
 mod linearizable;
+pub mod lww;
 mod recorder;
 pub mod session;
 pub mod set;
 
-pub use history::{Call, Op, Outcome, Value};
+pub use history::{Call, Op, Outcome, Value, summarize};
 pub use linearizable::{
     Budget, Explanation, Verdict, check_linearizable, check_linearizable_within,
+    verify_linearizable,
 };
 pub use recorder::{Recorder, Token};

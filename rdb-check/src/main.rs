@@ -1,10 +1,7 @@
-//! `rdb-check`: judges recorded histories from the command line.
+//! The `rdb-check` command.
 //!
-//! Owns arguments, output and exit codes. What a verdict means and how it is found is the library's.
-//!
-//! Exit codes: 0 every file was decided (a violation is a result, not a failure of this program,
-//! unless `--expect` says otherwise), 1 one could not be read or decided, or was not as expected,
-//! 2 wrong usage.
+//! Exit codes: 0 every file was decided (even as a violation), 1 a file was unreadable, undecided or
+//! contrary to `--expect`, 2 usage error.
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -13,7 +10,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand, ValueEnum};
 use rdb_check::{Verdict, check_linearizable, jepsen};
 
-/// Judges what a cluster did by what its clients saw.
+/// Checks recorded client histories.
 #[derive(Parser)]
 #[command(version)]
 struct Cli {
@@ -28,7 +25,7 @@ enum Command {
     /// Prints "FILE linearizable" or "FILE not_linearizable" for each. Exits with 0 when every file
     /// was decided, whatever the verdict, and with 1 when one could not be.
     Jepsen {
-        /// Logs to judge, each of one register.
+        /// Log files to check, one register each.
         #[arg(required = true, value_name = "FILE")]
         files: Vec<PathBuf>,
         /// Exit with 1 unless this is the verdict of every file.

@@ -1,15 +1,9 @@
-//! Records the calls of many clients into one history.
-//!
-//! Owns the list of calls and the order of their times. Does not know what the calls mean, and
-//! takes its clock as an argument, so that a simulation can bring its own.
+//! Records the calls of concurrent clients into one history. A simulation can supply the clock.
 //!
 //! Invariants:
-//! - `invoked_ns` is taken before the caller sends anything and `returned_ns` after it has the
-//!   answer: a recorded call is never shorter than the real one, so no false violation arises.
-//! - No two times are equal, also when the clock stands still (a paused simulation): what happened
-//!   before in the recorder is before in the history.
-//! - A call whose token was dropped (a cancelled future, a killed client) stays
-//!   [`Outcome::Unknown`].
+//! - A recorded call spans at least the real call, so recording causes no false violations.
+//! - Timestamps strictly increase, even while the clock is paused.
+//! - A call whose token is dropped, for example by cancellation, stays [`Outcome::Unknown`].
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,12 +1,8 @@
-//! Checks what a session was promised: for each key, the versions it meets never go back, and its
-//! reads see its own writes.
+//! Checks monotonic reads and read-your-writes for each session and key. Sessions are independent.
 //!
-//! Owns the lower bound of what each session may still see of each key. Does not judge sessions
-//! against one another; that is linearizability.
-//!
-//! A version is a number that grows with every change of a key (FlareDB's stamps do). Leave out
-//! what a session cannot know: writes of unknown outcome, and reads that failed. The exception are
-//! deletes, see [`Event::Deleted`]. Records that expire by themselves cannot be judged here.
+//! A version must increase with every change of a key, as HLC timestamps do. Omit failed reads and
+//! writes of unknown outcome, except deletes (see [`Event::Deleted`]). Keys with a TTL are not
+//! supported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -1,9 +1,8 @@
-//! Checks a set of elements that clients added: all that was acknowledged is there, and nothing
-//! that nobody added.
+//! Checks that a set contains every acknowledged element, and none that no client added.
 //!
-//! Owns the comparison. Does not know how elements were added or found; a read of the whole set
-//! must be complete before it is judged (a failed scan is a failure of its own).
+//! The final read must be complete. The caller has to treat a failed scan as a failure.
 
+use crate::Outcome;
 use std::collections::BTreeSet;
 use std::fmt;
 
@@ -82,6 +81,42 @@ fn some_of<T: fmt::Debug>(f: &mut fmt::Formatter<'_>, elements: &BTreeSet<T>) ->
         ""
     };
     write!(f, " ({shown:?}{more})")
+}
+
+/// Keys that were each written once, grouped by the outcome that the client saw.
+#[derive(Debug, Clone, Default)]
+pub struct Writes {
+    /// Must be present.
+    pub acknowledged: BTreeSet<String>,
+    /// May be present.
+    pub unknown: BTreeSet<String>,
+    /// Must be absent.
+    pub rejected: BTreeSet<String>,
+}
+
+impl Writes {
+    /// Records the outcome of writing `key`.
+    pub fn record(&mut self, key: String, outcome: Outcome) {
+        match outcome {
+            Outcome::Done => self.acknowledged.insert(key),
+            Outcome::Unknown => self.unknown.insert(key),
+            _ => self.rejected.insert(key),
+        };
+    }
+
+    /// Runs [`check`] against a complete scan. Also fails if no write was acknowledged.
+    pub fn verify(&self, found: &BTreeSet<String>) -> Result<Report<String>, String> {
+        let report = check(&self.acknowledged, &self.unknown, found);
+        if let Some(key) = self.rejected.intersection(found).next() {
+            Err(format!("{key} was rejected but is present; {report}"))
+        } else if report.acknowledged == 0 {
+            Err("nothing was acknowledged: this proves nothing".to_owned())
+        } else if report.is_ok() {
+            Ok(report)
+        } else {
+            Err(report.to_string())
+        }
+    }
 }
 
 #[cfg(test)]

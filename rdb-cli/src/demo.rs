@@ -1,42 +1,36 @@
-//! `flaredb demo`: a cluster of three in this process, broken on purpose, and judged by what its
-//! clients saw.
+//! `flaredb demo`: runs three stores in this process, injects faults, and checks what clients
+//! observed.
 //!
-//! | read | for |
+//! | Module | Provides |
 //! |---|---|
-//! | [`story`] | what happens, in order |
-//! | [`cluster`], [`node`] | the stores: real TCP, real disks, sudden death, cut links |
-//! | [`load`], [`acks`], [`cut`], [`cart`], [`switching`], [`view`] | what clients and stores were seen to do |
-//! | [`judge`] | whether the promises held |
-//! | [`screen`], [`prompt`] | lines and the bar; `--keep` |
-//!
-//! Owns the beginning and the end: where the data live, signals, the verdict, the exit code. Does not
-//! know how any step works.
+//! | [`scenario`] | the sequence of steps |
+//! | [`cluster`], [`node`] | the embedded stores, with real TCP and disks |
+//! | [`load`], [`partition`], [`cart`], [`switching`], [`view`] | workloads and observations |
+//! | [`checks`] | the results table |
+//! | [`screen`], [`prompt`] | output, and the prompt of `--keep` |
 //!
 //! Invariants:
-//! - Exit code 0 means that every promise was tested and held. A step that could not be made, a
-//!   history that could not be decided and a promise that broke are 1, and leave the data and the
-//!   stores' log behind. An interrupt is 130, a request to end 143.
-//! - However it ends, no store runs afterwards, and a temporary directory is gone unless it is needed
-//!   to find out what went wrong.
+//! - Exit code 0 means that every guarantee was tested and held. A failed step, an undecided history
+//!   or a violation exits with 1 and keeps the data and log. SIGINT exits with 130, SIGTERM with 143.
+//! - No store runs after the demo ends. A temporary directory is kept only after a failure.
 
-mod acks;
 mod cart;
+mod checks;
 mod cluster;
-mod cut;
-mod judge;
 mod load;
 mod node;
+mod partition;
 mod prompt;
+mod scenario;
 mod screen;
-mod story;
 mod switching;
 mod view;
 
 use crate::exit::Error;
 use crate::output;
+use checks::Finding;
 use clap::Args;
 use cluster::Cluster;
-use judge::Finding;
 use screen::{Screen, spent};
 use std::fs::{self, File};
 use std::io;
@@ -49,15 +43,14 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::sleep;
 use tracing_subscriber::EnvFilter;
 
-/// Starts three stores, loads a strong namespace, kills its leader, cuts a store off while an eventual
-/// namespace is written on both sides, switches that to strong and back under load, and checks by recorded
-/// histories that nothing was lost or read stale, and that all stores agree. Takes less than a minute.
+/// Starts three stores under load, kills the leader, partitions a store, and switches a namespace
+/// between modes. Then checks linearizability, durability and convergence. Takes under a minute.
 #[derive(Args, Debug)]
 pub(crate) struct Demo {
-    /// Leave the cluster up afterwards, with a prompt to break it by hand
+    /// Keep the cluster running afterwards, with a prompt for injecting faults
     #[arg(long)]
     keep: bool,
-    /// Where the stores keep their data, and leave it [default: a temporary directory]
+    /// Directory for the data, kept afterwards [default: a temporary directory]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Seconds of load between one event and the next
@@ -67,11 +60,11 @@ pub(crate) struct Demo {
 
 /// What the demo came to.
 enum Ended {
-    /// The story was told and judged.
-    Judged { held: bool },
+    /// The scenario completed and was checked.
+    Checked { held: bool },
     /// A signal: its exit code.
     Interrupted(u8),
-    /// What it prints to was closed. What is not judged has not held.
+    /// Standard output was closed before the checks ran.
     Unread,
 }
 
@@ -80,13 +73,13 @@ const LOG: &str = "stores.log";
 
 impl Demo {
     pub(crate) async fn run(&self) -> Result<ExitCode, Error> {
-        let mut place = Place::choose(self.data_dir.as_deref())?;
-        start_log(&place.path().join(LOG))?;
+        let mut data_dir = DataDir::choose(self.data_dir.as_deref())?;
+        start_log(&data_dir.path().join(LOG))?;
         let mut signals = Signals::listen()?;
-        let mut cluster = Cluster::new(place.path())?;
+        let mut cluster = Cluster::new(data_dir.path())?;
         let screen = Screen::new();
         let ended = tokio::select! {
-            ended = self.play(&screen, &mut cluster, &place) => match ended {
+            ended = self.play(&screen, &mut cluster, &data_dir) => match ended {
                 Err(Error::BrokenPipe) => Ok(Ended::Unread),
                 ended => ended,
             },
@@ -97,22 +90,22 @@ impl Demo {
         screen.clear();
         if !matches!(
             ended,
-            Ok(Ended::Judged { held: true } | Ended::Interrupted(_) | Ended::Unread)
+            Ok(Ended::Checked { held: true } | Ended::Interrupted(_) | Ended::Unread)
         ) {
-            place.keep();
+            data_dir.keep();
             crate::exit::note(&format!(
                 "flaredb: the data and the stores' log ({LOG}) are left in {}",
-                place.path().display()
+                data_dir.path().display()
             ));
         }
-        place.clear().await;
+        data_dir.clear().await;
         Ok(match ended? {
-            Ended::Judged { held: true } => ExitCode::SUCCESS,
-            Ended::Judged { held: false } => ExitCode::from(crate::exit::ERROR),
+            Ended::Checked { held: true } => ExitCode::SUCCESS,
+            Ended::Checked { held: false } => ExitCode::from(crate::exit::ERROR),
             Ended::Interrupted(code) => ExitCode::from(code),
             Ended::Unread => {
                 crate::exit::note(
-                    "flaredb: nobody reads what the demo says any more: it ended before everything was judged",
+                    "flaredb: output was closed, so the demo ended before the checks completed",
                 );
                 ExitCode::from(crate::exit::ERROR)
             }
@@ -123,29 +116,29 @@ impl Demo {
         &self,
         screen: &Screen,
         cluster: &mut Cluster,
-        place: &Place,
+        data_dir: &DataDir,
     ) -> Result<Ended, Error> {
-        screen.plain("FlareDB: a cluster of three, broken on purpose\n")?;
-        screen.say(format!("data in {}", place.path().display()))?;
-        let evidence = story::tell(screen, cluster, Duration::from_secs(self.seconds))
+        screen.plain("FlareDB demo: three stores under load and faults\n")?;
+        screen.say(format!("data in {}", data_dir.path().display()))?;
+        let evidence = scenario::run(screen, cluster, Duration::from_secs(self.seconds))
             .await
             .map_err(as_failure)?;
-        let judged = tokio::task::spawn_blocking(move || judge::judge(&evidence)).await;
-        let findings = judged.map_err(|error| failed(format!("the check broke: {error}")))?;
+        let checked = tokio::task::spawn_blocking(move || checks::check(&evidence)).await;
+        let findings = checked.map_err(|error| failed(format!("the checker failed: {error}")))?;
         screen.clear();
-        let held = tell_verdict(screen, &findings)?;
+        let held = report_verdict(screen, &findings)?;
         if self.keep
             && let Err(error) = prompt::run(cluster).await
             && !matches!(error, Error::BrokenPipe)
         {
             return Err(error);
         }
-        Ok(Ended::Judged { held })
+        Ok(Ended::Checked { held })
     }
 }
 
 /// The table, the explanations of what broke, and the verdict. Answers it.
-fn tell_verdict(screen: &Screen, findings: &[Finding]) -> Result<bool, Error> {
+fn report_verdict(screen: &Screen, findings: &[Finding]) -> Result<bool, Error> {
     let broken: Vec<(&Finding, &String)> = findings
         .iter()
         .filter_map(|finding| Some((finding, finding.broken.as_ref()?)))
@@ -197,28 +190,24 @@ fn failed(what: impl ToString) -> Error {
 fn as_failure(error: Error) -> Error {
     match error {
         Error::BrokenPipe => Error::BrokenPipe,
-        error => failed(format!("the story ended early: {error}")),
+        error => failed(format!("the demo ended early: {error}")),
     }
 }
 
 /// Where the data live.
-struct Place {
+struct DataDir {
     path: PathBuf,
     /// To be removed at the end.
     temporary: Option<TempDir>,
 }
 
-impl Place {
-    fn choose(given: Option<&Path>) -> Result<Place, Error> {
+impl DataDir {
+    fn choose(given: Option<&Path>) -> Result<DataDir, Error> {
         let Some(given) = given else {
             let made = tempfile::Builder::new().prefix("flaredb-demo-").tempdir();
-            let temporary = made.map_err(|error| {
-                Error::io(
-                    "cannot make a temporary directory (TMPDIR names another place)",
-                    &error,
-                )
-            })?;
-            return Ok(Place {
+            let temporary =
+                made.map_err(|error| Error::io("cannot create a directory in TMPDIR", &error))?;
+            return Ok(DataDir {
                 path: temporary.path().to_owned(),
                 temporary: Some(temporary),
             });
@@ -228,12 +217,12 @@ impl Place {
         fs::create_dir_all(given).map_err(refuse)?;
         if fs::read_dir(given).map_err(refuse)?.next().is_some() {
             let text = format!(
-                "{} is not empty; the demo begins with new stores: name another --data-dir",
+                "{} is not empty; the demo needs an empty --data-dir",
                 given.display()
             );
             return Err(Error::Usage(text));
         }
-        Ok(Place {
+        Ok(DataDir {
             path: given.to_owned(),
             temporary: None,
         })
@@ -312,32 +301,38 @@ impl Signals {
     }
 }
 
+impl From<rdb_testkit::Error> for Error {
+    fn from(error: rdb_testkit::Error) -> Error {
+        failed(error)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_temporary_place_goes_unless_it_is_kept_and_a_given_one_stays() {
-        let gone = Place::choose(None).unwrap();
+    async fn a_temporary_directory_goes_unless_it_is_kept_and_a_given_one_stays() {
+        let gone = DataDir::choose(None).unwrap();
         let path = gone.path().to_owned();
         fs::create_dir(path.join("store-1")).unwrap();
         gone.clear().await;
         assert!(!path.exists());
 
-        let mut kept = Place::choose(None).unwrap();
+        let mut kept = DataDir::choose(None).unwrap();
         kept.keep();
         let path = kept.path().to_owned();
         kept.clear().await;
         assert!(path.exists());
 
-        let given = Place::choose(Some(&path.join("new"))).unwrap();
+        let given = DataDir::choose(Some(&path.join("new"))).unwrap();
         File::create(given.path().join("x")).unwrap();
         given.clear().await;
         assert!(path.join("new").exists());
-        let full = Place::choose(Some(&path.join("new")));
+        let full = DataDir::choose(Some(&path.join("new")));
         assert!(
             matches!(full, Err(Error::Usage(_))),
-            "a directory with something in it is refused"
+            "a directory with something in it is rejected"
         );
         fs::remove_dir_all(path).unwrap();
     }
@@ -350,7 +345,7 @@ mod tests {
             broken: broken.map(str::to_owned),
         };
         let screen = Screen::new();
-        assert!(tell_verdict(&screen, &[finding(None), finding(None)]).unwrap());
-        assert!(!tell_verdict(&screen, &[finding(None), finding(Some("why"))]).unwrap());
+        assert!(report_verdict(&screen, &[finding(None), finding(None)]).unwrap());
+        assert!(!report_verdict(&screen, &[finding(None), finding(Some("why"))]).unwrap());
     }
 }

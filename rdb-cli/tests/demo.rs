@@ -1,5 +1,5 @@
-//! `flaredb demo` as a process: the whole story with short phases, the end by Ctrl-C, and the prompt.
-//! Real stores, real disks; nothing here looks at how fast anything was.
+//! Runs `flaredb demo` as a process: the full scenario, Ctrl-C and the prompt. No test asserts on
+//! speed.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -42,7 +42,7 @@ fn every_promise_holds_and_nothing_is_left_behind() {
         "NO_QUORUM",
         "healed",
         "checked in",
-        "is written on both sides of the cut",
+        "is written on both sides of the partition",
         "lost to newer ones and are listed: shared/",
         "eventual: the newest write wins",
         "Every promise held.",
@@ -99,7 +99,7 @@ fn a_demo_that_nobody_reads_to_its_end_has_proved_nothing_and_says_so() {
     let ended = child.wait_with_output().unwrap();
     let told = String::from_utf8_lossy(&ended.stderr).into_owned();
     assert_eq!(ended.status.code(), Some(1), "{told}");
-    assert!(told.contains("before everything was judged"), "{told}");
+    assert!(told.contains("before the checks completed"), "{told}");
     assert!(is_empty(temp.path()), "the data are gone");
 }
 
@@ -135,10 +135,10 @@ fn kept_clusters_obey_and_given_directories_stay() {
         "acknowledged by a quorum",
         "store 2 is dead",
         "some words\n  linearizable",
-        "store 2 runs again",
-        "nothing passes between store 3 and stores 1 and 2",
+        "store 2 restarted",
+        "store 3 is partitioned from stores 1 and 2",
         "stale, from store 3",
-        "every cut is taken back",
+        "all partitions are removed",
         "bank is eventual after",
         "there is no command \"explode\"",
     ] {

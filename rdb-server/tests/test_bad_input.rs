@@ -1,9 +1,5 @@
-//! What no client should send, sent to a real store: each is answered with a clear error (code,
-//! reason, field), and the store serves on.
-//!
-//! Owns what all of these tests check. The way in: `arguments.rs` (keys, values, names, numbers),
-//! `messages.rs` (bytes that are no good messages), `ports.rs` (bytes that are no messages at all, and
-//! what probes and tools ask), `connections.rs` (more of them than there are places). The limits are those of `contracts/grpc.md`.
+//! Invalid input must get a clear error (code, reason and field), and the store must keep serving.
+//! The limits are specified in `contracts/grpc.md`.
 
 #![allow(
     clippy::unwrap_used,

@@ -1,7 +1,7 @@
-//! How a cluster begins, and how a store starts and leaves: with real processes, killed while they
-//! form a cluster, with wrong directories, ids, ports and lists.
+//! Cluster bootstrap, start-up and shutdown, including crashes and wrong directories, ids, ports and
+//! peer lists.
 //!
-//! What is refused is refused with one clear line and exit 1, and nothing on disk is touched.
+//! A store that cannot start must print one clear line, exit with 1 and leave its data untouched.
 
 #![allow(
     clippy::unwrap_used,
@@ -12,6 +12,7 @@
 
 mod support;
 
+use rdb_testkit::wait::ensure;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -504,11 +505,7 @@ async fn different_peer_lists_form_no_cluster() {
     let complaint = "give all first members the same --peer list";
     eventually(PATIENT, "somebody says that the lists differ", async || {
         let found = (0..3).any(|store| cluster.log(store).contains(complaint));
-        if found {
-            Ok(())
-        } else {
-            Err("nothing in the logs".to_owned())
-        }
+        ensure(found, "nothing in the logs")
     })
     .await;
     for store in 0..3 {
@@ -576,11 +573,7 @@ async fn a_store_of_another_cluster_is_refused_and_both_go_on() {
     eventually(PATIENT, "the refusal is in a log", async || {
         let refusal = "belongs to cluster";
         let found = one.log(2).contains(refusal) || other.log(0).contains(refusal);
-        if found {
-            Ok(())
-        } else {
-            Err("nothing in the logs".to_owned())
-        }
+        ensure(found, "nothing in the logs")
     })
     .await;
     store.put("k", "one goes on").await.unwrap();

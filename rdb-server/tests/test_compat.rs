@@ -52,11 +52,7 @@ async fn mixed_cluster(old: &[usize], args: &[&str]) -> Cluster {
     let mut cluster = Cluster::prepare(3, &[args, &LONG_TIMEOUTS].concat());
     for store in 0..3 {
         if old.contains(&store) {
-            let server = released("rdb-server").display().to_string();
-            let replace = ["sh", "-c", r#"shift; exec "$0" "$@""#, &server];
-            cluster
-                .node_mut(store)
-                .set_wrapper(replace.map(String::from).into());
+            cluster.node_mut(store).set_program(&released("rdb-server"));
         }
         cluster.launch(store);
     }

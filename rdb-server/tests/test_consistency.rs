@@ -1,10 +1,5 @@
-//! What `specs/003-kvs-consistency/spec.md` promises, held against real `rdb-server` processes: killed,
-//! stopped, frozen, cut off, and started again.
-//!
-//! The way in, for strong namespaces: `basic.rs` (no fault at all), `crashes.rs`, `copies.rs` (an older data directory), `partitions.rs`,
-//! `replicas.rs` (regions, snapshots, digests), `writes.rs` (request ids, expiry, namespaces); for
-//! eventual ones: `eventual.rs`, `conflicts.rs`; for what goes from one to the other: `modes.rs`, `switches.rs`, `sessions.rs`; for both: `watch.rs`, `deletion.rs`, `clocks.rs`. The names of
-//! the tests are the promises.
+//! Tests the guarantees of `specs/003-kvs-consistency/spec.md` against real processes that are
+//! killed, suspended, partitioned and restarted.
 
 #![allow(
     clippy::unwrap_used,

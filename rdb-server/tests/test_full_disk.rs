@@ -1,7 +1,7 @@
-//! Full disks, with real `rdb-server` processes on a small file system: data is refused with `NO_SPACE`, reads and
-//! deletes go on, no process ends, and once there is room it goes on by itself.
+//! On a full disk, writes fail with `NO_SPACE`, reads and deletes work, and the store recovers once
+//! space is freed.
 //!
-//! Where no small file system can be mounted, the tests say so and are skipped.
+//! The tests are skipped with a message if no small file system can be mounted.
 
 #![allow(
     clippy::unwrap_used,
@@ -13,6 +13,7 @@
 mod support;
 
 use rdb_proto::kv;
+use rdb_testkit::wait::ensure;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use support::calls::{Plain, Refusal};
@@ -156,18 +157,7 @@ async fn disk_line(cluster: &Cluster, store: usize) -> String {
 }
 
 async fn metric(cluster: &Cluster, store: usize, name: &str) -> f64 {
-    let page = http::get(cluster.http_addr(store), "/metrics")
-        .await
-        .unwrap()
-        .body;
-    let mut lines = page.lines();
-    let line = lines.find_map(|line| {
-        let rest = line.strip_prefix(name)?;
-        rest.strip_prefix("{}").unwrap_or(rest).strip_prefix(' ')
-    });
-    line.unwrap_or_else(|| panic!("{name} is not in\n{page}"))
-        .parse()
-        .unwrap()
+    cluster.metric(store, name).await.unwrap()
 }
 
 #[test]
@@ -351,10 +341,10 @@ fn a_region_goes_on_without_the_store_whose_disk_is_full() {
                 cluster.report(2, DATA).await?,
                 cluster.report(0, DATA).await?,
             );
-            match full.applied_index >= other.commit_index {
-                true => Ok(()),
-                false => Err(format!("{} of {}", full.applied_index, other.commit_index)),
-            }
+            ensure(
+                full.applied_index >= other.commit_index,
+                format!("{} of {}", full.applied_index, other.commit_index),
+            )
         })
         .await;
         assert_alive(&mut cluster);

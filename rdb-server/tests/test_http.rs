@@ -1,8 +1,4 @@
-//! What the HTTP port promises, held against real `rdb-server` processes. The names of the tests are the
-//! promises.
-//!
-//! The way in: `kv.rs` (one key, preconditions, sessions), `listing.rs` (many keys), `operating.rs` (namespaces,
-//! modes, conflicts, the cluster), `edges.rs` (routes, refusals, the document, probes).
+//! Tests the HTTP API against real processes.
 
 #![allow(
     clippy::unwrap_used,

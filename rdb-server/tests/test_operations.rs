@@ -1,9 +1,4 @@
-//! What an operator sees, held against real `rdb-server` processes and against the files of `deploy/`.
-//!
-//! The way in: `story.rs` (every metric moves, every event is in the log, and no key or value in either),
-//! `log_level.rs` (what is logged changes while it runs), `log_reader.rs` (nobody waits for who reads the log), `service_manager.rs` (what systemd hears), `tampered.rs` (what a wrong disk moves), `leaving.rs` (what a load balancer
-//! sees of a store that ends), `deploy.rs` (dashboard,
-//! alerts and runbooks name what there is).
+//! Tests metrics, logs, shutdown, systemd integration and the files in `deploy/`.
 
 #![allow(
     clippy::unwrap_used,

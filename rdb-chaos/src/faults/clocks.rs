@@ -1,13 +1,15 @@
-//! A store's clock is off, jumps while it runs, and goes back: libfaketime between the process and the
-//! system. The monotonic clock is left alone, as it is by whoever sets the time of a machine.
+//! Skews one store's wall clock with libfaketime, makes it jump, and restores it.
 //!
-//! What must hold beside the rest: the time in versions, which never goes back, does not run ahead of time.
+//! The monotonic clock is not affected. Version timestamps must neither decrease nor run ahead of
+//! real time.
 
-use super::{Fault, Inflicted, Site, Step, millis};
-use crate::ChaosError;
-use crate::cluster::{Cluster, DATA, STORES};
-use crate::dice::Dice;
+use super::{Context, Fault, Injected, Step, millis};
+use crate::testbed::{STORES, Testbed};
 use rdb_client::{Client, ClientOptions, PutOptions};
+use rdb_testkit::Error;
+use rdb_testkit::cluster::DATA;
+use rdb_testkit::process::faketime_env;
+use rdb_testkit::rng::Rng;
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -29,32 +31,32 @@ pub(super) struct Clocks {
 }
 
 impl Clocks {
-    pub(super) fn new(dice: &mut Dice) -> Clocks {
+    pub(super) fn new(rng: &mut Rng) -> Clocks {
         Clocks {
-            store: dice.below(STORES as u64) as usize,
-            offsets: [*dice.one_of(&OFFSETS), *dice.one_of(&OFFSETS)],
-            lasts: millis(dice, 5000, 9000),
+            store: rng.below(STORES as u64) as usize,
+            offsets: [*rng.one_of(&OFFSETS), *rng.one_of(&OFFSETS)],
+            lasts: millis(rng, 5000, 9000),
         }
     }
 
     /// Where libfaketime looks every second.
-    fn file(&self, cluster: &Cluster) -> PathBuf {
+    fn file(&self, cluster: &Testbed) -> PathBuf {
         cluster.dir().join(format!("clock-{}", self.store + 1))
     }
 
-    fn set(&self, cluster: &Cluster, offset: &str) -> Result<(), ChaosError> {
+    fn set(&self, cluster: &Testbed, offset: &str) -> Result<(), Error> {
         let file = self.file(cluster);
         // Renamed over: it never reads half of it.
         let new = file.with_extension("new");
         fs::write(&new, format!("{offset}\n"))
             .and_then(|()| fs::rename(&new, &file))
-            .map_err(|error| ChaosError::because(file.display(), error))
+            .map_err(|error| Error::because(file.display(), error))
     }
 }
 
 /// The time in the version of a write, in milliseconds: above 12 bits of counter and 10 of store id.
-/// `None`: it was not taken, which the load judges.
-async fn stamp_ms(cluster: &Cluster) -> Option<i64> {
+/// `None`: it was not taken, which the load checks.
+async fn timestamp_ms(cluster: &Testbed) -> Option<i64> {
     let client = Client::new(ClientOptions::new(cluster.endpoints())).ok()?;
     let options = PutOptions {
         timeout: Some(Duration::from_secs(3)),
@@ -67,15 +69,15 @@ async fn stamp_ms(cluster: &Cluster) -> Option<i64> {
 impl Fault for Clocks {
     fn plan(&self) -> String {
         format!(
-            "store {} starts again with a clock off by {}, which jumps to {}, and back",
+            "store {} restarts with its clock skewed by {}, which jumps to {}, and back",
             self.store + 1,
             self.offsets[0],
             self.offsets[1]
         )
     }
 
-    fn possible(&self, cluster: &Cluster) -> Result<(), String> {
-        match cluster.faketime() {
+    fn possible(&self, _: &Testbed) -> Result<(), String> {
+        match faketime_env(&[]) {
             Some(_) => Ok(()),
             None => Err("libfaketime is not installed (Debian: libfaketime)".to_owned()),
         }
@@ -85,45 +87,44 @@ impl Fault for Clocks {
         self.lasts
     }
 
-    fn inflict<'a>(&'a mut self, site: &'a mut Site<'_>) -> Step<'a, Inflicted> {
+    fn inject<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, Injected> {
         Box::pin(async move {
-            let leader = site.cluster.leader().await?;
-            let library = site.cluster.faketime().map(|it| it.display().to_string());
-            self.set(site.cluster, self.offsets[0])?;
-            let file = self.file(site.cluster).display().to_string();
-            let env = [
-                ("LD_PRELOAD", library.unwrap_or_default()),
-                ("FAKETIME_TIMESTAMP_FILE", file),
-                ("FAKETIME_CACHE_DURATION", "1".to_owned()),
-                ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
-            ];
-            let env = env.map(|(name, value)| (name.to_owned(), value));
+            let leader = ctx.cluster.leader_of(DATA).await?;
+
+            self.set(ctx.cluster, self.offsets[0])?;
+            let file = self.file(ctx.cluster).display().to_string();
+            let env = faketime_env(&[
+                ("FAKETIME_TIMESTAMP_FILE", &file),
+                ("FAKETIME_CACHE_DURATION", "1"),
+            ]);
             let at = Instant::now();
-            site.cluster.kill(&[self.store]);
-            site.cluster.node_mut(self.store).set_env(env.to_vec());
-            site.cluster.launch(self.store)?;
-            Ok(Inflicted {
+            ctx.cluster.kill(self.store);
+            ctx.cluster
+                .node_mut(self.store)
+                .set_env(env.unwrap_or_default());
+            ctx.cluster.launch(self.store)?;
+            Ok(Injected {
                 at,
-                story: format!("store {} led", leader + 1),
+                description: format!("the leader was store {}", leader + 1),
             })
         })
     }
 
-    fn watch<'a>(&'a mut self, site: &'a mut Site<'_>) -> Step<'a, String> {
+    fn watch<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, String> {
         Box::pin(async move {
-            site.cluster.ready(self.store).await?;
+            ctx.cluster.wait_ready(self.store).await?;
             tokio::time::sleep(self.lasts / 3).await;
             // With this clock it leads, too, or is asked to.
-            let (before, began) = (stamp_ms(site.cluster).await, Instant::now());
-            let leader = site.cluster.leader().await?;
-            let client = site.cluster.client_of(leader);
+            let (before, began) = (timestamp_ms(ctx.cluster).await, Instant::now());
+            let leader = ctx.cluster.leader_of(DATA).await?;
+            let client = ctx.cluster.client_of(leader);
             let asked = client.transfer_leader(DATA, self.store as u32 + 1).await;
             tokio::time::sleep(self.lasts / 6).await;
-            self.set(site.cluster, self.offsets[1])?;
+            self.set(ctx.cluster, self.offsets[1])?;
             tokio::time::sleep(self.lasts / 2).await;
-            self.set(site.cluster, "+0")?;
+            self.set(ctx.cluster, "+0")?;
             tokio::time::sleep(self.lasts / 4).await;
-            let now = stamp_ms(site.cluster).await;
+            let now = timestamp_ms(ctx.cluster).await;
             let led = match asked {
                 Ok(_) => "it was made the leader, too".to_owned(),
                 Err(error) => format!("it was not made the leader: {error}"),
@@ -134,21 +135,21 @@ impl Fault for Clocks {
             let passed_ms = began.elapsed().as_millis() as i64;
             let beyond_ms = now - before - passed_ms;
             if beyond_ms > BEYOND_MS || now < before {
-                return Err(ChaosError::Broken(format!(
-                    "{led}; the versions of writes are {beyond_ms:+} ms off the time that has passed"
+                return Err(Error::Broken(format!(
+                    "{led}; timestamps drifted {beyond_ms:+} ms from real time"
                 )));
             }
             Ok(format!(
-                "{led}; the versions of writes kept to the time ({beyond_ms:+} ms)"
+                "{led}; timestamps followed real time ({beyond_ms:+} ms)"
             ))
         })
     }
 
-    fn heal<'a>(&'a mut self, site: &'a mut Site<'_>) -> Step<'a, ()> {
+    fn heal<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, ()> {
         Box::pin(async move {
-            site.cluster.kill(&[self.store]);
-            site.cluster.node_mut(self.store).set_env(Vec::new());
-            site.cluster.launch(self.store)
+            ctx.cluster.kill(self.store);
+            ctx.cluster.node_mut(self.store).set_env(Vec::new());
+            ctx.cluster.launch(self.store)
         })
     }
 }

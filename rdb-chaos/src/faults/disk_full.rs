@@ -1,14 +1,14 @@
-//! A store's disk has no room left. It refuses what it has no room for, and does not end; the others go on. Once
-//! there is room again, it catches up by itself.
+//! Fills one store's disk. The store must keep running and serving reads, and must catch up once
+//! space is freed.
 //!
-//! A store takes room in advance, so it does not notice at once: large values are written until it has
-//! used that up.
+//! A store preallocates space, so the fault writes large values until that is used up.
 
-use super::{Fault, Inflicted, Site, Step, millis};
-use crate::ChaosError;
-use crate::cluster::{Cluster, STORES};
-use crate::dice::Dice;
+use super::{Context, Fault, Injected, Step, millis};
+use crate::testbed::{STORES, Testbed};
 use rdb_client::{Client, ClientOptions, PutOptions, ReadOptions};
+use rdb_testkit::Error;
+use rdb_testkit::cluster::DATA;
+use rdb_testkit::rng::Rng;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -22,40 +22,29 @@ const LONGEST: Duration = Duration::from_secs(25);
 /// See the module.
 pub(super) struct DiskFull {
     store: usize,
-    dice: Dice,
+    rng: Rng,
     lasts: Duration,
 }
 
 impl DiskFull {
-    pub(super) fn new(dice: &mut Dice) -> DiskFull {
+    pub(super) fn new(rng: &mut Rng) -> DiskFull {
         DiskFull {
-            store: dice.below(STORES as u64) as usize,
-            dice: Dice::new(dice.draw()),
-            lasts: millis(dice, 3000, 8000),
+            store: rng.below(STORES as u64) as usize,
+            rng: Rng::new(rng.draw()),
+            lasts: millis(rng, 3000, 8000),
         }
     }
 }
 
 impl DiskFull {
     fn value(&mut self) -> Vec<u8> {
-        let words = (0..LARGE / 8).map(|_| self.dice.draw().to_le_bytes());
+        let words = (0..LARGE / 8).map(|_| self.rng.draw().to_le_bytes());
         words.flatten().collect()
     }
 
-    fn still_runs(&self, site: &mut Site<'_>) -> Result<(), ChaosError> {
-        match site.cluster.node_mut(self.store).ended()? {
-            None => Ok(()),
-            Some(status) => Err(ChaosError::Broken(format!(
-                "store {} ended with {status}, because its disk was full: {}",
-                self.store + 1,
-                site.cluster
-                    .node(self.store)
-                    .log_since_start()
-                    .lines()
-                    .last()
-                    .unwrap_or_default()
-            ))),
-        }
+    fn still_runs(&self, ctx: &mut Context<'_>) -> Result<(), Error> {
+        let running = ctx.cluster.node_mut(self.store).check_running();
+        running.map_err(|error| error.within("with a full disk"))
     }
 }
 
@@ -65,7 +54,7 @@ impl Fault for DiskFull {
         format!("the disk of store {store} is full for {lasts:.1?}")
     }
 
-    fn possible(&self, cluster: &Cluster) -> Result<(), String> {
+    fn possible(&self, cluster: &Testbed) -> Result<(), String> {
         match cluster.disks() {
             Ok(_) => Ok(()),
             Err(why) => Err(format!("no small disk: {why}")),
@@ -76,60 +65,59 @@ impl Fault for DiskFull {
         self.lasts
     }
 
-    fn inflict<'a>(&'a mut self, site: &'a mut Site<'_>) -> Step<'a, Inflicted> {
+    fn inject<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, Injected> {
         Box::pin(async move {
-            let leader = site.cluster.leader().await?;
+            let leader = ctx.cluster.leader_of(DATA).await?;
             let at = Instant::now();
-            if let Ok(disks) = site.cluster.disks() {
+            if let Ok(disks) = ctx.cluster.disks() {
                 disks.fill(self.store)?;
             }
-            Ok(Inflicted {
+            Ok(Injected {
                 at,
-                story: format!("store {} led", leader + 1),
+                description: format!("the leader was store {}", leader + 1),
             })
         })
     }
 
-    fn watch<'a>(&'a mut self, site: &'a mut Site<'_>) -> Step<'a, String> {
+    fn watch<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, String> {
         Box::pin(async move {
             // Through the others: this one may hang.
-            let mut endpoints = site.cluster.endpoints();
+            let mut endpoints = ctx.cluster.endpoints();
             endpoints.remove(self.store);
-            let writer = Client::new(ClientOptions::new(endpoints))
-                .map_err(|error| ChaosError::because("no client", error))?;
+            let writer = Client::new(ClientOptions::new(endpoints))?;
             let (began, mut written) = (Instant::now(), 0);
             while began.elapsed() < self.lasts || (written < ENOUGH && began.elapsed() < LONGEST) {
-                // A few keys: they take no more room in the end.
+                // A few keys: they take no more space in the end.
                 let key = format!("large/{}", written / LARGE % 8);
                 let options = PutOptions {
                     timeout: Some(Duration::from_secs(2)),
                     ..PutOptions::default()
                 };
                 let value = self.value();
-                // That writes go on is judged by the load.
+                // That writes go on is checked by the load.
                 let _ = writer.put("default", key, value, options).await;
                 written += LARGE;
-                self.still_runs(site)?;
+                self.still_runs(ctx)?;
             }
-            let client = site.cluster.client_of(self.store);
+            let client = ctx.cluster.client_of(self.store);
             match client.get("default", "probe", ReadOptions::stale()).await {
-                Ok(_) => Ok(format!("it goes on and reads, {} MiB later", written >> 20)),
-                Err(error) => Err(ChaosError::Broken(format!(
-                    "store {} has no room on its disk, and does not read: {error}",
+                Ok(_) => Ok(format!("it still serves reads {} MiB later", written >> 20)),
+                Err(error) => Err(Error::Broken(format!(
+                    "store {} fails reads while its disk is full: {error}",
                     self.store + 1
                 ))),
             }
         })
     }
 
-    fn heal<'a>(&'a mut self, site: &'a mut Site<'_>) -> Step<'a, ()> {
+    fn heal<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, ()> {
         Box::pin(async move {
-            if let Ok(disks) = site.cluster.disks() {
+            if let Ok(disks) = ctx.cluster.disks() {
                 disks.empty(self.store)?;
             }
             // It may have ended in this very moment, and be found so a little later.
             tokio::time::sleep(Duration::from_millis(300)).await;
-            self.still_runs(site)
+            self.still_runs(ctx)
         })
     }
 }

@@ -1,15 +1,15 @@
-//! One bit of one file of a killed store is another when it starts again.
+//! Kills a store, flips one bit in one of its files, and restarts it.
 //!
-//! It may stop with a clear line (then the bit is put back: there is no other repair yet); refuse reads
-//! with CORRUPTION; or serve, because the bit is in nothing that matters. What it serves is judged like
-//! everything else: the load goes on at it, and every key that was acknowledged is looked for at it.
+//! The store may exit with a clear error, reject reads with CORRUPTION, or keep serving if the bit
+//! was unused. If it serves, it must have every acknowledged key. Healing restores the bit, because
+//! there is no other repair.
 
-use super::{Fault, Inflicted, Site, Step, clear_end, millis};
-use crate::ChaosError;
-use crate::cluster::STORES;
-use crate::dice::Dice;
-use crate::load::{LoadOptions, judge::missing};
-use crate::registers::FlareDb;
+use super::{Context, Fault, Injected, Step, clean_exit, millis};
+use crate::testbed::STORES;
+use rdb_testkit::Error;
+use rdb_testkit::rng::Rng;
+use rdb_testkit::workload::WorkloadOptions;
+use rdb_testkit::workload::registers::FlareDb;
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -20,7 +20,7 @@ use tokio::time::Instant;
 const SETTLES: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Where {
+enum FileKind {
     WriteAheadLog,
     SortedFile,
     Manifest,
@@ -30,8 +30,8 @@ enum Where {
 /// See the module.
 pub(super) struct FlippedBit {
     store: usize,
-    place: Where,
-    dice: Dice,
+    kind: FileKind,
+    rng: Rng,
     lasts: Duration,
     flipped: Option<Flipped>,
 }
@@ -45,46 +45,46 @@ struct Flipped {
 }
 
 impl FlippedBit {
-    pub(super) fn new(dice: &mut Dice) -> FlippedBit {
+    pub(super) fn new(rng: &mut Rng) -> FlippedBit {
         FlippedBit {
-            store: dice.below(STORES as u64) as usize,
-            place: *dice.one_of(&[
-                Where::WriteAheadLog,
-                Where::SortedFile,
-                Where::Manifest,
-                Where::Anywhere,
+            store: rng.below(STORES as u64) as usize,
+            kind: *rng.one_of(&[
+                FileKind::WriteAheadLog,
+                FileKind::SortedFile,
+                FileKind::Manifest,
+                FileKind::Anywhere,
             ]),
-            dice: Dice::new(dice.draw()),
-            lasts: millis(dice, 2000, 5000),
+            rng: Rng::new(rng.draw()),
+            lasts: millis(rng, 2000, 5000),
             flipped: None,
         }
     }
 
     /// Flips a bit of a file that is not empty, of the kind that was drawn if there is one.
-    fn flip(&mut self, data_dir: &Path) -> Result<String, ChaosError> {
+    fn flip(&mut self, data_dir: &Path) -> Result<String, Error> {
         let mut files = Vec::new();
         list(data_dir, &mut files);
         files.sort();
-        let mut fitting: Vec<_> = files.iter().filter(|path| fits(self.place, path)).collect();
+        let mut fitting: Vec<_> = files.iter().filter(|path| fits(self.kind, path)).collect();
         if fitting.is_empty() {
             fitting = files.iter().collect();
         }
         if fitting.is_empty() {
             let what = format!("{} holds no file", data_dir.display());
-            return Err(ChaosError::Harness(what));
+            return Err(Error::Harness(what));
         }
-        let path = (*self.dice.one_of(&fitting)).clone();
-        let cannot = |error| ChaosError::because(path.display(), error);
+        let path = (*self.rng.one_of(&fitting)).clone();
+        let cannot = |error| Error::because(path.display(), error);
         let bytes = fs::read(&path).map_err(cannot)?;
-        let offset = self.dice.below(bytes.len() as u64);
-        let bit = 1 << self.dice.below(8);
+        let offset = self.rng.below(bytes.len() as u64);
+        let bit = 1 << self.rng.below(8);
         let byte = bytes[offset as usize] ^ bit;
         let file = fs::OpenOptions::new()
             .write(true)
             .open(&path)
             .map_err(cannot)?;
         file.write_all_at(&[byte], offset).map_err(cannot)?;
-        let story = format!(
+        let description = format!(
             "bit {bit:#04x} of byte {offset} of {} in {}",
             bytes.len(),
             path.display()
@@ -95,7 +95,7 @@ impl FlippedBit {
             byte,
             bit,
         });
-        Ok(story)
+        Ok(description)
     }
 }
 
@@ -110,14 +110,14 @@ fn list(dir: &Path, files: &mut Vec<PathBuf>) {
     }
 }
 
-fn fits(place: Where, path: &Path) -> bool {
+fn fits(kind: FileKind, path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    match place {
-        Where::WriteAheadLog => name.ends_with(".log"),
-        Where::SortedFile => name.ends_with(".sst"),
-        Where::Manifest => name.starts_with("MANIFEST") || name == "CURRENT" || name == "STORE",
+    match kind {
+        FileKind::WriteAheadLog => name.ends_with(".log"),
+        FileKind::SortedFile => name.ends_with(".sst"),
+        FileKind::Manifest => name.starts_with("MANIFEST") || name == "CURRENT" || name == "STORE",
         // Not RocksDB's own diary, which nobody reads.
-        Where::Anywhere => !name.starts_with("LOG"),
+        FileKind::Anywhere => !name.starts_with("LOG"),
     }
 }
 
@@ -143,61 +143,60 @@ impl Flipped {
 
 impl Fault for FlippedBit {
     fn plan(&self) -> String {
-        let place = match self.place {
-            Where::WriteAheadLog => "its write-ahead log",
-            Where::SortedFile => "a sorted file",
-            Where::Manifest => "MANIFEST, CURRENT or STORE",
-            Where::Anywhere => "any file",
+        let kind = match self.kind {
+            FileKind::WriteAheadLog => "its write-ahead log",
+            FileKind::SortedFile => "an SST file",
+            FileKind::Manifest => "MANIFEST, CURRENT or STORE",
+            FileKind::Anywhere => "any file",
         };
-        format!("store {} killed, a bit flipped in {place}", self.store + 1)
+        format!("store {} killed, a bit flipped in {kind}", self.store + 1)
     }
 
     fn lasts(&self) -> Duration {
         self.lasts
     }
 
-    fn inflict<'a>(&'a mut self, site: &'a mut Site<'_>) -> Step<'a, Inflicted> {
+    fn inject<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, Injected> {
         Box::pin(async move {
             let at = Instant::now();
-            site.cluster.kill(&[self.store]);
-            let data_dir = site.cluster.node(self.store).data_dir().to_owned();
-            let story = self.flip(&data_dir)?;
-            site.cluster.launch(self.store)?;
-            Ok(Inflicted { at, story })
+            ctx.cluster.kill(self.store);
+            let data_dir = ctx.cluster.node(self.store).data_dir().to_owned();
+            let description = self.flip(&data_dir)?;
+            ctx.cluster.launch(self.store)?;
+            Ok(Injected { at, description })
         })
     }
 
-    fn watch<'a>(&'a mut self, site: &'a mut Site<'_>) -> Step<'a, String> {
+    fn watch<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, String> {
         Box::pin(async move {
-            let only = site.cluster.node(self.store).addr().to_string();
-            let options = LoadOptions {
+            let only = ctx.cluster.node(self.store).addr().to_string();
+            let options = WorkloadOptions {
                 timeout: Duration::from_secs(2),
-                ..LoadOptions::default()
+                ..WorkloadOptions::default()
             };
-            let reader = FlareDb::new(vec![only], &options)?;
+            let reader = FlareDb::pinned(&only, &options)?;
             let until = Instant::now() + SETTLES;
             loop {
-                if let Some(status) = site.cluster.node_mut(self.store).ended()? {
-                    let said = clear_end(site.cluster, self.store, status)?;
+                if let Some(status) = ctx.cluster.node_mut(self.store).ended()? {
+                    let said = clean_exit(ctx.cluster, self.store, status)?;
                     return Ok(format!("it stopped: {said}"));
                 }
-                let acknowledged = site.load.acknowledged();
-                match missing(&acknowledged, &reader).await {
+                match ctx.load.missing(&reader).await {
                     Ok(missing) if missing.is_empty() => {
-                        return Ok("it serves, and has all that was acknowledged".to_owned());
+                        return Ok("it serves every acknowledged key".to_owned());
                     }
                     Ok(missing) => {
-                        return Err(ChaosError::Broken(format!(
-                            "store {} serves with a flipped bit, and without {missing:?}",
+                        return Err(Error::Broken(format!(
+                            "store {} serves with a flipped bit, but lacks {missing:?}",
                             self.store + 1
                         )));
                     }
                     Err(why) if why.contains("CORRUPTION") => {
-                        return Ok(format!("it refuses: {why}"));
+                        return Ok(format!("it rejects reads: {why}"));
                     }
                     Err(why) if Instant::now() >= until => {
-                        return Err(ChaosError::Broken(format!(
-                            "store {} neither serves with a flipped bit, nor names it: {why}",
+                        return Err(Error::Broken(format!(
+                            "store {} neither serves nor reports the corruption: {why}",
                             self.store + 1
                         )));
                     }
@@ -207,18 +206,18 @@ impl Fault for FlippedBit {
         })
     }
 
-    fn heal<'a>(&'a mut self, site: &'a mut Site<'_>) -> Step<'a, ()> {
+    fn heal<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, ()> {
         Box::pin(async move {
-            // A store that met damage later on may stop, too.
-            if let Some(status) = site.cluster.node_mut(self.store).ended()? {
-                clear_end(site.cluster, self.store, status)?;
+            // A store that met corruption later on may stop, too.
+            if let Some(status) = ctx.cluster.node_mut(self.store).ended()? {
+                clean_exit(ctx.cluster, self.store, status)?;
             }
-            site.cluster.kill(&[self.store]);
+            ctx.cluster.kill(self.store);
             if let Some(flipped) = self.flipped.take() {
                 let back = flipped.put_back();
-                back.map_err(|error| ChaosError::because(flipped.path.display(), error))?;
+                back.map_err(|error| Error::because(flipped.path.display(), error))?;
             }
-            site.cluster.launch(self.store)
+            ctx.cluster.launch(self.store)
         })
     }
 }
@@ -235,7 +234,7 @@ mod tests {
         fs::write(&log, [7; 100]).unwrap();
         fs::write(dir.path().join("db").join("LOG"), "diary").unwrap();
         for seed in 0..20 {
-            let mut fault = FlippedBit::new(&mut Dice::new(seed));
+            let mut fault = FlippedBit::new(&mut Rng::new(seed));
             fault.flip(dir.path()).unwrap();
             let bits: u32 = fs::read(&log)
                 .unwrap()
@@ -254,7 +253,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("CURRENT");
         fs::write(&file, [7; 3]).unwrap();
-        let mut fault = FlippedBit::new(&mut Dice::new(1));
+        let mut fault = FlippedBit::new(&mut Rng::new(1));
         fault.flip(dir.path()).unwrap();
         fs::write(&file, [0; 3]).unwrap();
         fault.flipped.as_ref().unwrap().put_back().unwrap();

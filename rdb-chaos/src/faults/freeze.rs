@@ -1,8 +1,9 @@
-//! SIGSTOP of the leader, SIGCONT later: it wakes up, finds requests in its sockets, and believes for a
-//! moment that it still leads.
+//! Suspends the leader with SIGSTOP. After SIGCONT it finds requests in its sockets and briefly
+//! believes that it is still the leader.
 
-use super::{Fault, Inflicted, Site, Step, millis};
-use crate::dice::Dice;
+use super::{Context, Fault, Injected, Step, millis};
+use rdb_testkit::cluster::DATA;
+use rdb_testkit::rng::Rng;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -13,11 +14,11 @@ pub(super) struct Freeze {
 }
 
 impl Freeze {
-    pub(super) fn new(dice: &mut Dice, longest: Duration) -> Freeze {
+    pub(super) fn new(rng: &mut Rng, longest: Duration) -> Freeze {
         // Most are about as long as an election and the client's time-outs; one in four is anything.
-        let high = if dice.below(4) == 0 { 60_000 } else { 12_000 };
+        let high = if rng.below(4) == 0 { 60_000 } else { 12_000 };
         Freeze {
-            lasts: millis(dice, 1000, high).min(longest),
+            lasts: millis(rng, 1000, high).min(longest),
             frozen: 0,
         }
     }
@@ -25,25 +26,25 @@ impl Freeze {
 
 impl Fault for Freeze {
     fn plan(&self) -> String {
-        format!("the leader stands still for {:.1?}", self.lasts)
+        format!("the leader is suspended for {:.1?}", self.lasts)
     }
 
     fn lasts(&self) -> Duration {
         self.lasts
     }
 
-    fn inflict<'a>(&'a mut self, site: &'a mut Site<'_>) -> Step<'a, Inflicted> {
+    fn inject<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, Injected> {
         Box::pin(async move {
-            self.frozen = site.cluster.leader().await?;
-            site.cluster.node(self.frozen).signal("STOP")?;
-            Ok(Inflicted {
+            self.frozen = ctx.cluster.leader_of(DATA).await?;
+            ctx.cluster.node(self.frozen).signal("STOP")?;
+            Ok(Injected {
                 at: Instant::now(),
-                story: format!("store {} stands still", self.frozen + 1),
+                description: format!("store {} is suspended", self.frozen + 1),
             })
         })
     }
 
-    fn heal<'a>(&'a mut self, site: &'a mut Site<'_>) -> Step<'a, ()> {
-        Box::pin(async move { site.cluster.node(self.frozen).signal("CONT") })
+    fn heal<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, ()> {
+        Box::pin(async move { ctx.cluster.node(self.frozen).signal("CONT") })
     }
 }

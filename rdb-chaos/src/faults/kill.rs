@@ -1,9 +1,11 @@
-//! kill -9: of any store, of the leader, of all at once. What the process had not synced is gone with it
-//! only if the machine fails, too; that is the simulator's.
+//! Sends SIGKILL to one store, the leader or all stores.
+//!
+//! Unsynced writes survive in the page cache. The simulator covers their loss.
 
-use super::{Fault, Inflicted, Promise, QUORUM_LEFT, Site, Step, millis};
-use crate::cluster::STORES;
-use crate::dice::Dice;
+use super::{Context, Fault, Injected, QUORUM_LEFT, RecoveryTargets, Step, millis};
+use crate::testbed::STORES;
+use rdb_testkit::cluster::DATA;
+use rdb_testkit::rng::Rng;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -21,17 +23,17 @@ pub(super) struct Kill {
 }
 
 impl Kill {
-    pub(super) fn one(dice: &mut Dice) -> Kill {
-        let victim = Victim::Store(dice.below(STORES as u64) as usize);
-        Kill::of(victim, millis(dice, 500, 6000))
+    pub(super) fn one(rng: &mut Rng) -> Kill {
+        let victim = Victim::Store(rng.below(STORES as u64) as usize);
+        Kill::of(victim, millis(rng, 500, 6000))
     }
 
-    pub(super) fn leader(dice: &mut Dice) -> Kill {
-        Kill::of(Victim::Leader, millis(dice, 2000, 6000))
+    pub(super) fn leader(rng: &mut Rng) -> Kill {
+        Kill::of(Victim::Leader, millis(rng, 2000, 6000))
     }
 
-    pub(super) fn all(dice: &mut Dice) -> Kill {
-        Kill::of(Victim::All, millis(dice, 0, 2000))
+    pub(super) fn all(rng: &mut Rng) -> Kill {
+        Kill::of(Victim::All, millis(rng, 0, 2000))
     }
 
     fn of(victim: Victim, down: Duration) -> Kill {
@@ -50,12 +52,12 @@ impl Fault for Kill {
             Victim::Leader => "the leader".to_owned(),
             Victim::All => "all stores".to_owned(),
         };
-        format!("kill -9 of {whom}, started again after {:.1?}", self.down)
+        format!("kill -9 of {whom}, restarted after {:.1?}", self.down)
     }
 
-    fn promise(&self) -> Promise {
+    fn targets(&self) -> RecoveryTargets {
         match self.victim {
-            Victim::All => Promise {
+            Victim::All => RecoveryTargets {
                 during: None,
                 after: Duration::from_secs(15),
             },
@@ -67,28 +69,28 @@ impl Fault for Kill {
         self.down
     }
 
-    fn inflict<'a>(&'a mut self, site: &'a mut Site<'_>) -> Step<'a, Inflicted> {
+    fn inject<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, Injected> {
         Box::pin(async move {
             self.killed = match self.victim {
                 Victim::Store(store) => vec![store],
-                Victim::Leader => vec![site.cluster.leader().await?],
+                Victim::Leader => vec![ctx.cluster.leader_of(DATA).await?],
                 Victim::All => (0..STORES).collect(),
             };
-            site.cluster.kill(&self.killed);
+            ctx.cluster.kill_all(&self.killed);
             let at = Instant::now();
             let ids: Vec<usize> = self.killed.iter().map(|store| store + 1).collect();
-            Ok(Inflicted {
+            Ok(Injected {
                 at,
-                story: format!("killed {ids:?}"),
+                description: format!("killed {ids:?}"),
             })
         })
     }
 
-    fn heal<'a>(&'a mut self, site: &'a mut Site<'_>) -> Step<'a, ()> {
+    fn heal<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, ()> {
         Box::pin(async move {
             self.killed
                 .drain(..)
-                .try_for_each(|store| site.cluster.launch(store))
+                .try_for_each(|store| ctx.cluster.launch(store))
         })
     }
 }

@@ -1,20 +1,21 @@
-//! Cuts between the stores, of every shape that three of them have. Clients reach all of them.
+//! Network partitions between three stores. Clients can still reach every store.
 //!
-//! Whoever has no quorum must say so: NO_QUORUM to a linearizable read and to a write, each in time. In an eventual namespace
-//! every store goes on taking writes, whoever it hears.
+//! A store without a quorum must reject linearizable reads and writes with NO_QUORUM in time. Every
+//! store must keep accepting eventual writes.
 
-use super::{Fault, Inflicted, Promise, Site, Step, millis};
-use crate::ChaosError;
-use crate::cluster::{Cluster, STORES};
-use crate::dice::Dice;
+use super::{Context, Fault, Injected, RecoveryTargets, Step, millis};
+use crate::testbed::{STORES, Testbed};
 use rdb_client::{Client, ClientError, PutOptions, ReadOptions};
+use rdb_testkit::Error;
+use rdb_testkit::cluster::DATA;
+use rdb_testkit::rng::Rng;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// A store without a quorum says so within this.
-const KNOWS: Duration = Duration::from_secs(5);
+const DETECTION_TARGET: Duration = Duration::from_secs(5);
 /// The limit is that many times the aim: machines are slow and busy.
-const PATIENCE: u32 = 3;
+const TIMEOUT_FACTOR: u32 = 3;
 /// Eventual writes that each store takes meanwhile.
 const TAKEN: usize = 10;
 /// Of one question.
@@ -47,17 +48,17 @@ pub(super) struct Partition {
 }
 
 impl Partition {
-    pub(super) fn new(shape: Shape, dice: &mut Dice, longest: Duration) -> Partition {
+    pub(super) fn new(shape: Shape, rng: &mut Rng, longest: Duration) -> Partition {
         Partition {
             shape,
-            lasts: millis(dice, 4000, 15_000).min(longest),
-            choice: dice.below(STORES as u64) as usize,
+            lasts: millis(rng, 4000, 15_000).min(longest),
+            choice: rng.below(STORES as u64) as usize,
             alone: Vec::new(),
             at: Instant::now(),
         }
     }
 
-    fn cuts(&mut self, leader: usize) -> Vec<(usize, usize)> {
+    fn blocked_links(&mut self, leader: usize) -> Vec<(usize, usize)> {
         let follower = (leader + 1 + self.choice % (STORES - 1)) % STORES;
         let any = self.choice;
         let others = |store: usize| (0..STORES).filter(move |other| *other != store);
@@ -85,9 +86,9 @@ impl Partition {
     }
 
     /// Asks a store that is alone until it says so.
-    async fn says_so(&self, cluster: &Cluster, store: usize) -> Result<String, ChaosError> {
+    async fn expect_no_quorum(&self, cluster: &Testbed, store: usize) -> Result<String, Error> {
         let client = cluster.client_of(store);
-        let limit = self.at + KNOWS * PATIENCE;
+        let limit = self.at + DETECTION_TARGET * TIMEOUT_FACTOR;
         loop {
             let asked = Instant::now();
             let (read, write) = futures::join!(read(client), write(client));
@@ -97,13 +98,13 @@ impl Partition {
                     let took = self.at.elapsed();
                     return Ok(format!("store {} NO_QUORUM after {took:.1?}", store + 1));
                 }
-                // It does not know yet. What it answers meanwhile the checker judges.
+                // It does not know yet. What it answers meanwhile the checker checks.
                 _ if asked < limit => tokio::time::sleep(Duration::from_millis(100)).await,
                 _ => {
-                    return Err(ChaosError::Broken(format!(
-                        "store {} is cut off and does not say NO_QUORUM within {:?}: read {}, write {}",
+                    return Err(Error::Broken(format!(
+                        "store {} is isolated and does not say NO_QUORUM within {:?}: read {}, write {}",
                         store + 1,
-                        KNOWS * PATIENCE,
+                        DETECTION_TARGET * TIMEOUT_FACTOR,
                         told(&read),
                         told(&write)
                     )));
@@ -139,18 +140,18 @@ fn told(answer: &Result<(), ClientError>) -> String {
 impl Fault for Partition {
     fn plan(&self) -> String {
         let what = match self.shape {
-            Shape::Leader => "the leader is cut off",
-            Shape::Follower => "a follower is cut off",
-            Shape::Pair => "the leader and a follower do not hear each other",
-            Shape::OneWay => "nobody hears a store that hears all",
-            Shape::All => "nobody hears anybody",
+            Shape::Leader => "the leader is isolated",
+            Shape::Follower => "a follower is isolated",
+            Shape::Pair => "the leader and a follower are partitioned",
+            Shape::OneWay => "one store's outgoing traffic is dropped",
+            Shape::All => "every store is isolated",
         };
         format!("{what} for {:.1?}", self.lasts)
     }
 
-    fn promise(&self) -> Promise {
+    fn targets(&self) -> RecoveryTargets {
         let seconds = |seconds| Some(Duration::from_secs(seconds));
-        Promise {
+        RecoveryTargets {
             during: match self.shape {
                 Shape::Leader | Shape::Follower => seconds(3),
                 Shape::Pair | Shape::OneWay => seconds(10),
@@ -164,41 +165,41 @@ impl Fault for Partition {
         self.lasts
     }
 
-    fn inflict<'a>(&'a mut self, site: &'a mut Site<'_>) -> Step<'a, Inflicted> {
+    fn inject<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, Injected> {
         Box::pin(async move {
-            let leader = site.cluster.leader().await?;
-            let cuts = self.cuts(leader);
-            for (from, to) in &cuts {
-                site.cluster.network().cut(*from, *to)?;
+            let leader = ctx.cluster.leader_of(DATA).await?;
+            let blocked_links = self.blocked_links(leader);
+            for (from, to) in &blocked_links {
+                ctx.cluster.block(*from, *to)?;
             }
             // From here on nothing passes; before, the way of one may have been cut and of another not.
             self.at = Instant::now();
-            let told: Vec<String> = cuts
+            let told: Vec<String> = blocked_links
                 .iter()
                 .map(|(from, to)| format!("{}-/->{}", from + 1, to + 1))
                 .collect();
-            Ok(Inflicted {
+            Ok(Injected {
                 at: self.at,
-                story: format!("store {} led; {}", leader + 1, told.join(" ")),
+                description: format!("the leader was store {}; {}", leader + 1, told.join(" ")),
             })
         })
     }
 
-    fn watch<'a>(&'a mut self, site: &'a mut Site<'_>) -> Step<'a, String> {
+    fn watch<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, String> {
         Box::pin(async move {
             let asked = self
                 .alone
                 .iter()
-                .map(|store| self.says_so(site.cluster, *store));
+                .map(|store| self.expect_no_quorum(ctx.cluster, *store));
             let told = futures::future::try_join_all(asked).await?;
             for store in 0..STORES as u64 {
-                site.eventual.more_writes_of(store, TAKEN).await?;
+                ctx.eventual.more_writes_of(store, TAKEN).await?;
             }
             Ok(told.join(", "))
         })
     }
 
-    fn heal<'a>(&'a mut self, site: &'a mut Site<'_>) -> Step<'a, ()> {
-        Box::pin(async move { site.cluster.network().heal() })
+    fn heal<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, ()> {
+        Box::pin(async move { ctx.cluster.heal() })
     }
 }

@@ -1,14 +1,13 @@
-//! What power loss leaves behind the last synced record of the write-ahead log: half a record, or zeros
-//! (the file had grown, its bytes had not arrived), or garbage.
+//! Simulates power loss by appending half a record, zeros or garbage to the write-ahead log.
 //!
-//! Nothing that was synced is touched: no store can know of a record that is gone without a trace. So the
-//! store must start with half a record or zeros, and lose nothing. Garbage it may take for a torn record,
-//! or for damage: then it stops with a clear line, until the garbage is gone.
+//! Synced records stay intact, since no store can detect a record that vanished entirely. After half
+//! a record or zeros, the store must start and lose nothing. It may treat garbage as corruption and
+//! exit with a clear error.
 
-use super::{Fault, Inflicted, Site, Step, clear_end, millis};
-use crate::ChaosError;
-use crate::cluster::STORES;
-use crate::dice::Dice;
+use super::{Context, Fault, Injected, Step, clean_exit, millis};
+use crate::testbed::STORES;
+use rdb_testkit::Error;
+use rdb_testkit::rng::Rng;
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -27,20 +26,20 @@ pub(super) struct TornTail {
     store: usize,
     tail: Tail,
     bytes: u64,
-    dice: Dice,
+    rng: Rng,
     lasts: Duration,
     /// The file, and how long it was.
     torn: Option<(PathBuf, u64)>,
 }
 
 impl TornTail {
-    pub(super) fn new(dice: &mut Dice) -> TornTail {
+    pub(super) fn new(rng: &mut Rng) -> TornTail {
         TornTail {
-            store: dice.below(STORES as u64) as usize,
-            tail: *dice.one_of(&[Tail::HalfARecord, Tail::Zeros, Tail::Garbage]),
-            bytes: dice.between(1, 5000),
-            dice: Dice::new(dice.draw()),
-            lasts: millis(dice, 500, 3000),
+            store: rng.below(STORES as u64) as usize,
+            tail: *rng.one_of(&[Tail::HalfARecord, Tail::Zeros, Tail::Garbage]),
+            bytes: rng.between(1, 5000),
+            rng: Rng::new(rng.draw()),
+            lasts: millis(rng, 500, 3000),
             torn: None,
         }
     }
@@ -51,7 +50,7 @@ impl TornTail {
             Tail::HalfARecord => half_a_record(log),
             Tail::Zeros => vec![0; self.bytes as usize],
             Tail::Garbage => (0..self.bytes.min(400))
-                .map(|_| self.dice.below(256) as u8)
+                .map(|_| self.rng.below(256) as u8)
                 .collect(),
         }
     }
@@ -63,20 +62,20 @@ const HEADER: usize = 7;
 const BLOCK: usize = 32 << 10;
 
 /// What a writer had written of its next record behind this log when it was cut off in the middle: the
-/// header of the log's first record, for as much as its block has room for, and half of that. A record
-/// that said it were longer than its block is none that a writer writes, and rightly taken for damage.
+/// header of the log's first record, for as much as its block has space for, and half of that. A record
+/// that said it were longer than its block is none that a writer writes, and rightly taken for corruption.
 fn half_a_record(log: &[u8]) -> Vec<u8> {
     let Some((header, rest)) = log.split_at_checked(HEADER) else {
         return Vec::new();
     };
     let left = BLOCK - log.len() % BLOCK;
-    let (zeros, room) = if left < HEADER {
+    let (zeros, space) = if left < HEADER {
         (left, BLOCK)
     } else {
         (0, left)
     };
     let length = usize::from(u16::from_le_bytes([header[4], header[5]]));
-    let length = length.min(room - HEADER).min(rest.len());
+    let length = length.min(space - HEADER).min(rest.len());
     let mut tail = vec![0; zeros];
     if length == 0 {
         // No half of nothing: cut off in the header.
@@ -91,14 +90,14 @@ fn half_a_record(log: &[u8]) -> Vec<u8> {
 }
 
 /// The newest write-ahead log of a store.
-fn newest_log(data_dir: &Path) -> Result<PathBuf, ChaosError> {
+fn newest_log(data_dir: &Path) -> Result<PathBuf, Error> {
     let db = data_dir.join("db");
-    let entries = fs::read_dir(&db).map_err(|error| ChaosError::because(db.display(), error))?;
+    let entries = fs::read_dir(&db).map_err(|error| Error::because(db.display(), error))?;
     let logs = entries.flatten().map(|entry| entry.path());
     // Numbers of six digits: the order of names is theirs.
     logs.filter(|path| path.extension().is_some_and(|it| it == "log"))
         .max()
-        .ok_or_else(|| ChaosError::Harness(format!("{} has no write-ahead log", db.display())))
+        .ok_or_else(|| Error::Harness(format!("{} has no write-ahead log", db.display())))
 }
 
 impl Fault for TornTail {
@@ -118,41 +117,39 @@ impl Fault for TornTail {
         self.lasts
     }
 
-    fn inflict<'a>(&'a mut self, site: &'a mut Site<'_>) -> Step<'a, Inflicted> {
+    fn inject<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, Injected> {
         Box::pin(async move {
             let at = Instant::now();
-            site.cluster.kill(&[self.store]);
-            let path = newest_log(site.cluster.node(self.store).data_dir())?;
-            let cannot = |error| ChaosError::because(path.display(), error);
+            ctx.cluster.kill(self.store);
+            let path = newest_log(ctx.cluster.node(self.store).data_dir())?;
+            let cannot = |error| Error::because(path.display(), error);
             let log = fs::read(&path).map_err(cannot)?;
             let tail = self.tail(&log);
             let mut file = File::options().append(true).open(&path).map_err(cannot)?;
             file.write_all(&tail).map_err(cannot)?;
-            let story = format!(
-                "{} bytes behind the {} of {}",
+            let description = format!(
+                "{} bytes appended at offset {} of {}",
                 tail.len(),
                 log.len(),
                 path.display()
             );
             self.torn = Some((path, log.len() as u64));
-            site.cluster.launch(self.store)?;
-            Ok(Inflicted { at, story })
+            ctx.cluster.launch(self.store)?;
+            Ok(Injected { at, description })
         })
     }
 
-    fn watch<'a>(&'a mut self, site: &'a mut Site<'_>) -> Step<'a, String> {
+    fn watch<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, String> {
         Box::pin(async move {
-            match site.cluster.ready(self.store).await {
-                Ok(()) => Ok("it cut the tail off and serves".to_owned()),
-                Err(error) if site.cluster.node(self.store).is_running() => Err(error),
+            match ctx.cluster.wait_ready(self.store).await {
+                Ok(()) => Ok("it truncated the tail and is serving".to_owned()),
+                Err(error) if ctx.cluster.node(self.store).is_running() => Err(error),
                 Err(error) => {
-                    let log = site.cluster.node(self.store).log_since_start();
+                    let log = ctx.cluster.node(self.store).log_since_start();
                     let clear = !log.contains("panicked at") && !log.trim().is_empty();
                     if self.tail == Tail::Garbage && clear {
                         let said = log.lines().last().unwrap_or_default().trim().to_owned();
-                        return Ok(format!(
-                            "it takes the garbage for damage and stopped: {said}"
-                        ));
+                        return Ok(format!("it reported corruption and exited: {said}"));
                     }
                     Err(error)
                 }
@@ -160,12 +157,12 @@ impl Fault for TornTail {
         })
     }
 
-    fn heal<'a>(&'a mut self, site: &'a mut Site<'_>) -> Step<'a, ()> {
+    fn heal<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, ()> {
         Box::pin(async move {
-            if let Some(status) = site.cluster.node_mut(self.store).ended()? {
-                clear_end(site.cluster, self.store, status)?;
+            if let Some(status) = ctx.cluster.node_mut(self.store).ended()? {
+                clean_exit(ctx.cluster, self.store, status)?;
             }
-            if site.cluster.node(self.store).is_running() {
+            if ctx.cluster.node(self.store).is_running() {
                 return Ok(());
             }
             if let Some((path, length)) = self.torn.take() {
@@ -173,9 +170,9 @@ impl Fault for TornTail {
                     .write(true)
                     .open(&path)
                     .and_then(|file| file.set_len(length));
-                cut.map_err(|error| ChaosError::because(path.display(), error))?;
+                cut.map_err(|error| Error::because(path.display(), error))?;
             }
-            site.cluster.launch(self.store)
+            ctx.cluster.launch(self.store)
         })
     }
 }
@@ -192,7 +189,7 @@ mod tests {
         assert_eq!(half_a_record(&[]), [0u8; 0]);
     }
 
-    /// A run of `make chaos-short` took a store for broken that refused half a record of 32 KiB, 4 KiB before
+    /// A run of `make chaos-short` took a store for broken that rejected half a record of 32 KiB, 4 KiB before
     /// the end of a block: no writer leaves that, so no store need take it for torn.
     #[test]
     fn half_a_record_stays_within_its_block_and_says_more_than_is_there() {

@@ -1,6 +1,4 @@
-//! Tells a human why a key's calls cannot be ordered.
-//!
-//! Owns the choice of calls worth showing, and the text. Decides nothing: the search did.
+//! Selects and formats the calls that show why a key's history is not linearizable.
 
 use std::fmt;
 

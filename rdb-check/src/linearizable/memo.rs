@@ -1,7 +1,5 @@
-//! Which states need not be explored: those that were, and those that are hopeless.
-//!
-//! Owns the memory of states reached (rule 3 of the search) and the count of what calls still have
-//! to see (rule 4). Does not know the order of calls, nor how to get from one state to the next.
+//! Prunes the search: tracks visited states (rule 3) and values that remaining calls must observe
+//! (rule 4).
 
 use std::collections::HashMap;
 use std::collections::hash_map::DefaultHasher;

@@ -1,13 +1,11 @@
-//! Decides whether a history of registers is linearizable: whether every call can be given one
-//! instant between its invocation and its return such that the registers, taking the calls in the
-//! order of these instants, answer as they did.
+//! Decides whether a register history is linearizable: whether each call can be assigned an instant
+//! between its invocation and return so that sequential execution gives the observed results.
 //!
-//! Owns the split of a history by key (linearizability is a property of each register by itself)
-//! and the verdict. [`model`] reduces one key's calls to what matters, [`search`] looks for an
-//! order, helped by [`memo`], and [`explain`] tells a human why there is none.
+//! Each key is checked separately. [`model`] simplifies its calls, [`search`] looks for an order
+//! using [`memo`], and [`explain`] describes a violation.
 //!
-//! Invariant: `Linearizable` and `NotLinearizable` are proofs. What the budget did not suffice for,
-//! and what no client can have seen, is `Undecided`.
+//! Invariant: `Linearizable` and `NotLinearizable` are proofs. An exhausted budget or a malformed
+//! history gives `Undecided`.
 
 mod explain;
 mod memo;
@@ -20,7 +18,7 @@ use std::fmt;
 pub use explain::Explanation;
 pub use search::Budget;
 
-use crate::history::Call;
+use crate::history::{Call, Outcome};
 use model::Model;
 use search::Found;
 
@@ -99,4 +97,14 @@ pub fn check_linearizable_within(calls: &[Call], budget: Budget) -> Verdict {
         }
     }
     undecided.unwrap_or(Verdict::Linearizable)
+}
+
+/// Runs [`check_linearizable`] as a pass-or-fail test. Also fails if no read returned a value.
+pub fn verify_linearizable(calls: &[Call]) -> Result<(), String> {
+    let read_a_value = |call: &Call| matches!(call.outcome, Outcome::Read(Some(_)));
+    match check_linearizable(calls) {
+        Verdict::Linearizable if calls.iter().any(read_a_value) => Ok(()),
+        Verdict::Linearizable => Err("no read returned a value: this proves nothing".to_owned()),
+        verdict => Err(format!("the history of {} calls is {verdict}", calls.len())),
+    }
 }

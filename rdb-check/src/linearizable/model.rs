@@ -1,8 +1,5 @@
 //! Reduces the calls on one key to what the search has to know.
 //!
-//! Owns the translation of operations and outcomes into actions on an abstract register, and the
-//! order of events. Does not search.
-//!
 //! What is left out, and why that changes no verdict:
 //! - Calls that were not applied, and reads with unknown outcome: they neither changed the register
 //!   nor told anything about it.
@@ -10,7 +7,7 @@
 //!   difference.
 //! - Values that no call compares with. Calls look at the register only to compare it with a value:
 //!   what a read returned, or the `from` of a compare-and-swap. Two values that are never compared
-//!   with answer all comparisons alike and are set aside alike, so they are one: [`OTHER`]. Writes
+//!   with answer all comparisons alike and are treated alike, so they are one: [`OTHER`]. Writes
 //!   that nobody read thus become one and the same action, and the search has less to tell apart.
 //! - Which of several unknown calls with the same action it was. None of them has to have happened
 //!   by any time, so in any order the ones invoked first can stand for the others: an action and

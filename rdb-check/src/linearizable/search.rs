@@ -1,8 +1,6 @@
 //! Looks for an order of one key's calls: Wing and Gong's search, with memoised states as Lowe
 //! describes it ("Testing for linearizability", 2017), and fewer choices.
 //!
-//! Owns the search and its budget. Does not know keys, values, clocks or how calls are recorded.
-//!
 //! The calls not yet given a place stand in a linked list of invocations and returns, in the order
 //! of time. Whatever comes next in the order must be invoked before the first return in that list
 //! (else the call that returned would have to come first); these calls are *open*. The search takes

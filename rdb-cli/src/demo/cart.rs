@@ -1,22 +1,20 @@
-//! The eventual half: a namespace that both sides of a cut write to.
-//!
-//! Owns what its clients do while the cut lasts, how long the stores take to agree after it, and the
-//! reading back. Judges nothing.
+//! Writes to the eventual namespace on both sides of a partition, and observes convergence.
 
 use super::cluster::Cluster;
-use super::load::Shared;
+use super::scenario::TIMEOUT;
 use super::screen::{Screen, grouped, spent};
-use super::story::PATIENCE;
 use crate::cmd::verify::compare::{self, Comparison};
 use crate::cmd::verify::hexadecimal;
 use crate::exit::Error;
 use bytes::Bytes;
-use futures::TryStreamExt;
+use rdb_testkit::wait::eventually;
+
 use rdb_check::convergence::Replica;
-use rdb_client::{Client, ClientError, KeyValue, PutOptions, ScanOptions};
+use rdb_client::{Client, ClientError, PutOptions};
 use rdb_types::{Mode, StoreId};
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 use tokio::time::sleep;
 
 /// Its name.
@@ -25,11 +23,9 @@ pub(super) const NAMESPACE: &str = "cart";
 /// Keys that both sides write, over and over.
 const CONTESTED: u64 = 20;
 /// What their names begin with.
-pub(super) const CONTESTED_PREFIX: &str = "shared/";
+const CONTESTED_PREFIX: &str = "shared/";
 /// Between two writes of one side.
 const PACE: Duration = Duration::from_millis(2);
-/// Between two looks at how far the stores are.
-const POLL: Duration = Duration::from_millis(20);
 /// Conflicts that are shown.
 const SHOWN: usize = 3;
 
@@ -51,7 +47,7 @@ pub(super) struct Cart {
     pub(super) replicas: Vec<Replica<Digests, Bytes, Bytes>>,
 }
 
-/// What one side of the cut wrote.
+/// What one side of the partition wrote.
 #[derive(Clone, Debug)]
 pub(super) struct Side {
     pub(super) store: StoreId,
@@ -60,7 +56,7 @@ pub(super) struct Side {
     /// Acknowledged writes.
     pub(super) writes: u64,
     /// The first write that was not, and why.
-    pub(super) refused: Option<String>,
+    pub(super) rejected: Option<String>,
 }
 
 /// Creates the namespace and makes sure that every store serves it.
@@ -90,7 +86,7 @@ pub(super) async fn write_without_leader(
     Ok(write(store, &client, Instant::now() + how_long, key).await)
 }
 
-/// Waits for the cut, then writes on both sides of it for so long.
+/// Waits for the partition, then writes on both sides of it for so long.
 pub(super) async fn write_on_both_sides(
     cluster: &Cluster,
     alone: StoreId,
@@ -102,7 +98,7 @@ pub(super) async fn write_on_both_sides(
     let clients = stores
         .map(|store| Ok((store, cluster.probe(store)?)))
         .collect::<Result<Vec<_>, ClientError>>()?;
-    while cluster.cut_from(alone).is_empty() {
+    while cluster.partitioned_from(alone).is_empty() {
         sleep(Duration::from_millis(1)).await;
     }
     let until = Instant::now() + how_long;
@@ -131,7 +127,7 @@ async fn write(
         store,
         acknowledged: BTreeMap::new(),
         writes: 0,
-        refused: None,
+        rejected: None,
     };
     for number in 0u64.. {
         // Every contested key once, however short the time is.
@@ -147,7 +143,7 @@ async fn write(
                 side.acknowledged.insert(key, (value, answer.version));
             }
             Err(error) => {
-                side.refused.get_or_insert_with(|| error.to_string());
+                side.rejected.get_or_insert_with(|| error.to_string());
                 break;
             }
         }
@@ -158,63 +154,52 @@ async fn write(
 
 /// Waits until all stores have applied the same writes; `healed` is when they could begin to.
 pub(super) async fn converge(client: &Client, healed: Instant) -> Result<Duration, String> {
-    loop {
-        let why = match client.replication_status(NAMESPACE).await {
-            Ok(regions) => {
-                let cut = Comparison::of(regions, None);
-                if cut.outcome == compare::Outcome::Equal {
-                    return Ok(healed.elapsed());
-                }
-                let behind = cut.regions.iter().flat_map(|region| &region.replicas);
-                let behind: u64 = behind.map(|replica| replica.lag_writes).sum();
-                format!("{} writes are still missing somewhere", grouped(behind))
-            }
-            Err(error) => error.to_string(),
-        };
-        if healed.elapsed() > PATIENCE {
-            return Err(why);
+    let converged = eventually(TIMEOUT, "the replicas converge", async || {
+        let regions = client.replication_status(NAMESPACE).await;
+        let regions = regions.map_err(|error| error.to_string())?;
+        let comparison = Comparison::of(regions, None);
+        if comparison.outcome == compare::Outcome::Equal {
+            return Ok(healed.elapsed());
         }
-        sleep(POLL).await;
-    }
+        let behind = comparison
+            .regions
+            .iter()
+            .flat_map(|region| &region.replicas);
+        let behind: u64 = behind.map(|replica| replica.lag_writes).sum();
+        Err(format!("{} writes are not replicated", grouped(behind)))
+    });
+    converged.await.map_err(|error| error.to_string())
 }
 
 /// Reads it all back, on each store.
 pub(super) async fn gather(
     screen: &Screen,
     cluster: &Cluster,
-    shared: &Shared,
+    client: &Client,
     leaderless: Side,
     sides: Vec<Side>,
     converged: Result<Duration, String>,
 ) -> Result<Cart, Error> {
     let mut conflicts = Vec::new();
-    let mut listing = shared.client.list_conflicts(NAMESPACE, "", 0).await?;
+    let mut listing = client.list_conflicts(NAMESPACE, "", 0).await?;
     while let Some(conflict) = listing.next().await? {
         conflicts.push((conflict.key, conflict.value));
     }
-    let status = shared.client.replication_status(NAMESPACE).await?;
-    let cut = Comparison::of(status, None);
+    let status = client.replication_status(NAMESPACE).await?;
+    let comparison = Comparison::of(status, None);
     let mut replicas = Vec::new();
     for store in cluster.ids() {
-        let digests = cut.regions.iter().filter_map(|region| {
+        let digests = comparison.regions.iter().filter_map(|region| {
             let mut replicas = region.replicas.iter();
             let replica = replicas.find(|it| it.store_id == u32::from(store.get()))?;
             let digest = hexadecimal(&replica.digest);
             Some((region.id, region.position_of(replica), digest))
         });
-        let scan = cluster
-            .probe(store)?
-            .scan(NAMESPACE, ScanOptions::default());
-        let scan: Result<Vec<KeyValue>, ClientError> = scan.try_collect().await;
-        let scan = scan.map(|entries| {
-            let entries = entries.into_iter();
-            entries.map(|entry| (entry.key, entry.value)).collect()
-        });
-        replicas.push(Replica {
-            name: format!("store {store}"),
-            digest: Ok(digests.collect()),
-            scan: scan.map_err(|error| error.to_string()),
-        });
+        replicas.push(
+            cluster
+                .replica(store, NAMESPACE, Ok(digests.collect()))
+                .await?,
+        );
     }
     let shown = conflicts.iter().take(SHOWN).map(|(key, value)| {
         let (key, value) = (String::from_utf8_lossy(key), String::from_utf8_lossy(value));
@@ -235,27 +220,27 @@ pub(super) async fn gather(
 }
 
 /// Says what the sides wrote.
-pub(super) fn tell(screen: &Screen, sides: &[Side]) -> Result<(), Error> {
+pub(super) fn report(screen: &Screen, sides: &[Side]) -> Result<(), Error> {
     let sides: Vec<String> = sides
         .iter()
-        .map(|side| format!("store {} took {}", side.store, grouped(side.writes)))
+        .map(|side| format!("store {} accepted {}", side.store, grouped(side.writes)))
         .collect();
     screen.say(format!(
-        "{NAMESPACE}, eventual, is written on both sides of the cut meanwhile: {}",
+        "{NAMESPACE}, eventual, is written on both sides of the partition meanwhile: {}",
         sides.join(", ")
     ))
 }
 
 /// Says how long the stores took to agree.
-pub(super) fn tell_converged(
+pub(super) fn report_converged(
     screen: &Screen,
     converged: &Result<Duration, String>,
 ) -> Result<(), Error> {
     match converged {
         Ok(after) => screen.say(format!(
-            "{NAMESPACE}: all stores had exchanged what both sides wrote {} after the healing",
+            "{NAMESPACE}: all stores converged {} after healing",
             spent(*after)
         )),
-        Err(why) => screen.say(format!("{NAMESPACE}: the stores do not agree: {why}")),
+        Err(why) => screen.say(format!("{NAMESPACE}: the stores did not converge: {why}")),
     }
 }

@@ -1,26 +1,23 @@
-//! The demo's cluster: three stores in this process that talk over real TCP.
-//!
-//! Owns which stores run and what is wrong with the network between them. Does not know what clients
-//! do with it.
+//! Three embedded stores that communicate over TCP, with injectable partitions.
 
-use super::failed;
 use super::node::Node;
 use crate::exit::Error;
+use bytes::Bytes;
+use futures::TryStreamExt;
 use futures::future::try_join_all;
-use rdb_client::{Client, ClientError, ClientOptions, RetryPolicy};
+use rdb_check::convergence::Replica;
+use rdb_client::{Client, ClientError, ClientOptions, ReadOptions, RetryPolicy, ScanOptions};
 use rdb_server::transport::faults::Faults;
+use rdb_testkit::cluster::START;
+use rdb_testkit::wait::{ensure, eventually};
 use rdb_types::StoreId;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
 
 /// How many stores there are.
 pub(super) const STORES: u16 = 3;
-
-/// How long a start or a return may take before it counts as failed.
-const GIVE_UP: Duration = Duration::from_secs(30);
 
 /// Decides nothing here: no message is lost or delayed by chance in the demo, links are only cut.
 const SEED: u64 = 1;
@@ -68,16 +65,9 @@ impl Cluster {
     pub(super) async fn start(&mut self) -> Result<(), Error> {
         let (peers, faults) = (&self.peers, &self.faults);
         try_join_all(self.nodes.iter_mut().map(|node| node.start(peers, faults))).await?;
-        let give_up = Instant::now() + GIVE_UP;
-        while let Some(node) = self.nodes.iter().find(|node| !node.is_ready()) {
-            if Instant::now() > give_up {
-                return Err(failed(format!(
-                    "store {} is not ready after {} s",
-                    node.id(),
-                    GIVE_UP.as_secs()
-                )));
-            }
-            sleep(Duration::from_millis(5)).await;
+        for node in &self.nodes {
+            let what = format!("store {} is ready", node.id());
+            eventually(START, &what, async || ensure(node.is_ready(), "not yet")).await?;
         }
         Ok(())
     }
@@ -102,13 +92,13 @@ impl Cluster {
         self.faults.isolate(store, &self.ids());
     }
 
-    /// Takes every cut back.
+    /// Removes all partitions.
     pub(super) fn heal(&self) {
         self.faults.heal();
     }
 
-    /// The other stores that this one cannot talk to because of a cut.
-    pub(super) fn cut_from(&self, store: StoreId) -> Vec<StoreId> {
+    /// The other stores that this one cannot talk to because of a partition.
+    pub(super) fn partitioned_from(&self, store: StoreId) -> Vec<StoreId> {
         self.ids()
             .into_iter()
             .filter(|&other| self.faults.is_cut(store, other))
@@ -131,6 +121,26 @@ impl Cluster {
     /// A client that knows these stores only, and learns of no others.
     pub(super) fn client_of(&self, stores: &[StoreId]) -> Result<Client, ClientError> {
         Client::new(self.options(stores))
+    }
+
+    /// Scans a store's local replica of a namespace.
+    pub(super) async fn replica<D>(
+        &self,
+        store: StoreId,
+        namespace: &str,
+        digest: Result<D, String>,
+    ) -> Result<Replica<D, Bytes, Bytes>, ClientError> {
+        let options = ScanOptions {
+            read: ReadOptions::stale(),
+            ..ScanOptions::default()
+        };
+        let scan = self.probe(store)?.scan(namespace, options);
+        let scan = scan.map_ok(|it| (it.key, it.value)).try_collect().await;
+        Ok(Replica {
+            name: format!("store {store}"),
+            digest,
+            scan: scan.map_err(|error| error.to_string()),
+        })
     }
 
     fn options(&self, stores: &[StoreId]) -> ClientOptions {

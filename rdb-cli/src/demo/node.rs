@@ -1,14 +1,9 @@
-//! One store of the demo: a runtime of its own, ports of its own, a data directory.
-//!
-//! Owns the store's life: start, sudden death, orderly end. Does not know the other stores, except
-//! their addresses, nor what is stored.
+//! One embedded store with its own runtime, ports and data directory.
 //!
 //! Invariants:
-//! - A killed store executes nothing more: its runtime is gone, and with it every task, connection
-//!   and port. What the operating system has of its files stays, as it does after `kill -9`.
-//! - The ports stay this store's while it is down: sockets that are bound and never listen hold them.
-//!   Nothing else in this process can be given one of them by chance, and whoever dials meanwhile is
-//!   refused, as by a machine where nothing runs.
+//! - Killing a store drops its runtime with all tasks, connections and listeners. Data already handed
+//!   to the operating system survives, as after `kill -9`.
+//! - The ports stay reserved while the store is down, and connections to them are refused.
 
 use super::failed;
 use crate::exit::Error;
@@ -16,24 +11,22 @@ use rdb_server::config::Config;
 use rdb_server::server::{StartError, Store, StoreOptions};
 use rdb_server::transport::faults::{Faults, FaultyTransport};
 use rdb_storage::DataDirError;
+use rdb_testkit::ports::Port;
 use rdb_types::StoreId;
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::{TcpListener, TcpSocket};
 use tokio::runtime::Runtime;
 use tokio::time::{Instant, sleep, timeout};
 
 /// How long a start waits for a killed predecessor to let go of the database and of the ports: its committer still
 /// finishes what it was given, and its threads end when a busy machine lets them.
-const LET_GO: Duration = Duration::from_secs(10);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an orderly end may take before it becomes a sudden one.
-const ORDERLY: Duration = Duration::from_secs(6);
-/// Connections that may wait to be accepted.
-const BACKLOG: u32 = 1024;
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// A store, running or not.
 pub(super) struct Node {
@@ -52,10 +45,9 @@ struct Running {
 impl Node {
     /// A store that does not run yet, with ports that nobody else has.
     pub(super) fn reserve(id: StoreId, data_dir: PathBuf) -> Result<Node, Error> {
-        let port = || Port::reserve().map_err(|error| failed(format!("no free port: {error}")));
         Ok(Node {
             id,
-            ports: [port()?, port()?],
+            ports: [Port::take()?, Port::take()?],
             data_dir,
             running: None,
         })
@@ -67,7 +59,7 @@ impl Node {
 
     /// Where clients and other stores dial.
     pub(super) fn addr(&self) -> SocketAddr {
-        self.ports[0].addr
+        self.ports[0].addr()
     }
 
     pub(super) fn is_running(&self) -> bool {
@@ -90,7 +82,7 @@ impl Node {
         if self.running.is_some() {
             return Ok(());
         }
-        let give_up = Instant::now() + LET_GO;
+        let give_up = Instant::now() + RELEASE_TIMEOUT;
         loop {
             match self.try_start(peers, faults).await {
                 Ok(running) => {
@@ -106,7 +98,10 @@ impl Node {
                     sleep(Duration::from_millis(20)).await;
                 }
                 Err(error) => {
-                    return Err(failed(format!("store {} does not start: {error}", self.id)));
+                    return Err(failed(format!(
+                        "store {} failed to start: {error}",
+                        self.id
+                    )));
                 }
             }
         }
@@ -119,8 +114,8 @@ impl Node {
     ) -> Result<Running, StartError> {
         let mut config = Config::default();
         config.store.id = self.id.get();
-        config.store.addr = self.ports[0].addr;
-        config.store.http_addr = self.ports[1].addr;
+        config.store.addr = self.ports[0].addr();
+        config.store.http_addr = self.ports[1].addr();
         config.store.data_dir.clone_from(&self.data_dir);
         config.cluster.name = "demo".to_owned();
         config.cluster.peers.clone_from(peers);
@@ -130,22 +125,6 @@ impl Node {
         // On the store's runtime, so that all it spawns lives and dies there.
         let started = runtime.spawn(async move {
             let mut options = StoreOptions::new(config);
-            let listen = |addr, key, flag| {
-                Port::listen(addr).map_err(|source| StartError::Listen {
-                    addr,
-                    key,
-                    flag,
-                    source,
-                })
-            };
-            options.listeners = Some((
-                listen(options.config.store.addr, "store.addr", "addr")?,
-                listen(
-                    options.config.store.http_addr,
-                    "store.http_addr",
-                    "http-addr",
-                )?,
-            ));
             options.wrap_transport = Some(Box::new(move |me, inner| {
                 FaultyTransport::new(me, inner, faults)
             }));
@@ -153,7 +132,7 @@ impl Node {
         });
         let store = started
             .await
-            .map_err(|error| StartError::Disk(format!("its start broke: {error}")))??;
+            .map_err(|error| StartError::Disk(format!("start-up failed: {error}")))??;
         Ok(Running { runtime, store })
     }
 
@@ -166,8 +145,11 @@ impl Node {
     pub(super) async fn stop(&mut self) {
         if let Some(Running { runtime, store }) = self.running.take() {
             let left = runtime.spawn(store.shutdown());
-            if !matches!(timeout(ORDERLY, left).await, Ok(Ok(()))) {
-                tracing::warn!(store = self.id.get(), "did not end in order and is cut off");
+            if !matches!(timeout(SHUTDOWN_TIMEOUT, left).await, Ok(Ok(()))) {
+                tracing::warn!(
+                    store = self.id.get(),
+                    "graceful shutdown failed; killing the store"
+                );
             }
         }
     }
@@ -204,57 +186,6 @@ impl Drop for OwnRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
-        }
-    }
-}
-
-/// A port of this machine that is ours until it is dropped.
-struct Port {
-    addr: SocketAddr,
-    /// Never listens.
-    _holder: TcpSocket,
-}
-
-impl Port {
-    fn reserve() -> io::Result<Port> {
-        let holder = bound(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))?;
-        Ok(Port {
-            addr: holder.local_addr()?,
-            _holder: holder,
-        })
-    }
-
-    /// Listens on a reserved port. Needs the runtime that will accept.
-    fn listen(addr: SocketAddr) -> io::Result<TcpListener> {
-        bound(addr)?.listen(BACKLOG)
-    }
-}
-
-/// Both the holder and the listener say that the address may be shared; only one of them listens.
-fn bound(addr: SocketAddr) -> io::Result<TcpSocket> {
-    let socket = TcpSocket::new_v4()?;
-    socket.set_reuseaddr(true)?;
-    socket.bind(addr)?;
-    Ok(socket)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use tokio::net::TcpStream;
-
-    #[tokio::test]
-    async fn a_reserved_port_refuses_until_somebody_listens_and_again_afterwards() {
-        let port = Port::reserve().unwrap();
-        let refused = |result: io::Result<TcpStream>| {
-            result.unwrap_err().kind() == io::ErrorKind::ConnectionRefused
-        };
-        assert!(refused(TcpStream::connect(port.addr).await));
-        for _ in 0..2 {
-            let listener = Port::listen(port.addr).unwrap();
-            TcpStream::connect(port.addr).await.unwrap();
-            drop(listener);
-            assert!(refused(TcpStream::connect(port.addr).await));
         }
     }
 }

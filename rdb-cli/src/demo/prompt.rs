@@ -1,18 +1,15 @@
-//! `flaredb demo --keep`: the cluster stays up, and whoever sits there breaks it by hand.
-//!
-//! Owns the commands of the prompt. Lines come from stdin, be it a terminal or a pipe; the end of the
-//! input is `quit`.
+//! The prompt of `flaredb demo --keep`. It reads a terminal or a pipe, and quits at end of input.
 
 use super::cluster::Cluster;
 use super::failed;
 use super::load::NAMESPACE;
 use super::screen::spent;
-use super::switching;
 use crate::cmd::status;
 use crate::exit::Error;
 use crate::output;
 use crate::text;
 use rdb_client::{Client, PutOptions, ReadOptions};
+use rdb_testkit::workload::switching;
 use rdb_types::{Mode, StoreId};
 use std::io::{self, BufRead, IsTerminal, Write};
 use std::time::Instant;
@@ -20,14 +17,14 @@ use tokio::sync::mpsc;
 
 const HELP: &str = "\
 put KEY VALUE      write (a value may have spaces)
-get KEY [N]        read; of store N alone, and what it has without asking anybody, with its age
-kill N             end store N without a warning
-restart N          start it again on its data
-partition N        cut store N off from the others
-heal               take every cut back
+get KEY [N]        read; with N, a stale read from store N that shows its age
+kill N             stop store N abruptly
+restart N          restart store N with its data
+partition N        isolate store N from the others
+heal               remove all partitions
 status             stores, regions, namespaces
 switch NAME MODE   make a namespace strong or eventual, as in: switch cart strong
-quit               stop the stores and leave";
+quit               stop the stores and exit";
 
 /// A line that was understood.
 #[derive(Debug, PartialEq, Eq)]
@@ -136,37 +133,37 @@ async fn obey(
             cluster.kill(store);
             format!("store {store} is dead")
         }
-        Command::Kill(store) => format!("store {store} does not run"),
+        Command::Kill(store) => format!("store {store} is not running"),
         Command::Restart(store) if cluster.is_running(store) => {
-            format!("store {store} runs already")
+            format!("store {store} is already running")
         }
         Command::Restart(store) => {
             cluster.start_one(store).await?;
-            format!("store {store} runs again after {}", spent(began.elapsed()))
+            format!("store {store} restarted after {}", spent(began.elapsed()))
         }
         Command::Partition(store) => {
             cluster.isolate(store);
             let others: Vec<String> = cluster
-                .cut_from(store)
+                .partitioned_from(store)
                 .iter()
                 .map(ToString::to_string)
                 .collect();
             format!(
-                "nothing passes between store {store} and stores {}; clients reach all of them",
+                "store {store} is partitioned from stores {}; clients reach all of them",
                 others.join(" and ")
             )
         }
         Command::Heal => {
             cluster.heal();
-            "every cut is taken back".to_owned()
+            "all partitions are removed".to_owned()
         }
         Command::Status => status::screen_of(&client.cluster_status().await?),
         Command::Switch(name, mode) => {
-            let refused = switching::switch(client, name, mode).await?;
+            let rejected = switching::switch(client, name, mode).await?;
             format!(
-                "{name} is {mode} after {}; writes were refused for {}",
+                "{name} is {mode} after {}; writes paused for {}",
                 spent(began.elapsed()),
-                spent(refused)
+                spent(rejected)
             )
         }
         Command::Help | Command::Quit | Command::Nothing => HELP.to_owned(),
@@ -197,7 +194,7 @@ fn parse<'a>(line: &'a str, stores: &[StoreId]) -> Result<Command<'a>, String> {
             None => return Err("put KEY VALUE".to_owned()),
         },
         "get" if rest.is_empty() => {
-            return Err("get KEY, or get KEY N for store N's own copy".to_owned());
+            return Err("get KEY, or get KEY N for a stale read from store N".to_owned());
         }
         "get" => match rest.split_once(char::is_whitespace) {
             Some((key, at)) => Command::Get(key, Some(store(at.trim())?)),

@@ -1,13 +1,11 @@
-//! What the demo shows: plain lines with the time, and on a terminal what it is doing now.
-//!
-//! Owns stdout (lines) and the bar on stderr. The bar hides itself where stderr is no terminal, and
-//! the lines are the same with and without it.
+//! Prints timestamped lines to stdout, and a progress bar to stderr if that is a terminal.
 
 use crate::exit::Error;
 use crate::output;
 use indicatif::{ProgressBar, ProgressStyle};
 use std::fmt::Display;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 pub(super) struct Screen {
     started: Instant,

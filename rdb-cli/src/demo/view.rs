@@ -1,45 +1,29 @@
-//! What the stores say of themselves, as far as the demo asks.
-//!
-//! Owns the reading of a ClusterStatus: who leads, how far each replica is, what its data add up to.
-//! Pure; knows nothing of how the status was come by.
+//! Extracts the leader, replica progress and digests from a cluster status.
 
 use super::cluster::Cluster;
+use super::scenario::TIMEOUT;
 use rdb_client::Client;
 use rdb_client::proto::admin::ClusterStatusResponse;
 use rdb_client::proto::raft::{NamespaceReport, RegionReport};
+use rdb_testkit::wait::eventually;
 use rdb_types::{RegionId, StoreId};
 use std::collections::BTreeMap;
-use std::time::Duration;
-use tokio::time::{Instant, sleep};
-
-/// How often a status is asked for while something is waited for.
-const POLL: Duration = Duration::from_millis(20);
 
 /// One store's view of the cluster.
 pub(super) struct View(pub(super) ClusterStatusResponse);
 
 impl View {
-    /// Asks the cluster, through `client`.
-    pub(super) async fn ask(client: &Client) -> Option<View> {
-        client.cluster_status().await.ok().map(View)
-    }
-
-    /// Asks until the answer has it, or until `within` has passed.
+    /// Polls the cluster status until `find` returns a value.
     pub(super) async fn wait<T>(
         client: &Client,
-        within: Duration,
+        what: &str,
         find: impl Fn(&View) -> Option<T>,
-    ) -> Option<T> {
-        let give_up = Instant::now() + within;
-        loop {
-            if let Some(found) = View::ask(client).await.as_ref().and_then(&find) {
-                return Some(found);
-            }
-            if Instant::now() > give_up {
-                return None;
-            }
-            sleep(POLL).await;
-        }
+    ) -> Result<T, rdb_testkit::Error> {
+        eventually(TIMEOUT, what, async || {
+            let status = client.cluster_status().await.map_err(|it| it.to_string())?;
+            find(&View(status)).ok_or_else(|| "not yet".to_owned())
+        })
+        .await
     }
 
     /// The store that leads the data, by the newest term that any replica knows of.
@@ -102,7 +86,7 @@ impl View {
     }
 
     /// Whether every store answers and has applied the same.
-    pub(super) fn is_settled(&self, cluster: &Cluster) -> bool {
+    pub(super) fn is_caught_up(&self, cluster: &Cluster) -> bool {
         let committed = self.committed();
         let all_last = self
             .reports()

@@ -1,6 +1,4 @@
-//! Plain gRPC calls to one store, without the retries of the client crate, and refusals taken apart.
-//!
-//! Owns the reading of a status: code, ErrorInfo, RetryInfo. Knows nothing of what should be refused.
+//! gRPC calls to one store without client retries, and assertions on error details.
 
 use super::cluster::Cluster;
 use bytes::Bytes;
@@ -11,8 +9,10 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Request, Status};
+use tonic::{Code, Status};
 use tonic_types::StatusExt;
+
+pub(crate) use rdb_testkit::cluster::timed;
 
 /// For calls that are expected to be answered: far beyond what a busy machine needs.
 pub(crate) const PATIENT: Duration = Duration::from_secs(20);
@@ -85,13 +85,6 @@ pub(crate) fn refused<T: std::fmt::Debug>(answer: Result<T, Status>) -> Refusal 
         Ok(answer) => panic!("this must be refused, but was answered: {answer:?}"),
         Err(status) => Refusal::of(&status),
     }
-}
-
-/// A message with the time that its sender waits.
-pub(crate) fn timed<T>(message: T, timeout: Duration) -> Request<T> {
-    let mut request = Request::new(message);
-    request.set_timeout(timeout);
-    request
 }
 
 pub(crate) async fn channel(addr: SocketAddr) -> Channel {

@@ -1,69 +1,55 @@
-//! The recorded load of `rdb-chaos` on a test's cluster: what it returns as an error fails the test.
+//! Wraps the test kit's workload so that it panics on failure.
 
 use super::cluster::Cluster;
-use rdb_chaos::load;
-use rdb_chaos::registers::FlareDb;
-use std::collections::BTreeMap;
+use rdb_testkit::workload;
+use rdb_testkit::workload::registers::FlareDb;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-pub(crate) use rdb_chaos::load::LoadOptions;
+pub(crate) use workload::WorkloadOptions;
 
-/// Load under way.
-pub(crate) struct Load(load::Load);
+pub(crate) struct Workload(workload::Workload);
 
-/// What all clients saw.
-pub(crate) struct Loaded(load::Loaded);
+pub(crate) struct History(Arc<workload::History>);
 
-impl Load {
-    pub(crate) fn start(cluster: &Cluster, options: LoadOptions) -> Load {
-        let clients = FlareDb::clients(&cluster.endpoints_from(0), &options).unwrap();
-        Load(load::Load::start(clients, options))
+impl Workload {
+    pub(crate) fn start(cluster: &Cluster, options: WorkloadOptions) -> Workload {
+        Workload(workload::Workload::on(&cluster.endpoints(), options).unwrap())
     }
 
-    /// Waits until so many more writes were acknowledged: what follows happens under load, on a slow
-    /// machine, too.
     pub(crate) async fn more(&self, count: usize) {
         self.0.more(count).await.unwrap();
     }
 
-    /// Lets calls that are under way end.
-    pub(crate) async fn stop(self) -> Loaded {
-        Loaded(self.0.stop().await)
+    pub(crate) async fn stop(self) -> History {
+        History(self.0.stop().await.unwrap())
     }
 }
 
-impl Loaded {
-    /// Reads every shared key once more at each store, and judges everything. Prints what there was.
-    pub(crate) async fn judge(self, cluster: &Cluster) {
-        // Longer than in the load: after the last fault a store may still be looking for its leader.
-        let options = LoadOptions {
-            timeout: Duration::from_secs(10),
-            ..LoadOptions::default()
-        };
-        let readers = (0..cluster.len())
-            .map(|store| FlareDb::new(vec![cluster.addr(store).to_string()], &options).unwrap());
-        let judged = self.0.judge(&readers.collect::<Vec<_>>()).await;
-        match judged {
-            Ok(judgement) => println!("{judgement}"),
+impl History {
+    pub(crate) async fn check(self, cluster: &Cluster) {
+        let readers = FlareDb::readers(&cluster.endpoints(), &self.0.options).unwrap();
+        match self.0.check(&readers).await {
+            Ok(summary) => println!("{summary}"),
             Err(error) => panic!("{error}"),
         }
     }
 
-    /// Failed calls, by reason.
-    pub(crate) fn errors(&self) -> &BTreeMap<String, u64> {
+    pub(crate) fn acknowledged(&self) -> BTreeSet<String> {
+        self.0.observed().unique.acknowledged.clone()
+    }
+
+    pub(crate) fn errors(&self) -> BTreeMap<String, u64> {
         self.0.errors()
     }
 
-    /// From `fault` to the answer of the first write that was begun after it.
     pub(crate) fn outage(&self, fault: Instant) -> Duration {
-        self.0
-            .outage(fault)
-            .expect("no write was acknowledged any more")
+        self.0.observed().acks.outage(fault).expect("writes resume")
     }
 
-    /// The longest time between two acknowledged writes.
-    pub(crate) fn longest_silence(&self) -> Duration {
-        self.0.longest_silence()
+    pub(crate) fn longest_pause(&self) -> Duration {
+        self.0.observed().acks.longest_pause()
     }
 }

@@ -1,12 +1,12 @@
-//! Real `rdb-server` processes under the tests, and what looks at them from outside.
+//! Helpers for tests that run real `rdb-server` processes, built on `rdb-testkit`.
 //!
-//! Owns: clusters of processes ([`cluster`]), plain calls and what a refusal says ([`calls`]), waiting
-//! ([`wait`]), file systems that can be filled ([`small_disk`]). A process ([`process`]), the links that can be cut, the recorded load ([`load`]) and a raw
-//! HTTP/1.1 client ([`http`]) are those of `rdb-chaos`. Knows nothing of what a test promises.
-//!
-//! Invariant: whatever a test started is gone when it ends, however it ends.
+//! Invariant: everything that a test starts is cleaned up, however the test ends.
 
-#![allow(dead_code, reason = "every test binary uses its own part of this")]
+#![allow(
+    dead_code,
+    unused_imports,
+    reason = "every test binary uses its own part of this"
+)]
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -25,4 +25,4 @@ pub(crate) mod process;
 pub(crate) mod small_disk;
 pub(crate) mod wait;
 
-pub(crate) use rdb_chaos::http;
+pub(crate) use rdb_testkit::http;

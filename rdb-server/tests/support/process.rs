@@ -1,9 +1,7 @@
-//! One `rdb-server` process, and one that ends by itself.
-//!
-//! Owns which program it is; a process's life is [`Node`]'s, which the harness of faults has, too.
+//! Locates this build's `rdb-server` and runs it to completion.
 
-pub(crate) use rdb_chaos::node::Node;
-use rdb_chaos::node::clean;
+pub(crate) use rdb_testkit::node::Node;
+use rdb_testkit::process::clean;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};

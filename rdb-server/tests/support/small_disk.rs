@@ -1,10 +1,7 @@
-//! A small file system for a test, so that it can be filled.
+//! Runs a test on a small tmpfs that can be filled.
 //!
-//! Owns the mount: a tmpfs in a mount namespace of its own, which ends with the test. So it needs no root where
-//! the kernel lets anybody be root in a namespace; elsewhere the test says why it was skipped. Each test runs itself once
-//! more, inside.
-//!
-//! Invariant: nothing stays mounted, however the test ends.
+//! The test re-executes itself in a private mount namespace, so nothing stays mounted. This needs
+//! root or unprivileged user namespaces. Otherwise the test reports that it was skipped.
 
 use rustix::fs::{FallocateFlags, fallocate};
 use std::fs::{self, File};

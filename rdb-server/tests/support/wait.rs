@@ -1,7 +1,4 @@
-//! Waiting for something to become true, with a limit and a reason.
-//!
-//! Owns nothing but the end of a test that waits in vain. A test never sleeps and hopes: it says what it
-//! waits for, and how long at most.
+//! Polling that fails the test on timeout.
 
 use std::time::Duration;
 
@@ -11,7 +8,7 @@ pub(crate) async fn eventually<T>(
     what: &str,
     probe: impl AsyncFnMut() -> Result<T, String>,
 ) -> T {
-    match rdb_chaos::wait::eventually(limit, what, probe).await {
+    match rdb_testkit::wait::eventually(limit, what, probe).await {
         Ok(found) => found,
         Err(error) => panic!("{error}"),
     }

@@ -1,4 +1,4 @@
-//! More connections than a store has places for.
+//! Connection limits.
 
 use crate::support::calls::{PATIENT, Plain, refused, text};
 use crate::support::cluster::Cluster;
@@ -14,12 +14,8 @@ use tonic::Code;
 const PLACES: usize = 8;
 const MAX_CONNECTIONS: [&str; 2] = ["--max-connections", "8"];
 
-/// A number of a store's `/metrics`.
-async fn number(cluster: &Cluster, store: usize, name: &str) -> Result<u64, String> {
-    let page = http::get(cluster.http_addr(store), "/metrics").await?.body;
-    page.lines()
-        .find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
-        .ok_or_else(|| format!("no {name} in {page}"))
+async fn number(cluster: &Cluster, store: usize, series: &str) -> Result<u64, String> {
+    Ok(cluster.metric(store, series).await? as u64)
 }
 
 /// Opens idle connections of clients until the store has no more places. They live as long as what is

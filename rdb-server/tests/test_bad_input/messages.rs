@@ -1,4 +1,4 @@
-//! Messages that are too large, of another version, broken, or none; and batches with some of each.
+//! Oversized, malformed and wrong-version messages, alone and in batches.
 
 use crate::support::calls::{Plain, Refusal, channel, refused};
 use crate::support::cluster::Cluster;

@@ -1,4 +1,4 @@
-//! Bytes that belong to no protocol, connections that say nothing, and what probes and tools ask.
+//! Garbage bytes, idle connections, and requests from probes and tools.
 
 use crate::support::calls::{Plain, channel, refused};
 use crate::support::cluster::Cluster;
@@ -6,6 +6,7 @@ use crate::support::http;
 use crate::support::wait::eventually;
 use crate::{KIB, MIB, assert_serves, one};
 use rdb_proto::kv::{self, batch_request};
+use rdb_testkit::wait::ensure;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -125,11 +126,7 @@ async fn health_reflection_probes_and_metrics_answer() {
                     .await
                     .map_err(|status| status.to_string())?;
                 let status = answer.into_inner().status();
-                if status == ServingStatus::Serving {
-                    Ok(())
-                } else {
-                    Err(format!("{status:?}"))
-                }
+                ensure(status == ServingStatus::Serving, format!("{status:?}"))
             },
         )
         .await;
@@ -250,10 +247,9 @@ async fn health_reflection_probes_and_metrics_answer() {
     assert_eq!(metrics.status, 200);
     assert!(
         metrics
-            .head
-            .contains("content-type: application/openmetrics-text"),
-        "{}",
-        metrics.head
+            .header("content-type")
+            .starts_with("application/openmetrics-text"),
+        "{metrics:?}"
     );
     for line in [
         "flaredb_namespace_mode{namespace=\"orders\",mode=\"strong\"} 1",
@@ -283,20 +279,8 @@ async fn health_reflection_probes_and_metrics_answer() {
     );
     assert!(metrics.body.ends_with("# EOF\n"));
     assert_eq!(http::get(port, "/no/such/page").await.unwrap().status, 404);
-    let posted = http::exchange(
-        port,
-        format!(
-            "POST /livez HTTP/1.1\r\nHost: {port}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
-        )
-        .as_bytes(),
-    )
-    .await
-    .unwrap();
-    assert!(
-        posted.starts_with(b"HTTP/1.1 405"),
-        "{}",
-        String::from_utf8_lossy(&posted)
-    );
+    let posted = http::send(port, "POST", "/livez", &[], &[]).await.unwrap();
+    assert_eq!(posted.status, 405, "{posted:?}");
 
     // A store that waits for others is alive and not ready, and says for what.
     let mut waiting = Cluster::prepare(2, &[]);

@@ -1,7 +1,8 @@
 //! The released binaries together with this build: the old CLI, a rolling upgrade, and leadership transfer.
 
 use crate::support::cluster::{Cluster, DATA, META};
-use crate::support::load::{Load, LoadOptions};
+use crate::support::load::{Workload, WorkloadOptions};
+use crate::support::process::server;
 use crate::support::wait::eventually;
 use crate::{TIMEOUT, client_of, mixed_cluster, released, switch};
 use bytes::Bytes;
@@ -63,11 +64,11 @@ async fn a_rolling_upgrade_under_load_loses_nothing() {
         .create_namespace("logs", Some(Mode::Eventual), None)
         .await
         .unwrap();
-    let strong = Load::start(
+    let strong = Workload::start(
         &cluster,
-        LoadOptions {
+        WorkloadOptions {
             pace: Duration::from_millis(20),
-            ..LoadOptions::default()
+            ..WorkloadOptions::default()
         },
     );
     let (acknowledged, done) = (RefCell::new(Vec::new()), Cell::new(false));
@@ -106,7 +107,7 @@ async fn a_rolling_upgrade_under_load_loses_nothing() {
             writes_continue().await;
             assert!(cluster.stop(store).await.success());
             writes_continue().await;
-            cluster.node_mut(store).set_wrapper(Vec::new());
+            cluster.node_mut(store).set_program(server());
             cluster.launch(store);
             cluster.wait_all_ready().await;
 
@@ -134,7 +135,7 @@ async fn a_rolling_upgrade_under_load_loses_nothing() {
     };
     tokio::join!(eventual, upgrade);
 
-    strong.stop().await.judge(&cluster).await;
+    strong.stop().await.check(&cluster).await;
     for args in ["verify default", "verify logs"] {
         eventually(TIMEOUT, args, async || {
             match released_cli(&cluster, args).await {

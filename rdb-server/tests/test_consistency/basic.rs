@@ -1,8 +1,8 @@
-//! Nothing fails: every store takes writes and serves reads, and says truthfully how.
+//! Reads, writes and receipts on a healthy cluster.
 
 use crate::support::calls::{Plain, linearizable, text};
 use crate::support::cluster::{Cluster, DATA};
-use crate::support::load::{Load, LoadOptions};
+use crate::support::load::{Workload, WorkloadOptions};
 use rdb_proto::kv::{self, Mode, Receipt};
 
 /// Clients take messages of 4 MiB unless told otherwise; `Plain` checks each page.
@@ -194,18 +194,18 @@ async fn quorum_write_and_read() {
     }
 
     // The same under concurrency, judged by the checker.
-    let load = Load::start(
+    let load = Workload::start(
         &cluster,
-        LoadOptions {
+        WorkloadOptions {
             clients: 9,
-            ..LoadOptions::default()
+            ..WorkloadOptions::default()
         },
     );
     load.more(500).await;
     let loaded = load.stop().await;
     println!(
         "longest time without an acknowledged write: {:?}",
-        loaded.longest_silence()
+        loaded.longest_pause()
     );
     // Nothing failed; a starved machine may still hold an election, and a nameless write under way then
     // is of unknown outcome.
@@ -215,5 +215,5 @@ async fn quorum_write_and_read() {
         "{:?}",
         loaded.errors()
     );
-    loaded.judge(&cluster).await;
+    loaded.check(&cluster).await;
 }

@@ -1,4 +1,4 @@
-//! Clocks of real stores: one that is wrong, one that nobody confirms, and the one act by which an operator moves all of them.
+//! Skewed and unconfirmed clocks, and advancing the cluster's clock.
 
 use crate::support::calls::{PATIENT, Plain, channel, refused, text};
 use crate::support::cluster::{Cluster, DATA};
@@ -7,6 +7,7 @@ use rdb_proto::admin::{AdvanceClockRequest, admin_client::AdminClient};
 use rdb_proto::kv;
 use rdb_proto::raft::CreateNamespaceRequest;
 use rdb_proto::raft::raft_service_client::RaftServiceClient;
+use rdb_testkit::wait::ensure;
 use rdb_types::Stamp;
 use tonic::{Code, Status};
 
@@ -58,10 +59,10 @@ async fn reads(cluster: &Cluster, store: usize, key: &str, value: &str) {
     let what = format!("{key} is {value} at store {}", store + 1);
     eventually(PATIENT, &what, async || {
         let found = cart.get(key).await.map_err(|status| status.to_string())?;
-        match text(&found).as_deref() == Some(value) {
-            true => Ok(()),
-            false => Err(format!("{:?}", text(&found))),
-        }
+        ensure(
+            text(&found).as_deref() == Some(value),
+            format!("{:?}", text(&found)),
+        )
     })
     .await;
 }

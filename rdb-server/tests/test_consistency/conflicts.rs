@@ -1,4 +1,4 @@
-//! What eventual namespaces show of themselves: lag, conflicts, policies, numbers.
+//! Replication lag, conflicts, policies and metrics of eventual namespaces.
 
 use crate::support::calls::{PATIENT, Plain, Refusal, channel, linearizable, refused, stale, text};
 use crate::support::cluster::Cluster;
@@ -10,6 +10,7 @@ use rdb_proto::raft::{
     Conflict, CreateNamespaceRequest, DescribeNamespaceRequest, ListConflictsRequest, Policies,
     RegionStatus, ReplicationStatusRequest, RestoreConflictRequest, UpdateNamespaceRequest,
 };
+use rdb_testkit::wait::ensure;
 use std::time::Duration;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -317,11 +318,10 @@ async fn an_eventual_namespace_is_described_counted_and_updated() {
             .into_iter()
             .filter(|line| !answer.body.contains(line))
             .collect();
-        if absent.is_empty() {
-            Ok(())
-        } else {
-            Err(format!("{absent:?} not in\n{}", answer.body))
-        }
+        ensure(
+            absent.is_empty(),
+            format!("{absent:?} not in\n{}", answer.body),
+        )
     })
     .await;
     let status = service(&cluster, 0)

@@ -1,8 +1,7 @@
-//! An older copy of a data directory in the place of the one that was used last.
+//! Starting a store from an outdated copy of its data directory.
 //!
-//! The story: a copy is made, the store goes on and acknowledges writes, and after a failure of all the copy
-//! is put back. What it lacks was acknowledged with its help, so the others may be fewer than a majority
-//! that have it; and it would vote a second time in terms in which it has voted.
+//! Such a store lacks writes that it acknowledged, so a majority may no longer have them. It could
+//! also vote twice in one term.
 
 use crate::support::calls::{PATIENT, Plain, text};
 use crate::support::cluster::Cluster;

@@ -2,9 +2,10 @@
 
 use crate::support::calls::{PATIENT, Plain, Refusal, refused, text};
 use crate::support::cluster::{Cluster, DATA, SLOW_ELECTIONS};
-use crate::support::load::{Load, LoadOptions};
+use crate::support::load::{Workload, WorkloadOptions};
 use crate::support::wait::eventually;
 use rdb_proto::kv;
+use rdb_testkit::wait::ensure;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Code;
@@ -15,7 +16,7 @@ const WRITES_AGAIN: Duration = Duration::from_secs(8);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_killed_under_load_loses_nothing() {
     let mut cluster = Cluster::start(3, &[]).await;
-    let load = Load::start(&cluster, LoadOptions::default());
+    let load = Workload::start(&cluster, WorkloadOptions::default());
     let mut faults = Vec::new();
     for _ in 0..2 {
         load.more(150).await;
@@ -40,9 +41,9 @@ async fn leader_killed_under_load_loses_nothing() {
     }
     println!(
         "longest time without an acknowledged write: {:?}",
-        loaded.longest_silence()
+        loaded.longest_pause()
     );
-    loaded.judge(&cluster).await;
+    loaded.check(&cluster).await;
 }
 
 /// Asserts a refusal for want of a quorum, with all that the table of errors promises.
@@ -221,11 +222,11 @@ async fn majority_killed_is_no_quorum_and_nothing_is_lost() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_killed_at_once_and_restarted() {
     let mut cluster = Cluster::start(3, &[]).await;
-    let load = Load::start(
+    let load = Workload::start(
         &cluster,
-        LoadOptions {
+        WorkloadOptions {
             timeout: Duration::from_secs(15),
-            ..LoadOptions::default()
+            ..WorkloadOptions::default()
         },
     );
     let mut restarts = Vec::new();
@@ -251,7 +252,7 @@ async fn all_killed_at_once_and_restarted() {
             "no write for {outage:?} after all were started again"
         );
     }
-    loaded.judge(&cluster).await;
+    loaded.check(&cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -283,11 +284,7 @@ async fn a_follower_killed_and_restarted_costs_no_write() {
                 .await
                 .map_err(|status| status.to_string())?,
         );
-        if got.as_deref() == Some("without 49") {
-            Ok(())
-        } else {
-            Err(format!("{got:?}"))
-        }
+        ensure(got.as_deref() == Some("without 49"), format!("{got:?}"))
     })
     .await;
 }

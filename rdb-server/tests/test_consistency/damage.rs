@@ -1,4 +1,4 @@
-//! A flipped bit on one disk is found, said, and harms nobody else.
+//! Disk corruption is detected and reported, and does not affect other stores.
 
 use crate::support::calls::{PATIENT, Plain, refused, text};
 use crate::support::cluster::{Cluster, DATA, START};

@@ -1,5 +1,5 @@
-//! Deleting a namespace: it is gone at every store, whoever slept through it, and its name comes back by
-//! creation alone, empty.
+//! A deleted namespace disappears from every store, including those that were down. Recreating it
+//! gives an empty one.
 
 use super::modes::{EVENTUAL, NAME, STRONG, declared, switch};
 use super::switches::declared_meshed;
@@ -10,6 +10,7 @@ use crate::support::wait::eventually;
 use rdb_client::{Client, ClientError, ClientOptions, PutOptions};
 use rdb_proto::kv::kv_client::KvClient;
 use rdb_proto::kv::{ReadOptions, WatchRequest};
+use rdb_testkit::wait::ensure;
 use rdb_types::{Mode, NamespaceId, Reason};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,10 +30,10 @@ async fn holds_only(cluster: &Cluster, store: usize, id: u32) {
         let report = cluster.report(store, DATA).await?;
         let namespaces = report.namespaces.iter();
         let ids: BTreeSet<_> = namespaces.map(|namespace| namespace.namespace_id).collect();
-        match ids == BTreeSet::from([NamespaceId::DEFAULT.0, id]) {
-            true => Ok(()),
-            false => Err(format!("{ids:?}")),
-        }
+        ensure(
+            ids == BTreeSet::from([NamespaceId::DEFAULT.0, id]),
+            format!("{ids:?}"),
+        )
     })
     .await;
 }

@@ -1,5 +1,5 @@
-//! Eventual namespaces: every replica accepts, alone too; all converge; nothing acknowledged is lost
-//! unless a newer write won; nothing deleted comes back.
+//! Eventual namespaces: isolated replicas accept writes, replicas converge, only a newer write
+//! replaces an acknowledged one, and deleted keys stay deleted.
 
 use super::modes::{STRONG, request, update};
 use crate::support::calls::{PATIENT, Plain, Refusal, text};
@@ -11,6 +11,7 @@ use rdb_proto::raft::{
     CreateNamespaceRequest, NamespaceReport, Policies, UpdateNamespaceModeRequest,
 };
 use rdb_storage::{Family, KeyRange, RocksEngine, RocksOptions, View};
+use rdb_testkit::wait::ensure;
 use rdb_types::{GlobalKey, NamespaceId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -126,11 +127,7 @@ async fn delayed_read_then_convergence() {
         "the bound says how long it was alone",
         async || {
             let receipt = two.get("k").await.unwrap().receipt.unwrap();
-            if receipt.staleness_bound_ms >= 1000 {
-                Ok(())
-            } else {
-                Err(format!("{receipt:?}"))
-            }
+            ensure(receipt.staleness_bound_ms >= 1000, format!("{receipt:?}"))
         },
     )
     .await;
@@ -146,11 +143,10 @@ async fn delayed_read_then_convergence() {
     eventually(PATIENT, "the bound is known again", async || {
         let receipt = two.get("k").await.unwrap().receipt.unwrap();
         assert_eq!(receipt.mode, kv::Mode::Eventual as i32);
-        if (1..60_000).contains(&receipt.staleness_bound_ms) {
-            Ok(())
-        } else {
-            Err(format!("{receipt:?}"))
-        }
+        ensure(
+            (1..60_000).contains(&receipt.staleness_bound_ms),
+            format!("{receipt:?}"),
+        )
     })
     .await;
 }
@@ -271,11 +267,10 @@ async fn a_store_away_past_truncation_takes_a_copy_and_keeps_its_own_writes() {
             report(&cluster, 0, id).await?,
             report(&cluster, 1, id).await?,
         ];
-        if reports[0].vector == reports[1].vector {
-            Ok(())
-        } else {
-            Err(format!("{reports:?}"))
-        }
+        ensure(
+            reports[0].vector == reports[1].vector,
+            format!("{reports:?}"),
+        )
     })
     .await;
     tokio::time::sleep(Duration::from_millis(600)).await;
@@ -343,10 +338,7 @@ async fn both_sides_of_a_cut_outgrow_their_logs_and_take_copies_of_each_other() 
     assert_eq!(reports[0].keys, 200);
     eventually(PATIENT, "both sides took copies", async || {
         let took = |store| cluster.log(store).contains("the copy is complete");
-        match took(2) && (took(0) || took(1)) {
-            true => Ok(()),
-            false => Err("one of them did not".to_owned()),
-        }
+        ensure(took(2) && (took(0) || took(1)), "one of them did not")
     })
     .await;
 }
@@ -501,11 +493,7 @@ async fn eventual_writes_survive_the_kill_of_all() {
     }
     eventually(PATIENT, "all three write", async || {
         let written = count.load(Ordering::Relaxed);
-        if written >= 300 {
-            Ok(())
-        } else {
-            Err(written.to_string())
-        }
+        ensure(written >= 300, written)
     })
     .await;
     cluster.kill_all(&[0, 1, 2]);
@@ -631,11 +619,10 @@ async fn expired_records_are_gone_everywhere_and_digests_agree() {
         "what expired is counted out everywhere",
         async || {
             let reports = agree(&cluster, id).await;
-            if reports.iter().all(|report| report.keys == 1) {
-                Ok(())
-            } else {
-                Err(format!("{reports:?}"))
-            }
+            ensure(
+                reports.iter().all(|report| report.keys == 1),
+                format!("{reports:?}"),
+            )
         },
     )
     .await;

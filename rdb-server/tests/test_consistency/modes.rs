@@ -1,5 +1,4 @@
-//! Modes: asked for, voted for by configuration, planned, cancelled, given up; and who disagrees with the
-//! cluster about them.
+//! Requesting, declaring, planning, cancelling and aborting mode switches, and mode mismatches.
 
 use crate::support::calls::{PATIENT, Plain, Refusal, channel, text};
 use crate::support::cluster::Cluster;
@@ -12,6 +11,7 @@ use rdb_proto::raft::{
     CreateNamespaceRequest, GetModeRequest, ListNamespaceModesRequest, ModeChange, NamespaceMode,
     State, StoreMode, UpdateNamespaceModeRequest,
 };
+use rdb_testkit::wait::ensure;
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -36,11 +36,7 @@ pub(super) async fn declared(mode: &str, args: &[&str]) -> Cluster {
         eventually(PATIENT, "every store knows the namespace", async || {
             let mode = mode_at(&cluster, store).await?;
             let known = mode.stores.iter().filter(|store| store.applied != 0);
-            if known.count() == 3 {
-                Ok(())
-            } else {
-                Err(format!("{mode:?}"))
-            }
+            ensure(known.count() == 3, format!("{mode:?}"))
         })
         .await;
     }

@@ -1,9 +1,9 @@
-//! Stores that are cut off, or stand still, while the others go on.
+//! Partitioned and suspended stores.
 
 use crate::replicas::assert_replicas_agree;
 use crate::support::calls::{PATIENT, Plain, Refusal, text};
 use crate::support::cluster::{Cluster, DATA, SLOW_ELECTIONS};
-use crate::support::load::{Load, LoadOptions};
+use crate::support::load::{Workload, WorkloadOptions};
 use crate::support::wait::eventually;
 use rdb_check::{Op, Outcome, Recorder, check_linearizable};
 use std::time::Duration;
@@ -265,7 +265,7 @@ async fn paused_leader_serves_nothing_stale_when_it_wakes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leaders_cut_off_muted_and_frozen_under_load_lose_nothing() {
     let cluster = Cluster::start_meshed(3, &[]).await;
-    let load = Load::start(&cluster, LoadOptions::default());
+    let load = Workload::start(&cluster, WorkloadOptions::default());
     let mut faults = Vec::new();
     for fault in [
         "leader cut off",
@@ -295,9 +295,9 @@ async fn leaders_cut_off_muted_and_frozen_under_load_lose_nothing() {
     }
     println!(
         "longest time without an acknowledged write: {:?}",
-        loaded.longest_silence()
+        loaded.longest_pause()
     );
-    loaded.judge(&cluster).await;
+    loaded.check(&cluster).await;
     assert_replicas_agree(&cluster, DATA).await;
 }
 
@@ -309,7 +309,7 @@ async fn a_cut_between_two_stores_leaves_a_stable_leader() {
     let other = cluster.other_than(&[leader]);
     let bridge = cluster.other_than(&[leader, other]);
     let term = cluster.report(leader, DATA).await.unwrap().term;
-    cluster.mesh().cut(leader, other);
+    cluster.mesh().partition(leader, other);
     let cut = Instant::now();
 
     // Leader and bridge go on; who does not hear the leader says so, and deposes nobody.

@@ -3,7 +3,7 @@
 use crate::support::calls::{PATIENT, Plain, channel, linearizable, refused, stale, text};
 use crate::support::cluster::{Cluster, DATA, SLOW_ELECTIONS};
 use crate::support::http;
-use crate::support::load::{Load, LoadOptions};
+use crate::support::load::{Workload, WorkloadOptions};
 use crate::support::wait::eventually;
 use rdb_check::convergence::{self, Replica};
 use rdb_client::{Client, ClientOptions, ReadOptions};
@@ -17,49 +17,26 @@ use tonic::Code;
 /// Waits until all replicas of a region have applied the same index, and asserts that they then have
 /// equal digests, counts and scans.
 pub(crate) async fn assert_replicas_agree(cluster: &Cluster, region: u64) {
-    let replicas = eventually(
-        PATIENT,
-        &format!("all replicas of region {region} have applied the same"),
-        async || {
-            let asked = (0..cluster.len()).map(|store| cluster.report(store, region));
-            let mut reports = futures::future::try_join_all(asked).await?;
-            if reports
-                .windows(2)
-                .any(|pair| pair[0].applied_index != pair[1].applied_index)
-            {
-                return Err(format!(
-                    "applied {:?}",
-                    reports
-                        .iter()
-                        .map(|report| report.applied_index)
-                        .collect::<Vec<_>>()
-                ));
-            }
-            let mut replicas = Vec::new();
-            for (store, report) in reports.iter_mut().enumerate() {
-                report
-                    .namespaces
-                    .sort_by_key(|namespace| namespace.namespace_id);
-                // What a leader knows of the others is no part of its copy, nor is what a restart forgets.
-                for namespace in &mut report.namespaces {
-                    namespace.lags.clear();
-                    namespace.checkpoint = None;
-                }
-                let plain = Plain::on(cluster, store).await;
-                let scan = plain
-                    .all("", stale())
-                    .await
-                    .map_err(|status| status.to_string());
-                replicas.push(Replica {
-                    name: format!("store {}", store + 1),
-                    digest: Ok((report.applied_index, report.namespaces.clone())),
-                    scan,
-                });
-            }
-            Ok(replicas)
-        },
-    )
-    .await;
+    let mut reports = cluster.wait_caught_up(region).await.unwrap();
+    let mut replicas = Vec::new();
+    for (store, report) in reports.iter_mut().enumerate() {
+        // What a leader knows of the others is no part of its copy, nor is what a restart forgets.
+        for namespace in &mut report.namespaces {
+            namespace.lags.clear();
+            namespace.checkpoint = None;
+        }
+        let plain = Plain::on(cluster, store).await;
+        let scan = plain
+            .all("", stale())
+            .await
+            .map_err(|status| status.to_string());
+        replicas.push(Replica {
+            name: format!("store {}", store + 1),
+            digest: Ok((report.applied_index, report.namespaces.clone())),
+            scan,
+        });
+    }
+
     let namespaces = &replicas[0].digest.as_ref().unwrap().1;
     assert!(
         namespaces.iter().any(|namespace| namespace.keys > 0),
@@ -79,13 +56,13 @@ pub(crate) async fn assert_replicas_agree(cluster: &Cluster, region: u64) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replicas_agree_on_digests() {
     let mut cluster = Cluster::start(3, &[]).await;
-    let load = Load::start(&cluster, LoadOptions::default());
+    let load = Workload::start(&cluster, WorkloadOptions::default());
     load.more(150).await;
     let follower = cluster.other_than(&[cluster.leader_of(DATA).await]);
     cluster.kill(follower);
     load.more(150).await;
     cluster.restart(follower).await;
-    load.stop().await.judge(&cluster).await;
+    load.stop().await.check(&cluster).await;
     assert_replicas_agree(&cluster, DATA).await;
     // A digest is about content: it changes with a write, and comes back with the content.
     let digest = async |cluster: &Cluster| {

@@ -1,5 +1,5 @@
-//! Sessions and retries across a switch: a session reads its own writes and never goes back, whichever store
-//! it asks and whatever mode the namespace is in; and a caller that repeats what was refused does not notice.
+//! Sessions keep read-your-writes and monotonic reads across stores and mode switches. Retries hide a
+//! switch from the caller.
 
 use super::modes::{EVENTUAL, NAME, STRONG, declared, request, switch, update};
 use super::switches::declared_meshed;

@@ -1,5 +1,5 @@
-//! Switches under load and under faults: whatever happens on the way, no acknowledged write is lost unless a
-//! switch was told that it may be, and then it is set aside.
+//! Mode switches under load and faults. An acknowledged write is lost only if the request allowed it,
+//! and is then quarantined.
 
 use super::modes::{
     EVENTUAL, NAME, STRONG, created_meshed, declared, is_stable, metric, mode_at, modes, request,
@@ -12,69 +12,27 @@ use rdb_proto::kv;
 use rdb_proto::raft::{
     Conflict, ListConflictsRequest, RestoreConflictRequest, State, UpdateNamespaceModeRequest,
 };
+use rdb_testkit::wait::ensure;
 use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 use tokio::task::JoinSet;
+
+use crate::support::load::{Workload, WorkloadOptions};
+use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Code;
 
-/// Writers of keys that nobody else writes, each at one store.
-struct Writers {
-    stop: Arc<AtomicBool>,
-    tasks: JoinSet<(BTreeSet<String>, Duration)>,
-}
-
-impl Writers {
-    fn start(cluster: &Cluster, stores: &[usize], each: usize) -> Writers {
-        let stop = Arc::new(AtomicBool::new(false));
-        let mut tasks = JoinSet::new();
-        for (writer, store) in stores.iter().cycle().take(stores.len() * each).enumerate() {
-            let (stop, addr) = (stop.clone(), cluster.addr(*store));
-            tasks.spawn(async move {
-                let plain = Plain::at(addr).await.namespace(NAME);
-                let plain = plain.timeout(Duration::from_secs(3));
-                let (mut acknowledged, mut longest) = (BTreeSet::new(), Duration::ZERO);
-                for number in 0.. {
-                    let key = format!("{writer}/{number:06}");
-                    let began = Instant::now();
-                    // Under one request id, until it is acknowledged.
-                    let write = kv::PutRequest {
-                        key: key.clone().into(),
-                        value: "v".into(),
-                        request_id: uuid::Uuid::now_v7().as_bytes().to_vec().into(),
-                        ..Default::default()
-                    };
-                    while plain.put_as(write.clone()).await.is_err() {
-                        if stop.load(Ordering::Relaxed) {
-                            return (acknowledged, longest);
-                        }
-                        tokio::time::sleep(Duration::from_millis(2)).await;
-                    }
-                    longest = longest.max(began.elapsed());
-                    acknowledged.insert(key);
-                    if stop.load(Ordering::Relaxed) {
-                        break;
-                    }
-                }
-                (acknowledged, longest)
-            });
-        }
-        Writers { stop, tasks }
-    }
-
-    /// All that was acknowledged, and the longest that a write took.
-    async fn stop(mut self) -> (BTreeSet<String>, Duration) {
-        self.stop.store(true, Ordering::Relaxed);
-        let (mut all, mut longest) = (BTreeSet::new(), Duration::ZERO);
-        while let Some(ended) = self.tasks.join_next().await {
-            let (acknowledged, took) = ended.unwrap();
-            all.extend(acknowledged);
-            longest = longest.max(took);
-        }
-        (all, longest)
-    }
+/// Starts `each` unpaced writers of unique keys on every store.
+fn start_writers(cluster: &Cluster, each: usize) -> Workload {
+    let options = WorkloadOptions {
+        clients: 0,
+        pinned: each * cluster.len(),
+        keys: 0,
+        pace: Duration::ZERO,
+        timeout: PATIENT,
+        namespace: NAME.to_owned(),
+        ..WorkloadOptions::default()
+    };
+    Workload::start(cluster, options)
 }
 
 /// Waits until every store shows all of these keys.
@@ -90,11 +48,7 @@ async fn holds_all(cluster: &Cluster, acknowledged: &BTreeSet<String>) {
                 .map(|(key, _)| String::from_utf8_lossy(&key).into_owned())
                 .collect();
             let lost: Vec<_> = acknowledged.difference(&found).take(5).collect();
-            if lost.is_empty() {
-                Ok(())
-            } else {
-                Err(format!("not there, for example: {lost:?}"))
-            }
+            ensure(lost.is_empty(), format!("not there, for example: {lost:?}"))
         })
         .await;
     }
@@ -104,7 +58,7 @@ async fn holds_all(cluster: &Cluster, acknowledged: &BTreeSet<String>) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_switches_there_and_back_under_load_lose_nothing() {
     let cluster = declared("strong", &[]).await;
-    let writers = Writers::start(&cluster, &[0, 1, 2], 2);
+    let writers = start_writers(&cluster, 2);
     let (mut pauses, mut took) = (Vec::new(), Duration::ZERO);
     for round in 0..10 {
         let began = Instant::now();
@@ -119,10 +73,11 @@ async fn ten_switches_there_and_back_under_load_lose_nothing() {
         );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    let (acknowledged, longest) = writers.stop().await;
+    let history = writers.stop().await;
+    let (acknowledged, longest) = (history.acknowledged(), history.longest_pause());
     pauses.sort_unstable();
     println!(
-        "{} writes; the longest took {longest:?}; to eventual within {took:?}; write pauses in us: {pauses:?}",
+        "{} writes; longest pause {longest:?}; to eventual within {took:?}; write pauses in us: {pauses:?}",
         acknowledged.len()
     );
     assert!(acknowledged.len() > 100, "{}", acknowledged.len());
@@ -276,7 +231,7 @@ async fn a_coordinator_killed_at_each_step_of_a_switch_loses_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_switches_under_kill_9_lose_nothing() {
     let mut cluster = declared("strong", &["--switch-timeout", "30s"]).await;
-    let writers = Writers::start(&cluster, &[0, 1, 2], 1);
+    let writers = start_writers(&cluster, 1);
     for round in 0..10_usize {
         let target = if round.is_multiple_of(2) {
             EVENTUAL
@@ -303,11 +258,9 @@ async fn ten_switches_under_kill_9_lose_nothing() {
         })
         .await;
     }
-    let (acknowledged, longest) = writers.stop().await;
-    println!(
-        "{} writes; the longest took {longest:?}",
-        acknowledged.len()
-    );
+    let history = writers.stop().await;
+    let (acknowledged, longest) = (history.acknowledged(), history.longest_pause());
+    println!("{} writes; longest pause {longest:?}", acknowledged.len());
     assert!(acknowledged.len() > 100, "{}", acknowledged.len());
     holds_all(&cluster, &acknowledged).await;
 }
@@ -474,10 +427,10 @@ async fn late_writes_are_listed_by_all_stores_also_while_the_namespace_is_eventu
 
     eventually(PATIENT, "all three list its writes", async || {
         let found = set_aside(&cluster, 0).await?;
-        match found.iter().all(|row| row.stores == [1, 2, 3]) && found.len() == 3 {
-            true => Ok(()),
-            false => Err(format!("{found:#?}")),
-        }
+        ensure(
+            found.iter().all(|row| row.stores == [1, 2, 3]) && found.len() == 3,
+            format!("{found:#?}"),
+        )
     })
     .await;
     cluster.mesh().isolate(2);
@@ -501,10 +454,7 @@ async fn late_writes_are_listed_by_all_stores_also_while_the_namespace_is_eventu
     assert!(restored.restored <= 3, "{restored:?}");
     // Store 3 lists them until it has applied that they were restored.
     eventually(PATIENT, "nobody lists them", async || {
-        match set_aside(&cluster, 1).await?.is_empty() {
-            true => Ok(()),
-            false => Err("somebody does".to_owned()),
-        }
+        ensure(set_aside(&cluster, 1).await?.is_empty(), "somebody does")
     })
     .await;
     for number in 0..3 {
@@ -725,11 +675,10 @@ async fn a_store_that_slept_through_a_switch_sneaks_nothing_in() {
             .iter()
             .map(|row| String::from_utf8_lossy(&row.key).into_owned());
         let found: BTreeSet<String> = found.collect();
-        if in_old.is_subset(&found) && in_new.is_disjoint(&found) {
-            Ok(())
-        } else {
-            Err(format!("{found:?}"))
-        }
+        ensure(
+            in_old.is_subset(&found) && in_new.is_disjoint(&found),
+            format!("{found:?}"),
+        )
     })
     .await;
     settles(&cluster, leader, "it has followed", |mode| {

@@ -1,11 +1,10 @@
-//! Watches: in strong namespaces every change once and in order, whoever is killed; in eventual ones all that
-//! becomes visible; and what is not held any more, or not read, is said.
+//! Strong watches deliver every change once and in order, despite crashes. Eventual watches deliver
+//! every visible change. Expired history and slow consumers get an error.
 
 use super::modes::{EVENTUAL, NAME, STRONG, switch};
 use super::switches::declared_meshed;
 use crate::support::calls::{PATIENT, Plain, Refusal, channel, timed};
 use crate::support::cluster::{Cluster, DATA};
-use crate::support::http;
 use crate::support::wait::eventually;
 use bytes::Bytes;
 use futures::StreamExt;
@@ -102,13 +101,7 @@ fn put_with_ttl(key: &str, ttl_ms: i64) -> PutRequest {
 }
 
 async fn metric(cluster: &Cluster, store: usize, name: &str) -> u64 {
-    let page = http::get(cluster.http_addr(store), "/metrics")
-        .await
-        .unwrap();
-    let value = page.body.lines().find_map(|line| line.strip_prefix(name));
-    value
-        .and_then(|value| value.trim().parse().ok())
-        .unwrap_or_else(|| panic!("no {name} in {}", page.body))
+    cluster.metric(store, name).await.unwrap() as u64
 }
 
 /// Writes numbers until it is told to stop; gives revision and value of each write that was acknowledged.
@@ -447,7 +440,7 @@ async fn any_store_tells_what_was_asked_for_from_where_it_was_asked_for() {
         .await
         .unwrap();
     assert_eq!(next.events(1).await.0, ["a=next"]);
-    assert!(metric(&cluster, follower, "flaredb_watch_events_total ").await >= 6);
+    assert!(metric(&cluster, follower, "flaredb_watch_events_total").await >= 6);
 }
 
 /// The regions of a watch are told side by side, and the token goes on in each.
@@ -594,16 +587,8 @@ async fn a_watch_that_is_not_read_is_cut_and_harms_nobody() {
     for _ in 0..20 {
         unread.push(Stream::begin(&cluster, leader, "").await.0);
     }
-    let memory = async || {
-        let pid = cluster.node(leader).pid().unwrap();
-        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-        let line = status
-            .lines()
-            .find_map(|line| line.strip_prefix("VmRSS:"))
-            .unwrap();
-        line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() >> 10
-    };
-    let before_mib = memory().await;
+    let memory = || cluster.node(leader).resident_bytes().unwrap() >> 20;
+    let before_mib = memory();
     let (value, began) = ("x".repeat(64 << 10), Instant::now());
     for _ in 0..400 {
         store.put("k", &value).await.unwrap();
@@ -611,10 +596,10 @@ async fn a_watch_that_is_not_read_is_cut_and_harms_nobody() {
     println!(
         "400 writes of 64 KiB in {:?} under 20 watches that are not read; {before_mib} MiB before, {} after",
         began.elapsed(),
-        memory().await
+        memory()
     );
     // 20 readers at 25 MiB each would be half a GiB.
-    assert!(memory().await < before_mib + 200);
+    assert!(memory() < before_mib + 200);
     assert_eq!(
         cluster.report(leader, DATA).await.unwrap().term,
         term,
@@ -626,12 +611,12 @@ async fn a_watch_that_is_not_read_is_cut_and_harms_nobody() {
         assert!(refusal.retry_after.is_some());
     }
     assert_eq!(
-        metric(&cluster, leader, "flaredb_watch_cuts_total ").await,
+        metric(&cluster, leader, "flaredb_watch_cuts_total").await,
         20
     );
     drop(unread);
     eventually(PATIENT, "no watch is left", async || {
-        match metric(&cluster, leader, "flaredb_watch_streams ").await {
+        match metric(&cluster, leader, "flaredb_watch_streams").await {
             0 => Ok(()),
             open => Err(format!("{open} are")),
         }

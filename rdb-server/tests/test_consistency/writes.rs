@@ -1,4 +1,4 @@
-//! Single writes: repeated ones, expiring ones, first ones of a namespace.
+//! Retried writes, TTLs and the first write to a namespace.
 
 use crate::support::calls::{PATIENT, Plain, linearizable, refused, stale, text};
 use crate::support::cluster::{Cluster, DATA};
@@ -6,6 +6,7 @@ use crate::support::wait::eventually;
 use rdb_proto::kv::{self, Mode};
 use rdb_proto::raft::raft_service_client::RaftServiceClient;
 use rdb_proto::raft::{CreateNamespaceRequest, ListNamespacesRequest};
+use rdb_testkit::wait::ensure;
 use tonic::Code;
 
 fn put(key: &str, value: &str, id: &str) -> kv::PutRequest {
@@ -238,11 +239,7 @@ async fn expired_keys_never_come_back() {
                 .iter()
                 .map(|namespace| namespace.keys)
                 .sum();
-            if keys == 1 {
-                Ok(())
-            } else {
-                Err(format!("{keys} keys are left"))
-            }
+            ensure(keys == 1, format!("{keys} keys are left"))
         })
         .await;
     }

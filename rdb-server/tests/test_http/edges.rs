@@ -1,8 +1,9 @@
-//! Routes, methods, the document and its page, probes, numbers.
+//! Routes, methods, the OpenAPI document, probes and metrics.
 
 use crate::one;
 use crate::support::cluster::Cluster;
 use crate::web::{ask, get, put};
+use rdb_testkit::wait::ensure;
 use serde_json::Value;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -143,11 +144,7 @@ async fn readyz_verbose_has_a_line_for_each_check() {
         async || {
             let ready = get(&cluster, "/readyz?verbose").await;
             let text = ready.is(200).text();
-            if text.contains("[!] modes: ") && text.contains("cart") {
-                Ok(())
-            } else {
-                Err(text)
-            }
+            ensure(text.contains("[!] modes: ") && text.contains("cart"), text)
         },
     )
     .await;

@@ -20,20 +20,22 @@ async fn a_value_comes_back_as_it_was_written_with_its_version_as_etag() {
         Some(written.header("flaredb-session"))
     );
     let read = get(&cluster, "/v1/kv/default/k").await;
-    assert_eq!(read.is(200).body, value);
+    assert_eq!(read.is(200).bytes, value);
     assert_eq!(read.header("etag"), written.header("etag"));
     // Never anything that a browser would run.
     assert_eq!(read.header("content-type"), "application/octet-stream");
     assert_eq!(read.header("x-content-type-options"), "nosniff");
     assert_eq!(read.header("flaredb-mode"), "strong");
     assert_eq!(read.header("flaredb-staleness-ms"), "0");
-    let head = ask(&cluster, 0, "HEAD", "/v1/kv/default/k").send().await;
+    let head = ask(&cluster, 0, "HEAD", "/v1/kv/default/k")
+        .send_raw()
+        .await;
     head.is(200);
-    assert!(head.body.is_empty());
+    assert!(head.bytes.is_empty());
     assert_eq!(head.header("content-length"), "256");
     assert_eq!(head.header("etag"), read.header("etag"));
     let stale = get(&cluster, "/v1/kv/default/k?consistency=stale").await;
-    assert_eq!(stale.is(200).body, value);
+    assert_eq!(stale.is(200).bytes, value);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -45,7 +47,7 @@ async fn an_empty_value_is_a_value() {
     bare.is(200);
     for key in ["empty", "bare"] {
         let read = get(&cluster, &format!("/v1/kv/default/{key}")).await;
-        assert_eq!((read.status, read.body.len()), (200, 0), "{key}");
+        assert_eq!((read.status, read.bytes.len()), (200, 0), "{key}");
         assert_ne!(read.header("etag"), "");
     }
 }
@@ -104,8 +106,10 @@ async fn what_is_not_there_is_404_and_says_what_is_missing() {
     );
     let nowhere = get(&cluster, "/v1/kv/nowhere/k").await;
     nowhere.refused(404, "NAMESPACE_NOT_FOUND");
-    let head = ask(&cluster, 0, "HEAD", "/v1/kv/default/none").send().await;
-    assert_eq!((head.status, head.body.len()), (404, 0));
+    let head = ask(&cluster, 0, "HEAD", "/v1/kv/default/none")
+        .send_raw()
+        .await;
+    assert_eq!((head.status, head.bytes.len()), (404, 0));
     let deleted = ask(&cluster, 0, "DELETE", "/v1/kv/default/none")
         .send()
         .await;
@@ -225,8 +229,8 @@ async fn a_get_with_an_equal_etag_is_304_and_if_match_guards_it() {
     let tag = tag.is(200).header("etag");
     let read = |name: &str, value: &str| ask(&cluster, 0, "GET", path).header(name, value);
     for tags in [tag, "*", &format!("W/{tag}"), &format!("\"1\", {tag}")] {
-        let same = read("If-None-Match", tags).send().await;
-        assert_eq!((same.status, same.body.len()), (304, 0), "{tags}");
+        let same = read("If-None-Match", tags).send_raw().await;
+        assert_eq!((same.status, same.bytes.len()), (304, 0), "{tags}");
         assert_eq!(same.header("etag"), tag);
     }
     read("If-None-Match", "\"1\"").send().await.is(200);
@@ -398,16 +402,16 @@ async fn a_value_over_the_limit_is_413_however_it_is_sent() {
         chunked.extend_from_slice(b"\r\n");
     }
     chunked.extend_from_slice(b"0\r\n\r\n");
-    let refused = raw(addr, &chunked, false).await;
+    let refused = raw(addr, &chunked).await;
     assert_eq!(refused.refused(413, "INVALID_ARGUMENT")["field"], "value");
     // One that waits to be asked for it is not asked.
     let waits = format!(
         "PUT {path} HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\nExpect: 100-continue\r\nContent-Length: 99999999\r\n\r\n"
     );
-    raw(addr, waits.as_bytes(), false)
+    raw(addr, waits.as_bytes())
         .await
         .refused(413, "INVALID_ARGUMENT");
-    assert_eq!(get(&cluster, path).await.body, [b'v'; 4096]);
+    assert_eq!(get(&cluster, path).await.bytes, [b'v'; 4096]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -417,7 +421,7 @@ async fn a_body_that_does_not_arrive_is_408_within_the_request_timeout() {
     let half = format!(
         "PUT /v1/kv/default/k HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\nContent-Length: 10\r\n\r\nhalf"
     );
-    let problem = raw(addr, half.as_bytes(), false)
+    let problem = raw(addr, half.as_bytes())
         .await
         .refused(408, "DEADLINE_EXCEEDED");
     assert_eq!(problem["outcome"], "not_applied");

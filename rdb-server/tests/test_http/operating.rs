@@ -1,9 +1,10 @@
-//! What people and tools ask: namespaces, modes, conflicts, the cluster.
+//! Administrative routes: namespaces, modes, conflicts and cluster status.
 
 use crate::one;
 use crate::support::cluster::Cluster;
 use crate::support::wait::eventually;
 use crate::web::{ask, get, put};
+use rdb_testkit::wait::ensure;
 use std::time::Duration;
 
 const SWITCHED: Duration = Duration::from_secs(30);
@@ -160,11 +161,10 @@ async fn a_mode_is_planned_switched_and_seen_to_be_switched() {
     assert!(taken.is(202).json()["step"].is_string());
     eventually(SWITCHED, "it is eventual", async || {
         let mode = get(&cluster, path).await.json();
-        if mode["mode"] == "eventual" && mode["state"] == "stable" {
-            Ok(())
-        } else {
-            Err(mode.to_string())
-        }
+        ensure(
+            mode["mode"] == "eventual" && mode["state"] == "stable",
+            mode,
+        )
     })
     .await;
     let read = get(&cluster, "/v1/kv/cart/k").await;
@@ -215,11 +215,7 @@ async fn a_switch_that_waits_for_a_store_is_cancelled() {
     // The store that was killed may have led the region of the tables.
     eventually(SWITCHED, "it is asked for", async || {
         let answer = taken.send().await;
-        if answer.status == 202 {
-            Ok(())
-        } else {
-            Err(answer.text())
-        }
+        ensure(answer.status == 202, answer.text())
     })
     .await;
     let other = ask(&cluster, 0, "PUT", path).json(r#"{"mode":"eventual"}"#);
@@ -227,11 +223,10 @@ async fn a_switch_that_waits_for_a_store_is_cancelled() {
     ask(&cluster, 0, "DELETE", path).send().await.is(202);
     eventually(SWITCHED, "it is eventual as before", async || {
         let mode = get(&cluster, path).await.json();
-        if mode["target"] == "eventual" && mode["state"] == "stable" {
-            Ok(())
-        } else {
-            Err(mode.to_string())
-        }
+        ensure(
+            mode["target"] == "eventual" && mode["state"] == "stable",
+            mode,
+        )
     })
     .await;
 }
@@ -294,7 +289,7 @@ async fn what_lost_a_conflict_is_listed_and_restored() {
         (&came["restored"], &came["skipped"]),
         (&"1".into(), &"0".into())
     );
-    assert_eq!(get(&cluster, "/v1/kv/cart/k0").await.body, b"\xFFlost");
+    assert_eq!(get(&cluster, "/v1/kv/cart/k0").await.bytes, b"\xFFlost");
     restore("{}").send().await.invalid("id");
     restore(r#"{"id":"nonsense"}"#).send().await.invalid("id");
     let all = restore(r#"{"all":true}"#).send().await.is(200).json();
@@ -314,11 +309,7 @@ async fn replication_and_the_cluster_are_shown() {
         let same = replicas
             .iter()
             .all(|it| it["lag_writes"] == "0" && it["vector"]["1"] == "1");
-        if replicas.len() == 3 && same {
-            Ok(())
-        } else {
-            Err(shown.to_string())
-        }
+        ensure(replicas.len() == 3 && same, shown)
     })
     .await;
     let shown = get(&cluster, "/v1/cluster").await.is(200).json();

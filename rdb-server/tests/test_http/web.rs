@@ -1,17 +1,9 @@
-//! HTTP/1.1 by hand, one request a connection: a library would hide what is wrong with an answer.
-//!
-//! Owns the reading of an answer, pieces of a streamed one included, and the look at a refusal.
+//! A request builder and response assertions on top of the test kit's HTTP client.
 
 use crate::support::cluster::Cluster;
+use crate::support::http;
 use serde_json::Value;
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-
-/// Far beyond what a busy machine needs.
-const PATIENT: Duration = Duration::from_secs(30);
 
 /// A request that is being put together.
 #[derive(Clone, Debug)]
@@ -20,18 +12,18 @@ pub(crate) struct Ask {
     method: String,
     path: String,
     headers: Vec<(String, String)>,
-    body: Option<Vec<u8>>,
+    body: Vec<u8>,
 }
 
-/// An answer.
 #[derive(Clone, Debug)]
-pub(crate) struct Answer {
-    pub(crate) status: u16,
-    /// Names in lower case.
-    pub(crate) headers: BTreeMap<String, String>,
-    pub(crate) body: Vec<u8>,
-    /// It has its end.
-    pub(crate) whole: bool,
+pub(crate) struct Answer(http::Response);
+
+impl std::ops::Deref for Answer {
+    type Target = http::Response;
+
+    fn deref(&self) -> &http::Response {
+        &self.0
+    }
 }
 
 /// To a store of a cluster, by position.
@@ -41,7 +33,7 @@ pub(crate) fn ask(cluster: &Cluster, store: usize, method: &str, path: &str) -> 
         method: method.to_owned(),
         path: path.to_owned(),
         headers: Vec::new(),
-        body: None,
+        body: Vec::new(),
     }
 }
 
@@ -62,7 +54,7 @@ impl Ask {
     }
 
     pub(crate) fn body(mut self, body: &[u8]) -> Ask {
-        self.body = Some(body.to_vec());
+        self.body = body.to_vec();
         self
     }
 
@@ -72,98 +64,45 @@ impl Ask {
     }
 
     pub(crate) async fn send(&self) -> Answer {
-        let mut request = format!(
-            "{} {} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n",
-            self.method, self.path, self.addr
+        let sent = http::send(
+            self.addr,
+            &self.method,
+            &self.path,
+            &self.headers,
+            &self.body,
         );
+        Answer(sent.await.unwrap())
+    }
+
+    /// For responses that must have no body (HEAD, 304). An HTTP client would hide a stray one.
+    pub(crate) async fn send_raw(&self) -> Answer {
+        let mut head = format!("{} {} HTTP/1.1\r\n", self.method, self.path);
         for (name, value) in &self.headers {
-            request.push_str(&format!("{name}: {value}\r\n"));
+            head += &format!("{name}: {value}\r\n");
         }
-        if let Some(body) = &self.body {
-            request.push_str(&format!("Content-Length: {}\r\n", body.len()));
-        }
-        request.push_str("\r\n");
-        let mut bytes = request.into_bytes();
-        bytes.extend_from_slice(self.body.as_deref().unwrap_or_default());
-        raw(self.addr, &bytes, self.method == "HEAD").await
+        head += &format!("Host: {}\r\nConnection: close\r\n\r\n", self.addr);
+        Answer(http::send_raw(self.addr, head.as_bytes()).await.unwrap())
     }
 }
 
-/// Sends bytes as they are and reads one answer.
-pub(crate) async fn raw(addr: SocketAddr, bytes: &[u8], head_only: bool) -> Answer {
-    let talk = async {
-        let mut stream = TcpStream::connect(addr).await.unwrap();
-        // A store that refuses a body may close before it has come.
-        let _ = stream.write_all(bytes).await;
-        let mut whole = Vec::new();
-        let _ = stream.read_to_end(&mut whole).await;
-        whole
-    };
-    let whole = tokio::time::timeout(PATIENT, talk).await.expect("answered");
-    parse(&whole, head_only)
-}
-
-fn parse(bytes: &[u8], head_only: bool) -> Answer {
-    let end = bytes.windows(4).position(|four| four == b"\r\n\r\n");
-    let end = end.unwrap_or_else(|| panic!("no answer: {:?}", String::from_utf8_lossy(bytes)));
-    let head = std::str::from_utf8(&bytes[..end]).unwrap();
-    let mut lines = head.split("\r\n");
-    let status = lines.next().unwrap().split(' ').nth(1).unwrap();
-    let headers: BTreeMap<String, String> = lines
-        .map(|line| line.split_once(": ").unwrap())
-        .map(|(name, value)| (name.to_lowercase(), value.to_owned()))
-        .collect();
-    let rest = &bytes[end + 4..];
-    let (body, whole) = if headers
-        .get("transfer-encoding")
-        .is_some_and(|it| it == "chunked")
-    {
-        pieces(rest)
-    } else {
-        let length = headers.get("content-length").map(|it| it.parse().unwrap());
-        let whole = head_only || length.is_none_or(|length: usize| length == rest.len());
-        (rest.to_vec(), whole)
-    };
-    Answer {
-        status: status.parse().unwrap(),
-        headers,
-        body,
-        whole,
-    }
-}
-
-/// Joins the pieces of a streamed body; says whether the last one came.
-fn pieces(mut rest: &[u8]) -> (Vec<u8>, bool) {
-    let mut body = Vec::new();
-    while let Some(end) = rest.windows(2).position(|two| two == b"\r\n") {
-        let size = std::str::from_utf8(&rest[..end]).unwrap();
-        let size = usize::from_str_radix(size, 16).unwrap();
-        if size == 0 {
-            return (body, true);
-        }
-        let Some(piece) = rest.get(end + 2..end + 2 + size) else {
-            break;
-        };
-        body.extend_from_slice(piece);
-        rest = rest.get(end + 4 + size..).unwrap_or_default();
-    }
-    (body, false)
+/// Sends raw bytes and reads one complete response.
+pub(crate) async fn raw(addr: SocketAddr, bytes: &[u8]) -> Answer {
+    let answer = http::send_raw(addr, bytes).await.unwrap();
+    assert_eq!(
+        answer.header("content-length").parse(),
+        Ok(answer.bytes.len())
+    );
+    Answer(answer)
 }
 
 impl Answer {
-    /// A header; empty: it is not there.
-    pub(crate) fn header(&self, name: &str) -> &str {
-        self.headers.get(name).map_or("", String::as_str)
-    }
-
     pub(crate) fn text(&self) -> String {
-        String::from_utf8_lossy(&self.body).into_owned()
+        self.body.clone()
     }
 
     #[track_caller]
     pub(crate) fn json(&self) -> Value {
-        assert!(self.whole, "{self:?}");
-        serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{error}: {self:?}"))
+        serde_json::from_slice(&self.bytes).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 
     /// It was done, with this status.

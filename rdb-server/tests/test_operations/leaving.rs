@@ -1,9 +1,10 @@
-//! A store that ends: what whoever balances load sees of it, from the signal on until the process is gone.
+//! Graceful shutdown as a load balancer sees it.
 
 use crate::support::calls::{PATIENT, Plain};
 use crate::support::cluster::Cluster;
 use crate::support::http;
 use crate::support::wait::eventually;
+use rdb_testkit::wait::ensure;
 use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -14,11 +15,10 @@ const LEAVING: &str = "[-] leaving: this store is shutting down";
 async fn told(addr: SocketAddr) {
     eventually(PATIENT, "/readyz says that it leaves", async || {
         let page = http::get(addr, "/readyz").await?;
-        if page.status == 503 && page.body.contains(LEAVING) {
-            Ok(())
-        } else {
-            Err(format!("{page:?}"))
-        }
+        ensure(
+            page.status == 503 && page.body.contains(LEAVING),
+            format!("{page:?}"),
+        )
     })
     .await;
 }
@@ -41,11 +41,10 @@ async fn probes_are_answered_while_a_store_drains_and_what_was_begun_is_finished
     // Said by who answers last alone, so the port's usual server is over.
     eventually(PATIENT, "requests are refused", async || {
         let page = http::get(addr, "/v1/kv/default/k").await?;
-        if page.status == 503 && page.body.contains("NOT_READY") {
-            Ok(())
-        } else {
-            Err(format!("{page:?}"))
-        }
+        ensure(
+            page.status == 503 && page.body.contains("NOT_READY"),
+            format!("{page:?}"),
+        )
     })
     .await;
     let ready = http::get(addr, "/readyz").await.unwrap();

@@ -1,10 +1,11 @@
-//! What a store logs changes while it runs: by the Admin service, and by a reload.
+//! Changing the log level at run time, through the Admin service or a reload.
 
 use crate::support::calls::{PATIENT, Plain, channel, refused};
 use crate::support::cluster::Cluster;
 use crate::support::wait::eventually;
 use rdb_proto::admin::admin_client::AdminClient;
 use rdb_proto::admin::{SetLogLevelRequest, SetLogLevelResponse};
+use rdb_testkit::wait::ensure;
 use std::fs;
 use tonic::{Code, Status};
 
@@ -44,11 +45,7 @@ async fn the_level_changes_at_run_time_and_a_reload_puts_the_configured_one_into
             .await
             .map_err(|status| status.to_string())?;
         let log = cluster.log(0);
-        if log.contains("TRACE") || log.contains("DEBUG") {
-            Ok(())
-        } else {
-            Err(log)
-        }
+        ensure(log.contains("TRACE") || log.contains("DEBUG"), log)
     })
     .await;
 
@@ -66,11 +63,7 @@ async fn the_level_changes_at_run_time_and_a_reload_puts_the_configured_one_into
         let now = set(&cluster, "")
             .await
             .map_err(|status| status.to_string())?;
-        if now.level == "info" {
-            Ok(())
-        } else {
-            Err(now.level)
-        }
+        ensure(now.level == "info", now.level)
     })
     .await;
     configured("warn,rdb_server::store=debug");
@@ -79,11 +72,7 @@ async fn the_level_changes_at_run_time_and_a_reload_puts_the_configured_one_into
         let now = set(&cluster, "")
             .await
             .map_err(|status| status.to_string())?;
-        if now.level.starts_with("warn") {
-            Ok(())
-        } else {
-            Err(now.level)
-        }
+        ensure(now.level.starts_with("warn"), now.level)
     })
     .await;
     let log = cluster.says(0, "configuration changed").await;

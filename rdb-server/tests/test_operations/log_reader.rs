@@ -1,14 +1,13 @@
-//! A log that nobody reads holds no store: standard error is a pipe here, and its other end does as it likes.
+//! A store does not block when the pipe on its standard error is not read.
 
-use crate::scrape::samples;
 use crate::support::calls::PATIENT;
 use crate::support::cluster::Cluster;
 use crate::support::http;
 use crate::support::process::server;
 use crate::support::wait::eventually;
-use rdb_chaos::node::clean;
 use rdb_server::config::{LogConfig, LogFormat};
 use rdb_server::logging;
+use rdb_testkit::process::clean;
 use std::io::{BufRead, BufReader, PipeReader};
 use std::net::SocketAddr;
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -53,25 +52,15 @@ impl Talker {
     }
 
     async fn dropped(&self) -> Result<f64, String> {
-        let page = http::get(self.http(), "/metrics").await?.body;
-        let samples = samples(&page);
-        let dropped = samples
-            .iter()
-            .find(|it| it.name == "flaredb_log_dropped_lines_total");
-        Ok(dropped.ok_or("it does not count")?.number())
+        self.cluster
+            .metric(0, "flaredb_log_dropped_lines_total")
+            .await
     }
 
     async fn put(&self) -> Result<(), String> {
-        let request = format!(
-            "PUT /v1/kv/default/greeting HTTP/1.1\r\nHost: {}\r\nContent-Length: 5\r\nConnection: close\r\n\r\nhello",
-            self.http()
-        );
-        let answer = http::exchange(self.http(), request.as_bytes()).await?;
-        if answer.starts_with(b"HTTP/1.1 200 ") {
-            Ok(())
-        } else {
-            Err(String::from_utf8_lossy(&answer).into_owned())
-        }
+        let answer =
+            http::send(self.http(), "PUT", "/v1/kv/default/greeting", &[], b"hello").await?;
+        rdb_testkit::wait::ensure(answer.status == 200, answer.body)
     }
 
     /// Serves until more was said than the pipe and the queue hold.

@@ -1,62 +1,13 @@
-//! A page of `/metrics`, taken apart, and what many of them showed.
-//!
-//! Owns the reading of the format, as strictly as a scraper reads it. Knows nothing of what a number should be.
+//! Accumulates metric values and labels across scrapes.
 
 use rdb_server::metrics::catalog::{CATALOG, Exported, Kind};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// One sample: the name, its labels in their order, and its value as it was written.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Sample {
-    pub(crate) name: String,
-    pub(crate) labels: Vec<(String, String)>,
-    pub(crate) value: String,
-}
+pub(crate) use rdb_testkit::metrics::Sample;
 
-impl Sample {
-    fn parse(line: &str) -> Option<Sample> {
-        let (series, value) = line.rsplit_once(' ')?;
-        value.parse::<f64>().ok()?;
-        let Some((name, rest)) = series.split_once('{') else {
-            return Some(Sample {
-                name: series.to_owned(),
-                labels: Vec::new(),
-                value: value.to_owned(),
-            });
-        };
-        let rest = rest.strip_suffix('}')?;
-        // Nothing between the brackets is legal, too.
-        let labels = rest.split("\",").filter(|label| !label.is_empty());
-        let labels = labels.map(|label| {
-            let (name, value) = label.split_once("=\"")?;
-            Some((name.to_owned(), value.trim_end_matches('"').to_owned()))
-        });
-        Some(Sample {
-            name: name.to_owned(),
-            labels: labels.collect::<Option<_>>()?,
-            value: value.to_owned(),
-        })
-    }
-
-    pub(crate) fn number(&self) -> f64 {
-        self.value.parse().unwrap()
-    }
-
-    pub(crate) fn label(&self, name: &str) -> Option<&str> {
-        let mut labels = self.labels.iter();
-        labels
-            .find(|(label, _)| label == name)
-            .map(|(_, value)| value.as_str())
-    }
-}
-
-/// All samples of a page; panics at a line that no scraper would take.
+/// Parses a page, and panics if it is malformed.
 pub(crate) fn samples(page: &str) -> Vec<Sample> {
-    assert!(page.ends_with("# EOF\n"), "{page}");
-    let lines = page.lines().filter(|line| !line.starts_with('#'));
-    lines
-        .map(|line| Sample::parse(line).unwrap_or_else(|| panic!("not a sample: {line:?}")))
-        .collect()
+    rdb_testkit::metrics::parse(page).unwrap()
 }
 
 /// The metric that a sample is of.

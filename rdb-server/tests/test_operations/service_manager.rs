@@ -1,4 +1,4 @@
-//! What systemd hears of a store (`Type=notify`): a socket at NOTIFY_SOCKET, and real processes.
+//! systemd notifications (`Type=notify`), received on `NOTIFY_SOCKET`.
 
 use crate::support::calls::PATIENT;
 use crate::support::cluster::Cluster;

@@ -1,5 +1,5 @@
-//! A cluster lives through everything that an operator is told of: each metric moves, each decision is an event, and
-//! neither shows a key or a value.
+//! Drives a cluster through every operational event. Each metric must change and each decision must
+//! be logged, without exposing keys or values.
 
 use crate::scrape::{Sample, Seen, samples};
 use crate::support::calls::{PATIENT, Plain, channel, refused, stale};
@@ -379,7 +379,7 @@ impl Story {
         self.until(
             1,
             "flaredb_convergence_seconds of writes of other stores",
-            |it| it.name == "flaredb_convergence_seconds_count" && it.number() > 0.0,
+            |it| it.name == "flaredb_convergence_seconds_count" && it.number > 0.0,
         )
         .await;
         let create = CreateNamespaceRequest {
@@ -418,7 +418,7 @@ impl Story {
         self.until(
             0,
             "flaredb_replication_lag_writes of the store that is cut off",
-            |it| it.name == "flaredb_replication_lag_writes" && of_third(it) && it.number() >= 5.0,
+            |it| it.name == "flaredb_replication_lag_writes" && of_third(it) && it.number >= 5.0,
         )
         .await;
         self.until(0, "flaredb_replication_lag_breaches_total of it", |it| {
@@ -426,11 +426,11 @@ impl Story {
         })
         .await;
         self.until(0, "flaredb_replication_lag_seconds of it", |it| {
-            it.name == "flaredb_replication_lag_seconds" && of_third(it) && it.number() > 0.3
+            it.name == "flaredb_replication_lag_seconds" && of_third(it) && it.number > 0.3
         })
         .await;
         self.until(0, "flaredb_store_contact_age_seconds of it", |it| {
-            it.name == "flaredb_store_contact_age_seconds" && of_third(it) && it.number() > 3.0
+            it.name == "flaredb_store_contact_age_seconds" && of_third(it) && it.number > 3.0
         })
         .await;
         // A strong write at the store without a quorum.
@@ -443,7 +443,7 @@ impl Story {
             let wanted = f64::from(u8::from(name.ends_with("_total")));
             self.until(2, name, |it| {
                 let of_bank = it.label("namespace").is_none_or(|name| name == "bank");
-                it.name == name && of_bank && (it.number() - wanted).abs() < 0.5
+                it.name == name && of_bank && (it.number - wanted).abs() < 0.5
             })
             .await;
         }
@@ -456,20 +456,20 @@ impl Story {
             bank.put(&key(&name), &large).await.unwrap();
         }
         self.until(0, "flaredb_raft_follower_lag_entries of it", |it| {
-            it.name == "flaredb_raft_follower_lag_entries" && of_third(it) && it.number() > 0.0
+            it.name == "flaredb_raft_follower_lag_entries" && of_third(it) && it.number > 0.0
         })
         .await;
         self.cluster.mesh().heal();
         self.until(0, "flaredb_conflicts_total after the cut", |it| {
-            it.name == "flaredb_conflicts_total" && it.number() > 0.0
+            it.name == "flaredb_conflicts_total" && it.number > 0.0
         })
         .await;
         self.until(0, "flaredb_replication_lag_writes after the cut", |it| {
-            it.name == "flaredb_replication_lag_writes" && of_third(it) && it.number() < 0.5
+            it.name == "flaredb_replication_lag_writes" && of_third(it) && it.number < 0.5
         })
         .await;
         self.until(2, "flaredb_quorum_available after the cut", |it| {
-            it.name == "flaredb_quorum_available" && it.number() > 0.5
+            it.name == "flaredb_quorum_available" && it.number > 0.5
         })
         .await;
         let third = self.on(2, "bank").await;
@@ -507,7 +507,7 @@ impl Story {
             let way = [it.label("from"), it.label("to")];
             it.name == "flaredb_mode_switch_under_way_seconds"
                 && way == [Some("eventual"), Some("strong")]
-                && it.number() > 1.0
+                && it.number > 1.0
         })
         .await;
         self.until(
@@ -539,7 +539,7 @@ impl Story {
             self.until(1, "flaredb_namespace_mode_mismatch of logs", |it| {
                 it.name == "flaredb_namespace_mode_mismatch"
                     && it.label("namespace") == Some("logs")
-                    && (it.number() - wanted).abs() < 0.5
+                    && (it.number - wanted).abs() < 0.5
             })
             .await;
         }
@@ -554,14 +554,14 @@ impl Story {
         self.until(next, "flaredb_raft_is_leader of the next one", |it| {
             it.name == "flaredb_raft_is_leader"
                 && it.label("region") == Some("2")
-                && it.number() > 0.5
+                && it.number > 0.5
         })
         .await;
         self.scrape().await;
         self.cluster.kill(next);
         let last = self.cluster.other_than(&[leader, next]);
         self.until(last, "flaredb_quorum_available of the last one", |it| {
-            it.name == "flaredb_quorum_available" && it.number() < 0.5
+            it.name == "flaredb_quorum_available" && it.number < 0.5
         })
         .await;
         for store in [leader, next] {
@@ -576,7 +576,7 @@ impl Story {
             return false;
         }
         self.until(2, "flaredb_clock_off of it", |it| {
-            it.name == "flaredb_clock_off" && it.number() > 0.5
+            it.name == "flaredb_clock_off" && it.number > 0.5
         })
         .await;
         refused(
@@ -586,18 +586,18 @@ impl Story {
                 .await,
         );
         self.until(2, "flaredb_clock_skew_rejections_total of it", |it| {
-            it.name == "flaredb_clock_skew_rejections_total" && it.number() > 0.5
+            it.name == "flaredb_clock_skew_rejections_total" && it.number > 0.5
         })
         .await;
         self.until(2, "flaredb_clock_skew_ms of it", |it| {
-            it.name == "flaredb_clock_skew_ms" && it.number() > 3_000_000.0
+            it.name == "flaredb_clock_skew_ms" && it.number > 3_000_000.0
         })
         .await;
         self.cluster.stop(2).await;
         self.cluster.node_mut(2).set_env(Vec::new());
         self.cluster.restart(2).await;
         self.until(2, "flaredb_clock_off of a clock set right", |it| {
-            it.name == "flaredb_clock_off" && it.number() < 0.5
+            it.name == "flaredb_clock_off" && it.number < 0.5
         })
         .await;
         true

@@ -1,4 +1,4 @@
-//! Numbers that alerts rest on and that no sound cluster moves: here a disk says what is not so.
+//! Tampers with stored data to trigger alert metrics that never change on a healthy cluster.
 
 use crate::scrape::samples;
 use crate::support::calls::{PATIENT, Plain, text};
@@ -10,6 +10,7 @@ use rdb_proto::raft::OriginEntry;
 use rdb_region::eventual::EventualState;
 use rdb_region::layout::eventual as layout;
 use rdb_storage::{Engine, Family, RocksEngine, RocksOptions, View, WriteBatch};
+use rdb_testkit::wait::ensure;
 use rdb_types::{Dot, GlobalKey, NamespaceId, Record, RegionId, Stamp, StoreId};
 
 /// The store whose disk is wrong, by position; its id is one more.
@@ -28,10 +29,7 @@ async fn moves(cluster: &Cluster, stores: &[usize], name: &str, labels: &[(&str,
         let mut wanted = seen
             .iter()
             .filter(|it| labels.iter().all(|label| is_wanted(label, it)));
-        match wanted.any(|it| it.number() > 0.0) {
-            true => Ok(()),
-            false => Err(format!("{seen:?}")),
-        }
+        ensure(wanted.any(|it| it.number > 0.0), format!("{seen:?}"))
     })
     .await;
 }

@@ -1,11 +1,10 @@
-//! Ports that nobody else takes while a test needs them, also while the store that uses one is dead.
+//! Allocates loopback ports that stay reserved while their server is down.
 //!
-//! Ports given out by the system (bind to 0) come from the range of outgoing connections: while a
-//! killed store is away, any connection of another test may be given its port. So ports are taken
-//! from below that range, and each is held for the test's whole life by a UDP socket of the same
-//! number: nobody talks UDP here, and the system frees it however the test ends.
+//! Binding to port 0 yields an ephemeral port, which any outgoing connection may take while a killed
+//! store is down. Ports therefore come from below the ephemeral range. A UDP socket with the same
+//! number locks each one against other allocators, and the kernel releases it when the process exits.
 
-use crate::ChaosError;
+use crate::Error;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::atomic::{AtomicU16, Ordering};
 
@@ -21,8 +20,8 @@ pub struct Port {
 }
 
 impl Port {
-    /// The next free one. Tests in other processes start looking elsewhere.
-    pub fn take() -> Result<Port, ChaosError> {
+    /// Reserves the next free port. Each process starts its search at a different offset.
+    pub fn take() -> Result<Port, Error> {
         static TURN: AtomicU16 = AtomicU16::new(0);
         let count = u32::from(LAST - FIRST);
         for _ in 0..count {
@@ -38,13 +37,33 @@ impl Port {
                 return Ok(Port { addr, _held: held });
             }
         }
-        Err(ChaosError::Harness(format!(
+        Err(Error::Harness(format!(
             "no free port between {FIRST} and {LAST}"
         )))
     }
 
-    /// Where it is.
+    /// The reserved address.
     pub fn addr(&self) -> SocketAddr {
         self.addr
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::ErrorKind::ConnectionRefused;
+    use std::net::TcpStream;
+
+    #[test]
+    fn a_reserved_port_accepts_connections_only_while_a_server_listens() {
+        let port = Port::take().unwrap();
+        let error = || TcpStream::connect(port.addr).unwrap_err().kind();
+        assert_eq!(error(), ConnectionRefused);
+        for _ in 0..2 {
+            let listener = TcpListener::bind(port.addr).unwrap();
+            TcpStream::connect(port.addr).unwrap();
+            drop(listener);
+            assert_eq!(error(), ConnectionRefused);
+        }
     }
 }

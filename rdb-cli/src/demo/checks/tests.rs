@@ -1,10 +1,10 @@
-//! The judge on planted evidence: a cluster that kept its promises passes, and each way to break one is
-//! found and named.
+//! Plants each kind of violation in valid evidence and expects the checks to report it.
 
 use super::super::cart::Side;
-use super::super::cut::Refusal;
-use super::super::switching::Way;
+use super::super::partition::Rejection;
+use super::super::switching::Switch;
 use super::*;
+use rdb_check::{Op, Outcome};
 
 const MS: Duration = Duration::from_millis(1);
 
@@ -46,7 +46,7 @@ fn good_cart() -> Cart {
             ]
             .into(),
             writes: 2,
-            refused: None,
+            rejected: None,
         }
     };
     let bytes = |text: &'static str| Bytes::from_static(text.as_bytes());
@@ -79,8 +79,8 @@ fn each_way_to_break_an_eventual_promise_is_found() {
             cart.leaderless.writes = 0
         }),
         ("took no part", |cart| cart.sides[0].writes = 0),
-        ("refused", |cart| {
-            cart.sides[1].refused = Some("NO_QUORUM".into());
+        ("rejected", |cart| {
+            cart.sides[1].rejected = Some("NO_QUORUM".into());
         }),
         ("no agreement", |cart| {
             cart.converged = Err("3 writes are missing".into());
@@ -114,23 +114,24 @@ fn each_way_to_break_an_eventual_promise_is_found() {
 
 /// Strong, and back; a register and two keys on the way.
 fn good_switches() -> Switched {
-    let way = Way {
+    let way = Switch {
         took: MS * 120,
-        refused: MS * 4,
+        paused: MS * 4,
         longest_pause: MS * 9,
         writes: 50,
     };
     let found = || Ok(names(&["item/1", "item/2"]));
     let store = |id| rdb_types::StoreId::new(id).unwrap();
     Switched {
-        ways: [Ok(way), Ok(way)],
+        switches: [Ok(way), Ok(way)],
         calls: vec![
             call(Op::Write(4), Outcome::Done, 1, 2),
             call(Op::Read, Outcome::Read(Some(4)), 3, 4),
         ],
-        items: Orders {
+        items: set::Writes {
             acknowledged: names(&["item/1"]),
             unknown: names(&["item/2"]),
+            ..Default::default()
         },
         missing_when_strong: BTreeSet::new(),
         found: [1, 2, 3].map(|id| (store(id), found())).into(),
@@ -141,10 +142,14 @@ fn good_switches() -> Switched {
 fn every_promise_of_a_switch_can_break() {
     type Break = fn(&mut Switched);
     let ways: [(&str, Break); 7] = [
-        ("given up", |it| it.ways[0] = Err("store 2 is gone".into())),
-        ("no way back", |it| it.ways[1] = Err("too long".into())),
+        ("given up", |it| {
+            it.switches[0] = Err("store 2 is gone".into())
+        }),
+        ("no way back", |it| it.switches[1] = Err("too long".into())),
         ("no write", |it| {
-            it.ways[1] = it.ways[1].clone().map(|way| Way { writes: 0, ..way });
+            it.switches[1] = it.switches[1]
+                .clone()
+                .map(|way| Switch { writes: 0, ..way });
         }),
         ("stale", |it| it.calls[1].outcome = Outcome::Read(None)),
         ("lost in the seal", |it| {
@@ -164,7 +169,7 @@ fn every_promise_of_a_switch_can_break() {
 
 /// What a cluster that keeps its promises leaves behind.
 fn good() -> Evidence {
-    let refusal = Refusal {
+    let rejection = Rejection {
         after: MS * 2100,
         took: MS * 2000,
         reached: "1".into(),
@@ -176,20 +181,21 @@ fn good() -> Evidence {
             call(Op::Write(4), Outcome::Done, 1, 2),
             call(Op::Read, Outcome::Read(Some(4)), 3, 4),
         ],
-        orders: Orders {
+        unique: set::Writes {
             acknowledged: names(&["order/1", "order/2"]),
             unknown: names(&["order/3"]),
+            ..Default::default()
         },
-        orders_found: names(&["order/1", "order/2", "order/3"]),
+        unique_found: names(&["order/1", "order/2", "order/3"]),
         records: 10,
         records_found: 10,
-        bank: Bank {
+        bank: Ledger {
             transfers: 5,
-            ..Bank::default()
+            ..Ledger::default()
         },
         balances: vec![Some(OPENING); ACCOUNTS as usize],
-        cut: CutOff {
-            refusal: Some(refusal),
+        isolated: Isolated {
+            rejection: Some(rejection),
             wrote_alone: 0,
             others_wrote_after: Ok(MS * 500),
             reads_refused: 3,
@@ -209,7 +215,7 @@ fn good() -> Evidence {
 }
 
 fn broken(evidence: &Evidence) -> Vec<String> {
-    judge(evidence)
+    check(evidence)
         .into_iter()
         .filter_map(|finding| finding.broken)
         .collect()
@@ -234,13 +240,13 @@ fn every_promise_can_break() {
             "not linearizable",
         ),
         (|e| e.calls.truncate(1), "proves nothing"),
-        (|e| assert!(e.orders_found.remove("order/2")), "order/2"),
+        (|e| assert!(e.unique_found.remove("order/2")), "order/2"),
         (
-            |e| assert!(e.orders_found.insert("order/9".into())),
+            |e| assert!(e.unique_found.insert("order/9".into())),
             "order/9",
         ),
         (
-            |e| e.orders.acknowledged.clear(),
+            |e| e.unique.acknowledged.clear(),
             "nothing was acknowledged",
         ),
         (
@@ -249,13 +255,13 @@ fn every_promise_can_break() {
         ),
         (
             |e| e.balances[0] = Some(OPENING - 7),
-            "12000 were paid in, 11993 are there",
+            "the total is 11993, expected 12000",
         ),
         (|e| e.balances[0] = None, "accounts"),
         (|e| assert!(e.balances.pop().is_some()), "accounts"),
-        (|e| e.bank.in_doubt = 7, "7 was never learned"),
+        (|e| e.bank.in_doubt = 7, "7 is in doubt"),
         (
-            |e| e.bank.absurd.push("account 3 holds x".into()),
+            |e| e.bank.corrupt.push("account 3 holds x".into()),
             "account 3",
         ),
         (|e| e.bank.transfers = 0, "no money was moved"),
@@ -263,28 +269,28 @@ fn every_promise_can_break() {
             |e| e.leader_lost = None,
             "no write was acknowledged any more",
         ),
-        (|e| e.cut.refusal = None, "never said NO_QUORUM"),
+        (|e| e.isolated.rejection = None, "never said NO_QUORUM"),
         (
-            |e| e.cut.refusal.as_mut().unwrap().after = MS * 4001,
+            |e| e.isolated.rejection.as_mut().unwrap().after = MS * 4001,
             "NO_QUORUM came 4.0 s",
         ),
-        (|e| e.cut.wrote_alone = 2, "acknowledged 2 writes"),
+        (|e| e.isolated.wrote_alone = 2, "acknowledged 2 writes"),
         (
-            |e| e.cut.reads_outdated = 1,
+            |e| e.isolated.reads_outdated = 1,
             "returned what had been overwritten",
         ),
-        (|e| e.cut.reads_refused = 0, "proves nothing"),
+        (|e| e.isolated.reads_refused = 0, "proves nothing"),
         (
-            |e| e.cut.stale_reads[0].bound = MS * 899,
+            |e| e.isolated.stale_reads[0].bound = MS * 899,
             "said at most 899 ms",
         ),
         (
-            |e| e.cut.stale_reads[0].age = Duration::ZERO,
+            |e| e.isolated.stale_reads[0].age = Duration::ZERO,
             "proves nothing",
         ),
-        (|e| e.cut.stale_failed = Some("gone".into()), "gone"),
+        (|e| e.isolated.stale_failed = Some("gone".into()), "gone"),
         (
-            |e| e.cut.others_wrote_after = Err("late".into()),
+            |e| e.isolated.others_wrote_after = Err("late".into()),
             "took no write: late",
         ),
         (|e| e.replicas[2] = replica(3, "ab"), "ab"),

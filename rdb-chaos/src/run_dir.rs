@@ -1,9 +1,9 @@
-//! Where a run lives: its directory, and the names of what it makes outside of it.
+//! The directory of a run, and cleanup after runs that were killed.
 //!
-//! Owns the directory, whether it is kept, and the removal of what runs left behind that were killed
-//! with kill -9. Everything a run makes carries its process id, so that nobody removes what is in use.
+//! Every directory, network namespace and bridge has its owner's process id in its name, so cleanup
+//! never removes one that is in use.
 
-use crate::ChaosError;
+use rdb_testkit::Error;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -12,19 +12,19 @@ const DIR: &str = "flaredb-chaos-";
 const NAMESPACE: &str = "fdbchaos-";
 const BRIDGE: &str = "fdbc";
 
-/// A run's directory; removed when this is dropped, unless it is to be kept.
-pub struct Place {
+/// A run's directory. It is removed on drop unless it is kept.
+pub struct RunDir {
     path: PathBuf,
     keep: bool,
 }
 
-impl Place {
+impl RunDir {
     /// Makes it: `parent/flaredb-chaos-PID`. Removes what dead runs left there and in the network.
     ///
     /// # Errors
     ///
     /// When it cannot be made.
-    pub fn make(parent: &Path) -> Result<Place, ChaosError> {
+    pub fn make(parent: &Path) -> Result<RunDir, Error> {
         sweep(parent);
         // Several clusters of one run (the control) follow each other.
         let path = (0..)
@@ -32,10 +32,13 @@ impl Place {
             .find(|path| !path.exists())
             .unwrap_or_else(|| parent.join(DIR));
         fs::create_dir_all(&path).map_err(|error| {
-            let what = format!("cannot make {} (--dir names another place)", path.display());
-            ChaosError::because(what, error)
+            let what = format!(
+                "cannot create {} (use --dir to choose another directory)",
+                path.display()
+            );
+            Error::because(what, error)
         })?;
-        Ok(Place { path, keep: false })
+        Ok(RunDir { path, keep: false })
     }
 
     /// Where it is.
@@ -49,7 +52,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for RunDir {
     fn drop(&mut self) {
         if !self.keep && !std::thread::panicking() {
             // What is left is in a place for temporary files.
@@ -149,15 +152,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_place_is_removed_unless_it_is_kept() {
+    fn a_run_directory_is_removed_unless_it_is_kept() {
         let parent = tempfile::tempdir().unwrap();
-        let place = Place::make(parent.path()).unwrap();
-        let path = place.path().to_owned();
-        drop(place);
+        let dir = RunDir::make(parent.path()).unwrap();
+        let path = dir.path().to_owned();
+        drop(dir);
         assert!(!path.exists());
-        let mut place = Place::make(parent.path()).unwrap();
-        place.keep();
-        drop(place);
+        let mut dir = RunDir::make(parent.path()).unwrap();
+        dir.keep();
+        drop(dir);
         assert!(path.exists());
     }
 

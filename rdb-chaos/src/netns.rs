@@ -1,11 +1,10 @@
-//! A network namespace for each store, all of them on one bridge with this process.
+//! Puts each store in its own network namespace, bridged to this process. Requires root and iproute2.
 //!
-//! Owns the namespaces, the bridge and the cables between. Needs root and iproute2; no firewall: a way is
-//! cut by giving the other store a hardware address that nobody has. So packets of one direction are
-//! lost without a word, and those of the other arrive.
+//! A partition needs no firewall: the sender's neighbour entry points to an unused MAC address, which
+//! silently drops packets in that direction only.
 
-use crate::ChaosError;
-use crate::place::{bridge, command, namespace};
+use crate::run_dir::{bridge, command, namespace};
+use rdb_testkit::Error;
 use std::net::SocketAddr;
 
 /// Of every store, in its own namespace.
@@ -95,13 +94,13 @@ impl Namespaces {
     /// # Errors
     ///
     /// What `ip` said.
-    pub fn cut(&self, from: usize, to: usize) -> Result<(), ChaosError> {
+    pub fn block(&self, from: usize, to: usize) -> Result<(), Error> {
         let (namespace, ip) = (namespace(from), self.at(to, 0).ip());
         command(&format!(
             "ip -n {namespace} neigh replace {ip} lladdr {NOBODY} dev eth0 nud permanent"
         ))
         .map(drop)
-        .map_err(ChaosError::Harness)
+        .map_err(Error::Harness)
     }
 
     /// No packets are lost any more.
@@ -109,11 +108,11 @@ impl Namespaces {
     /// # Errors
     ///
     /// What `ip` said.
-    pub fn heal(&self) -> Result<(), ChaosError> {
+    pub fn heal(&self) -> Result<(), Error> {
         for from in 0..self.count {
             let namespace = namespace(from);
             let flush = format!("ip -n {namespace} neigh flush nud permanent dev eth0");
-            command(&flush).map_err(ChaosError::Harness)?;
+            command(&flush).map_err(Error::Harness)?;
         }
         Ok(())
     }

@@ -1,35 +1,34 @@
-//! A store that is cut off from the others, as its clients meet it.
-//!
-//! Owns the questions that are put to it while the cut lasts: does it refuse writes, and after how
-//! long; does it refuse linearizable reads; do its stale reads say how old they are; and do the others
-//! go on. Judges nothing.
+//! Observes how an isolated store handles writes, linearizable reads and stale reads, and whether the
+//! majority stays available.
 
 use super::cluster::Cluster;
-use super::load::{NAMESPACE, Shared, orders};
+use super::load::NAMESPACE;
 use crate::exit::Error;
 use rdb_client::{Client, ClientError, Outcome, PutOptions, ReadOptions};
+use rdb_testkit::workload::History;
 use rdb_types::{Reason, StoreId};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 use tokio::time::{sleep, sleep_until};
 
 /// A key that only this module writes.
 const MARKER: &str = "marker";
-const BEFORE: &str = "before the cut";
-const AFTER: &str = "after the cut";
+const BEFORE: &str = "before the partition";
+const AFTER: &str = "after the partition";
 
 /// Between two questions of one kind.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// What was seen.
 #[derive(Debug)]
-pub(super) struct CutOff {
-    /// The first NO_QUORUM to a write that was sent after the cut.
-    pub(super) refusal: Option<Refusal>,
+pub(super) struct Isolated {
+    /// The first NO_QUORUM to a write that was sent after the partition.
+    pub(super) rejection: Option<Rejection>,
     /// Writes that the store acknowledged though it was alone.
     pub(super) wrote_alone: u64,
-    /// From the cut until the others acknowledged a write, or why they did not.
+    /// From the partition until the others acknowledged a write, or why they did not.
     pub(super) others_wrote_after: Result<Duration, String>,
-    /// Linearizable reads that it refused.
+    /// Linearizable reads that it rejected.
     pub(super) reads_refused: u64,
     /// Linearizable reads that it answered with what had been overwritten by then.
     pub(super) reads_outdated: u64,
@@ -39,10 +38,10 @@ pub(super) struct CutOff {
     pub(super) stale_failed: Option<String>,
 }
 
-/// A write that was refused for want of a quorum.
+/// A write that was rejected for want of a quorum.
 #[derive(Debug)]
-pub(super) struct Refusal {
-    /// Since the cut.
+pub(super) struct Rejection {
+    /// Since the partition.
     pub(super) after: Duration,
     /// How long that call took.
     pub(super) took: Duration,
@@ -60,13 +59,13 @@ pub(super) struct StaleRead {
     pub(super) bound: Duration,
 }
 
-/// Cuts `store` off for at least `how_long`, and asks. The cut stays.
-pub(super) async fn watch(
+/// Isolates `store` and observes it for at least `how_long`. Does not heal the partition.
+pub(super) async fn observe(
     cluster: &Cluster,
-    shared: &Shared,
+    history: &History,
     store: StoreId,
     how_long: Duration,
-) -> Result<CutOff, Error> {
+) -> Result<Isolated, Error> {
     let others: Vec<StoreId> = cluster
         .ids()
         .into_iter()
@@ -74,8 +73,7 @@ pub(super) async fn watch(
         .collect();
     let there = cluster.probe(store)?;
     let elsewhere = cluster.client_of(&others)?;
-    shared
-        .client
+    elsewhere
         .put(NAMESPACE, MARKER, BEFORE, PutOptions::default())
         .await?;
     // Linearizable, so that the store is known to have it.
@@ -101,12 +99,12 @@ pub(super) async fn watch(
         );
         (Ok(overwritten - cut), fresh, stale)
     };
-    let ((refusal, wrote_alone), (others_wrote_after, fresh, stale)) =
-        tokio::join!(write_alone(shared, &there, cut), reads);
-    sleep_until(until.into()).await;
+    let ((rejection, wrote_alone), (others_wrote_after, fresh, stale)) =
+        tokio::join!(write_alone(history, &there, cut), reads);
+    sleep_until(until).await;
     let ((reads_refused, reads_outdated), (stale_reads, stale_failed)) = (fresh, stale);
-    Ok(CutOff {
-        refusal,
+    Ok(Isolated {
+        rejection,
         wrote_alone,
         others_wrote_after,
         reads_refused,
@@ -116,15 +114,23 @@ pub(super) async fn watch(
     })
 }
 
-/// Writes until the store says that it has no quorum. What it was given counts as an order like any
-/// other: acknowledged means found at the end.
-async fn write_alone(shared: &Shared, there: &Client, cut: Instant) -> (Option<Refusal>, u64) {
+/// Writes until the store returns NO_QUORUM. The writes are recorded as unique keys of the workload.
+async fn write_alone(history: &History, there: &Client, cut: Instant) -> (Option<Rejection>, u64) {
     let mut acknowledged = 0;
     for number in 0u64.. {
         let began = Instant::now();
-        let key = format!("{}cut/{number:06}", orders::PREFIX);
-        match orders::place(shared, there, key).await {
-            Ok(()) => acknowledged += 1,
+        let key = format!("{}isolated/{number:06}", history.options.unique_prefix());
+        let result = there
+            .put(NAMESPACE, key.clone(), "x", PutOptions::default())
+            .await;
+        let outcome = match &result {
+            Ok(_) => rdb_check::Outcome::Done,
+            Err(error) if error.outcome == Outcome::Unknown => rdb_check::Outcome::Unknown,
+            Err(_) => rdb_check::Outcome::NotApplied,
+        };
+        history.observed().unique.record(key, outcome);
+        match result {
+            Ok(_) => acknowledged += 1,
             Err(error) if error.reason == Some(Reason::NoQuorum) => {
                 let metadata = |name| {
                     error
@@ -134,14 +140,14 @@ async fn write_alone(shared: &Shared, there: &Client, cut: Instant) -> (Option<R
                         .unwrap_or_else(|| "?".to_owned())
                 };
                 let (reached, needed) = (metadata("reached"), metadata("needed"));
-                let refusal = Refusal {
+                let rejection = Rejection {
                     after: cut.elapsed(),
                     took: began.elapsed(),
                     reached,
                     needed,
                     outcome: error.outcome,
                 };
-                return (Some(refusal), acknowledged);
+                return (Some(rejection), acknowledged);
             }
             Err(error) => tracing::debug!(%error, "not yet NO_QUORUM"),
         }
@@ -153,10 +159,10 @@ async fn write_alone(shared: &Shared, there: &Client, cut: Instant) -> (Option<R
     (None, acknowledged)
 }
 
-/// Linearizable reads, all begun after the marker was overwritten elsewhere: refused, and answered with
+/// Linearizable reads, all begun after the marker was overwritten elsewhere: rejected, and answered with
 /// what had been overwritten.
 async fn read_fresh(there: &Client, until: Instant) -> (u64, u64) {
-    let (mut refused, mut outdated) = (0, 0);
+    let (mut rejected, mut outdated) = (0, 0);
     // At least one, however late the others were.
     loop {
         match there
@@ -165,10 +171,10 @@ async fn read_fresh(there: &Client, until: Instant) -> (u64, u64) {
         {
             Ok(answer) if answer.value != AFTER.as_bytes() => outdated += 1,
             Ok(_) => {}
-            Err(_) => refused += 1,
+            Err(_) => rejected += 1,
         }
         if Instant::now() > until {
-            return (refused, outdated);
+            return (rejected, outdated);
         }
         sleep(PAUSE).await;
     }

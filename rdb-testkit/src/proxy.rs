@@ -1,9 +1,8 @@
-//! A way between two processes that takes its time, and can be cut: a TCP proxy.
+//! A TCP proxy that adds latency and can block traffic.
 //!
-//! Owns the connections through it. What is sent arrives as it was sent, each byte [`Way::delay`] later, as over a
-//! longer cable; the bandwidth is that of this machine. A cut way is silent: no byte passes, in neither direction, and
-//! no connection is closed or refused, as when a cable is pulled. What was sent meanwhile arrives after the heal, as TCP
-//! would send it again.
+//! Each byte arrives unchanged, [`Link::delay`] later. Bandwidth is not limited. A blocked link passes
+//! nothing in either direction, but does not close or refuse connections. Data sent in the meantime
+//! arrives once the link reopens, as it would after TCP retransmission.
 
 use bytes::{Bytes, BytesMut};
 use std::net::SocketAddr;
@@ -16,57 +15,57 @@ use tokio::time::{Instant, sleep_until};
 
 /// Bytes that are read at a time.
 const CHUNK_BYTES: usize = 64 << 10;
-/// Chunks under way in one direction; beyond them the sender waits.
+/// Chunks in flight in one direction; beyond them the sender waits.
 const CHUNKS: usize = 64;
 
-/// What is between the two.
+/// The behaviour of a proxied link.
 #[derive(Clone)]
-pub struct Way {
-    /// How long each byte is under way, in each direction: half of a round trip.
+pub struct Link {
+    /// How long each byte is in flight, in each direction: half of a round trip.
     pub delay: Duration,
-    /// Whether it is cut.
-    pub cut: watch::Receiver<bool>,
+    /// Whether it is blocked.
+    pub blocked: watch::Receiver<bool>,
 }
 
-/// Carries every connection that is made to `listener` on to `target`. Never ends by itself.
-pub async fn carry_all(listener: TcpListener, target: SocketAddr, way: Way) {
+/// Forwards every connection on `listener` to `target`, until cancelled.
+pub async fn serve(listener: TcpListener, target: SocketAddr, link: Link) {
     while let Ok((inbound, _)) = listener.accept().await {
-        let way = way.clone();
+        let link = link.clone();
         tokio::spawn(async move {
             // An error is the end of the connection, as it would be without the proxy.
-            let _ = carry(inbound, target, way).await;
+            let _ = forward(inbound, target, link).await;
         });
     }
 }
 
-async fn carry(inbound: TcpStream, target: SocketAddr, mut way: Way) -> std::io::Result<()> {
-    way.until_whole().await;
+async fn forward(inbound: TcpStream, target: SocketAddr, mut link: Link) -> std::io::Result<()> {
+    link.until_open().await;
     let outbound = TcpStream::connect(target).await?;
     inbound.set_nodelay(true)?;
     outbound.set_nodelay(true)?;
     let (from_caller, to_caller) = inbound.into_split();
     let (from_target, to_target) = outbound.into_split();
     tokio::join!(
-        pump(from_caller, to_target, way.clone()),
-        pump(from_target, to_caller, way)
+        pump(from_caller, to_target, link.clone()),
+        pump(from_target, to_caller, link)
     );
     Ok(())
 }
 
 /// One direction, up to its end.
-async fn pump(from: OwnedReadHalf, mut to: OwnedWriteHalf, mut way: Way) {
+async fn pump(from: OwnedReadHalf, mut to: OwnedWriteHalf, mut link: Link) {
     let (sender, mut arriving) = mpsc::channel(CHUNKS);
-    let send = read(from, sender, way.delay);
+    let send = read(from, sender, link.delay);
     let arrive = async {
         while let Some((due, bytes)) = arriving.recv().await {
             sleep_until(due).await;
-            way.until_whole().await;
+            link.until_open().await;
             if to.write_all(&bytes).await.is_err() {
                 break;
             }
         }
-        // The end of one side reaches the other only over a way that is whole.
-        way.until_whole().await;
+        // The end of one side reaches the other only over a link that is open.
+        link.until_open().await;
         // An error means that the other side is gone already.
         let _ = to.shutdown().await;
     };
@@ -92,10 +91,10 @@ async fn read(mut from: OwnedReadHalf, to: mpsc::Sender<(Instant, Bytes)>, delay
     }
 }
 
-impl Way {
-    async fn until_whole(&mut self) {
-        // An error means that nobody can cut it any more.
-        let _ = self.cut.wait_for(|cut| !*cut).await;
+impl Link {
+    async fn until_open(&mut self) {
+        // An error means that nobody can block it any more.
+        let _ = self.blocked.wait_for(|blocked| !*blocked).await;
     }
 }
 
@@ -110,7 +109,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_sent_arrives_later_whole_and_not_over_a_cut() {
+    async fn data_is_delayed_and_held_back_while_blocked() {
         let (echo, target) = listener().await;
         tokio::spawn(async move {
             while let Ok((stream, _)) = echo.accept().await {
@@ -119,9 +118,16 @@ mod tests {
             }
         });
         let (proxy, addr) = listener().await;
-        let (cut, watch) = watch::channel(false);
+        let (blocked, watch) = watch::channel(false);
         let delay = Duration::from_millis(20);
-        tokio::spawn(carry_all(proxy, target, Way { delay, cut: watch }));
+        tokio::spawn(serve(
+            proxy,
+            target,
+            Link {
+                delay,
+                blocked: watch,
+            },
+        ));
 
         let mut stream = TcpStream::connect(addr).await.unwrap();
         let sent: Vec<u8> = (0..300_000u32).map(|byte| byte as u8).collect();
@@ -132,13 +138,13 @@ mod tests {
         assert!(began.elapsed() >= 2 * delay, "{:?}", began.elapsed());
         assert!(came == sent, "the bytes differ");
 
-        cut.send_replace(true);
+        blocked.send_replace(true);
         stream.write_all(b"x").await.unwrap();
         let silence = tokio::time::timeout(4 * delay, stream.read_u8()).await;
         assert!(silence.is_err(), "{silence:?}");
-        cut.send_replace(false);
+        blocked.send_replace(false);
         assert_eq!(stream.read_u8().await.unwrap(), b'x');
-        // What was under way when one side ended arrives all the same.
+        // What was in flight when one side ended arrives all the same.
         stream.write_all(b"end").await.unwrap();
         stream.shutdown().await.unwrap();
         let mut rest = Vec::new();

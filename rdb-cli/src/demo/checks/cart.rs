@@ -1,0 +1,110 @@
+//! Findings for the eventual namespace.
+
+use super::super::cart::{Cart, Side};
+use super::super::screen::{grouped, spent};
+use super::{Finding, finding};
+use bytes::Bytes;
+use rdb_check::{convergence, lww};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// After a heal all replicas are equal within this.
+const CONVERGES: Duration = Duration::from_secs(10);
+
+pub(super) fn check(cart: &Cart) -> [Finding; 4] {
+    [
+        needs_no_leader(&cart.leaderless),
+        both_sides_write(cart),
+        converges(cart),
+        newest_wins(cart),
+    ]
+}
+
+fn needs_no_leader(side: &Side) -> Finding {
+    let seen = format!("{} at store {}", grouped(side.writes), side.store);
+    let broken = side.rejected.clone();
+    let idle = || "nothing was written: this proves nothing".to_owned();
+    let broken = broken.or_else(|| (side.writes == 0).then(idle));
+    finding("eventual: writes need no leader", seen, broken)
+}
+
+fn both_sides_write(cart: &Cart) -> Finding {
+    let counts: Vec<String> = cart
+        .sides
+        .iter()
+        .map(|side| format!("{} at store {}", grouped(side.writes), side.store))
+        .collect();
+    let rejected = cart.sides.iter().find_map(|side| {
+        let why = side.rejected.as_ref()?;
+        Some(format!("store {} rejected a write: {why}", side.store))
+    });
+    let idle = cart.sides.len() < 2 || cart.sides.iter().any(|side| side.writes == 0);
+    let broken = match rejected {
+        Some(rejected) => Some(rejected),
+        None if idle => Some("one side wrote nothing: this proves nothing".to_owned()),
+        None => None,
+    };
+    let seen = format!("{}, none rejected", counts.join(", "));
+    finding(
+        "eventual: both sides of a partition accept writes",
+        seen,
+        broken,
+    )
+}
+
+fn converges(cart: &Cart) -> Finding {
+    const PROMISE: &str = "eventual: replicas converge after healing";
+    let equal = convergence::verify(&cart.replicas).err();
+    let after = match &cart.converged {
+        Ok(after) => *after,
+        Err(why) => return finding(PROMISE, "not equal".to_owned(), Some(why.clone())),
+    };
+    let keys = held(cart).map_or(0, |held| held.len());
+    let digest = cart
+        .replicas
+        .iter()
+        .find_map(|replica| replica.digest.as_ref().ok()?.first())
+        .map_or("none", |(_, _, digest)| &digest[..digest.len().min(16)]);
+    let seen = format!(
+        "{} keys on each, {} after healing; digest {digest}",
+        grouped(keys as u64),
+        spent(after)
+    );
+    let late = (after > CONVERGES).then(|| {
+        format!(
+            "it took {}, and {} are promised",
+            spent(after),
+            spent(CONVERGES)
+        )
+    });
+    finding(PROMISE, seen, equal.or(late))
+}
+
+fn newest_wins(cart: &Cart) -> Finding {
+    const PROMISE: &str = "eventual: the newest write wins, conflicts are listed";
+    let Some(held) = held(cart) else {
+        let why = "no store could be read".to_owned();
+        return finding(PROMISE, why.clone(), Some(why));
+    };
+    let sides = cart.sides.iter().chain([&cart.leaderless]);
+    let writes = sides
+        .flat_map(|side| side.acknowledged.clone())
+        .map(|(key, (value, version))| (key.into(), version, value.into()));
+    let writes: Vec<_> = writes.collect();
+    let seen = format!(
+        "{} final writes checked, {} conflicts listed",
+        grouped(writes.len()),
+        cart.conflicts.len()
+    );
+    let broken = lww::verify(writes, &held, &cart.conflicts).err();
+    finding(PROMISE, seen, broken)
+}
+
+/// What the first store that could be read holds.
+fn held(cart: &Cart) -> Option<BTreeMap<Bytes, Bytes>> {
+    let scan = cart
+        .replicas
+        .iter()
+        .find_map(|replica| replica.scan.as_ref().ok())?;
+    Some(scan.iter().cloned().collect())
+}
