@@ -68,7 +68,7 @@ pub fn read_file(path: &Path) -> Result<Vec<Call>, Error> {
 /// # Errors
 ///
 /// On the first line that is not an event, completes no call, or completes another than the one
-/// its process has under way.
+/// its process has in flight.
 pub fn parse(file: &str, text: &str) -> Result<Vec<Call>, Error> {
     let mut calls: Vec<Call> = Vec::new();
     let mut open: HashMap<u64, usize> = HashMap::new();
@@ -109,7 +109,7 @@ fn apply(
         if let Some(index) = open.insert(process, calls.len()) {
             let since = calls[index].invoked_ns;
             return Err(format!(
-                "process {process} invokes a call while its call of line {since} is under way"
+                "process {process} invokes a call while its call of line {since} is in flight"
             ));
         }
         let outcome = Outcome::Unknown;
@@ -126,7 +126,7 @@ fn apply(
 
     let Some(index) = open.remove(&process) else {
         return Err(format!(
-            "process {process} completes a call but has none under way"
+            "process {process} completes a call but has none in flight"
         ));
     };
     let call = &mut calls[index];

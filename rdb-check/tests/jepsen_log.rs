@@ -89,11 +89,11 @@ fn a_bad_line_is_refused_with_its_place_and_the_reason() {
         ("0 :invoke :cas [1 nil]", "\"nil\" is no value"),
         (
             "0 :ok :read 1",
-            "process 0 completes a call but has none under way",
+            "process 0 completes a call but has none in flight",
         ),
         (
             "9 :invoke :read nil",
-            "invokes a call while its call of line 1 is under way",
+            "invokes a call while its call of line 1 is in flight",
         ),
         (
             "9 :ok :write 1",
@@ -161,7 +161,7 @@ fn a_file_that_is_missing_or_no_text_is_refused_by_name() {
     }
 }
 
-/// Cut anywhere, a log is read or refused, never misread as complete: what is under way at the cut is
+/// Cut anywhere, a log is read or refused, never misread as complete: what is in flight at the cut is
 /// unknown.
 #[test]
 fn a_log_that_was_cut_is_read_as_far_as_it_goes() {

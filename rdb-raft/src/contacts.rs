@@ -53,19 +53,19 @@ impl Default for Contacts {
 }
 
 /// A transport wrapper that records each response in [`Contacts`].
-pub struct Listening {
+pub struct ContactTracker {
     inner: SharedTransport,
     contacts: Arc<Contacts>,
 }
 
-impl Listening {
+impl ContactTracker {
     /// Notes answers that come through `inner`.
-    pub fn new(inner: SharedTransport, contacts: Arc<Contacts>) -> Arc<Listening> {
-        Arc::new(Listening { inner, contacts })
+    pub fn new(inner: SharedTransport, contacts: Arc<Contacts>) -> Arc<ContactTracker> {
+        Arc::new(ContactTracker { inner, contacts })
     }
 }
 
-impl Transport for Listening {
+impl Transport for ContactTracker {
     fn call(
         &self,
         to: StoreId,

@@ -405,6 +405,7 @@ impl ReceivedSnapshot {
     }
 
     /// The bytes as they came, from where reading stands.
+    #[cfg(test)]
     pub(crate) fn into_stream(self) -> Box<dyn Read + Send + Sync> {
         self.stream
     }

@@ -235,7 +235,7 @@ impl NoSpace {
              so it rejects new data"
         );
         let next = "Delete unneeded keys (deletes are still accepted) or free space on that disk, and the \
-         store goes on by itself; until then, write to another store";
+         store resumes automatically; until then, write to another store";
         NoSpace::new(region, &[me], &why, next, false)
     }
 
@@ -244,7 +244,7 @@ impl NoSpace {
         let why = format!(
             "the disk of store {me} is full, including its reserve, so it rejects all writes"
         );
-        let next = "Free space on that disk, and the store goes on by itself within seconds";
+        let next = "Free space on that disk, and the store resumes automatically within seconds";
         NoSpace::new(region, &[me], &why, next, true)
     }
 
@@ -261,7 +261,7 @@ impl NoSpace {
             names.join(", ")
         );
         let next = "Delete unneeded keys (deletes are still accepted) or free space on those disks, and the \
-         region goes on by itself";
+         region resumes automatically";
         NoSpace::new(region, short, &why, next, false)
     }
 

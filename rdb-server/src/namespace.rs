@@ -4,7 +4,7 @@
 //! Invariant: a name is reported as unknown only after a linearizable read of the meta region.
 
 use crate::peer::Peer;
-use crate::peer::desired_state::Order;
+use crate::peer::desired_state::DesiredMode;
 use crate::peer_manager::PeerManager;
 use rdb_proto::convert;
 use rdb_proto::raft::{self, CreateNamespaceCommand, NamespaceRow, command, command_outcome};
@@ -61,12 +61,12 @@ impl Namespaces {
     }
 
     /// What all namespaces shall be, as far as this store has applied the tables.
-    pub fn orders(&self) -> BTreeMap<NamespaceId, Order> {
+    pub fn orders(&self) -> BTreeMap<NamespaceId, DesiredMode> {
         let tables = self.tables();
         let rows = tables.namespaces.iter().filter(|(_, row)| !row.deleted);
         rows.filter_map(|(id, row)| {
             let missing = row.accept_missing.iter();
-            let order = Order {
+            let order = DesiredMode {
                 target: convert::mode(row.target)?,
                 attempt: row.attempt,
                 accept_missing: missing
@@ -227,7 +227,7 @@ impl Namespaces {
         let row = self
             .change(command::Kind::UpdateNamespace(update), deadline)
             .await?;
-        tracing::info!(namespace = %row.name, id = row.id, ?policies, "policies are changed");
+        tracing::info!(namespace = %row.name, id = row.id, ?policies, "namespace policies changed");
         Ok(row)
     }
 
@@ -251,7 +251,7 @@ impl Namespaces {
             mode = convert::mode(row.mode).map_or("none", Mode::as_str),
             target = convert::mode(row.target).map_or("none", Mode::as_str),
             attempt = row.attempt,
-            "a mode was asked for"
+            "mode switch requested"
         );
         Ok(row)
     }
@@ -288,7 +288,7 @@ impl Namespaces {
             .change(command::Kind::CreateNamespace(create), deadline)
             .await
             .map_err(may_exist)?;
-        tracing::info!(namespace = %row.name, id = row.id, mode = convert::mode(row.mode).map_or("none", Mode::as_str), from_default = row.from_default, "namespace is there");
+        tracing::info!(namespace = %row.name, id = row.id, mode = convert::mode(row.mode).map_or("none", Mode::as_str), from_default = row.from_default, "namespace created or already present");
         for peer in self.manager.data_peers() {
             // The namespace exists from here on; a region that cannot be told now is told by the first
             // write to it, or by the reconciler.

@@ -27,7 +27,7 @@ use arc_swap::ArcSwap;
 use joining::{same_members, stored_plan, stored_promise};
 pub(crate) use mismatches::declared_mode;
 use rdb_proto::raft::Member;
-use rdb_raft::contacts::{Contacts, Listening};
+use rdb_raft::contacts::{ContactTracker, Contacts};
 use rdb_raft::transport::SharedTransport;
 use rdb_raft::{RaftSettings, SnapshotSpool};
 use rdb_runtime::clock::{PhysicalClock, StoreClock};
@@ -52,7 +52,7 @@ fn remedy(source: &std::io::Error) -> &'static str {
             "no interface of this machine has that address: use one that it has"
         }
         std::io::ErrorKind::PermissionDenied => "obtain permission to bind the port",
-        _ => "stop what uses it",
+        _ => "stop the process that uses it",
     }
 }
 
@@ -223,7 +223,8 @@ impl StoreCore {
         let cluster = Cluster::new(member.clone(), &peers, kept, note)
             .ok_or_else(|| StartError::Disk("the store has no id".into()))?;
         let contacts = Arc::new(Contacts::new());
-        let transport: SharedTransport = Listening::new(connect(me, &cluster), contacts.clone());
+        let transport: SharedTransport =
+            ContactTracker::new(connect(me, &cluster), contacts.clone());
         let live: LiveConfig = Arc::new(ArcSwap::from_pointee(config.clone()));
         let reloader = Reloader::new(live.clone());
         let (failed, _) = watch::channel(None);

@@ -14,7 +14,7 @@
 //! | `rules.rs` | protocol rules that a test can disable to show that each is necessary |
 //!
 //! Production code under test:
-//! - [`rdb_server::peer::switch::Drive`] queries replicas and proposes steps;
+//! - [`rdb_server::peer::switch::SwitchMachine`] queries replicas and proposes steps;
 //! - [`rdb_region::switching`] applies steps, validates replicas and distinguishes eventual periods;
 //! - [`rdb_region::eventual::Reports`] determines which writes are causally stable;
 //! - [`rdb_region::eventual::EventualState`] decides what may be merged, how collection advances the GC watermark,

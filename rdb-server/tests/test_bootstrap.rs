@@ -111,7 +111,7 @@ async fn nobody_begins_a_cluster_without_all_of_the_list() {
             503
         );
         cluster
-            .says(store, "waiting for the other first members")
+            .says(store, "waiting for the other initial members")
             .await;
         refused(Plain::on(&cluster, store).await.put("k", "v").await)
             .is(Code::Unavailable, "NOT_READY")
@@ -249,7 +249,7 @@ async fn a_planner_that_lost_its_directory_is_told_what_to_do_and_that_helps() {
     cluster.launch(0);
     cluster.launch(1);
     cluster
-        .says(1, "waiting for this store to begin the cluster")
+        .says(1, "waiting for it to bootstrap the cluster")
         .await;
     // Killed as well, store 2 still knows whom it promised itself to.
     cluster.kill_all(&[0, 1]);
@@ -272,10 +272,7 @@ async fn a_planner_that_lost_its_directory_is_told_what_to_do_and_that_helps() {
         alone.drain(at..at + 2);
     }
     let exit = run_to_exit(&alone, ENDS).await;
-    assert!(
-        exit.refused().contains("give it the old list back"),
-        "{exit:?}"
-    );
+    assert!(exit.refused().contains("restore the old list"), "{exit:?}");
     // As told.
     fs::remove_dir_all(cluster.node(1).data_dir()).unwrap();
     cluster.launch(1);
@@ -442,7 +439,8 @@ async fn what_is_in_use_or_belongs_to_another_is_refused_and_untouched() {
     let exit = run_to_exit(&with_flag(&away, "--data-dir", &other_dir), ENDS).await;
     let line = exit.refused();
     assert!(
-        line.contains("no interface of this machine") && !line.contains("stop what uses it"),
+        line.contains("no interface of this machine")
+            && !line.contains("stop the process that uses it"),
         "{line:?}"
     );
     // The store that runs did not notice.
@@ -502,7 +500,7 @@ async fn different_peer_lists_form_no_cluster() {
     for store in 0..3 {
         cluster.launch(store);
     }
-    let complaint = "give all first members the same --peer list";
+    let complaint = "give all initial members the same --peer list";
     eventually(PATIENT, "somebody says that the lists differ", async || {
         let found = (0..3).any(|store| cluster.log(store).contains(complaint));
         ensure(found, "nothing in the logs")
@@ -519,7 +517,7 @@ async fn different_peer_lists_form_no_cluster() {
             store + 1
         );
         assert!(
-            !cluster.log(store).contains("beginning a cluster"),
+            !cluster.log(store).contains("bootstrapping a cluster"),
             "nobody may begin one"
         );
     }

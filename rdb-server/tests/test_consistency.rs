@@ -8,18 +8,18 @@
 )]
 #![allow(clippy::print_stdout, reason = "what was measured is worth reading")]
 
+#[path = "test_consistency/anti_entropy.rs"]
+mod anti_entropy;
 #[path = "test_consistency/basic.rs"]
 mod basic;
 #[path = "test_consistency/clocks.rs"]
 mod clocks;
 #[path = "test_consistency/conflicts.rs"]
 mod conflicts;
-#[path = "test_consistency/copies.rs"]
-mod copies;
+#[path = "test_consistency/corruption.rs"]
+mod corruption;
 #[path = "test_consistency/crashes.rs"]
 mod crashes;
-#[path = "test_consistency/damage.rs"]
-mod damage;
 #[path = "test_consistency/deletion.rs"]
 mod deletion;
 #[path = "test_consistency/eventual.rs"]

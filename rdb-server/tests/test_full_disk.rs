@@ -80,7 +80,10 @@ fn assert_no_space(refusal: &Refusal) {
         .outcome("not_applied");
     assert!(refusal.retry_after.is_some(), "{refusal:?}");
     assert_eq!(refusal.meta("limit"), "storage.reserve", "{refusal:?}");
-    assert!(refusal.message.contains("goes on by itself"), "{refusal:?}");
+    assert!(
+        refusal.message.contains("resumes automatically"),
+        "{refusal:?}"
+    );
 }
 
 /// Puts until it is refused for want of room; how many were taken.

@@ -6,7 +6,7 @@
     reason = "a test may stop at what it did not expect"
 )]
 
-#[path = "test_http/edges.rs"]
+#[path = "test_http/protocol.rs"]
 mod http_edges;
 #[path = "test_http/kv.rs"]
 mod http_kv;

@@ -47,5 +47,5 @@ pub use engine::{Engine, EngineStats, KeyRange, Scan, View};
 pub use error::StorageError;
 pub use family::Family;
 pub use memory::MemoryEngine;
-pub use reserve::{Boundless, Reserve, ReserveFile, Space};
+pub use reserve::{Reserve, ReserveFile, Space, Unlimited};
 pub use rocks::{MAX_OPEN_FILES, RocksEngine, RocksOptions, end_at_once};

@@ -137,9 +137,9 @@ impl Reserve for ReserveFile {
 
 /// A [`Reserve`] with unlimited space, for in-memory stores.
 #[derive(Copy, Clone, Debug, Default)]
-pub struct Boundless;
+pub struct Unlimited;
 
-impl Reserve for Boundless {
+impl Reserve for Unlimited {
     fn space(&self) -> Option<Space> {
         None
     }

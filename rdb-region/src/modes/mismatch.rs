@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 /// What a store has of a namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Has {
+pub struct ObservedMode {
     /// As on the wire; 0: its configuration says nothing.
     pub declared: i32,
     /// 0: it does not know the namespace.
@@ -30,17 +30,17 @@ pub struct Has {
     pub fresh_copy_needed: bool,
 }
 
-impl Has {
+impl ObservedMode {
     /// From what a store reports of its regions, measured against the newest that is known of each.
     pub fn of(
         row: &NamespaceRow,
         declared: i32,
         reports: &[RegionReport],
         newest: &BTreeMap<RegionId, RegionView>,
-    ) -> Has {
-        let mut has = Has {
+    ) -> ObservedMode {
+        let mut has = ObservedMode {
             declared,
-            ..Has::default()
+            ..ObservedMode::default()
         };
         for report in reports {
             let region = RegionId(report.region_id);
@@ -118,7 +118,7 @@ pub struct Change {
     /// At which store.
     pub store: StoreId,
     /// As it is now.
-    pub has: Has,
+    pub has: ObservedMode,
     /// It began; else it ended.
     pub began: bool,
     /// What of it is not the cluster's, in words.
@@ -131,7 +131,7 @@ struct Since {
     unix_ms: u64,
     told: bool,
     /// As it was when it was last looked at, and what of it is not applied as the cluster has it.
-    has: Has,
+    has: ObservedMode,
     applies: String,
 }
 
@@ -145,13 +145,13 @@ impl Mismatches {
         &mut self,
         row: &NamespaceRow,
         store: StoreId,
-        has: Has,
+        has: ObservedMode,
         (now, unix_ms): (Instant, u64),
         mismatch_after: Duration,
     ) -> Option<Change> {
         let namespace = NamespaceId(row.id);
         let place = (namespace, store);
-        let change = |began, has: Has| Change {
+        let change = |began, has: ObservedMode| Change {
             namespace,
             store,
             differs: has.differs(row),
@@ -167,7 +167,7 @@ impl Mismatches {
             at: now,
             unix_ms,
             told: false,
-            has: Has::default(),
+            has: ObservedMode::default(),
             applies: String::new(),
         });
         since.has = has.clone();
@@ -275,11 +275,11 @@ mod tests {
             (&switching, STRONG, says(STRONG, 5), false, false),
             (&switching, 0, says(STRONG, 4), false, true),
         ] {
-            let has = Has::of(row, declared, std::slice::from_ref(&report), &newest);
+            let has = ObservedMode::of(row, declared, std::slice::from_ref(&report), &newest);
             assert_eq!(has.declares_another(row), declares, "{has:?}");
             assert_eq!(has.applies_another(row), applies, "{has:?}");
         }
-        let behind = Has::of(&settled, 0, &[says(EVENTUAL, 4)], &newest);
+        let behind = ObservedMode::of(&settled, 0, &[says(EVENTUAL, 4)], &newest);
         assert_eq!(
             behind.applies(),
             "applies eventual (epoch 4 of region 2, where the cluster is at 5)"
@@ -291,14 +291,14 @@ mod tests {
         let mut kept = Mismatches::default();
         let row = row(STRONG, STRONG);
         let began = Instant::now();
-        let mut look = |has: Has, after_s: u64| {
+        let mut look = |has: ObservedMode, after_s: u64| {
             let now = (began + Duration::from_secs(after_s), 1000 + after_s);
             let change = kept.observe(&row, store(2), has, now, AFTER);
             (change.map(|change| change.began), kept.to_wire())
         };
-        let declares = Has {
+        let declares = ObservedMode {
             declared: EVENTUAL,
-            ..Has::default()
+            ..ObservedMode::default()
         };
         let mismatch = |since_ms| {
             vec![ModeMismatch {
@@ -316,24 +316,24 @@ mod tests {
                 ..mismatch(since_ms).remove(0)
             }]
         };
-        assert_eq!(look(Has::default(), 0), (None, vec![]));
+        assert_eq!(look(ObservedMode::default(), 0), (None, vec![]));
         assert_eq!(look(declares.clone(), 1), (Some(true), mismatch(1001)));
         assert_eq!(look(declares, 2), (None, mismatch(1001)));
-        assert_eq!(look(Has::default(), 3), (Some(false), vec![]));
-        assert_eq!(look(Has::default(), 4), (None, vec![]));
-        let behind = Has {
+        assert_eq!(look(ObservedMode::default(), 3), (Some(false), vec![]));
+        assert_eq!(look(ObservedMode::default(), 4), (None, vec![]));
+        let behind = ObservedMode {
             applied: EVENTUAL,
             epoch: 3,
             behind: Some((RegionId(2), 3, 5)),
-            ..Has::default()
+            ..ObservedMode::default()
         };
         assert_eq!(look(behind.clone(), 5), (None, vec![]));
         assert_eq!(look(behind.clone(), 14), (None, vec![]));
         assert_eq!(look(behind.clone(), 15), (Some(true), lags(1005)));
-        assert_eq!(look(Has::default(), 16), (Some(false), vec![]));
+        assert_eq!(look(ObservedMode::default(), 16), (Some(false), vec![]));
         // It caught up in time: nobody is told.
         assert_eq!(look(behind, 17), (None, vec![]));
-        assert_eq!(look(Has::default(), 18), (None, vec![]));
+        assert_eq!(look(ObservedMode::default(), 18), (None, vec![]));
     }
 
     #[test]
@@ -342,9 +342,9 @@ mod tests {
         let row = row(STRONG, STRONG);
         let now = (Instant::now(), 1);
         for id in 1..=3 {
-            let has = Has {
+            let has = ObservedMode {
                 declared: EVENTUAL,
-                ..Has::default()
+                ..ObservedMode::default()
             };
             kept.observe(&row, store(id), has, now, AFTER);
         }

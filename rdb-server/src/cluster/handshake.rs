@@ -141,7 +141,7 @@ fn judge_first_members(me: &HandshakeInfo, them: &HandshakeInfo, end: End) -> Ve
     let (mine, theirs) = (me.member.store_id, them.member.store_id);
     if me.peers != them.peers || !me.peers.contains(&theirs) {
         return Verdict::Refuse(refused(format!(
-            "store {theirs} lists the peers {:?}, store {mine} lists {:?}: give all first members the same --peer list",
+            "store {theirs} lists the peers {:?}, store {mine} lists {:?}: give all initial members the same --peer list",
             them.peers, me.peers
         )));
     }
@@ -218,7 +218,7 @@ pub fn keeps_promise(me: &Member, peers: &BTreeSet<u32>, promised: &Member) -> R
         return Ok(());
     }
     Err(format!(
-        "this store has promised itself to the data directory {} of store {} (at {}), which began or may still begin its cluster, but by the --peer list {peers:?} store {planner} would: give it the old list back; if no cluster was begun with that one, remove this store's data directory (it holds nothing yet)",
+        "this store has promised itself to the data directory {} of store {} (at {}), which bootstrapped or may still bootstrap its cluster, but the --peer list {peers:?} makes store {planner} the coordinator: restore the old list; if no cluster was bootstrapped with it, remove this store's data directory (it holds nothing yet)",
         promised.store_uuid, promised.store_id, promised.address
     ))
 }

@@ -79,7 +79,7 @@ impl Corruption {
                 region = self.region.0,
                 ?read,
                 error = text,
-                "stored data is damaged: this replica gives up the lead and is not ready; the other stores serve on"
+                "stored data is corrupt: this replica gives up leadership and is not ready; the other stores keep serving"
             );
         }
         let _ = self.first.set(text); // the first one stays

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The desired mode of one namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Order {
+pub struct DesiredMode {
     /// In which mode.
     pub target: Mode,
     /// Grows with every change of the target; what regions were told under a lower one does not count.
@@ -21,7 +21,7 @@ pub struct Order {
 }
 
 /// The desired modes of all namespaces.
-pub struct DesiredState(watch::Sender<BTreeMap<NamespaceId, Order>>);
+pub struct DesiredState(watch::Sender<BTreeMap<NamespaceId, DesiredMode>>);
 
 impl Default for DesiredState {
     fn default() -> Self {
@@ -31,7 +31,7 @@ impl Default for DesiredState {
 
 impl DesiredState {
     /// Takes up what the cluster's tables say; wakes who waits if anything is new.
-    pub fn set(&self, orders: BTreeMap<NamespaceId, Order>) {
+    pub fn set(&self, orders: BTreeMap<NamespaceId, DesiredMode>) {
         self.0.send_if_modified(|known| {
             let changed = *known != orders;
             *known = orders;
@@ -40,12 +40,12 @@ impl DesiredState {
     }
 
     /// All orders as they are now.
-    pub fn all(&self) -> BTreeMap<NamespaceId, Order> {
+    pub fn all(&self) -> BTreeMap<NamespaceId, DesiredMode> {
         self.0.borrow().clone()
     }
 
     /// Tells of changes.
-    pub fn subscribe(&self) -> watch::Receiver<BTreeMap<NamespaceId, Order>> {
+    pub fn subscribe(&self) -> watch::Receiver<BTreeMap<NamespaceId, DesiredMode>> {
         self.0.subscribe()
     }
 }

@@ -154,14 +154,11 @@ pub(super) async fn watch_over(
                     term,
                     leader = elected.get(),
                     here = peer.quorum.is_leader(),
-                    "a leader is elected"
+                    "leader elected"
                 ),
-                None => tracing::info!(
-                    region,
-                    term,
-                    lost = leader.map(StoreId::get),
-                    "the leader is lost"
-                ),
+                None => {
+                    tracing::info!(region, term, lost = leader.map(StoreId::get), "leader lost")
+                }
             }
             leader = now;
         }
@@ -169,7 +166,7 @@ pub(super) async fn watch_over(
         if has_quorum != available {
             let (reached, needed) = peer.quorum.reached_and_needed();
             if has_quorum {
-                tracing::info!(region, term, reached, needed, "the quorum is back");
+                tracing::info!(region, term, reached, needed, "quorum restored");
             } else {
                 tracing::warn!(
                     region,

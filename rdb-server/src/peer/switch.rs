@@ -25,7 +25,7 @@
 
 pub mod driver;
 
-use super::desired_state::Order;
+use super::desired_state::DesiredMode;
 use rdb_proto::convert::vector_to_wire;
 use rdb_proto::raft::switch_step::Step;
 use rdb_proto::raft::{
@@ -71,7 +71,7 @@ pub struct Facts<'f> {
     /// What the log says of it.
     pub state: &'f NamespaceState,
     /// What is wanted of it.
-    pub order: &'f Order,
+    pub order: &'f DesiredMode,
     /// Who replicates the region.
     pub members: &'f Members,
 }
@@ -90,7 +90,7 @@ impl Facts<'_> {
 /// What to do.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
-    /// Ask a replica; its answer goes to [`Drive::heard`] with the round.
+    /// Ask a replica; its answer goes to [`SwitchMachine::heard`] with the round.
     Ask {
         /// Whom.
         to: StoreId,
@@ -99,7 +99,7 @@ pub enum Effect {
         /// Which round of questions it belongs to.
         round: u64,
     },
-    /// Get a step into the log, and call [`Drive::proposed`] when its fate is known.
+    /// Get a step into the log, and call [`SwitchMachine::proposed`] when its fate is known.
     Propose(SwitchStep),
 }
 
@@ -121,7 +121,7 @@ enum Phase {
 
 /// A namespace's change of mode in one region, while this replica leads it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Drive {
+pub struct SwitchMachine {
     /// The epoch and the attempt that the phase is about.
     about: (u64, u64),
     phase: Phase,
@@ -133,7 +133,7 @@ pub struct Drive {
     unfit: BTreeSet<StoreId>,
 }
 
-impl Drive {
+impl SwitchMachine {
     /// Looks at what the log says and at what is wanted; goes on from there.
     pub fn look(&mut self, facts: Facts<'_>) -> Vec<Effect> {
         let about = (facts.state.epoch.0, facts.order.attempt);

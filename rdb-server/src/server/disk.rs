@@ -7,8 +7,8 @@ use crate::store::disk_monitor::free_space_to_start;
 use rdb_raft::{FileSpool, MemorySpool};
 use rdb_runtime::disk_space::kept_bytes;
 use rdb_storage::{
-    Boundless, Committer, DataDir, Engine, MemoryEngine, OnFatal, Reserve, ReserveFile,
-    RocksEngine, RocksOptions,
+    Committer, DataDir, Engine, MemoryEngine, OnFatal, Reserve, ReserveFile, RocksEngine,
+    RocksOptions, Unlimited,
 };
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ pub(super) fn open_disk(config: &Config, on_fatal: OnFatal) -> Result<Disk, Star
                 engine,
                 spool: Arc::new(MemorySpool::default()),
                 store_uuid: uuid::Uuid::new_v4().to_string(),
-                reserve: Arc::new(Boundless),
+                reserve: Arc::new(Unlimited),
                 incarnation: rand::random(),
                 data_dir: None,
             })

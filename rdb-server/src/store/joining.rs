@@ -133,7 +133,7 @@ impl StoreCore {
                         planner.encode_to_vec(),
                     );
                     self.committer.commit(batch, Durability::Synced).await?;
-                    tracing::info!(planner = planner.store_id, disk = %planner.store_uuid, address = %planner.address, "waiting for this store to begin the cluster, and for no other");
+                    tracing::info!(planner = planner.store_id, disk = %planner.store_uuid, address = %planner.address, "promised to this coordinator; waiting for it to bootstrap the cluster");
                     self.cluster.promised(planner);
                 }
                 Step::Plan(members) if members.len() == 1 && Instant::now() < listens_until => {
@@ -150,7 +150,7 @@ impl StoreCore {
                             self.config.load().consistency.default_mode,
                         ),
                     };
-                    tracing::info!(cluster = %plan.cluster_id, "beginning a cluster");
+                    tracing::info!(cluster = %plan.cluster_id, "bootstrapping a cluster");
                     self.keep_plan(plan, true).await?;
                 }
                 Step::Adopt(plan) => self.keep_plan(plan, false).await?,
@@ -161,7 +161,7 @@ impl StoreCore {
                             ?missing,
                             planner,
                             ?heard,
-                            "waiting for the other first members: a cluster begins once all of them answer"
+                            "waiting for the other initial members: the cluster bootstraps once all of them respond"
                         );
                     }
                     let others = self.cluster.others();

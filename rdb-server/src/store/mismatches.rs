@@ -6,7 +6,7 @@
 use super::StoreCore;
 use rdb_proto::raft::{DeclaredNamespace, StoreStatus};
 use rdb_region::meta::MetaState;
-use rdb_region::modes::mismatch::{Change, Has};
+use rdb_region::modes::mismatch::{Change, ObservedMode};
 use rdb_region::modes::{data_regions, regions, text_of};
 use rdb_types::{NamespaceId, StoreId};
 use std::collections::BTreeMap;
@@ -100,7 +100,7 @@ impl StoreCore {
             let newest = regions(NamespaceId(row.id), &expected, reports);
             for (store, status) in statuses {
                 let declared = declared_mode(&status.declared, &row.name);
-                let has = Has::of(row, declared, &status.regions, &newest);
+                let has = ObservedMode::of(row, declared, &status.regions, &newest);
                 let change = kept.observe(row, *store, has, now, after);
                 changes.extend(change.map(|change| (row.name.clone(), change)));
             }

@@ -68,12 +68,12 @@ pub(super) fn tell(stores: &BTreeMap<StoreId, StoreRow>, changes: Vec<(StoreId, 
         let version = row.map_or("", |row| &*row.version);
         let store = store.get();
         match change {
-            Change::Member => tracing::info!(store, address, version, "a store is a member"),
+            Change::Member => tracing::info!(store, address, version, "discovered a member store"),
             Change::Silent(age) => {
                 let silent_ms = age.as_millis() as u64;
-                tracing::warn!(store, address, silent_ms, "nothing is heard of a store");
+                tracing::warn!(store, address, silent_ms, "a store is unreachable");
             }
-            Change::Back => tracing::info!(store, address, "the store is heard of again"),
+            Change::Back => tracing::info!(store, address, "the store is reachable again"),
         }
     }
 }

@@ -148,7 +148,7 @@ impl StoreCore {
             // Somebody was faster, or this copy of the tables was old.
             Ok(after) if !is_end_of(row, &after, !why.is_empty()) => {}
             Ok(_) if !why.is_empty() => {
-                tracing::warn!(namespace = %row.name, to = text_of(row.target), attempt = row.attempt, %why, "a switch of modes is given up, and what was done of it is undone");
+                tracing::warn!(namespace = %row.name, to = text_of(row.target), attempt = row.attempt, %why, "mode switch aborted; rolling back");
             }
             Ok(after) => self.settled(row, &after, &views, since.elapsed()),
             Err(error) => {
@@ -169,12 +169,12 @@ impl StoreCore {
         let (from, to) = (text_of(end.from), text_of(end.to));
         let name = &after.name;
         if before.mode == after.mode {
-            tracing::info!(namespace = %name, from, to, attempt = before.attempt, why = %end.why, "a switch of modes is undone");
+            tracing::info!(namespace = %name, from, to, attempt = before.attempt, why = %end.why, "mode switch rolled back");
             self.metrics.switched(name, from, to, "aborted", None);
             return;
         }
         let pause = Duration::from_micros(write_pause_us(after.mode, views));
-        tracing::info!(namespace = %name, from, to, attempt = before.attempt, ?took, write_pause = ?pause, "a switch of modes is done");
+        tracing::info!(namespace = %name, from, to, attempt = before.attempt, ?took, write_pause = ?pause, "mode switch complete");
         self.metrics.switched(name, from, to, "done", Some(pause));
     }
 }
@@ -227,6 +227,6 @@ fn announce(row: &NamespaceRow) {
         let end = row.last_switch.clone().unwrap_or_default();
         tracing::info!(namespace = %row.name, mode, attempt = row.attempt, why = %end.why, "mode switch rollback started");
     } else {
-        tracing::info!(namespace = %row.name, from = mode, to = target, attempt = row.attempt, accept_missing = ?row.accept_missing, "a namespace switches its mode");
+        tracing::info!(namespace = %row.name, from = mode, to = target, attempt = row.attempt, accept_missing = ?row.accept_missing, "mode switch started");
     }
 }

@@ -49,7 +49,7 @@ impl LogLevel {
         }
         // Under the old level, if that lets it through; else under the new one.
         let told = tracing::enabled!(tracing::Level::WARN);
-        let tell = || tracing::warn!(before, level, "the log level is changed");
+        let tell = || tracing::warn!(before, level, "log level changed");
         if told {
             tell();
         }

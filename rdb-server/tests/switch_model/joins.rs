@@ -9,7 +9,7 @@ use super::properties::Reach;
 use super::rules::Rule;
 use super::switches::{EVENTUAL, NONE, STRONG, caught, eventual, from, holds};
 use super::world::{Budget, store};
-use rdb_server::peer::desired_state::Order;
+use rdb_server::peer::desired_state::DesiredMode;
 use rdb_types::Mode;
 
 /// Two begin, and the third may join.
@@ -139,7 +139,7 @@ fn a_new_store_that_may_be_missing() {
         ..NONE
     };
     let mut model = of_two(eventual(&[], 3, left), false);
-    model.orders = vec![Order {
+    model.orders = vec![DesiredMode {
         target: Mode::Strong,
         attempt: 1,
         accept_missing: [store(2)].into(),

@@ -1,4 +1,4 @@
-//! Leader transitions in the switch model, which runs [`rdb_server::peer::switch::Drive`] in place of the real
+//! Leader transitions in the switch model, which runs [`rdb_server::peer::switch::SwitchMachine`] in place of the real
 //! driver.
 //!
 //! Like the driver, the model polls it after every event. The leader's request to itself completes immediately.
@@ -13,7 +13,7 @@ use super::world::{
 };
 use rdb_proto::convert::vector;
 use rdb_proto::raft::AskSealing;
-use rdb_server::peer::switch::{Drive, Effect, Facts, Held};
+use rdb_server::peer::switch::{Effect, Facts, Held, SwitchMachine};
 use rdb_types::{Epoch, StoreId, Timestamp};
 
 impl World {
@@ -21,7 +21,7 @@ impl World {
     pub fn drive(
         &mut self,
         model: &SwitchModel,
-        what: impl FnOnce(&mut Drive, Facts<'_>) -> Vec<Effect>,
+        what: impl FnOnce(&mut SwitchMachine, Facts<'_>) -> Vec<Effect>,
     ) {
         let (Some(leader), Some(order)) = (self.leader, self.ordered) else {
             return;

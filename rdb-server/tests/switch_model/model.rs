@@ -5,7 +5,7 @@ use super::properties::{self, Reach};
 use super::rules::{Rule, Rules};
 use super::world::{Budget, COPY_OF_NO_USE, Call, Late, Node, REPLICAS, Set, World, store};
 use rdb_region::switching::Members;
-use rdb_server::peer::desired_state::Order;
+use rdb_server::peer::desired_state::DesiredMode;
 use rdb_types::Mode;
 use stateright::{Model, Property};
 
@@ -13,7 +13,7 @@ use stateright::{Model, Property};
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Action {
     /// What the meta region wants changes.
-    Order,
+    DesiredMode,
     Elect(u8),
     /// A client writes at an eventual replica, and has its acknowledgement.
     Write(u8),
@@ -71,7 +71,7 @@ pub struct SwitchModel {
     pub joins_as_voter: bool,
     pub mode: Mode,
     /// What the meta region wants, one after the other.
-    pub orders: Vec<Order>,
+    pub orders: Vec<DesiredMode>,
     pub left: Budget,
     /// The log ends here.
     pub entries: u8,
@@ -85,7 +85,7 @@ pub struct SwitchModel {
 const ROUNDS: u8 = 6;
 
 impl SwitchModel {
-    pub fn new(mode: Mode, orders: Vec<Order>, left: Budget, entries: u8) -> SwitchModel {
+    pub fn new(mode: Mode, orders: Vec<DesiredMode>, left: Budget, entries: u8) -> SwitchModel {
         SwitchModel {
             rules: Rules::default(),
             founders: voters(0..REPLICAS),
@@ -195,7 +195,7 @@ impl SwitchModel {
     fn by_leader(&self, world: &World, actions: &mut Vec<Action>) {
         let next = world.ordered.map_or(0, |order| order + 1);
         if usize::from(next) < self.orders.len() {
-            actions.push(Action::Order);
+            actions.push(Action::DesiredMode);
         }
         for (at, proposal) in world.proposals.iter().enumerate() {
             if world.leader.is_some() && world.log.end() < self.entries {
@@ -305,7 +305,7 @@ impl SwitchModel {
     fn act(&self, world: &mut World, action: Action) {
         let rules = self.rules;
         match action {
-            Action::Order => {
+            Action::DesiredMode => {
                 world.ordered = Some(world.ordered.map_or(0, |order| order + 1));
                 world.look(self);
             }

@@ -4,7 +4,7 @@ use super::model::SwitchModel;
 use super::properties::Reach;
 use super::rules::{Rule, Rules};
 use super::world::{self, Budget};
-use rdb_server::peer::desired_state::Order;
+use rdb_server::peer::desired_state::DesiredMode;
 use rdb_types::Mode;
 
 pub const STRONG: (Mode, &[u8]) = (Mode::Strong, &[]);
@@ -27,11 +27,13 @@ pub const NONE: Budget = Budget {
 
 /// A namespace that begins in `mode` and is ordered about; a log of so many entries.
 pub fn from(mode: Mode, orders: &[(Mode, &[u8])], entries: u8, left: Budget) -> SwitchModel {
-    let orders = (1..).zip(orders).map(|(attempt, (target, missing))| Order {
-        target: *target,
-        attempt,
-        accept_missing: missing.iter().map(|who| world::store(*who)).collect(),
-    });
+    let orders = (1..)
+        .zip(orders)
+        .map(|(attempt, (target, missing))| DesiredMode {
+            target: *target,
+            attempt,
+            accept_missing: missing.iter().map(|who| world::store(*who)).collect(),
+        });
     SwitchModel::new(mode, orders.collect(), left, entries)
 }
 

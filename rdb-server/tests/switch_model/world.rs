@@ -3,7 +3,7 @@
 //! The state is compact because the checker creates and compares millions of them.
 
 use super::log::{Log, Seen};
-use rdb_server::peer::switch::Drive;
+use rdb_server::peer::switch::SwitchMachine;
 use rdb_types::{NamespaceId, StoreId, VersionVector};
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -249,18 +249,18 @@ pub struct Budget {
 /// The production switch state machine, with a hash that is computed once per change.
 #[derive(Clone, Debug)]
 pub struct Driving {
-    drive: Arc<Drive>,
+    drive: Arc<SwitchMachine>,
     hash: u64,
 }
 
 impl Default for Driving {
     fn default() -> Driving {
-        Driving::of(Drive::default())
+        Driving::of(SwitchMachine::default())
     }
 }
 
 impl Driving {
-    pub fn of(drive: Drive) -> Driving {
+    pub fn of(drive: SwitchMachine) -> Driving {
         let mut hasher = DefaultHasher::new();
         drive.hash(&mut hasher);
         let hash = hasher.finish();
@@ -268,7 +268,7 @@ impl Driving {
         Driving { drive, hash }
     }
 
-    pub fn take(&self) -> Drive {
+    pub fn take(&self) -> SwitchMachine {
         (*self.drive).clone()
     }
 }

@@ -78,7 +78,7 @@ async fn a_store_comes_back_while_clients_hold_every_place() {
             "{stores:?}"
         );
     }
-    let told = "only stores are let in";
+    let told = "only other stores may connect";
     let log = cluster.says(0, told).await;
     assert_eq!(log.matches(told).count(), 1, "once for all that came");
 }

@@ -8,7 +8,7 @@ use rdb_proto::kv;
 use rdb_proto::raft::CreateNamespaceRequest;
 use rdb_proto::raft::raft_service_client::RaftServiceClient;
 use rdb_testkit::wait::ensure;
-use rdb_types::Stamp;
+use rdb_types::Timestamp;
 use tonic::{Code, Status};
 
 /// Far more than clocks may differ by, and less than request ids may be old: those are of real time.
@@ -26,7 +26,7 @@ async fn advance(cluster: &Cluster, store: usize, to_unix_ms: u64) -> Result<(),
 async fn written_at(store: &Plain) -> Result<u64, String> {
     let put = store.put("k", "v").await;
     let put = put.map_err(|status| status.to_string())?;
-    Ok(Stamp(put.version).unix_ms())
+    Ok(Timestamp(put.version).unix_ms())
 }
 
 /// Waits until writes of both modes at that store bear that time or a later one, and gives the latest.
@@ -85,7 +85,7 @@ async fn a_store_with_a_clock_an_hour_ahead_harms_nobody() {
         "the wrong clock is noticed",
         async || match wrong.put("k", "wild").await {
             Err(_) => Ok(()),
-            Ok(put) => Err(format!("written at {:?}", Stamp(put.version))),
+            Ok(put) => Err(format!("written at {:?}", Timestamp(put.version))),
         },
     )
     .await;

@@ -279,7 +279,7 @@ async fn a_store_away_past_truncation_takes_a_copy_and_keeps_its_own_writes() {
     assert_eq!(reports[2].keys, 212);
     assert_eq!(value(&three, "shared").await.as_deref(), Some("new"));
     assert_eq!(value(&three, "deleted meanwhile").await, None);
-    cluster.says(2, "the copy is complete").await;
+    cluster.says(2, "anti-entropy sync complete").await;
 
     let to_strong = UpdateNamespaceModeRequest {
         namespace: NAME.to_owned(),
@@ -337,7 +337,7 @@ async fn both_sides_of_a_cut_outgrow_their_logs_and_take_copies_of_each_other() 
     let reports = converge(&cluster, id).await;
     assert_eq!(reports[0].keys, 200);
     eventually(PATIENT, "both sides took copies", async || {
-        let took = |store| cluster.log(store).contains("the copy is complete");
+        let took = |store| cluster.log(store).contains("anti-entropy sync complete");
         ensure(took(2) && (took(0) || took(1)), "one of them did not")
     })
     .await;
@@ -368,7 +368,7 @@ async fn conflicts_come_along_with_a_copy() {
     })
     .await;
     cluster.restart(2).await;
-    cluster.says(2, "the copy is complete").await;
+    cluster.says(2, "anti-entropy sync complete").await;
     assert_eq!(agree(&cluster, id).await[2].conflicts, 50);
 }
 

@@ -143,12 +143,12 @@ async fn a_coordinator_killed_at_each_step_of_a_switch_loses_nothing() {
     let mut cluster = declared("strong", &["--switch-timeout", "30s"]).await;
     let mut all = BTreeSet::new();
     let there = [
-        "a namespace switches its mode",
+        "mode switch started",
         "the namespace becomes eventual",
-        "a switch of modes is done",
+        "mode switch complete",
     ];
     let back = [
-        "a namespace switches its mode",
+        "mode switch started",
         // While it waits for a store that sleeps.
         "",
         // As often as it takes to come before the seal is committed.
@@ -161,7 +161,7 @@ async fn a_coordinator_killed_at_each_step_of_a_switch_loses_nothing() {
         BEING_SEALED,
         BEING_SEALED,
         "the namespace becomes strong",
-        "a switch of modes is done",
+        "mode switch complete",
     ];
     let mut between_begin_and_seal = false;
     let steps = there.map(|step| (EVENTUAL, step));

@@ -176,7 +176,7 @@ async fn expired_keys_never_come_back() {
     stores[2].put_as(short("later", 3_600_000)).await.unwrap();
     let got = stores[2].get("soon").await.unwrap();
     assert!(got.found, "it has not expired yet");
-    let lifetime_ms = got.expires_at_ms - rdb_types::Stamp(put.version).unix_ms() as i64;
+    let lifetime_ms = got.expires_at_ms - rdb_types::Timestamp(put.version).unix_ms() as i64;
     assert_eq!(
         lifetime_ms, 1500,
         "the lifetime counts from the write's own stamp"

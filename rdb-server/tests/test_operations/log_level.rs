@@ -76,7 +76,7 @@ async fn the_level_changes_at_run_time_and_a_reload_puts_the_configured_one_into
     })
     .await;
     let log = cluster.says(0, "configuration changed").await;
-    assert_eq!(log.matches("the log level is changed").count(), 3, "{log}");
+    assert_eq!(log.matches("log level changed").count(), 3, "{log}");
     for secret in ["kQ7zpassport", "vX9wsalary"] {
         assert!(!log.contains(secret), "{secret} in a log at level trace");
     }

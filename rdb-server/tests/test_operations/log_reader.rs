@@ -127,7 +127,7 @@ async fn a_store_whose_log_is_not_read_goes_on_and_tells_how_much_was_dropped() 
     store.talk_into_the_void().await;
 
     let lines = store.read();
-    let told = wait_for(&lines, 0, "lines of the log were dropped").await;
+    let told = wait_for(&lines, 0, "log lines were dropped").await;
     // Lines go on behind it, to the last one.
     store.signal("-HUP");
     let again = wait_for(&lines, told, "rdb_server::store::reload").await;

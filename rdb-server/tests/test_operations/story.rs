@@ -26,7 +26,7 @@ const EVENTUAL: i32 = 2;
 const KEY: &str = "kQ7zpassport";
 const VALUE: &str = "vX9wsalary";
 
-/// The metrics of the contract (`surface.md`): a name here is never renamed.
+/// The released metrics: a name here is never renamed.
 pub(crate) const CONTRACT: &[(&str, &[&str])] = &[
     ("flaredb_namespace_mode", &["namespace", "mode"]),
     ("flaredb_namespace_epoch", &["namespace"]),
@@ -152,35 +152,35 @@ const COMES: &[Came] = &[
 
 /// The event that comes only where a replica is seen between two leaders, which may be too short to be met: if it
 /// is said, then with these fields.
-const BY_CHANCE: (&str, &[&str]) = ("the leader is lost", &["region", "term", "lost"]);
+const BY_CHANCE: (&str, &[&str]) = ("leader lost", &["region", "term", "lost"]);
 
 /// The events of the story, at least: the message, and the fields that it has to bring.
 const EVENTS: &[(&str, &[&str])] = &[
     ("listening", &["store", "addr", "http_addr"]),
     ("member of the cluster", &["cluster", "members", "regions"]),
-    ("a store is a member", &["store", "address", "version"]),
-    ("a leader is elected", &["region", "term", "leader", "here"]),
+    (
+        "discovered a member store",
+        &["store", "address", "version"],
+    ),
+    ("leader elected", &["region", "term", "leader", "here"]),
     (
         "no leader with a quorum: writes and linearizable reads are refused",
         &["region", "term", "reached", "needed"],
     ),
+    ("quorum restored", &["region", "term", "reached", "needed"]),
+    ("a store is unreachable", &["store", "address", "silent_ms"]),
+    ("the store is reachable again", &["store", "address"]),
     (
-        "the quorum is back",
-        &["region", "term", "reached", "needed"],
+        "namespace created or already present",
+        &["namespace", "id", "mode"],
     ),
+    ("namespace policies changed", &["namespace", "id"]),
     (
-        "nothing is heard of a store",
-        &["store", "address", "silent_ms"],
-    ),
-    ("the store is heard of again", &["store", "address"]),
-    ("namespace is there", &["namespace", "id", "mode"]),
-    ("policies are changed", &["namespace", "id"]),
-    (
-        "a mode was asked for",
+        "mode switch requested",
         &["namespace", "asked", "mode", "target", "attempt"],
     ),
     (
-        "a namespace switches its mode",
+        "mode switch started",
         &["namespace", "from", "to", "attempt"],
     ),
     (
@@ -188,15 +188,15 @@ const EVENTS: &[(&str, &[&str])] = &[
         &["region", "term", "namespace_id", "epoch", "attempt"],
     ),
     (
-        "a switch of modes is done",
+        "mode switch complete",
         &["namespace", "from", "to", "attempt", "took", "write_pause"],
     ),
     (
-        "a switch of modes is given up, and what was done of it is undone",
+        "mode switch aborted; rolling back",
         &["namespace", "to", "attempt", "why"],
     ),
     (
-        "a switch of modes is undone",
+        "mode switch rolled back",
         &["namespace", "from", "to", "attempt", "why"],
     ),
     (
@@ -213,7 +213,7 @@ const EVENTS: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "the replica is within the objective for lag again",
+        "replica lag is within max_lag again",
         &["region", "namespace", "namespace_id", "epoch", "store"],
     ),
     (

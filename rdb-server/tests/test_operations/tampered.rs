@@ -11,7 +11,7 @@ use rdb_region::eventual::EventualState;
 use rdb_region::layout::eventual as layout;
 use rdb_storage::{Engine, Family, RocksEngine, RocksOptions, View, WriteBatch};
 use rdb_testkit::wait::ensure;
-use rdb_types::{Dot, GlobalKey, NamespaceId, Record, RegionId, Stamp, StoreId};
+use rdb_types::{Dot, GlobalKey, NamespaceId, Record, RegionId, StoreId, Timestamp};
 
 /// The store whose disk is wrong, by position; its id is one more.
 const WRONG: usize = 2;
@@ -58,8 +58,8 @@ fn postdate(engine: &RocksEngine, namespace: NamespaceId) {
     let at = layout::entry(region, namespace, Dot { origin, sequence });
     let stored = engine.get(Family::OriginLog, &at).unwrap().unwrap();
     let mut entry = OriginEntry::decode(stored).unwrap();
-    let ahead_ms = Stamp(entry.stamp).unix_ms() + 3_600_000;
-    entry.stamp = Stamp::pack(ahead_ms, 0, origin).0;
+    let ahead_ms = Timestamp(entry.stamp).unix_ms() + 3_600_000;
+    entry.stamp = Timestamp::pack(ahead_ms, 0, origin).0;
     let mut batch = WriteBatch::new();
     batch.put(Family::OriginLog, at, entry.encode_to_vec());
     engine.write(&batch).unwrap();

@@ -171,7 +171,7 @@ impl Host {
                 committer,
                 spool: self.spool.clone(),
                 store_uuid: format!("disk-{}", self.id),
-                reserve: Arc::new(rdb_storage::Boundless),
+                reserve: Arc::new(rdb_storage::Unlimited),
                 incarnation: seed,
                 data_dir: None,
             },

@@ -104,7 +104,7 @@ impl World {
             let took_ms = healed.elapsed().as_millis() as u64;
             if why.is_none() || took_ms >= done_or_undone::WITHIN_MS {
                 // A store that was alone with a wild clock: nobody takes its writes, and it answers, so that no seal comes
-                // about without them ("What is left open" in ARCHITECTURE.md).
+                // about without them (docs/limits.md).
                 let by_design = !self.wild.is_empty() && SwitchObserver::is_held(&running);
                 let why = why.filter(|_| !by_design);
                 return self.switches.settled(took_ms, why.as_deref());

@@ -116,7 +116,7 @@ impl<L: Listen> Incoming<L> {
             %from,
             limit = self.places.max_clients(),
             refused = self.places.refused(),
-            "client connections have reached limits.max_connections, so only stores are let in; \
+            "client connections have reached limits.max_connections, so only other stores may connect; \
              raise the limit or share connections between clients"
         );
     }

@@ -9,7 +9,7 @@ use crate::store::declared_mode;
 use rdb_proto::raft::{NamespaceMode, NamespaceRow, StoreMode};
 use rdb_region::meta::MetaState;
 use rdb_region::meta::modes::under_way;
-use rdb_region::modes::mismatch::Has;
+use rdb_region::modes::mismatch::ObservedMode;
 use rdb_region::modes::{data_regions, regions, state, text_of};
 use rdb_types::NamespaceId;
 
@@ -40,16 +40,16 @@ pub(super) fn of(
         let (has, applies) = match status {
             Ok(status) => {
                 let declared = declared_mode(&status.declared, &row.name);
-                let has = Has::of(row, declared, &status.regions, &views);
+                let has = ObservedMode::of(row, declared, &status.regions, &views);
                 let applies = has.applies_another(row).then(|| has.applies());
                 (has, applies)
             }
             Err(_) => {
-                let has = Has {
+                let has = ObservedMode {
                     declared: declared_mode(last_declared.unwrap_or_default(), &row.name),
                     applied: known.map_or(0, |known| known.applied),
                     epoch: known.map_or(0, |known| known.epoch),
-                    ..Has::default()
+                    ..ObservedMode::default()
                 };
                 let applies = known.filter(|known| !known.applies.is_empty());
                 let applies = applies.map(|known| {

@@ -164,7 +164,7 @@ impl MaintenanceWorker {
                         namespace_id = namespace.0,
                         epoch,
                         store = store.get(),
-                        "the replica is within the objective for lag again"
+                        "replica lag is within max_lag again"
                     );
                 }
                 continue;
@@ -244,7 +244,7 @@ impl MaintenanceWorker {
                     namespace = name,
                     namespace_id = namespace.0,
                     records = came.records,
-                    "the copy is complete"
+                    "anti-entropy sync complete"
                 ),
                 Err(error) => {
                     tracing::warn!(region, namespace = name, namespace_id = namespace.0, %error, "anti-entropy sync incomplete; retrying");

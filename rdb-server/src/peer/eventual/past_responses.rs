@@ -16,7 +16,7 @@ use rdb_types::{NamespaceId, Reason, RegionId, RequestId, Timestamp};
 use std::sync::Arc;
 
 /// A namespace's recorded responses to eventual writes.
-pub struct PastResponses {
+pub(crate) struct PastResponses {
     engine: Arc<dyn Engine>,
     region: RegionId,
     namespace: NamespaceId,
@@ -63,7 +63,7 @@ impl PastResponses {
     ///
     /// # Errors
     /// Reading failed, or this replica was not there when the write may have been answered.
-    pub fn of(&self, op: &WriteOp) -> Result<Option<WriteResult>, Error> {
+    pub(crate) fn of(&self, op: &WriteOp) -> Result<Option<WriteResult>, Error> {
         let Some(id) = RequestId::new(op.request_id.clone()) else {
             return Ok(None);
         };

@@ -1,14 +1,14 @@
 //! Runs a region's mode switches while this replica is the leader.
 //!
-//! Handles polling, request timeouts and the seal timeout. [`super::Drive`] decides what to send and
+//! Handles polling, request timeouts and the seal timeout. [`super::SwitchMachine`] decides what to send and
 //! propose.
 //!
 //! Invariant: no state outlives leadership. A new leader starts from the committed state.
 
-use super::{Drive, Effect, Facts, Held};
+use super::{Effect, Facts, Held, SwitchMachine};
 use crate::config::LiveConfig;
 use crate::peer::Peer;
-use crate::peer::desired_state::{DesiredState, Order};
+use crate::peer::desired_state::{DesiredMode, DesiredState};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -72,8 +72,8 @@ pub struct DriverCore {
 }
 
 struct Driven {
-    drive: Drive,
-    order: Order,
+    drive: SwitchMachine,
+    order: DesiredMode,
     /// Nothing is looked at before.
     rest_until: Instant,
     /// The end of the rest after a seal that was given up.
@@ -142,7 +142,7 @@ struct Seen {
 }
 
 impl Seen {
-    fn facts<'f>(&'f self, namespace: NamespaceId, order: &'f Order) -> Facts<'f> {
+    fn facts<'f>(&'f self, namespace: NamespaceId, order: &'f DesiredMode) -> Facts<'f> {
         Facts {
             namespace,
             state: &self.state,
@@ -195,10 +195,10 @@ impl Driver {
         }
     }
 
-    fn step(&mut self, peer: &Arc<Peer>, namespace: NamespaceId, order: Order, seen: &Seen) {
+    fn step(&mut self, peer: &Arc<Peer>, namespace: NamespaceId, order: DesiredMode, seen: &Seen) {
         let now = Instant::now();
         let driven = self.driven.entry(namespace).or_insert_with(|| Driven {
-            drive: Drive::default(),
+            drive: SwitchMachine::default(),
             order: order.clone(),
             rest_until: now,
             given_up_until: now,

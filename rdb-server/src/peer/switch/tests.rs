@@ -24,9 +24,9 @@ fn held(parts: &[(u64, u64)], digest: u128) -> Result<Held, String> {
 /// A region of three replicas, its log, and its leader.
 struct Region {
     state: NamespaceState,
-    order: Order,
+    order: DesiredMode,
     members: Members,
-    drive: Drive,
+    drive: SwitchMachine,
     asked: Vec<(StoreId, u64)>,
     told: String,
 }
@@ -36,7 +36,7 @@ impl Region {
         let three: BTreeSet<StoreId> = [1, 2, 3].map(store).into();
         Region {
             state: NamespaceState::new(mode),
-            order: Order {
+            order: DesiredMode {
                 target,
                 attempt: 1,
                 accept_missing: BTreeSet::new(),
@@ -45,13 +45,17 @@ impl Region {
                 voters: three.clone(),
                 all: three,
             },
-            drive: Drive::default(),
+            drive: SwitchMachine::default(),
             asked: Vec::new(),
             told: String::new(),
         }
     }
 
-    fn run(&mut self, event: &str, what: impl FnOnce(&mut Drive, Facts<'_>) -> Vec<Effect>) {
+    fn run(
+        &mut self,
+        event: &str,
+        what: impl FnOnce(&mut SwitchMachine, Facts<'_>) -> Vec<Effect>,
+    ) {
         writeln!(self.told, "< {event}").unwrap();
         let facts = Facts {
             namespace: NamespaceId(7),
@@ -397,7 +401,7 @@ fn answers_that_come_late_do_not_count() {
 #[test]
 fn answers_of_an_earlier_epoch_do_not_count_whatever_round_they_name() {
     let mut region = sealing();
-    region.drive = Drive::default();
+    region.drive = SwitchMachine::default();
     region.look();
     region.told.clear();
     let before_the_seal = || {
@@ -459,7 +463,7 @@ fn a_new_leader_goes_on_from_what_the_log_says() {
     for id in [1, 2, 3] {
         region.answer(id, held(&[(1, 9)], 0));
     }
-    region.drive = Drive::default();
+    region.drive = SwitchMachine::default();
     region.told.clear();
     region.look();
     assert_eq!(
@@ -471,7 +475,7 @@ fn a_new_leader_goes_on_from_what_the_log_says() {
 #[test]
 fn a_cancelled_switch_ends_the_seal_and_tells_every_region() {
     let mut region = sealing();
-    region.order = Order {
+    region.order = DesiredMode {
         target: Mode::Eventual,
         attempt: 2,
         accept_missing: BTreeSet::new(),

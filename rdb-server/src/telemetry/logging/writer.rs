@@ -85,7 +85,7 @@ impl Write for Drain {
             tracing::warn!(
                 lines = new,
                 since_start = dropped,
-                "lines of the log were dropped, because standard error was not read as fast as they came, or had no room"
+                "log lines were dropped because standard error was read too slowly or was full"
             );
         }
         self.out.flush()

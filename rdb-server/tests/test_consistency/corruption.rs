@@ -117,7 +117,7 @@ async fn a_store_that_reads_damaged_data_says_so_and_leads_no_more() {
         assert_eq!(refusal.meta("where"), "region 2");
     }
     // Said once, counted each time, not ready.
-    let said = "stored data is damaged: this replica gives up the lead";
+    let said = "stored data is corrupt: this replica gives up leadership";
     let log = cluster.says(0, said).await;
     assert_eq!(log.matches(said).count(), 1);
     let page = http::get(cluster.http_addr(0), "/metrics")
@@ -195,7 +195,7 @@ async fn a_store_whose_compaction_meets_damage_ends_with_exit_code_1_and_names_t
     let log = cluster.node(0).log_since_start();
     let last = log.lines().last().unwrap_or_default();
     assert_eq!(status.code(), Some(1), "{log}");
-    for part in ["can no longer be trusted: stored data is damaged", ".sst"] {
+    for part in ["can no longer be trusted: stored data is corrupt", ".sst"] {
         assert!(last.contains(part), "{log}");
     }
 }
