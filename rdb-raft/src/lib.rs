@@ -7,7 +7,7 @@
 //! | [`replica`], [`status`], [`machine`] | the interface for other crates; start here |
 //! | [`settings`], [`runtime`], [`wire`] | openraft's configuration, async runtime and protobuf encoding |
 //! | [`log_store`] | a region's log, on disk with its tail in memory |
-//! | [`network`], [`append_stream`], [`snapshot_sender`] | outgoing messages |
+//! | [`network`] | outgoing messages |
 //! | [`inbound`], [`snapshot_receiver`] | incoming messages |
 //! | [`followers`] | leadership confirmation for reads |
 //! | [`snapshot`] | the snapshot format: sorted rows of a frozen view, in chunks |
@@ -19,7 +19,6 @@
 //!   be read and sent earlier.
 //! - Raft reads the clock and the RNG only through [`runtime`].
 
-mod append_stream;
 pub mod contacts;
 mod followers;
 mod inbound;
@@ -35,7 +34,6 @@ mod runtime;
 mod settings;
 pub mod snapshot;
 mod snapshot_receiver;
-mod snapshot_sender;
 mod status;
 pub mod transport;
 pub mod wire;

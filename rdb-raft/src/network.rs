@@ -1,7 +1,7 @@
 //! Sends a replica's Raft messages over the [transport](crate::transport).
 //!
 //! This module selects each message's lane and deadline and converts failures to openraft errors.
-//! [`super::append_stream`] pipelines appends, and [`super::snapshot_sender`] sends snapshots.
+//! [`append_stream`] pipelines appends, and [`snapshot_sender`] sends snapshots.
 //!
 //! # Invariants
 //!
@@ -10,9 +10,12 @@
 //! - Heartbeats and votes use openraft's suggested deadline of one heartbeat interval. Appends and
 //!   snapshots do not, because nothing would commit at 40 ms of latency.
 
-use crate::append_stream::{AppendStream, Timeouts};
+mod append_stream;
+mod snapshot_sender;
+
 use crate::transport::{Lane, SharedTransport, TransportError};
-use crate::{Snapshot, SnapshotData, TypeConfig, Vote, WireError, snapshot_sender, wire};
+use crate::{Snapshot, SnapshotData, TypeConfig, Vote, WireError, wire};
+use append_stream::{AppendStream, Timeouts};
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};

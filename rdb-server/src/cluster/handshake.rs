@@ -383,7 +383,7 @@ mod tests {
             assert!(matches!(verdict, Verdict::Stranger(_)), "{verdict:?}");
             let verdict = judge(card, &known, End::Caller);
             assert!(matches!(verdict, Verdict::Fatal(_)), "{verdict:?}");
-            refuses(verdict, &[part, "says store 2"]);
+            refuses(verdict, &[part, "reported by store 2"]);
         }
     }
 

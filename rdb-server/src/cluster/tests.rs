@@ -255,7 +255,7 @@ fn an_older_copy_of_a_disk_is_refused_at_both_ends_and_its_store_ends() {
         };
         for part in [
             "data directory of store 2 (UUID u2, start 2) is an older copy",
-            "store 3 has met start 2",
+            "store 3 has seen start 2",
             "Never start it again",
         ] {
             assert!(heard.message.contains(part), "{part:?} in {heard}");

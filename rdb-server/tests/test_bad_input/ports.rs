@@ -91,7 +91,7 @@ async fn another_protocol_on_the_grpc_port_is_told_which_port_that_is() {
             "HTTP/1; probes and metrics",
         ),
         (&[0x16, 3, 1, 0, 5, 1, 0, 1, 0, 1], "TLS, which this port"),
-        (b"PRI * HTTP/3", "no protocol that is spoken here"),
+        (b"PRI * HTTP/3", "an unknown protocol"),
     ] {
         let (cluster, _) = one().await;
         let mut stream = TcpStream::connect(cluster.addr(0)).await.unwrap();

@@ -66,7 +66,11 @@ async fn an_older_copy_of_a_data_directory_is_refused_and_nothing_is_lost() {
         assert_eq!(exit.code(), Some(1), "start {again}");
         let log = cluster.node(1).log_since_start();
         let line = log.lines().last().unwrap_or_default();
-        for part in ["is an older copy", "store 3 has met start 2", "Never start"] {
+        for part in [
+            "is an older copy",
+            "store 3 has seen start 2",
+            "Never start",
+        ] {
             assert!(line.contains(part), "start {again}: {part:?} in {line}");
         }
     }

@@ -226,7 +226,7 @@ const EVENTS: &[(&str, &[&str])] = &[
     ),
     ("sending a snapshot", &["region", "term", "to", "snapshot"]),
     (
-        "the snapshot was sent, and is installed there",
+        "snapshot sent and installed",
         &["region", "term", "to", "snapshot", "bytes"],
     ),
     ("installed a snapshot", &["region", "index"]),

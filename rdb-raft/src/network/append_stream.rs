@@ -7,8 +7,8 @@
 //! - An error, a conflict or a higher vote ends the stream, since later requests depend on the
 //!   failed one. openraft then opens a new stream at the follower's actual position.
 
+use super::{RpcError, rpc_error};
 use crate::TypeConfig;
-use crate::network::{RpcError, rpc_error};
 use crate::transport::TransportError;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesOrdered, Stream, StreamExt};

@@ -1,4 +1,4 @@
-//! Sends a [snapshot](super::snapshot) to a replica that is too far behind to catch up from the
+//! Sends a [snapshot](crate::snapshot) to a replica that is too far behind to catch up from the
 //! log.
 //!
 //! Chunks are sent one at a time. Each response gives the next expected offset.
@@ -14,8 +14,8 @@
 //!   cancels it, or it makes no progress for `snapshot_stall`. After a stall, the next attempt has
 //!   the same id and resumes, unless openraft has a newer snapshot.
 
+use super::{Outbound, rpc_error};
 use crate::inbound::INSTALLING;
-use crate::network::{Outbound, rpc_error};
 use crate::snapshot::Chunk;
 use crate::transport::{Lane, TransportError};
 use crate::{Snapshot, SnapshotData, SnapshotMeta, TypeConfig, Vote, wire};
