@@ -47,7 +47,7 @@ pub(crate) struct Shared {
     )]
     pub(crate) namespace: String,
 
-    /// Output format [default: raw for get; otherwise table on a terminal and jsonl elsewhere]
+    /// Output format [default: raw for get, table for status; otherwise table on a terminal and jsonl elsewhere]
     #[arg(
         short,
         long,
@@ -66,7 +66,7 @@ pub(crate) struct Shared {
      \nraw does not escape anything. Use another format if keys or values can contain tabs or \
      newlines.\n\n\
      In JSON, 64-bit integers are strings, and a key or value that is not UTF-8 appears as \
-     key_base64 or value_base64. Default: raw for get; otherwise table on a terminal and jsonl \
+     key_base64 or value_base64. Default: raw for get, table for status; otherwise table on a terminal and jsonl \
      elsewhere")]
     pub(crate) output: Option<Format>,
 

@@ -16,12 +16,12 @@ pub(crate) const USAGE: u8 = 2;
 pub(crate) const NOT_FOUND: u8 = 3;
 /// 4: no store answers, or the stores have no quorum.
 pub(crate) const UNAVAILABLE: u8 = 4;
-/// 5: a compare-and-swap lost.
+/// 5: a compare-and-swap failed.
 pub(crate) const LOST: u8 = 5;
 
 /// For `--help`.
 pub(crate) const TABLE: &str = "Exit codes: 0 done, 1 error, 2 usage, 3 not found, 4 unavailable or no quorum, \
-                                5 compare-and-swap lost.";
+                                5 compare-and-swap failed.";
 
 /// Why a command did not do what it was asked to.
 #[derive(Debug)]

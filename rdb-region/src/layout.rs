@@ -7,7 +7,7 @@
 //! request_ids  region u64, generation u64, namespace u32, id  -> RequestIdRow
 //! expiry       region u64, namespace u32, 0, expires_at_ms u64, global key    -> nothing
 //!              region u64, namespace u32, 1, origin u16, sequence u64         -> global key
-//!              region u64, namespace u32, 2, global key                       -> epoch u64, stamp u64
+//!              region u64, namespace u32, 2, global key                       -> epoch u64, timestamp u64
 //! ```
 //! Integers are big-endian, so keys sort by their components. Kind 1 of `expiry` indexes the dead records of a
 //! namespace that is or was eventual: tombstones and expired records still in `data`. Kind 2 holds removal markers

@@ -451,7 +451,7 @@ fn may_switch(mut error: Error) -> Error {
 /// creation is not unknown of the write.
 fn not_created(name: &str, mut error: Error) -> Error {
     error.message = format!(
-        "namespace {name:?} had to be created first: {}; {}",
+        "could not create namespace {name:?} automatically: {}; {}",
         error.message,
         Outcome::NotApplied.clause("the write")
     );

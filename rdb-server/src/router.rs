@@ -336,7 +336,7 @@ impl Router {
         row: &NamespaceRow,
         options: &kv::ReadOptions,
         waits: &mut Waits,
-    ) -> Result<(Route, Settled), Error> {
+    ) -> Result<(Route, ReadBarrier), Error> {
         reach(&peer, NamespaceId(row.id), options.seen_epoch, waits.reach).await;
         let placed = placed(peer, row, options.seen_epoch, waits.deadline).await;
         let mut place = placed.map_err(without_outcome)?;
@@ -368,7 +368,7 @@ impl Router {
         row: &NamespaceRow,
         options: &kv::ReadOptions,
         waits: &mut Waits,
-    ) -> Result<Settled, Error> {
+    ) -> Result<ReadBarrier, Error> {
         let (peer, namespace) = (&place.peer, NamespaceId(row.id));
         let linearizable = !is_stale(options) && (place.mode == Mode::Strong || place.sealing);
         if linearizable {
@@ -401,7 +401,7 @@ impl Router {
             Mode::Strong => bound_ms(peer.staleness()),
             Mode::Eventual => bound_ms(peer.eventual().staleness(namespace)),
         };
-        Ok(Settled {
+        Ok(ReadBarrier {
             staleness_ms,
             token,
         })
@@ -692,7 +692,7 @@ impl Waits {
 }
 
 /// What came of waiting for a read.
-struct Settled {
+struct ReadBarrier {
     staleness_ms: u64,
     /// What the session had seen, all of which can be read here.
     token: Option<SessionToken>,

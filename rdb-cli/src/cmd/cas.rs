@@ -73,7 +73,7 @@ impl Cas {
             version => format!("is at version {version}"),
         };
         exit::note(&format!(
-            "flaredb: lost: {} {there}, not at version {}; read it again before you try again",
+            "flaredb: compare-and-swap failed: {} {there}, not at version {}; read it again before you try again",
             text::cell(&key),
             self.expected_version
         ));

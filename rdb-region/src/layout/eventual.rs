@@ -5,10 +5,10 @@
 //!               0, "eventual-ids/", region u64                   -> EventualIdsRow
 //! data          global key                                       -> record (as in strong namespaces)
 //! origin_log    region u64, namespace u32, origin u16, sequence u64   -> OriginEntry
-//! conflicts     region u64, namespace u32, 0, stamp u64, user key     -> ConflictRow
-//!               region u64, namespace u32, 1, length u32, user key, stamp u64   -> nothing
-//!               region u64, namespace u32, 2, stamp u64, user key     -> ConflictRow
-//!               region u64 | TOP, namespace u32, 0, stamp u64, user key     -> ConflictRow
+//! conflicts     region u64, namespace u32, 0, timestamp u64, user key     -> ConflictRow
+//!               region u64, namespace u32, 1, length u32, user key, timestamp u64   -> nothing
+//!               region u64, namespace u32, 2, timestamp u64, user key     -> ConflictRow
+//!               region u64 | TOP, namespace u32, 0, timestamp u64, user key     -> ConflictRow
 //! request_ids   region u64 | TOP, ...                            -> RequestIdRow
 //! ```
 //! Integers are big-endian, so keys sort by their components. Expiring and dead records are indexed as in strong

@@ -296,7 +296,7 @@ impl Health {
                 let kept = kept_bytes(context.reserve_bytes, space.total_bytes);
                 // What the reserve file holds is free to the store: it gives it up when it needs it.
                 let seen = format!(
-                    "{} free, {} in the reserve file; writes are rejected when the sum is below {}",
+                    "{} free, {} in the reserve file; puts are rejected when the sum is below {}",
                     readable(space.free_bytes),
                     readable(context.reserve.held_bytes()),
                     readable(kept)

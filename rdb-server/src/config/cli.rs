@@ -150,8 +150,8 @@ pub struct Cli {
 const AFTER_HELP: &str = "\
 File:
   Sections [store] [cluster] [consistency] [raft] [namespaces.NAME] [storage] [limits] [log]; a key
-  has the name of its flag with underscores: --quorum-timeout is quorum_timeout in [consistency]. These
-  differ: --store-id is store.id, --cluster-name is cluster.name, --log-level is log.level,
+  has the name of its flag with underscores: --quorum-timeout is quorum_timeout in [consistency].
+  These differ: --store-id is store.id, --cluster-name is cluster.name, --log-level is log.level,
   --log-format is log.format, and --peer is an entry of cluster.peers = { 1 = \"host:port\" }.
 
   Keys of a namespace that have no flag:

@@ -19,10 +19,12 @@ pub struct UnitError(&'static str);
 const SYNTAX: UnitError = UnitError("expected a number and a unit");
 const NO_UNIT: UnitError = UnitError("the unit is missing");
 const UNKNOWN_UNIT: UnitError = UnitError("unknown unit");
-const RANGE: UnitError = UnitError("the value is too large or too precise");
+const RANGE: UnitError = UnitError("the value is too large, or finer than a byte or a millisecond");
 const CALENDAR: UnitError =
     UnitError("months and years are ambiguous; use m for minutes or d for days");
-const SIZE_UNIT: UnitError = UnitError("the unit is ambiguous; GB is 10^9 bytes and GiB is 2^30");
+const SIZE_UNIT: UnitError = UnitError(
+    "the unit is ambiguous; end it with a capital B, as in GB (10^9 bytes) or GiB (2^30)",
+);
 
 /// A number of bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

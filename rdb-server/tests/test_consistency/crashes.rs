@@ -143,7 +143,7 @@ async fn majority_killed_is_no_quorum_and_nothing_is_lost() {
             .outcome("not_applied");
         let says = |part: &str| unborn.message.contains(part);
         assert!(
-            says("had to be created first") && says("the write was not applied"),
+            says("could not create namespace") && says("the write was not applied"),
             "{unborn:?}"
         );
         assert!(!says("whether"), "{unborn:?}");

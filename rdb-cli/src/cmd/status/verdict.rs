@@ -127,7 +127,7 @@ impl Verdict {
                 _ => "nothing can be written to strong namespaces there",
             };
             self.lost.push(format!(
-                "region {} has no quorum ({} of {} stores report it): {stands_still}{sealing}; {do_next}",
+                "region {} has no quorum ({} of {} replicas are reachable): {stands_still}{sealing}; {do_next}",
                 region.id,
                 view.replicas,
                 answer.stores.len()

@@ -1,46 +1,54 @@
-//! Aliases for log targets, so that a filter under `rdb_server` also covers the crates that the server is made of.
+//! Aliases for log targets, which keep the filters of release 0.1.0 working.
 
-/// Each alias, and the module that it selects.
+/// Each released target, and the module that writes its lines.
+#[rustfmt::skip]
 const ALIASES: &[(&str, &str)] = &[
-    ("rdb_server::raft", "rdb_raft"),
-    ("rdb_server::transport", "rdb_raft::transport"),
-    ("rdb_server::region", "rdb_region"),
-    ("rdb_server::eventual", "rdb_region::eventual"),
+    ("rdb_server", "rdb_raft"),
+    ("rdb_server", "rdb_region"),
+    ("rdb_server", "rdb_runtime"),
     ("rdb_server::clock", "rdb_runtime::clock"),
-    ("rdb_server::tasks", "rdb_runtime::tasks"),
-    ("rdb_server::error", "rdb_runtime::error"),
-    ("rdb_server::host", "rdb_runtime::host"),
-    ("rdb_server::room", "rdb_runtime::disk_space"),
+    ("rdb_server::raft::inbound", "rdb_raft::inbound"),
+    ("rdb_server::raft::log_store", "rdb_raft::log_store"),
+    ("rdb_server::raft::snapshot_receiver", "rdb_raft::snapshot_receiver"),
+    ("rdb_server::raft::snapshot_sender", "rdb_raft::network"),
+    ("rdb_server::transport::grpc::accept", "rdb_raft::transport::grpc::accept"),
+    ("rdb_server::transport::grpc::line", "rdb_raft::transport::grpc::line"),
+    ("rdb_server::region::install", "rdb_region::install"),
+    ("rdb_server::region::machine", "rdb_region::machine"),
+    ("rdb_server::region::fresh_copy", "rdb_server::peer::resync"),
+    ("rdb_server::http::accept", "rdb_server::frontend::http::listener"),
+    ("rdb_server::http::listing", "rdb_server::frontend::http::scan"),
     ("rdb_server::logging", "rdb_server::telemetry::logging"),
-    ("rdb_server::http", "rdb_server::frontend::http"),
-    ("rdb_server::grpc_edge", "rdb_server::frontend::grpc"),
-    ("rdb_server::kv_service", "rdb_server::api::kv"),
-    ("rdb_server::admin_service", "rdb_server::api::admin"),
-    ("rdb_server::raft_service", "rdb_server::api::modes"),
+    ("rdb_server::raft_service::switching", "rdb_server::api::modes::switching"),
+    ("rdb_server::server::edges", "rdb_server::server::front_ends"),
+    ("rdb_server::peer::damage", "rdb_server::peer::corruption"),
+    ("rdb_server::peer::eventual::copy", "rdb_server::peer::eventual::anti_entropy"),
+    ("rdb_server::peer::eventual::keeper", "rdb_server::peer::eventual::maintenance"),
+    ("rdb_server::peer::room", "rdb_server::peer::disk_space"),
+    ("rdb_server::peer::telling", "rdb_server::peer::quarantine"),
+    ("rdb_server::peer::watching", "rdb_server::peer::monitor"),
+    ("rdb_server::store::room", "rdb_server::store::disk_monitor"),
+    ("rdb_server::store::starts", "rdb_server::store::incarnations"),
 ];
 
 /// Adds a directive for each module that `filter` selects through an alias.
 pub(super) fn expand(filter: &str) -> String {
-    // Of two directives for one target the later wins, so the more specific ones go last.
-    let mut given: Vec<_> = filter
-        .split(',')
-        .filter_map(|it| it.split_once('='))
-        .collect();
-    given.sort_by_key(|(target, _)| target.len());
-    let mut directives = Vec::new();
-    for (target, level) in given {
-        for (alias, module) in ALIASES {
-            let submodule = target
-                .strip_prefix(alias)
-                .filter(|rest| rest.starts_with("::"));
-            // A parent of both the alias and the module selects the module already.
-            let parent = alias.starts_with(target) && !module.starts_with(target);
-            if let Some(rest) = submodule.or(parent.then_some("")) {
-                directives.push(format!("{module}{rest}={level}"));
-            }
+    // As in `EnvFilter`, the longest matching prefix wins.
+    let best_match = |name: &str| {
+        filter
+            .split(',')
+            .filter_map(|directive| directive.split_once('='))
+            .filter(|(target, _)| name.starts_with(target))
+            .max_by_key(|(target, _)| target.len())
+    };
+    let mut directives = vec![filter.to_owned()];
+    for (alias, module) in ALIASES {
+        let named_directly =
+            best_match(module).is_some_and(|(target, _)| !alias.starts_with(target));
+        if !named_directly && let Some((_, level)) = best_match(alias) {
+            directives.push(format!("{module}={level}"));
         }
     }
-    directives.push(filter.to_owned());
     directives.join(",")
 }
 
@@ -49,14 +57,14 @@ mod tests {
     use tracing::{Level, enabled};
     use tracing_subscriber::prelude::*;
 
-    /// Whether the filter passes debug lines of Raft's network, the clock and the API.
+    /// Whether the filter passes debug lines of Raft, the transport and the peer monitor.
     fn passes(filter: &str) -> [bool; 3] {
         let subscriber = tracing_subscriber::registry().with(super::super::filter(filter).unwrap());
         tracing::subscriber::with_default(subscriber, || {
             [
-                enabled!(target: "rdb_raft::network", Level::DEBUG),
-                enabled!(target: "rdb_runtime::clock", Level::DEBUG),
-                enabled!(target: "rdb_server::api::kv", Level::DEBUG),
+                enabled!(target: "rdb_raft::inbound", Level::DEBUG),
+                enabled!(target: "rdb_raft::transport::grpc::line", Level::DEBUG),
+                enabled!(target: "rdb_server::peer::monitor", Level::DEBUG),
             ]
         })
     }
@@ -70,11 +78,13 @@ mod tests {
                 "rdb_server::raft=debug,rdb_server=warn",
                 [true, false, false],
             ),
-            ("rdb_server::raft::network=debug", [true, false, false]),
-            ("rdb_server::raft::inbound=debug", [false, false, false]),
-            ("rdb_raft=off,rdb_server=debug", [false, true, true]),
+            ("rdb_server::raft::inbound=debug", [true, false, false]),
+            ("rdb_server::raft::log_store=debug", [false, false, false]),
+            ("rdb_raft=off,rdb_server=debug", [false, false, true]),
+            ("debug,rdb_server::raft=off", [false, true, true]),
+            ("rdb_server::peer::watching=debug", [false, false, true]),
             (
-                "rdb_server=warn,rdb_server::api=debug",
+                "rdb_server=warn,rdb_server::peer::monitor=debug",
                 [false, false, true],
             ),
         ] {
