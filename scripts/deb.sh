@@ -62,7 +62,7 @@ done
 sed 's|^#data_dir = "\./data"$|data_dir = "/var/lib/flaredb"|' deploy/flaredb.example.toml >"$files/flaredb.toml"
 grep -q '^data_dir = "/var/lib/flaredb"$' "$files/flaredb.toml" \
   || fail "deploy/flaredb.example.toml has no data_dir line"
-"$files/rdb-server" --config "$files/flaredb.toml" --check-config >/dev/null
+"$files/rdb-server" --config "$files/flaredb.toml" --print-config >/dev/null
 
 licences >"$files/third-party-licences"
 gzip -9 --no-name "$files"/man/* "$files/third-party-licences"

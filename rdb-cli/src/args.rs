@@ -4,8 +4,11 @@
 
 use crate::cmd;
 use crate::exit::{self, Error};
+use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::{Args as ClapArgs, Parser, Subcommand, ValueEnum};
 use rdb_client::{Client, ClientOptions, RetryPolicy};
+use rdb_server::config::{ThisHost, expand_home};
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// The FlareDB command-line client.
@@ -17,6 +20,21 @@ pub(crate) struct Args {
     pub(crate) shared: Shared,
     #[command(subcommand)]
     pub(crate) command: Command,
+}
+
+/// Lets every argument with a fixed set of words accept them in any case.
+pub(crate) fn ignoring_case(command: clap::Command) -> clap::Command {
+    command
+        .mut_args(|arg| {
+            let has_words = !arg.get_possible_values().is_empty();
+            arg.ignore_case(has_words)
+        })
+        .mut_subcommands(ignoring_case)
+}
+
+/// Parses a path, in which a leading `~` is the home directory.
+pub(crate) fn path() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().map(|path| expand_home(path, &ThisHost))
 }
 
 /// Flags that apply to every command.
@@ -222,11 +240,37 @@ impl Consistency {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::CommandFactory;
+    use clap::{CommandFactory, FromArgMatches};
 
     #[test]
     fn the_definition_is_consistent() {
         Args::command().debug_assert();
+    }
+
+    #[test]
+    fn words_may_have_any_case() {
+        for line in [
+            "flaredb get k -o JSON",
+            "flaredb ns create n --mode Eventual --durability RELAXED --ttl None",
+            "flaredb ns set-mode n STRONG",
+            "flaredb completion Bash",
+        ] {
+            let parse = |line: &str| {
+                let matches = ignoring_case(Args::command()).try_get_matches_from(line.split(' '));
+                format!("{:?}", Args::from_arg_matches(&matches.unwrap()).unwrap())
+            };
+            assert_eq!(parse(line), parse(&line.to_lowercase()));
+        }
+    }
+
+    #[test]
+    fn a_tilde_that_the_shell_left_is_the_home_directory() {
+        let args = Args::parse_from(["flaredb", "put", "k", "--file=~/value"]);
+        let expected = std::env::home_dir().unwrap().join("value");
+        assert!(
+            format!("{args:?}").contains(&format!("{expected:?}")),
+            "{args:?}"
+        );
     }
 
     #[test]

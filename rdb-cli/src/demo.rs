@@ -51,7 +51,7 @@ pub(crate) struct Demo {
     #[arg(long)]
     keep: bool,
     /// Directory for the data, kept afterwards [default: a temporary directory]
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = crate::args::path())]
     data_dir: Option<PathBuf>,
     /// Seconds of load between one event and the next
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=600))]

@@ -6,10 +6,11 @@
 )]
 
 use clap::Parser;
-use rdb_server::config::{self, Cli, LogConfig, LogFormat};
+use rdb_server::config::{self, Cli, Config, LogConfig, LogFormat, Origins, ThisHost};
 use rdb_server::logging::{self, LogLevel};
-use rdb_server::server::{NewConfig, Store, StoreOptions, open_files};
+use rdb_server::server::{NewConfig, Store, StoreOptions, open_files, preflight};
 use rdb_server::service_manager;
+use std::io::Write;
 use std::pin::pin;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -33,7 +34,10 @@ fn main() -> ExitCode {
 
 fn run_process() -> ExitCode {
     let cli = Cli::parse();
-    let mut loaded = match config::load(&cli, config::process_env(), |path| std::fs::read(path)) {
+    let loaded = config::load_on(&ThisHost, &cli, config::process_env(), |path| {
+        std::fs::read(path)
+    });
+    let (mut loaded, origins) = match loaded {
         Ok(loaded) => loaded,
         Err(errors) => {
             // The file's own word on the format is not known: it may be what is wrong.
@@ -43,7 +47,8 @@ fn run_process() -> ExitCode {
                     .find(|(name, _)| name == "FLAREDB_LOG__FORMAT")
                     .map(|(_, value)| value)
             });
-            if format.as_deref() == Some("json") && !cli.check_config {
+            let is_json = format.is_some_and(|format| format.trim().eq_ignore_ascii_case("json"));
+            if is_json && !cli.check_config && !cli.print_config {
                 let log = LogConfig {
                     format: LogFormat::Json,
                     ..LogConfig::default()
@@ -68,12 +73,8 @@ fn run_process() -> ExitCode {
         )
     });
     let warnings: Vec<String> = loaded.warnings.iter().cloned().chain(silent).collect();
-    if cli.check_config {
-        for warning in &warnings {
-            eprintln!("warning: {warning}");
-        }
-        println!("the configuration is good");
-        return ExitCode::SUCCESS;
+    if cli.check_config || cli.print_config {
+        return report(&cli, loaded.config, &origins, warnings);
     }
     let level = match logging::start(&loaded.config.log) {
         Ok(level) => Arc::new(level),
@@ -93,6 +94,41 @@ fn run_process() -> ExitCode {
         Err(error) => return fail(&format!("cannot start: {error}")),
     };
     runtime.block_on(run(loaded, cli, level))
+}
+
+/// Runs `--check-config` and `--print-config`.
+fn report(cli: &Cli, mut config: Config, origins: &Origins, mut warnings: Vec<String>) -> ExitCode {
+    let mut errors = Vec::new();
+    if cli.check_config {
+        let findings = preflight::check(&config);
+        warnings.extend(findings.warnings);
+        errors = findings.errors;
+    }
+    for warning in &warnings {
+        eprintln!("warning: {warning}");
+    }
+    for error in &errors {
+        eprintln!("{error}");
+    }
+    if cli.print_config {
+        // An absolute path keeps its meaning wherever the output is saved.
+        if let Ok(path) = std::path::absolute(&config.store.data_dir) {
+            config.store.data_dir = path;
+        }
+        let text = config.to_toml_with_origins(origins);
+        if let Err(error) = std::io::stdout().write_all(text.as_bytes())
+            && error.kind() != std::io::ErrorKind::BrokenPipe
+        {
+            eprintln!("cannot print the configuration: {error}");
+            return ExitCode::FAILURE;
+        }
+    } else if errors.is_empty() {
+        println!("the configuration is good");
+    }
+    match errors.is_empty() {
+        true => ExitCode::SUCCESS,
+        false => ExitCode::FAILURE,
+    }
 }
 
 /// The last word of a process that cannot start or go on: a line as plain as it can be, or in JSON where

@@ -17,6 +17,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// The namespace that a write names.
+pub(crate) enum Lookup {
+    Found(NamespaceRow),
+    /// It has never existed, and a write that stores a value would create it in this mode.
+    Absent(Mode),
+}
+
 /// Finds, creates and installs namespaces.
 #[derive(Clone)]
 pub struct Namespaces {
@@ -162,21 +169,39 @@ impl Namespaces {
         }
     }
 
-    /// The namespace of a write; created in the default mode if there is none.
+    /// The namespace of a write. An unknown one is created only if the write `stores` a value in
+    /// the mode that it would get.
     pub(crate) async fn find_or_create(
         &self,
         name: &str,
+        stores: impl Fn(Mode) -> bool,
         deadline: Instant,
-    ) -> Result<NamespaceRow, Error> {
+    ) -> Result<Lookup, Error> {
         let parsed = Self::parse(name)?;
         if let Some(row) = self.known(&parsed) {
-            return Ok(row);
+            return Ok(Lookup::Found(row));
         }
         // `default` is there once the cluster is.
         if parsed.as_str() == NamespaceName::DEFAULT
             || !self.manager.context().config.load().consistency.auto_create
         {
-            return self.find(name, deadline).await;
+            return self.find(name, deadline).await.map(Lookup::Found);
+        }
+        if !(stores(Mode::Strong) && stores(Mode::Eventual)) {
+            let tables = self.refresh(deadline).await?;
+            let cluster = tables.cluster.as_ref().ok_or_else(meta::not_initialised)?;
+            if let Some(row) = tables.namespace(name) {
+                return Ok(Lookup::Found(row.clone()));
+            }
+            let was_deleted = tables.namespaces.values().any(|row| row.name == name);
+            if was_deleted {
+                return Err(meta::not_found(name));
+            }
+            let declared = tables.declared_by_all(name).map(|(mode, _)| mode);
+            let mode = convert::mode(declared.unwrap_or(cluster.default_mode)).unwrap_or_default();
+            if !stores(mode) {
+                return Ok(Lookup::Absent(mode));
+            }
         }
         self.create(
             CreateNamespaceCommand {
@@ -187,6 +212,7 @@ impl Namespaces {
             deadline,
         )
         .await
+        .map(Lookup::Found)
         .map_err(|error| not_created(parsed.as_str(), error))
     }
 

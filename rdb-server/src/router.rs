@@ -1,9 +1,10 @@
 //! Routes key requests to their regions and combines the results and receipts.
 //!
 //! A request uses one barrier for all its reads, and one queue entry for all its writes to a region. [`route`]
-//! checks the mode and epoch, [`scan`] and [`pages`] serve scans, and [`watch`] serves watches. The router is
-//! protocol-neutral and expects decoded, validated requests.
+//! checks the mode and epoch, [`scan`] and [`pages`] serve scans, and [`watch`] serves watches. [`absent`] answers writes
+//! that need no namespace. The router is protocol-neutral and expects decoded, validated requests.
 
+mod absent;
 mod pages;
 mod route;
 mod scan;
@@ -11,7 +12,7 @@ pub(crate) mod watch;
 
 pub(crate) use pages::PageTimeout;
 
-use crate::namespace::Namespaces;
+use crate::namespace::{Lookup, Namespaces};
 use crate::peer::Peer;
 use crate::peer::admission::AdmissionLimiter;
 use crate::peer::strong::result_of;
@@ -498,8 +499,18 @@ impl Router {
     ) -> Vec<Result<Written, Error>> {
         let count = ops.len();
         let all = |error: Error| (0..count).map(|_| Err(error.clone())).collect();
-        let row = match self.namespaces.find_or_create(namespace, deadline).await {
-            Ok(row) => row,
+        let stores = |mode| ops.iter().any(|(op, _)| absent::stores(op, mode));
+        let row = match self
+            .namespaces
+            .find_or_create(namespace, stores, deadline)
+            .await
+        {
+            Ok(Lookup::Found(row)) => row,
+            Ok(Lookup::Absent(mode)) => {
+                let answer =
+                    |(op, _): &(WriteOp, u64)| absent::answer(self.me, namespace, mode, op);
+                return ops.iter().map(answer).collect();
+            }
             // What was not known to be there cannot have been written to.
             Err(error) => return all(error.outcome(Outcome::NotApplied)),
         };

@@ -15,6 +15,7 @@
 mod disk;
 mod front_ends;
 pub mod open_files;
+pub mod preflight;
 mod task_scope;
 
 use crate::config::{Config, LiveConfig};

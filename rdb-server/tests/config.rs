@@ -12,6 +12,8 @@ mod documents;
 mod errors;
 #[path = "config/garbage.rs"]
 mod garbage;
+#[path = "config/host.rs"]
+mod host;
 #[path = "config/reload.rs"]
 mod reload;
 
@@ -23,7 +25,7 @@ use std::time::Duration;
 use clap::Parser;
 use rdb_server::config::{
     ByteSize, Cli, Config, ConfigErrors, Durability, EngineKind, Loaded, LogFormat, Mode,
-    NamespaceConfig, SplitKey, load,
+    NamespaceConfig, SplitKey, load, load_on,
 };
 
 /// Loads `file` (none if empty) as `flaredb.toml`, with the given variables and flags.
@@ -36,10 +38,11 @@ fn try_load(file: &str, env: &[(&str, &str)], flags: &[&str]) -> Result<Loaded, 
     let env = env
         .iter()
         .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-    load(&cli, env, |path| {
+    load_on(&host::FakeHost::default(), &cli, env, |path| {
         assert_eq!(path, Path::new("flaredb.toml"));
         Ok(file.to_owned())
     })
+    .map(|(loaded, _)| loaded)
 }
 
 fn config(file: &str, env: &[(&str, &str)], flags: &[&str]) -> Config {
@@ -301,6 +304,37 @@ fn every_key_can_be_set_in_a_file() {
     );
     assert_eq!(config.log.level, "warn,rdb_server::raft=debug");
     assert_eq!(config.log.format, LogFormat::Json);
+}
+
+#[test]
+fn values_are_accepted_as_people_type_them() {
+    let typed = config(
+        "\u{feff}[store]\r\nid = 9\r\nengine = \"Memory\"\r\n[namespaces.a]\r\ndurability = \"RELAXED\"\r\n",
+        &[
+            ("FLAREDB_CLUSTER__PEERS", "1 = a:1, 2 = b:1,\r"),
+            ("FLAREDB_CONSISTENCY__AUTO_CREATE", "No"),
+            ("FLAREDB_CONSISTENCY__QUORUM_TIMEOUT", "1.5S\r"),
+            ("FLAREDB_LOG__LEVEL", "WARNING, rdb_raft = Debug"),
+            ("FLAREDB_RAFT__SNAPSHOT_AFTER", "30_000 "),
+        ],
+        &[
+            "--default-mode=Eventual",
+            "--namespace-mode=a = STRONG",
+            "--log-format=JSON",
+            "--reserve=1gb",
+            "--shutdown-delay=0",
+        ],
+    );
+    let canonical = r#"
+        store = { id = 9, engine = "memory" }
+        cluster.peers = { 1 = "a:1", 2 = "b:1" }
+        consistency = { default_mode = "eventual", auto_create = false, quorum_timeout = "1500ms" }
+        raft.snapshot_after = 30000
+        namespaces.a = { mode = "strong", durability = "relaxed" }
+        storage.reserve = 1000000000
+        log = { level = "warn,rdb_raft=debug", format = "json" }
+    "#;
+    assert_eq!(typed, config(canonical, &[], &[]));
 }
 
 #[test]

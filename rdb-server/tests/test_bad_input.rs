@@ -16,6 +16,8 @@ mod messages;
 #[path = "test_bad_input/ports.rs"]
 mod ports;
 mod support;
+#[path = "test_bad_input/unknown_namespaces.rs"]
+mod unknown_namespaces;
 
 use rdb_proto::kv;
 use support::calls::{Plain, Refusal, refused, text};

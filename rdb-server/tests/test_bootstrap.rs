@@ -666,6 +666,8 @@ async fn check_config_says_what_is_wrong_and_touches_nothing() {
             "--config".to_owned(),
             file.display().to_string(),
             "--check-config".to_owned(),
+            "--addr=127.0.0.1:0".to_owned(),
+            "--http-addr=127.0.0.1:0".to_owned(),
         ];
         run_to_exit(&args, ENDS).await
     };
@@ -707,7 +709,7 @@ async fn check_config_says_what_is_wrong_and_touches_nothing() {
 #[test]
 fn a_process_that_may_open_few_files_says_so_and_lets_fewer_clients_in() {
     let mut shell = std::process::Command::new("sh");
-    shell.args(["-c", "ulimit -n 1000 && exec \"$0\" --check-config"]);
+    shell.args(["-c", "ulimit -n 1000 && exec \"$0\" --print-config"]);
     let output = shell.arg(server()).output();
     let output = output.unwrap();
     let said = String::from_utf8_lossy(&output.stderr);

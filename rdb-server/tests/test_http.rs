@@ -14,6 +14,8 @@ mod http_kv;
 mod http_listing;
 #[path = "test_http/operating.rs"]
 mod http_operating;
+#[path = "test_http/semantics.rs"]
+mod http_semantics;
 mod support;
 #[path = "test_http/web.rs"]
 mod web;

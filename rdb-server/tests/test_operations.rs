@@ -7,8 +7,12 @@
 )]
 #![allow(clippy::print_stdout, reason = "what was measured is worth reading")]
 
+#[path = "test_operations/configuration.rs"]
+mod configuration;
 #[path = "test_operations/deploy.rs"]
 mod deploy;
+#[path = "test_operations/health_watch.rs"]
+mod health_watch;
 #[path = "test_operations/leaving.rs"]
 mod leaving;
 #[path = "test_operations/log_level.rs"]

@@ -16,9 +16,11 @@
 //! - `STORE` is replaced atomically: write a temporary file, sync, rename, sync the directory.
 //! - The store id and UUID never change. The cluster id is set once.
 
+mod read_only;
 mod store_file;
 
 use std::{
+    ffi::OsStr,
     fs::{self, File, OpenOptions, TryLockError},
     io::{
         self,
@@ -39,6 +41,43 @@ const LOCK_FILE: &str = "LOCK";
 pub(crate) const STORE_FILE: &str = "STORE";
 const NEW_STORE_FILE: &str = "STORE.new";
 const DB_DIRECTORY: &str = "db";
+
+/// Entries that file systems, storage appliances and deployment tools create on a new volume. A
+/// trailing `*` matches any suffix.
+const VOLUME_ENTRIES: &[&str] = &[
+    "lost+found",
+    ".snap*", // NetApp, Ceph, Btrfs, Snapper
+    ".zfs",
+    ".ckpt*",
+    ".etc", // Dell EMC
+    ".nfs*",
+    ".glusterfs",
+    ".trashcan",
+    ".Trash*",
+    ".DS_Store",
+    "._*",
+    ".fseventsd",
+    ".Spotlight-V100",
+    ".TemporaryItems",
+    ".DocumentRevisions-V100",
+    ".VolumeIcon.icns",
+    ".metadata_never_index",
+    ".gitignore",
+    ".gitkeep",
+    ".keep*",
+    "aquota.user",
+    "aquota.group",
+    "quota.user",
+    "quota.group",
+    "~snapshot",
+    "#snapshot",
+    "#recycle",
+    "@eaDir",
+    "@Recycle",
+    "@Recently-Snapshot",
+    "$RECYCLE.BIN",
+    "System Volume Information",
+];
 
 /// Why a data directory was rejected. Each message is one line and includes the remedy.
 #[derive(Debug, Error)]
@@ -190,6 +229,33 @@ impl DataDir {
         })
     }
 
+    /// Runs the checks of [`DataDir::open`] without changing anything. Returns `None` for a
+    /// directory that is missing or empty.
+    ///
+    /// # Errors
+    /// See [`DataDirError`]. [`DataDirError::InUse`] means that all other checks passed.
+    pub fn inspect(path: &Path, store_id: u32) -> Result<Option<StoreIdentity>, DataDirError> {
+        let identity = check(path, store_id)?;
+        let file = path.join(LOCK_FILE);
+        match File::open(&file) {
+            Ok(lock) => locked(lock.try_lock_shared(), &lock, path)?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(io_error("open", &file)(error)),
+        }
+        Ok(identity)
+    }
+
+    /// Whether `path` holds data of store `store_id`, even if it is damaged or in use.
+    pub fn holds_store(path: &Path, store_id: u32) -> bool {
+        match check(path, store_id) {
+            Ok(identity) => identity.is_some(),
+            Err(DataDirError::OtherStore { .. }) => false,
+            Err(_) => {
+                path.join(STORE_FILE).exists() || path.join(DB_DIRECTORY).join("CURRENT").exists()
+            }
+        }
+    }
+
     /// The directory.
     pub fn path(&self) -> &Path {
         &self.path
@@ -305,10 +371,7 @@ fn check_empty(path: &Path) -> Result<(), DataDirError> {
     };
     for entry in entries {
         let name = entry.map_err(io_error("list", path))?.file_name();
-        if ![LOCK_FILE, NEW_STORE_FILE, "lost+found"]
-            .iter()
-            .any(|ours| name == *ours)
-        {
+        if name != LOCK_FILE && name != NEW_STORE_FILE && !belongs_to_volume(&name) {
             return Err(DataDirError::Foreign {
                 path: path.to_owned(),
                 found: name.to_string_lossy().into_owned(),
@@ -318,9 +381,22 @@ fn check_empty(path: &Path) -> Result<(), DataDirError> {
     Ok(())
 }
 
+/// Whether an entry is one of [`VOLUME_ENTRIES`]. A store never uses or changes those.
+fn belongs_to_volume(name: &OsStr) -> bool {
+    let name = name.to_string_lossy();
+    VOLUME_ENTRIES
+        .iter()
+        .any(|entry| match entry.strip_suffix('*') {
+            Some(prefix) => name.starts_with(prefix),
+            None => name == *entry,
+        })
+}
+
 fn is_missing_or_empty(path: &Path) -> Result<bool, DataDirError> {
     match fs::read_dir(path) {
-        Ok(mut entries) => Ok(entries.next().is_none()),
+        Ok(mut entries) => {
+            Ok(entries.all(|entry| entry.is_ok_and(|entry| belongs_to_volume(&entry.file_name()))))
+        }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
         Err(error) => Err(io_error("list", path)(error)),
     }
@@ -350,15 +426,25 @@ fn create_directory(path: &Path) -> Result<(), DataDirError> {
 
 fn take_lock(path: &Path) -> Result<File, DataDirError> {
     let file = path.join(LOCK_FILE);
-    let mut lock = OpenOptions::new()
+    let lock = OpenOptions::new()
         .read(true)
         .write(true)
         .create(true)
         .truncate(false)
         .open(&file)
         .map_err(io_error("open", &file))?;
-    match lock.try_lock() {
-        Ok(()) => Ok(lock),
+    locked(lock.try_lock(), &lock, path)?;
+    Ok(lock)
+}
+
+/// Converts the result of an attempt to lock the directory at `path`.
+fn locked(
+    attempt: Result<(), TryLockError>,
+    mut lock: &File,
+    path: &Path,
+) -> Result<(), DataDirError> {
+    match attempt {
+        Ok(()) => Ok(()),
         Err(TryLockError::WouldBlock) => {
             let mut pid = String::new();
             // Only to be helpful: the holder may be about to write it.
@@ -372,7 +458,7 @@ fn take_lock(path: &Path) -> Result<File, DataDirError> {
                 pid,
             })
         }
-        Err(TryLockError::Error(error)) => Err(io_error("lock", &file)(error)),
+        Err(TryLockError::Error(error)) => Err(io_error("lock", &path.join(LOCK_FILE))(error)),
     }
 }
 

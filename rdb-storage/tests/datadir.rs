@@ -232,3 +232,30 @@ fn what_a_crash_at_the_first_start_leaves_is_taken() {
     fs::create_dir(parent.path().join("lost+found")).expect("it can be made");
     DataDir::open(parent.path(), 1).expect("as good as empty");
 }
+
+#[test]
+fn a_fresh_volume_counts_as_empty_and_keeps_its_entries() {
+    let volume = tempfile::tempdir().expect("a temporary directory");
+    let entries = [
+        ".snapshot",
+        ".zfs",
+        ".gitkeep",
+        "@eaDir",
+        "System Volume Information",
+    ];
+    for name in entries {
+        fs::create_dir(volume.path().join(name)).expect("it can be made");
+    }
+    DataDir::open(volume.path(), 1).expect("as good as empty");
+    for name in entries {
+        assert!(volume.path().join(name).is_dir(), "{name}");
+    }
+}
+
+#[test]
+fn a_fresh_volume_in_place_of_the_database_is_a_lost_database() {
+    let parent = used();
+    fs::remove_file(parent.path().join("db/CURRENT")).expect("it can be removed");
+    fs::create_dir(parent.path().join("db/lost+found")).expect("it can be made");
+    assert!(refused(parent.path(), 1).contains("lost its database"));
+}

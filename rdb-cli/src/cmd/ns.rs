@@ -19,14 +19,14 @@ use std::time::Duration;
 /// A mode: one of a few words, which shells complete.
 fn mode_parser() -> impl TypedValueParser<Value = Mode> {
     let words = [Mode::Strong, Mode::Eventual].map(|mode| mode.as_str());
-    PossibleValuesParser::new(words).try_map(|word| word.parse())
+    PossibleValuesParser::new(words).try_map(|word| word.to_ascii_lowercase().parse())
 }
 
 /// `none` is no time at all.
 fn duration_or_none(text: &str) -> Result<Duration, String> {
-    match text {
-        "none" => Ok(Duration::ZERO),
-        _ => duration(text),
+    match text.trim().eq_ignore_ascii_case("none") {
+        true => Ok(Duration::ZERO),
+        false => duration(text),
     }
 }
 
@@ -44,7 +44,7 @@ fn log_size(text: &str) -> Result<ByteSize, String> {
 /// As [`mode_parser`].
 fn durability_parser() -> impl TypedValueParser<Value = Durability> {
     let words = [Durability::Sync, Durability::Relaxed].map(|durability| durability.as_str());
-    PossibleValuesParser::new(words).try_map(|word| word.parse())
+    PossibleValuesParser::new(words).try_map(|word| word.to_ascii_lowercase().parse())
 }
 
 #[derive(Subcommand, Debug)]

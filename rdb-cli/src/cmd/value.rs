@@ -15,7 +15,7 @@ pub(crate) struct ValueArg {
     #[arg(conflicts_with = "file", allow_negative_numbers = true)]
     value: Option<String>,
     /// Read the value from a file
-    #[arg(long, value_name = "PATH")]
+    #[arg(long, value_name = "PATH", value_parser = crate::args::path())]
     file: Option<PathBuf>,
 }
 

@@ -187,7 +187,7 @@ fn parse<'a>(line: &'a str, stores: &[StoreId]) -> Result<Command<'a>, String> {
             )
         })
     };
-    Ok(match word {
+    Ok(match word.to_ascii_lowercase().as_str() {
         "" => Command::Nothing,
         "put" => match rest.split_once(char::is_whitespace) {
             Some((key, value)) => Command::Put(key, value.trim()),
@@ -207,7 +207,7 @@ fn parse<'a>(line: &'a str, stores: &[StoreId]) -> Result<Command<'a>, String> {
         "status" => Command::Status,
         "switch" => {
             let (name, mode) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
-            let mode = mode.trim().parse::<Mode>();
+            let mode = mode.trim().to_ascii_lowercase().parse::<Mode>();
             let mode =
                 mode.map_err(|_| "switch NAME strong, or switch NAME eventual".to_owned())?;
             Command::Switch(name, mode)

@@ -75,35 +75,65 @@ impl Api {
         }
     }
 
-    /// Writes or deletes a key if it exists, whatever its version. Ignores `expected_version`.
+    /// Writes or deletes a key if `allow` accepts its current version (0 if it does not exist).
+    /// Ignores `expected_version`. On success, `current_version` is the version that was replaced.
     ///
-    /// The request must not have a request id, because each attempt is a different write.
-    pub(crate) async fn swap_if_exists(
+    /// The request may have a request id only if `allow` accepts no more than one version, because
+    /// each expected version makes it a different write.
+    pub(crate) async fn swap_if(
         &self,
         context: &RequestContext,
         mut request: kv::CompareAndSwapRequest,
+        allow: impl Fn(u64) -> bool,
+    ) -> ApiResult<kv::CompareAndSwapResponse> {
+        let mut response = self
+            .current_version(context, &request)
+            .await
+            .map_err(|failed| ApiError::idempotent(failed.error.outcome(Outcome::NotApplied)))?;
+        // Each retry means that another write succeeded. The context's deadline ends the loop.
+        while !response.success && allow(response.current_version) {
+            request.expected_version = response.current_version;
+            response = self.compare_and_swap(context, request.clone()).await?;
+        }
+        if response.success {
+            response.current_version = request.expected_version;
+        }
+        Ok(response)
+    }
+
+    /// The response that `request` would get if it lost.
+    async fn current_version(
+        &self,
+        context: &RequestContext,
+        request: &kv::CompareAndSwapRequest,
     ) -> ApiResult<kv::CompareAndSwapResponse> {
         let get = kv::GetRequest {
             namespace: request.namespace.clone(),
             key: request.key.clone(),
             read: None,
         };
-        // Compare-and-swap needs a strong namespace, where this read is linearizable anyway.
         let sessionless = RequestContext::new(context.caller.clone(), context.deadline);
-        let found = self.get(&sessionless, get).await;
-        let found = found
-            .map_err(|failed| ApiError::idempotent(failed.error.outcome(Outcome::NotApplied)))?;
-        let mut response = kv::CompareAndSwapResponse {
-            current_version: found.version,
-            receipt: found.receipt,
-            ..Default::default()
-        };
-        // Each retry means that another write succeeded. The context's deadline ends the loop.
-        while !response.success && response.current_version != 0 {
-            request.expected_version = response.current_version;
-            response = self.compare_and_swap(context, request.clone()).await?;
+        let is_strong = |receipt: &kv::Receipt| receipt.mode == kv::Mode::Strong as i32;
+        match self.get(&sessionless, get).await {
+            Ok(found) if found.receipt.as_ref().is_some_and(is_strong) => {
+                Ok(kv::CompareAndSwapResponse {
+                    current_version: found.version,
+                    receipt: found.receipt,
+                    ..Default::default()
+                })
+            }
+            Err(failed) if failed.error.reason != Reason::NamespaceNotFound => Err(failed),
+            // Reads and writes differ in an eventual or unknown namespace. A swap that expects an
+            // impossible version gets the answer of a write, and changes nothing.
+            _ => {
+                let probe = kv::CompareAndSwapRequest {
+                    expected_version: u64::MAX,
+                    request_id: Default::default(),
+                    ..request.clone()
+                };
+                self.compare_and_swap(context, probe).await
+            }
         }
-        Ok(response)
     }
 
     /// Streams a range of keys in pages. `page_timeout` overrides how long the reader may take to

@@ -264,10 +264,5 @@ fn blame<'a>(builder: &Builder, first: &'a str, second: &'a str) -> (&'a str, &'
 }
 
 fn add(builder: &mut Builder, path: &str, text: String) {
-    let origin = builder.origin(path);
-    builder.errors.push(ConfigError {
-        origin,
-        key: path.to_owned(),
-        problem: Problem::Inconsistent(text),
-    });
+    builder.reject(path, Problem::Inconsistent(text));
 }

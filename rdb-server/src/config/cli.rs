@@ -24,18 +24,22 @@ pub struct Cli {
     /// Read the configuration from this TOML file (environment: FLAREDB_CONFIG)
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Validate the configuration, print any errors and exit
+    /// Check that a store could start here: the configuration, listen addresses and data directory.
+    /// Changes nothing
     #[arg(long)]
     pub check_config: bool,
+    /// Print each effective value with its source, as TOML, and exit
+    #[arg(long)]
+    pub print_config: bool,
 
     /// Id of this store, 1 to 1023, fixed for the life of its data directory [default: 1]
     #[arg(long, value_name = "ID", help_heading = "Store")]
     pub store_id: Option<String>,
     /// gRPC listen address [default: 127.0.0.1:50051]
-    #[arg(long, value_name = "IP:PORT", help_heading = "Store")]
+    #[arg(long, value_name = "HOST:PORT", help_heading = "Store")]
     pub addr: Option<String>,
     /// HTTP listen address, for the API, metrics and probes [default: 127.0.0.1:50061]
-    #[arg(long, value_name = "IP:PORT", help_heading = "Store")]
+    #[arg(long, value_name = "HOST:PORT", help_heading = "Store")]
     pub http_addr: Option<String>,
     /// Address at which clients and other stores reach this store [default: --addr]
     #[arg(long, value_name = "HOST:PORT", help_heading = "Store")]
@@ -96,10 +100,11 @@ pub struct Cli {
     /// Leader heartbeat interval [default: 50ms]
     #[arg(long, value_name = "DURATION", help_heading = "Raft")]
     pub heartbeat: Option<String>,
-    /// Minimum election timeout [default: 150ms]
+    /// Lower bound of the random wait that follows the leader lease. A follower that hears no leader
+    /// waits for both before it starts an election: 450 to 600 ms by default [default: 150ms]
     #[arg(long, value_name = "DURATION", help_heading = "Raft")]
     pub election_min: Option<String>,
-    /// Maximum election timeout [default: 300ms]
+    /// The leader lease, and the upper bound of the random wait that follows it [default: 300ms]
     #[arg(long, value_name = "DURATION", help_heading = "Raft")]
     pub election_max: Option<String>,
     /// Log entries between two snapshots [default: 20000]
@@ -114,10 +119,10 @@ pub struct Cli {
     #[arg(long, value_name = "SIZE", help_heading = "Storage")]
     pub reserve: Option<String>,
 
-    /// Maximum key size [default: 4KiB]
+    /// Maximum key size of new writes [default: 4KiB]
     #[arg(long, value_name = "SIZE", help_heading = "Limits")]
     pub max_key: Option<String>,
-    /// Maximum value size [default: 1MiB]
+    /// Maximum value size of new writes [default: 1MiB]
     #[arg(long, value_name = "SIZE", help_heading = "Limits")]
     pub max_value: Option<String>,
     /// Maximum message size, including batches [default: 4MiB]
@@ -169,6 +174,8 @@ Environment:
 Values:
   Durations need a unit (ms, s, m, h or d): 500ms, 1.5s, 1h30m.
   Sizes are bytes, or have a binary (KiB, MiB, GiB) or decimal (kB, MB, GB) unit: 4MiB.
+  Words may have any case. A relative path in the file starts at the file's directory, and ~ is the
+  home directory.
 
 Signals:
   SIGHUP reloads the configuration. SIGTERM drains requests and exits.
@@ -269,7 +276,12 @@ fn typed(flag: &str, value: &str) -> Origin {
 
 /// One `NAME=MODE`.
 fn namespace_mode(layer: &mut Layer, origin: Origin, entry: &str) {
-    match (entry.split_once('='), keys::find_namespace_key("mode")) {
+    match (
+        entry
+            .split_once('=')
+            .map(|(name, mode)| (name.trim(), mode)),
+        keys::find_namespace_key("mode"),
+    ) {
         (Some((name, _)), _) if !is_namespace_name(name) => {
             layer.error(origin, keys::namespace_path(name, ""), illegal_name(name));
         }

@@ -41,6 +41,7 @@ pub fn process_env() -> impl Iterator<Item = (String, String)> {
 pub(crate) fn config_file(variables: &BTreeMap<String, String>) -> Option<PathBuf> {
     variables
         .get(CONFIG_FILE)
+        .map(|path| path.trim_end_matches('\r'))
         .filter(|path| !path.is_empty())
         .map(PathBuf::from)
 }
@@ -116,7 +117,7 @@ fn variable(layer: &mut Layer, name: &str, section: &str, key: &str, value: &str
 
 /// All peers in one variable: `1=host:port,2=host:port`.
 fn peers(layer: &mut Layer, origin: &Origin, value: &str) {
-    for entry in value.split(',') {
+    for entry in value.trim().trim_end_matches(',').split(',') {
         peer(layer, origin.clone(), entry.trim());
     }
 }
@@ -128,7 +129,7 @@ pub(crate) fn peer(layer: &mut Layer, origin: Origin, entry: &str) {
             let problem = bad(entry, "a peer (ID=ADDR, such as 2=db2.example:50051)");
             layer.error(origin, format!("cluster.{PEERS}"), problem);
         }
-        Some((id, addr)) => match parse_store_id(id) {
+        Some((id, addr)) => match parse_store_id(id.trim()) {
             Some(id) => layer.set(Target::Peer(id), Value::Bare(addr.to_owned()), origin),
             None => layer.error(origin, format!("cluster.{PEERS}"), illegal_store_id(id)),
         },

@@ -57,7 +57,10 @@ pub(crate) fn read(path: &Path, text: &str) -> Layer {
                 first_line: outline.first_line(&place, line),
             }
         } else {
-            Problem::Syntax(syntax(complaint.message(), outline.value(line)))
+            let lookalike = text.lines().nth(line - 1).and_then(lookalike);
+            Problem::Syntax(
+                lookalike.unwrap_or_else(|| syntax(complaint.message(), outline.value(line))),
+            )
         };
         reader.layer.error(reader.at(line), place.path, problem);
     }
@@ -100,6 +103,25 @@ pub(crate) fn no_text(path: &Path, bytes: &[u8], wrong: usize) -> Layer {
     };
     layer.error(origin, "", problem);
     layer
+}
+
+/// Names a character that copying from a web page or a word processor put in place of TOML syntax.
+fn lookalike(line: &str) -> Option<String> {
+    let syntax = line.split(['"', '\'', '#']).next()?;
+    syntax.chars().find_map(|c| {
+        let (what, remedy) = match c {
+            '\u{2018}'..='\u{201f}' => ("a typographic quote", "replace it with \""),
+            '\u{200b}' => ("an invisible character", "delete it"),
+            _ if c.is_whitespace() && !c.is_ascii() => {
+                ("a special space", "replace it with a plain one")
+            }
+            _ => return None,
+        };
+        Some(format!(
+            "this line has {what} (U+{:04X}): {remedy}",
+            u32::from(c)
+        ))
+    })
 }
 
 /// The parser's complaint about a line, or the slip behind it where that is plain to see.

@@ -76,6 +76,8 @@ const BYTE: ByteSize = ByteSize::from_bytes(1);
 const KIB: ByteSize = ByteSize::from_kib(1);
 const MIB: ByteSize = ByteSize::from_mib(1);
 const GIB: ByteSize = ByteSize::from_mib(1024);
+/// The highest setting of `max_key`, and therefore the longest key that can exist.
+pub(crate) const LARGEST_KEY: ByteSize = MIB;
 /// With its key it has to fit into one message between stores, whatever the others are set to.
 const LARGEST_VALUE: ByteSize = ByteSize::from_mib(12);
 const TIB: ByteSize = ByteSize::from_mib(1024 * 1024);
@@ -225,7 +227,12 @@ pub(crate) static KEYS: &[Key<Config>] = &[
         |v: &Value| v.size(NOTHING..=TIB),
         text
     ),
-    key!(limits.max_key, Live, |v: &Value| v.size(BYTE..=MIB), text),
+    key!(
+        limits.max_key,
+        Live,
+        |v: &Value| v.size(BYTE..=LARGEST_KEY),
+        text
+    ),
     key!(
         limits.max_value,
         Live,

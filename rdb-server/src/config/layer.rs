@@ -7,8 +7,12 @@ use std::collections::BTreeMap;
 
 use super::error::{ConfigError, Origin, Problem};
 use super::keys::{Key, PEERS, namespace_path};
+use super::print::Origins;
 use super::schema::{Config, NamespaceConfig};
 use super::value::Value;
+
+/// The keys that accept a host name in place of an IP address.
+const LISTEN_KEYS: [&str; 2] = ["store.addr", "store.http_addr"];
 
 /// What a setting is aimed at.
 pub(crate) enum Target {
@@ -92,8 +96,9 @@ pub(crate) fn is_peer_path(path: &str) -> bool {
 #[derive(Default)]
 pub(crate) struct Builder {
     pub(crate) config: Config,
-    /// Where each value that is no default came from, by path.
-    pub(crate) origins: BTreeMap<String, Origin>,
+    pub(crate) origins: Origins,
+    /// The listen addresses that name a host, by path, until `host` resolves them.
+    pub(crate) host_names: BTreeMap<String, String>,
     pub(crate) errors: Vec<ConfigError>,
     pub(crate) warnings: Vec<String>,
 }
@@ -109,7 +114,7 @@ impl Builder {
             .any(|setting| matches!(setting.target, Target::Peer(_)))
         {
             self.config.cluster.peers.clear();
-            self.origins.retain(|path, _| !is_peer_path(path));
+            self.origins.0.retain(|path, _| !is_peer_path(path));
         }
         let mut seen: BTreeMap<String, Origin> = BTreeMap::new();
         for Setting {
@@ -135,7 +140,7 @@ impl Builder {
             seen.entry(path.clone()).or_insert_with(|| origin.clone());
             match result {
                 Ok(()) => {
-                    self.origins.insert(path, origin);
+                    self.origins.0.insert(path, origin);
                 }
                 Err(problem) => self.errors.push(ConfigError {
                     origin,
@@ -148,7 +153,20 @@ impl Builder {
 
     fn set(&mut self, target: &Target, value: &Value) -> Result<(), Problem> {
         match target {
-            Target::Key(key) => (key.set)(&mut self.config, value),
+            Target::Key(key) => {
+                let path = key.path();
+                self.host_names.remove(&path);
+                match value
+                    .listen_host()
+                    .filter(|_| LISTEN_KEYS.contains(&path.as_str()))
+                {
+                    Some(name) => {
+                        self.host_names.insert(path, name);
+                        Ok(())
+                    }
+                    None => (key.set)(&mut self.config, value),
+                }
+            }
             Target::Peer(id) => {
                 self.config.cluster.peers.insert(*id, value.host_port()?);
                 Ok(())
@@ -167,7 +185,16 @@ impl Builder {
 
     /// Where the value of `path` came from.
     pub(crate) fn origin(&self, path: &str) -> Origin {
-        self.origins.get(path).cloned().unwrap_or(Origin::Default)
+        self.origins.of(path)
+    }
+
+    /// Reports a problem with the value of `path`, at the place that set it.
+    pub(crate) fn reject(&mut self, path: &str, problem: Problem) {
+        self.errors.push(ConfigError {
+            origin: self.origin(path),
+            key: path.to_owned(),
+            problem,
+        });
     }
 
     /// Whether the value of `path` is what its author wrote: nothing was wrong with it.

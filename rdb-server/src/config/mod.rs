@@ -1,10 +1,11 @@
 //! Store configuration: schema, defaults, validation and reload.
 //!
-//! [`load`] is a pure function. It takes the flags, the environment and a file reader as arguments.
+//! [`load_on`] is a pure function. It takes the flags, the environment, a file reader and the
+//! [`Host`] as arguments.
 //!
 //! ```text
 //! file.rs (+ outline.rs) ┐
-//! env.rs                 ├─> settings ──> layer.rs ──> check.rs ──> Config (schema.rs)
+//! env.rs                 ├─> settings ──> layer.rs ──> host.rs ──> check.rs ──> Config (schema.rs)
 //! cli.rs                 ┘   one row each of keys.rs; value.rs and units.rs read the values
 //! ```
 //!
@@ -21,9 +22,11 @@ mod domain;
 mod env;
 mod error;
 mod file;
+mod host;
 mod keys;
 mod layer;
 mod outline;
+mod print;
 mod reload;
 mod schema;
 mod suggest;
@@ -38,13 +41,16 @@ pub use cli::Cli;
 pub use domain::{Durability, Mode};
 pub use env::process_env;
 pub use error::{ConfigError, ConfigErrors, Origin, Problem};
+pub use host::{Host, ThisHost, expand_home};
+pub(crate) use keys::LARGEST_KEY;
+pub use print::Origins;
 pub use reload::KeyChange;
 pub use schema::{
     ClusterConfig, Config, ConsistencyConfig, EngineKind, LimitsConfig, LogConfig, LogFormat,
     NamespaceConfig, RaftConfig, SplitKey, StoreConfig,
 };
 pub use units::{ByteSize, UnitError, parse_duration, show_duration, try_parse_duration};
-pub(crate) use value::is_log_level;
+pub(crate) use value::parse_log_level;
 
 use layer::Builder;
 
@@ -74,11 +80,26 @@ pub fn load<T: AsRef<[u8]>>(
     env: impl Iterator<Item = (String, String)>,
     read_file: impl Fn(&Path) -> io::Result<T>,
 ) -> Result<Loaded, ConfigErrors> {
+    load_on(&ThisHost, cli, env, read_file).map(|(loaded, _)| loaded)
+}
+
+/// Like [`load`], with host names and paths resolved on `host`. Also returns where each value came
+/// from.
+///
+/// # Errors
+/// As [`load`].
+pub fn load_on<T: AsRef<[u8]>>(
+    host: &dyn Host,
+    cli: &Cli,
+    env: impl Iterator<Item = (String, String)>,
+    read_file: impl Fn(&Path) -> io::Result<T>,
+) -> Result<(Loaded, Origins), ConfigErrors> {
     // Sorted, so that what is said does not depend on the order of the environment.
     let variables: BTreeMap<String, String> = env
         .filter(|(name, _)| name.starts_with(env::PREFIX))
         .collect();
     let path = cli.config.clone().or_else(|| env::config_file(&variables));
+    let path = path.map(|path| expand_home(path, host));
 
     let mut builder = Builder::default();
     if let Some(path) = &path {
@@ -92,12 +113,14 @@ pub fn load<T: AsRef<[u8]>>(
     }
     builder.apply(env::read(&variables));
     builder.apply(cli.layer());
+    host::resolve(&mut builder, host);
     check::check(&mut builder);
 
     ConfigErrors::check(builder.errors)?;
-    Ok(Loaded {
+    let loaded = Loaded {
         config: builder.config,
         warnings: builder.warnings,
         file: path,
-    })
+    };
+    Ok((loaded, builder.origins))
 }

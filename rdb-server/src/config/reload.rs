@@ -106,35 +106,6 @@ impl Config {
         next.namespaces = new.namespaces.clone();
         next
     }
-
-    /// The whole configuration as a file that would say the same, defaults included.
-    #[must_use]
-    pub fn to_toml(&self) -> String {
-        let mut text = String::new();
-        let mut section = "";
-        for key in KEYS {
-            if key.section != section {
-                let gap = if section.is_empty() { "" } else { "\n" };
-                text.push_str(&format!("{gap}[{}]\n", key.section));
-                section = key.section;
-                if let ("cluster", Some(peers)) = (section, show_peers(self)) {
-                    text.push_str(&format!("{PEERS} = {peers}\n"));
-                }
-            }
-            if let Some(value) = (key.show)(self) {
-                text.push_str(&format!("{} = {value}\n", key.name));
-            }
-        }
-        for (name, namespace) in &self.namespaces {
-            text.push_str(&format!("\n[{}]\n", namespace_path(name, "")));
-            for key in NAMESPACE_KEYS {
-                if let Some(value) = (key.show)(namespace) {
-                    text.push_str(&format!("{} = {value}\n", key.name));
-                }
-            }
-        }
-        text
-    }
 }
 
 fn change(key: String, from: Option<String>, to: Option<String>) -> Option<KeyChange> {
@@ -146,7 +117,7 @@ fn change(key: String, from: Option<String>, to: Option<String>) -> Option<KeyCh
     })
 }
 
-fn show_peers(config: &Config) -> Option<String> {
+pub(super) fn show_peers(config: &Config) -> Option<String> {
     let peers = &config.cluster.peers;
     let entries: Vec<String> = peers
         .iter()

@@ -110,9 +110,10 @@ pub struct ConsistencyConfig {
 pub struct RaftConfig {
     /// How often a leader shows that it is alive.
     pub heartbeat: Duration,
-    /// The shortest wait of a follower before it campaigns.
+    /// A follower that hears no leader campaigns after `election_max` plus a random time between
+    /// this and `election_max`.
     pub election_min: Duration,
-    /// The longest wait of a follower before it campaigns.
+    /// The leader lease, and the upper bound of the random wait that follows it.
     pub election_max: Duration,
     /// Log entries between two snapshots.
     pub snapshot_after: u64,

@@ -89,16 +89,20 @@ impl FromStr for ByteSize {
     type Err = UnitError;
 
     fn from_str(text: &str) -> Result<Self, UnitError> {
+        let text = text.trim();
         let (number, unit, "") = split_term(text)? else {
             return Err(SYNTAX);
         };
         // parse-size can overflow while it rounds a longer number.
         let too_long = number.trim_start_matches('0').len() > 20;
-        if too_long || (matches!(unit, "" | "B") && number.contains('.')) {
+        if too_long || (matches!(unit, "" | "B" | "b") && number.contains('.')) {
             return Err(RANGE);
         }
+        let all_lower_case = unit.ends_with('b') && !unit.contains(char::is_uppercase);
         match parse_size::parse_size(text) {
-            Ok(bytes) if unit.is_empty() || unit.ends_with('B') => Ok(Self(bytes)),
+            Ok(bytes) if unit.is_empty() || unit.ends_with('B') || all_lower_case => {
+                Ok(Self(bytes))
+            }
             // `1G` could be decimal or binary, and `1Gb` could be bits.
             Ok(_) => Err(SIZE_UNIT),
             Err(parse_size::Error::PosOverflow) => Err(RANGE),
@@ -119,18 +123,23 @@ impl fmt::Display for ByteSize {
 /// # Errors
 /// The text is malformed or ambiguous, or is not a whole number of milliseconds that fits a `u64`.
 pub fn try_parse_duration(mut text: &str) -> Result<Duration, UnitError> {
+    text = text.trim();
     let mut total = Duration::ZERO;
+    if text == "0" {
+        return Ok(total);
+    }
     // Terms are added here because humantime can panic when their sum overflows.
     loop {
         let (number, unit, rest) = split_term(text)?;
-        let term = match (unit, number.parse()) {
+        let lower = unit.to_ascii_lowercase();
+        let term = match (lower.as_str(), number.parse()) {
             ("", _) => return Err(NO_UNIT),
-            _ if unit == "M" || unit.starts_with("month") || unit.starts_with('y') => {
+            _ if unit == "M" || lower.starts_with("month") || lower.starts_with('y') => {
                 return Err(CALENDAR);
             }
             // humantime limits this unit to a u64 of nanoseconds.
             ("ms", Ok(millis)) => Duration::from_millis(millis),
-            _ => match humantime::parse_duration(&format!("{number}{unit}")) {
+            _ => match humantime::parse_duration(&format!("{number}{lower}")) {
                 Ok(term) => term,
                 Err(humantime::DurationError::NumberOverflow) => return Err(RANGE),
                 Err(humantime::DurationError::UnknownUnit { .. }) => return Err(UNKNOWN_UNIT),
@@ -208,7 +217,7 @@ mod tests {
             ("1.5ms", Err(RANGE)),
             ("", Err(SYNTAX)),
             ("5", Err(NO_UNIT)),
-            ("0", Err(NO_UNIT)),
+            ("0", Ok(0)),
             ("1h30", Err(NO_UNIT)),
             ("1 5s", Err(NO_UNIT)),
             ("1M", Err(CALENDAR)),
@@ -220,7 +229,10 @@ mod tests {
             ("1h30m", Ok(5_400_000)),
             ("1h 30m", Ok(5_400_000)),
             ("5 s", Ok(5_000)),
-            ("5S", Err(UNKNOWN_UNIT)),
+            ("5S", Ok(5_000)),
+            (" 500MS\r", Ok(500)),
+            ("1 Month", Err(CALENDAR)),
+            ("5x", Err(UNKNOWN_UNIT)),
             ("5sec", Ok(5_000)),
             ("٥s", Err(SYNTAX)),
         ] {
@@ -249,7 +261,9 @@ mod tests {
             ("4KB", Ok(4000)),
             ("1GB", Ok(1_000_000_000)),
             ("1.5GiB", Ok(3 << 29)),
-            ("4kib", Err(SIZE_UNIT)),
+            ("4kib", Ok(4096)),
+            (" 64mb ", Ok(64_000_000)),
+            ("1Gb", Err(SIZE_UNIT)),
             ("1M", Err(SIZE_UNIT)),
             ("1G", Err(SIZE_UNIT)),
             ("1XB", Err(UNKNOWN_UNIT)),

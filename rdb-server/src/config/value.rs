@@ -1,7 +1,8 @@
 //! Converts raw TOML or text values to typed, range-checked values, without panicking.
 //!
-//! A TOML value must have its key's type, so `id = "1"` is an error. Text from a variable or flag
-//! is untyped and can convert to any type.
+//! Text converts to any type, whether it is a flag, a variable or a TOML string, because templates
+//! often quote every value. Words may have any case, and surrounding white space is ignored except
+//! in names, paths and split keys.
 
 use std::net::{Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
@@ -14,7 +15,8 @@ use super::units::{ByteSize, show_duration, try_parse_duration};
 
 const DURATION: &str = r#"a duration ("500ms", "1.5s", "1h30m", "7d")"#;
 const SIZE: &str = r#"a size ("4KiB", "1MiB", or a plain number of bytes)"#;
-const SOCKET_ADDR: &str = r#"an IP address and a port ("127.0.0.1:50051")"#;
+const SOCKET_ADDR: &str =
+    r#"a host and a port ("localhost:50051", or "0.0.0.0:50051" for all interfaces)"#;
 const HOST_PORT: &str = r#"a host and a port ("db1.example:50051")"#;
 const SPLIT_KEY: &str = r#"a split key ("NAMESPACE_ID/KEY")"#;
 const LOG_LEVEL: &str =
@@ -75,7 +77,7 @@ impl Value {
     /// One of a few words; `parse` knows them, `words` names them for the error.
     pub(crate) fn word<T>(&self, parse: fn(&str) -> Option<T>, words: &'static str) -> Read<T> {
         let text = self.as_text(words)?;
-        parse(text).ok_or_else(|| bad(text, words))
+        parse(&text.trim().to_ascii_lowercase()).ok_or_else(|| bad(text, words))
     }
 
     /// A path that is not empty.
@@ -87,15 +89,19 @@ impl Value {
         Ok(PathBuf::from(text))
     }
 
-    /// `true` or `false`.
+    /// `true` or `false`. Text may also say yes, no, on, off, 1 or 0.
     pub(crate) fn boolean(&self) -> Read<bool> {
         const EXPECTED: &str = "true or false";
         match self {
             Self::Boolean(flag) => Ok(*flag),
-            Self::Bare(text) => text.parse().map_err(|_| bad(text, EXPECTED)),
-            Self::Text(_) | Self::Integer(_) | Self::List(_) | Self::Other(_) => {
-                Err(self.not(EXPECTED))
+            Self::Bare(text) | Self::Text(text) => {
+                match text.trim().to_ascii_lowercase().as_str() {
+                    "true" | "yes" | "on" | "1" => Ok(true),
+                    "false" | "no" | "off" | "0" => Ok(false),
+                    _ => Err(bad(text, EXPECTED)),
+                }
             }
+            Self::Integer(_) | Self::List(_) | Self::Other(_) => Err(self.not(EXPECTED)),
         }
     }
 
@@ -104,8 +110,12 @@ impl Value {
         const EXPECTED: &str = "a whole number";
         let number = match self {
             Self::Integer(number) => *number,
-            Self::Bare(text) => text.parse().map_err(|_| bad(text, EXPECTED))?,
-            Self::Text(_) | Self::Boolean(_) | Self::List(_) | Self::Other(_) => {
+            Self::Bare(text) | Self::Text(text) => {
+                // TOML allows 20_000, so a flag does too.
+                let digits = text.trim().replace('_', "");
+                digits.parse().map_err(|_| bad(text, EXPECTED))?
+            }
+            Self::Boolean(_) | Self::List(_) | Self::Other(_) => {
                 return Err(self.not(EXPECTED));
             }
         };
@@ -153,12 +163,21 @@ impl Value {
     /// An address to listen on; port 0 lets the system choose.
     pub(crate) fn socket_addr(&self) -> Read<SocketAddr> {
         let text = self.as_text(SOCKET_ADDR)?;
-        text.parse().map_err(|_| bad(text, SOCKET_ADDR))
+        text.trim().parse().map_err(|_| bad(text, SOCKET_ADDR))
+    }
+
+    /// An address to listen on, if it names a host instead of an IP address.
+    pub(crate) fn listen_host(&self) -> Option<String> {
+        let text = self.as_text(SOCKET_ADDR).ok()?.trim();
+        let (host, port) = text.rsplit_once(':')?;
+        // The system resolver would read the typo `127.0.1` as an IP address.
+        let is_name = is_host(host) && !host.starts_with('[') && host.contains(char::is_alphabetic);
+        (is_name && (port == "0" || is_port(port))).then(|| text.to_owned())
     }
 
     /// An address to connect to: a name or an IP address, and a port.
     pub(crate) fn host_port(&self) -> Read<String> {
-        let text = self.as_text(HOST_PORT)?;
+        let text = self.as_text(HOST_PORT)?.trim();
         if let Some((scheme, rest)) = text.split_once("://") {
             let rest = rest.trim_end_matches('/');
             return Err(bad(
@@ -179,11 +198,7 @@ impl Value {
     /// What may stand before a log line: levels, and levels per target.
     pub(crate) fn log_level(&self) -> Read<String> {
         let text = self.as_text(LOG_LEVEL)?;
-        if is_log_level(text) {
-            Ok(text.to_owned())
-        } else {
-            Err(bad(text, LOG_LEVEL))
-        }
+        parse_log_level(text).ok_or_else(|| bad(text, LOG_LEVEL))
     }
 
     /// Split keys, each once; text separates them by commas.
@@ -252,14 +267,18 @@ fn is_port(port: &str) -> bool {
     port.bytes().all(|byte| byte.is_ascii_digit()) && port.parse::<u16>().is_ok_and(|port| port > 0)
 }
 
-/// Whether `log.level` may be this.
-pub(crate) fn is_log_level(text: &str) -> bool {
-    text.split(',').all(is_log_directive)
+/// The canonical form of a log filter: lower-case levels and no white space.
+pub(crate) fn parse_log_level(text: &str) -> Option<String> {
+    let directives: Option<Vec<_>> = text.split(',').map(parse_log_directive).collect();
+    Some(directives?.join(","))
 }
 
-fn is_log_directive(directive: &str) -> bool {
-    let is_level =
-        |level: &str| matches!(level, "off" | "error" | "warn" | "info" | "debug" | "trace");
+fn parse_log_directive(directive: &str) -> Option<String> {
+    let level = |text: &str| match text.trim().to_ascii_lowercase().as_str() {
+        level @ ("off" | "error" | "warn" | "info" | "debug" | "trace") => Some(level.to_owned()),
+        "warning" => Some("warn".to_owned()),
+        _ => None,
+    };
     let is_target = |target: &str| {
         !target.is_empty()
             && target
@@ -267,8 +286,11 @@ fn is_log_directive(directive: &str) -> bool {
                 .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b':' | b'-'))
     };
     match directive.split_once('=') {
-        Some((target, level)) => is_target(target) && is_level(level),
-        None => is_level(directive),
+        Some((target, text)) if is_target(target.trim()) => {
+            Some(format!("{}={}", target.trim(), level(text)?))
+        }
+        Some(_) => None,
+        None => level(directive),
     }
 }
 
@@ -315,23 +337,15 @@ mod tests {
         ] {
             assert!(Value::Bare(good.into()).log_level().is_ok(), "{good:?}");
         }
-        for bad in [
-            "",
-            "verbose",
-            "info,",
-            "=info",
-            "rdb_server=",
-            "a b=info",
-            "INFO ",
-        ] {
+        for bad in ["", "verbose", "info,", "=info", "rdb_server=", "a b=info"] {
             assert!(Value::Bare(bad.into()).log_level().is_err(), "{bad:?}");
         }
     }
 
     #[test]
-    fn a_toml_value_must_have_the_type_of_its_key() {
-        assert!(Value::Text("1".into()).integer(1..=9).is_err());
-        assert!(Value::Text("true".into()).boolean().is_err());
+    fn text_converts_to_any_type_but_a_number_is_no_duration() {
+        assert_eq!(Value::Text("1".into()).integer(1..=9), Ok(1));
+        assert_eq!(Value::Text("True".into()).boolean(), Ok(true));
         assert!(
             Value::Integer(5)
                 .duration(Duration::ZERO..=Duration::MAX)

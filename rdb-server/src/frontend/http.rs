@@ -6,7 +6,8 @@
 //! |---|---|
 //! | [`kv`], [`scan`], [`namespaces`], [`modes`], [`conflicts`], [`cluster`] | the `/v1` handlers |
 //! | [`probes`], [`openapi`] | health, metrics and API documentation |
-//! | [`request`], [`query`], [`etag`], [`encoding`] | request parsing |
+//! | [`request`], [`query`], [`json`], [`encoding`] | request parsing |
+//! | [`preconditions`], [`etag`] | conditional requests |
 //! | [`types`], [`problem`] | JSON request, response and error bodies |
 //! | [`listener`] | connection limits |
 //!
@@ -18,11 +19,13 @@ mod cluster;
 mod conflicts;
 mod encoding;
 mod etag;
+mod json;
 mod kv;
 mod listener;
 mod modes;
 mod namespaces;
 mod openapi;
+mod preconditions;
 mod probes;
 mod problem;
 mod query;
@@ -50,10 +53,6 @@ pub(crate) fn routes(api: Arc<Api>) -> Router {
     let key = || get(kv::get).put(kv::put).delete(kv::delete);
     Router::new()
         .route("/v1/kv/{ns}", get(scan::list))
-        // A key that is written down without %2F is the same key.
-        .route("/v1/kv/{ns}/{*key}", key())
-        // The empty key: refused as such, and not as an address that is not there.
-        .route("/v1/kv/{ns}/", key())
         .route(
             "/v1/namespaces",
             get(namespaces::list).post(namespaces::create),
@@ -82,6 +81,15 @@ pub(crate) fn routes(api: Arc<Api>) -> Router {
         .route("/openapi.json", get(openapi::document))
         .route("/docs", get(openapi::page))
         .merge(probes::routes())
+        // Covers the routes above. The routes of a key evaluate their own preconditions.
+        .route_layer(middleware::from_fn_with_state(
+            api.clone(),
+            preconditions::guard,
+        ))
+        // A key that is written down without %2F is the same key.
+        .route("/v1/kv/{ns}/{*key}", key())
+        // The empty key: refused as such, and not as an address that is not there.
+        .route("/v1/kv/{ns}/", key())
         .with_state(api)
         .fallback(async |request: Request| Problem::no_route(request.uri().path()))
         .method_not_allowed_fallback(async |request: Request| {
@@ -93,6 +101,10 @@ pub(crate) fn routes(api: Arc<Api>) -> Router {
 /// The routes during shutdown: the probes still respond, and everything else is rejected.
 pub(crate) fn shutdown_routes(api: Arc<Api>) -> Router {
     probes::routes()
+        .route_layer(middleware::from_fn_with_state(
+            api.clone(),
+            preconditions::guard,
+        ))
         .with_state(api)
         .fallback(async || {
             Problem::rejected(Error::new(

@@ -82,7 +82,7 @@ impl Reloader {
         let before = log
             .set(level)
             .map_err(|error| Error::invalid("level", error))?;
-        Ok((before, level.to_owned()))
+        Ok((before, log.get()))
     }
 
     /// Resolves once a configuration was taken up since the last time. For one who waits.

@@ -7,7 +7,7 @@
 mod targets;
 mod writer;
 
-use crate::config::{LogConfig, LogFormat, is_log_level};
+use crate::config::{LogConfig, LogFormat, parse_log_level};
 use parking_lot::Mutex;
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::IsTerminal;
@@ -31,7 +31,7 @@ pub struct LogLevel {
 }
 
 impl LogLevel {
-    /// What is in force, as it was given.
+    /// What is in force.
     pub fn get(&self) -> String {
         self.now.lock().clone()
     }
@@ -41,10 +41,11 @@ impl LogLevel {
     /// # Errors
     /// It is none; the old one stays.
     pub fn set(&self, level: &str) -> Result<String, String> {
+        let level = &canonical(level)?;
         let filter = filter(level)?;
         let mut now = self.now.lock();
         let before = now.clone();
-        if before == level {
+        if before == *level {
             return Ok(before);
         }
         // Under the old level, if that lets it through; else under the new one.
@@ -62,12 +63,16 @@ impl LogLevel {
     }
 }
 
-fn filter(level: &str) -> Result<EnvFilter, String> {
-    if !is_log_level(level) {
-        return Err(format!(
+fn canonical(level: &str) -> Result<String, String> {
+    parse_log_level(level).ok_or_else(|| {
+        format!(
             "{level:?} is not a log level: off, error, warn, info, debug, trace, or directives such as info,rdb_server::raft=debug"
-        ));
-    }
+        )
+    })
+}
+
+fn filter(level: &str) -> Result<EnvFilter, String> {
+    let level = &canonical(level)?;
     // Consensus and HTTP/2 talk about themselves in detail; who leads and what is lost, the store says.
     let directives = if level.contains('=') {
         targets::expand(level)
@@ -149,7 +154,7 @@ mod tests {
             now: Mutex::new("info".to_owned()),
         };
         // The filter itself would take a word that it does not know for a target, and be silent of all else.
-        for wrong in ["", "verbose", "INFO", "info,", "a b=info"] {
+        for wrong in ["", "verbose", "INF0", "info,", "a b=info"] {
             assert!(level.set(wrong).is_err(), "{wrong:?}");
         }
         assert_eq!((level.get().as_str(), puts.lock().len()), ("info", 0));

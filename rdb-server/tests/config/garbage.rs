@@ -1,9 +1,10 @@
 //! Arbitrary input never causes a panic, and every error has an origin.
 
 use proptest::prelude::*;
-use rdb_server::config::{Cli, Origin, load};
+use rdb_server::config::{Cli, Origin, load_on};
 
 use super::ALL_KEYS;
+use super::host::FakeHost;
 
 /// Lines that look like a configuration, mixed up.
 fn nearly_toml() -> impl Strategy<Value = String> {
@@ -21,7 +22,9 @@ fn check_garbage(text: &str) -> Result<(), TestCaseError> {
         ..Cli::default()
     };
     let lines = text.lines().count() + 1;
-    if let Err(errors) = load(&cli, std::iter::empty(), |_| Ok(text.to_owned())) {
+    if let Err(errors) = load_on(&FakeHost::default(), &cli, std::iter::empty(), |_| {
+        Ok(text.to_owned())
+    }) {
         prop_assert!(!errors.as_slice().is_empty());
         for error in errors.as_slice() {
             let Origin::File {
@@ -58,6 +61,6 @@ proptest! {
             max_key: Some(value.clone()),
             ..Cli::default()
         };
-        let _ = load(&cli, [(variable, value)].into_iter(), |_| Ok(String::new()));
+        let _ = load_on(&FakeHost::default(), &cli, [(variable, value)].into_iter(), |_| Ok(String::new()));
     }
 }

@@ -24,6 +24,8 @@ async fn keys_and_values_have_limits() {
     assert_eq!(store.get(&key).await.unwrap().value.len(), MIB);
     // Just outside.
     let long = "k".repeat(4 * KIB + 1);
+    // Longer than any setting of `max_key` allows.
+    let impossible = "k".repeat(MIB + 1);
     for (field, limit, refusal) in [
         (
             "key",
@@ -32,13 +34,13 @@ async fn keys_and_values_have_limits() {
         ),
         (
             "key",
-            "4096",
-            assert_invalid(store.get(&long).await, "key", ""),
+            "1048576",
+            assert_invalid(store.get(&impossible).await, "key", ""),
         ),
         (
             "key",
-            "4096",
-            assert_invalid(store.delete(&long, "").await, "key", "not_applied"),
+            "1048576",
+            assert_invalid(store.delete(&impossible, "").await, "key", "not_applied"),
         ),
         (
             "key",
@@ -119,7 +121,7 @@ async fn keys_and_values_have_limits() {
             _ => &mut scan.prefix,
         };
         // A byte more than the longest key is where a scan goes on behind it.
-        *at = format!("{long}k").into();
+        *at = format!("{impossible}k").into();
         assert_invalid(store.scan(scan).await, bound, "");
     }
     let both = kv::ScanRequest {

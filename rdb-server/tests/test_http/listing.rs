@@ -140,12 +140,4 @@ async fn a_listing_goes_on_behind_the_longest_key() {
     assert_eq!(keys(&first), [&longest]);
     let rest = get(&cluster, first["next"].as_str().unwrap()).await.json();
     assert_eq!(keys(&rest), ["z"]);
-    let too_long = "k".repeat(4098);
-    get(&cluster, &format!("/v1/kv/default?prefix={too_long}"))
-        .await
-        .invalid("prefix");
-    let too_long = &too_long[1..];
-    get(&cluster, &format!("/v1/kv/default?after={too_long}"))
-        .await
-        .invalid("after");
 }

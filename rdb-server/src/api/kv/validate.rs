@@ -1,7 +1,11 @@
 //! Validates key-value requests and converts them to the router's types.
+//!
+//! `max_key` and `max_value` limit only what a request stores. Reads, deletes, scans and watches
+//! accept any key that an earlier setting allowed, so lowering a limit strands no data.
 
 use super::group::Validated;
 use crate::api::Api;
+use crate::config::LARGEST_KEY;
 use crate::router::watch::WatchSpec;
 use crate::router::{PageTimeout, Read, ScanSpec};
 use bytes::Bytes;
@@ -22,25 +26,20 @@ fn check_len(field: &str, bytes: &[u8], limit: u64) -> Result<(), Error> {
     Ok(())
 }
 
+fn check_key(key: &[u8], limit: u64) -> Result<(), Error> {
+    if key.is_empty() {
+        return Err(Error::invalid(
+            "key",
+            "the key is empty; a key has at least one byte",
+        ));
+    }
+    check_len("key", key, limit)
+}
+
 impl Api {
     /// The size limit of a value, so that a front end can stop reading an oversized one.
     pub(crate) fn max_value_bytes(&self) -> u64 {
         self.config.load().limits.max_value.as_bytes()
-    }
-
-    /// Checks `key` against the size limit of a key. The error names `field`.
-    pub(crate) fn check_key_len(&self, field: &str, key: &[u8]) -> Result<(), Error> {
-        check_len(field, key, self.config.load().limits.max_key.as_bytes())
-    }
-
-    fn check_key(&self, key: &[u8]) -> Result<(), Error> {
-        if key.is_empty() {
-            return Err(Error::invalid(
-                "key",
-                "the key is empty; a key has at least one byte",
-            ));
-        }
-        self.check_key_len("key", key)
     }
 
     /// Checks all read options, including those that the namespace's mode ignores.
@@ -68,7 +67,11 @@ impl Api {
         ttl_ms: i64,
         request_id: Bytes,
     ) -> Result<WriteOp, Error> {
-        let checked = self.check_key(&key).and_then(|()| {
+        let max_key = match kind {
+            Kind::Put | Kind::CasPut => self.config.load().limits.max_key,
+            Kind::Delete | Kind::CasDelete => LARGEST_KEY,
+        };
+        let checked = check_key(&key, max_key.as_bytes()).and_then(|()| {
             check_len("value", &value, self.max_value_bytes())?;
             if ttl_ms < 0 {
                 return Err(Error::invalid(
@@ -101,7 +104,7 @@ impl Api {
     pub(super) fn validate(&self, op: batch_request::Op) -> Result<Validated, Error> {
         match op {
             batch_request::Op::Get(get) => {
-                self.check_key(&get.key)?;
+                check_key(&get.key, LARGEST_KEY.as_bytes())?;
                 let options = get.read.unwrap_or_default();
                 Self::check_read(&options)?;
                 Ok(Validated::Read {
@@ -174,7 +177,7 @@ impl Api {
             ));
         }
         // The successor of the longest key is one byte longer than that key.
-        let limit = self.config.load().limits.max_key.as_bytes() + 1;
+        let limit = LARGEST_KEY.as_bytes() + 1;
         check_len("start", &scan.start, limit)?;
         check_len("end", &scan.end, limit)?;
         check_len("prefix", &scan.prefix, limit)?;
@@ -196,8 +199,8 @@ impl Api {
     }
 
     pub(super) fn validate_watch(&self, watch: kv::WatchRequest) -> Result<WatchSpec, Error> {
-        self.check_key_len("key", &watch.key)?;
-        self.check_key_len("prefix", &watch.prefix)?;
+        check_len("key", &watch.key, LARGEST_KEY.as_bytes())?;
+        check_len("prefix", &watch.prefix, LARGEST_KEY.as_bytes())?;
         if !watch.key.is_empty() && !watch.prefix.is_empty() {
             return Err(Error::invalid("prefix", "give a key or a prefix, not both"));
         }

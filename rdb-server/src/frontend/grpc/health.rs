@@ -1,7 +1,11 @@
 //! Publishes the health of the store and of each namespace through `grpc.health.v1`.
+//!
+//! Invariant: a status is published only when it changes, because the reporter sends every update
+//! to all `Watch` streams.
 
 use crate::api::Health;
 use rdb_proto::kv::kv_server;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tonic_health::ServingStatus;
@@ -15,26 +19,28 @@ pub(crate) async fn report_health(
     health: Health,
     stop: CancellationToken,
 ) {
-    let status = |serving| match serving {
-        true => ServingStatus::Serving,
-        false => ServingStatus::NotServing,
-    };
+    let mut published = BTreeMap::new();
     loop {
-        let ready = status(health.ready());
-        for service in ["", kv_server::SERVICE_NAME] {
-            reporter.set_service_status(service, ready).await;
-        }
-        for (name, serving) in health.namespaces() {
-            match serving {
-                Some(serving) => reporter.set_service_status(name, status(serving)).await,
+        let stopping = stop.is_cancelled();
+        let ready = Some(health.ready());
+        let store = ["", kv_server::SERVICE_NAME].map(|name| (name.to_owned(), ready));
+        for (name, serving) in store.into_iter().chain(health.namespaces()) {
+            let status = serving.map(|serving| match serving && !stopping {
+                true => ServingStatus::Serving,
+                false => ServingStatus::NotServing,
+            });
+            if published.insert(name.clone(), status) == Some(status) {
+                continue;
+            }
+            match status {
+                Some(status) => reporter.set_service_status(name, status).await,
                 None => reporter.clear_service_status(&name).await,
             }
         }
-        tokio::select! {
-            biased;
-            () = stop.cancelled() => break,
-            () = tokio::time::sleep(REFRESH_INTERVAL) => {}
+        if stopping {
+            return;
         }
+        stop.run_until_cancelled(tokio::time::sleep(REFRESH_INTERVAL))
+            .await;
     }
-    reporter.set_service_status("", status(false)).await;
 }

@@ -1,13 +1,13 @@
 //! Handlers for a single key: GET, HEAD, PUT and DELETE.
 //!
 //! The body is the raw value, and the receipt is in the headers. A precondition turns a write into
-//! a compare-and-swap: `If-Match` expects a version (`*` for any), and `If-None-Match: *` expects
-//! no key. On a read the same headers produce 412 and 304.
+//! a compare-and-swap on a version that satisfies it.
 //!
 //! Invariant: only a failed precondition returns 412, so clients can tell it from other errors.
 
-use super::etag::{Precondition, Tags, etag};
+use super::etag::etag;
 use super::openapi::CommonErrors;
+use super::preconditions::{Preconditions, Resource, Verdict, not_modified};
 use super::problem::{Document, Problem};
 use super::request::{HttpRequest, REQUEST_ID, SESSION};
 use super::types::kv::{Deleted, Put, Receipt};
@@ -16,7 +16,7 @@ use crate::api::{Api, RequestContext};
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -77,8 +77,8 @@ fn receipt_of(receipt: Option<kv::Receipt>, before: &Bytes, is_read: bool) -> kv
     params(
         super::openapi::KeyPath,
         ("consistency" = inline(Option<super::types::kv::Consistency>), Query, description = "`default` is linearizable in a strong namespace and local in an eventual one"),
-        ("If-None-Match" = Option<String>, Header, pattern = "^([*]|((W/)?\"[!#-+\\--~]*\"|[0-9]+)(, ?((W/)?\"[!#-+\\--~]*\"|[0-9]+))*)$", description = "Return 304 if the key still has one of these versions; `*`: any"),
-        ("If-Match" = Option<String>, Header, pattern = "^([*]|((W/)?\"[!#-+\\--~]*\"|[0-9]+)(, ?((W/)?\"[!#-+\\--~]*\"|[0-9]+))*)$", description = "Return 412 if the key has none of these versions; `*`: any"),
+        super::openapi::PreconditionHeaders,
+        ("If-Modified-Since" = Option<String>, Header, description = "An HTTP date. Return 304 if the key was last written by then; ignored in an eventual namespace"),
         super::openapi::SessionHeader,
     ),
     responses(
@@ -94,9 +94,9 @@ fn receipt_of(receipt: Option<kv::Receipt>, before: &Bytes, is_read: bool) -> kv
                 ("FlareDB-Staleness-Ms" = String, description = "Upper bound on staleness; 0: linearizable; 18446744073709551615: not known"),
                 ("FlareDB-Expires-At-Ms" = Option<String>, description = "Unix time; absent: never"),
             )),
-        (status = 304, description = "The key has the version of If-None-Match"),
+        (status = 304, description = "The key is unchanged according to `If-None-Match` or `If-Modified-Since`"),
         (status = 404, description = "No such key, or no such namespace", body = Document, content_type = "application/problem+json"),
-        (status = 412, description = "The key has none of the versions of If-Match", body = Document, content_type = "application/problem+json"),
+        (status = 412, description = "The `If-Match` or `If-Unmodified-Since` precondition failed", body = Document, content_type = "application/problem+json"),
         CommonErrors,
     )
 )]
@@ -108,17 +108,13 @@ pub(super) async fn get(
     let mut parse = || -> Result<_, Error> {
         let consistency = call.query.consistency()?;
         call.query.done()?;
-        let if_match = Tags::of(&call, &header::IF_MATCH)?;
-        let if_none_match = Tags::of(&call, &header::IF_NONE_MATCH)?;
         Ok((
             consistency,
             call.session_context()?,
-            if_match,
-            if_none_match,
+            call.preconditions(false)?,
         ))
     };
-    let (consistency, context, if_match, if_none_match) =
-        parse().map_err(|error| Problem::of(&error))?;
+    let (consistency, context, mut preconditions) = parse().map_err(|error| Problem::of(&error))?;
     let message = kv::GetRequest {
         namespace: call.namespace.clone(),
         key: call.key.clone(),
@@ -128,25 +124,26 @@ pub(super) async fn get(
         }),
     };
     let found = api.get(&context, message).await?;
-    let mut headers = receipt_headers(&receipt_of(found.receipt, context.session(), true));
+    let receipt = receipt_of(found.receipt, context.session(), true);
+    let mut headers = receipt_headers(&receipt);
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-    let version = if found.found { found.version } else { 0 };
-    if let Some(tags) = if_match
-        && !(found.found && tags.name(version, false))
-    {
-        return Err(Problem::precondition(version).headers(headers));
-    }
     if !found.found {
         return Err(Problem::no_key(&call.namespace).headers(headers));
     }
+    let version = found.version;
     if let Ok(tag) = HeaderValue::try_from(etag(version)) {
         headers.insert(header::ETAG, tag);
     }
     if found.expires_at_ms != 0 {
         headers.insert(EXPIRES, HeaderValue::from(found.expires_at_ms));
     }
-    if if_none_match.is_some_and(|tags| tags.name(version, true)) {
-        return Ok((StatusCode::NOT_MODIFIED, headers).into_response());
+    if receipt.mode != kv::Mode::Strong as i32 {
+        preconditions.ignore_modified_since();
+    }
+    match preconditions.evaluate(Resource::Key(version)) {
+        Verdict::Proceed => {}
+        Verdict::NotModified => return Ok(not_modified(headers)),
+        Verdict::Failed => return Err(Problem::precondition(version).headers(headers)),
     }
     headers.insert(
         header::CONTENT_TYPE,
@@ -157,7 +154,7 @@ pub(super) async fn get(
 
 /// Write a value
 ///
-/// The body is the raw value. `If-Match` or `If-None-Match` makes the write a compare-and-swap,
+/// The body is the raw value. A precondition makes the write a compare-and-swap,
 /// which requires a strong namespace. `FlareDB-Request-Id` makes retries idempotent.
 #[utoipa::path(
     put,
@@ -166,9 +163,8 @@ pub(super) async fn get(
     operation_id = "put_value",
     params(
         super::openapi::KeyPath,
-        ("ttl_ms" = Option<i64>, Query, minimum = 0, maximum = 3_162_240_000_000i64, description = "Milliseconds until the key expires; 0 or absent: the namespace's default"),
-        ("If-Match" = Option<String>, Header, pattern = "^([*]|\"(0|[1-9][0-9]{0,18})\"|0|[1-9][0-9]{0,18})$", description = "Only if the key has this version, in `ETag` form: `\"123\"`; `*`: only if the key exists (not allowed with a request id)"),
-        ("If-None-Match" = inline(Option<super::types::kv::Star>), Header, description = "`*`: only if the key does not exist"),
+        ("ttl_ms" = Option<i64>, Query, minimum = 0, maximum = 3_162_240_000_000i64, description = "Milliseconds until the key expires, or a duration such as `1h30m`; 0 or absent: the namespace's default"),
+        super::openapi::PreconditionHeaders,
         super::openapi::RequestIdHeader,
         super::openapi::SessionHeader,
     ),
@@ -180,7 +176,7 @@ pub(super) async fn get(
                 ("FlareDB-Session" = String, description = "The updated session token"),
             )),
         (status = 404, description = "The namespace was deleted, or does not exist and `consistency.auto_create` is off", body = Document, content_type = "application/problem+json"),
-        (status = 412, description = "The `If-Match` or `If-None-Match` precondition failed", body = Document, content_type = "application/problem+json"),
+        (status = 412, description = "A precondition failed", body = Document, content_type = "application/problem+json"),
         (status = 413, description = "The value is larger than `limits.max_value`", body = Document, content_type = "application/problem+json"),
         CommonErrors,
     )
@@ -191,8 +187,8 @@ pub(super) async fn put(
 ) -> Result<Response, Problem> {
     let mut write = Write::of(&api, request, true)?;
     let value = write.call.value(api.max_value_bytes()).await?;
-    let (version, receipt) = match write.expected {
-        Precondition::Unconditional => {
+    let (version, receipt) = match write.preconditions.is_empty() {
+        true => {
             let message = kv::PutRequest {
                 namespace: write.call.namespace.clone(),
                 key: write.call.key.clone(),
@@ -204,14 +200,8 @@ pub(super) async fn put(
             let done = api.put(&write.context, message).await?;
             (done.version, done.receipt)
         }
-        Precondition::Exists => {
-            let done = write.swap(&api, None, Change::Value(value)).await?;
-            (done.new_version, done.receipt)
-        }
-        Precondition::Version(version) => {
-            let done = write
-                .swap(&api, Some(version), Change::Value(value))
-                .await?;
+        false => {
+            let done = write.swap(&api, Change::Value(value)).await?;
             (done.new_version, done.receipt)
         }
     };
@@ -229,8 +219,8 @@ pub(super) async fn put(
 
 /// Delete a key
 ///
-/// Deleting a missing key succeeds, with `existed` set to false. `If-Match` makes the delete a
-/// compare-and-swap.
+/// Deleting a missing key succeeds, with `existed` set to false, and never creates a namespace. A
+/// precondition makes the delete a compare-and-swap.
 #[utoipa::path(
     delete,
     path = "/v1/kv/{ns}/{key}",
@@ -238,7 +228,7 @@ pub(super) async fn put(
     operation_id = "delete_key",
     params(
         super::openapi::KeyPath,
-        ("If-Match" = Option<String>, Header, pattern = "^([*]|\"(0|[1-9][0-9]{0,18})\"|0|[1-9][0-9]{0,18})$", description = "Only if the key has this version; `*`: only if the key exists (not allowed with a request id)"),
+        super::openapi::PreconditionHeaders,
         super::openapi::RequestIdHeader,
         super::openapi::SessionHeader,
     ),
@@ -246,7 +236,7 @@ pub(super) async fn put(
         (status = 200, description = "The key was deleted or did not exist", body = Deleted,
             headers(("FlareDB-Session" = String, description = "The updated session token"))),
         (status = 404, description = "The namespace was deleted, or does not exist and `consistency.auto_create` is off", body = Document, content_type = "application/problem+json"),
-        (status = 412, description = "The key has another version", body = Document, content_type = "application/problem+json"),
+        (status = 412, description = "A precondition failed", body = Document, content_type = "application/problem+json"),
         CommonErrors,
     )
 )]
@@ -255,8 +245,8 @@ pub(super) async fn delete(
     request: Request,
 ) -> Result<Response, Problem> {
     let write = Write::of(&api, request, false)?;
-    let (existed, version, receipt) = match write.expected {
-        Precondition::Unconditional => {
+    let (existed, version, receipt) = match write.preconditions.is_empty() {
+        true => {
             let message = kv::DeleteRequest {
                 namespace: write.call.namespace.clone(),
                 key: write.call.key.clone(),
@@ -266,15 +256,9 @@ pub(super) async fn delete(
             let done = api.delete(&write.context, message).await?;
             (done.existed, done.version, done.receipt)
         }
-        Precondition::Exists => {
-            let done = write.swap(&api, None, Change::Delete(true)).await?;
-            (true, done.new_version, done.receipt)
-        }
-        Precondition::Version(version) => {
-            let done = write
-                .swap(&api, Some(version), Change::Delete(true))
-                .await?;
-            (version != 0, done.new_version, done.receipt)
+        false => {
+            let done = write.swap(&api, Change::Delete(true)).await?;
+            (done.current_version != 0, done.new_version, done.receipt)
         }
     };
     let receipt = receipt_of(receipt, write.context.session(), false);
@@ -290,7 +274,7 @@ pub(super) async fn delete(
 /// A write, but for its value.
 struct Write {
     call: HttpRequest,
-    expected: Precondition,
+    preconditions: Preconditions,
     ttl_ms: i64,
     request_id: Bytes,
     context: RequestContext,
@@ -301,21 +285,20 @@ impl Write {
     fn of(api: &Api, request: Request, has_value: bool) -> Result<Write, Problem> {
         let parse = || -> Result<Write, Error> {
             let mut call = HttpRequest::of(api, request)?;
-            let expected = Precondition::of(&call)?;
-            if !has_value && call.header(&header::IF_NONE_MATCH)?.is_some() {
-                let text = "If-None-Match is not allowed with DELETE";
-                return Err(Error::invalid("If-None-Match", text));
+            let (preconditions, request_id) = (call.preconditions(true)?, call.request_id()?);
+            if !request_id.is_empty() {
+                preconditions.check_repeatable()?;
             }
             let ttl_ms = if has_value {
-                call.query.number("ttl_ms", 0..=MAX_TTL_MS)?
+                call.query.millis("ttl_ms", 0..=MAX_TTL_MS)?
             } else {
                 None
             };
             call.query.done()?;
             Ok(Write {
-                expected,
+                preconditions,
                 ttl_ms: ttl_ms.unwrap_or(0),
-                request_id: call.request_id()?,
+                request_id,
                 context: call.session_context()?,
                 call,
             })
@@ -323,14 +306,10 @@ impl Write {
         parse().map_err(Problem::rejected)
     }
 
-    /// Changes the key if it has `version`, or any version if that is `None`. Fails with 412
-    /// otherwise.
-    async fn swap(
-        &self,
-        api: &Api,
-        version: Option<u64>,
-        change: Change,
-    ) -> Result<kv::CompareAndSwapResponse, Problem> {
+    /// Changes the key if the preconditions hold, and fails with 412 otherwise. The response's
+    /// `current_version` is the version that was replaced.
+    async fn swap(&self, api: &Api, change: Change) -> Result<kv::CompareAndSwapResponse, Problem> {
+        let version = self.preconditions.only_version();
         let message = kv::CompareAndSwapRequest {
             namespace: self.call.namespace.clone(),
             key: self.call.key.clone(),
@@ -340,11 +319,13 @@ impl Write {
             request_id: self.request_id.clone(),
             seen_epoch: 0,
         };
-        let done = match version {
+        let allow = |version| self.preconditions.allow(version);
+        let mut done = match version {
             Some(_) => api.compare_and_swap(&self.context, message).await?,
-            None => api.swap_if_exists(&self.context, message).await?,
+            None => api.swap_if(&self.context, message, allow).await?,
         };
         if done.success {
+            done.current_version = version.unwrap_or(done.current_version);
             return Ok(done);
         }
         let receipt = receipt_of(done.receipt, self.context.session(), false);

@@ -84,8 +84,9 @@ pub(super) struct KeyPath {
         example = "default"
     )]
     ns: String,
-    /// The key: any bytes, percent-encoded. A slash may be written as `%2F` or as it is
-    #[param(min_length = 1, max_length = 4096, example = "greeting")]
+    /// The key: any bytes, percent-encoded. A slash may be written as `%2F` or as it is. PUT accepts
+    /// up to `limits.max_key` bytes
+    #[param(min_length = 1, example = "greeting")]
     key: String,
 }
 
@@ -97,6 +98,34 @@ pub(super) struct RequestIdHeader {
     /// Makes retries idempotent. At most 64 bytes; a version 7 UUID is recommended
     #[param(rename = "FlareDB-Request-Id", pattern = "^[!-~]{0,64}$")]
     request_id: Option<String>,
+}
+
+/// The preconditions of a request for a key.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+#[expect(
+    dead_code,
+    reason = "it describes headers, which `Preconditions` reads"
+)]
+pub(super) struct PreconditionHeaders {
+    /// Proceed only if the key has one of these versions, in `ETag` form: `"123", "456"`. `*` means
+    /// any version, and `"0"` that the key does not exist. With a request id, name one version
+    #[param(
+        rename = "If-Match",
+        pattern = r##"^[ \t]*([*][ \t]*|[ \t,]*(((W/)?"[!#-~\x80-\xff]*"|[0-9]+)([ \t]*,[ \t,]*((W/)?"[!#-~\x80-\xff]*"|[0-9]+))*[ \t,]*)?)$"##
+    )]
+    if_match: Option<String>,
+    /// Proceed only if the key has none of these versions; `*`: only if it does not exist. With a
+    /// request id, only `*` is allowed
+    #[param(
+        rename = "If-None-Match",
+        pattern = r##"^[ \t]*([*][ \t]*|[ \t,]*(((W/)?"[!#-~\x80-\xff]*"|[0-9]+)([ \t]*,[ \t,]*((W/)?"[!#-~\x80-\xff]*"|[0-9]+))*[ \t,]*)?)$"##
+    )]
+    if_none_match: Option<String>,
+    /// An HTTP date. Proceed only if the key exists and was last written by then. Not allowed with a
+    /// request id
+    #[param(rename = "If-Unmodified-Since")]
+    if_unmodified_since: Option<String>,
 }
 
 /// A request may belong to a session.
@@ -134,7 +163,10 @@ const COMMON_ERRORS: [(u16, &str); 11] = [
         "The headers are too long or too many; the response has no body",
     ),
     (500, "CORRUPTION, or an internal error"),
-    (501, "UNIMPLEMENTED in this version"),
+    (
+        501,
+        "UNIMPLEMENTED in this version, such as a transfer coding other than chunked",
+    ),
     (
         503,
         "Temporarily unavailable: NO_QUORUM, NOT_READY, MODE_SWITCHING, ... `Retry-After` is sent only when a retry is safe",
@@ -153,6 +185,15 @@ impl IntoResponses for CommonErrors {
     }
 }
 
+/// An error response with a problem document.
+fn problem(meaning: &str) -> ResponseBuilder {
+    let schema = Ref::from_schema_name("Problem");
+    let content = ContentBuilder::new().schema(Some(schema)).build();
+    ResponseBuilder::new()
+        .description(meaning)
+        .content(MEDIA_TYPE, content)
+}
+
 /// What the macros cannot say.
 struct Common;
 
@@ -160,15 +201,21 @@ impl Modify for Common {
     fn modify(&self, api: &mut openapi::OpenApi) {
         let components = api.components.get_or_insert_default();
         for (status, meaning) in COMMON_ERRORS {
-            let mut response = ResponseBuilder::new().description(meaning);
-            // What the HTTP library refuses before any of this sees it.
-            if !matches!(status, 414 | 431) {
-                let schema = Ref::from_schema_name("Problem");
-                let content = ContentBuilder::new().schema(Some(schema)).build();
-                response = response.content(MEDIA_TYPE, content);
-            }
+            let response = match status {
+                // hyper sends these, without a body.
+                414 | 431 => ResponseBuilder::new().description(meaning),
+                _ => problem(meaning),
+            };
             let responses = &mut components.responses;
             responses.insert(format!("Refusal{status}"), RefOr::T(response.build()));
+        }
+        for item in api.paths.paths.values_mut() {
+            if let Some(get) = &mut item.get {
+                let response =
+                    ResponseBuilder::new().description("The request has `If-None-Match: *`");
+                let responses = &mut get.responses.responses;
+                responses.entry("304".to_owned()).or_insert(response.into());
+            }
         }
         let operations = api.paths.paths.values_mut().flat_map(|item| {
             [
@@ -179,9 +226,20 @@ impl Modify for Common {
                 &mut item.delete,
             ]
         });
-        let parameters = operations
-            .flatten()
-            .flat_map(|operation| operation.parameters.iter_mut().flatten());
+        let operations = operations.flatten().map(|operation| {
+            let responses = &mut operation.responses.responses;
+            let failed = problem("A precondition failed: the resource exists and has no ETag");
+            responses.entry("412".to_owned()).or_insert(failed.into());
+            if operation.request_body.is_some() {
+                let meaning = match responses.contains_key("415") {
+                    true => "The Content-Type is not JSON, or the body has a Content-Encoding",
+                    false => "The body has a Content-Encoding",
+                };
+                responses.insert("415".to_owned(), problem(meaning).into());
+            }
+            operation
+        });
+        let parameters = operations.flat_map(|operation| operation.parameters.iter_mut().flatten());
         for parameter in parameters {
             // A parameter that is optional is left out; there is no null in an address or a header.
             if let RefOr::T(parameter) = parameter

@@ -134,6 +134,29 @@ impl Problem {
         problem
     }
 
+    /// A precondition does not hold for a resource that has no entity tag.
+    pub(super) fn unversioned() -> Problem {
+        Problem::new(
+            StatusCode::PRECONDITION_FAILED,
+            PRECONDITION_FAILED,
+            "the precondition failed: this resource exists and has no ETag; only keys have one",
+        )
+    }
+
+    /// The body has a content coding, such as gzip.
+    pub(super) fn encoded(coding: &str) -> Problem {
+        Problem::new(
+            StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            UNSUPPORTED_MEDIA_TYPE,
+            format!(
+                "Content-Encoding {coding:?} is not supported: send the body uncompressed, or omit the header to store compressed bytes as they are"
+            ),
+        )
+        .with("field", "Content-Encoding")
+        .with("outcome", Outcome::NotApplied.as_str())
+        .header(header::ACCEPT_ENCODING, "identity")
+    }
+
     /// There is no such route.
     pub(super) fn no_route(path: &str) -> Problem {
         Problem::new(
@@ -167,6 +190,7 @@ impl Problem {
                 "this route requires JSON, but the request has {got}: send `Content-Type: application/json` (curl --json does)"
             ),
         )
+        .header(header::ACCEPT, "application/json")
         .with("field", "Content-Type")
         .with("outcome", Outcome::NotApplied.as_str())
     }

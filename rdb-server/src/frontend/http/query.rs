@@ -4,6 +4,7 @@
 //! `ttl_ms` could lose data.
 
 use super::encoding::{percent_decode, percent_decode_text};
+use crate::config::parse_duration;
 use bytes::Bytes;
 use rdb_proto::kv::Consistency;
 use rdb_runtime::error::Error;
@@ -51,6 +52,25 @@ impl Query {
             .map_err(|_| Error::invalid(name, format!("{name} is not UTF-8 text")))
     }
 
+    /// A keyword, in lower case.
+    fn word(&mut self, name: &str) -> Result<Option<String>, Error> {
+        Ok(self.text(name)?.map(|text| text.to_ascii_lowercase()))
+    }
+
+    /// A number of milliseconds in this range, which may also be written as a duration (`1h30m`).
+    pub(super) fn millis(
+        &mut self,
+        name: &str,
+        range: RangeInclusive<i64>,
+    ) -> Result<Option<i64>, Error> {
+        if let Some(value) = self.0.get_mut(name)
+            && let Some(duration) = str::from_utf8(value).ok().and_then(parse_duration)
+        {
+            *value = duration.as_millis().to_string().into();
+        }
+        self.number(name, range)
+    }
+
     /// A parameter that is a number of this range.
     pub(super) fn number(
         &mut self,
@@ -79,7 +99,7 @@ impl Query {
 
     /// A parameter that is `true` or `false`; `false` where it is not given.
     pub(super) fn flag(&mut self, name: &str) -> Result<bool, Error> {
-        match self.text(name)?.as_deref() {
+        match self.word(name)?.as_deref() {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
             Some(text) => Err(Error::invalid(
@@ -91,7 +111,7 @@ impl Query {
 
     /// A parameter that says yes by being there, unless it has a value that says no.
     pub(super) fn switch(&mut self, name: &str) -> Result<bool, Error> {
-        match self.text(name)?.as_deref() {
+        match self.word(name)?.as_deref() {
             None | Some("false" | "0") => Ok(false),
             Some("" | "true" | "1") => Ok(true),
             Some(text) => Err(Error::invalid(
@@ -103,7 +123,7 @@ impl Query {
 
     /// The parameter `consistency`, as the services take it.
     pub(super) fn consistency(&mut self) -> Result<i32, Error> {
-        let consistency = match self.text("consistency")?.as_deref() {
+        let consistency = match self.word("consistency")?.as_deref() {
             None | Some("default") => Consistency::Default,
             Some("linearizable") => Consistency::Linearizable,
             Some("stale") => Consistency::Stale,
@@ -159,13 +179,14 @@ mod tests {
             ("verbose=", true),
             ("a&verbose=true&b=2", true),
             ("verbose=1", true),
+            ("verbose=True", true),
             ("verbose=false", false),
             ("verbose=0", false),
         ] {
             let mut query = Query::parse(Some(text)).unwrap();
             assert_eq!(query.switch("verbose").unwrap(), on, "{text}");
         }
-        for text in ["verbose=yes", "verbose=%FF", "verbose=True"] {
+        for text in ["verbose=yes", "verbose=%FF"] {
             let mut query = Query::parse(Some(text)).unwrap();
             assert_eq!(field(query.switch("verbose").unwrap_err()), "verbose");
         }

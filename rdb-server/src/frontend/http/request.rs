@@ -4,9 +4,10 @@
 //! from its headers to the response.
 
 use super::encoding::{percent_decode, percent_decode_text};
+use super::json;
+use super::preconditions::Preconditions;
 use super::problem::Problem;
 use super::query::Query;
-use super::types::Object;
 use crate::api::{Api, Caller, RequestContext};
 use axum::body::Body;
 use axum::extract::Request;
@@ -17,6 +18,7 @@ use bytes::{Bytes, BytesMut};
 use futures::StreamExt;
 use parking_lot::Mutex;
 use rdb_runtime::error::Error;
+use rdb_types::Reason;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout_at};
 
@@ -102,19 +104,9 @@ impl HttpRequest {
         })
     }
 
-    /// The tags of a header that may hold several, in one line or in more.
-    pub(super) fn header_list(&self, name: &HeaderName) -> Result<Option<String>, Error> {
-        let mut lines = Vec::new();
-        for value in self.headers.get_all(name) {
-            let line = value.to_str().map_err(|_| {
-                Error::invalid(
-                    name.as_str(),
-                    format!("the header {name} holds bytes that are not ASCII text"),
-                )
-            })?;
-            lines.push(line);
-        }
-        Ok((!lines.is_empty()).then(|| lines.join(",")))
+    /// The preconditions of a read or a write.
+    pub(super) fn preconditions(&self, is_write: bool) -> Result<Preconditions, Error> {
+        Preconditions::of(&self.headers, is_write)
     }
 
     /// The id of the request; empty: it has none.
@@ -167,14 +159,39 @@ impl HttpRequest {
         let text = self
             .body("body", "this call", MAX_JSON_BYTES as u64)
             .await?;
-        let parsed = serde_json::from_slice(&text).map(|Object(parsed)| parsed);
-        parsed.map_err(|error| {
+        json::parse(&text).map_err(|error| {
             let text = format!("invalid request body: {error}; see /docs");
             Problem::rejected(Error::invalid("body", text))
         })
     }
 
+    /// Rejects a body that is partial or encoded, because it would be taken for the whole content.
+    fn check_body_is_plain(&self) -> Result<(), Problem> {
+        if self.headers.contains_key(header::CONTENT_RANGE) {
+            let text = "Content-Range is not supported: send the whole value";
+            return Err(Problem::rejected(Error::invalid("Content-Range", text)));
+        }
+        let coding_other_than = |name: HeaderName, supported: &str| {
+            let lines = self.headers.get_all(name).into_iter();
+            let mut codings = lines
+                .flat_map(|line| line.as_bytes().split(|byte| *byte == b','))
+                .map(|coding| String::from_utf8_lossy(coding.trim_ascii()));
+            codings.find(|coding| !coding.is_empty() && !coding.eq_ignore_ascii_case(supported))
+        };
+        if let Some(coding) = coding_other_than(header::CONTENT_ENCODING, "identity") {
+            return Err(Problem::encoded(&coding));
+        }
+        // hyper decodes `chunked` and passes the other codings through.
+        if let Some(coding) = coding_other_than(header::TRANSFER_ENCODING, "chunked") {
+            let text = format!("Transfer-Encoding {coding:?} is not supported: use only chunked");
+            let error = Error::new(Reason::Unimplemented, text).with("field", "Transfer-Encoding");
+            return Err(Problem::rejected(error));
+        }
+        Ok(())
+    }
+
     async fn body(&mut self, field: &str, key: &str, limit: u64) -> Result<Bytes, Problem> {
+        self.check_body_is_plain()?;
         let too_large = || Problem::too_large(field, key, limit);
         let body = std::mem::take(self.body.get_mut());
         // Said before it is sent: whoever waits for `100 Continue` need not send it.

@@ -49,7 +49,7 @@ struct ScanParams {
 }
 
 impl ScanParams {
-    fn of(api: &Api, call: &mut HttpRequest) -> Result<(ScanParams, kv::ReadOptions), Error> {
+    fn of(call: &mut HttpRequest) -> Result<(ScanParams, kv::ReadOptions), Error> {
         let query = &mut call.query;
         // Kept as it was given, for the address of what follows.
         let consistency = query.peek("consistency");
@@ -67,10 +67,6 @@ impl ScanParams {
             namespace: call.namespace.clone(),
         };
         query.done()?;
-        // The scan begins right behind it, which the service would call by another name.
-        if let Some(after) = &params.after {
-            api.check_key_len("after", after)?;
-        }
         let options = kv::ReadOptions {
             consistency: read,
             ..Default::default()
@@ -154,10 +150,10 @@ impl ScanParams {
     operation_id = "list_keys",
     params(
         super::openapi::NamespacePath,
-        ("prefix" = Option<String>, Query, max_length = 4097, description = "Only keys with this prefix; percent-encoded bytes"),
-        ("start" = Option<String>, Query, max_length = 4097, description = "Inclusive lower bound; cannot be combined with `prefix`"),
-        ("end" = Option<String>, Query, max_length = 4097, description = "Exclusive upper bound; cannot be combined with `prefix`"),
-        ("after" = Option<String>, Query, max_length = 4096, description = "Resume after this key; set in `next`"),
+        ("prefix" = Option<String>, Query, description = "Only keys with this prefix; percent-encoded bytes"),
+        ("start" = Option<String>, Query, description = "Inclusive lower bound; cannot be combined with `prefix`"),
+        ("end" = Option<String>, Query, description = "Exclusive upper bound; cannot be combined with `prefix`"),
+        ("after" = Option<String>, Query, description = "Resume after this key; set in `next`"),
         ("limit" = Option<i64>, Query, minimum = 1, maximum = 1_000_000_000i64, description = "Maximum number of entries; default 1000"),
         ("reverse" = Option<bool>, Query, description = "Last key first"),
         ("keys_only" = Option<bool>, Query, description = "Omit the values"),
@@ -175,7 +171,7 @@ pub(super) async fn list(
     request: Request,
 ) -> Result<Response, Problem> {
     let mut call = HttpRequest::of(&api, request).map_err(|error| Problem::of(&error))?;
-    let (params, read) = ScanParams::of(&api, &mut call).map_err(|error| Problem::of(&error))?;
+    let (params, read) = ScanParams::of(&mut call).map_err(|error| Problem::of(&error))?;
     let context = call
         .session_context()
         .map_err(|error| Problem::of(&error))?;

@@ -19,15 +19,6 @@ pub(crate) enum Consistency {
     Stale,
 }
 
-/// Matches any version.
-#[derive(ToSchema)]
-#[expect(dead_code, reason = "it describes a header, which `kv` reads")]
-pub(crate) enum Star {
-    /// Nothing may be there.
-    #[schema(rename = "*")]
-    Star,
-}
-
 /// How a request was served.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub(crate) struct Receipt {

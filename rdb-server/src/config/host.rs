@@ -1,0 +1,183 @@
+//! Resolves the values whose meaning depends on the machine: host names and paths.
+//!
+//! Only the value that wins is resolved, so a flag can override a name that does not exist here.
+//!
+//! Invariant: a store never moves to a new data directory while its data is where release 0.1.0
+//! would look, which took every path literally and relative to the working directory.
+
+use std::io;
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::path::{Path, PathBuf};
+
+use rdb_storage::DataDir;
+
+use super::error::{Origin, Problem};
+use super::layer::Builder;
+use super::value::bad;
+
+const DATA_DIR: &str = "store.data_dir";
+
+/// The machine on which a configuration is loaded.
+pub trait Host {
+    /// The addresses of `host:port`.
+    ///
+    /// # Errors
+    /// The name is unknown, or the resolver failed.
+    fn resolve(&self, name: &str) -> io::Result<Vec<SocketAddr>>;
+
+    /// The user's home directory.
+    fn home(&self) -> Option<PathBuf>;
+
+    /// The canonical form of `path`, if that directory holds data of this store.
+    fn find_store(&self, path: &Path, store_id: u16) -> Option<PathBuf>;
+}
+
+/// The machine that runs this process.
+#[derive(Debug, Clone, Copy)]
+pub struct ThisHost;
+
+impl Host for ThisHost {
+    fn resolve(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
+        name.to_socket_addrs().map(Iterator::collect)
+    }
+
+    fn home(&self) -> Option<PathBuf> {
+        std::env::home_dir().filter(|home| home.is_absolute())
+    }
+
+    fn find_store(&self, path: &Path, store_id: u16) -> Option<PathBuf> {
+        let found = DataDir::holds_store(path, u32::from(store_id));
+        found.then(|| path.canonicalize().unwrap_or_else(|_| path.to_owned()))
+    }
+}
+
+/// Replaces a leading `~` with the home directory, if there is one. A shell does not do this in
+/// `--flag=~/path`, in quotes or in a file.
+#[must_use]
+pub fn expand_home(path: PathBuf, host: &dyn Host) -> PathBuf {
+    let rest = path.strip_prefix("~").ok();
+    let expanded = rest.and_then(|rest| Some(host.home()?.join(rest)));
+    expanded.unwrap_or(path)
+}
+
+/// Resolves the listen addresses and the data directory in `builder`.
+pub(crate) fn resolve(builder: &mut Builder, host: &dyn Host) {
+    if let Some((_, addr)) = listen_addr(builder, "store.http_addr", host) {
+        builder.config.store.http_addr = addr;
+    }
+    let named = listen_addr(builder, "store.addr", host);
+    if let Some((_, addr)) = named {
+        builder.config.store.addr = addr;
+    }
+    advertise(builder, named.map(|(name, _)| name), host);
+    match data_dir(builder, host) {
+        Ok(path) => builder.config.store.data_dir = path,
+        Err(problem) => builder.reject(DATA_DIR, problem),
+    }
+}
+
+/// The name given for a listen address and the address that it stands for.
+fn listen_addr(builder: &mut Builder, key: &str, host: &dyn Host) -> Option<(String, SocketAddr)> {
+    let name = builder.host_names.remove(key)?;
+    let found = host.resolve(&name).and_then(|addrs| {
+        // IPv4 comes first, so that `localhost` matches the default endpoint of clients.
+        let addr = addrs.into_iter().min_by_key(SocketAddr::is_ipv6);
+        addr.ok_or_else(|| io::Error::other("it has no address"))
+    });
+    match found {
+        Ok(addr) => Some((name, addr)),
+        Err(error) => {
+            builder.reject(key, bad(&name, &format!("a known host: {error}")));
+            None
+        }
+    }
+}
+
+/// Advertises the listen address under a host name, where the configuration gives it one.
+fn advertise(builder: &mut Builder, name: Option<String>, host: &dyn Host) {
+    let (store, peers) = (&builder.config.store, &builder.config.cluster.peers);
+    let addr = store.addr;
+    if store.advertise_addr.is_some() || addr.port() == 0 || addr.ip().is_unspecified() {
+        return;
+    }
+    let is_this_store = |own: &String| {
+        Some(own) == name.as_ref() || host.resolve(own).is_ok_and(|addrs| addrs.contains(&addr))
+    };
+    let name = match (peers.get(&store.id), &name) {
+        (Some(own), _) if own.parse::<SocketAddr>().is_ok() => return,
+        (Some(own), _) if is_this_store(own) => own.clone(),
+        (None, Some(name)) => name.clone(),
+        _ => return,
+    };
+    // Debian maps the machine's own name to 127.0.1.1.
+    let has_others = peers.keys().any(|peer| *peer != store.id);
+    if has_others && addr.ip().is_loopback() && !name.to_ascii_lowercase().starts_with("localhost:")
+    {
+        builder.warnings.push(format!(
+            "{name} is the loopback address {addr} here, which other machines cannot reach: \
+             listen on 0.0.0.0 and set store.advertise_addr"
+        ));
+    }
+    builder.config.store.advertise_addr = Some(name);
+    let origin = builder.origin("store.addr");
+    builder
+        .origins
+        .0
+        .insert("store.advertise_addr".to_owned(), origin);
+}
+
+/// The data directory to use.
+fn data_dir(builder: &mut Builder, host: &dyn Host) -> Result<PathBuf, Problem> {
+    let (written, id) = (
+        builder.config.store.data_dir.clone(),
+        builder.config.store.id,
+    );
+    let meant = meaning(&written, &builder.origin(DATA_DIR), host);
+    if meant.as_ref() == Ok(&written) {
+        return meant;
+    }
+    let Some(literal) = host.find_store(&written, id) else {
+        return meant;
+    };
+    let shown = literal.display();
+    match meant.ok().and_then(|meant| host.find_store(&meant, id)) {
+        Some(other) if other == literal => {}
+        Some(other) => {
+            return Err(Problem::Inconsistent(format!(
+                "{written:?} is ambiguous: both {shown} and {} hold data of store {id}; write the absolute path of the right one",
+                other.display()
+            )));
+        }
+        None => builder.warnings.push(format!(
+            "{DATA_DIR} {written:?} is taken relative to the working directory, because {shown} holds \
+             this store's data: write that absolute path, so that a start from elsewhere finds it"
+        )),
+    }
+    Ok(literal)
+}
+
+/// What a path means to its writer: `~` is the home directory, and a relative path in a file starts
+/// at that file.
+fn meaning(written: &Path, origin: &Origin, host: &dyn Host) -> Result<PathBuf, Problem> {
+    let path = expand_home(written.to_owned(), host);
+    let text = path.to_string_lossy();
+    if path.is_relative() && text.starts_with(['~', '$']) {
+        let expected = "a usable path: variables and ~user are not expanded, and ~ needs a home directory; write the absolute path";
+        return Err(bad(&text, expected));
+    }
+    let base = match origin {
+        Origin::File { path: file, .. } if !is_stream(file) => file.parent(),
+        _ => None,
+    };
+    Ok(match base.filter(|base| !base.as_os_str().is_empty()) {
+        Some(base) => base.join(path).components().collect(),
+        None => path,
+    })
+}
+
+/// Whether `file` is standard input or a shell's `<(...)`, which have no directory.
+fn is_stream(file: &Path) -> bool {
+    ["/dev/stdin", "/dev/fd", "/proc"]
+        .iter()
+        .any(|prefix| file.starts_with(prefix))
+}

@@ -1,0 +1,132 @@
+//! Finds what would stop a store from starting on this machine, for `--check-config`.
+//!
+//! Invariants:
+//! - Nothing is created or changed, and no port accepts connections.
+//! - The check passes while the store itself runs, because it precedes a reload.
+
+use super::StartError;
+use crate::config::{Config, EngineKind};
+use prost::Message;
+use rdb_proto::raft::ClusterPlan;
+use rdb_runtime::store_keys;
+use rdb_storage::{DataDir, DataDirError, Family};
+use rustix::fs::{Access, access};
+use socket2::{Domain, Socket, Type};
+use std::collections::BTreeSet;
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+
+/// The result of [`check`].
+#[derive(Debug, Default)]
+pub struct Findings {
+    /// Each of these would stop a start.
+    pub errors: Vec<StartError>,
+    /// What could not be checked, and why.
+    pub warnings: Vec<String>,
+}
+
+/// Checks the data directory and the listen addresses.
+pub fn check(config: &Config) -> Findings {
+    let mut findings = Findings::default();
+    let store = &config.store;
+    // A store in memory takes no lock, so nothing tells whether it is the one that holds the ports.
+    let mut may_be_running = store.engine == EngineKind::Memory;
+    if store.engine == EngineKind::Rocksdb {
+        match DataDir::inspect(&store.data_dir, u32::from(store.id)) {
+            Ok(identity) => {
+                let in_cluster = identity.is_some_and(|identity| identity.cluster_id.is_some());
+                findings.errors.extend(writable(&store.data_dir).err());
+                if in_cluster {
+                    check_members(config, &mut findings);
+                }
+            }
+            Err(DataDirError::InUse { path, pid }) => {
+                may_be_running = true;
+                findings.warnings.push(format!(
+                    "store {} is running in {} (pid {pid}): a second process cannot start there, and its members were not checked",
+                    store.id,
+                    path.display()
+                ));
+            }
+            Err(error) => findings.errors.push(error.into()),
+        }
+    }
+    for (addr, key, flag) in [
+        (store.addr, "store.addr", "addr"),
+        (store.http_addr, "store.http_addr", "http-addr"),
+    ] {
+        match bind(addr) {
+            Ok(()) => {}
+            Err(source) if may_be_running && source.kind() == io::ErrorKind::AddrInUse => {
+                findings.warnings.push(format!(
+                    "{addr} ({key}) is in use, presumably by this store"
+                ));
+            }
+            Err(source) => findings.errors.push(StartError::Listen {
+                addr,
+                key,
+                flag,
+                source,
+            }),
+        }
+    }
+    findings
+}
+
+/// Binds without listening, which on Linux does not obstruct a store that starts at this moment.
+fn bind(addr: SocketAddr) -> io::Result<()> {
+    let socket = Socket::new(Domain::for_address(addr), Type::STREAM, None)?;
+    socket.set_reuse_address(true)?;
+    socket.bind(&addr.into())
+}
+
+/// Checks that this user can create the directory, or write to it and to its entries.
+fn writable(dir: &Path) -> Result<(), StartError> {
+    let exists = |path: &&Path| path.symlink_metadata().is_ok();
+    let nearest = dir.ancestors().find(exists).unwrap_or(Path::new("."));
+    let entries = ["LOCK", "db"].map(|name| dir.join(name));
+    for path in entries
+        .iter()
+        .map(AsRef::as_ref)
+        .filter(exists)
+        .chain([nearest])
+    {
+        access(path, Access::WRITE_OK).map_err(|errno| DataDirError::Io {
+            doing: "write to",
+            path: path.to_owned(),
+            source: errno.into(),
+        })?;
+    }
+    Ok(())
+}
+
+/// Compares the configured peers with the members that the data directory records.
+fn check_members(config: &Config, findings: &mut Findings) {
+    if config.cluster.peers.is_empty() {
+        return;
+    }
+    let row = DataDir::read_row(
+        &config.store.data_dir,
+        Family::Region,
+        &store_keys::row("plan"),
+    );
+    let plan = match row {
+        Ok(row) => row.and_then(|row| ClusterPlan::decode(row.as_slice()).ok()),
+        // A start can repair some of what a read-only open cannot.
+        Err(error) => {
+            return findings
+                .warnings
+                .push(format!("the members were not checked: {error}"));
+        }
+    };
+    let Some(plan) = plan else { return };
+    let members: BTreeSet<u32> = plan.members.iter().map(|member| member.store_id).collect();
+    let listed: BTreeSet<u32> = config.members().into_keys().map(u32::from).collect();
+    if listed != members {
+        findings.errors.push(StartError::Disk(format!(
+            "the data directory belongs to cluster {} with the members {members:?}, but --peer lists {listed:?}: the members of a cluster cannot change",
+            plan.cluster_id
+        )));
+    }
+}

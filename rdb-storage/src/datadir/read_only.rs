@@ -1,0 +1,31 @@
+//! Reads from the database of a stopped store without changing any file.
+
+use std::path::Path;
+
+use rocksdb::{DB, Options};
+
+use super::{DB_DIRECTORY, DataDir};
+use crate::{Family, MAX_OPEN_FILES, StorageError};
+
+impl DataDir {
+    /// Reads one row from the data directory at `path`, without taking its lock.
+    ///
+    /// # Errors
+    /// The database is missing or unreadable.
+    pub fn read_row(
+        path: &Path,
+        family: Family,
+        key: &[u8],
+    ) -> Result<Option<Vec<u8>>, StorageError> {
+        let path = path.join(DB_DIRECTORY);
+        let failed = |error| StorageError::from_rocks("reading the database", &path, &error);
+        let mut options = Options::default();
+        options.set_max_open_files(i32::from(MAX_OPEN_FILES));
+        let db =
+            DB::open_cf_for_read_only(&options, &path, [family.name()], false).map_err(failed)?;
+        match db.cf_handle(family.name()) {
+            Some(family) => db.get_cf(&family, key).map_err(failed),
+            None => Ok(None),
+        }
+    }
+}
