@@ -230,8 +230,13 @@ impl Modify for Common {
             let responses = &mut operation.responses.responses;
             let failed = problem("A precondition failed: the resource exists and has no ETag");
             responses.entry("412".to_owned()).or_insert(failed.into());
-            if operation.request_body.is_some() {
-                let meaning = match responses.contains_key("415") {
+            if let Some(RefOr::T(body)) = &mut operation.request_body {
+                let is_json = body.content.contains_key("application/json");
+                if !is_json {
+                    // A missing body is the empty value.
+                    body.required = Some(openapi::Required::False);
+                }
+                let meaning = match is_json {
                     true => "The Content-Type is not JSON, or the body has a Content-Encoding",
                     false => "The body has a Content-Encoding",
                 };
