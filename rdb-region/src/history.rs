@@ -6,8 +6,9 @@
 //! | [`position`] | a watch's position, valid across stores and mode switches (pure) |
 //! | [`ring`] | one namespace's changes, and what to deliver next (pure) |
 //!
-//! The state machine and the eventual writer append changes once their batch is readable. Watches read at their own
-//! pace and pin nothing: a slow reader finds its position evicted.
+//! The state machine and the eventual writer append changes once their batch is readable. The writer holds back those
+//! that a power loss could still undo, unless durability is relaxed. Watches read at their own pace and pin nothing:
+//! a slow reader finds its position evicted.
 //!
 //! Watches do not use the logs, which record requests and not outcomes (a failed compare-and-swap, a write that
 //! lost, an expiry). Nor can a slow reader of the history stall a writer.
@@ -53,6 +54,16 @@ struct Inner {
     rings: BTreeMap<NamespaceId, Ring>,
     head: Head,
     bytes: usize,
+    /// The id of the last [`Hold`].
+    holds: u64,
+}
+
+/// A batch whose changes are hidden from watches until [`History::release`].
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct Hold {
+    id: u64,
+    namespaces: Vec<NamespaceId>,
 }
 
 /// The requested position has been evicted.
@@ -190,6 +201,33 @@ impl History {
             }
         }
         if told {
+            self.tell();
+        }
+    }
+
+    /// Hides the next batch of these namespaces, and all later changes to them, from watches.
+    pub fn hold(&self, namespaces: Vec<NamespaceId>) -> Hold {
+        let inner = &mut *self.inner.write();
+        inner.holds += 1;
+        for namespace in &namespaces {
+            if let Some(ring) = inner.rings.get_mut(namespace) {
+                ring.hold(inner.holds);
+            }
+        }
+        Hold {
+            id: inner.holds,
+            namespaces,
+        }
+    }
+
+    /// Ends a hold, because its batch is synced or was not written.
+    pub fn release(&self, hold: &Hold) {
+        for namespace in &hold.namespaces {
+            if let Some(ring) = self.inner.write().rings.get_mut(namespace) {
+                ring.release(hold.id);
+            }
+        }
+        if !hold.namespaces.is_empty() {
             self.tell();
         }
     }

@@ -4,11 +4,11 @@
     reason = "a test may stop at what it did not expect"
 )]
 
-use futures::FutureExt;
 use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt};
 use prost::Message;
 use rdb_proto::convert::vector;
-use rdb_proto::kv::PutRequest;
+use rdb_proto::kv::{PutRequest, WatchRequest};
 use rdb_proto::raft::{
     CompareRange, OriginEntry, OriginRun, PushOrigins, peer_request, peer_response,
 };
@@ -143,6 +143,33 @@ async fn a_repeated_write_is_not_acknowledged_before_the_first_is_synced() {
     let repeated = put(&store, "twice").await.unwrap();
     assert!(holds(store.disk.engine.durable().as_ref(), "twice"));
     assert_eq!(first.await.unwrap(), repeated);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_delivers_a_write_only_after_its_sync() {
+    let (store, now) = serving(5).await;
+    let context = RequestContext::new(Caller::Local, None);
+    let request = WatchRequest {
+        namespace: CART.0.to_owned(),
+        ..WatchRequest::default()
+    };
+    let api = &store.process().unwrap().api;
+    let mut watch = api.watch(&context, request).await.unwrap();
+    watch.next().await.unwrap().unwrap();
+    store.disk.order(|orders| orders.sync_us = SLOW_US);
+    let (own, pushed) = (put(&store, "own"), push(&store, now, 1));
+    let mut delivered = Vec::new();
+    for _ in 0..10 {
+        for event in watch.next().await.unwrap().unwrap().events {
+            let key = String::from_utf8(event.kv.unwrap().key.into()).unwrap();
+            assert!(holds(store.disk.engine.durable().as_ref(), &key), "{key}");
+            delivered.push(key);
+        }
+    }
+    delivered.sort();
+    assert_eq!(delivered, ["own", "pushed"]);
+    own.await.unwrap();
+    pushed.await.unwrap();
 }
 
 /// A sender gives a push up after two seconds and sends it again. All of them stayed in the queue of a writer that waited for its

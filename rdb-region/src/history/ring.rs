@@ -6,6 +6,7 @@
 //!
 //! - Retained changes are contiguous up to the newest. [`Evicted`] covers all others.
 //! - A cursor never silently passes a mode switch or a snapshot install.
+//! - A cursor never passes a batch that is held for its sync.
 
 use super::position::{Evicted, Position};
 use crate::change::{At, Change, Own, Time};
@@ -98,6 +99,8 @@ pub struct Ring {
     breaks: u64,
     /// The number of the first change after the last turn.
     turned: u64,
+    /// The batches that await their sync, oldest first: the id of each, and the number of its first change.
+    held: VecDeque<(u64, u64)>,
 }
 
 /// Where the region's log stands.
@@ -124,6 +127,7 @@ impl Ring {
             turns: 0,
             breaks: 0,
             turned: 0,
+            held: VecDeque::new(),
         }
     }
 
@@ -180,6 +184,16 @@ impl Ring {
         self.since_revision = lost.revision;
         self.lost = Some(lost);
         self.own = own;
+    }
+
+    /// Hides the changes that are pushed from now on, until `batch` is released.
+    pub(crate) fn hold(&mut self, batch: u64) {
+        self.held.push_back((batch, self.end()));
+    }
+
+    /// Ends the hold of `batch`.
+    pub(crate) fn release(&mut self, batch: u64) {
+        self.held.retain(|(held, _)| *held != batch);
     }
 
     /// One more change.
@@ -320,6 +334,8 @@ impl Ring {
         }
         let turned = cursor.turns != self.turns;
         let end = if turned { self.turned } else { self.end() };
+        let held = self.held.front().map(|(_, first)| *first);
+        let end = held.map_or(end, |first| end.min(first));
         let skipped = usize::try_from(cursor.next - self.first).unwrap_or(usize::MAX);
         let mut piece = ChangeBatch::default();
         let mut bytes = 0;
@@ -343,6 +359,9 @@ impl Ring {
         }
         if cursor.next < end {
             piece.more = true;
+            return Ok(piece);
+        }
+        if held.is_some() {
             return Ok(piece);
         }
         if !turned {

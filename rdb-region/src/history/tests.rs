@@ -507,3 +507,26 @@ proptest! {
         prop_assert_eq!(seen, there);
     }
 }
+
+#[test]
+fn a_held_batch_is_neither_delivered_nor_covered_by_the_position() {
+    let applied = |sequence| Own {
+        vector: vector(&[(1, sequence)]),
+        expired_through_ms: 0,
+    };
+    let mut ring = Ring::new(EVENTUAL, Epoch(2), Own::default(), None);
+    let mut cursor = ring.watch_from_now(head(1, 0));
+    for batch in 1..=3 {
+        ring.hold(batch);
+        ring.push(own("k", 1, batch, batch));
+        ring.mark(applied(batch), Epoch(2), true);
+    }
+    let mut release = |batch| {
+        ring.release(batch);
+        let delivered = told(&ring, &mut cursor, head(1, 0)).unwrap();
+        (delivered, cursor.place.vector.get(store(1)))
+    };
+    assert_eq!(release(2), (vec![], 0));
+    assert_eq!(release(1), (vec![1, 2], 2));
+    assert_eq!(release(3), (vec![3], 3));
+}

@@ -168,7 +168,7 @@ impl Api {
     }
 
     /// Streams changes to a key or prefix, until the context's deadline if it has one.
-    pub(crate) async fn watch(
+    pub async fn watch(
         &self,
         context: &RequestContext,
         mut request: kv::WatchRequest,

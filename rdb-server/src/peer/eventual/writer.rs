@@ -8,6 +8,7 @@
 //!
 //! - A rejected write has no effect. If its batch fails partway, its outcome is `unknown`.
 //! - One batch is built at a time, and it sees all earlier writes.
+//! - Watches see a batch only after its sync, unless durability is relaxed.
 
 mod job;
 mod round;
@@ -304,6 +305,12 @@ async fn do_batch(
     let (written, was_written) = oneshot::channel();
     let at_sync = Arc::new(AtSync::default());
     let (durable, committed, waiting) = (states.clone(), shared.clone(), at_sync.clone());
+    let is_sync = |namespace: &NamespaceId| {
+        shared.core.policies.of(*namespace).durability != rdb_types::Durability::Relaxed
+    };
+    let history = shared.core.cell.history();
+    let hold = history.hold(states.keys().copied().filter(is_sync).collect());
+    let until_synced = hold.clone();
     shared.core.committer.submit_staged(
         folded.batch,
         Box::new(move |result| drop(written.send(result))),
@@ -317,6 +324,7 @@ async fn do_batch(
                     .any(|(of, state)| own(Some(state)) > own(known.get(of)));
                 known.extend(durable);
                 drop(known);
+                committed.core.cell.history().release(&until_synced);
                 // What others wrote they send themselves; where nobody does, a look now and then finds it.
                 if is_more {
                     committed.synced.send_if_modified(|batches| {
@@ -331,6 +339,7 @@ async fn do_batch(
     match was_written.await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => {
+            history.release(&hold);
             let full = error.is_no_space();
             let outcome = if full {
                 Outcome::NotApplied
@@ -356,7 +365,7 @@ async fn do_batch(
         }
     }
     let seen = states.iter().map(|(of, state)| (*of, &**state));
-    shared.core.cell.history().written(seen, folded.changes);
+    history.written(seen, folded.changes);
     shared.written.write().extend(states);
     shared.batches.send_if_modified(|batches| {
         *batches += 1;
