@@ -54,6 +54,11 @@ pub(crate) struct Shared {
     )]
     pub(crate) endpoints: Vec<String>,
 
+    /// Use only stores of this cluster [default: the first cluster that responds]
+    #[arg(long, global = true, value_name = "UUID", env = "FLAREDB_CLUSTER_ID")]
+    #[arg(help_heading = "Global options")]
+    cluster_id: Option<String>,
+
     /// The namespace
     #[arg(
         short,
@@ -144,7 +149,7 @@ pub(crate) enum Command {
     Status,
     /// Show live status and request rates; press q to quit
     Top(cmd::top::Top),
-    /// List or restore eventual writes that lost to concurrent writes
+    /// List, restore or dismiss eventual writes that lost to concurrent writes
     Conflicts(cmd::conflicts::Conflicts),
     /// Check that all replicas of a namespace hold the same data
     ///
@@ -186,7 +191,7 @@ impl Shared {
         let attempts = u32::try_from(endpoints.len() * 2)
             .unwrap_or(u32::MAX)
             .max(5);
-        Ok(Client::new(ClientOptions {
+        let client = Client::new(ClientOptions {
             endpoints,
             request_timeout: self.timeout,
             batch: false,
@@ -198,7 +203,11 @@ impl Shared {
                 ..RetryPolicy::default()
             },
             ..ClientOptions::default()
-        })?)
+        })?;
+        if let Some(id) = self.cluster_id.as_ref().filter(|id| !id.is_empty()) {
+            client.pin_cluster(id)?;
+        }
+        Ok(client)
     }
 }
 

@@ -54,12 +54,14 @@ impl From<ClientError> for Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Error::Client(error) if error.kind == ErrorKind::Connect => write!(
-                f,
-                "{error}\n  Start your stores, each with its own flags and data directory (for a \
+            Error::Client(error) if error.kind == ErrorKind::Connect && error.reason.is_none() => {
+                write!(
+                    f,
+                    "{error}\n  Start your stores, each with its own flags and data directory (for a \
                  new cluster, run rdb-server),\n  \
                  or choose others with --endpoints HOST:PORT,... (or FLAREDB_ENDPOINTS)"
-            ),
+                )
+            }
             // What an HTTP/1 server's words look like to a gRPC library.
             Error::Client(error) if error.message.contains("compression flag") => write!(
                 f,

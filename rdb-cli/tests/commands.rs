@@ -6,6 +6,8 @@
 )]
 
 mod fixtures;
+#[path = "commands/real_stores.rs"]
+mod real_stores;
 
 use fixtures::{CONFLICT, Store, no_quorum};
 use rdb_proto::kv::batch_request::Op;

@@ -5,6 +5,7 @@
 use crate::batch::{MAX_ANSWER_BYTES, encoded_bytes};
 use crate::cache::{ModeCache, SessionState};
 use crate::call::{AttemptParams, Call};
+use crate::cluster_id::{ClusterPin, PinnedChannel};
 use crate::dial::{Dial, Tcp};
 use crate::discovery::Discovery;
 use crate::endpoints::{Endpoints, parse};
@@ -24,7 +25,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
-use tonic::transport::Channel;
+use tonic::codegen::http::HeaderValue;
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
@@ -41,6 +42,7 @@ struct Inner {
     options: ClientOptions,
     endpoints: Endpoints,
     dial: Arc<dyn Dial>,
+    cluster: ClusterPin,
     discovery: Discovery,
     cache: ModeCache,
     /// The cluster took a request id for old that was new: later ones do not tell when they were made.
@@ -79,15 +81,19 @@ impl Client {
             }
         }
         let discovery = Discovery::new(options.discover && addresses.len() > 1);
+        let cluster = ClusterPin::default();
         let nodes = addresses
             .into_iter()
-            .map(|address| Node::new(address, &options, dial.clone()).map(Arc::new))
+            .map(|address| {
+                Node::new(address, &options, dial.clone(), cluster.clone()).map(Arc::new)
+            })
             .collect::<Result<_, _>>()
             .map_err(|failure: Failure| ClientError::usage("connecting", failure.message))?;
         let inner = Inner {
             options,
             endpoints: Endpoints::new(nodes),
             dial,
+            cluster,
             discovery,
             cache: ModeCache::default(),
             ageless_ids: AtomicBool::new(false),
@@ -97,6 +103,34 @@ impl Client {
             pinned: None,
             session: None,
         })
+    }
+
+    /// Restricts this client and its clones to the cluster with this id, as `flaredb status` shows
+    /// it. Otherwise a client pins the first cluster that responds.
+    ///
+    /// # Errors
+    /// `cluster_id` is not a UUID, or the client is already pinned to another cluster.
+    pub fn pin_cluster(&self, cluster_id: &str) -> Result<(), ClientError> {
+        let usage = |text| ClientError::usage("pinning a cluster", text);
+        let id = Uuid::parse_str(cluster_id.trim()).ok();
+        let id = id.and_then(|id| HeaderValue::try_from(id.to_string()).ok());
+        let id = id.ok_or_else(|| {
+            usage(format!(
+                "{cluster_id:?} is not a cluster id; `flaredb status` shows it"
+            ))
+        })?;
+        if self.inner.cluster.set(&id) {
+            return Ok(());
+        }
+        let pinned = self.cluster_id().unwrap_or_default();
+        Err(usage(format!(
+            "the client is already pinned to cluster {pinned}"
+        )))
+    }
+
+    /// The cluster that this client is pinned to, or `None` before the first response.
+    pub fn cluster_id(&self) -> Option<&str> {
+        self.inner.cluster.get()
     }
 
     /// Returns a client that uses only the endpoint at `position` in [`ClientOptions::endpoints`],
@@ -462,8 +496,15 @@ impl Client {
         &self.inner.endpoints
     }
 
-    pub(crate) fn dial(&self) -> &Arc<dyn Dial> {
-        &self.inner.dial
+    /// A node for a discovered address.
+    pub(crate) fn new_node(&self, address: String) -> Result<Node, Failure> {
+        let inner = &self.inner;
+        Node::new(
+            address,
+            &inner.options,
+            inner.dial.clone(),
+            inner.cluster.clone(),
+        )
     }
 
     pub(crate) fn discovery(&self) -> &Discovery {
@@ -573,7 +614,7 @@ impl Node {
     pub(crate) async fn unary<T>(
         &self,
         deadline: Instant,
-        call: impl AsyncFnOnce(Channel) -> Result<Response<T>, Status>,
+        call: impl AsyncFnOnce(PinnedChannel) -> Result<Response<T>, Status>,
     ) -> Result<T, Failure> {
         let connection: Connection = self.connection(deadline).await?;
         match timeout_at(deadline, call(connection.channel.clone())).await {

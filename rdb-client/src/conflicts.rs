@@ -1,4 +1,4 @@
-//! Lists and restores writes that lost to concurrent writes.
+//! Lists, restores and dismisses writes that lost to concurrent writes.
 
 use crate::batch::MAX_ANSWER_BYTES;
 use crate::call::Call;
@@ -107,6 +107,49 @@ impl Client {
             ..Default::default()
         };
         self.restore(request).await
+    }
+
+    /// Removes a conflict from the log. The losing value is gone, and no key changes.
+    pub async fn dismiss_conflict(
+        &self,
+        namespace: &str,
+        id: &str,
+    ) -> Result<raft::DismissConflictsResponse, ClientError> {
+        let request = raft::DismissConflictsRequest {
+            namespace: namespace.to_owned(),
+            id: id.to_owned(),
+            ..Default::default()
+        };
+        self.dismiss(request).await
+    }
+
+    /// Like [`Client::dismiss_conflict`], for all keys that start with `prefix`. An empty prefix
+    /// matches every key.
+    pub async fn dismiss_conflicts(
+        &self,
+        namespace: &str,
+        prefix: impl Into<Bytes>,
+    ) -> Result<raft::DismissConflictsResponse, ClientError> {
+        let prefix = prefix.into();
+        let request = raft::DismissConflictsRequest {
+            namespace: namespace.to_owned(),
+            all: prefix.is_empty(),
+            prefix,
+            ..Default::default()
+        };
+        self.dismiss(request).await
+    }
+
+    async fn dismiss(
+        &self,
+        request: raft::DismissConflictsRequest,
+    ) -> Result<raft::DismissConflictsResponse, ClientError> {
+        let namespace = request.namespace.clone();
+        let call = Call::anonymous("dismissing conflicts", &namespace);
+        self.raft(call, request, |mut client, request| async move {
+            client.dismiss_conflicts(request).await
+        })
+        .await
     }
 
     async fn restore(

@@ -141,7 +141,7 @@ impl Client {
             return self.endpoints().learn(node);
         }
         let address = crate::endpoints::parse(address).ok()?;
-        let node = Arc::new(Node::new(address, self.options(), self.dial().clone()).ok()?);
+        let node = Arc::new(self.new_node(address).ok()?);
         let theirs = status_of(&node, deadline).await?.cluster_id;
         if theirs != cluster {
             tracing::debug!(

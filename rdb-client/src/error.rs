@@ -149,6 +149,9 @@ impl ClientError {
         }
         // A store's refusal says itself what to do next.
         match self.kind {
+            ErrorKind::Connect if self.reason == Some(Reason::Refused) => {
+                Some("check the endpoints with `flaredb status`")
+            }
             ErrorKind::Connect => Some("is a store running there?"),
             ErrorKind::Deadline => Some("try again, or allow a longer timeout"),
             // No attempt was answered, or that would be told.

@@ -192,6 +192,15 @@ impl Failure {
                     None => (None, BTreeMap::new()),
                 };
                 let retry_after = details.retry_info().and_then(|info| info.retry_delay);
+                // An endpoint of another cluster is as useless as one that is down.
+                if BTreeMap::contains_key(&metadata, "expected_cluster_id") {
+                    let message = format!("cannot use {address}: {}", status.message());
+                    return Failure {
+                        reason,
+                        metadata,
+                        ..Failure::local(ErrorKind::Connect, Code::Unavailable, message, false)
+                    };
+                }
                 let code = status.code();
                 Failure::answered(
                     code,

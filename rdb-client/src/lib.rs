@@ -19,6 +19,7 @@
 //! 3. [`Outcome::NotApplied`] means that no attempt was applied.
 //! 4. An eventual write that may have been applied is retried only at the same store.
 //! 5. Every queue is bounded, and a cancelled call leaks nothing.
+//! 6. A client uses one cluster: the first that responds, or the one given to [`Client::pin_cluster`].
 //!
 //! To read the source, start at [`Client`], then `call` (the retry loop), `retry` (the pure retry
 //! policy), `endpoints` (routing) and `batch` (the shared stream).
@@ -27,6 +28,7 @@ mod batch;
 mod cache;
 mod call;
 mod client;
+mod cluster_id;
 mod conflicts;
 mod dial;
 mod discovery;
@@ -45,6 +47,7 @@ pub use client::Client;
 pub use conflicts::Conflicts;
 pub use dial::{Dial, Io, Tcp};
 pub use error::{ClientError, ErrorKind, Outcome};
+pub use namespaces::PolicyChange;
 pub use options::{
     Change, ClientOptions, Consistency, PutOptions, ReadOptions, RetryPolicy, ScanOptions,
     WatchOptions, WriteOptions,

@@ -6,13 +6,52 @@
 use crate::batch::MAX_ANSWER_BYTES;
 use crate::call::Call;
 use crate::client::{Client, with_deadline};
+use crate::cluster_id::PinnedChannel;
 use crate::error::{ClientError, ErrorKind};
 use rdb_proto::admin::{self, admin_client::AdminClient};
 use rdb_proto::raft::{self, raft_service_client::RaftServiceClient};
 use rdb_proto::{convert, kv};
-use rdb_types::{Mode, Policies};
-use tonic::transport::Channel;
+use rdb_types::{Durability, Mode, Policies};
 use tonic::{Request, Response, Status};
+
+/// Changes to some of a namespace's policies. Start from `PolicyChange::default()`, which changes
+/// nothing. The fields are those of [`Policies`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PolicyChange {
+    /// When an eventual write is acknowledged.
+    pub durability: Option<Durability>,
+    /// The replication lag objective; 0 for none.
+    pub max_lag_ms: Option<u64>,
+    /// The default time to live; 0 for no expiry.
+    pub ttl_ms: Option<u64>,
+    /// The size limit of the conflict log; 0 for the default.
+    pub conflict_log_bytes: Option<u64>,
+}
+
+impl PolicyChange {
+    /// Returns `policies` with these changes.
+    pub fn apply_to(self, policies: Policies) -> Policies {
+        Policies {
+            durability: self.durability.unwrap_or(policies.durability),
+            max_lag_ms: self.max_lag_ms.unwrap_or(policies.max_lag_ms),
+            ttl_ms: self.ttl_ms.unwrap_or(policies.ttl_ms),
+            conflict_log_bytes: self
+                .conflict_log_bytes
+                .unwrap_or(policies.conflict_log_bytes),
+        }
+    }
+
+    fn names(self) -> Vec<String> {
+        let given = [
+            self.durability.map(|_| "durability"),
+            self.max_lag_ms.map(|_| "max_lag_ms"),
+            self.ttl_ms.map(|_| "ttl_ms"),
+            self.conflict_log_bytes.map(|_| "conflict_log_bytes"),
+        ];
+        given.into_iter().flatten().map(str::to_owned).collect()
+    }
+}
 
 impl Client {
     /// Creates a namespace. Without a `mode`, it gets the cluster's default.
@@ -34,16 +73,46 @@ impl Client {
         .await
     }
 
-    /// Changes a namespace's policies.
+    /// Replaces all of a namespace's policies. To change only some, use [`Client::change_policies`].
     pub async fn update_namespace(
         &self,
         name: &str,
         policies: Policies,
     ) -> Result<raft::Namespace, ClientError> {
-        let policies = Some(convert::policies_to_wire(&policies));
+        self.update_policies(name, policies, Vec::new()).await
+    }
+
+    /// Changes the policies that are set in `change`. The others keep their values, even if a
+    /// concurrent call changes them.
+    pub async fn change_policies(
+        &self,
+        name: &str,
+        change: PolicyChange,
+    ) -> Result<raft::Namespace, ClientError> {
+        // A 0.1.0 store ignores `only`, so the request also carries the other current values.
+        let current = self.describe_namespace(name).await?;
+        let only = change.names();
+        if only.is_empty() {
+            return Ok(current);
+        }
+        let policies = convert::policies(current.policies.as_ref()).map_err(|(field, why)| {
+            let text = format!("cannot read the policies of a newer store: {field}: {why}");
+            ClientError::usage("updating a namespace", text)
+        })?;
+        self.update_policies(name, change.apply_to(policies), only)
+            .await
+    }
+
+    async fn update_policies(
+        &self,
+        name: &str,
+        policies: Policies,
+        only: Vec<String>,
+    ) -> Result<raft::Namespace, ClientError> {
         let request = raft::UpdateNamespaceRequest {
             name: name.to_owned(),
-            policies,
+            policies: Some(convert::policies_to_wire(&policies)),
+            only,
         };
         let call = Call::declaration("updating a namespace", name);
         self.raft(call, request, |mut client, request| async move {
@@ -217,7 +286,7 @@ impl Client {
     where
         Q: Clone + Send + Sync,
         R: Send,
-        F: Fn(RaftServiceClient<Channel>, Request<Q>) -> Fut + Sync,
+        F: Fn(RaftServiceClient<PinnedChannel>, Request<Q>) -> Fut + Sync,
         Fut: Future<Output = Result<Response<R>, Status>> + Send,
     {
         self.run(call, |node, deadline, _| {
@@ -243,7 +312,7 @@ impl Client {
     where
         Q: Clone + Send + Sync,
         R: Send,
-        F: Fn(AdminClient<Channel>, Request<Q>) -> Fut + Sync,
+        F: Fn(AdminClient<PinnedChannel>, Request<Q>) -> Fut + Sync,
         Fut: Future<Output = Result<Response<R>, Status>> + Send,
     {
         self.run(call, |node, deadline, _| {

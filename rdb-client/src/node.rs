@@ -4,7 +4,9 @@
 //! dead store costs each caller at most one connect timeout. A broken connection is never reused.
 
 use crate::batch::Session;
+use crate::cluster_id::{ClusterPin, PinnedChannel};
 use crate::dial::Dial;
+use crate::error::ErrorKind;
 use crate::failure::Failure;
 use crate::options::ClientOptions;
 use futures::FutureExt;
@@ -15,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout_at};
-use tonic::transport::{Channel, Endpoint, Uri};
+use tonic::transport::{Endpoint, Uri};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
@@ -41,6 +43,7 @@ pub(crate) struct Node {
     address: String,
     endpoint: Endpoint,
     dial: Arc<dyn Dial>,
+    cluster: ClusterPin,
     connecting: tokio::sync::Mutex<Option<(Instant, Failure)>>,
     channel: Mutex<Option<Connection>>,
     health: Mutex<Health>,
@@ -73,7 +76,7 @@ struct Health {
 /// A connection and its number: only who saw it break takes it away.
 #[derive(Clone)]
 pub(crate) struct Connection {
-    pub(crate) channel: Channel,
+    pub(crate) channel: PinnedChannel,
     number: u64,
 }
 
@@ -83,6 +86,7 @@ impl Node {
         address: String,
         options: &ClientOptions,
         dial: Arc<dyn Dial>,
+        cluster: ClusterPin,
     ) -> Result<Node, Failure> {
         let uri = format!("http://{address}")
             .parse::<Uri>()
@@ -102,6 +106,7 @@ impl Node {
             address,
             endpoint,
             dial,
+            cluster,
             connecting: tokio::sync::Mutex::new(None),
             channel: Mutex::new(None),
             health: Mutex::default(),
@@ -195,7 +200,10 @@ impl Node {
             match answer.map_err(|status| Failure::from_status(&self.address, &status)) {
                 Err(failure) if failure.is_network() => {
                     self.forget(&connection);
-                    Err(Failure::connect(&self.address, &failure.message))
+                    Err(match failure.kind {
+                        ErrorKind::Connect => failure,
+                        _ => Failure::connect(&self.address, &failure.message),
+                    })
                 }
                 _ => {
                     self.health.lock().answered = Some(Instant::now());
@@ -282,6 +290,7 @@ impl Node {
             Ok(channel) => {
                 static NUMBERS: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
                 let number = NUMBERS.fetch_add(1, Ordering::Relaxed);
+                let channel = self.cluster.wrap(channel);
                 let connection = Connection { channel, number };
                 *self.channel.lock() = Some(connection.clone());
                 tracing::debug!(endpoint = self.address, "connected");

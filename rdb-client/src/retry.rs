@@ -207,6 +207,7 @@ fn concerns_the_endpoint(failure: &Failure) -> bool {
                 | Reason::ClockSkew
                 | Reason::NoSpace
                 | Reason::Corruption
+                | Reason::Refused
         ),
     }
 }

@@ -43,6 +43,30 @@ pub fn policies(wire: Option<&raft::Policies>) -> Result<Policies, (&'static str
     })
 }
 
+/// Returns `old` with the fields named in `only` taken from `new`. Empty `only` selects all fields.
+///
+/// # Errors
+/// Returns the first name that is not a policy.
+pub fn merge_policies<'n>(
+    mut old: raft::Policies,
+    new: &raft::Policies,
+    only: &'n [String],
+) -> Result<raft::Policies, &'n str> {
+    if only.is_empty() {
+        return Ok(new.clone());
+    }
+    for name in only {
+        match name.as_str() {
+            "durability" => old.durability.clone_from(&new.durability),
+            "max_lag_ms" => old.max_lag_ms = new.max_lag_ms,
+            "ttl_ms" => old.ttl_ms = new.ttl_ms,
+            "conflict_log_bytes" => old.conflict_log_bytes = new.conflict_log_bytes,
+            unknown => return Err(unknown),
+        }
+    }
+    Ok(old)
+}
+
 /// Policies as they go out.
 pub fn policies_to_wire(policies: &Policies) -> raft::Policies {
     raft::Policies {

@@ -52,6 +52,13 @@ pub const WIRE_MAJOR: u32 = 1;
 /// |---|---|
 /// | 0 | the beginning |
 /// | 1 | namespaces are deleted |
-pub const WIRE_MINOR: u32 = 1;
+/// | 2 | updates of single policies |
+pub const WIRE_MINOR: u32 = 2;
 /// The first minor version whose stores know what to do with a deleted namespace.
 pub const WIRE_MINOR_DELETES: u32 = 1;
+/// The first minor version whose stores apply `UpdateNamespaceCommand.only`.
+pub const WIRE_MINOR_PARTIAL_UPDATES: u32 = 2;
+
+/// The gRPC header that carries a cluster id. In a response it names the store's cluster. In a
+/// request it names the only cluster that may serve the call, or any cluster if it is empty.
+pub const CLUSTER_ID_HEADER: &str = "flaredb-cluster-id";

@@ -1,21 +1,27 @@
-//! Tracks the time of the last contact with each other store.
+//! Tracks the last contact with each other store, and the round-trip time to it.
 //!
 //! Every request and response updates it, and reachability checks read it.
 
 use crate::transport::{Lane, SharedTransport, Transport, TransportError};
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use rdb_proto::raft::{peer_request, peer_response};
 use rdb_types::{RegionId, StoreId};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
+
+/// How many recent probes a round-trip time is the median of.
+const PROBES: usize = 5;
 
 /// The time of the last contact with each store.
 pub struct Contacts {
     started: Instant,
     /// Milliseconds since `started`, plus one; 0: never.
     heard: Vec<AtomicU64>,
+    round_trips: Mutex<BTreeMap<StoreId, VecDeque<Duration>>>,
 }
 
 impl Contacts {
@@ -24,7 +30,30 @@ impl Contacts {
         Contacts {
             started: Instant::now(),
             heard: (0..=StoreId::MAX).map(|_| AtomicU64::new(0)).collect(),
+            round_trips: Mutex::default(),
         }
+    }
+
+    /// Records how long a probe took, or `None` if it failed.
+    pub fn probed(&self, store: StoreId, round_trip: Option<Duration>) {
+        let mut round_trips = self.round_trips.lock();
+        let Some(round_trip) = round_trip else {
+            round_trips.remove(&store);
+            return;
+        };
+        let recent = round_trips.entry(store).or_default();
+        recent.push_front(round_trip);
+        recent.truncate(PROBES);
+    }
+
+    /// The median round-trip time to each store whose last probe succeeded.
+    pub fn round_trips(&self) -> BTreeMap<StoreId, Duration> {
+        let median = |(store, recent): (&StoreId, &VecDeque<Duration>)| {
+            let mut sorted = Vec::from(recent.clone());
+            sorted.sort();
+            (*store, sorted[(sorted.len() - 1) / 2])
+        };
+        self.round_trips.lock().iter().map(median).collect()
     }
 
     /// A request or an answer came from this store.

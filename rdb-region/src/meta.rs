@@ -272,20 +272,18 @@ impl MetaState {
         agree.then_some((first.mode, policies))
     }
 
-    /// Replaces the policies of a namespace.
+    /// Changes the selected policies of a namespace.
     pub fn update_namespace(
         &mut self,
         command: &raft::UpdateNamespaceCommand,
     ) -> Result<(raft::NamespaceRow, Rows), Error> {
         let known = self.namespace(&command.name).cloned();
         let known = known.ok_or_else(|| not_found(&command.name))?;
-        if same_policies(known.policies.as_ref(), command.policies.as_ref()) {
+        let policies = Some(updated_policies(&known, command)?);
+        if same_policies(known.policies.as_ref(), policies.as_ref()) {
             return Ok((known, Rows::new()));
         }
-        let row = raft::NamespaceRow {
-            policies: command.policies.clone(),
-            ..known
-        };
+        let row = raft::NamespaceRow { policies, ..known };
         let mut rows = Rows::new();
         self.put_namespace(&mut rows, row.clone());
         Ok((row, rows))
@@ -406,6 +404,24 @@ impl MetaState {
         }
         Ok(rows)
     }
+}
+
+/// The policies of a namespace after an update.
+///
+/// # Errors
+/// The update selects a policy that does not exist.
+pub fn updated_policies(
+    row: &raft::NamespaceRow,
+    update: &raft::UpdateNamespaceCommand,
+) -> Result<raft::Policies, Error> {
+    let old = row.policies.clone().unwrap_or_default();
+    let new = update.policies.clone().unwrap_or_default();
+    convert::merge_policies(old, &new, &update.only).map_err(|name| {
+        let text = format!(
+            "{name:?} is not a policy: use durability, max_lag_ms, ttl_ms or conflict_log_bytes"
+        );
+        Error::invalid("only", text).outcome(Outcome::NotApplied)
+    })
 }
 
 /// Whether two sets of policies ask for the same; none at all asks for the defaults.
@@ -536,6 +552,7 @@ mod tests {
                 ttl_ms,
                 ..Default::default()
             }),
+            only: Vec::new(),
         };
         let before = state.namespace("logs").cloned().unwrap();
         let (row, rows) = state.update_namespace(&update("logs", 7)).unwrap();

@@ -23,7 +23,9 @@ use crate::state::{FENCES_KEPT, Fence, NamespaceState};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use rdb_runtime::error::Error;
-use rdb_types::{Epoch, Mode, NamespaceId, Reason, RegionId, StoreId, VersionVector, WatchToken};
+use rdb_types::{
+    ClusterTag, Epoch, Mode, NamespaceId, Reason, RegionId, StoreId, VersionVector, WatchToken,
+};
 
 pub use rdb_types::SessionToken;
 
@@ -59,12 +61,39 @@ pub fn decode(bytes: &[u8]) -> Result<Option<Token>, Error> {
     })
 }
 
-/// As [`decode`], what a read in a region goes by. A watch's token may say nothing of it.
+/// Like [`decode`], but also rejects a token that another cluster issued.
 ///
 /// # Errors
-/// It is none.
-pub fn decode_for(region: RegionId, bytes: &[u8]) -> Result<Option<SessionToken>, Error> {
-    Ok(match decode(bytes)? {
+/// The token is malformed or foreign.
+pub fn decode_in(cluster: ClusterTag, bytes: &[u8]) -> Result<Option<Token>, Error> {
+    let token = decode(bytes)?;
+    let foreign = match &token {
+        Some(Token::Session(token)) => token.is_foreign_to(cluster),
+        Some(Token::Watch(token)) => token
+            .0
+            .iter()
+            .any(|place| place.seen.is_foreign_to(cluster)),
+        None => false,
+    };
+    if foreign {
+        return Err(Error::invalid(
+            "session",
+            "another cluster issued this token; check the endpoints with `flaredb status`, or omit the token",
+        ));
+    }
+    Ok(token)
+}
+
+/// Like [`decode_in`], returning the part that applies to a read in `region`, if there is one.
+///
+/// # Errors
+/// The token is malformed or foreign.
+pub fn decode_for(
+    cluster: ClusterTag,
+    region: RegionId,
+    bytes: &[u8],
+) -> Result<Option<SessionToken>, Error> {
+    Ok(match decode_in(cluster, bytes)? {
         Some(Token::Session(token)) => Some(token),
         Some(Token::Watch(token)) => token.place(region).map(|place| place.seen.clone()),
         None => None,

@@ -9,7 +9,7 @@
 //! | [`kv`] | get, put, delete, compare-and-swap, scan, watch, batch |
 //! | [`namespaces`] | create, update, delete, describe, list, replication status |
 //! | [`modes`] | show and switch consistency modes |
-//! | [`conflicts`] | list and restore writes that lost a conflict |
+//! | [`conflicts`] | list, restore and dismiss writes that lost a conflict |
 //! | [`admin`] | cluster status, leadership transfer, reload, log level, clock |
 //! | [`health`] | readiness and metrics |
 //!

@@ -234,26 +234,40 @@ impl Namespaces {
         }
     }
 
-    /// Replaces the policies of a namespace. This store goes by them once this returns, every other as soon as it has
-    /// heard of them.
+    /// Changes the policies named in `only`, or all if it is empty. They are in effect on this
+    /// store when the call returns, and on the others once they apply the change.
     ///
     /// # Errors
-    /// There is no such namespace, or the meta region has no quorum.
+    /// There is no such namespace or policy, or the meta region has no quorum.
     pub async fn update(
         &self,
         name: &str,
         policies: &Policies,
+        only: &[String],
         deadline: Instant,
     ) -> Result<NamespaceRow, Error> {
-        let name = Self::parse(name)?.as_str().to_owned();
-        let update = raft::UpdateNamespaceCommand {
-            name,
+        let mut update = raft::UpdateNamespaceCommand {
+            name: Self::parse(name)?.as_str().to_owned(),
             policies: Some(convert::policies_to_wire(policies)),
+            only: only.to_vec(),
         };
+        if !only.is_empty() {
+            let tables = self.refresh(deadline).await;
+            let tables = tables.map_err(|error| error.outcome(Outcome::NotApplied))?;
+            let row = tables.namespace(&update.name);
+            let row = row.ok_or_else(|| meta::not_found(&update.name))?;
+            update.policies = Some(meta::updated_policies(row, &update)?);
+            // An older replica would ignore `only` and diverge, so until all are upgraded the
+            // update replaces all policies.
+            let minor = rdb_proto::WIRE_MINOR_PARTIAL_UPDATES;
+            if tables.all_know(minor, "update single policies").is_err() {
+                update.only.clear();
+            }
+        }
         let row = self
             .change(command::Kind::UpdateNamespace(update), deadline)
             .await?;
-        tracing::info!(namespace = %row.name, id = row.id, ?policies, "namespace policies changed");
+        tracing::info!(namespace = %row.name, id = row.id, ?policies, ?only, "namespace policies changed");
         Ok(row)
     }
 

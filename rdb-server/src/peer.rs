@@ -51,7 +51,7 @@ use rdb_runtime::disk_space::DiskLevels;
 use rdb_runtime::error::{Ending, Error, Outcome};
 use rdb_runtime::tasks::{self, Tasks};
 use rdb_storage::{Committer, Engine, Family, Reserve, View};
-use rdb_types::{Mode, NamespaceId, Reason, RegionId, StoreId, Timestamp};
+use rdb_types::{ClusterTag, Mode, NamespaceId, Reason, RegionId, StoreId, Timestamp};
 use reads::{ReadCore, Reads};
 use snapshot_server::ServedSnapshot;
 use std::collections::btree_map::{BTreeMap, Entry};
@@ -110,6 +110,7 @@ pub struct PeerContext {
 /// One region's replica.
 pub struct Peer {
     me: StoreId,
+    cluster: ClusterTag,
     descriptor: raft::RegionDescriptor,
     raft: Replica<RegionMachine>,
     cell: Arc<SummaryCell>,
@@ -137,6 +138,7 @@ impl Peer {
     /// Opens the region from disk and takes part in it. `founders`: its first voters.
     pub async fn start(
         context: &PeerContext,
+        cluster: ClusterTag,
         descriptor: raft::RegionDescriptor,
         founders: Vec<StoreId>,
     ) -> Result<Arc<Peer>, Error> {
@@ -212,6 +214,7 @@ impl Peer {
         )?;
         let peer = Arc::new(Peer {
             me: context.me,
+            cluster,
             descriptor,
             inbound: raft.inbound(context.spool.clone()),
             log,
@@ -273,6 +276,11 @@ impl Peer {
     /// The region's id.
     pub fn id(&self) -> RegionId {
         RegionId(self.descriptor.id)
+    }
+
+    /// The tag that binds tokens to this cluster.
+    pub fn cluster(&self) -> ClusterTag {
+        self.cluster
     }
 
     /// Id and range.

@@ -18,7 +18,7 @@ use rdb_runtime::disk_space;
 use rdb_runtime::error::Error;
 use rdb_runtime::host::{DiskWatch, Process};
 use rdb_storage::KeyRange;
-use rdb_types::{NamespaceId, Policies, Reason, RegionId, StoreId};
+use rdb_types::{ClusterTag, NamespaceId, Policies, Reason, RegionId, StoreId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,12 +82,11 @@ impl PeerManager {
         if let Some(peer) = self.peer(region) {
             return Ok(peer);
         }
-        let founders = self.cluster.plan().map_or_else(Vec::new, |plan| {
-            let ids = plan.members.iter();
-            ids.filter_map(|member| StoreId::new(u64::from(member.store_id)))
-                .collect()
-        });
-        let peer = Peer::start(&self.context, descriptor, founders).await?;
+        let plan = self.cluster.plan().ok_or_else(Error::joining)?;
+        let founders = plan.members.iter();
+        let founders = founders.filter_map(|member| StoreId::new(u64::from(member.store_id)));
+        let cluster = ClusterTag::of(&plan.cluster_id);
+        let peer = Peer::start(&self.context, cluster, descriptor, founders.collect()).await?;
         self.peers.write().insert(region, peer.clone());
         Ok(peer)
     }
@@ -176,7 +175,11 @@ impl PeerManager {
             namespace_id: id.0,
             for_ms: since.as_millis() as u64,
         });
+        let round_trips = self.context.contacts.round_trips().into_iter();
+        let round_trips =
+            round_trips.map(|(store, time)| (u32::from(store.get()), time.as_micros() as u64));
         raft::StoreStatus {
+            round_trip_us: round_trips.collect(),
             member: Some(self.facts.member.clone()),
             regions: self.peers().iter().map(|peer| peer.report()).collect(),
             declared: self.declared(),

@@ -81,11 +81,7 @@ impl RaftService for ModeService {
         request: Request<raft::UpdateNamespaceRequest>,
     ) -> Reply<raft::Namespace> {
         let (context, request) = accept(request);
-        reply(
-            self.api
-                .update_namespace(&context, &request.name, request.policies.as_ref())
-                .await,
-        )
+        reply(self.api.update_namespace(&context, &request).await)
     }
 
     async fn delete_namespace(
@@ -150,5 +146,13 @@ impl RaftService for ModeService {
     ) -> Reply<raft::RestoreConflictResponse> {
         let (context, request) = accept(request);
         reply(self.api.restore_conflicts(&context, &request).await)
+    }
+
+    async fn dismiss_conflicts(
+        &self,
+        request: Request<raft::DismissConflictsRequest>,
+    ) -> Reply<raft::DismissConflictsResponse> {
+        let (context, request) = accept(request);
+        reply(self.api.dismiss_conflicts(&context, &request).await)
     }
 }

@@ -390,7 +390,7 @@ impl Router {
                 "read with the default consistency, or use a strong namespace",
             ));
         }
-        let token = session::decode_for(peer.id(), &options.session)?;
+        let token = session::decode_for(peer.cluster(), peer.id(), &options.session)?;
         if let Some(token) = &token {
             let until = waits.deadline.min(Instant::now() + CATCH_UP);
             let until = *waits.catch_up.get_or_insert(until);
@@ -425,7 +425,7 @@ impl Router {
             return Ok(());
         };
         let place = place_in(self.peer_of(&row, key)?, &row, 0)?;
-        let token = session::decode_for(place.peer.id(), session)?;
+        let token = session::decode_for(place.peer.cluster(), place.peer.id(), session)?;
         let (Mode::Eventual, Some(token)) = (place.mode, token) else {
             return Ok(());
         };
@@ -470,6 +470,7 @@ impl Router {
             let missing = match verdict {
                 Verdict::Ready => return Ok(()),
                 Verdict::Lost { fresh, writes } => {
+                    let fresh = fresh.issued_by(peer.cluster());
                     return Err(session::lost(peer.id(), &row.name, &fresh, writes));
                 }
                 Verdict::Wait(missing) => missing,
@@ -563,6 +564,7 @@ impl Router {
         });
         for (place, places, results) in futures::future::join_all(groups).await {
             let written_in = SessionToken::new(place.peer.id(), id, Epoch(place.epoch));
+            let written_in = written_in.issued_by(place.peer.cluster());
             let seen = (place.mode == Mode::Eventual).then(|| look(&place, id, None).token);
             // Writes of one batch in an eventual namespace have one and the same.
             let mut last: Option<(u64, Receipt)> = None;

@@ -24,10 +24,14 @@ mod crashes;
 mod deletion;
 #[path = "test_consistency/eventual.rs"]
 mod eventual;
+#[path = "test_consistency/identity.rs"]
+mod identity;
 #[path = "test_consistency/modes.rs"]
 mod modes;
 #[path = "test_consistency/partitions.rs"]
 mod partitions;
+#[path = "test_consistency/policies.rs"]
+mod policies;
 #[path = "test_consistency/replicas.rs"]
 mod replicas;
 #[path = "test_consistency/sessions.rs"]

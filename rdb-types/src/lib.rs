@@ -25,7 +25,7 @@ pub use namespace::{Durability, Mode, NameError, NamespaceName, Policies};
 pub use reason::Reason;
 pub use record::Record;
 pub use request_id::RequestId;
-pub use session::SessionToken;
+pub use session::{ClusterTag, SessionToken};
 pub use skipped::Skipped;
 pub use stamp::{HybridClock, Stamp, Timestamp};
 pub use vector::{Dot, VersionVector};

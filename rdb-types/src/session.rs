@@ -13,9 +13,11 @@
 //!      29..    eventual periods, oldest first; for each:
 //!              epoch of the preceding seal u64 (0: none), count u16,
 //!              `count` pairs of origin u16, sequence u64
+//! last 10      optional: cluster tag u64, zero u16
 //! ```
 //!
-//! Integers are big endian.
+//! Integers are big endian. The cluster tag has the shape of an empty period, which release 0.1.0
+//! reads and ignores. A token without a tag is accepted by any cluster.
 //!
 //! Strong writes and mode switches go through the region's Raft log and are never lost. One epoch
 //! and one revision describe them, and a join takes the maximum of each.
@@ -44,9 +46,21 @@ const PART: usize = 10;
 /// as the fences that a region keeps, so of most of these it could not tell anything else.
 const TIMES_APART: usize = 8;
 
+/// A hash of a cluster id, which binds a token to the cluster that issued it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClusterTag(u64);
+
+impl ClusterTag {
+    /// The tag of the cluster with this id.
+    pub fn of(cluster_id: &str) -> ClusterTag {
+        ClusterTag(xxhash_rust::xxh3::xxh3_64(cluster_id.as_bytes()))
+    }
+}
+
 /// What a session has seen of a namespace in a region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionToken {
+    cluster: Option<ClusterTag>,
     region: RegionId,
     namespace: NamespaceId,
     epoch: Epoch,
@@ -59,12 +73,25 @@ impl SessionToken {
     /// Of a session that has seen nothing but the epoch.
     pub fn new(region: RegionId, namespace: NamespaceId, epoch: Epoch) -> SessionToken {
         SessionToken {
+            cluster: None,
             region,
             namespace,
             epoch,
             revision: 0,
             times: BTreeMap::new(),
         }
+    }
+
+    /// Binds the token to the cluster that issues it.
+    #[must_use]
+    pub fn issued_by(mut self, cluster: ClusterTag) -> SessionToken {
+        self.cluster = Some(cluster);
+        self
+    }
+
+    /// Whether a cluster other than this one issued the token.
+    pub fn is_foreign_to(&self, cluster: ClusterTag) -> bool {
+        self.cluster.is_some_and(|issuer| issuer != cluster)
     }
 
     /// It has seen the region at this revision, too.
@@ -128,11 +155,16 @@ impl SessionToken {
         }
     }
 
-    /// Takes in what another token of the same region and namespace has seen; `false`: it is of another.
+    /// Takes in what another token of the same cluster, region and namespace has seen; `false`: it is of another.
     pub fn join(&mut self, other: &SessionToken) -> bool {
-        if (self.region, self.namespace) != (other.region, other.namespace) {
+        if (self.region, self.namespace) != (other.region, other.namespace)
+            || self
+                .cluster
+                .is_some_and(|cluster| other.is_foreign_to(cluster))
+        {
             return false;
         }
+        self.cluster = self.cluster.or(other.cluster);
         self.epoch = self.epoch.max(other.epoch);
         self.revision = self.revision.max(other.revision);
         for (since, vector) in other.times() {
@@ -180,7 +212,7 @@ impl SessionToken {
     /// As it goes out.
     pub fn encode(&self) -> Bytes {
         let parts: usize = self.times.values().map(|time| time.iter().count()).sum();
-        let bytes = FIXED_BYTES + self.times.len() * TIME + parts * PART;
+        let bytes = FIXED_BYTES + (self.times.len() + 1) * TIME + parts * PART;
         let mut out = BytesMut::with_capacity(bytes);
         out.put_u8(FORMAT);
         out.put_u64(self.region.0);
@@ -196,6 +228,10 @@ impl SessionToken {
                 out.put_u64(sequence);
             }
         }
+        if let Some(ClusterTag(tag)) = self.cluster {
+            out.put_u64(tag);
+            out.put_u16(0);
+        }
         out.freeze()
     }
 
@@ -206,6 +242,7 @@ impl SessionToken {
             return None;
         }
         let mut token = SessionToken {
+            cluster: None,
             region: RegionId(rest.get_u64()),
             namespace: NamespaceId(rest.get_u32()),
             epoch: Epoch(rest.get_u64()),
@@ -218,6 +255,9 @@ impl SessionToken {
             }
             let since = Epoch(rest.get_u64());
             let count = usize::from(rest.get_u16());
+            if count == 0 {
+                token.cluster = Some(ClusterTag(since.0));
+            }
             if rest.len() < count * PART {
                 return None;
             }

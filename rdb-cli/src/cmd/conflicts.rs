@@ -1,4 +1,4 @@
-//! `flaredb conflicts`: lists and restores writes that lost to concurrent writes.
+//! `flaredb conflicts`: lists, restores and dismisses writes that lost to concurrent writes.
 
 use crate::args::Shared;
 use crate::exit::{self, Error};
@@ -7,7 +7,7 @@ use crate::text;
 use bytes::Bytes;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
-use rdb_proto::raft::{Conflict, RestoreConflictResponse};
+use rdb_proto::raft::{Conflict, DismissConflictsResponse, RestoreConflictResponse};
 use serde_json::{Map, json};
 use std::process::ExitCode;
 
@@ -46,6 +46,17 @@ enum Action {
         #[arg(long)]
         if_untouched: bool,
     },
+    /// Remove a conflict from the log without changing the key
+    ///
+    /// The losing value cannot be restored afterwards.
+    Dismiss {
+        /// The conflict's id, as listed
+        #[arg(required_unless_present = "all", conflicts_with = "all")]
+        id: Option<String>,
+        /// Dismiss all conflicts, or all that match --prefix
+        #[arg(long)]
+        all: bool,
+    },
 }
 
 const CONFLICT: &[&str] = &[
@@ -58,6 +69,7 @@ const CONFLICT: &[&str] = &[
     "WHY",
 ];
 const RESTORED: &[&str] = &["RESTORED", "SKIPPED"];
+const DISMISSED: &[&str] = &["DISMISSED"];
 
 impl Conflicts {
     pub(crate) async fn run(self, shared: &Shared) -> Result<ExitCode, Error> {
@@ -66,20 +78,42 @@ impl Conflicts {
             Some(Action::Restore {
                 id, if_untouched, ..
             }) => {
-                let restored = self.restore(shared, id.as_deref(), *if_untouched).await?;
-                let mut out = Output::one(shared.output, RESTORED);
-                out.add(restored_item(&restored))?;
-                let is_text = out.is_text();
-                out.end()?;
-                if is_text {
-                    for warning in &restored.warnings {
-                        exit::note(&format!("flaredb: {warning}"));
+                let (prefix, client) = (self.selected_prefix(id.is_some())?, shared.client()?);
+                let restored = match id {
+                    Some(id) => {
+                        client
+                            .restore_conflict(&self.name, id, *if_untouched)
+                            .await?
                     }
-                }
+                    None => {
+                        client
+                            .restore_conflicts(&self.name, prefix, *if_untouched)
+                            .await?
+                    }
+                };
+                show(
+                    shared,
+                    RESTORED,
+                    restored_item(&restored),
+                    &restored.warnings,
+                )?;
                 // The one that was named.
                 if id.is_some() && restored.restored == 0 {
                     return Ok(ExitCode::from(exit::ERROR));
                 }
+            }
+            Some(Action::Dismiss { id, .. }) => {
+                let (prefix, client) = (self.selected_prefix(id.is_some())?, shared.client()?);
+                let dismissed = match id {
+                    Some(id) => client.dismiss_conflict(&self.name, id).await?,
+                    None => client.dismiss_conflicts(&self.name, prefix).await?,
+                };
+                show(
+                    shared,
+                    DISMISSED,
+                    dismissed_item(&dismissed),
+                    &dismissed.warnings,
+                )?;
             }
         }
         Ok(ExitCode::SUCCESS)
@@ -90,31 +124,17 @@ impl Conflicts {
         text::argument("--prefix", prefix, self.base64_key)
     }
 
-    async fn restore(
-        &self,
-        shared: &Shared,
-        id: Option<&str>,
-        if_untouched: bool,
-    ) -> Result<RestoreConflictResponse, Error> {
+    /// The prefix of a restore or a dismissal, after checking that the flags fit together.
+    fn selected_prefix(&self, has_id: bool) -> Result<Bytes, Error> {
         if self.limit > 0 {
-            let text = "--limit applies only to listing; restore by id, or use --prefix with --all";
+            let text = "--limit applies only to listing; give an id, or use --prefix with --all";
             return Err(Error::Usage(text.to_owned()));
         }
-        let prefix = self.prefix()?;
-        let client = shared.client()?;
-        let restored = match id {
-            Some(_) if !prefix.is_empty() => {
-                let text = "--prefix requires --all and cannot be combined with an id";
-                return Err(Error::Usage(text.to_owned()));
-            }
-            Some(id) => client.restore_conflict(&self.name, id, if_untouched).await,
-            None => {
-                client
-                    .restore_conflicts(&self.name, prefix, if_untouched)
-                    .await
-            }
-        };
-        Ok(restored?)
+        if has_id && self.prefix.is_some() {
+            let text = "--prefix requires --all and cannot be combined with an id";
+            return Err(Error::Usage(text.to_owned()));
+        }
+        self.prefix()
     }
 
     async fn list(&self, shared: &Shared) -> Result<(), Error> {
@@ -203,4 +223,30 @@ fn restored_item(restored: &RestoreConflictResponse) -> Item {
         }),
         raw: restored.restored.to_string().into_bytes(),
     }
+}
+
+fn dismissed_item(response: &DismissConflictsResponse) -> Item {
+    let count = response.dismissed.to_string();
+    Item {
+        json: json!({ "dismissed": count, "warnings": response.warnings }),
+        raw: count.clone().into_bytes(),
+        row: vec![count],
+    }
+}
+
+/// Prints a result. JSON includes the warnings; in other formats they go to stderr.
+fn show(
+    shared: &Shared,
+    header: &'static [&'static str],
+    item: Item,
+    warnings: &[String],
+) -> Result<(), Error> {
+    let mut out = Output::one(shared.output, header);
+    out.add(item)?;
+    let is_text = out.is_text();
+    out.end()?;
+    for warning in warnings.iter().filter(|_| is_text) {
+        exit::note(&format!("flaredb: {warning}"));
+    }
+    Ok(())
 }

@@ -7,6 +7,7 @@ use crate::exit::{self, Error};
 use crate::output::{Item, Output};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
+use rdb_client::PolicyChange;
 use rdb_proto::raft;
 use rdb_proto::{convert, kv};
 use rdb_server::config::{ByteSize, show_duration};
@@ -115,17 +116,14 @@ pub(crate) struct PolicyArgs {
 }
 
 impl PolicyArgs {
-    /// These policies, with those that are named.
-    fn over(&self, policies: Policies) -> Policies {
+    fn change(&self) -> PolicyChange {
         let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-        Policies {
-            durability: self.durability.unwrap_or(policies.durability),
-            max_lag_ms: self.max_lag.map_or(policies.max_lag_ms, ms),
-            ttl_ms: self.ttl.map_or(policies.ttl_ms, ms),
-            conflict_log_bytes: self
-                .conflict_log
-                .map_or(policies.conflict_log_bytes, ByteSize::as_bytes),
-        }
+        let mut change = PolicyChange::default();
+        change.durability = self.durability;
+        change.max_lag_ms = self.max_lag.map(ms);
+        change.ttl_ms = self.ttl.map(ms);
+        change.conflict_log_bytes = self.conflict_log.map(ByteSize::as_bytes);
+        change
     }
 }
 
@@ -135,7 +133,7 @@ impl Ns {
         match self {
             Ns::List => show_namespaces(shared, client.list_namespaces().await?)?,
             Ns::Create(create) => {
-                let policies = create.policies.over(Policies::default());
+                let policies = create.policies.change().apply_to(Policies::default());
                 let made = client
                     .create_namespace(&create.name, create.mode, Some(policies))
                     .await?;
@@ -146,13 +144,7 @@ impl Ns {
             }
             Ns::Modes => show_modes(shared, client.list_modes().await?)?,
             Ns::Update { name, policies } => {
-                let now = client.describe_namespace(&name).await?.policies;
-                let now = convert::policies(now.as_ref()).map_err(|(field, why)| {
-                    Error::Usage(format!(
-                        "cannot read the policies of a newer store: {field}: {why}"
-                    ))
-                })?;
-                let updated = client.update_namespace(&name, policies.over(now)).await?;
+                let updated = client.change_policies(&name, policies.change()).await?;
                 show_namespace(shared, &updated)?;
             }
             Ns::Delete { name, yes } => {

@@ -28,8 +28,10 @@ const NAMESPACES: usize = 10;
 const EVENTUAL: usize = 5;
 
 pub(crate) async fn run(shared: &Shared) -> Result<ExitCode, Error> {
-    let answer = fetch::fetch(shared, &shared.client()?).await?;
-    let verdict = Verdict::of(&answer);
+    let client = shared.client()?;
+    let (answer, clusters) = tokio::join!(fetch::fetch(shared, &client), fetch::clusters(shared));
+    let answer = answer?;
+    let verdict = Verdict::of(&answer).with_endpoints(&answer.cluster_id, clusters);
     match shared.output {
         Some(Format::Json) => output::line(&format!("{:#}", document(&answer, &verdict)))?,
         Some(Format::Jsonl) => output::line(&document(&answer, &verdict).to_string())?,
@@ -69,6 +71,7 @@ fn screen(answer: &ClusterStatusResponse, verdict: &Verdict, colours: bool) -> S
             status.map_or_else(String::new, disk),
             status.map_or_else(String::new, memory),
             status.map_or_else(String::new, clock),
+            status.map_or_else(String::new, round_trips),
             status.map_or_else(String::new, |status| status.version.clone()),
         ]
     });
@@ -134,6 +137,7 @@ fn screen(answer: &ClusterStatusResponse, verdict: &Verdict, colours: bool) -> S
                 "DISK FREE",
                 "MEMORY",
                 "CLOCK",
+                "RTT",
                 "VERSION",
             ],
             stores.collect(),
@@ -254,6 +258,22 @@ pub(crate) fn clock(status: &StoreStatus) -> String {
     }
 }
 
+/// The range of round-trip times to the other stores.
+fn round_trips(status: &StoreStatus) -> String {
+    let ms = |us: &u64| match us {
+        0..9_950 => format!("{:.1}", *us as f64 / 1e3),
+        _ => format!("{:.0}", *us as f64 / 1e3),
+    };
+    let times = status.round_trip_us.values();
+    match (times.clone().min().map(ms), times.max().map(ms)) {
+        (Some(nearest), Some(farthest)) if nearest != farthest => {
+            format!("{nearest}-{farthest} ms")
+        }
+        (Some(all), _) => format!("{all} ms"),
+        (None, _) => String::new(),
+    }
+}
+
 fn lag_row(namespace: &str, replica: &lag::Replica) -> Vec<String> {
     let held: Vec<String> = replica
         .held
@@ -326,6 +346,7 @@ fn document(answer: &ClusterStatusResponse, verdict: &Verdict) -> Value {
                 "database_bytes": status.and_then(|status| status.disk).map(|disk| disk.used_bytes.to_string()),
                 "resident_bytes": status.map(|status| status.resident_bytes.to_string()),
                 "clock_skew_ms": status.and_then(|status| status.clock).and_then(|clock| clock.skew_ms),
+                "round_trip_us": status.map(|status| &status.round_trip_us),
             })
         })
         .collect();
@@ -397,6 +418,7 @@ fn document(answer: &ClusterStatusResponse, verdict: &Verdict) -> Value {
         "verdict": verdict.word(),
         "findings": verdict.findings().collect::<Vec<_>>(),
         "notes": verdict.notes,
+        "foreign_endpoints": verdict.foreign_endpoints,
         "stores": stores,
         "regions": regions,
         "namespaces": namespaces,

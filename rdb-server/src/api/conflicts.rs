@@ -1,4 +1,4 @@
-//! Lists and restores writes that lost a conflict.
+//! Lists, restores and dismisses writes that lost a conflict.
 //!
 //! Every replica detects conflicts independently and keeps its own log. A listing reads the logs of
 //! all reachable replicas page by page and merges them by id.
@@ -7,7 +7,9 @@
 
 mod id;
 mod merge;
+mod remove;
 mod restore;
+mod selection;
 
 use super::{Api, ApiError, ApiResult, ApiStream, Operation, RequestContext};
 use crate::stores::Stores;
@@ -16,9 +18,9 @@ use futures::StreamExt;
 use id::ConflictId;
 use merge::{Listing, MergedRow};
 use rdb_proto::raft::{self, NamespaceRow};
-use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::error::Error;
 use rdb_types::{NamespaceId, RegionId, StoreId};
-use restore::Selection;
+use selection::Selection;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -63,21 +65,34 @@ impl Api {
         request: &raft::RestoreConflictRequest,
     ) -> ApiResult<raft::RestoreConflictResponse> {
         let work = |deadline| async move {
-            let selection = match (request.id.as_str(), request.all, request.prefix.is_empty()) {
-                ("", true, true) | ("", false, false) => Selection::Prefix(request.prefix.clone()),
-                (id, false, true) if !id.is_empty() => Selection::One(id),
-                _ => {
-                    let text = "give exactly one of: a conflict id, a key prefix, or `all`";
-                    return Err(Error::invalid("id", text).outcome(Outcome::NotApplied));
-                }
-            };
+            let selection = Selection::parse(&request.id, request.all, &request.prefix)?;
             let logs = self.conflict_logs(&request.namespace, deadline).await?;
-            logs.restore(&self.router, selection, request.if_untouched, deadline)
+            logs.restore(&self.router, &selection, request.if_untouched, deadline)
                 .await
         };
         self.run(
             context,
             Operation::RestoreConflict,
+            Some(&request.namespace),
+            work,
+        )
+        .await
+    }
+
+    /// Removes the selected conflicts from the logs without changing any key.
+    pub(crate) async fn dismiss_conflicts(
+        &self,
+        context: &RequestContext,
+        request: &raft::DismissConflictsRequest,
+    ) -> ApiResult<raft::DismissConflictsResponse> {
+        let work = |deadline| async move {
+            let selection = Selection::parse(&request.id, request.all, &request.prefix)?;
+            let logs = self.conflict_logs(&request.namespace, deadline).await?;
+            logs.dismiss(&selection).await
+        };
+        self.run(
+            context,
+            Operation::DismissConflicts,
             Some(&request.namespace),
             work,
         )

@@ -49,16 +49,23 @@ impl Api {
         .await
     }
 
-    /// Replaces the policies of a namespace.
+    /// Changes some or all policies of a namespace.
     pub(crate) async fn update_namespace(
         &self,
         context: &RequestContext,
-        name: &str,
-        policies: Option<&raft::Policies>,
+        request: &raft::UpdateNamespaceRequest,
     ) -> ApiResult<raft::Namespace> {
+        let raft::UpdateNamespaceRequest {
+            name,
+            policies,
+            only,
+        } = request;
         let work = |deadline| async move {
-            let policies = policies_of(policies).map_err(not_applied)?;
-            let row = self.namespaces.update(name, &policies, deadline).await?;
+            let policies = policies_of(policies.as_ref()).map_err(not_applied)?;
+            let row = self
+                .namespaces
+                .update(name, &policies, only, deadline)
+                .await?;
             Ok(self.describe(&row))
         };
         self.run(context, Operation::UpdateNamespace, Some(name), work)

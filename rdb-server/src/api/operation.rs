@@ -20,6 +20,7 @@ pub(super) enum Operation {
     UpdateNamespaceMode,
     ListConflicts,
     RestoreConflict,
+    DismissConflicts,
     ClusterStatus,
     TransferLeader,
     Reload,
@@ -50,6 +51,7 @@ impl Operation {
             Self::UpdateNamespaceMode => "UpdateNamespaceMode",
             Self::ListConflicts => "ListConflicts",
             Self::RestoreConflict => "RestoreConflict",
+            Self::DismissConflicts => "DismissConflicts",
             Self::ClusterStatus => "ClusterStatus",
             Self::TransferLeader => "TransferLeader",
             Self::Reload => "Reload",
@@ -71,7 +73,8 @@ impl Operation {
     /// Whether a retry is safe after an unknown outcome, without a request id.
     ///
     /// A deleted namespace may have been recreated by the time of the retry. A restore that is
-    /// retried on another store may write its values again.
+    /// retried on another store may write its values again. A retried dismissal may remove newer
+    /// conflicts.
     pub(super) fn is_idempotent(self) -> bool {
         !matches!(
             self,
@@ -80,6 +83,7 @@ impl Operation {
                 | Self::CompareAndSwap
                 | Self::DeleteNamespace
                 | Self::RestoreConflict
+                | Self::DismissConflicts
         )
     }
 }

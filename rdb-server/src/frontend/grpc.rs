@@ -3,13 +3,15 @@
 //! The namespace and mode endpoints are in [`crate::raft_service`].
 
 mod admin;
+mod cluster_id;
 mod health;
 mod kv;
 mod middleware;
 mod receive_budget;
 
 pub(crate) use admin::AdminService;
-pub(crate) use health::report_health;
+pub(crate) use cluster_id::ClusterIdLayer;
+pub(crate) use health::{health_service, report_health};
 pub(crate) use kv::KvService;
 pub(crate) use middleware::{ClientLayer, accept};
 

@@ -77,6 +77,10 @@ pub(crate) fn routes(api: Arc<Api>) -> Router {
             "/v1/namespaces/{ns}/conflicts/restore",
             axum::routing::post(conflicts::restore),
         )
+        .route(
+            "/v1/namespaces/{ns}/conflicts/dismiss",
+            axum::routing::post(conflicts::dismiss),
+        )
         .route("/v1/cluster", get(cluster::show))
         .route("/openapi.json", get(openapi::document))
         .route("/docs", get(openapi::page))

@@ -251,7 +251,7 @@ pub(super) fn look(
     });
     let (mode, epoch) = said.unwrap_or((place.mode, Epoch::FIRST));
     let epoch = epoch.max(Epoch(place.epoch));
-    let token = |epoch| SessionToken::new(peer.id(), namespace, epoch);
+    let token = |epoch| SessionToken::new(peer.id(), namespace, epoch).issued_by(peer.cluster());
     if mode == Mode::Strong {
         return Visibility {
             token: token(epoch).at_revision(revision),

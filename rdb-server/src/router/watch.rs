@@ -11,6 +11,7 @@
 //! - Every message carries a position from which the watch can resume on any store.
 //! - Each region's changes arrive in order. Changes of different regions interleave arbitrarily.
 //! - The first message is sent immediately, and later ones at most [`PROGRESS`] apart.
+//! - A strong watch reports no progress from a replica that has lost its quorum or fallen behind. It ends instead.
 //! - The number of watches on a store is limited (`peer_manager::watches`).
 
 use super::route::{Route as Served, deleted, place_in, reach};
@@ -92,7 +93,6 @@ impl Router {
         let namespace = NamespaceId(row.id);
         let watches = self.manager.watches().clone();
         let permit = watches.enter()?;
-        let token = session::decode(&spec.session)?;
         let peers = self.peers_of(namespace, &spec.keys);
         let peers = peers.ok_or_else(Error::joining)?;
         if spec.from_revision > 0 && peers.len() > 1 {
@@ -106,6 +106,7 @@ impl Router {
         }
         let mut regions = Vec::with_capacity(peers.len());
         for peer in peers {
+            let token = session::decode_in(peer.cluster(), &spec.session)?;
             let from = begin(&token, spec.from_revision, peer.id(), namespace)?;
             // Before it is looked at: nothing that grows meanwhile is missed.
             let grown = peer.cell().history().subscribe();
@@ -169,6 +170,9 @@ impl Router {
         {
             return Err(no_revisions(&served, row));
         }
+        if served.mode == Mode::Strong {
+            check_current(peer)?;
+        }
         if let From::Revision(first, _) = from {
             not_ahead(peer, &row.name, first, deadline).await?;
         }
@@ -211,6 +215,24 @@ impl Router {
             return Err(without_outcome(deleted(&row.name)));
         }
         begun.map_err(|gone| compacted(peer, row, Some(gone.oldest)))
+    }
+}
+
+/// Fails if the region may be taking strong writes that this replica does not receive.
+fn check_current(peer: &Peer) -> Result<(), Error> {
+    if !peer.quorum().available() {
+        return Err(peer.quorum().lost(None));
+    }
+    // Starts a read round, which is how a replica learns that it is behind.
+    let has_caught_up_once = peer.staleness().is_some();
+    match peer.behind().filter(|_| has_caught_up_once) {
+        None => Ok(()),
+        Some(why) => {
+            let text = format!(
+                "{why}; watch at another store, from the session token of the last message"
+            );
+            Err(Error::new(Reason::StaleReplica, text).with("region", peer.id()))
+        }
     }
 }
 
@@ -318,7 +340,15 @@ impl ActiveWatch {
     async fn wait(&mut self) -> Result<WatchResponse, Error> {
         loop {
             let (events, more) = self.look()?;
-            if !events.is_empty() || (Instant::now() >= self.due) {
+            if !events.is_empty() {
+                return Ok(self.message(events));
+            }
+            if Instant::now() >= self.due {
+                for region in &self.regions {
+                    if !region.cursor.place.time.eventual {
+                        check_current(&region.peer)?;
+                    }
+                }
                 return Ok(self.message(events));
             }
             if more {
@@ -365,10 +395,9 @@ impl ActiveWatch {
     }
 
     fn message(&self, events: Vec<watch_response::Event>) -> WatchResponse {
-        let places = self.regions.iter().map(|region| {
-            let place = &region.cursor.place;
-            place.token(region.peer.id(), self.namespace)
-        });
+        let places = self.regions.iter();
+        let places =
+            places.map(|region| token_at(&region.peer, self.namespace, &region.cursor.place));
         let revision = match &self.regions[..] {
             [one] if !one.cursor.place.time.eventual => one.cursor.place.revision,
             _ => 0,
@@ -421,6 +450,15 @@ impl ActiveWatch {
                 .with("limit", "limits.watch_history")
             }
         }
+    }
+}
+
+/// The part of a watch token that covers one region.
+fn token_at(peer: &Peer, namespace: NamespaceId, position: &Position) -> WatchPlace {
+    let place = position.token(peer.id(), namespace);
+    WatchPlace {
+        seen: place.seen.issued_by(peer.cluster()),
+        ..place
     }
 }
 
@@ -479,7 +517,7 @@ fn gone(peer: &Peer, namespace: NamespaceId, name: &str, oldest: Option<Position
     .with("namespace", name)
     .with("region", peer.id());
     let Some(oldest) = oldest else { return error };
-    let token = WatchToken(vec![oldest.token(peer.id(), namespace)]).encode();
+    let token = WatchToken(vec![token_at(peer, namespace, &oldest)]).encode();
     let error = error.with("oldest_session", BASE64_STANDARD.encode(token));
     match oldest.time.eventual {
         true => error,

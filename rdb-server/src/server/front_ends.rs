@@ -8,7 +8,9 @@
 
 use super::task_scope::TaskScopeLayer;
 use crate::api::{Api, Health};
-use crate::frontend::grpc::{AdminService, ClientLayer, KvService, report_health};
+use crate::frontend::grpc::{
+    AdminService, ClientLayer, ClusterIdLayer, KvService, health_service, report_health,
+};
 use crate::frontend::http;
 use crate::raft_service::{self, ModeService};
 use crate::store::{StartError, StoreCore, StoreSetup};
@@ -124,7 +126,7 @@ impl FrontEnds {
             .max_encoding_message_size(usize::MAX);
         let admin =
             AdminServer::new(AdminService { api: api() }).max_decoding_message_size(max_request);
-        let (health_reporter, health) = tonic_health::server::health_reporter();
+        let (health_reporter, health) = health_service(self.health());
         let reflection = || {
             tonic_reflection::server::Builder::configure()
                 .register_encoded_file_descriptor_set(rdb_proto::DESCRIPTORS)
@@ -135,6 +137,7 @@ impl FrontEnds {
             .options
             .server()
             .max_concurrent_streams(Some(1024))
+            .layer(ClusterIdLayer::new(core.cluster().clone()))
             .layer(ClientLayer::new(max_request as u64))
             .layer(TaskScopeLayer::new(core.tasks().clone()))
             .add_service(health)

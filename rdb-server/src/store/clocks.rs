@@ -1,4 +1,4 @@
-//! Polls the other stores for their time and disk space, and advances the cluster's clocks on request.
+//! Polls the other stores for their time, disk space and round-trip time, and advances the cluster's clocks on request.
 //!
 //! Polling runs every second, and faster while the local clock is unconfirmed, so that a majority confirms it
 //! before an election needs it. [`rdb_runtime::clock`] and [`rdb_runtime::disk_space`] interpret the responses. An
@@ -10,6 +10,7 @@ use crate::peer_manager::PeerManager;
 use rdb_proto::raft::{
     self, ClockReadingRequest, command, command_outcome, peer_request, peer_response,
 };
+use rdb_raft::contacts::Contacts;
 use rdb_raft::transport::{Lane, SharedTransport};
 use rdb_runtime::clock::{Standing, StoreClock};
 use rdb_runtime::disk_space::{DiskLevels, Level};
@@ -96,8 +97,9 @@ impl StoreCore {
         if others > 0 {
             let (cluster, transport) = (self.cluster.clone(), self.transport.clone());
             let disk_levels = self.manager.context().disk_levels.clone();
+            let contacts = self.manager.context().contacts.clone();
             self.tasks
-                .spawn(compare(clock, disk_levels, cluster, transport));
+                .spawn(compare(clock, disk_levels, contacts, cluster, transport));
         }
     }
 }
@@ -105,12 +107,13 @@ impl StoreCore {
 async fn compare(
     clock: Arc<StoreClock>,
     disk_levels: Arc<DiskLevels>,
+    contacts: Arc<Contacts>,
     cluster: Arc<Cluster>,
     transport: SharedTransport,
 ) {
     loop {
         let others = cluster.others().into_iter();
-        let asked = others.map(|store| ask(&clock, &disk_levels, &transport, store));
+        let asked = others.map(|store| ask(&clock, &disk_levels, &contacts, &transport, store));
         futures::future::join_all(asked).await;
         // Also when nobody answered: the wall clock may have been set.
         clock.compare();
@@ -126,13 +129,18 @@ async fn compare(
 async fn ask(
     clock: &StoreClock,
     disk_levels: &DiskLevels,
+    contacts: &Contacts,
     transport: &SharedTransport,
     store: StoreId,
 ) {
     let request = peer_request::Body::ClockReading(ClockReadingRequest {});
     let asked_ms = clock.monotonic_ms();
-    let answer = transport.call(store, Lane::Control, RegionId(0), request, TIMEOUT);
-    match answer.await {
+    let sent = Instant::now();
+    let answer = transport
+        .call(store, Lane::Control, RegionId(0), request, TIMEOUT)
+        .await;
+    contacts.probed(store, answer.is_ok().then(|| sent.elapsed()));
+    match answer {
         Ok(peer_response::Body::ClockReading(reading)) => {
             disk_levels.heard(store, Level::from_wire(reading.room));
             clock.heard(store, asked_ms, reading.unix_ms);

@@ -4,6 +4,7 @@ use crate::support::calls::{PATIENT, Plain, Refusal, channel, linearizable, refu
 use crate::support::cluster::Cluster;
 use crate::support::http;
 use crate::support::wait::eventually;
+use bytes::Bytes;
 use rdb_proto::kv::Mode;
 use rdb_proto::raft::raft_service_client::RaftServiceClient;
 use rdb_proto::raft::{
@@ -276,6 +277,7 @@ async fn an_eventual_namespace_is_described_counted_and_updated() {
     let update = |name: &str, policies: Policies| UpdateNamespaceRequest {
         name: name.into(),
         policies: Some(policies),
+        ..Default::default()
     };
     let updated = modes
         .update_namespace(update("cart", policies.clone()))
@@ -401,4 +403,68 @@ async fn replicas_show_equal_checkpoints_while_all_of_them_take_writes() {
         })
         .await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dismissed_conflicts_leave_every_log_and_change_no_key() {
+    const KEYS: [&str; 5] = ["a", "b/1", "b/2", "c", "d"];
+    let mut cluster = Cluster::start_meshed(3, &["--namespace-mode", "cart=eventual"]).await;
+    let carts = carts(&cluster).await;
+    carts[0].put("before", "v").await.unwrap();
+    converged(&cluster, 0).await;
+    cluster.mesh().isolate(2);
+    for key in KEYS {
+        carts[0].put(key, "majority").await.unwrap();
+        carts[2].put(key, "alone").await.unwrap();
+    }
+    cluster.mesh().heal();
+    let before = converged(&cluster, 0).await.replicas[0].digest.clone();
+    let listed_keys = async |cluster: &Cluster| -> Vec<Bytes> {
+        let rows = conflicts(cluster, 1).await.unwrap().0;
+        let mut keys: Vec<Bytes> = rows.into_iter().map(|row| row.key).collect();
+        keys.sort();
+        keys
+    };
+    assert_eq!(listed_keys(&cluster).await, KEYS);
+    let rows = conflicts(&cluster, 1).await.unwrap().0;
+    let id_of = |key: &str| &rows.iter().find(|row| row.key == key).unwrap().id;
+
+    let client = cluster.client().on_endpoint(0);
+    let one = client.dismiss_conflict("cart", id_of("a")).await.unwrap();
+    assert_eq!((one.dismissed, one.warnings), (1, vec![]));
+    let again = client.dismiss_conflict("cart", id_of("a")).await;
+    assert_eq!(again.unwrap_err().code, Code::InvalidArgument);
+    assert_eq!(
+        client
+            .dismiss_conflicts("cart", "b/")
+            .await
+            .unwrap()
+            .dismissed,
+        2
+    );
+    assert_eq!(listed_keys(&cluster).await, ["c", "d"]);
+
+    // A store that is down keeps its rows, and the response says so.
+    cluster.kill(2);
+    let partly = client.dismiss_conflict("cart", id_of("c")).await.unwrap();
+    assert!(partly.warnings[0].contains("store 3"), "{partly:?}");
+    cluster.restart(2).await;
+    let after = converged(&cluster, 0).await;
+    assert!(
+        after
+            .replicas
+            .iter()
+            .all(|replica| replica.digest == before)
+    );
+    converged(&cluster, 1).await;
+    assert_eq!(listed_keys(&cluster).await, ["c", "d"]);
+    assert_eq!(
+        client
+            .dismiss_conflicts("cart", "")
+            .await
+            .unwrap()
+            .dismissed,
+        2
+    );
+    assert!(listed_keys(&cluster).await.is_empty());
 }

@@ -449,6 +449,7 @@ async fn opposite_requests_are_refused_and_a_switch_can_be_cancelled() {
     let (changes, ended) = update(&cluster, 1, cancel.clone()).await;
     ended.unwrap();
     assert_eq!(changes.last().unwrap().step, "done", "{changes:#?}");
+    assert!(changes.iter().all(|change| !change.nothing_to_cancel));
     let mode = mode_at(&cluster, 0).await.unwrap();
     assert!(is_stable(&mode, EVENTUAL), "{mode:#?}");
     plain.put("k", "x").await.unwrap();
@@ -456,6 +457,7 @@ async fn opposite_requests_are_refused_and_a_switch_can_be_cancelled() {
     let (changes, ended) = update(&cluster, 0, cancel).await;
     ended.unwrap();
     assert_eq!(changes.last().unwrap().step, "done");
+    assert!(changes.last().unwrap().nothing_to_cancel);
 }
 
 /// A store that is away holds a switch to strong up for switch_timeout, and is named; the namespace serves

@@ -8,7 +8,7 @@ use crate::support::cluster::{Cluster, DATA};
 use crate::support::wait::eventually;
 use bytes::Bytes;
 use futures::StreamExt;
-use rdb_client::{Client, ClientError, PutOptions, WatchOptions, WatchResponse};
+use rdb_client::{Client, ClientError, ClientOptions, PutOptions, WatchOptions, WatchResponse};
 use rdb_proto::kv::kv_client::KvClient;
 use rdb_proto::kv::watch_response::{Event, event::Type};
 use rdb_proto::kv::{PutRequest, WatchRequest};
@@ -713,4 +713,58 @@ async fn a_watch_ends_with_its_time_and_with_its_store() {
     cluster.stop(0).await;
     println!("the store left within {:?}", began.elapsed());
     ended.await.unwrap().is(Code::Unavailable, "NOT_READY");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_strong_watch_leaves_a_partitioned_store_and_misses_nothing() {
+    let cluster = declared_meshed("strong", &[]).await;
+    let (mut direct, _) = Stream::begin(&cluster, 0, NAME).await;
+    // Without discovery, the client starts at its first endpoint.
+    let client = Client::new(ClientOptions {
+        discover: false,
+        request_timeout: PATIENT,
+        ..ClientOptions::new(cluster.endpoints_from(0))
+    });
+    let mut resumed = client.unwrap().watch(NAME, WatchOptions::default());
+    resumed.next().await.unwrap().unwrap();
+    assert_eq!(metric(&cluster, 0, "flaredb_watch_streams").await, 2);
+
+    cluster.mesh().isolate(0);
+    cluster.leader_among(DATA, &[1, 2]).await;
+    let majority = cluster.client().on_endpoint(1);
+    let mut written = Vec::new();
+    for number in 0..5 {
+        let put = majority.put(NAME, "k", number.to_string(), PutOptions::default());
+        put.await.unwrap();
+        written.push(format!("k={number}"));
+    }
+
+    let ended = timeout(PATIENT, direct.refusal()).await;
+    ended
+        .expect("the watch stays silent")
+        .is(Code::Unavailable, "NO_QUORUM");
+    let request = WatchRequest {
+        namespace: NAME.to_owned(),
+        ..Default::default()
+    };
+    refused(&cluster, 0, request)
+        .await
+        .is(Code::Unavailable, "NO_QUORUM");
+    let mut delivered = Vec::new();
+    let read = async {
+        while delivered.len() < written.len() {
+            delivered.extend(
+                resumed
+                    .next()
+                    .await
+                    .unwrap()
+                    .unwrap()
+                    .events
+                    .iter()
+                    .map(shown),
+            );
+        }
+    };
+    timeout(PATIENT, read).await.unwrap();
+    assert_eq!(delivered, written);
 }

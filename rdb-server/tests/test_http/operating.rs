@@ -173,7 +173,8 @@ async fn a_mode_is_planned_switched_and_seen_to_be_switched() {
         ("v", "eventual")
     );
     // There is none under way any more: nothing is cancelled, and that is no error.
-    ask(&cluster, 0, "DELETE", path).send().await.is(202);
+    let cancel = ask(&cluster, 0, "DELETE", path).send().await.is(202).json();
+    assert_eq!(cancel["step"], "nothing to cancel");
     switch("?dry_run=1", r#"{"mode":"strong"}"#)
         .send()
         .await
@@ -292,8 +293,17 @@ async fn what_lost_a_conflict_is_listed_and_restored() {
     assert_eq!(get(&cluster, "/v1/kv/cart/k0").await.bytes, b"\xFFlost");
     restore("{}").send().await.invalid("id");
     restore(r#"{"id":"nonsense"}"#).send().await.invalid("id");
+    let dismiss = |body: &str| ask(&cluster, 0, "POST", &format!("{conflicts}/dismiss")).json(body);
+    dismiss("{}").send().await.invalid("id");
+    let next = &get(&cluster, conflicts).await.is(200).json()["conflicts"][0]["id"];
+    let one = dismiss(&format!(r#"{{"id":{next}}}"#))
+        .send()
+        .await
+        .is(200)
+        .json();
+    assert_eq!(one["dismissed"], "1");
     let all = restore(r#"{"all":true}"#).send().await.is(200).json();
-    assert_eq!(all["restored"], "2");
+    assert_eq!(all["restored"], "1");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -37,7 +37,17 @@ async fn a_health_watch_reports_only_changes() {
         assert_eq!(first.status(), ServingStatus::Serving, "{service:?}");
         watches.push((service, watch));
     }
+    let mut unknown = health
+        .clone()
+        .watch(request("second"))
+        .await
+        .unwrap()
+        .into_inner();
+    let first = unknown.message().await.unwrap().unwrap();
+    assert_eq!(first.status(), ServingStatus::ServiceUnknown);
     publish("second").await;
+    let created = unknown.message().await.unwrap().unwrap();
+    assert_ne!(created.status(), ServingStatus::ServiceUnknown);
     cluster.node(0).signal("TERM").unwrap();
     for (service, mut watch) in watches {
         let next = watch.message().await.unwrap().unwrap();

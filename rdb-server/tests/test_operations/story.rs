@@ -394,6 +394,7 @@ impl Story {
                 max_lag_ms: 300,
                 ..Default::default()
             }),
+            ..Default::default()
         };
         self.modes(2).await.update_namespace(update).await.unwrap();
         self.scrape().await;

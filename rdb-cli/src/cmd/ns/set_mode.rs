@@ -82,7 +82,13 @@ impl SetMode {
                 }
             };
             let lost = match next {
-                Ok(Some(change)) => {
+                Ok(Some(mut change)) => {
+                    if change.nothing_to_cancel && is_asked_for {
+                        // This command's first request cancelled it, before its store failed.
+                        (change.nothing_to_cancel, change.why) = (false, String::new());
+                    } else if change.nothing_to_cancel {
+                        change.step = "nothing to cancel".to_owned();
+                    }
                     (heard, is_asked_for) = (Instant::now(), true);
                     screen.add(change)?;
                     continue;
@@ -233,7 +239,9 @@ impl Screen {
 
     /// Whether the last word was that the switch is done.
     fn is_done(&self) -> bool {
-        self.last.as_ref().is_some_and(|last| last.step == "done")
+        self.last
+            .as_ref()
+            .is_some_and(|last| last.step == "done" || last.nothing_to_cancel)
     }
 
     fn look_again(&mut self) -> Result<(), Error> {
@@ -269,6 +277,9 @@ fn is_news(reported: Option<&(ModeChange, Instant)>, change: &ModeChange, now: I
 
 /// A change in a line.
 fn progress_line(change: &ModeChange) -> String {
+    if change.nothing_to_cancel {
+        return change.why.clone();
+    }
     let mut line = change.step.clone();
     // There is where an aborted one does not go any more.
     if !line.starts_with("aborted") {

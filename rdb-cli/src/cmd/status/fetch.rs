@@ -6,9 +6,10 @@
 use super::verdict::Verdict;
 use super::view::name;
 use crate::args::Shared;
-use rdb_client::{Client, ClientError};
+use rdb_client::{Client, ClientError, ClientOptions};
 use rdb_proto::admin::ClusterStatusResponse;
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// How long the other stores may take: many of them are likely to be away.
@@ -36,6 +37,26 @@ pub(crate) async fn fetch(
     let others = others.into_iter().flatten();
     let others = others.filter(|answer| answer.cluster_id == cluster);
     Ok(widest(first, others))
+}
+
+/// The cluster id of each endpoint that responds and has joined a cluster.
+pub(crate) async fn clusters(shared: &Shared) -> BTreeMap<String, String> {
+    if shared.endpoints.len() < 2 {
+        return BTreeMap::new();
+    }
+    let asked = shared.endpoints.iter().map(|endpoint| async move {
+        // Not `Shared::client_of`: this client must accept any cluster, and tries only once.
+        let mut options = ClientOptions::new([endpoint.clone()]);
+        options.request_timeout = OTHERS.min(shared.timeout);
+        options.retry.max_attempts = Some(1);
+        let status = Client::new(options).ok()?.cluster_status().await.ok()?;
+        (!status.cluster_id.is_empty()).then(|| (endpoint.clone(), status.cluster_id))
+    });
+    futures::future::join_all(asked)
+        .await
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 /// The first one, unless another sees more.

@@ -5,6 +5,7 @@
 //! are counted.
 //!
 //! The verdict is "healthy" only if:
+//! - every endpoint belongs to this cluster;
 //! - every store responds and every region has a quorum;
 //! - no data is corrupt and no replica is behind its leader;
 //! - no clock is skewed and no disk is filling;
@@ -46,6 +47,8 @@ pub(crate) struct Verdict {
     pub(crate) degraded: Vec<String>,
     /// Good to know.
     pub(crate) notes: Vec<String>,
+    /// Endpoints that belong to another cluster, with that cluster's id.
+    pub(crate) foreign_endpoints: BTreeMap<String, String>,
 }
 
 impl Verdict {
@@ -81,6 +84,26 @@ impl Verdict {
             verdict.add(found);
         }
         verdict
+    }
+
+    /// Adds a finding for each endpoint that is not in `cluster`. `endpoints` maps them to their
+    /// cluster ids.
+    pub(crate) fn with_endpoints(
+        mut self,
+        cluster: &str,
+        mut endpoints: BTreeMap<String, String>,
+    ) -> Verdict {
+        endpoints.retain(|_, theirs| theirs != cluster && !cluster.is_empty());
+        let findings = endpoints.iter().map(|(endpoint, theirs)| {
+            format!(
+                "endpoint {endpoint} belongs to another cluster ({theirs}) and holds different \
+                 data: remove it from --endpoints. Stores form one cluster only if they first \
+                 start with the same --peer list"
+            )
+        });
+        self.degraded.splice(..0, findings);
+        self.foreign_endpoints = endpoints;
+        self
     }
 
     /// What was found of namespaces: a few of each kind by name, the others by their number.

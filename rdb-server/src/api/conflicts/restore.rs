@@ -5,21 +5,17 @@
 //!   is acknowledged.
 //! - In a strong namespace, `if_untouched` overwrites only the version that it checked.
 
+use super::ConflictLogs;
 use super::id::ConflictId;
 use super::merge::MergedRow;
-use super::{ConflictLogs, PEER_TIMEOUT};
+use super::remove::{NotRemoved, unreachable};
+use super::selection::Selection;
 use crate::router::{Router, Written};
 use bytes::Bytes;
-use rdb_proto::raft::{
-    self, ConflictPlace, ConflictRow, RestoreConflictResponse, WriteOp, peer_request,
-    peer_response, write_op,
-};
-use rdb_raft::transport::Lane;
+use rdb_proto::raft::{ConflictPlace, ConflictRow, RestoreConflictResponse, WriteOp, write_op};
 use rdb_region::eventual::conflicts;
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::{
-    Epoch, GlobalKey, Mode, NamespaceId, Reason, Record, RegionId, StoreId, Timestamp,
-};
+use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Record, RegionId, Timestamp};
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
@@ -30,14 +26,6 @@ const BATCH_BYTES: usize = 1 << 20;
 /// Warnings of one restore; more say the same.
 const MAX_WARNINGS: usize = 20;
 
-/// Which lost writes are restored.
-pub(super) enum Selection<'a> {
-    /// The one of this id.
-    One(&'a str),
-    /// All of keys that begin so.
-    Prefix(Bytes),
-}
-
 impl ConflictLogs {
     /// Makes new writes of those that lost.
     ///
@@ -46,18 +34,11 @@ impl ConflictLogs {
     pub(super) async fn restore(
         &self,
         router: &Router,
-        selection: Selection<'_>,
+        selection: &Selection,
         if_untouched: bool,
         deadline: Instant,
     ) -> Result<RestoreConflictResponse, Error> {
-        let (only, prefix) = match selection {
-            Selection::One(id) => {
-                let id = ConflictId::parse(id)?;
-                (Some(id.clone()), id.key)
-            }
-            Selection::Prefix(prefix) => (None, prefix),
-        };
-        let (mut listing, missing) = self.list(prefix).await?;
+        let (mut listing, missing) = self.list(selection.prefix()).await?;
         let mut restore = Restore {
             of: self,
             router,
@@ -69,7 +50,7 @@ impl ConflictLogs {
         };
         let (mut chosen, mut bytes) = (Vec::<MergedRow>::new(), 0);
         while let Some(row) = listing.next().await? {
-            if only.as_ref().is_some_and(|id| !id.names(&row)) {
+            if !selection.contains(&row) {
                 continue;
             }
             // What is written on top of another has to know that one's version.
@@ -80,24 +61,16 @@ impl ConflictLogs {
             }
             bytes += row.row.key.len() + row.row.value.len();
             chosen.push(row);
-            if only.is_some() {
+            if selection.is_one() {
                 break;
             }
         }
         restore.rows(chosen).await?;
         let mut response = restore.response;
-        if only.is_some() && response.restored + response.skipped == 0 {
-            return Err(Error::new(
-                Reason::InvalidArgument,
-                "no reachable replica lists this conflict: it was restored or evicted from the full log; `flaredb conflicts` lists the current ones",
-            )
-            .with("field", "id")
-            .outcome(Outcome::NotApplied));
-        }
-        let silent = missing
-            .into_iter()
-            .map(|store| (store, "it is unreachable".to_owned()));
-        for (store, why) in silent.chain(restore.not_removed) {
+        selection.check_found(response.restored + response.skipped)?;
+        let mut not_removed = restore.not_removed;
+        not_removed.extend(unreachable(missing));
+        for (store, why) in not_removed {
             warn(
                 &mut response.warnings,
                 format!(
@@ -126,7 +99,7 @@ struct Restore<'r> {
     /// stood there before the first.
     own: BTreeMap<(RegionId, Bytes), OwnWrite>,
     /// Stores that did not remove their rows, and why.
-    not_removed: BTreeMap<StoreId, String>,
+    not_removed: NotRemoved,
 }
 
 /// The current state of a key.
@@ -230,7 +203,7 @@ impl Restore<'_> {
         }
         // What was restored leaves the logs, whatever became of the others.
         for (region, rows) in done {
-            self.remove(region, rows).await;
+            self.of.remove(region, rows, &mut self.not_removed).await;
         }
         match refused {
             Some(error) if self.response.restored == 0 => Err(error),
@@ -350,28 +323,6 @@ impl Restore<'_> {
             request_id: request_id.into(),
             ..WriteOp::default()
         }))
-    }
-
-    async fn remove(&mut self, region: RegionId, rows: Vec<ConflictPlace>) {
-        let asked = self.of.members.iter().map(|store| {
-            let remove = peer_request::Body::RemoveConflicts(raft::RemoveConflicts {
-                namespace_id: self.of.namespace.id,
-                rows: rows.clone(),
-            });
-            let stores = &self.of.stores;
-            async move {
-                let answer = stores.ask(*store, Lane::Bulk, region, remove, PEER_TIMEOUT);
-                (*store, answer.await)
-            }
-        });
-        for (store, answer) in futures::future::join_all(asked).await {
-            let why = match answer {
-                Ok(peer_response::Body::RemoveConflicts(_)) => continue,
-                Ok(_) => "unexpected response".to_owned(),
-                Err(why) => why,
-            };
-            self.not_removed.entry(store).or_insert(why);
-        }
     }
 
     /// Explains how the key was, or may have been, modified since this write lost or was

@@ -77,7 +77,13 @@ impl Switching {
         let row = self.namespaces.set_target(set, deadline).await?;
         if !request.wait || !under_way(&row) {
             let views = self.views(&row, &self.namespaces.tables(), &[]);
-            return Ok(futures::stream::iter([Ok(progress(&row, &views))]).boxed());
+            let mut change = progress(&row, &views);
+            // The step stays "done", because 0.1.0 clients retry until they see that.
+            if request.cancel && !under_way(&row) {
+                change.nothing_to_cancel = true;
+                change.why = "no switch is in progress, so nothing was cancelled".to_owned();
+            }
+            return Ok(futures::stream::iter([Ok(change)]).boxed());
         }
         let (changes, receiver) = mpsc::channel(CHANNEL_CAPACITY);
         let watcher = Watcher {
@@ -219,6 +225,7 @@ fn progress(row: &NamespaceRow, views: &BTreeMap<RegionId, RegionView>) -> ModeC
         write_pause_us: 0,
         waiting_for: if going { waiting_for } else { Vec::new() },
         why: if going { why.join("; ") } else { String::new() },
+        nothing_to_cancel: false,
     }
 }
 

@@ -1,11 +1,11 @@
-//! Handlers that list and restore conflicts.
+//! Handlers that list, restore and dismiss conflicts.
 //!
 //! Invariant: a listing that parses is complete. If it fails midway, the connection is aborted.
 
 use super::openapi::CommonErrors;
 use super::problem::{Document, Problem};
 use super::request::HttpRequest;
-use super::types::conflicts::{Conflict, ConflictList, Restore, Restored};
+use super::types::conflicts::{Conflict, ConflictList, Dismiss, Dismissed, Restore, Restored};
 use crate::api::Api;
 use axum::Json;
 use axum::body::Body;
@@ -128,11 +128,7 @@ pub(super) async fn restore(
     State(api): State<Arc<Api>>,
     request: Request,
 ) -> Result<Response, Problem> {
-    let parsed = HttpRequest::of(&api, request).and_then(|mut call| {
-        let prefix = call.query.bytes("prefix").unwrap_or_default();
-        call.query.done().map(|()| (call, prefix))
-    });
-    let (mut call, prefix) = parsed.map_err(Problem::rejected)?;
+    let (mut call, prefix) = with_prefix(&api, request)?;
     let restore: Restore = call.json().await?;
     let message = raft::RestoreConflictRequest {
         namespace: call.namespace.clone(),
@@ -143,4 +139,49 @@ pub(super) async fn restore(
     };
     let restored = api.restore_conflicts(&call.context(), &message).await?;
     Ok(Json(Restored::from(restored)).into_response())
+}
+
+/// Dismiss conflicts
+///
+/// Removes one conflict by id, those under a key prefix, or all. No key changes.
+#[utoipa::path(
+    post,
+    path = "/v1/namespaces/{ns}/conflicts/dismiss",
+    tag = "conflicts",
+    operation_id = "dismiss_conflicts",
+    params(
+        super::openapi::NamespacePath,
+        ("prefix" = Option<String>, Query, description = "Dismiss only keys with this prefix, instead of `all`; percent-encoded bytes"),
+    ),
+    request_body(content = Dismiss, content_type = "application/json"),
+    responses(
+        (status = 200, description = "The number of dismissed conflicts", body = Dismissed),
+        (status = 404, description = "No such namespace", body = Document, content_type = "application/problem+json"),
+        (status = 413, description = "The body is too large", body = Document, content_type = "application/problem+json"),
+        CommonErrors,
+    )
+)]
+pub(super) async fn dismiss(
+    State(api): State<Arc<Api>>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let (mut call, prefix) = with_prefix(&api, request)?;
+    let dismiss: Dismiss = call.json().await?;
+    let message = raft::DismissConflictsRequest {
+        namespace: call.namespace.clone(),
+        id: dismiss.id,
+        all: dismiss.all,
+        prefix,
+    };
+    let dismissed = api.dismiss_conflicts(&call.context(), &message).await?;
+    Ok(Json(Dismissed::from(dismissed)).into_response())
+}
+
+/// Parses a write request whose only query parameter is `prefix`.
+fn with_prefix(api: &Api, request: Request) -> Result<(HttpRequest, Bytes), Problem> {
+    let parsed = HttpRequest::of(api, request).and_then(|mut call| {
+        let prefix = call.query.bytes("prefix").unwrap_or_default();
+        call.query.done().map(|()| (call, prefix))
+    });
+    parsed.map_err(Problem::rejected)
 }

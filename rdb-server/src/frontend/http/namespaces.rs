@@ -56,12 +56,7 @@ pub(super) async fn create(
     let message = raft::CreateNamespaceRequest {
         name: new.name,
         mode: new.mode.map_or(0, i32::from),
-        policies: Some(
-            new.policies
-                .unwrap_or_default()
-                .0
-                .on(raft::Policies::default()),
-        ),
+        policies: Some(new.policies.unwrap_or_default().0.to_wire()),
     };
     let made = api.create_namespace(&call.context(), &message).await?;
     let location = HeaderValue::try_from(format!("/v1/namespaces/{}", made.name));
@@ -121,14 +116,12 @@ pub(super) async fn replace(
 ) -> Result<Response, Problem> {
     let mut call = HttpRequest::plain_write(&api, request)?;
     let change: NamespaceChange = call.json().await?;
-    let policies = change.policies.0.on(raft::Policies::default());
-    update(&api, &call, policies).await
+    update(&api, &call, change.policies.0.to_wire(), Vec::new()).await
 }
 
 /// Change some of a namespace's policies
 ///
-/// Omitted policies keep their values. The update is not atomic, so concurrent requests may
-/// overwrite each other's changes.
+/// Omitted policies keep their values, even if a concurrent request changes them.
 #[utoipa::path(
     patch,
     path = "/v1/namespaces/{ns}",
@@ -150,21 +143,28 @@ pub(super) async fn change(
 ) -> Result<Response, Problem> {
     let mut call = HttpRequest::plain_write(&api, request)?;
     let change: NamespaceChange = call.json().await?;
-    let now = api
-        .describe_namespace(&call.context(), &call.namespace)
-        .await?;
-    let policies = change.policies.0.on(now.policies.unwrap_or_default());
-    update(&api, &call, policies).await
+    let only = change.policies.0.names();
+    if only.is_empty() {
+        let unchanged = api
+            .describe_namespace(&call.context(), &call.namespace)
+            .await?;
+        return Ok(Json(Namespace::from(unchanged)).into_response());
+    }
+    update(&api, &call, change.policies.0.to_wire(), only).await
 }
 
 async fn update(
     api: &Api,
     call: &HttpRequest,
     policies: raft::Policies,
+    only: Vec<String>,
 ) -> Result<Response, Problem> {
-    let updated = api
-        .update_namespace(&call.context(), &call.namespace, Some(&policies))
-        .await?;
+    let request = raft::UpdateNamespaceRequest {
+        name: call.namespace.clone(),
+        policies: Some(policies),
+        only,
+    };
+    let updated = api.update_namespace(&call.context(), &request).await?;
     Ok(Json(Namespace::from(updated)).into_response())
 }
 

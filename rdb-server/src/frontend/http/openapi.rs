@@ -38,6 +38,7 @@ use utoipa::{IntoParams, IntoResponses, Modify, OpenApi};
         super::modes::cancel,
         super::conflicts::list,
         super::conflicts::restore,
+        super::conflicts::dismiss,
         super::cluster::show,
     ),
     components(schemas(Document)),

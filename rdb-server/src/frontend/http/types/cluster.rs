@@ -3,6 +3,7 @@
 use super::{Digits, mode_name};
 use rdb_proto::admin;
 use serde::Serialize;
+use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
 /// The cluster as seen by the responding store.
@@ -34,6 +35,9 @@ pub(crate) struct Store {
     clock_off: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     clock_skew_ms: Option<Digits>,
+    /// The round-trip time to each store that this one reaches, by store id.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    round_trip_us: Option<BTreeMap<String, Digits>>,
 }
 
 /// A region and its replicas.
@@ -118,6 +122,12 @@ impl From<admin::StoreSummary> for Store {
             error: it.error,
             uptime_ms: status.as_ref().map(|status| status.uptime_ms.into()),
             http_address: status.as_ref().map(|status| status.http_address.clone()),
+            round_trip_us: status.as_ref().map(|status| {
+                let times = status.round_trip_us.iter();
+                times
+                    .map(|(store, us)| (store.to_string(), (*us).into()))
+                    .collect()
+            }),
             version: status.map(|status| status.version),
             clock_off: clock.map(|clock| clock.off),
             clock_skew_ms: clock.and_then(|clock| clock.skew_ms).map(Digits::from),

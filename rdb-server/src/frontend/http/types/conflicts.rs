@@ -1,4 +1,4 @@
-//! JSON types for listing and restoring conflicts.
+//! JSON types for listing, restoring and dismissing conflicts.
 
 use super::Digits;
 use crate::frontend::http::encoding::text_or_base64;
@@ -9,7 +9,7 @@ use utoipa::ToSchema;
 /// A write that lost a conflict. The key and value are encoded as in `Entry`.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Conflict {
-    /// Identifies the conflict in a restore request.
+    /// Identifies the conflict in a request to restore or dismiss it.
     id: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<String>,
@@ -96,6 +96,35 @@ impl From<raft::RestoreConflictResponse> for Restored {
         Restored {
             restored: it.restored.into(),
             skipped: it.skipped.into(),
+            warnings: it.warnings,
+        }
+    }
+}
+
+/// The conflicts to dismiss. Set `id` or `all`, or neither if the query has a `prefix`.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Dismiss {
+    /// A conflict id from the listing.
+    #[serde(default)]
+    #[schema(required = false)]
+    pub(crate) id: String,
+    #[serde(default)]
+    #[schema(required = false)]
+    pub(crate) all: bool,
+}
+
+/// The result of a dismissal.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Dismissed {
+    dismissed: Digits,
+    warnings: Vec<String>,
+}
+
+impl From<raft::DismissConflictsResponse> for Dismissed {
+    fn from(it: raft::DismissConflictsResponse) -> Dismissed {
+        Dismissed {
+            dismissed: it.dismissed.into(),
             warnings: it.warnings,
         }
     }

@@ -88,7 +88,7 @@ pub(crate) struct ModeChange {
     /// The current mode.
     mode: &'static str,
     epoch: Digits,
-    /// recorded, draining, sealing, installing, undoing, done
+    /// recorded, draining, sealing, installing, undoing, done, or "nothing to cancel"
     step: String,
     remaining_writes: Digits,
     regions_done: u32,
@@ -105,7 +105,10 @@ impl From<raft::ModeChange> for ModeChange {
             state: state_name(it.state),
             mode: mode_name(it.mode),
             epoch: it.epoch.into(),
-            step: it.step,
+            step: match it.nothing_to_cancel {
+                true => "nothing to cancel".to_owned(),
+                false => it.step,
+            },
             remaining_writes: it.remaining_writes.into(),
             regions_done: it.regions_done,
             regions_total: it.regions_total,

@@ -33,23 +33,31 @@ pub(crate) struct PoliciesChange {
 }
 
 impl PoliciesChange {
-    /// These policies, changed.
-    pub(crate) fn on(&self, old: raft::Policies) -> raft::Policies {
-        let signed = |new: Option<Number>, old: i64| {
-            new.map_or(old, |number| i64::try_from(number.0).unwrap_or(i64::MAX))
+    /// The given policies, with defaults for the others.
+    pub(crate) fn to_wire(&self) -> raft::Policies {
+        let signed = |number: Option<Number>| {
+            number.map_or(0, |number| i64::try_from(number.0).unwrap_or(i64::MAX))
         };
         raft::Policies {
             durability: match self.durability {
-                None => old.durability,
-                Some(Durability::Sync) => "sync".to_owned(),
+                None | Some(Durability::Sync) => "sync".to_owned(),
                 Some(Durability::Relaxed) => "relaxed".to_owned(),
             },
-            max_lag_ms: signed(self.max_lag_ms, old.max_lag_ms),
-            ttl_ms: signed(self.ttl_ms, old.ttl_ms),
-            conflict_log_bytes: self
-                .conflict_log_bytes
-                .map_or(old.conflict_log_bytes, |number| number.0),
+            max_lag_ms: signed(self.max_lag_ms),
+            ttl_ms: signed(self.ttl_ms),
+            conflict_log_bytes: self.conflict_log_bytes.map_or(0, |number| number.0),
         }
+    }
+
+    /// The names of the given policies.
+    pub(crate) fn names(&self) -> Vec<String> {
+        let given = [
+            self.durability.map(|_| "durability"),
+            self.max_lag_ms.map(|_| "max_lag_ms"),
+            self.ttl_ms.map(|_| "ttl_ms"),
+            self.conflict_log_bytes.map(|_| "conflict_log_bytes"),
+        ];
+        given.into_iter().flatten().map(str::to_owned).collect()
     }
 }
 

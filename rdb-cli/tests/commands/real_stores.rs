@@ -1,0 +1,97 @@
+//! Commands whose results depend on real stores.
+
+use super::run;
+use rdb_testkit::cluster::Cluster;
+use rdb_testkit::mesh::Mesh;
+use rdb_testkit::wait::{ensure, eventually};
+use serde_json::Value;
+use std::path::Path;
+use std::time::Duration;
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+fn prepare(count: usize, args: &[&str]) -> Cluster {
+    let server = Path::new(env!("CARGO_BIN_EXE_flaredb")).with_file_name("rdb-server");
+    Cluster::prepare(&server, count, args).unwrap()
+}
+
+async fn single_store() -> Cluster {
+    let mut cluster = prepare(1, &[]);
+    cluster.start_all().await.unwrap();
+    cluster
+}
+
+fn json(endpoints: &str, args: &[&str]) -> Value {
+    let ran = run(endpoints, &[args, &["-o", "json"]].concat());
+    assert_eq!(ran.code, 0, "{}", ran.err);
+    serde_json::from_str(ran.out()).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_names_the_endpoints_of_another_cluster() {
+    let (own, other) = tokio::join!(single_store(), single_store());
+    let (own, other) = (own.addr(0).to_string(), other.addr(0).to_string());
+    let alone = json(&other, &["status"]);
+    assert_eq!(alone["foreign_endpoints"], serde_json::json!({}));
+
+    let both = format!("{own},{other}");
+    let status = json(&both, &["status"]);
+    assert_eq!(status["verdict"], "degraded");
+    let foreign = serde_json::json!({ &other: alone["cluster_id"] });
+    assert_eq!(status["foreign_endpoints"], foreign);
+    let screen = run(&both, &["status"]);
+    let finding = format!("endpoint {other} belongs to another cluster");
+    assert!(screen.out().contains(&finding), "{}", screen.out());
+
+    let id = alone["cluster_id"].as_str().unwrap();
+    assert_eq!(run(&both, &["put", "k", "v", "--cluster-id", id]).code, 0);
+    assert_eq!([&own, &other].map(|at| run(at, &["get", "k"]).code), [3, 0]);
+    let refused = run(&own, &["get", "k", "--cluster-id", id]);
+    assert!(
+        refused.err.contains("belongs to cluster") && !refused.err.contains("Start your"),
+        "{}",
+        refused.err
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_shows_round_trips() {
+    let mut cluster = prepare(2, &[]);
+    let delay = Duration::from_millis(10);
+    let _mesh = Mesh::between(&mut cluster.nodes, delay).await.unwrap();
+    cluster.start_all().await.unwrap();
+    let endpoint = cluster.addr(0).to_string();
+    let measured = eventually(TIMEOUT, "both stores have measured", async || {
+        let stores = &json(&endpoint, &["status"])["stores"];
+        let times = [(0, "2"), (1, "1")].map(|(at, to)| stores[at]["round_trip_us"][to].as_u64());
+        ensure(
+            times.iter().all(|us| *us >= Some(20_000)),
+            format!("{times:?}"),
+        )
+    });
+    measured.await.unwrap();
+    assert!(run(&endpoint, &["status"]).out().contains("RTT"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cancel_and_a_dismissal_say_when_there_was_nothing_to_do() {
+    let cluster = single_store().await;
+    let endpoint = cluster.addr(0).to_string();
+    let cancel = run(
+        &endpoint,
+        &["ns", "set-mode", "default", "--cancel", "-o", "raw"],
+    );
+    assert_eq!((cancel.code, cancel.out().trim()), (0, "nothing to cancel"));
+    let dismissed = json(&endpoint, &["conflicts", "default", "dismiss", "--all"]);
+    assert_eq!(dismissed["dismissed"], "0");
+    let unlisted = run(
+        &endpoint,
+        &["conflicts", "default", "dismiss", "2-0000000000000001-6b"],
+    );
+    assert_eq!(unlisted.code, 2, "{}", unlisted.err);
+    assert!(
+        unlisted.err.contains("no reachable replica lists"),
+        "{}",
+        unlisted.err
+    );
+}

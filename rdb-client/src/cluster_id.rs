@@ -1,0 +1,78 @@
+//! Pins a client to one cluster.
+//!
+//! The first response that names a cluster sets the pin. Every later request carries it, and a store
+//! of another cluster rejects the request unread.
+//!
+//! Invariant: no response from another cluster reaches the caller. Stores of release 0.1.0 do not
+//! name their cluster, and are not checked.
+
+use futures::TryFutureExt;
+use futures::future::BoxFuture;
+use rdb_proto::CLUSTER_ID_HEADER;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::http::{HeaderValue, Request, Response};
+use tonic::transport::{Channel, Error};
+use tower::Service;
+
+/// The cluster id that all connections of a client share.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ClusterPin(Arc<OnceLock<HeaderValue>>);
+
+impl ClusterPin {
+    pub(crate) fn get(&self) -> Option<&str> {
+        self.0.get()?.to_str().ok()
+    }
+
+    /// Sets the pin unless it is set already. Returns whether the client is now pinned to `id`.
+    pub(crate) fn set(&self, id: &HeaderValue) -> bool {
+        self.0.get_or_init(|| id.clone()) == id
+    }
+
+    pub(crate) fn wrap(&self, channel: Channel) -> PinnedChannel {
+        PinnedChannel {
+            channel,
+            pin: self.clone(),
+        }
+    }
+}
+
+/// A channel that sends and checks the cluster id.
+#[derive(Clone, Debug)]
+pub(crate) struct PinnedChannel {
+    channel: Channel,
+    pin: ClusterPin,
+}
+
+impl Service<Request<Body>> for PinnedChannel {
+    type Response = Response<Body>;
+    type Error = Error;
+    type Future = BoxFuture<'static, Result<Response<Body>, Error>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Error>> {
+        self.channel.poll_ready(context)
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        let pinned = self.pin.0.get().cloned();
+        let store_checks = pinned.is_some();
+        let expected = pinned.unwrap_or(HeaderValue::from_static(""));
+        request.headers_mut().insert(CLUSTER_ID_HEADER, expected);
+        let response = self.channel.call(request);
+        if store_checks {
+            return Box::pin(response);
+        }
+        let pin = self.pin.clone();
+        Box::pin(response.map_ok(move |response| {
+            match response.headers().get(CLUSTER_ID_HEADER) {
+                // A concurrent call pinned the client while this one was in flight.
+                Some(id) if !pin.set(id) => {
+                    Status::unavailable("a store of another cluster responded").into_http()
+                }
+                _ => response,
+            }
+        }))
+    }
+}

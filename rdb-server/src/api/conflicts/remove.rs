@@ -1,0 +1,102 @@
+//! Removes rows from the conflict logs of all stores.
+//!
+//! A store that is unreachable keeps its rows, and lists them again when it returns.
+
+use super::selection::Selection;
+use super::{ConflictLogs, PAGE_ROWS, PEER_TIMEOUT};
+use rdb_proto::raft::{self, ConflictPlace, DismissConflictsResponse, peer_request, peer_response};
+use rdb_raft::transport::Lane;
+use rdb_runtime::error::{Error, Outcome};
+use rdb_types::{Reason, RegionId, StoreId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The stores that may still hold removed rows, each with the reason.
+pub(super) type NotRemoved = BTreeMap<StoreId, String>;
+
+/// Marks the stores that were missing from a listing.
+pub(super) fn unreachable(missing: BTreeSet<StoreId>) -> NotRemoved {
+    let reason = |store| (store, "it is unreachable".to_owned());
+    missing.into_iter().map(reason).collect()
+}
+
+impl ConflictLogs {
+    /// Removes the selected conflicts.
+    ///
+    /// # Errors
+    /// The id is not listed, or no store removed the rows.
+    pub(super) async fn dismiss(
+        &self,
+        selection: &Selection,
+    ) -> Result<DismissConflictsResponse, Error> {
+        let (mut listing, missing) = self.list(selection.prefix()).await?;
+        let mut not_removed = unreachable(missing);
+        let mut pending: BTreeMap<RegionId, Vec<ConflictPlace>> = BTreeMap::new();
+        let mut dismissed = 0;
+        while let Some(row) = listing.next().await? {
+            if !selection.contains(&row) {
+                continue;
+            }
+            dismissed += 1;
+            let rows = pending.entry(row.region).or_default();
+            rows.push(ConflictPlace {
+                stamp: row.row.stamp,
+                key: row.row.key,
+            });
+            if rows.len() >= PAGE_ROWS as usize {
+                self.remove(row.region, std::mem::take(rows), &mut not_removed)
+                    .await;
+            }
+            if selection.is_one() {
+                break;
+            }
+        }
+        selection.check_found(dismissed)?;
+        for (region, rows) in pending {
+            self.remove(region, rows, &mut not_removed).await;
+        }
+        if not_removed.len() == self.members.len() {
+            let reasons = not_removed
+                .iter()
+                .map(|(store, why)| format!("store {store}: {why}"));
+            let reasons = reasons.collect::<Vec<_>>().join("; ");
+            let text = format!("no store removed all of the conflicts ({reasons}); try again");
+            return Err(Error::new(Reason::NotReady, text).outcome(Outcome::Unknown));
+        }
+        let warnings = not_removed.into_iter().map(|(store, why)| {
+            format!("store {store} may still list the dismissed conflicts ({why}); dismiss them again when it is available")
+        });
+        Ok(DismissConflictsResponse {
+            dismissed,
+            warnings: warnings.collect(),
+        })
+    }
+
+    /// Removes rows from every store, and adds those that fail to `not_removed`.
+    pub(super) async fn remove(
+        &self,
+        region: RegionId,
+        rows: Vec<ConflictPlace>,
+        not_removed: &mut NotRemoved,
+    ) {
+        let asked = self.members.iter().map(|store| {
+            let remove = peer_request::Body::RemoveConflicts(raft::RemoveConflicts {
+                namespace_id: self.namespace.id,
+                rows: rows.clone(),
+            });
+            async move {
+                let answer = self
+                    .stores
+                    .ask(*store, Lane::Bulk, region, remove, PEER_TIMEOUT);
+                (*store, answer.await)
+            }
+        });
+        for (store, answer) in futures::future::join_all(asked).await {
+            let why = match answer {
+                Ok(peer_response::Body::RemoveConflicts(_)) => continue,
+                Ok(_) => "unexpected response".to_owned(),
+                Err(why) => why,
+            };
+            not_removed.entry(store).or_insert(why);
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! A client stays with one cluster, and no cluster accepts another's tokens.
+
+use crate::support::cluster::Cluster;
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use futures::StreamExt;
+use rdb_client::{
+    Change, Client, ClientError, ClientOptions, Outcome, PutOptions, ReadOptions, WatchOptions,
+};
+use rdb_testkit::http;
+use rdb_types::Reason;
+
+async fn two_clusters(args: &[&str]) -> (Cluster, Cluster) {
+    tokio::join!(Cluster::start(1, args), Cluster::start(1, args))
+}
+
+async fn id_of(cluster: &Cluster) -> String {
+    cluster.cluster_status(0).await.unwrap().cluster_id
+}
+
+fn client_of(clusters: [&Cluster; 2], batch: bool) -> Client {
+    Client::new(ClientOptions {
+        batch,
+        wait_for_ready: false,
+        ..ClientOptions::new(clusters.map(|cluster| cluster.addr(0).to_string()))
+    })
+    .unwrap()
+}
+
+async fn lock(client: &Client) -> Result<bool, ClientError> {
+    let change = Change::Put("held".into());
+    let swap = client.compare_and_swap("default", "lock", 0, change, PutOptions::default());
+    Ok(swap.await?.success)
+}
+
+async fn is_locked(cluster: &Cluster) -> bool {
+    let read = cluster
+        .client()
+        .get("default", "lock", ReadOptions::default())
+        .await;
+    read.unwrap().found
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_does_not_fail_over_to_another_cluster() {
+    let (mut own, other) = two_clusters(&[]).await;
+    let clients = [true, false].map(|batch| client_of([&own, &other], batch));
+    assert_eq!(clients[0].cluster_id(), None);
+    assert!(lock(&clients[0]).await.unwrap());
+    assert!(!lock(&clients[1]).await.unwrap());
+    let (own_id, other_id) = (id_of(&own).await, id_of(&other).await);
+
+    own.kill(0);
+    for client in &clients {
+        assert_eq!(client.cluster_id(), Some(own_id.as_str()));
+        assert!(lock(client).await.unwrap_err().is_unavailable());
+        let there = client.on_endpoint(1);
+        let error = lock(&there).await.unwrap_err();
+        assert_eq!(
+            (error.reason, error.outcome),
+            (Some(Reason::Refused), Outcome::NotApplied)
+        );
+        let text = error.to_string();
+        assert!(text.contains(&own_id) && text.contains(&other_id), "{text}");
+        let read = there.get("default", "lock", ReadOptions::default()).await;
+        assert_eq!(read.unwrap_err().reason, Some(Reason::Refused));
+    }
+    assert!(!is_locked(&other).await);
+
+    own.restart(0).await;
+    assert!(!lock(&clients[1]).await.unwrap());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_given_cluster_id_skips_foreign_endpoints_from_the_first_call() {
+    let (other, own) = two_clusters(&[]).await;
+    let client = client_of([&other, &own], true);
+    assert!(client.pin_cluster("production").is_err());
+    client
+        .pin_cluster(&id_of(&own).await.to_uppercase())
+        .unwrap();
+    assert!(client.pin_cluster(&id_of(&other).await).is_err());
+    assert!(lock(&client).await.unwrap());
+    assert!(is_locked(&own).await && !is_locked(&other).await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tokens_of_another_cluster_are_rejected() {
+    let (issuer, other) = two_clusters(&["--namespace-mode", "cart=eventual"]).await;
+    for namespace in ["default", "cart"] {
+        // The other cluster is ahead, so only the cluster tag can tell that a token is foreign.
+        for _ in 0..3 {
+            let put = other
+                .client()
+                .put(namespace, "k", "other", PutOptions::default())
+                .await;
+            put.unwrap();
+        }
+        let put = issuer
+            .client()
+            .put(namespace, "k", "v", PutOptions::default())
+            .await;
+        let receipt = put.unwrap().receipt.unwrap().session;
+        let mut watch = issuer.client().watch(namespace, WatchOptions::default());
+        let of_watch = watch.next().await.unwrap().unwrap().session;
+
+        for token in [&receipt, &of_watch] {
+            for error in use_token(&issuer, namespace, token).await {
+                assert!(error.is_none(), "{error:?}");
+            }
+            for error in use_token(&other, namespace, token).await {
+                let error = error.expect("a foreign token was accepted");
+                assert_eq!(error.reason, Some(Reason::InvalidArgument));
+                assert!(error.message.contains("another cluster"), "{error}");
+            }
+        }
+        let header = BASE64_STANDARD.encode(&receipt);
+        let path = format!("/v1/kv/{namespace}/k");
+        for method in ["GET", "PUT", "DELETE"] {
+            let headers = [("flaredb-session".to_owned(), header.clone())];
+            let response = http::send(other.http_addr(0), method, &path, &headers, b"");
+            assert_eq!(response.await.unwrap().status, 400, "{method} {path}");
+        }
+
+        // Release 0.1.0 issues tokens without the tag, and its client drops the tag in a join.
+        let untagged = receipt.slice(..receipt.len() - 10);
+        for error in use_token(&issuer, namespace, &untagged).await {
+            assert!(error.is_none(), "{error:?}");
+        }
+    }
+}
+
+/// The errors of a get and of a watch that present `token`.
+async fn use_token(cluster: &Cluster, namespace: &str, token: &Bytes) -> [Option<ClientError>; 2] {
+    let client = cluster.client();
+    let read = ReadOptions {
+        session: token.clone(),
+        ..ReadOptions::default()
+    };
+    let watch = WatchOptions {
+        session: token.clone(),
+        ..WatchOptions::default()
+    };
+    [
+        client.get(namespace, "k", read).await.err(),
+        client.watch(namespace, watch).next().await.unwrap().err(),
+    ]
+}
