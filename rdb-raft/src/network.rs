@@ -1,24 +1,27 @@
 //! Sends a replica's Raft messages over the [transport](crate::transport).
 //!
 //! This module selects each message's lane and deadline and converts failures to openraft errors.
-//! [`append_stream`] pipelines appends, and [`snapshot_sender`] sends snapshots.
+//! [`append_stream`] and [`heartbeats`] pipeline their messages, and [`snapshot_sender`] sends snapshots.
 //!
 //! # Invariants
 //!
 //! - Heartbeats and votes never queue behind entries, and neither queues behind snapshots. Each
 //!   class has its own lane.
-//! - Heartbeats and votes use openraft's suggested deadline of one heartbeat interval. Appends and
-//!   snapshots do not, because nothing would commit at 40 ms of latency.
+//! - No message uses openraft's deadlines, which are too short for a wide-area network. Heartbeats
+//!   and votes may take as long as a follower waits for its leader.
 
 mod append_stream;
+mod heartbeats;
 mod snapshot_sender;
 
+use crate::settings::ElectionTimers;
 use crate::transport::{Lane, SharedTransport, TransportError};
-use crate::{Snapshot, SnapshotData, TypeConfig, Vote, WireError, wire};
+use crate::{RaftSettings, Snapshot, SnapshotData, TypeConfig, Vote, WireError, runtime, wire};
 use append_stream::{AppendStream, Timeouts};
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
+use heartbeats::Heartbeats;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
@@ -26,12 +29,14 @@ use openraft::raft::{
     StreamAppendResult, TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse,
     VoteRequest, VoteResponse,
 };
+use parking_lot::Mutex;
 use rdb_proto::raft::{peer_request, peer_response};
 use rdb_types::{RegionId, StoreId};
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
+use tokio::time::{Instant, sleep};
 
 pub(crate) type RpcError = RPCError<TypeConfig>;
 
@@ -73,6 +78,8 @@ impl QuorumView {
 /// Timeouts and limits for outgoing messages.
 #[derive(Clone, Debug)]
 pub struct NetworkSettings {
+    /// The region's election timers, which bound heartbeats and votes.
+    pub election: ElectionTimers,
     /// How long the first append under way may take, its sync on the follower's disk included, before the stream of
     /// appends is given up and begun anew. Over a slow link they come one after the other, so each answer gives the next one
     /// as long again.
@@ -95,6 +102,7 @@ pub struct NetworkSettings {
 impl Default for NetworkSettings {
     fn default() -> Self {
         NetworkSettings {
+            election: RaftSettings::default().election_timers(),
             append_timeout: Duration::from_secs(2),
             append_window: 16,
             snapshot_chunk_bytes: 1 << 20,
@@ -164,11 +172,11 @@ impl RegionNetwork {
         self.outbound.append(to, Lane::Control, heartbeat, timeout)
     }
 
-    fn client(&self, target: u64, heartbeats: bool) -> PeerClient {
+    fn client(&self, target: u64, heartbeats: Option<Heartbeats>) -> PeerClient {
         PeerClient {
             outbound: self.outbound.clone(),
             target,
-            heartbeats,
+            heartbeats: heartbeats.map(Mutex::new),
         }
     }
 }
@@ -177,11 +185,11 @@ impl RaftNetworkFactory<TypeConfig> for RegionNetwork {
     type Network = PeerClient;
 
     async fn new_client(&mut self, target: u64, _node: &super::StoreNode) -> PeerClient {
-        self.client(target, false)
+        self.client(target, None)
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, _node: &super::StoreNode) -> PeerClient {
-        self.client(target, true)
+        self.client(target, Some(Heartbeats::new()))
     }
 }
 
@@ -189,8 +197,8 @@ impl RaftNetworkFactory<TypeConfig> for RegionNetwork {
 pub struct PeerClient {
     outbound: Arc<Outbound>,
     target: u64,
-    /// What it appends are heartbeats only.
-    heartbeats: bool,
+    /// Set if its appends are heartbeats. The mutex only makes the client `Sync`.
+    heartbeats: Option<Mutex<Heartbeats>>,
 }
 
 impl PeerClient {
@@ -206,17 +214,12 @@ impl PeerClient {
         })
     }
 
-    /// One request on the lane for small messages, within openraft's deadline.
-    async fn ask(
-        &self,
-        request: peer_request::Body,
-        option: &RPCOption,
-    ) -> Result<peer_response::Body, RpcError> {
+    /// Sends one request on the control lane.
+    async fn ask(&mut self, request: peer_request::Body) -> Result<peer_response::Body, RpcError> {
         let to = self.store()?;
-        self.outbound
-            .call(to, Lane::Control, request, option.hard_ttl())
-            .await
-            .map_err(rpc_error)
+        let timeout = self.outbound.settings.election.response_timeout();
+        let response = self.outbound.call(to, Lane::Control, request, timeout);
+        runtime::exempt(response).await.map_err(rpc_error)
     }
 }
 
@@ -291,19 +294,23 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         S: futures::Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
         let opened = self.store().map(|to| {
-            let (lane, timeout) = match self.heartbeats {
-                true => (Lane::Control, option.hard_ttl()),
-                false => (Lane::Append, self.outbound.settings.append_timeout),
-            };
-            let window = self.outbound.settings.append_window;
-            // Who sends heartbeats waits for each as long as it counts.
-            let patience = (!self.heartbeats).then(|| Timeouts::new(to, timeout));
-            let longest = match self.heartbeats {
-                true => timeout,
-                false => timeout * window as u32,
-            };
-            let send = move |request| self.outbound.append(to, lane, &request, longest);
-            AppendStream::new(input, window, patience, send).boxed()
+            let outbound = &*self.outbound;
+            if let Some(heartbeats) = self.heartbeats.as_mut().map(Mutex::get_mut) {
+                let prefer_own = option.hard_ttl() / 2;
+                let next = move |(mut input, heartbeats): (S, &'s mut Heartbeats)| async move {
+                    let heartbeat = input.next().await?;
+                    let response = heartbeats.send(outbound, to, &heartbeat, prefer_own).await;
+                    Some((response, (input, heartbeats)))
+                };
+                return futures::stream::unfold((input, heartbeats), next).boxed();
+            }
+            let (timeout, window) = (
+                outbound.settings.append_timeout,
+                outbound.settings.append_window,
+            );
+            let longest = timeout * window as u32;
+            let send = move |request| outbound.append(to, Lane::Append, &request, longest);
+            AppendStream::new(input, window, Some(Timeouts::new(to, timeout)), send).boxed()
         });
         futures::future::ready(opened).boxed()
     }
@@ -311,10 +318,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     async fn vote(
         &mut self,
         request: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let message = peer_request::Body::Vote(wire::vote_request_to_wire(&request));
-        match self.ask(message, &option).await? {
+        match self.ask(message).await? {
             peer_response::Body::Vote(reply) => wire::vote_reply(&reply).map_err(wire_error),
             other => Err(unexpected("vote", &other)),
         }
@@ -323,13 +330,24 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     async fn pre_vote(
         &mut self,
         request: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let message = peer_request::Body::PreVote(wire::vote_request_to_wire(&request));
-        match self.ask(message, &option).await? {
-            peer_response::Body::Vote(reply) => wire::vote_reply(&reply).map_err(wire_error),
-            other => Err(unexpected("pre-vote", &other)),
+        let sent = Instant::now();
+        let response = match self.ask(message).await? {
+            peer_response::Body::Vote(reply) => wire::vote_reply(&reply).map_err(wire_error)?,
+            other => return Err(unexpected("pre-vote", &other)),
+        };
+        // A replica that grants the pre-vote has lost its leader too. With the same log it is a
+        // rival, and the lower store id goes first.
+        let is_rival = response.vote_granted && response.last_log_id == request.last_log_id;
+        if is_rival
+            && self.target < request.vote.leader_id.voted_for
+            && let Some(delay) = self.outbound.settings.election.head_start(sent.elapsed())
+        {
+            runtime::exempt(sleep(delay)).await;
         }
+        Ok(response)
     }
 
     async fn full_snapshot(
@@ -356,10 +374,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     async fn transfer_leader(
         &mut self,
         request: TransferLeaderRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
         let message = peer_request::Body::TransferLeader(wire::transfer_to_wire(&request));
-        match self.ask(message, &option).await? {
+        match self.ask(message).await? {
             peer_response::Body::TransferLeader(reply) if reply.accepted => Ok(Ok(())),
             peer_response::Body::TransferLeader(_) => {
                 // Why it was not accepted does not travel: the leader goes on either way.

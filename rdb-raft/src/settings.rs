@@ -5,6 +5,7 @@
 //! log reversion is rejected.
 
 use openraft::{Config, SnapshotPolicy};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,9 +14,10 @@ use std::time::Duration;
 pub struct RaftSettings {
     /// How often a leader shows that it is alive.
     pub heartbeat: Duration,
-    /// A follower that has heard nothing for this long or a little longer calls an election.
+    /// The lower bound of the random delay between the expiry of the leader's lease and an election.
     pub election_min: Duration,
-    /// The upper end of "a little longer"; also how long followers and leader trust each other.
+    /// The upper bound of that delay, and the length of the lease. A follower therefore starts an
+    /// election after between `election_max + election_min` and `2 * election_max` without a leader.
     pub election_max: Duration,
     /// Entries applied since the last snapshot before a new one is made.
     pub snapshot_after: u64,
@@ -37,6 +39,45 @@ impl Default for RaftSettings {
             keep_after_snapshot: 5_000,
             max_batch_entries: 512,
         }
+    }
+}
+
+impl RaftSettings {
+    /// The timers from which the network derives its timeouts.
+    pub fn election_timers(&self) -> ElectionTimers {
+        ElectionTimers {
+            min: self.election_min,
+            max: self.election_max,
+        }
+    }
+}
+
+/// `election_min` and `election_max`, and the times that follow from them.
+#[derive(Clone, Copy, Debug)]
+pub struct ElectionTimers {
+    min: Duration,
+    max: Duration,
+}
+
+impl ElectionTimers {
+    /// How long a follower waits for its leader before it starts an election.
+    pub(crate) fn wait(self) -> RangeInclusive<Duration> {
+        self.max + self.min..=self.max * 2
+    }
+
+    /// How long the response to a heartbeat or a vote request may take.
+    pub(crate) fn response_timeout(self) -> Duration {
+        *self.wait().end()
+    }
+
+    /// How long a candidate lets a rival go first, if their pre-vote took `round_trip`.
+    ///
+    /// The random election delay prevents a split vote only if it is large compared with the round
+    /// trip. Otherwise the candidate waits for the latest moment at which the rival can start,
+    /// and for its vote request to arrive.
+    pub(crate) fn head_start(self, round_trip: Duration) -> Option<Duration> {
+        let spread = self.max.saturating_sub(self.min);
+        (round_trip > spread / 3).then(|| spread + round_trip)
     }
 }
 
@@ -112,11 +153,8 @@ pub fn raft_config(name: &str, settings: &RaftSettings) -> Result<Arc<Config>, S
         // A replica whose log went backwards has lost acknowledged entries: it must not be filled
         // up again as if nothing had happened.
         allow_log_reversion: Some(false),
-        // A leader that can send but not hear (half of a link is dead) would keep its followers
-        // quiet for ever and commit nothing. With this it falls silent for a while once its quorum
-        // is gone, and those who hear each other elect another. The smallest value that openraft
-        // takes: a lease and an election have to fit.
-        quorum_loss_probe_interval: Some(ms(*election_max).saturating_mul(2)),
+        // The network suspends the heartbeats of a leader without a quorum; see `network::heartbeats`.
+        quorum_loss_probe_interval: None,
 
         // One command for each advance of what is committed, and a full channel stops votes and acknowledgements, too: a
         // replica may take minutes for a fresh copy before it applies on.
@@ -154,7 +192,6 @@ mod tests {
         assert_eq!(config.enable_leader_restore, Some(false));
         assert_eq!(config.allow_log_reversion, Some(false));
         assert!(config.install_snapshot_timeout >= 60_000);
-        assert_eq!(config.quorum_loss_probe_interval, Some(600));
         assert_eq!(
             (
                 config.heartbeat_interval,

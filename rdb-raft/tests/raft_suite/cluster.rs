@@ -333,17 +333,22 @@ impl Cluster {
             dead: dead.clone(),
             lanes: Mutex::default(),
         };
+        let view = Arc::new(QuorumView::new());
         let network = RegionNetwork::new(
             REGION,
             Arc::new(transport),
-            Arc::new(QuorumView::new()),
-            self.network.clone(),
+            view.clone(),
+            NetworkSettings {
+                election: self.settings.election_timers(),
+                ..self.network.clone()
+            },
             Arc::new(|_| ()),
         );
         let config = raft_config("test", &self.settings).unwrap();
         let raft = RaftOf::new(id, config, network.clone(), log, machine)
             .await
             .unwrap();
+        tokio::spawn(monitor_quorum(raft.metrics(), view, dead.clone()));
         let handler = Handler(Inbound::new(raft.clone(), REGION, self.spool.clone()));
         self.net
             .state
@@ -461,6 +466,20 @@ impl Cluster {
             (all_applied && contents.len() == 1).then(|| contents.into_iter().next().unwrap())
         })
         .await
+    }
+}
+
+/// Publishes the age of the last quorum contact, as a store's quorum monitor does.
+async fn monitor_quorum(
+    metrics: rdb_runtime::watch::Receiver<Metrics>,
+    view: Arc<QuorumView>,
+    dead: Arc<AtomicBool>,
+) {
+    use openraft::Instant as _;
+    while !dead.load(Ordering::Relaxed) {
+        let age = metrics.borrow().last_quorum_acked.map(|at| at.elapsed());
+        view.set(age.map_or(u64::MAX, |age| age.as_millis() as u64));
+        sleep(Duration::from_millis(20)).await;
     }
 }
 

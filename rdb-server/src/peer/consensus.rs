@@ -64,7 +64,10 @@ impl Consensus {
             region,
             context.transport.clone(),
             view.clone(),
-            NetworkSettings::default(),
+            NetworkSettings {
+                election: context.raft.election_timers(),
+                ..NetworkSettings::default()
+            },
             {
                 let damage = damage.clone();
                 Arc::new(move |error| damage.met(ReadKind::Sent, error))

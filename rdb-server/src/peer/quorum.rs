@@ -120,6 +120,13 @@ impl QuorumWatch {
         self.status.position().leader
     }
 
+    /// Whether `store` was heard from too recently for its silence to have caused an election.
+    pub(crate) fn is_responsive(&self, store: StoreId) -> bool {
+        let raft = &self.config.load().raft;
+        let wait = raft.election_min + raft.election_max;
+        self.contacts.age(store).is_some_and(|age| age < wait)
+    }
+
     /// Whether this replica leads.
     pub fn is_leader(&self) -> bool {
         self.leader() == Some(self.me)

@@ -2,7 +2,7 @@
 //!
 //! Invariant: an attempt returns all unanswered work to the queue, and marks each item that may be in a log.
 
-use super::{Attempt, OLD_LEADER_GRACE, Proposer, StrongCore, Waiting, Work};
+use super::{Attempt, OLD_LEADER_GRACE, Proposer, StrongCore, TRANSFER_GRACE, Waiting, Work};
 use prost::Message;
 use rdb_proto::raft::{
     self, WriteOp, WriteResult, command, command_outcome, peer_request, peer_response, write_result,
@@ -237,7 +237,11 @@ impl StrongCore {
         loop {
             tokio::time::sleep(Duration::from_millis(25)).await;
             if self.quorum.leader().is_some_and(|now| now != leader) {
-                return tokio::time::sleep(OLD_LEADER_GRACE).await;
+                let grace = match self.quorum.is_responsive(leader) {
+                    true => TRANSFER_GRACE,
+                    false => OLD_LEADER_GRACE,
+                };
+                return tokio::time::sleep(grace).await;
             }
         }
     }
