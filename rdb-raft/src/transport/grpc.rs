@@ -44,11 +44,21 @@ use tonic::transport::Server;
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What a stream may hold that its reader has not taken yet. Large enough for 60 ms of a gigabit.
-const STREAM_WINDOW_BYTES: u32 = 4 << 20;
+pub const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 
 /// As many stream windows as there are lanes: a lane whose reader stands still then cannot use up
 /// what the others need.
-const CONNECTION_WINDOW_BYTES: u32 = STREAM_WINDOW_BYTES * Lane::ALL.len() as u32;
+pub const CONNECTION_WINDOW_BYTES: u32 = STREAM_WINDOW_BYTES * Lane::ALL.len() as u32;
+
+/// The interval and the timeout of the server's pings, which only free the resources of dead callers.
+/// They are long because a client may be blocked for a while. A store detects a dead peer on the
+/// connection that it opened, with [`GrpcOptions::keep_alive_interval`].
+const SERVER_KEEP_ALIVE: Duration = Duration::from_secs(30);
+
+/// How many calls on one connection may be cancelled before the server has accepted them. After a
+/// pause, it reads all calls that timed out meanwhile at once. h2 closes the connection beyond this
+/// number, 20 by default.
+const MAX_PENDING_RESETS: usize = 1 << 16;
 
 /// Room beyond `max_message_bytes` for the frame's own fields, so that the limit is judged in one
 /// place, before sending, and answered in words instead of a broken stream.
@@ -62,7 +72,7 @@ const MAX_WAIT: Duration = Duration::from_secs(3600);
 pub struct GrpcOptions {
     /// For the TCP connection alone; the handshake has [`HANDSHAKE_TIMEOUT`].
     pub connect_timeout: Duration,
-    /// A ping is sent when nothing was heard for that long, on an idle connection as well.
+    /// The dialling store sends a ping after this much silence, on an idle connection as well.
     pub keep_alive_interval: Duration,
     /// A connection whose ping stays unanswered for that long is given up: a silent partition breaks
     /// it after `keep_alive_interval + keep_alive_timeout`.
@@ -86,14 +96,15 @@ impl Default for GrpcOptions {
 }
 
 impl GrpcOptions {
-    /// A tonic server set up for what other stores send: windows and keep-alives. Serve it with
-    /// [`Incoming`], which sets what belongs to the sockets.
+    /// A tonic server for the port that stores and clients share. Serve it with [`Incoming`], which
+    /// sets the socket options.
     pub fn server(&self) -> Server {
         Server::builder()
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .http2_keepalive_interval(Some(self.keep_alive_interval))
-            .http2_keepalive_timeout(Some(self.keep_alive_timeout))
+            .http2_keepalive_interval(Some(SERVER_KEEP_ALIVE))
+            .http2_keepalive_timeout(Some(SERVER_KEEP_ALIVE))
+            .http2_max_pending_accept_reset_streams(Some(MAX_PENDING_RESETS))
     }
 }
 

@@ -170,6 +170,8 @@ impl Link {
             .http2_keep_alive_interval(self.options.keep_alive_interval)
             .keep_alive_timeout(self.options.keep_alive_timeout)
             .keep_alive_while_idle(true)
+            // A late response to a cancelled stream counts as an error, over the connection's lifetime.
+            .http2_max_local_error_reset_streams(None)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
         Ok(self.dial.channel(&endpoint))
