@@ -17,12 +17,14 @@
 //! | `stores` | collects the status of the other stores |
 //! | `peer_manager`, `peer` | this store's replicas |
 //! | `cluster` | bootstrap, membership and the handshake between stores |
+//! | `client_buffers` | the memory budget for slow clients |
 //! | [`config`] | flags, environment variables and the configuration file |
 
 pub mod config;
 pub mod server;
 pub mod service_manager;
 
+mod client_buffers;
 mod frontend;
 mod namespace;
 mod peer_manager;

@@ -1,8 +1,10 @@
 //! Per-request information that is common to all operations.
 
+use crate::client_buffers::Account;
 use bytes::Bytes;
 use rdb_region::session;
 use rdb_runtime::error::Error;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -28,6 +30,8 @@ pub struct RequestContext {
     pub(super) deadline: Option<Instant>,
     /// Empty if the request has no session.
     pub(super) session: Bytes,
+    /// Where the responses that a batch stream buffers are charged.
+    pub(super) account: Option<Arc<Account>>,
 }
 
 impl RequestContext {
@@ -38,6 +42,7 @@ impl RequestContext {
             caller,
             deadline,
             session: Bytes::new(),
+            account: None,
         }
     }
 
@@ -50,6 +55,11 @@ impl RequestContext {
             session::decode(&session)?;
         }
         Ok(RequestContext { session, ..self })
+    }
+
+    /// Attaches the buffer account of the caller's connection.
+    pub(crate) fn with_account(self, account: Option<Arc<Account>>) -> RequestContext {
+        RequestContext { account, ..self }
     }
 
     pub(crate) fn session(&self) -> &Bytes {

@@ -14,6 +14,7 @@ use crate::frontend::grpc::{
 use crate::frontend::http;
 use crate::raft_service::{self, ModeService};
 use crate::store::{StartError, StoreCore, StoreSetup};
+use futures::TryStreamExt;
 use rdb_proto::admin::admin_server::AdminServer;
 use rdb_proto::kv::kv_server::KvServer;
 use rdb_proto::raft::raft_service_server::RaftServiceServer;
@@ -132,13 +133,17 @@ impl FrontEnds {
                 .register_encoded_file_descriptor_set(rdb_proto::DESCRIPTORS)
                 .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         };
-        let incoming = Incoming::new(listener, self.places.clone());
+        let clients = ClientLayer::new(max_request as u64);
+        let incoming = Incoming::new(listener, self.places.clone()).map_ok({
+            let clients = clients.clone();
+            move |connection| clients.meter(connection)
+        });
         let server = self
             .options
             .server()
             .max_concurrent_streams(Some(1024))
             .layer(ClusterIdLayer::new(core.cluster().clone()))
-            .layer(ClientLayer::new(max_request as u64))
+            .layer(clients)
             .layer(TaskScopeLayer::new(core.tasks().clone()))
             .add_service(health)
             .add_optional_service(reflection().build_v1().ok())

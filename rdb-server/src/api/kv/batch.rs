@@ -4,13 +4,16 @@
 //! - Every operation of an accepted message gets exactly one result, under its own id, before the
 //!   stream ends.
 //! - No message is read while [`BATCH_WINDOW`] groups of the stream are in flight.
+//! - A response is charged to the connection's [`Account`] until the front end takes it.
 
 use super::group::{Group, GroupKey, OpResult, namespace_of, operation_of};
 use crate::api::{Api, ApiError, MAX_TIMEOUT, Operation, RequestContext};
+use crate::client_buffers::{Account, Charge};
 use crate::telemetry::metrics::Timed;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, FuturesUnordered};
 use futures::{FutureExt, Stream, StreamExt};
+use prost::Message;
 use rdb_proto::kv::{self, batch_response};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::Reason;
@@ -27,6 +30,9 @@ const BATCH_WINDOW: usize = 64;
 
 /// The most operations in one message. Millions of empty ones would fit, and each needs a result.
 const MAX_OPERATIONS: usize = 1 << 17;
+
+/// A smaller value is sent even when buffers are short, because the error would be no smaller.
+const REJECTABLE_VALUE_BYTES: usize = 1 << 10;
 
 impl Api {
     /// Executes a stream of batch messages. An error in `requests` ends the response stream after
@@ -49,8 +55,8 @@ impl Api {
                     biased;
                     Some(response) = work.next(), if !work.is_empty() => {
                         // A join error means that the runtime is shutting down.
-                        let Ok(response) = response else { return };
-                        if responses.send(Ok(response)).await.is_err() {
+                        let Ok((response, charge)) = response else { return };
+                        if responses.send((Ok(response), charge)).await.is_err() {
                             return;
                         }
                     }
@@ -61,7 +67,8 @@ impl Api {
                         }
                         // Spawned, so that one message does not wait for another's disk I/O.
                         Some(Ok(message)) => {
-                            work.extend(self.split(&context, message).into_iter().map(tokio::spawn));
+                            let groups = self.split(&context, message).into_iter();
+                            work.extend(groups.map(|group| tokio::spawn(charged(group, context.account.clone()))));
                         }
                         Some(Err(error)) => {
                             end = Some(error);
@@ -72,10 +79,12 @@ impl Api {
                 }
             }
             if let Some(error) = end {
-                let _ = responses.send(Err(error)).await; // the reader may be gone
+                let _ = responses.send((Err(error), None)).await; // the reader may be gone
             }
         });
-        ReceiverStream::new(reader).boxed()
+        ReceiverStream::new(reader)
+            .map(|(response, _charge)| response)
+            .boxed()
     }
 
     /// Splits a message into groups. Each future produces the response message of one group.
@@ -116,7 +125,8 @@ impl Api {
             work.push(async move { response_of(rejected) }.boxed());
         }
         for (key, group) in groups {
-            let context = RequestContext::new(context.caller.clone(), None);
+            let context = RequestContext::new(context.caller.clone(), None)
+                .with_account(context.account.clone());
             work.push(self.clone().execute_group(context, key, group).boxed());
         }
         work
@@ -136,13 +146,16 @@ impl Api {
         // Admission runs once per kind of operation in the group, not once per operation.
         let admit = |_, kind: &Operation| self.admit(&context, *kind, Some(&key.namespace));
         let admitted = kinds.iter().try_fold(started, admit);
-        let results = match admitted {
+        let mut results = match admitted {
             Ok(deadline) => catch_panic(pending, group.execute(&self.router, deadline)).await,
             Err(error) => {
                 let reject = |(id, _)| (id, Err(ApiError::new(error.clone(), false)));
                 pending.into_iter().map(reject).collect()
             }
         };
+        if let Some(account) = &context.account {
+            reject_unless_admitted(&mut results, account);
+        }
         // Every operation is counted. The group's latency is recorded once per kind.
         for kind in kinds {
             let errors = results
@@ -153,6 +166,33 @@ impl Api {
             Timed::since(&self.metrics, kind.name(), &key.namespace, started).done_all(errors);
         }
         response_of(results)
+    }
+}
+
+/// Charges a group's response as soon as it exists.
+async fn charged(
+    group: BoxFuture<'static, kv::BatchResponse>,
+    account: Option<Arc<Account>>,
+) -> (kv::BatchResponse, Option<Charge>) {
+    let response = group.await;
+    let structs = (1 + response.also.len()) * size_of::<kv::BatchResponse>();
+    let charge = account.map(|account| account.charge(structs + response.encoded_len()));
+    (response, charge)
+}
+
+/// Replaces large values with `OVERLOADED` if the store cannot buffer them.
+fn reject_unless_admitted(results: &mut [OpResult], account: &Account) {
+    let value_bytes = |result: &OpResult| match &result.1 {
+        Ok(batch_response::Result::Get(found)) => found.value.len(),
+        _ => 0,
+    };
+    let Err(error) = account.admit(results.iter().map(value_bytes).sum()) else {
+        return;
+    };
+    for result in results {
+        if value_bytes(result) >= REJECTABLE_VALUE_BYTES {
+            result.1 = Err(ApiError::idempotent(error.clone()));
+        }
     }
 }
 

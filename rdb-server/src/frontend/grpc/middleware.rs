@@ -3,20 +3,24 @@
 //! tonic rejects undecodable and timed-out calls with a bare status that has no reason, outcome or
 //! remedy. This layer reads the timeout from the headers, responds before tonic's timer fires, and
 //! rewrites bare statuses as an [`Error`]. It also rejects calls on connections over the limit, and
-//! applies the [`ReceiveBudget`].
+//! applies the [`ReceiveBudget`] and [`metering`].
 //!
 //! Invariants:
 //! - A call rejected before a handler accepted it is `not_applied`.
 //! - A write that times out after a handler accepted it is `unknown`.
 //! - The peer stream passes through unchanged.
 
+mod metering;
+
 use super::receive_budget::{RECEIVE_BUDGET_BYTES, ReceiveBudget};
 use crate::api::{Caller, MAX_TIMEOUT, RequestContext};
+use crate::client_buffers::{CLIENT_BUFFER_BYTES, ClientBuffers};
 use futures::future::BoxFuture;
+use metering::{Meter, Metered};
 use rdb_proto::admin::admin_server;
 use rdb_proto::kv::kv_server;
 use rdb_proto::raft::{peer_server, raft_service_server};
-use rdb_raft::transport::grpc::{Kind, Permit};
+use rdb_raft::transport::grpc::{Accepted, Kind, Permit};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::Reason;
 use std::sync::Arc;
@@ -53,6 +57,9 @@ const READS: [&str; 10] = [
     "ClusterStatus",
 ];
 
+/// Reads whose responses can be large, and are rejected when buffers are short.
+const LARGE_READS: [&str; 4] = ["Get", "Scan", "Watch", "ListConflicts"];
+
 /// A request extension shared between the middleware and the handler.
 #[derive(Clone, Debug)]
 struct CallState {
@@ -71,10 +78,10 @@ pub(crate) fn accept<T>(request: tonic::Request<T>) -> (RequestContext, T) {
         state.accepted.store(true, Ordering::Release);
         state.deadline
     });
-    (
-        RequestContext::new(Caller::Grpc, deadline),
-        request.into_inner(),
-    )
+    let meter = request.extensions().get::<Arc<Meter>>();
+    let account = meter.map(|meter| meter.account.clone());
+    let context = RequestContext::new(Caller::Grpc, deadline).with_account(account);
+    (context, request.into_inner())
 }
 
 /// Puts the [`ClientMiddleware`] around tonic's services.
@@ -82,6 +89,7 @@ pub(crate) fn accept<T>(request: tonic::Request<T>) -> (RequestContext, T) {
 pub(crate) struct ClientLayer {
     max_request_bytes: u64,
     budget: ReceiveBudget,
+    buffers: Arc<ClientBuffers>,
 }
 
 impl ClientLayer {
@@ -90,7 +98,13 @@ impl ClientLayer {
         ClientLayer {
             max_request_bytes,
             budget: ReceiveBudget::new(RECEIVE_BUDGET_BYTES),
+            buffers: ClientBuffers::new(CLIENT_BUFFER_BYTES),
         }
+    }
+
+    /// Wraps a new connection. Every connection that the layer serves must pass through here.
+    pub(crate) fn meter<I>(&self, connection: Accepted<I>) -> Metered<Accepted<I>> {
+        Metered::new(connection, self.buffers.open())
     }
 }
 
@@ -129,11 +143,40 @@ where
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        let meter = request.extensions().get::<Arc<Meter>>().cloned();
+        if let Some(meter) = &meter {
+            request.extensions_mut().insert(meter.permit.clone());
+        }
         let path = request.uri().path();
-        let Some(method) = client_method(path) else {
-            if service_of(path) == Some(peer_server::SERVICE_NAME) {
-                return Box::pin(self.inner.call(request));
-            }
+        if service_of(path) == Some(peer_server::SERVICE_NAME) {
+            return Box::pin(self.inner.call(request));
+        }
+        let rejectable = client_method(path).is_some_and(|method| LARGE_READS.contains(&method));
+        let request = request.map(|body| self.budget.count(body));
+        let Some(meter) = meter else {
+            return self.call_client(request);
+        };
+        let charge = meter.call();
+        let call = self.call_client(request.map(|body| meter.request(body)));
+        Box::pin(async move {
+            let response = call.await?;
+            Ok(response.map(|body| meter.response(body, charge, rejectable)))
+        })
+    }
+}
+
+impl<S> ClientMiddleware<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>>,
+    S::Error: Send + 'static,
+    S::Future: Send + 'static,
+{
+    /// Serves any call but the peer stream.
+    fn call_client(
+        &mut self,
+        mut request: Request<Body>,
+    ) -> BoxFuture<'static, Result<Response<Body>, S::Error>> {
+        let Some(method) = client_method(request.uri().path()) else {
             let (call, limit) = (self.inner.call(request), self.max_request_bytes);
             // tonic knows no such service, and says nothing but that.
             return Box::pin(async move {
@@ -156,7 +199,7 @@ where
             deadline: timeout.map(|timeout| started + shortened(timeout, 10)),
             accepted: accepted.clone(),
         });
-        let call = self.inner.call(request.map(|body| self.budget.count(body)));
+        let call = self.inner.call(request);
         let max_request_bytes = self.max_request_bytes;
         Box::pin(async move {
             let mut call = std::pin::pin!(call);
