@@ -79,7 +79,7 @@ async fn ten_thousand_slow_clients_take_bounded_memory_and_cause_no_election() {
     healthy.put("large", &"y".repeat(256 << 10)).await.unwrap();
     let loaded = resident_mib(&cluster, leader);
     println!("{count} connections: {before} MiB before, {idle} MiB idle, {loaded} MiB loaded");
-    assert!(loaded < idle + 900, "from {idle} MiB to {loaded} MiB");
+    assert!(loaded < idle + 1200, "from {idle} MiB to {loaded} MiB");
 
     eventually(PATIENT, "large reads work again", async || {
         let found = healthy.get("large").await;

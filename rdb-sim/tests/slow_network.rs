@@ -1,0 +1,285 @@
+//! Tests clusters with default timers on slow and pausing networks, on simulated time.
+#![allow(
+    clippy::unwrap_used,
+    reason = "a test may stop at what it did not expect"
+)]
+
+use bytes::Bytes;
+use futures::future::join_all;
+use rdb_proto::convert::mode_to_wire;
+use rdb_proto::kv::{GetRequest, PutRequest};
+use rdb_proto::raft::SetTarget;
+use rdb_raft::transport::Lane;
+use rdb_server::api::{ApiResult, Caller, RequestContext};
+use rdb_server::config::NamespaceConfig;
+use rdb_server::peer::Peer;
+use rdb_sim::network::{Network, Weather};
+use rdb_sim::{
+    bugs::Bugs, client_network::ClientNetwork, clock::MachineClock, crash_trigger::CrashTrigger,
+    invariants::Findings, store::SimStore, switch_observer::SwitchObserver, trace::Trace,
+};
+use rdb_types::{Mode, NamespaceId, Reason, RegionId, StoreId};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+const DATA: RegionId = RegionId(2);
+/// An eventual namespace, the one after `default`.
+const CART: (&str, NamespaceId) = ("cart", NamespaceId(2));
+
+struct Cluster {
+    stores: Vec<SimStore>,
+    network: Network,
+}
+
+impl Cluster {
+    /// Bootstraps a cluster whose round trips take between 90% and 100% of `round_trip_ms`.
+    async fn start(seed: u64, size: u16, round_trip_ms: u64) -> Cluster {
+        let trace = Trace::new(false);
+        let network = Network::new(seed, trace.clone(), Vec::new());
+        tokio::spawn(network.clone().run());
+        let mut cluster = Cluster {
+            stores: Vec::new(),
+            network,
+        };
+        cluster.set_round_trip(round_trip_ms);
+        let trigger = Arc::new(CrashTrigger::new(ClientNetwork::new(seed)));
+        let switches = SwitchObserver::new(Findings::default(), trace.clone(), trigger);
+        let peers = (1..=size).map(|id| (id, format!("store-{id}"))).collect();
+        let (ended, _) = tokio::sync::mpsc::channel(1);
+        for id in 1..=u64::from(size) {
+            let (store, clock) = (StoreId::new(id).unwrap(), MachineClock::new(Instant::now()));
+            let mut store = SimStore::new(store, seed * 10 + id, clock, &peers, |config| {
+                let eventual = NamespaceConfig {
+                    mode: Some(Mode::Eventual),
+                    ..NamespaceConfig::default()
+                };
+                config.namespaces.insert(CART.0.to_owned(), eventual);
+            });
+            let started = store.start(
+                &cluster.network,
+                &Bugs::new(None),
+                &switches,
+                &trace,
+                &ended,
+            );
+            started.unwrap();
+            cluster.stores.push(store);
+        }
+        until("the namespaces exist", || cluster.is_in(Mode::Eventual)).await;
+        cluster.leader().await;
+        cluster
+    }
+
+    fn set_round_trip(&self, ms: u64) {
+        self.network.set_weather(Weather {
+            fastest_us: ms * 450,
+            slowest_us: ms * 500,
+            ..Weather::HEALTHY
+        });
+    }
+
+    fn peers(&self, region: RegionId) -> impl Iterator<Item = Option<Arc<Peer>>> {
+        let processes = self.stores.iter().filter_map(SimStore::process);
+        processes.map(move |process| process.core.manager().peer(region))
+    }
+
+    /// Whether every replica has [`CART`] in this mode.
+    fn is_in(&self, mode: Mode) -> bool {
+        let mode_at = |peer: Arc<Peer>| {
+            let cell = peer.cell();
+            cell.with(|summary| summary.namespaces.get(&CART.1).map(|state| state.mode))
+        };
+        self.peers(DATA)
+            .all(|peer| peer.and_then(mode_at) == Some(mode))
+    }
+
+    /// The term of every replica of both regions.
+    fn terms(&self) -> Vec<u64> {
+        let peers = self.peers(RegionId::META).chain(self.peers(DATA));
+        peers.map(|peer| peer.unwrap().position().term).collect()
+    }
+
+    /// Waits until all running stores follow one of them, and returns its index.
+    async fn leader(&self) -> usize {
+        let agreed = || {
+            let mut leaders = self.peers(DATA).map(|peer| peer?.quorum().leader());
+            let first = leaders.next()??;
+            let index = usize::from(first.get()) - 1;
+            self.stores[index].process()?;
+            leaders.all(|leader| leader == Some(first)).then_some(index)
+        };
+        until("a leader is elected", || agreed().is_some()).await;
+        agreed().unwrap()
+    }
+
+    /// Writes without a request id, so that no layer can hide a failure by retrying.
+    async fn put(&self, store: usize, namespace: &str, key: &str) -> ApiResult<()> {
+        let process = self.stores[store].process().unwrap();
+        let request = PutRequest {
+            namespace: namespace.to_owned(),
+            key: key.to_owned().into(),
+            value: Bytes::from_static(b"value"),
+            ..PutRequest::default()
+        };
+        let context = RequestContext::new(Caller::Local, None);
+        let put = process.api.put(&context, request);
+        process.tasks.enter(put).await.map(drop)
+    }
+
+    async fn finds(&self, store: usize, namespace: &str, key: &str) -> bool {
+        let process = self.stores[store].process().unwrap();
+        let request = GetRequest {
+            namespace: namespace.to_owned(),
+            key: key.to_owned().into(),
+            read: None,
+        };
+        let context = RequestContext::new(Caller::Local, None);
+        let get = process.api.get(&context, request);
+        process.tasks.enter(get).await.unwrap().found
+    }
+
+    /// Writes at every store for some time, and reads each write back at the next store.
+    async fn work(&self, seconds: u64) {
+        let (start, size) = (Instant::now(), self.stores.len());
+        let client = async |store: usize| {
+            while start.elapsed().as_secs() < seconds {
+                let key = format!("{store}-{:?}", start.elapsed());
+                self.put(store, "default", &key).await.unwrap();
+                assert!(self.finds((store + 1) % size, "default", &key).await);
+                sleep(Duration::from_millis(20)).await;
+            }
+        };
+        join_all((0..size).map(client)).await;
+    }
+}
+
+async fn until(what: &str, condition: impl Fn() -> bool) {
+    let start = Instant::now();
+    while !condition() {
+        assert!(start.elapsed().as_secs() < 20, "still waiting until {what}");
+        sleep(Duration::from_millis(5)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_distant_cluster_keeps_its_leaders_and_fails_no_request() {
+    for (size, round_trip_ms) in [(3, 70), (3, 200), (5, 200)] {
+        let cluster = Cluster::start(round_trip_ms, size, round_trip_ms).await;
+        for store in &cluster.stores {
+            store.disk.order(|orders| orders.sync_us = 20_000);
+        }
+        let terms = cluster.terms();
+        cluster.work(5).await;
+        cluster.put(0, CART.0, "key").await.unwrap();
+        sleep(Duration::from_secs(2)).await;
+        assert!(cluster.finds(2, CART.0, "key").await);
+        assert_eq!(cluster.terms(), terms, "{round_trip_ms} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sudden_delay_or_a_short_pause_causes_no_election() {
+    let cluster = Cluster::start(1, 3, 1).await;
+    let terms = cluster.terms();
+    let faults = async {
+        for _ in 0..2 {
+            sleep(Duration::from_secs(1)).await;
+            for store in &cluster.stores {
+                for lane in Lane::ALL {
+                    cluster
+                        .network
+                        .clog(store.id, lane, Duration::from_millis(300));
+                }
+            }
+            sleep(Duration::from_millis(60)).await;
+            cluster.network.unclog();
+        }
+        sleep(Duration::from_secs(1)).await;
+        cluster.set_round_trip(200);
+    };
+    tokio::join!(cluster.work(5), faults);
+    assert_eq!(cluster.terms(), terms);
+}
+
+/// Simulated time is exact, so these bounds do not depend on the machine. Beyond `quorum_timeout`,
+/// 2 s, waiting writes would fail.
+#[tokio::test(start_paused = true)]
+async fn a_dead_leader_is_replaced_in_one_term() {
+    for (round_trip_ms, limit_ms) in [(1, 600), (200, 1600)] {
+        let mut outages = Vec::new();
+        for seed in 1..=5 {
+            let mut cluster = Cluster::start(seed, 3, round_trip_ms).await;
+            cluster.put(0, "default", "before").await.unwrap();
+            sleep(Duration::from_millis(500)).await;
+            let (old, start) = (cluster.leader().await, Instant::now());
+            let term = cluster.terms()[3];
+            let trace = Trace::new(false);
+            cluster.stores[old]
+                .crash(&cluster.network, &trace, None)
+                .await;
+            let new = cluster.leader().await;
+            cluster.put(new, "default", "after").await.unwrap();
+            outages.push(start.elapsed().as_millis());
+            assert_eq!(
+                cluster.terms()[3],
+                term + 1,
+                "{round_trip_ms} ms, seed {seed}"
+            );
+        }
+        outages.sort_unstable();
+        println!("{round_trip_ms} ms: {outages:?}");
+        assert!(outages[2] < limit_ms, "{round_trip_ms} ms: {outages:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_distant_cluster_transfers_leadership_and_fails_no_request() {
+    let cluster = Cluster::start(1, 3, 200).await;
+    let transfers = async {
+        for _ in 0..3 {
+            sleep(Duration::from_millis(2100)).await;
+            let old = cluster.leader().await;
+            let to = cluster.stores[(old + 1) % 3].id;
+            let peer = cluster.peers(DATA).nth(old).flatten().unwrap();
+            assert!(peer.transfer_leader(Some(to)).await.unwrap());
+            until("it leads", || peer.quorum().leader() == Some(to)).await;
+        }
+    };
+    tokio::join!(cluster.work(8), transfers);
+}
+
+/// Three seconds leave no time for an aborted seal and a second attempt.
+#[tokio::test(start_paused = true)]
+async fn a_distant_cluster_switches_modes_under_load() {
+    let cluster = Cluster::start(1, 3, 200).await;
+    let process = cluster.stores[1].process().unwrap();
+    for mode in [Mode::Strong, Mode::Eventual, Mode::Strong] {
+        let target = SetTarget {
+            name: CART.0.to_owned(),
+            mode: mode_to_wire(mode),
+            ..SetTarget::default()
+        };
+        let start = Instant::now();
+        let set = process
+            .core
+            .namespaces()
+            .set_target(target, start + Duration::from_secs(5));
+        process.tasks.enter(set).await.unwrap();
+        let writer = async |store: usize| {
+            while !cluster.is_in(mode) {
+                assert!(start.elapsed().as_secs() < 3, "no switch to {mode:?}");
+                if let Err(failed) = cluster.put(store, CART.0, "key").await {
+                    let reason = failed.error.reason;
+                    assert!(
+                        matches!(reason, Reason::ModeSwitching | Reason::StaleEpoch),
+                        "{failed:?}"
+                    );
+                }
+                sleep(Duration::from_millis(30)).await;
+            }
+        };
+        join_all((0..3).map(writer)).await;
+        sleep(Duration::from_secs(1)).await;
+    }
+}
