@@ -29,8 +29,10 @@ pub(crate) const CLIENT_BUFFER_BYTES: usize = 256 << 20;
 const SMALL_BYTES: usize = 16 << 10;
 /// A connection is stalled if it has not drained as much as it holds in this time.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The shortest time between two searches for connections to close.
-const EVICTION_INTERVAL: Duration = Duration::from_millis(50);
+/// The shortest time between two searches for stalled connections. A search visits every account.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
+/// The same at twice the budget, where memory grows until the next search.
+const URGENT_SEARCH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The accounts of all connections to one store.
 #[derive(Debug)]
@@ -76,12 +78,13 @@ impl ClientBuffers {
     /// those that are not stalled as long as the total is below twice the budget.
     fn evict(&self) {
         let now = Instant::now();
+        let interval = match self.total.load(Ordering::Relaxed) >= self.budget * 2 {
+            true => URGENT_SEARCH_INTERVAL,
+            false => SEARCH_INTERVAL,
+        };
         let accounts: Vec<Arc<Account>> = {
             let mut registry = self.registry.lock();
-            if registry
-                .searched
-                .is_some_and(|at| now < at + EVICTION_INTERVAL)
-            {
+            if registry.searched.is_some_and(|at| now < at + interval) {
                 return;
             }
             registry.searched = Some(now);

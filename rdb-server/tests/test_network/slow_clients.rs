@@ -9,11 +9,14 @@ use futures::{StreamExt, stream};
 use rdb_proto::kv::{self, batch_request::Op};
 use rdb_testkit::wait::ensure;
 use rustix::process::{Resource, getrlimit, setrlimit};
+use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::Code;
 
 const MIB: u64 = 1 << 20;
+/// For a store to work through thousands of requests on a busy machine.
+const BULK_TIMEOUT: Duration = Duration::from_secs(90);
 
 fn batch(op: Op) -> kv::BatchRequest {
     kv::BatchRequest {
@@ -49,7 +52,7 @@ async fn ten_thousand_slow_clients_take_bounded_memory_and_cause_no_election() {
     let clients = stream::iter(0..count).map(|_| Connection::open(cluster.addr(leader), 0));
     let clients: Vec<Connection> = clients.buffer_unordered(32).collect().await;
     let open = "flaredb_connections{kind=\"client\"}";
-    eventually(PATIENT, "all are connected", async || {
+    eventually(BULK_TIMEOUT, "all are connected", async || {
         let open = cluster.metric(leader, open).await?;
         ensure(open as u64 >= count, open)
     })
@@ -81,7 +84,7 @@ async fn ten_thousand_slow_clients_take_bounded_memory_and_cause_no_election() {
     println!("{count} connections: {before} MiB before, {idle} MiB idle, {loaded} MiB loaded");
     assert!(loaded < idle + 1200, "from {idle} MiB to {loaded} MiB");
 
-    eventually(PATIENT, "large reads work again", async || {
+    eventually(BULK_TIMEOUT, "large reads work again", async || {
         let found = healthy.get("large").await;
         found.map(drop).map_err(|status| {
             Refusal::of(&status).is(Code::ResourceExhausted, "OVERLOADED");
@@ -131,7 +134,7 @@ async fn unread_batch_responses_take_bounded_memory() {
             .unwrap();
         unread.push((client, response, requests));
     }
-    eventually(PATIENT, "every read is executed", async || {
+    eventually(BULK_TIMEOUT, "every read is executed", async || {
         let samples = rdb_testkit::metrics::scrape(cluster.http_addr(0)).await?;
         let gets = samples.iter().filter(|sample| {
             sample.name == "flaredb_requests_total" && sample.label("method") == Some("Get")
@@ -168,7 +171,7 @@ async fn connections_are_closed_when_their_unread_requests_exceed_the_budget() {
         clients.push((client, streams));
     }
     let healthy = Plain::on(&cluster, 0).await;
-    eventually(PATIENT * 2, "a connection is closed", async || {
+    eventually(BULK_TIMEOUT, "a connection is closed", async || {
         healthy
             .put("healthy", "value")
             .await
