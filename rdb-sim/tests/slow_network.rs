@@ -246,7 +246,12 @@ async fn a_distant_cluster_transfers_leadership_and_fails_no_request() {
             until("it leads", || peer.quorum().leader() == Some(to)).await;
         }
     };
-    tokio::join!(cluster.work(8), transfers);
+    // One write every 20 ms, so that some are in flight at each stage of a transfer.
+    let write = async |n: usize| {
+        sleep(Duration::from_millis(20 * n as u64)).await;
+        cluster.put(n % 3, "default", "key").await.unwrap();
+    };
+    tokio::join!(join_all((0..400).map(write)), transfers);
 }
 
 /// Three seconds leave no time for an aborted seal and a second attempt.
