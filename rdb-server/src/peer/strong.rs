@@ -48,9 +48,9 @@ const ENTRY_BYTES: usize = 1 << 20;
 const LARGEST_BYTES: usize = 15 << 20;
 /// How long the answer of a leader that was followed by another is still waited for.
 const OLD_LEADER_GRACE: Duration = Duration::from_millis(100);
-/// The same for a leader that is still responsive. It answers once its successor has committed the write, which takes
-/// several round trips.
-const TRANSFER_GRACE: Duration = Duration::from_secs(1);
+/// The same if that leader is still responsive and a write cannot be repeated. It answers once its successor has committed
+/// the write, which can take ten round trips.
+const TRANSFER_GRACE: Duration = Duration::from_secs(3);
 /// How soon a request looks again when nobody leads.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(5);
 

@@ -156,12 +156,13 @@ impl StrongCore {
         let call = self
             .transport
             .call(leader, Lane::Forward, self.region, request, timeout);
+        let repeatable = batch.iter().all(Waiting::repeatable);
         let call = async {
             tokio::select! {
                 biased;
                 answered = call => answered,
                 // Cut off or standing still, the old leader keeps its callers waiting for nothing.
-                () = self.deposed(leader) => Err(TransportError::NoAnswer { to: leader, why: "another store leads now".to_owned() }),
+                () = self.deposed(leader, repeatable) => Err(TransportError::NoAnswer { to: leader, why: "another store leads now".to_owned() }),
             }
         };
         let Some(answered) = self.until_lost(call).await else {
@@ -233,11 +234,11 @@ impl StrongCore {
 
     /// Resolves when another store than `leader` has led for a moment: after an orderly hand-over the
     /// answer is still on its way.
-    async fn deposed(&self, leader: StoreId) {
+    async fn deposed(&self, leader: StoreId, repeatable: bool) {
         loop {
             tokio::time::sleep(Duration::from_millis(25)).await;
             if self.quorum.leader().is_some_and(|now| now != leader) {
-                let grace = match self.quorum.is_responsive(leader) {
+                let grace = match !repeatable && self.quorum.is_responsive(leader) {
                     true => TRANSFER_GRACE,
                     false => OLD_LEADER_GRACE,
                 };
