@@ -426,6 +426,9 @@ impl<'a> Applier<'a> {
                 self.note_removal(global, at);
             }
         }
+        if let Some(old) = &old {
+            self.batch.note_replaced(old.size_bytes(&key));
+        }
         if let Some(old) = old.as_ref().filter(|old| old.expires_at_ms != 0) {
             self.batch.delete(
                 Family::Expiry,

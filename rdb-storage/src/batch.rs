@@ -70,6 +70,7 @@ struct Header {
 pub struct WriteBatch {
     headers: Vec<Header>,
     buffer: Vec<u8>,
+    replaced_bytes: u64,
 }
 
 impl WriteBatch {
@@ -128,6 +129,17 @@ impl WriteBatch {
         self.buffer.extend_from_slice(second);
     }
 
+    /// Declares that this batch overwrites or deletes `bytes` in [`Family::Data`]. The engine
+    /// cannot tell without reading the old rows, and uses the figure to schedule compactions.
+    pub fn note_replaced(&mut self, bytes: u64) {
+        self.replaced_bytes += bytes;
+    }
+
+    /// The sum of all [`WriteBatch::note_replaced`] calls.
+    pub(crate) fn replaced_bytes(&self) -> u64 {
+        self.replaced_bytes
+    }
+
     /// How many operations there are.
     pub fn len(&self) -> usize {
         self.headers.len()
@@ -151,6 +163,7 @@ impl WriteBatch {
         } else {
             self.headers.append(&mut other.headers);
             self.buffer.append(&mut other.buffer);
+            self.replaced_bytes += std::mem::take(&mut other.replaced_bytes);
         }
     }
 

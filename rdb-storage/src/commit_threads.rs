@@ -4,6 +4,8 @@
 //! pays for no handoff. Batches that arrive during a sync share the next one. The other thread
 //! writes them early if a submitter is waiting to read them.
 //!
+//! A third thread runs the engine's maintenance, so that it starts and ends with the writes.
+//!
 //! # Invariants
 //!
 //! - One thread writes at a time, so groups reach the engine in order. One syncs at a time, so
@@ -18,6 +20,7 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,
     thread::{self, JoinHandle},
+    time::Duration,
 };
 
 use parking_lot::MutexGuard;
@@ -27,6 +30,9 @@ use crate::{
     commit_queue::WrittenGroup,
     committer::{MAX_GROUP_BYTES, OnFatal, Shared},
 };
+
+/// The pause between two maintenance passes.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What waits, and who is at work.
 #[derive(Default)]
@@ -107,19 +113,45 @@ pub(crate) fn start(
     on_fatal: OnFatal,
 ) -> Vec<JoinHandle<()>> {
     let on_fatal = Arc::new(on_fatal);
-    let threads = (0..2).map(|_| {
+    let committers = (0..2).map(|_| {
         let (shared, engine, on_fatal) = (shared.clone(), engine.clone(), on_fatal.clone());
-        let thread = thread::Builder::new()
-            .name("committer".into())
-            .spawn(move || guarded(&shared, engine.as_ref(), &on_fatal));
-        match thread {
-            Ok(thread) => thread,
-            // As `std::thread::spawn` does: a process that cannot have a thread at its start
-            // has no way to go on.
-            Err(error) => panic!("cannot start the committer's threads: {error}"),
-        }
+        spawn("committer", move || {
+            guarded(&shared, engine.as_ref(), &on_fatal)
+        })
     });
-    threads.collect()
+    let mut threads: Vec<_> = committers.collect();
+    let shared = shared.clone();
+    threads.push(spawn("maintenance", move || {
+        maintain(&shared, engine.as_ref())
+    }));
+    threads
+}
+
+fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
+    match thread::Builder::new().name(name.into()).spawn(work) {
+        Ok(thread) => thread,
+        // As `std::thread::spawn` does: a process that cannot have a thread at its start
+        // has no way to go on.
+        Err(error) => panic!("cannot start the committer's threads: {error}"),
+    }
+}
+
+/// Calls [`Engine::maintain`] periodically until the queue closes.
+fn maintain(shared: &Shared, engine: &dyn Engine) {
+    let is_closed = || shared.work_state.lock().queue.is_closed();
+    loop {
+        let mut work_state = shared.work_state.lock();
+        let is_open = |state: &mut WorkState| !state.queue.is_closed();
+        shared
+            .closing
+            .wait_while_for(&mut work_state, is_open, MAINTENANCE_INTERVAL);
+        drop(work_state);
+        if is_closed() {
+            return;
+        }
+        // The engine counts a failure as a background error, and the next write reports it.
+        let _ = engine.maintain(&is_closed);
+    }
 }
 
 fn guarded(shared: &Shared, engine: &dyn Engine, on_fatal: &OnFatal) {

@@ -67,6 +67,8 @@ pub(crate) struct Shared {
     pub(crate) work_state: Mutex<WorkState>,
     /// Wakes a thread.
     pub(crate) waiting: Condvar,
+    /// Wakes the maintenance thread when the queue closes.
+    pub(crate) closing: Condvar,
     /// Wakes a driver that runs as a task.
     notify: Notify,
     queued_bytes: AtomicUsize,
@@ -80,6 +82,7 @@ impl Shared {
     fn close(&self) {
         self.work_state.lock().queue.close();
         self.waiting.notify_all();
+        self.closing.notify_all();
         self.notify.notify_one();
     }
 
@@ -165,6 +168,7 @@ impl Shared {
             work_state.queue.fail(error)
         };
         self.waiting.notify_all();
+        self.closing.notify_all();
         refused.call_back();
     }
 }

@@ -7,7 +7,7 @@
 //!   not. Each scan sees a single point in time.
 //! - Once `sync` returns `Ok`, every `write` that returned before the call survives a power loss.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use rdb_types::key::prefix_end;
@@ -127,6 +127,17 @@ pub trait Engine: View + 'static {
         Ok(())
     }
 
+    /// Runs one pass of routine maintenance, which keeps disk use and scan cost proportional to
+    /// the live data. [`crate::Committer::start`] calls it every two seconds. Returns soon after
+    /// `stop` is true.
+    ///
+    /// # Errors
+    /// The disk is full or failed. Written data is unchanged.
+    fn maintain(&self, stop: &dyn Fn() -> bool) -> Result<(), StorageError> {
+        let _ = stop;
+        Ok(())
+    }
+
     /// Numbers for the operator.
     fn stats(&self) -> EngineStats;
 }
@@ -154,6 +165,12 @@ pub struct EngineStats {
     pub pending_compaction_bytes: u64,
     /// Background errors since open; anything but zero needs a look at the log.
     pub background_errors: u64,
+    /// Whether the engine is delaying or blocking writes until flushes or compactions catch up.
+    pub write_stalled: bool,
+    /// Time that writes have spent in such stalls since open. A stall counts when it ends.
+    pub write_stall_time: Duration,
+    /// Tombstones that scans have stepped over since open.
+    pub skipped_tombstones: u64,
     /// Batches written since open.
     pub writes: u64,
     /// Bytes of these batches.

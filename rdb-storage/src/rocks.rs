@@ -3,9 +3,10 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `view` | reads, scans and snapshots |
+//! | `garbage`, `maintenance` | compact deleted and overwritten data without waiting for new writes |
 //! | [`options`] | settings and their rationale |
 //! | [`wal_check`] | detects write-ahead log (WAL) corruption that RocksDB misses |
-//! | [`wal_predecessor`] | recovers from a false corruption report after a full disk |
+//! | [`wal_predecessor`] | recovers from a full disk or a power loss at a switch of WAL files |
 //! | [`process_exit`] | prevents a crash during process exit |
 //!
 //! # Invariants
@@ -16,6 +17,8 @@
 //!   RocksDB would reject all writes until reopened.
 //! - A database directory without its `CURRENT` file is treated as corrupt, not as new.
 
+mod garbage;
+mod maintenance;
 pub mod options;
 mod process_exit;
 mod view;
@@ -30,6 +33,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -38,6 +42,7 @@ use rocksdb::{ColumnFamily, ColumnFamilyDescriptor, DB, ReadOptions, properties}
 pub use self::options::{MAX_OPEN_FILES, RocksOptions};
 pub use self::process_exit::end_at_once;
 use self::{
+    maintenance::Maintenance,
     process_exit::{DropBeforeExit, before_exit},
     view::RocksSnapshot,
 };
@@ -49,7 +54,6 @@ use crate::{
 pub struct RocksEngine {
     database: Arc<Database>,
     writes: AtomicU64,
-    written_bytes: AtomicU64,
     syncs: AtomicU64,
 }
 
@@ -58,8 +62,12 @@ struct Database {
     db: DropBeforeExit<DB>,
     path: PathBuf,
     spare_disk_bytes: u64,
+    write_buffer_bytes: usize,
     /// Shared by all families; kept to ask for its usage.
     cache: rocksdb::Cache,
+    written_bytes: AtomicU64,
+    skipped_tombstones: AtomicU64,
+    maintenance: Maintenance,
 }
 
 impl RocksEngine {
@@ -82,6 +90,7 @@ impl RocksEngine {
         let opening =
             |error: &rocksdb::Error| StorageError::from_rocks("opening the database", path, error);
         let spare_disk_bytes = options.spare_disk_bytes;
+        let write_buffer_bytes = options.write_buffer_bytes;
         let settings = options::Settings::new(options).map_err(|error| opening(&error))?;
         let open = || {
             let families = Family::ALL
@@ -96,7 +105,9 @@ impl RocksEngine {
         };
         let db = match open() {
             Err(error) if error.is_corruption() => {
-                match wal_predecessor::discard_wrong_length(path)? {
+                let repaired = wal_predecessor::discard_wrong_length(path)?
+                    || wal_predecessor::discard_after_lost_tail(path, &error.to_string())?;
+                match repaired {
                     true => open()?,
                     // RocksDB says what is wrong with its log, but not where.
                     false => return Err(wal_check::locate_damage(path)?.unwrap_or(error)),
@@ -104,15 +115,20 @@ impl RocksEngine {
             }
             opened => opened?,
         };
-        Ok(Self {
-            database: Arc::new(Database {
-                db: DropBeforeExit::new(db),
-                path: path.to_owned(),
-                spare_disk_bytes,
-                cache: settings.cache,
-            }),
-            writes: AtomicU64::new(0),
+        let database = Database {
+            db: DropBeforeExit::new(db),
+            path: path.to_owned(),
+            spare_disk_bytes,
+            write_buffer_bytes,
+            cache: settings.cache,
             written_bytes: AtomicU64::new(0),
+            skipped_tombstones: AtomicU64::new(0),
+            maintenance: Maintenance::default(),
+        };
+        database.inherit_garbage()?;
+        Ok(Self {
+            database: Arc::new(database),
+            writes: AtomicU64::new(0),
             syncs: AtomicU64::new(0),
         })
     }
@@ -127,25 +143,12 @@ impl RocksEngine {
             .try_for_each(|family| self.flush_family(family))
     }
 
-    fn property(&self, family: Family, name: &rocksdb::properties::PropName) -> u64 {
-        let database = &self.database;
-        let value = database
-            .handle(family)
-            .ok()
-            .and_then(|handle| database.db.property_int_value_cf(handle, name).ok());
-        value.flatten().unwrap_or(0)
-    }
-
     /// [`RocksEngine::flush`] for one family.
     ///
     /// # Errors
     /// As [`Engine::sync`].
     pub fn flush_family(&self, family: Family) -> Result<(), StorageError> {
-        let handle = self.database.handle(family)?;
-        self.database
-            .db
-            .flush_cf(handle)
-            .map_err(|error| self.database.error("flushing", &error))
+        self.database.flush(family)
     }
 }
 
@@ -184,6 +187,12 @@ impl Database {
             })
     }
 
+    fn property(&self, family: Family, name: &properties::PropName) -> u64 {
+        let handle = self.handle(family).ok();
+        let value = handle.and_then(|handle| self.db.property_int_value_cf(handle, name).ok());
+        value.flatten().unwrap_or(0)
+    }
+
     /// Whether there is room for so much, and some to spare.
     fn has_room_for(&self, doing: &'static str, bytes: usize) -> Result<(), StorageError> {
         if self.spare_disk_bytes == 0 {
@@ -205,7 +214,10 @@ impl Database {
     }
 
     fn error(&self, doing: &'static str, error: &rocksdb::Error) -> StorageError {
-        StorageError::from_rocks(doing, &self.path, error)
+        let error = StorageError::from_rocks(doing, &self.path, error);
+        let found = &self.maintenance.found_corruption;
+        found.fetch_or(error.is_corruption(), Ordering::Relaxed);
+        error
     }
 }
 
@@ -257,8 +269,16 @@ impl Engine for RocksEngine {
             .db
             .write(rocks)
             .map_err(|error| self.database.error("writing a batch", &error))?;
+        let maintenance = &self.database.maintenance;
+        for of_family in ops.chunk_by(|one, next| one.family() == next.family()) {
+            let mut garbage = maintenance.garbage(of_family[0].family());
+            of_family.iter().for_each(|op| garbage.wrote(op));
+        }
+        let replaced_bytes = batch.replaced_bytes();
+        maintenance.garbage(Family::Data).add(replaced_bytes);
         self.writes.fetch_add(1, Ordering::Relaxed);
-        self.written_bytes
+        self.database
+            .written_bytes
             .fetch_add(batch.size_bytes() as u64, Ordering::Relaxed);
         Ok(())
     }
@@ -281,47 +301,30 @@ impl Engine for RocksEngine {
     }
 
     fn reclaim(&self, stop: &dyn Fn() -> bool) -> Result<(), StorageError> {
-        // A deletion takes its room back once it has met what it deletes, in sorted files: it has to get
-        // there first, and few of them would take for ever to fill a buffer.
-        for family in Family::ALL {
-            if stop() {
-                return Ok(());
-            }
-            let memory = self.property(family, properties::SIZE_ALL_MEM_TABLES);
-            self.database.has_room_for("flushing", memory as usize)?;
-            self.flush_family(family)?;
-        }
-        let database = &self.database;
-        let files = database.db.live_files();
-        let mut files = files.map_err(|error| database.error("listing files", &error))?;
-        // Only these, file by file: all data would take hours, and room for more than one file and those below it.
-        files.retain(|file| file.num_deletions > 0);
-        // Logs first: what is in them was dropped in long ranges, so much comes back for little work.
-        let is_log = |name: &str| {
-            [Family::RaftLog, Family::OriginLog]
-                .iter()
-                .any(|family| family.name() == name)
-        };
-        files.sort_by_key(|file| {
-            let later = !is_log(&file.column_family_name);
-            (later, std::cmp::Reverse(file.num_deletions))
-        });
-        for file in files {
-            if stop() {
-                return Ok(());
-            }
-            // None: of RocksDB's own family, which nothing is in.
-            if let Some(handle) = database.db.cf_handle(&file.column_family_name) {
-                let (start, end) = (file.start_key, file.end_key);
-                database.db.compact_range_cf(handle, start, end);
-            }
-        }
-        Ok(())
+        self.database.reclaim(stop)
+    }
+
+    fn maintain(&self, stop: &dyn Fn() -> bool) -> Result<(), StorageError> {
+        self.database.maintain(stop)
     }
 
     fn stats(&self) -> EngineStats {
         let database = &self.database;
-        let property = |family, name| self.property(family, name);
+        let property = |family, name| database.property(family, name);
+        // RocksDB keeps database-wide values in its default family.
+        let of_database = |name| {
+            database
+                .db
+                .property_int_value(name)
+                .ok()
+                .flatten()
+                .unwrap_or(0)
+        };
+        let report = database
+            .db
+            .property_value(properties::DBSTATS)
+            .ok()
+            .flatten();
         let sum = |name| {
             Family::ALL
                 .iter()
@@ -339,18 +342,25 @@ impl Engine for RocksEngine {
             estimated_keys: Family::ALL
                 .map(|family| property(family, properties::ESTIMATE_NUM_KEYS)),
             pending_compaction_bytes: sum(properties::ESTIMATE_PENDING_COMPACTION_BYTES),
-            // RocksDB counts them of all families, in its own.
-            background_errors: database
-                .db
-                .property_int_value(properties::BACKGROUND_ERRORS)
-                .ok()
-                .flatten()
-                .unwrap_or(0),
+            background_errors: of_database(properties::BACKGROUND_ERRORS),
+            write_stalled: of_database(properties::IS_WRITE_STOPPED) > 0
+                || of_database(properties::ACTUAL_DELAYED_WRITE_RATE) > 0,
+            write_stall_time: report.as_deref().and_then(stall_time).unwrap_or_default(),
+            skipped_tombstones: database.skipped_tombstones.load(Ordering::Relaxed),
             writes: self.writes.load(Ordering::Relaxed),
-            written_bytes: self.written_bytes.load(Ordering::Relaxed),
+            written_bytes: database.written_bytes.load(Ordering::Relaxed),
             syncs: self.syncs.load(Ordering::Relaxed),
         }
     }
+}
+
+/// Parses `Cumulative stall: 00:01:2.500 H:M:S` in the `rocksdb.dbstats` report. The only other
+/// source is RocksDB's statistics, which slow down every operation.
+fn stall_time(report: &str) -> Option<Duration> {
+    let (_, rest) = report.split_once("Cumulative stall: ")?;
+    let (time, _) = rest.split_once(" H:M:S")?;
+    let add = |sum: f64, part: &str| Some(sum * 60.0 + part.parse::<f64>().ok()?);
+    Duration::try_from_secs_f64(time.split(':').try_fold(0.0, add)?).ok()
 }
 
 /// The files of a database. They come and go while this looks, so one that is gone counts as

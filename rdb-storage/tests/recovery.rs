@@ -7,6 +7,9 @@
     reason = "helpers of tests may stop at what they did not expect, and show what they measured"
 )]
 
+#[path = "recovery/maintenance.rs"]
+mod maintenance;
+
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -273,8 +276,78 @@ fn whole_and_torn(parent: &Path, more: u32) -> [PathBuf; 2] {
     [image, torn]
 }
 
-/// Power is lost while the log goes on in a new file: the old file loses its unsynced tail, the
-/// new one reaches the disk. What is in the new one must not be applied without the tail.
+/// A database that lost power just after its log switched files. `RECORDS` were synced, and as
+/// many more were not. The old file is `lost_bytes` short, and the new one holds `more` records.
+fn interrupted_switch(parent: &Path, lost_bytes: usize, more: u32) -> PathBuf {
+    let (path, image) = (parent.join("db"), parent.join("image"));
+    let engine = open(&path).expect("a new one");
+    let mut batch = WriteBatch::new();
+    batch.put(Family::RaftState, "switches the log when flushed", "");
+    engine.write(&batch).expect("writing does not fail");
+    (0..RECORDS).for_each(|number| write(&engine, number));
+    engine.sync().expect("syncing does not fail");
+    (RECORDS..2 * RECORDS).for_each(|number| write(&engine, number));
+    // The flush syncs the old file and updates the manifest. The power fails before that.
+    copy(&path, &image);
+    engine
+        .flush_family(Family::RaftState)
+        .expect("flushing does not fail");
+    (2 * RECORDS..2 * RECORDS + more).for_each(|number| write(&engine, number));
+    let files = logs(&path);
+    assert_eq!(files.len(), 2, "{files:?}");
+    for (file, lost_bytes) in files.iter().zip([lost_bytes, 0]) {
+        let bytes = fs::read(file).expect("it can be read");
+        let name = file.file_name().expect("it has a name");
+        fs::write(image.join(name), &bytes[..bytes.len() - lost_bytes]).expect("it can be written");
+    }
+    image
+}
+
+#[test]
+fn a_power_loss_at_a_log_switch_keeps_a_prefix_with_everything_synced() {
+    // A record takes 283 bytes.
+    for (lost_bytes, lost_records, more) in [(1, 1, 0), (283, 1, 5), (283 * 40, 40, 5)] {
+        let parent = tempfile::tempdir().unwrap();
+        let image = interrupted_switch(parent.path(), lost_bytes, more);
+        let end = 2 * RECORDS - lost_records;
+        let engine = open(&image).unwrap_or_else(|error| panic!("{lost_bytes}: {error}"));
+        assert_eq!(numbers(&engine), Vec::from_iter(0..end));
+        write(&engine, end);
+        drop(engine);
+        assert_eq!(numbers(&open(&image).unwrap()), Vec::from_iter(0..=end));
+    }
+}
+
+/// Older versions did not record synced lengths, so the gap could hold acknowledged writes.
+#[test]
+fn a_gap_is_refused_if_synced_lengths_were_not_recorded() {
+    let parent = tempfile::tempdir().unwrap();
+    let image = interrupted_switch(parent.path(), 300, 5);
+    for entry in fs::read_dir(&image).unwrap() {
+        let file = entry.unwrap().path();
+        if file
+            .file_name()
+            .unwrap()
+            .to_str()
+            .unwrap()
+            .starts_with("OPTIONS-")
+        {
+            let options = fs::read_to_string(&file).unwrap();
+            fs::write(
+                &file,
+                options.replace("in_manifest=true", "in_manifest=false"),
+            )
+            .unwrap();
+        }
+    }
+    let newest = logs(&image).pop().unwrap();
+    let before = fs::read(&newest).unwrap();
+    assert!(open(&image).err().unwrap().is_corruption());
+    assert_eq!(fs::read(&newest).unwrap(), before);
+}
+
+/// The old file loses a tail that was synced. What is in the new one must not be applied without
+/// it, or discarded.
 #[test]
 fn a_hole_between_two_log_files_is_noticed() {
     let parent = tempfile::tempdir().expect("a temporary directory");

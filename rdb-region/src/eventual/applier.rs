@@ -623,6 +623,9 @@ impl<'a> EventualApplier<'a> {
                 None => {}
             }
         }
+        if let Some(old) = &old {
+            self.batch.note_replaced(old.size_bytes(key));
+        }
         match &new {
             Some(new) => self
                 .batch

@@ -77,6 +77,9 @@ impl Settings {
         // that a power loss took from one file while a later one survived: skipping such a
         // hole would apply writes without those before them. There is no setter for it.
         let mut db = Options::default().get_options_from_string("track_and_verify_wals=true")?;
+        // The manifest records the length of each closed log file once it is synced. That tells
+        // such a hole, which holds nothing acknowledged, from the loss of synced data.
+        db.set_track_and_verify_wals_in_manifest(true);
         db.create_if_missing(true);
         db.create_missing_column_families(true);
         db.set_paranoid_checks(true);

@@ -5,13 +5,25 @@
 //! - Results are copies, so a value never pins a cache block.
 //! - A snapshot keeps its database open and is released before the database closes.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering};
 
 use bytes::Bytes;
-use rocksdb::{DBRawIterator, ReadOptions, Snapshot};
+use rocksdb::{DBRawIterator, PerfContext, PerfMetric, ReadOptions, Snapshot};
 
 use super::Database;
 use crate::{Family, KeyRange, StorageError, View, engine::Scan};
+
+/// A scan that skips this many tombstones in a row reports them for compaction.
+const TOMBSTONE_RUN: u64 = 32;
+
+/// Tombstones that iterators have skipped on this thread. RocksDB counts them by default.
+fn skipped_on_thread() -> u64 {
+    thread_local! {
+        static CONTEXT: PerfContext = PerfContext::default();
+    }
+    let count = |context: &PerfContext| context.metric(PerfMetric::InternalDeleteSkippedCount);
+    CONTEXT.try_with(count).unwrap_or(0)
+}
 
 impl Database {
     pub(super) fn multi_get(
@@ -49,15 +61,11 @@ impl Database {
         if let Some(end) = &range.end {
             options.set_iterate_upper_bound(&end[..]);
         }
-        let mut iterator = self.db.raw_iterator_cf_opt(handle, options);
-        if reverse {
-            iterator.seek_to_last();
-        } else {
-            iterator.seek_to_first();
-        }
         Box::new(RocksScan {
             database: self,
-            iterator,
+            iterator: self.db.raw_iterator_cf_opt(handle, options),
+            family,
+            range: range.clone(),
             reverse,
             started: false,
             done: false,
@@ -69,9 +77,40 @@ impl Database {
 struct RocksScan<'a> {
     database: &'a Database,
     iterator: DBRawIterator<'a>,
+    family: Family,
+    range: KeyRange,
     reverse: bool,
     started: bool,
     done: bool,
+}
+
+impl RocksScan<'_> {
+    /// Moves to the next row, and accounts for the tombstones before it.
+    fn advance(&mut self) {
+        let before = skipped_on_thread();
+        match (std::mem::replace(&mut self.started, true), self.reverse) {
+            (false, false) => self.iterator.seek_to_first(),
+            (false, true) => self.iterator.seek_to_last(),
+            (true, false) => self.iterator.next(),
+            (true, true) => self.iterator.prev(),
+        }
+        let skipped = skipped_on_thread().saturating_sub(before);
+        if skipped == 0 {
+            return;
+        }
+        let total = &self.database.skipped_tombstones;
+        total.fetch_add(skipped, Ordering::Relaxed);
+        if skipped >= TOMBSTONE_RUN {
+            let mut visited = self.range.clone();
+            match self.iterator.key().map(Bytes::copy_from_slice) {
+                Some(key) if self.reverse => visited.start = key,
+                Some(key) => visited.end = Some(key),
+                None => {}
+            }
+            let maintenance = &self.database.maintenance;
+            maintenance.garbage(self.family).skipped(skipped, visited);
+        }
+    }
 }
 
 impl Iterator for RocksScan<'_> {
@@ -81,15 +120,7 @@ impl Iterator for RocksScan<'_> {
         if self.done {
             return None;
         }
-        // The first item is where the scan was positioned; moving on is left to the call that
-        // needs it, so that a scan of one key reads one key.
-        if std::mem::replace(&mut self.started, true) {
-            if self.reverse {
-                self.iterator.prev();
-            } else {
-                self.iterator.next();
-            }
-        }
+        self.advance();
         if let Some((key, value)) = self.iterator.item() {
             return Some(Ok((
                 Bytes::copy_from_slice(key),

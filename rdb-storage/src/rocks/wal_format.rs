@@ -30,13 +30,20 @@ pub(super) fn log_files(path: &Path) -> Result<Vec<PathBuf>, StorageError> {
     let mut files = Vec::new();
     for entry in entries {
         let file = entry.map_err(failed)?.path();
-        if file.extension().is_some_and(|extension| extension == "log") {
+        // RocksDB ignores other names, such as `notes.log`.
+        let is_log = file.extension().is_some_and(|extension| extension == "log");
+        if is_log && log_number(&file).is_some() {
             files.push(file);
         }
     }
-    // Their names are numbers with leading zeros.
-    files.sort();
+    // Names are padded to six digits only, so 1000000.log sorts before 999999.log as text.
+    files.sort_by_key(|file| log_number(file));
     Ok(files)
+}
+
+/// `000004.log` is 4.
+pub(super) fn log_number(file: &Path) -> Option<u64> {
+    file.file_stem()?.to_str()?.parse().ok()
 }
 
 /// Reads until the buffer is full or the file ends.
@@ -127,6 +134,17 @@ pub(super) fn record(kind: u8, payload: &[u8]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn log_files_are_ordered_by_number() {
+        let directory = tempfile::tempdir().unwrap();
+        for name in ["1000002.log", "999999.log", "000004.log", "notes.log"] {
+            fs::write(directory.path().join(name), "").unwrap();
+        }
+        let files = log_files(directory.path()).unwrap();
+        let numbers: Vec<_> = files.iter().map(|file| log_number(file)).collect();
+        assert_eq!(numbers, [4, 999_999, 1_000_002].map(Some));
+    }
 
     #[test]
     fn crc32c_has_its_check_value() {

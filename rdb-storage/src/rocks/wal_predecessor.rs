@@ -1,4 +1,4 @@
-//! Recovers from a false report of a gap between two write-ahead log files.
+//! Recovers from a reported gap between two write-ahead log files when no synced write is missing.
 //!
 //! With `track_and_verify_wals`, each log file starts with a record of its predecessor's number,
 //! length and last sequence number. After a write fails on a full disk, RocksDB starts a new log
@@ -14,10 +14,14 @@
 //! ends with it. The newer file is then emptied, which is the state that a slightly earlier crash
 //! would have left.
 //!
+//! RocksDB also starts a new file without syncing the old one. A power loss can then keep the new
+//! file and lose the tail of the old one. A sync covers older files first, so nothing after that
+//! gap was reported durable, and the later files are emptied.
+//!
 //! # Invariants
 //!
-//! - A file is emptied only if it contains no batch and its predecessor is intact and ends with the
-//!   recorded batch.
+//! - A file is emptied only if it contains no batch, or if no sync completed after it was created.
+//!   The first such sync records the predecessor's length in the manifest.
 //! - This runs only after RocksDB failed to open. RocksDB held its lock during that attempt, so no
 //!   other process is using the files.
 
@@ -29,7 +33,7 @@ use std::{
 
 use super::{
     wal_check,
-    wal_format::{BLOCK_BYTES, HEADER_BYTES, Header, log_files, read_full},
+    wal_format::{BLOCK_BYTES, HEADER_BYTES, Header, log_files, log_number, read_full},
 };
 use crate::StorageError;
 
@@ -52,12 +56,7 @@ pub(super) fn discard_wrong_length(path: &Path) -> Result<bool, StorageError> {
             return Ok(false);
         }
     }
-    let reading = |file: &Path| {
-        File::open(file)
-            .and_then(|mut file| Contents::read(&mut file))
-            .map_err(|error| StorageError::from_io("reading the write-ahead log", file, &error))
-    };
-    let note = match reading(newest)? {
+    let note = match contents(newest)? {
         Contents {
             note: Some(note),
             last: None,
@@ -65,23 +64,91 @@ pub(super) fn discard_wrong_length(path: &Path) -> Result<bool, StorageError> {
         } => note,
         _ => return Ok(false),
     };
-    let length_bytes = fs::metadata(before)
-        .map_err(|error| StorageError::from_io("reading the write-ahead log", before, &error))?
-        .len();
-    if !note.is_wrong_only_in_length(log_number(before), length_bytes, &reading(before)?) {
+    if !note.is_wrong_only_in_length(log_number(before), length(before)?, &contents(before)?) {
         return Ok(false);
     }
-    File::options()
-        .write(true)
-        .open(newest)
-        .and_then(|file| file.set_len(0).and_then(|()| file.sync_all()))
-        .map_err(|error| StorageError::from_io("emptying the write-ahead log", newest, &error))?;
+    empty(newest)?;
     Ok(true)
 }
 
-/// `000004.log` is 4.
-fn log_number(file: &Path) -> Option<u64> {
-    file.file_stem()?.to_str()?.parse().ok()
+/// Empties the log files that follow one whose unsynced tail was lost, and returns whether it did.
+/// `report` is the error with which RocksDB failed to open.
+///
+/// # Errors
+/// A file cannot be read or emptied.
+pub(super) fn discard_after_lost_tail(path: &Path, report: &str) -> Result<bool, StorageError> {
+    // RocksDB checks the synced lengths in the manifest before it replays the log. This report
+    // therefore means that no log file is shorter than its synced length.
+    let Some(number) = mismatched_log(report) else {
+        return Ok(false);
+    };
+    let files = log_files(path)?;
+    let first = files.partition_point(|file| log_number(file) < Some(number));
+    let [torn, later @ ..] = &files[first..] else {
+        return Ok(false);
+    };
+    let Some(next) = later.first() else {
+        return Ok(false);
+    };
+    if !tracked_synced_lengths(path)? || wal_check::find_damage(torn, true)?.is_some() {
+        return Ok(false);
+    }
+    let Some(note) = contents(next)?.note else {
+        return Ok(false);
+    };
+    let lost_tail = log_number(torn) == Some(note.log_number)
+        && length(torn)? < note.length_bytes
+        && !note.is_end_of(&contents(torn)?);
+    if lost_tail {
+        // Newest first, so that a crash here leaves the same situation.
+        later.iter().rev().try_for_each(|file| empty(file))?;
+    }
+    Ok(lost_tail)
+}
+
+/// The log file that, according to RocksDB's error, does not end where its successor says.
+fn mismatched_log(report: &str) -> Option<u64> {
+    let (_, rest) = report.split_once("Mismatched ")?;
+    let (_, rest) = rest.split_once("the WAL of log number ")?;
+    rest.split_once('.')?.0.parse().ok()
+}
+
+/// Whether the process that wrote the log recorded synced lengths in the manifest. Older versions
+/// did not. RocksDB saves its options in a numbered file after each successful open.
+fn tracked_synced_lengths(path: &Path) -> Result<bool, StorageError> {
+    let failed = |error: io::Error| StorageError::from_io("reading the options", path, &error);
+    let mut newest = None;
+    for entry in fs::read_dir(path).map_err(failed)? {
+        let file = entry.map_err(failed)?.path();
+        let name = file.file_name().and_then(|name| name.to_str());
+        let number = name.and_then(|name| name.strip_prefix("OPTIONS-")?.parse::<u64>().ok());
+        newest = newest.max(number.map(|number| (number, file)));
+    }
+    let Some((_, file)) = newest else {
+        return Ok(false);
+    };
+    let options = fs::read_to_string(file).map_err(failed)?;
+    Ok(options.contains("track_and_verify_wals_in_manifest=true"))
+}
+
+fn contents(file: &Path) -> Result<Contents, StorageError> {
+    File::open(file)
+        .and_then(|mut file| Contents::read(&mut file))
+        .map_err(|error| StorageError::from_io("reading the write-ahead log", file, &error))
+}
+
+fn length(file: &Path) -> Result<u64, StorageError> {
+    fs::metadata(file)
+        .map(|metadata| metadata.len())
+        .map_err(|error| StorageError::from_io("reading the write-ahead log", file, &error))
+}
+
+fn empty(file: &Path) -> Result<(), StorageError> {
+    File::options()
+        .write(true)
+        .open(file)
+        .and_then(|file| file.set_len(0).and_then(|()| file.sync_all()))
+        .map_err(|error| StorageError::from_io("emptying the write-ahead log", file, &error))
 }
 
 /// What a log file says of the one before it.
@@ -108,20 +175,24 @@ impl Predecessor {
         })
     }
 
+    /// Whether `before` ends with the recorded batch.
+    fn is_end_of(&self, before: &Contents) -> bool {
+        match before.last {
+            // A batch without operations has the sequence number of the one after it, and would
+            // pass for that.
+            Some(last) => last.operations > 0 && last.sequence == self.last_sequence,
+            None => self.last_sequence == 0,
+        }
+    }
+
     fn is_wrong_only_in_length(
         &self,
         log_number: Option<u64>,
         length_bytes: u64,
         before: &Contents,
     ) -> bool {
-        let ends_as_noted = match before.last {
-            // A batch without operations has the sequence number of the one after it, and would
-            // pass for that.
-            Some(last) => last.operations > 0 && last.sequence == self.last_sequence,
-            None => self.last_sequence == 0,
-        };
         before.understood
-            && ends_as_noted
+            && self.is_end_of(before)
             && log_number == Some(self.log_number)
             && length_bytes != self.length_bytes
     }

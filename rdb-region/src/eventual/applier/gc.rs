@@ -130,6 +130,7 @@ impl EventualApplier<'_> {
             );
         } else {
             self.batch.delete(Family::Data, global.as_bytes().clone());
+            self.batch.note_replaced(record.size_bytes(&key));
             self.fresh.insert(global.clone(), None);
             // It has no number by which others are asked whether they know, so that nothing else would tell of it. Who may
             // ask is what a seal has set aside: without one nobody.
