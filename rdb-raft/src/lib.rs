@@ -24,6 +24,7 @@ mod followers;
 mod inbound;
 mod log_disk;
 pub mod log_keys;
+mod log_retention;
 mod log_state;
 mod log_store;
 mod log_tail;
@@ -40,6 +41,7 @@ pub mod wire;
 
 pub use followers::Followers;
 pub use inbound::Inbound;
+pub use log_retention::{LogRetention, Purge, RetentionInputs};
 pub use log_store::{LogStoreOptions, RaftLogStore};
 pub use machine::{Adapter, StateMachine};
 pub use network::{NetworkSettings, OnCorruption, QuorumView, RegionNetwork};

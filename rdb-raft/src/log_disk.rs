@@ -4,6 +4,7 @@
 //! are never skipped, because a gap means that acknowledged data was lost.
 
 use crate::log_keys as keys;
+use crate::log_retention::EntrySizes;
 use crate::log_tail::ReadBudget;
 use crate::{Entry, LogId, Vote, WireError, wire};
 use bytes::Bytes;
@@ -12,6 +13,9 @@ use rdb_proto::raft;
 use rdb_storage::{Family, StorageError, View};
 use rdb_types::RegionId;
 
+/// Opening a log reads this much of its end to learn the sizes of entries.
+const MEASURED_BYTES: usize = 64 << 20;
+
 /// What a log says of itself.
 pub(crate) struct Stored {
     pub(crate) vote: Option<Vote>,
@@ -19,6 +23,7 @@ pub(crate) struct Stored {
     pub(crate) purged: Option<LogId>,
     /// Of the last entry; as `purged` when there is none.
     pub(crate) last: Option<LogId>,
+    pub(crate) sizes: EntrySizes,
 }
 
 /// Reads what a log says of itself, and whether its ends fit.
@@ -55,7 +60,27 @@ pub(crate) fn load(view: &dyn View, region: RegionId) -> Result<Stored, StorageE
             .filter(|committed| committed.index < next_index(last)),
         purged,
         last,
+        sizes: measure(view, region, next_index(purged)..next_index(last)),
     })
+}
+
+/// The sizes of a log's entries. Those before the measured end are assumed to be of average size.
+/// That includes an unreadable entry, which is reported only if it is needed.
+fn measure(view: &dyn View, region: RegionId, indexes: std::ops::Range<u64>) -> EntrySizes {
+    let range = keys::entries(region, indexes.start, indexes.end);
+    let mut budget = ReadBudget::new(MEASURED_BYTES);
+    let newest_first: Vec<usize> = view
+        .scan(Family::RaftLog, &range, true)
+        .map_while(|row| Some(row.ok()?.1.len()))
+        .take_while(|bytes| budget.take(*bytes))
+        .collect();
+    let average = newest_first.iter().sum::<usize>() / newest_first.len().max(1);
+    let mut sizes = EntrySizes::default();
+    for index in indexes.clone() {
+        let measured = newest_first.get((indexes.end - 1 - index) as usize);
+        sizes.push(index, measured.copied().unwrap_or(average));
+    }
+    sizes
 }
 
 /// Entries from `start` up to `end`, all of which the log holds; no more once `room` is used up.

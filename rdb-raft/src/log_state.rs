@@ -14,6 +14,7 @@
 //!   for this, so the log stops before the loss can spread.
 
 use crate::log_disk::{Stored, next_index};
+use crate::log_retention::EntrySizes;
 use crate::log_tail::LogTail;
 use crate::{Entry, LogId, Vote};
 use rdb_storage::StorageError;
@@ -31,6 +32,7 @@ pub(crate) struct LogContents {
     /// The index of the first entry, or where it will be.
     first: u64,
     tail: LogTail,
+    pub(crate) sizes: EntrySizes,
     /// Number of the last write.
     writes: u64,
     /// Grows with each truncation and purge, so that a read from the disk that met one notices.
@@ -60,6 +62,7 @@ impl LogContents {
             last: stored.last,
             first: next_index(stored.purged),
             tail: LogTail::new(cache_bytes),
+            sizes: stored.sizes,
             writes: 0,
             cuts: 0,
             failed: None,
@@ -149,6 +152,7 @@ impl LogContents {
                 self.first = entry.log_id.index;
             }
             self.last = Some(entry.log_id);
+            self.sizes.push(entry.log_id.index, size_bytes);
             self.tail.push(entry, size_bytes, write);
         }
         Ok((write, lost_from))
@@ -175,6 +179,7 @@ impl LogContents {
         let from = next_index(last);
         let behind_last = next_index(self.last);
         self.tail.truncate_from(from);
+        self.sizes.truncate_from(from);
         if behind_last > from {
             // Back to what was purged, if nothing is left.
             self.last = last.max(self.purged);
@@ -189,6 +194,7 @@ impl LogContents {
         self.begin_write()?;
         self.cuts += 1;
         self.tail.purge_through(through.index);
+        self.sizes.purge_through(through.index);
         self.purged = Some(through);
         let first = std::mem::replace(&mut self.first, through.index + 1);
         let beyond = self.last.is_none_or(|last| last.index < through.index);

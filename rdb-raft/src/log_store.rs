@@ -18,6 +18,7 @@
 
 use crate::log_disk;
 use crate::log_keys as keys;
+use crate::log_retention::{LogRetention, Purge, RetentionInputs};
 use crate::log_state::{LogContents, ReadPlan};
 use crate::log_tail::ReadBudget;
 use crate::{Entry, LogId, LogState, TypeConfig, Vote, log_id, runtime, wire};
@@ -150,6 +151,15 @@ impl RaftLogStore {
     /// Bytes of entries that are held in memory.
     pub fn cached_bytes(&self) -> usize {
         self.shared.contents.lock().cached_bytes()
+    }
+
+    /// Asks `retention` what to purge from this log. Call it once a second.
+    pub fn purge_due(
+        &self,
+        retention: &mut LogRetention,
+        inputs: &RetentionInputs,
+    ) -> Option<Purge> {
+        retention.tick(&self.shared.contents.lock().sizes, inputs)
     }
 
     /// Entries that exist from `start` up to `end`, exclusive; no more once `limit_bytes` are read.

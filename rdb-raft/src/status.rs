@@ -45,6 +45,11 @@ impl RaftStatus {
         }
     }
 
+    /// The last index that a snapshot covers. Only entries up to it can be purged.
+    pub fn snapshot_index(&self) -> Option<u64> {
+        self.0.borrow().snapshot.map(|id| id.index)
+    }
+
     /// On a leader, the time since a quorum last acknowledged it. A sole voter is its own quorum.
     pub fn quorum_age(&self) -> Option<Duration> {
         let metrics = self.0.borrow();

@@ -1,7 +1,7 @@
 //! On a full disk, writes fail with `NO_SPACE`, reads and deletes work, and the store recovers once
-//! space is freed.
+//! space is freed. [`churn`] tests that removed data does not fill the disk.
 //!
-//! The tests are skipped with a message if no small file system can be mounted.
+//! The full-disk tests are skipped with a message if no small file system can be mounted.
 
 #![allow(
     clippy::unwrap_used,
@@ -10,6 +10,8 @@
 )]
 #![allow(clippy::print_stdout, reason = "what was measured is worth reading")]
 
+#[path = "test_full_disk/churn.rs"]
+mod churn;
 mod support;
 
 use rdb_proto::kv;
@@ -42,6 +44,11 @@ fn value(number: u64) -> Vec<u8> {
         state.to_le_bytes()
     });
     words.take(VALUE_BYTES / 8).flatten().collect()
+}
+
+/// Leaves less to fill. A smaller disk would also shrink the reserve.
+fn occupy(disk: &Path, mib: usize) {
+    std::fs::write(disk.join("occupied"), vec![0; mib << 20]).unwrap();
 }
 
 /// Stores, some of them with their data on `disk`, ready.
@@ -167,6 +174,7 @@ async fn metric(cluster: &Cluster, store: usize, name: &str) -> f64 {
 fn a_store_that_filled_its_disk_reads_deletes_and_goes_on_once_there_is_room() {
     let name = "a_store_that_filled_its_disk_reads_deletes_and_goes_on_once_there_is_room";
     on_a_small_disk(name, 512, async |disk| {
+        occupy(&disk, 256);
         let mut cluster = start_on(&disk, 1, &[0]).await;
         let store = Plain::on(&cluster, 0).await;
         let written = fill(&store, 0).await;
@@ -359,6 +367,7 @@ fn a_region_goes_on_without_the_store_whose_disk_is_full() {
 fn stores_that_share_a_full_disk_read_and_delete_and_go_on() {
     let name = "stores_that_share_a_full_disk_read_and_delete_and_go_on";
     on_a_small_disk(name, 1024, async |disk| {
+        occupy(&disk, 448);
         let mut cluster = start_on(&disk, 3, &[0, 1, 2]).await;
         let store = Plain::on(&cluster, 0).await;
         let mut written = fill(&store, 0).await;

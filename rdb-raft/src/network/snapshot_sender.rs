@@ -13,6 +13,8 @@
 //! - The transfer ends when the snapshot is installed, the receiver has a higher vote, openraft
 //!   cancels it, or it makes no progress for `snapshot_stall`. After a stall, the next attempt has
 //!   the same id and resumes, unless openraft has a newer snapshot.
+//! - A transfer does not wait for an unreachable store before its first chunk, because its view
+//!   keeps compaction from freeing space. openraft retries with a new view.
 
 use super::{Outbound, rpc_error};
 use crate::inbound::INSTALLING;
@@ -84,7 +86,7 @@ impl Transfer<'_> {
         let mut pauses = settings.backoff();
         let mut last_progress = now();
         let (region, term) = (self.outbound.region.0, self.meta_term());
-        tracing::info!(region, term, to = %self.to, snapshot = %id, "sending a snapshot: the store needs log entries that were purged");
+        let mut announced = false;
         loop {
             let (back, piece) = reader
                 .read_async(offset, settings.snapshot_chunk_bytes)
@@ -116,7 +118,16 @@ impl Transfer<'_> {
             if offset > 0 && !began_anew {
                 way.goes_on_for(patience.saturating_sub(now() - last_progress));
             }
-            let failure = match self.send_piece(&id, piece).await {
+            let sent = match self.send_piece(&id, piece).await {
+                Err(error @ TransportError::Unreachable { .. }) if offset == 0 => {
+                    return Err(streaming_error(rpc_error(error)));
+                }
+                sent => sent,
+            };
+            if !std::mem::replace(&mut announced, true) {
+                tracing::info!(region, term, to = %self.to, snapshot = %id, "sending a snapshot: the store needs log entries that were purged");
+            }
+            let failure = match sent {
                 Ok(reply) => {
                     if let Some(vote) = reply.vote.as_ref().map(wire::vote)
                         && vote > self.vote

@@ -1,15 +1,16 @@
 //! Enforces the disk space policy of [`rdb_runtime::disk_space`] on a replica.
 //!
 //! The replica checks it before accepting writes from clients or other stores, and to decide whether to keep
-//! leadership or purge the Raft log early.
+//! leadership or purge the Raft log early. It also keeps that log within its size limit.
 //!
 //! Invariant: a write rejected here was never queued.
 
 use super::Peer;
 use rdb_proto::raft::{WriteOp, WriteResult, peer_request};
+use rdb_raft::{LogRetention, RetentionInputs};
 use rdb_runtime::disk_space::{Level, NoSpace, Voter, WriteFilter, judge_region};
 use rdb_runtime::error::Error;
-use rdb_types::{Reason, StoreId};
+use rdb_types::{Mode, Reason, StoreId};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -198,6 +199,47 @@ impl Peer {
                 .with("limit", "storage.reserve")
                 .with("region", self.id())
         })
+    }
+
+    /// Applies the [`LogRetention`] policy. Called once a second.
+    pub(super) async fn trim_log(&self, retention: &mut LogRetention) {
+        let status = self.raft.status();
+        let mut replicas = status.replicas().into_iter();
+        let all_reachable = replicas.all(|store| store == self.me || !self.is_silent(store));
+        // After a snapshot resync the log can end before the applied index.
+        let applied = self.cell.applied_index().min(self.position().last_index);
+        // Only a leader has followers.
+        let matched = status.followers().into_iter();
+        let slowest = matched.map(|(_, index)| index.unwrap_or(0)).min();
+        let inputs = RetentionInputs {
+            applied,
+            replicated: all_reachable.then_some(slowest.unwrap_or(applied)),
+            region_bytes: self.data_bytes(),
+        };
+        let Some(purge) = self.log.purge_due(retention, &inputs) else {
+            return;
+        };
+        // A purge stops at the last snapshot. If a new one is needed, the next call purges the rest.
+        if status.snapshot_index() < Some(purge.through) {
+            if purge.overrides_transfers {
+                self.snapshots_in_flight.force();
+            }
+            self.raft.trigger_snapshot().await;
+        }
+        self.raft.purge_log(purge.through).await;
+    }
+
+    /// The size of this replica's live keys and values.
+    fn data_bytes(&self) -> u64 {
+        let namespaces: Vec<_> = self.cell.with(|summary| {
+            let states = summary.namespaces.iter();
+            states.map(|(id, it)| (*id, it.mode, it.bytes)).collect()
+        });
+        let bytes = namespaces.into_iter().map(|(id, mode, bytes)| match mode {
+            Mode::Strong => bytes,
+            Mode::Eventual => self.eventual.state(id).bytes,
+        });
+        bytes.sum()
     }
 
     /// Lets go of what no replica that takes part still needs of the log, however little has come since the

@@ -6,7 +6,7 @@
 use super::Peer;
 use super::corruption::ReadKind;
 use rdb_proto::raft;
-use rdb_raft::RaftStatus;
+use rdb_raft::{LogRetention, RaftStatus};
 use rdb_region::expiring;
 use rdb_runtime::clock::{Standing, StoreClock};
 use rdb_runtime::error::Ending;
@@ -111,6 +111,7 @@ pub(super) async fn watch_over(
         .map(|peer| (peer.quorum.leader(), peer.position().term));
     let (mut told, mut done, mut standing_back) = (false, false, false);
     let (mut turn, mut warned_of_space) = (0u32, false);
+    let mut retention = LogRetention::default();
     let mut status = peer.upgrade().map(|peer| peer.raft.status().clone());
     loop {
         tokio::select! {
@@ -135,6 +136,7 @@ pub(super) async fn watch_over(
             if peer.snapshots_in_flight.is_owed() {
                 peer.raft.trigger_snapshot().await;
             }
+            peer.trim_log(&mut retention).await;
             peer.drop_abandoned_snapshots();
             peer.stand_back(&mut standing_back).await;
             peer.give_up_leading().await;
