@@ -710,6 +710,38 @@ tests:
               summary: 'Data on s1:50061 is corrupt'
               description: 'A read of region 2 on s1:50061 found corrupt data.'
               runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbdatadamaged
+  # FlareDBWritesStalled: frequent stalls, or one that does not end. Rare ones do not count.
+  - interval: 1m
+    input_series:
+      - series: 'flaredb_storage_write_stall_seconds_total{instance="s1:50061",job="flaredb"}'
+        values: '0+20x12'
+      - series: 'flaredb_storage_write_stalled{instance="s2:50061",job="flaredb"}'
+        values: '1x12'
+      - series: 'flaredb_storage_write_stall_seconds_total{instance="s3:50061",job="flaredb"}'
+        values: '0+1x12'
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: FlareDBWritesStalled
+        exp_alerts: []
+      - eval_time: 10m
+        alertname: FlareDBWritesStalled
+        exp_alerts:
+          - exp_labels:
+              instance: 's1:50061'
+              job: 'flaredb'
+              severity: 'warning'
+            exp_annotations:
+              summary: 'The storage engine of s1:50061 is stalling writes'
+              description: 'Flushes or compactions on s1:50061 have not kept up with writes for five minutes.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbwritesstalled
+          - exp_labels:
+              instance: 's2:50061'
+              job: 'flaredb'
+              severity: 'warning'
+            exp_annotations:
+              summary: 'The storage engine of s2:50061 is stalling writes'
+              description: 'Flushes or compactions on s2:50061 have not kept up with writes for five minutes.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbwritesstalled
   # FlareDBStorageErrors: one error is enough, for an hour.
   - interval: 1m
     input_series:

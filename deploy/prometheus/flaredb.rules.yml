@@ -278,6 +278,15 @@ groups:
           summary: 'The storage engine of {{ $labels.instance }} reports errors'
           description: 'A flush or compaction failed on {{ $labels.instance }} within the last hour.'
           runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbstorageerrors
+      - alert: FlareDBWritesStalled
+        expr: 'rate(flaredb_storage_write_stall_seconds_total[5m]) > 0.1 or flaredb_storage_write_stalled == 1'
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The storage engine of {{ $labels.instance }} is stalling writes'
+          description: 'Flushes or compactions on {{ $labels.instance }} have not kept up with writes for five minutes.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbwritesstalled
       - alert: FlareDBFilesRunningOut
         expr: 'flaredb_process_open_files > 0.8 * flaredb_process_max_files'
         for: 5m

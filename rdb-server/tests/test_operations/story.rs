@@ -68,6 +68,10 @@ const STILL: &[(&str, &[&str])] = &[
     // Nor does one lose a directory: rdb-storage/tests/recovery.rs does.
     ("flaredb_storage_background_errors_total", &["0"]),
     ("flaredb_storage_pending_compaction_bytes", &["0"]),
+    // Too little is written and deleted here: rdb-storage/tests/recovery/ and test_full_disk/churn.rs cover these.
+    ("flaredb_storage_write_stalled", &["0"]),
+    ("flaredb_storage_write_stall_seconds_total", &["0.0"]),
+    ("flaredb_storage_skipped_tombstones_total", &[]),
     // tampered.rs has a disk that holds something else.
     ("flaredb_replica_repairs_total", &["0"]),
     ("flaredb_connections_refused_total", &["0"]),

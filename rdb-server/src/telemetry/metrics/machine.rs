@@ -121,7 +121,7 @@ fn of_sizes(
 ) -> fmt::Result {
     let committer = manager.context().committer.stats();
     let (context, total) = (manager.context(), engine.total_disk_bytes);
-    let rows: [Row; 16] = [
+    let rows: [Row; 17] = [
         (
             "storage_disk_bytes",
             "Bytes of the database on disk",
@@ -178,6 +178,11 @@ fn of_sizes(
             Some(engine.pending_compaction_bytes),
         ),
         (
+            "storage_write_stalled",
+            "1 while the storage engine delays or blocks writes until flushes or compactions catch up",
+            Some(u64::from(engine.write_stalled)),
+        ),
+        (
             "process_resident_memory_bytes",
             "Resident memory of the process",
             process.resident_bytes,
@@ -214,7 +219,7 @@ fn of_counters(
     process: &Process,
 ) -> fmt::Result {
     let committer = manager.context().committer.stats();
-    let rows: [(&str, &str, u64); 7] = [
+    let rows: [(&str, &str, u64); 8] = [
         (
             "log_dropped_lines",
             "Log lines dropped because standard error was not read",
@@ -229,6 +234,11 @@ fn of_counters(
             "storage_background_errors",
             "Background errors of the storage engine; any error indicates a disk problem",
             engine.background_errors,
+        ),
+        (
+            "storage_skipped_tombstones",
+            "Deleted rows that scans have stepped over",
+            engine.skipped_tombstones,
         ),
         (
             "storage_written_bytes",
@@ -256,9 +266,21 @@ fn of_counters(
         let descriptor = encoder.encode_descriptor(name, help, None, counter.metric_type())?;
         counter.encode(descriptor)?;
     }
-    if let Some(cpu) = process.cpu_seconds {
-        let counter = ConstCounter::new(cpu);
-        let (name, help) = ("process_cpu", "Total CPU time of all threads");
+    let times = [
+        (
+            "process_cpu",
+            "Total CPU time of all threads",
+            process.cpu_seconds,
+        ),
+        (
+            "storage_write_stall",
+            "Time that writes have waited for flushes or compactions",
+            Some(engine.write_stall_time.as_secs_f64()),
+        ),
+    ];
+    for (name, help, seconds) in times {
+        let Some(seconds) = seconds else { continue };
+        let counter = ConstCounter::new(seconds);
         let descriptor =
             encoder.encode_descriptor(name, help, Some(&Unit::Seconds), counter.metric_type())?;
         counter.encode(descriptor)?;
