@@ -6,6 +6,7 @@
 //! | [`target`] | the interface to a database, implemented by [`flaredb`], [`etcd`] and [`redis`] |
 //! | [`run`] | the load generator |
 //! | [`convergence`], [`failover`], [`switching`] | replication delay, failover time, mode switch pauses |
+//! | [`churn`] | disk use, idle CPU and read latency after data is removed |
 //! | [`summary`], [`report`] | statistics, the table and the JSON file |
 //!
 //! A slow result is not a failure. Absolute numbers vary between runs, especially on shared machines,
@@ -15,6 +16,7 @@
 //! finds the peak throughput for a number of callers. Latencies omit the queueing that an open loop
 //! would see during a stall.
 
+pub mod churn;
 pub mod convergence;
 pub mod etcd;
 pub mod failover;

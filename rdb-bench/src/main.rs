@@ -14,7 +14,7 @@ use rdb_bench::redis::Redis;
 use rdb_bench::report::{self, Measured, Results};
 use rdb_bench::run::{self, Sample};
 use rdb_bench::target::{Kind, Target};
-use rdb_bench::{failover, summary, switching};
+use rdb_bench::{churn, failover, summary, switching};
 use rdb_testkit::Error;
 use rdb_testkit::process::{find_on_path, find_server, run_until_signal};
 use std::path::{Path, PathBuf};
@@ -68,6 +68,11 @@ struct Args {
 /// What else can be measured.
 #[derive(clap::Subcommand, Debug)]
 enum Other {
+    /// Measure disk use, idle CPU and read latency after data is removed
+    ///
+    /// FlareDB only. Namespaces are deleted, and keys expire, are deleted or are overwritten, in both
+    /// modes. Each result is shown beside that of a fresh cluster with the same live data.
+    Churn(churn::Plan),
     /// Measure how long writes are unavailable after kill -9 of the leader
     ///
     /// FlareDB only. The killed store restarts and catches up before the next kill. Exits with 1 if
@@ -149,6 +154,9 @@ fn main() -> ExitCode {
 }
 
 async fn bench(args: &Args) -> Result<(), Error> {
+    if let Some(Other::Churn(plan)) = &args.other {
+        return churn::measure(plan, |line| println!("{line}")).await;
+    }
     if let Some(Other::Failover { times, rdb_server }) = &args.other {
         let program = find_server(rdb_server.as_deref())?;
         let failovers = failover::measure(&program, *times, |line| println!("{line}")).await?;
