@@ -100,6 +100,8 @@ impl Node {
             .connect_timeout(options.connect_timeout)
             .http2_keep_alive_interval(interval)
             .keep_alive_timeout(timeout)
+            // A late response to a cancelled call counts as an error, over the connection's lifetime.
+            .http2_max_local_error_reset_streams(None)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
         Ok(Node {

@@ -18,6 +18,9 @@ use tokio::time::{Instant, timeout_at};
 /// what is committed with the next heartbeat; one that takes longer is told from those that do not.
 pub(super) const REACH: Duration = Duration::from_millis(150);
 
+/// How long the leader may take to confirm that there is no later epoch. That needs two round trips.
+const CONFIRM_TIMEOUT: Duration = Duration::from_millis(600);
+
 /// A region as it serves a namespace.
 #[derive(Clone)]
 pub(super) struct Route {
@@ -93,7 +96,10 @@ pub(super) async fn placed(
     if !placed.as_ref().is_err_and(is_behind) {
         return placed;
     }
-    match peer.barrier(deadline.min(Instant::now() + REACH)).await {
+    match peer
+        .barrier(deadline.min(Instant::now() + CONFIRM_TIMEOUT))
+        .await
+    {
         Ok(_) => place_in(peer, row, seen_epoch).map_err(|error| error.with("confirmed", true)),
         Err(_) => placed,
     }
