@@ -270,6 +270,9 @@ impl Client {
         deadline: Instant,
         mut attempt: BoxFuture<'_, Result<(), Failure>>,
     ) -> Result<(), Failure> {
+        if !self.may_use_any_endpoint() {
+            self.check_fallback(node, deadline).await?;
+        }
         let mut since = Instant::now();
         // An answer that is long under way everywhere is waited for longer each time.
         let silence_timeout = node.silence_timeout() * state.attempts;

@@ -496,6 +496,10 @@ impl Client {
         &self.inner.endpoints
     }
 
+    pub(crate) fn cluster_pin(&self) -> &ClusterPin {
+        &self.inner.cluster
+    }
+
     /// A node for a discovered address.
     pub(crate) fn new_node(&self, address: String) -> Result<Node, Failure> {
         let inner = &self.inner;

@@ -95,7 +95,10 @@ impl Client {
     /// Learns from any store how a namespace is served.
     pub(crate) async fn ask_mode(&self, namespace: &str, deadline: Instant) {
         let deadline = deadline.min(Instant::now() + MODE_PROBE_TIMEOUT);
-        let nodes = self.endpoints().all();
+        let mut nodes = self.endpoints().all();
+        if !self.may_use_any_endpoint() {
+            nodes.truncate(1);
+        }
         let asked = nodes.iter().map(|node| async move {
             let receipt = probe(node, namespace, deadline).await.ok()?.receipt?;
             self.cache().note(namespace, &receipt);

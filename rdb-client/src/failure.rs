@@ -56,6 +56,14 @@ impl Failure {
         Failure::local(ErrorKind::Connect, Code::Unavailable, message, false)
     }
 
+    /// An endpoint of another cluster is treated like one that is down.
+    pub(crate) fn foreign(message: String) -> Failure {
+        Failure {
+            reason: Some(Reason::Refused),
+            ..Failure::local(ErrorKind::Connect, Code::Unavailable, message, false)
+        }
+    }
+
     /// The stream ended before this operation was sent on it.
     pub(crate) fn not_sent(address: &str) -> Failure {
         let message = format!("the stream to {address} ended before this was sent");
@@ -192,13 +200,11 @@ impl Failure {
                     None => (None, BTreeMap::new()),
                 };
                 let retry_after = details.retry_info().and_then(|info| info.retry_delay);
-                // An endpoint of another cluster is as useless as one that is down.
                 if BTreeMap::contains_key(&metadata, "expected_cluster_id") {
                     let message = format!("cannot use {address}: {}", status.message());
                     return Failure {
-                        reason,
                         metadata,
-                        ..Failure::local(ErrorKind::Connect, Code::Unavailable, message, false)
+                        ..Failure::foreign(message)
                     };
                 }
                 let code = status.code();

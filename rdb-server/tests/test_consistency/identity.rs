@@ -73,6 +73,28 @@ async fn a_client_does_not_fail_over_to_another_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_client_does_not_choose_among_clusters() {
+    let ((mut first, second), third) = tokio::join!(two_clusters(&[]), Cluster::start(1, &[]));
+    let endpoints = [&first, &second, &third].map(|cluster| cluster.addr(0).to_string());
+    let new_client = || {
+        let options = ClientOptions::new(endpoints.clone());
+        Client::new(ClientOptions {
+            wait_for_ready: false,
+            ..options
+        })
+        .unwrap()
+    };
+    first.kill(0);
+    let error = lock(&new_client()).await.unwrap_err();
+    assert_eq!(error.outcome, Outcome::NotApplied);
+    assert!(error.message.contains("different clusters"), "{error}");
+    assert!(!is_locked(&second).await && !is_locked(&third).await);
+    first.restart(0).await;
+    assert!(lock(&new_client()).await.unwrap());
+    assert!(!lock(&new_client()).await.unwrap());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_given_cluster_id_skips_foreign_endpoints_from_the_first_call() {
     let (other, own) = two_clusters(&[]).await;
     let client = client_of([&other, &own], true);
