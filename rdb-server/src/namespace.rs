@@ -18,6 +18,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The namespace that a write names.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "the large variant is the usual one, and is not stored"
+)]
 pub(crate) enum Lookup {
     Found(NamespaceRow),
     /// It has never existed, and a write that stores a value would create it in this mode.

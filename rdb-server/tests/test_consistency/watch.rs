@@ -401,7 +401,7 @@ async fn any_store_tells_what_was_asked_for_from_where_it_was_asked_for() {
             },
             "session",
         ),
-        (key(&vec![b'k'; 5000].into()), "key"),
+        (key(&vec![b'k'; (1 << 20) + 1].into()), "key"),
     ] {
         let refusal = refused(&cluster, leader, request).await;
         refusal

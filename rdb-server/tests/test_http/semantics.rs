@@ -8,11 +8,13 @@ const KEY: &str = "/v1/kv/default/k";
 const PAST: &str = "Sun, 06 Nov 1994 08:49:37 GMT";
 const FUTURE: &str = "Fri, 01 Jan 2100 00:00:00 GMT";
 
+type Headers = &'static [(&'static str, &'static str)];
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn preconditions_on_a_key_are_evaluated_in_order() {
     let cluster = one().await;
     // The headers, with V for the current version, and the status of a read and of a write.
-    let cases: &[(&[(&str, &str)], u16, u16)] = &[
+    let cases: &[(Headers, u16, u16)] = &[
         (&[("If-Match", r#""1", "V""#)], 200, 200),
         (
             &[("If-Match", r#""1""#), ("If-Match", r#""a,b", "V","#)],

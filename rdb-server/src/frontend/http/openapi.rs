@@ -227,7 +227,8 @@ impl Modify for Common {
                 &mut item.delete,
             ]
         });
-        let operations = operations.flatten().map(|operation| {
+        let mut operations: Vec<_> = operations.flatten().collect();
+        for operation in &mut operations {
             let responses = &mut operation.responses.responses;
             let failed = problem("A precondition failed: the resource exists and has no ETag");
             responses.entry("412".to_owned()).or_insert(failed.into());
@@ -243,9 +244,10 @@ impl Modify for Common {
                 };
                 responses.insert("415".to_owned(), problem(meaning).into());
             }
-            operation
-        });
-        let parameters = operations.flat_map(|operation| operation.parameters.iter_mut().flatten());
+        }
+        let parameters = operations
+            .into_iter()
+            .flat_map(|operation| operation.parameters.iter_mut().flatten());
         for parameter in parameters {
             // A parameter that is optional is left out; there is no null in an address or a header.
             if let RefOr::T(parameter) = parameter
