@@ -1,7 +1,12 @@
 //! Compiles the proto files with protox, so the build does not need `protoc`.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let files = ["src/kv.proto", "src/raft_server.proto", "src/admin.proto"];
+    let files = [
+        "src/kv.proto",
+        "src/raft_server.proto",
+        "src/admin.proto",
+        "src/backup.proto",
+    ];
     for file in files {
         println!("cargo:rerun-if-changed={file}");
     }

@@ -788,3 +788,25 @@ tests:
               summary: 's1:50061 is running out of file descriptors'
               description: 's1:50061 has 850 open file descriptors, over 80% of its limit.'
               runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbfilesrunningout
+  - interval: 5m
+    input_series:
+      - series: 'flaredb_last_backup_timestamp_seconds{instance="s1:50061",job="flaredb"}'
+        values: '3600x400'
+      - series: 'flaredb_last_backup_timestamp_seconds{instance="s2:50061",job="flaredb"}'
+        values: '60x400'
+      - series: 'flaredb_last_backup_timestamp_seconds{instance="s9:50061",job="never"}'
+        values: '0x400'
+    alert_rule_test:
+      - eval_time: 26h30m
+        alertname: FlareDBBackupOverdue
+        exp_alerts: []
+      - eval_time: 27h30m
+        alertname: FlareDBBackupOverdue
+        exp_alerts:
+          - exp_labels:
+              job: 'flaredb'
+              severity: 'warning'
+            exp_annotations:
+              summary: 'The last backup of flaredb is over 26 hours old'
+              description: 'No backup of all namespaces of flaredb has completed for over 26 hours.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbbackupoverdue

@@ -296,3 +296,11 @@ groups:
           summary: '{{ $labels.instance }} is running out of file descriptors'
           description: '{{ $labels.instance }} has {{ $value }} open file descriptors, over 80% of its limit.'
           runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbfilesrunningout
+      - alert: FlareDBBackupOverdue
+        expr: 'time() - (max by (job) (flaredb_last_backup_timestamp_seconds) > 0) > 26 * 3600'
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The last backup of {{ $labels.job }} is over 26 hours old'
+          description: 'No backup of all namespaces of {{ $labels.job }} has completed for over 26 hours.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbbackupoverdue

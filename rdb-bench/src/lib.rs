@@ -7,6 +7,7 @@
 //! | [`run`] | the load generator |
 //! | [`convergence`], [`failover`], [`switching`] | replication delay, failover time, mode switch pauses |
 //! | [`churn`] | disk use, idle CPU and read latency after data is removed |
+//! | [`backup`] | the cost of a backup and a restore |
 //! | [`summary`], [`report`] | statistics, the table and the JSON file |
 //!
 //! A slow result is not a failure. Absolute numbers vary between runs, especially on shared machines,
@@ -16,6 +17,7 @@
 //! finds the peak throughput for a number of callers. Latencies omit the queueing that an open loop
 //! would see during a stall.
 
+pub mod backup;
 pub mod churn;
 pub mod convergence;
 pub mod etcd;

@@ -14,7 +14,7 @@ use rdb_bench::redis::Redis;
 use rdb_bench::report::{self, Measured, Results};
 use rdb_bench::run::{self, Sample};
 use rdb_bench::target::{Kind, Target};
-use rdb_bench::{churn, failover, summary, switching};
+use rdb_bench::{backup, churn, failover, summary, switching};
 use rdb_testkit::Error;
 use rdb_testkit::process::{find_on_path, find_server, run_until_signal};
 use std::path::{Path, PathBuf};
@@ -68,6 +68,8 @@ struct Args {
 /// What else can be measured.
 #[derive(clap::Subcommand, Debug)]
 enum Other {
+    /// Measure the time and memory of a backup and a restore, and put latency during a backup
+    Backup(backup::Args),
     /// Measure disk use, idle CPU and read latency after data is removed
     ///
     /// FlareDB only. Namespaces are deleted, and keys expire, are deleted or are overwritten, in both
@@ -154,6 +156,9 @@ fn main() -> ExitCode {
 }
 
 async fn bench(args: &Args) -> Result<(), Error> {
+    if let Some(Other::Backup(args)) = &args.other {
+        return backup::measure(args, |line| println!("{line}")).await;
+    }
     if let Some(Other::Churn(plan)) = &args.other {
         return churn::measure(plan, |line| println!("{line}")).await;
     }

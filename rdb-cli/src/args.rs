@@ -5,7 +5,8 @@
 use crate::cmd;
 use crate::exit::{self, Error};
 use clap::builder::{PathBufValueParser, TypedValueParser};
-use clap::{Args as ClapArgs, Parser, Subcommand, ValueEnum};
+use clap::parser::ValueSource;
+use clap::{Args as ClapArgs, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use rdb_client::{Client, ClientOptions, RetryPolicy};
 use rdb_server::config::{ThisHost, expand_home};
 use std::path::PathBuf;
@@ -22,8 +23,19 @@ pub(crate) struct Args {
     pub(crate) command: Command,
 }
 
+impl Args {
+    /// Parses this process's arguments, or exits.
+    pub(crate) fn of_process() -> Args {
+        let matches = ignoring_case(Args::command()).get_matches();
+        let mut args = Args::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+        args.shared.has_namespace =
+            matches.value_source("namespace") == Some(ValueSource::CommandLine);
+        args
+    }
+}
+
 /// Lets every argument with a fixed set of words accept them in any case.
-pub(crate) fn ignoring_case(command: clap::Command) -> clap::Command {
+fn ignoring_case(command: clap::Command) -> clap::Command {
     command
         .mut_args(|arg| {
             let has_words = !arg.get_possible_values().is_empty();
@@ -69,6 +81,9 @@ pub(crate) struct Shared {
         help_heading = "Global options"
     )]
     pub(crate) namespace: String,
+    /// Whether `namespace` was given, rather than defaulted.
+    #[arg(skip)]
+    has_namespace: bool,
 
     /// Output format [default: raw for get, table for status; otherwise table on a terminal and jsonl elsewhere]
     #[arg(
@@ -157,6 +172,18 @@ pub(crate) enum Command {
     /// with code 0 if they are equal, 1 if they differ, and 4 if a store is unreachable or does not
     /// catch up within --timeout.
     Verify(cmd::verify::Verify),
+    /// Create, verify or restore a backup
+    #[command(subcommand)]
+    Backup(cmd::backup::Backup),
+    /// Write a namespace's records as JSON Lines or CSV
+    ///
+    /// Unlike a backup, an export has no mode, policies or conflicts. It is one point in time unless
+    /// its store fails.
+    Export(cmd::export::Export),
+    /// Write the records of a JSON Lines or CSV file to a namespace
+    ///
+    /// Overwrites existing keys. A bad record is reported with its line, and nothing is imported.
+    Import(cmd::import::Import),
     /// Reload the configuration of each store in --endpoints, like SIGHUP
     Reload,
     /// Show or change the log level of running stores
@@ -180,6 +207,11 @@ pub(crate) enum Command {
 }
 
 impl Shared {
+    /// The namespace, if the command line names one.
+    pub(crate) fn given_namespace(&self) -> Option<&str> {
+        self.has_namespace.then_some(&self.namespace)
+    }
+
     /// The client that the flags describe. It sends each request as a call of its own and, unlike a
     /// program, does not wait for stores to be started.
     pub(crate) fn client(&self) -> Result<Client, Error> {
@@ -188,13 +220,22 @@ impl Shared {
 
     /// As [`Shared::client`], of these stores.
     pub(crate) fn client_of(&self, endpoints: Vec<String>) -> Result<Client, Error> {
+        self.connect(endpoints, false)
+    }
+
+    /// Like [`Shared::client`], but batches concurrent requests.
+    pub(crate) fn bulk_client(&self) -> Result<Client, Error> {
+        self.connect(self.endpoints.clone(), true)
+    }
+
+    fn connect(&self, endpoints: Vec<String>, batch: bool) -> Result<Client, Error> {
         let attempts = u32::try_from(endpoints.len() * 2)
             .unwrap_or(u32::MAX)
             .max(5);
         let client = Client::new(ClientOptions {
             endpoints,
             request_timeout: self.timeout,
-            batch: false,
+            batch,
             wait_for_ready: false,
             discover: false,
             retry: RetryPolicy {
@@ -249,7 +290,6 @@ impl Consistency {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::{CommandFactory, FromArgMatches};
 
     #[test]
     fn the_definition_is_consistent() {

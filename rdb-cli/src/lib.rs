@@ -11,16 +11,16 @@ mod args;
 mod cmd;
 mod demo;
 mod exit;
+mod location;
 mod output;
+mod records;
 mod text;
 
-use clap::{CommandFactory, FromArgMatches};
 use std::process::ExitCode;
 
 /// Parses the arguments, runs the command and returns its exit code.
 pub fn main() -> ExitCode {
-    let matches = args::ignoring_case(args::Args::command()).get_matches();
-    let args = args::Args::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    let args = args::Args::of_process();
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()

@@ -5,9 +5,15 @@
     reason = "a test may stop at what it did not expect"
 )]
 
+#[path = "commands/backup.rs"]
+mod backup;
 mod fixtures;
 #[path = "commands/real_stores.rs"]
 mod real_stores;
+#[path = "commands/s3.rs"]
+mod s3;
+#[path = "commands/transfer.rs"]
+mod transfer;
 
 use fixtures::{CONFLICT, Store, no_quorum};
 use rdb_proto::kv::batch_request::Op;

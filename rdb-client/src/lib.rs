@@ -24,6 +24,7 @@
 //! To read the source, start at [`Client`], then `call` (the retry loop), `retry` (the pure retry
 //! policy), `endpoints` (routing) and `batch` (the shared stream).
 
+mod backup;
 mod batch;
 mod cache;
 mod call;
@@ -43,6 +44,7 @@ mod scan;
 mod switching;
 mod watch;
 
+pub use backup::BackupBlocks;
 pub use client::Client;
 pub use conflicts::Conflicts;
 pub use dial::{Dial, Io, Tcp};

@@ -289,18 +289,9 @@ impl Client {
         F: Fn(RaftServiceClient<PinnedChannel>, Request<Q>) -> Fut + Sync,
         Fut: Future<Output = Result<Response<R>, Status>> + Send,
     {
-        self.run(call, |node, deadline, _| {
-            let (request, send) = (request.clone(), &send);
-            async move {
-                node.unary(deadline, async |channel| {
-                    let client =
-                        RaftServiceClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES);
-                    send(client, with_deadline(request, deadline)).await
-                })
-                .await
-            }
-        })
-        .await
+        let connect =
+            |channel| RaftServiceClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES);
+        self.call_service(call, connect, request, send).await
     }
 
     async fn admin<Q, R, F, Fut>(
@@ -315,13 +306,31 @@ impl Client {
         F: Fn(AdminClient<PinnedChannel>, Request<Q>) -> Fut + Sync,
         Fut: Future<Output = Result<Response<R>, Status>> + Send,
     {
+        let connect =
+            |channel| AdminClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES);
+        self.call_service(call, connect, request, send).await
+    }
+
+    /// Sends `request` with the generated client that `connect` builds, retrying as `call` allows.
+    pub(crate) async fn call_service<C, Q, R, F, Fut>(
+        &self,
+        call: Call<'_>,
+        connect: fn(PinnedChannel) -> C,
+        request: Q,
+        send: F,
+    ) -> Result<R, ClientError>
+    where
+        Q: Clone + Send + Sync,
+        R: Send,
+        F: Fn(C, Request<Q>) -> Fut + Sync,
+        Fut: Future<Output = Result<Response<R>, Status>> + Send,
+    {
         self.run(call, |node, deadline, _| {
             let (request, send) = (request.clone(), &send);
             async move {
                 node.unary(deadline, async |channel| {
-                    let client =
-                        AdminClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES);
-                    send(client, with_deadline(request, deadline)).await
+                    let response = send(connect(channel), with_deadline(request, deadline));
+                    response.await
                 })
                 .await
             }

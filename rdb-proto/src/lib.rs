@@ -23,6 +23,11 @@ mod flaredb {
             tonic::include_proto!("flaredb.raft.v1");
         }
     }
+    pub mod backup {
+        pub mod v1 {
+            tonic::include_proto!("flaredb.backup.v1");
+        }
+    }
     pub mod admin {
         pub mod v1 {
             tonic::include_proto!("flaredb.admin.v1");
@@ -32,6 +37,8 @@ mod flaredb {
 
 /// `flaredb.admin.v1`: what operators call.
 pub use flaredb::admin::v1 as admin;
+/// `flaredb.backup.v1`: backup and restore, and the contents of a backup file.
+pub use flaredb::backup::v1 as backup;
 /// `flaredb.kv.v1`: what application developers call.
 pub use flaredb::kv::v1 as kv;
 /// `flaredb.raft.v1`: mode endpoints, and what stores say to each other and keep in their logs.
@@ -39,7 +46,7 @@ pub use flaredb::raft::v1 as raft;
 
 pub mod convert;
 
-/// The encoded file descriptors of all three files, for gRPC reflection.
+/// The encoded file descriptors of all proto files, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
 /// Wire version of the messages between stores. A peer with another major version is refused; a
@@ -53,11 +60,14 @@ pub const WIRE_MAJOR: u32 = 1;
 /// | 0 | the beginning |
 /// | 1 | namespaces are deleted |
 /// | 2 | updates of single policies |
-pub const WIRE_MINOR: u32 = 2;
+/// | 3 | restores, and the time of the last backup |
+pub const WIRE_MINOR: u32 = 3;
 /// The first minor version whose stores know what to do with a deleted namespace.
 pub const WIRE_MINOR_DELETES: u32 = 1;
 /// The first minor version whose stores apply `UpdateNamespaceCommand.only`.
 pub const WIRE_MINOR_PARTIAL_UPDATES: u32 = 2;
+/// The first minor version whose stores apply restores and record backups.
+pub const WIRE_MINOR_BACKUPS: u32 = 3;
 
 /// The gRPC header that carries a cluster id. In a response it names the store's cluster. In a
 /// request it names the only cluster that may serve the call, or any cluster if it is empty.

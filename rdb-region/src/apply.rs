@@ -134,6 +134,7 @@ impl<'a> Applier<'a> {
                     | command::Kind::SwitchStep(_)
                     | command::Kind::SetAside(_)
                     | command::Kind::RemoveSetAside(_)
+                    | command::Kind::BeginRestore(_)
             )
         )
     }
@@ -199,6 +200,11 @@ impl<'a> Applier<'a> {
             Some(command::Kind::SwitchStep(step)) => self.switch(step)?,
             Some(command::Kind::SetAside(told)) => self.set_aside(told)?,
             Some(command::Kind::RemoveSetAside(remove)) => self.remove_set_aside(remove)?,
+            Some(command::Kind::BeginRestore(begin)) => self.begin_restore(begin)?,
+            Some(command::Kind::FinishRestore(finish)) => self.finish_restore(finish),
+            Some(command::Kind::ConfirmBackup(backup)) => {
+                self.meta(|meta| Ok((done(), meta.confirm_backup(backup.created_at_ms))))?
+            }
             None => return Err(newer("command")),
         };
         self.state.take_checkpoints(before);
@@ -292,7 +298,7 @@ impl<'a> Applier<'a> {
             let revision = self.state.revision;
             let expires_at_ms = match u64::try_from(op.ttl_ms) {
                 Ok(ttl_ms) if ttl_ms > 0 => stamp.unix_ms().saturating_add(ttl_ms),
-                _ => 0,
+                _ => op.expires_at_ms,
             };
             let record = Record {
                 tombstone: false,
@@ -358,6 +364,7 @@ impl<'a> Applier<'a> {
         let Some(state) = self.state.namespaces.get(&namespace) else {
             return Err(self.not_here(namespace));
         };
+        restore::admit(state, op.restore_id)?;
         if state.epoch.0 != op.epoch || state.mode != rdb_types::Mode::Strong {
             return Err(Error::new(
                 Reason::ModeChanged,
@@ -616,6 +623,8 @@ pub(crate) fn was_deleted(namespace: NamespaceId) -> Error {
 mod switch;
 
 mod quarantine;
+
+pub mod restore;
 
 #[cfg(test)]
 mod tests;

@@ -191,6 +191,23 @@ impl History {
         }
     }
 
+    /// Evicts all changes of a strong namespace and ends its watches, because a restore began.
+    pub fn interrupt(&self, namespace: NamespaceId, state: &NamespaceState) {
+        {
+            let inner = &mut *self.inner.write();
+            if let Some(ring) = inner.rings.get_mut(&namespace) {
+                inner.bytes -= ring.bytes();
+                ring.replace(
+                    time_of(state),
+                    state.epoch,
+                    Own::default(),
+                    all(state, None, inner.head),
+                );
+            }
+        }
+        self.tell();
+    }
+
     /// These namespaces are gone: whoever watches one hears of it.
     pub fn forget<'n>(&self, gone: impl Iterator<Item = &'n NamespaceId>) {
         let mut told = false;

@@ -187,6 +187,7 @@ impl MetaState {
             next_namespace_id: next,
             regions: plan.regions.clone(),
             default_mode: plan.default_mode,
+            last_backup_ms: 0,
         };
         self.put_cluster(&mut rows, row);
         rows
@@ -339,6 +340,16 @@ impl MetaState {
         )
         .with("stores", stores)
         .outcome(Outcome::NotApplied))
+    }
+
+    /// Records the time of a complete backup, unless a later one is known.
+    pub(crate) fn confirm_backup(&mut self, created_at_ms: u64) -> Rows {
+        let mut rows = Rows::new();
+        if let Some(mut cluster) = self.cluster.clone() {
+            cluster.last_backup_ms = cluster.last_backup_ms.max(created_at_ms);
+            self.put_cluster(&mut rows, cluster);
+        }
+        rows
     }
 
     /// Notes that all regions have let go of a deleted namespace. Its name can be used again.

@@ -56,6 +56,8 @@ pub struct NamespaceState {
     /// The place in the log right behind the last change of a record, for watches that go on after a restart: the entry,
     /// and how many changes it made. `None`: an older build, which did not note it, wrote the row.
     pub changed: Option<(u64, u32)>,
+    /// Its last restore from a backup.
+    pub restore: Option<raft::RestoreRow>,
 }
 
 /// Size accounting for the bounded, replicated list of quarantined writes.
@@ -114,7 +116,14 @@ impl NamespaceState {
             removals_noted: None,
             set_aside: Quarantine::default(),
             changed: Some((1, 0)),
+            restore: None,
         }
+    }
+
+    /// Whether a restore began and has not finished. The namespace then serves no client.
+    pub fn is_restoring(&self) -> bool {
+        let restore = self.restore.as_ref();
+        restore.is_some_and(|restore| restore.phase() != raft::restore_row::Phase::Finished)
     }
 
     /// The epoch of the last seal; 0: there was none. Two replicas that are not strong and agree in it hold
@@ -189,6 +198,7 @@ impl NamespaceState {
             set_aside_dropped: self.set_aside.dropped,
             changed_index: self.changed.map_or(0, |(index, _)| index),
             changed_next: self.changed.map_or(0, |(_, next)| next),
+            restore: self.restore.clone(),
         }
     }
 
@@ -225,6 +235,7 @@ impl NamespaceState {
                 dropped: row.set_aside_dropped,
             },
             changed: (row.changed_index > 0).then_some((row.changed_index, row.changed_next)),
+            restore: row.restore.clone(),
         })
     }
 }

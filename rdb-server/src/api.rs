@@ -10,12 +10,14 @@
 //! | [`namespaces`] | create, update, delete, describe, list, replication status |
 //! | [`modes`] | show and switch consistency modes |
 //! | [`conflicts`] | list, restore and dismiss writes that lost a conflict |
+//! | [`backup`], [`restore`] | stream a backup, and load one |
 //! | [`admin`] | cluster status, leadership transfer, reload, log level, clock |
 //! | [`health`] | readiness and metrics |
 //!
 //! Invariant: every operation passes through [`Api::admit`] before it reads or changes any data.
 
 mod admin;
+mod backup;
 mod conflicts;
 mod context;
 mod error;
@@ -25,6 +27,7 @@ mod modes;
 mod namespaces;
 mod operation;
 mod replication;
+mod restore;
 
 pub(crate) use context::MAX_TIMEOUT;
 pub use context::{Caller, RequestContext};

@@ -10,7 +10,7 @@ mod route;
 mod scan;
 pub(crate) mod watch;
 
-pub(crate) use pages::PageTimeout;
+pub(crate) use pages::{PageTimeout, Pages};
 
 use crate::namespace::{Lookup, Namespaces};
 use crate::peer::Peer;

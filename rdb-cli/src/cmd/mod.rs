@@ -1,11 +1,14 @@
 //! Command dispatch. Each command has its own file and returns an exit code or an error.
 
 pub(crate) mod advance_clock;
+pub(crate) mod backup;
 pub(crate) mod cas;
 pub(crate) mod completion;
 pub(crate) mod conflicts;
 pub(crate) mod del;
+pub(crate) mod export;
 pub(crate) mod get;
+pub(crate) mod import;
 pub(crate) mod log_level;
 pub(crate) mod man;
 pub(crate) mod ns;
@@ -35,6 +38,9 @@ pub(crate) async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::Ns(ns) => ns.run(&shared).await,
         Command::Conflicts(conflicts) => conflicts.run(&shared).await,
         Command::Verify(verify) => verify.run(&shared).await,
+        Command::Backup(backup) => backup.run(&shared).await,
+        Command::Export(export) => export.run(&shared).await,
+        Command::Import(import) => import.run(&shared).await,
         Command::Status => status::run(&shared).await,
         Command::Top(top) => top.run(&shared).await,
         Command::Reload => reload::run(&shared).await,

@@ -195,7 +195,12 @@ fn namespace_item(namespace: &raft::Namespace) -> Item {
         row: vec![
             namespace.name.clone(),
             mode(namespace.mode).to_owned(),
-            state(namespace.state).to_owned(),
+            if namespace.restoring {
+                "restoring"
+            } else {
+                state(namespace.state)
+            }
+            .to_owned(),
             namespace.keys.to_string(),
             namespace.bytes.to_string(),
             namespace.regions.to_string(),
@@ -210,6 +215,7 @@ fn namespace_item(namespace: &raft::Namespace) -> Item {
             "keys": namespace.keys.to_string(),
             "bytes": namespace.bytes.to_string(),
             "regions": namespace.regions,
+            "restoring": namespace.restoring,
             "policies": {
                 "durability": policies.durability,
                 "max_lag_ms": policies.max_lag_ms.to_string(),

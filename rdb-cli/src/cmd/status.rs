@@ -125,6 +125,12 @@ fn screen(answer: &ClusterStatusResponse, verdict: &Verdict, colours: bool) -> S
         id => format!("cluster {id}"),
     };
     text += &format!("\n\n{cluster}, as store {} sees it", answer.answered_by);
+    if answer.last_backup_ms > 0 {
+        text += &format!(
+            "; last backup at {}",
+            crate::text::utc(answer.last_backup_ms)
+        );
+    }
     // A cluster that has not formed has none of them.
     let tables: [(&[&str], Vec<Vec<String>>); 3] = [
         (
@@ -415,6 +421,7 @@ fn document(answer: &ClusterStatusResponse, verdict: &Verdict) -> Value {
     json!({
         "cluster_id": answer.cluster_id,
         "answered_by": answer.answered_by,
+        "last_backup_ms": answer.last_backup_ms.to_string(),
         "verdict": verdict.word(),
         "findings": verdict.findings().collect::<Vec<_>>(),
         "notes": verdict.notes,

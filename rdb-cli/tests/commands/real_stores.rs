@@ -1,6 +1,9 @@
 //! Commands whose results depend on real stores.
 
 use super::run;
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt};
+use rdb_client::{Client, ClientOptions, PutOptions, ScanOptions};
 use rdb_testkit::cluster::Cluster;
 use rdb_testkit::mesh::Mesh;
 use rdb_testkit::wait::{ensure, eventually};
@@ -8,28 +11,65 @@ use serde_json::Value;
 use std::path::Path;
 use std::time::Duration;
 
-const TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
-fn prepare(count: usize, args: &[&str]) -> Cluster {
+pub(super) fn prepare(count: usize, args: &[&str]) -> Cluster {
     let server = Path::new(env!("CARGO_BIN_EXE_flaredb")).with_file_name("rdb-server");
     Cluster::prepare(&server, count, args).unwrap()
 }
 
-async fn single_store() -> Cluster {
-    let mut cluster = prepare(1, &[]);
+pub(super) async fn start(count: usize, args: &[&str]) -> Cluster {
+    let mut cluster = prepare(count, args);
     cluster.start_all().await.unwrap();
     cluster
 }
 
-fn json(endpoints: &str, args: &[&str]) -> Value {
-    let ran = run(endpoints, &[args, &["-o", "json"]].concat());
-    assert_eq!(ran.code, 0, "{}", ran.err);
+pub(super) fn endpoints(cluster: &Cluster) -> String {
+    cluster.endpoints().join(",")
+}
+
+pub(super) fn client(cluster: &Cluster) -> Client {
+    Client::new(ClientOptions {
+        request_timeout: TIMEOUT,
+        ..ClientOptions::new(cluster.endpoints())
+    })
+    .unwrap()
+}
+
+/// Runs a command that must succeed, and returns its JSON output.
+pub(super) fn json(endpoints: &str, args: &[&str]) -> Value {
+    let ran = run(
+        endpoints,
+        &[args, &["-o", "json", "--timeout", "30s"]].concat(),
+    );
+    assert_eq!(ran.code, 0, "{args:?}: {}", ran.err);
     serde_json::from_str(ran.out()).unwrap()
+}
+
+pub(super) async fn put_all(
+    client: &Client,
+    namespace: &str,
+    pairs: impl IntoIterator<Item = (Vec<u8>, Vec<u8>)>,
+) {
+    let puts = pairs
+        .into_iter()
+        .map(|(key, value)| client.put(namespace, key, value, PutOptions::default()));
+    let puts = futures::stream::iter(puts).buffer_unordered(64);
+    puts.try_for_each(async |_| Ok(())).await.unwrap();
+}
+
+/// The key, value and expiry time of every record.
+pub(super) async fn records(client: &Client, namespace: &str) -> Vec<(Bytes, Bytes, i64)> {
+    let scan = client.scan(namespace, ScanOptions::default());
+    scan.map_ok(|it| (it.key, it.value, it.expires_at_ms))
+        .try_collect()
+        .await
+        .unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_names_the_endpoints_of_another_cluster() {
-    let (own, other) = tokio::join!(single_store(), single_store());
+    let (own, other) = tokio::join!(start(1, &[]), start(1, &[]));
     let (own, other) = (own.addr(0).to_string(), other.addr(0).to_string());
     let alone = json(&other, &["status"]);
     assert_eq!(alone["foreign_endpoints"], serde_json::json!({}));
@@ -42,6 +82,9 @@ async fn status_names_the_endpoints_of_another_cluster() {
     let screen = run(&both, &["status"]);
     let finding = format!("endpoint {other} belongs to another cluster");
     assert!(screen.out().contains(&finding), "{}", screen.out());
+
+    let backup = run(&both, &["backup", "create", "-"]);
+    assert_eq!((backup.code, backup.out()), (2, ""), "{}", backup.err);
 
     let id = alone["cluster_id"].as_str().unwrap();
     assert_eq!(run(&both, &["put", "k", "v", "--cluster-id", id]).code, 0);
@@ -75,7 +118,7 @@ async fn status_shows_round_trips() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cancel_and_a_dismissal_say_when_there_was_nothing_to_do() {
-    let cluster = single_store().await;
+    let cluster = start(1, &[]).await;
     let endpoint = cluster.addr(0).to_string();
     let cancel = run(
         &endpoint,

@@ -30,7 +30,7 @@ impl Applier<'_> {
                 continue;
             }
             let row = ConflictRow {
-                set_aside: true,
+                set_aside: row.set_aside || !row.from_backup,
                 ..row.clone()
             };
             let row = Bytes::from(row.encode_to_vec());

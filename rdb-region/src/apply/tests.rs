@@ -530,4 +530,5 @@ proptest! {
     }
 }
 
+mod restore;
 mod switch;

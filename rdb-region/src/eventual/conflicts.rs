@@ -72,6 +72,7 @@ pub fn row(key: &Bytes, loser: &Record, winner: &Record, reason: &str) -> Confli
         // A record does not say what asked for it.
         request_id: Bytes::new(),
         epoch: loser.epoch.0,
+        from_backup: false,
     }
 }
 

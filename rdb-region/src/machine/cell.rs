@@ -3,7 +3,7 @@
 use crate::change::Change;
 use crate::history::History;
 use crate::history::ring::Head;
-use crate::state::{Pause, RegionState, Summary};
+use crate::state::{NamespaceState, Pause, RegionState, Summary};
 use parking_lot::RwLock;
 use rdb_runtime::watch;
 use rdb_types::NamespaceId;
@@ -83,7 +83,15 @@ impl SummaryCell {
         let states = touched
             .iter()
             .filter_map(|namespace| Some((*namespace, state.namespaces.get(namespace)?)));
-        self.history.applied(head, states, changes);
+        self.history.applied(head, states.clone(), changes);
+        let restore_id = |state: &NamespaceState| state.restore.as_ref().map(|restore| restore.id);
+        for (namespace, state) in states.filter(|(_, state)| state.restore.is_some()) {
+            let before =
+                self.with(|summary| summary.namespaces.get(&namespace).and_then(restore_id));
+            if before != restore_id(state) {
+                self.history.interrupt(namespace, state);
+            }
+        }
         {
             let mut summary = self.summary.write();
             summary.applied_index = state.applied.map_or(0, |id| id.index);

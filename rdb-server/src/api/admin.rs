@@ -36,6 +36,7 @@ impl Api {
             Ok(admin::ClusterStatusResponse {
                 cluster_id: cluster.cluster_id,
                 stores,
+                last_backup_ms: cluster.last_backup_ms,
                 regions: cluster.regions,
                 namespaces: tables.namespaces.values().cloned().collect(),
                 answered_by: u32::from(self.store_id.get()),

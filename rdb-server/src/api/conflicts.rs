@@ -15,11 +15,12 @@ use super::{Api, ApiError, ApiResult, ApiStream, Operation, RequestContext};
 use crate::stores::Stores;
 use bytes::Bytes;
 use futures::StreamExt;
+use futures::stream::BoxStream;
 use id::ConflictId;
 use merge::{Listing, MergedRow};
 use rdb_proto::raft::{self, NamespaceRow};
 use rdb_runtime::error::Error;
-use rdb_types::{NamespaceId, RegionId, StoreId};
+use rdb_types::{NamespaceId, Reason, RegionId, StoreId};
 use selection::Selection;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -101,21 +102,25 @@ impl Api {
 
     async fn conflict_logs(&self, name: &str, deadline: Instant) -> Result<ConflictLogs, Error> {
         let namespace = self.find_namespace(name, deadline).await?;
+        Ok(self.conflict_logs_of(namespace))
+    }
+
+    pub(super) fn conflict_logs_of(&self, namespace: NamespaceRow) -> ConflictLogs {
         let tables = self.namespaces.tables();
         let regions = tables.cluster.iter().flat_map(|cluster| &cluster.regions);
         let regions = regions.map(|region| RegionId(region.id));
-        Ok(ConflictLogs {
+        ConflictLogs {
             namespace,
             regions: regions.filter(|region| *region != RegionId::META).collect(),
             members: tables.stores.keys().copied().collect(),
             stores: self.stores.clone(),
-        })
+        }
     }
 }
 
 /// The conflict logs of one namespace, on all stores.
 #[derive(Clone)]
-struct ConflictLogs {
+pub(super) struct ConflictLogs {
     namespace: NamespaceRow,
     regions: Vec<RegionId>,
     members: Vec<StoreId>,
@@ -125,6 +130,26 @@ struct ConflictLogs {
 impl ConflictLogs {
     fn id(&self) -> NamespaceId {
         NamespaceId(self.namespace.id)
+    }
+
+    /// Streams the rows of all stores except `skipped`.
+    ///
+    /// # Errors
+    /// One of those stores does not respond.
+    pub(super) async fn rows(
+        mut self,
+        skipped: &BTreeSet<StoreId>,
+    ) -> Result<BoxStream<'static, Result<raft::ConflictRow, Error>>, Error> {
+        self.members.retain(|store| !skipped.contains(store));
+        let (listing, missing) = self.list(Bytes::new()).await?;
+        if let Some(store) = missing.first() {
+            let text = format!("store {store} did not return its conflict log; try again");
+            return Err(Error::new(Reason::NotReady, text));
+        }
+        let rows = futures::stream::try_unfold(listing, async |mut listing| {
+            Ok(listing.next().await?.map(|merged| (merged.row, listing)))
+        });
+        Ok(rows.boxed())
     }
 
     /// Begins to read all logs at once: the listing, and the stores whose logs are not in it.

@@ -134,7 +134,7 @@ impl Api {
     }
 
     /// A namespace as this store sees it. Counts are those of this replica.
-    fn describe(&self, row: &NamespaceRow) -> raft::Namespace {
+    pub(super) fn describe(&self, row: &NamespaceRow) -> raft::Namespace {
         let (mut keys, mut bytes, mut regions) = (0, 0, 0);
         for peer in self.manager.data_peers() {
             let namespace = NamespaceId(row.id);
@@ -170,7 +170,18 @@ impl Api {
             keys,
             bytes,
             regions,
+            restoring: self.is_restoring(row),
         }
+    }
+
+    /// Whether any region of this store is in the middle of restoring the namespace.
+    pub(super) fn is_restoring(&self, row: &NamespaceRow) -> bool {
+        self.manager.data_peers().iter().any(|peer| {
+            peer.cell().with(|summary| {
+                let state = summary.namespaces.get(&NamespaceId(row.id));
+                state.is_some_and(|state| state.is_restoring())
+            })
+        })
     }
 
     /// The regions of a namespace as this store has them.
@@ -207,7 +218,7 @@ pub(super) fn find_row<'t>(tables: &'t MetaState, name: &str) -> Result<&'t Name
 }
 
 /// Parses a name that must be spelled out: the empty name does not mean `default` here.
-fn explicit_name(name: &str) -> Result<NamespaceName, Error> {
+pub(super) fn explicit_name(name: &str) -> Result<NamespaceName, Error> {
     NamespaceName::parse(name)
         .map_err(|error| not_applied(Error::invalid("name", error.to_string())))
 }

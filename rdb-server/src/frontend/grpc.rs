@@ -1,8 +1,9 @@
-//! The gRPC front end: the `Kv`, `Admin` and health services, and their middleware.
+//! The gRPC front end: the `Kv`, `Admin`, `Backup` and health services, and their middleware.
 //!
 //! The namespace and mode endpoints are in [`crate::raft_service`].
 
 mod admin;
+mod backup;
 mod cluster_id;
 mod health;
 mod kv;
@@ -10,6 +11,7 @@ mod middleware;
 mod receive_budget;
 
 pub(crate) use admin::AdminService;
+pub(crate) use backup::BackupService;
 pub(crate) use cluster_id::ClusterIdLayer;
 pub(crate) use health::{health_service, report_health};
 pub(crate) use kv::KvService;

@@ -337,6 +337,7 @@ impl Eventual {
             .filter_map(|(namespace, served)| {
                 let state = self.0.durable_in(served, namespace)?;
                 let lags = self.0.lags(namespace, &state, now, now_ms);
+                let written = self.0.state(namespace);
                 Some(raft::NamespaceReport {
                     namespace_id: namespace.0,
                     mode: rdb_proto::convert::mode_to_wire(Mode::Eventual),
@@ -345,6 +346,7 @@ impl Eventual {
                     keys: state.keys,
                     bytes: state.bytes,
                     vector: vector_to_wire(&state.vector),
+                    written: vector_to_wire(&written.skipped.trimmed(&written.vector)),
                     skipped: skipped_to_wire(&state.skipped),
                     conflicts: state.conflicts,
                     conflicts_dropped: state.conflicts_dropped,

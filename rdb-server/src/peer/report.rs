@@ -51,6 +51,7 @@ impl Peer {
                     if state.epoch.0 == report.epoch {
                         report.attempt = state.attempt;
                     }
+                    report.restoring = state.is_restoring();
                     report.conflicts += state.set_aside.rows;
                     report.conflicts_dropped += state.set_aside.dropped;
                 }

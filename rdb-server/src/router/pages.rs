@@ -29,20 +29,20 @@ impl Default for PageTimeout {
 const WAITING: usize = 2;
 
 /// A scan, as its reader sees it.
-pub struct Pages {
-    pages: mpsc::Receiver<ScanResponse>,
+pub struct Pages<Page = ScanResponse> {
+    pages: mpsc::Receiver<Page>,
     /// How it ended; `None`: that was said.
     end: Option<oneshot::Receiver<Result<(), Error>>>,
 }
 
-impl Pages {
+impl<Page: Send + 'static> Pages<Page> {
     /// Has `read` called, where it may wait for the disk, for each page until there is none. `permit` is held
     /// until the last one is taken.
     pub(super) fn send(
-        read: impl FnMut() -> Result<Option<ScanResponse>, Error> + Send + 'static,
+        read: impl FnMut() -> Result<Option<Page>, Error> + Send + 'static,
         permit: OwnedSemaphorePermit,
         patience: PageTimeout,
-    ) -> Pages {
+    ) -> Self {
         let (room, pages) = mpsc::channel(WAITING);
         let (ended, end) = oneshot::channel();
         tasks::spawn(async move {
@@ -57,7 +57,7 @@ impl Pages {
     }
 
     /// The next page; `None` behind the last. An error is the last item.
-    pub async fn next(&mut self) -> Option<Result<ScanResponse, Error>> {
+    pub async fn next(&mut self) -> Option<Result<Page, Error>> {
         if let Some(page) = self.pages.recv().await {
             return Some(Ok(page));
         }
@@ -69,9 +69,9 @@ impl Pages {
     }
 }
 
-async fn send_all(
-    mut read: impl FnMut() -> Result<Option<ScanResponse>, Error> + Send + 'static,
-    room: &mpsc::Sender<ScanResponse>,
+async fn send_all<Page: Send + 'static>(
+    mut read: impl FnMut() -> Result<Option<Page>, Error> + Send + 'static,
+    room: &mpsc::Sender<Page>,
     patience: PageTimeout,
 ) -> Result<(), Error> {
     loop {

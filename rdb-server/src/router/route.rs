@@ -7,6 +7,7 @@
 use crate::peer::Peer;
 use rdb_proto::convert;
 use rdb_proto::raft::{NamespaceRow, WriteOp, write_op};
+use rdb_region::apply::restore;
 use rdb_region::session::SessionToken;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Epoch, Mode, NamespaceId, Reason, Timestamp, VersionVector};
@@ -55,10 +56,13 @@ pub(super) fn place_in(
         None if summary.replacing.contains(&namespace) => {
             Err(waits_for_copy(&peer, "the snapshot is being installed"))
         }
-        None => Ok(summary.namespaces.get(&namespace).map(|state| {
-            let sealing = state.sealing.is_some();
-            (state.mode, state.epoch, sealing)
-        })),
+        None => match summary.namespaces.get(&namespace) {
+            None => Ok(None),
+            Some(state) => match restore::admit(state, 0) {
+                Ok(()) => Ok(Some((state.mode, state.epoch, state.sealing.is_some()))),
+                Err(error) => Err(error.with("namespace", &row.name)),
+            },
+        },
     });
     let (mode, epoch, sealing) = said?.unwrap_or((
         convert::mode(row.mode).unwrap_or_default(),

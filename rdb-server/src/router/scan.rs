@@ -8,7 +8,7 @@
 //! - At most [`SCANS`] scans run at once.
 //! - At least one page is sent, so an empty result also has a receipt.
 
-use super::pages::Pages;
+use super::pages::{PageTimeout, Pages};
 use super::route::{look, time_of};
 use super::{Router, ScanSpec, Waits, is_stale, without_outcome};
 use crate::peer::Peer;
@@ -16,6 +16,7 @@ use crate::peer::corruption::ReadKind;
 use bytes::{BufMut, Bytes, BytesMut};
 use rdb_proto::convert;
 use rdb_proto::kv::{self, KeyValue, Receipt};
+use rdb_proto::raft::NamespaceRow;
 use rdb_region::session::SessionToken;
 use rdb_region::state::last_stamp;
 use rdb_runtime::error::Error;
@@ -23,6 +24,7 @@ use rdb_storage::{Family, KeyRange, View};
 use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason, Record, Timestamp, VersionVector};
 use std::collections::VecDeque;
 use std::sync::Arc;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 /// Bytes of entries in one page of a scan: with its receipt a message of 1 MiB.
@@ -48,6 +50,50 @@ impl Router {
             self.namespaces.find(namespace, deadline).await
         };
         let row = row.map_err(without_outcome)?;
+        let mut parts = self.parts(&row, &spec, &mut Waits::until(deadline)).await?;
+        let permit = self.scan_permit()?;
+        let view = freeze(parts.iter_mut())?;
+        let mut reading = Reading::new(view, parts, &spec);
+        Ok(Pages::send(move || reading.next(), permit, spec.patience))
+    }
+
+    /// Scans whole namespaces from one snapshot. Each yields at least one page, numbered by its position in `rows`.
+    pub(crate) async fn scan_all(
+        &self,
+        rows: &[NamespaceRow],
+        page_timeout: PageTimeout,
+        deadline: Instant,
+    ) -> Result<Pages<(usize, kv::ScanResponse)>, Error> {
+        let (spec, mut waits) = (ScanSpec::default(), Waits::until(deadline));
+        let mut namespaces = Vec::with_capacity(rows.len());
+        for row in rows {
+            namespaces.push(self.parts(row, &spec, &mut waits).await?);
+        }
+        let permit = self.scan_permit()?;
+        let view = freeze(namespaces.iter_mut().flatten())?;
+        let readings = namespaces
+            .into_iter()
+            .map(|parts| Reading::new(view.clone(), parts, &spec));
+        let mut readings: VecDeque<_> = readings.enumerate().collect();
+        let next = move || {
+            while let Some((position, reading)) = readings.front_mut() {
+                if let Some(page) = reading.next()? {
+                    return Ok(Some((*position, page)));
+                }
+                readings.pop_front();
+            }
+            Ok(None)
+        };
+        Ok(Pages::send(next, permit, page_timeout))
+    }
+
+    /// Waits until each region that holds the range may be read. Returns them in scan order.
+    async fn parts(
+        &self,
+        row: &NamespaceRow,
+        spec: &ScanSpec,
+        waits: &mut Waits,
+    ) -> Result<Vec<Part>, Error> {
         let namespace = NamespaceId(row.id);
         let start = GlobalKey::new(namespace, &spec.start).as_bytes().clone();
         let end = match &spec.end {
@@ -68,12 +114,13 @@ impl Router {
             false => self.manager.peers_of_range(&range),
         };
         let mut parts = Vec::new();
-        let mut waits = Waits::until(deadline);
         for (peer, part) in held.ok_or_else(Error::joining)? {
-            let settled = self.settled(peer, &row, &spec.options, &mut waits).await;
+            let settled = self.settled(peer, row, &spec.options, waits).await;
             let (place, settled) = match settled {
                 Ok(settled) => settled,
-                Err(error) => return Err(self.unless_created_again(&row, error, deadline).await),
+                Err(error) => {
+                    return Err(self.unless_created_again(row, error, waits.deadline).await);
+                }
             };
             let installs = match place.mode {
                 Mode::Strong => place.peer.settled()?,
@@ -95,23 +142,29 @@ impl Router {
         if spec.reverse {
             parts.reverse();
         }
-        let Some(first) = parts.first() else {
-            return Err(Error::joining());
-        };
-        let Ok(permit) = self.scans.clone().try_acquire_owned() else {
-            return Err(Error::new(Reason::Overloaded, format!("{SCANS} scans are already open on this store; try again, or finish reading the open ones")).with("limit", SCANS).of_this_store());
-        };
-        let view = first.peer.snapshot();
-        for part in &mut parts {
-            part.peer.still(part.installs)?;
-            // What had expired at the moment that is read, not before or after it.
-            if part.receipt.mode == convert::mode_to_wire(Mode::Strong) {
-                part.now = last_stamp(part.peer.id(), view.as_ref())?;
-            }
-        }
-        let mut reading = Reading::new(view, parts, &spec);
-        Ok(Pages::send(move || reading.next(), permit, spec.patience))
+        Ok(parts)
     }
+
+    fn scan_permit(&self) -> Result<OwnedSemaphorePermit, Error> {
+        self.scans.clone().try_acquire_owned().map_err(|_| {
+            let text = format!("{SCANS} scans are already open on this store; try again, or finish reading the open ones");
+            Error::new(Reason::Overloaded, text).with("limit", SCANS).of_this_store()
+        })
+    }
+}
+
+/// Takes the snapshot that all of `parts` are read from.
+fn freeze<'p>(parts: impl Iterator<Item = &'p mut Part>) -> Result<Arc<dyn View>, Error> {
+    let mut parts = parts.peekable();
+    let view = parts.peek().ok_or_else(Error::joining)?.peer.snapshot();
+    for part in parts {
+        part.peer.still(part.installs)?;
+        // What had expired at the moment that is read, not before or after it.
+        if part.receipt.mode == convert::mode_to_wire(Mode::Strong) {
+            part.now = last_stamp(part.peer.id(), view.as_ref())?;
+        }
+    }
+    Ok(view)
 }
 
 /// The piece of a scan that lies in one region.

@@ -9,13 +9,15 @@
 use super::task_scope::TaskScopeLayer;
 use crate::api::{Api, Health};
 use crate::frontend::grpc::{
-    AdminService, ClientLayer, ClusterIdLayer, KvService, health_service, report_health,
+    AdminService, BackupService, ClientLayer, ClusterIdLayer, KvService, health_service,
+    report_health,
 };
 use crate::frontend::http;
 use crate::raft_service::{self, ModeService};
 use crate::store::{StartError, StoreCore, StoreSetup};
 use futures::TryStreamExt;
 use rdb_proto::admin::admin_server::AdminServer;
+use rdb_proto::backup::backup_server::BackupServer;
 use rdb_proto::kv::kv_server::KvServer;
 use rdb_proto::raft::raft_service_server::RaftServiceServer;
 use rdb_raft::transport::SharedTransport;
@@ -127,6 +129,9 @@ impl FrontEnds {
             .max_encoding_message_size(usize::MAX);
         let admin =
             AdminServer::new(AdminService { api: api() }).max_decoding_message_size(max_request);
+        let backup = BackupServer::new(BackupService { api: api() })
+            .max_decoding_message_size(max_request)
+            .max_encoding_message_size(usize::MAX);
         let (health_reporter, health) = health_service(self.health());
         let reflection = || {
             tonic_reflection::server::Builder::configure()
@@ -152,6 +157,7 @@ impl FrontEnds {
             .add_service(kv)
             .add_service(modes)
             .add_service(admin)
+            .add_service(backup)
             .serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
         tasks.spawn(async move {
             if let Err(error) = server.await {

@@ -83,6 +83,8 @@ const STILL: &[(&str, &[&str])] = &[
     ("flaredb_storage_room_level", &["0"]),
     ("flaredb_storage_reserve_bytes", &[]),
     ("flaredb_storage_reserve_held_bytes", &[]),
+    // rdb-cli/tests/commands/backup.rs makes backups.
+    ("flaredb_last_backup_timestamp_seconds", &["0"]),
     // Nobody watches here: test_consistency/watch.rs does.
     ("flaredb_watch_streams", &["0"]),
     ("flaredb_watch_events_total", &["0"]),

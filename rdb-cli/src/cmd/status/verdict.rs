@@ -23,7 +23,7 @@ use rdb_proto::admin::{ClusterStatusResponse, StoreSummary};
 use rdb_proto::convert;
 use rdb_proto::raft::{DiskStatus, NamespaceRow, RegionReport, StoreStatus};
 use rdb_types::{Mode, RegionId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
 /// A disk with less than this part of it left is filling, as the alert `FlareDBDiskFilling` says.
@@ -67,6 +67,7 @@ impl Verdict {
         }
         verdict.of_spare_stores(answer);
         verdict.of_no_space(answer);
+        verdict.of_restores(answer);
         let rows = answer.namespaces.iter().filter(|row| !row.deleted);
         let modes: Vec<Findings> = rows.map(|row| of_modes(answer, row)).collect();
         let switches: Vec<Findings> = switches(answer).iter().map(of_switch).collect();
@@ -227,6 +228,29 @@ impl Verdict {
             self.degraded.push(format!(
                 "{there} of {all} stores are left, the minimum for a quorum: reads and writes \
                  continue unless another store fails"
+            ));
+        }
+    }
+
+    fn of_restores(&mut self, answer: &ClusterStatusResponse) {
+        let statuses = answer.stores.iter().flat_map(|store| &store.status);
+        let reports = statuses
+            .flat_map(|status| &status.regions)
+            .flat_map(|region| &region.namespaces);
+        let ids: BTreeSet<u32> = reports
+            .filter(|report| report.restoring)
+            .map(|report| report.namespace_id)
+            .collect();
+        let rows = answer
+            .namespaces
+            .iter()
+            .filter(|row| !row.deleted && ids.contains(&row.id));
+        let names: Vec<&str> = rows.map(|row| row.name.as_str()).collect();
+        if !names.is_empty() {
+            self.degraded.push(format!(
+                "the restore of {} has not finished, so reads and writes there are rejected: if \
+                 `flaredb backup restore` is no longer running, run it again",
+                a_few(&names)
             ));
         }
     }

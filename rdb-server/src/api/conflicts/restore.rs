@@ -334,6 +334,11 @@ impl Restore<'_> {
         row: &ConflictRow,
         standing: Option<&Record>,
     ) -> Result<Option<&'static str>, Error> {
+        if row.from_backup {
+            return Ok(Some(
+                "it comes from a backup, so later writes to the key are unknown: to restore it anyway, select it by id without if_untouched",
+            ));
+        }
         let peer = self.router.peer(region)?;
         let why = match standing {
             Some(_) => "the key was written since",

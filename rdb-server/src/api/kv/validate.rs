@@ -42,6 +42,12 @@ impl Api {
         self.config.load().limits.max_value.as_bytes()
     }
 
+    /// Checks the sizes of a record that is about to be stored.
+    pub(in crate::api) fn check_new_record(&self, key: &[u8], value: &[u8]) -> Result<(), Error> {
+        check_key(key, self.config.load().limits.max_key.as_bytes())?;
+        check_len("value", value, self.max_value_bytes())
+    }
+
     /// Checks all read options, including those that the namespace's mode ignores.
     fn check_read(options: &kv::ReadOptions) -> Result<(), Error> {
         if kv::Consistency::try_from(options.consistency).is_err() {

@@ -18,6 +18,7 @@ use crate::client_buffers::{CLIENT_BUFFER_BYTES, ClientBuffers};
 use futures::future::BoxFuture;
 use metering::{Meter, Metered};
 use rdb_proto::admin::admin_server;
+use rdb_proto::backup::backup_server;
 use rdb_proto::kv::kv_server;
 use rdb_proto::raft::{peer_server, raft_service_server};
 use rdb_raft::transport::grpc::{Accepted, Kind, Permit};
@@ -37,14 +38,17 @@ use tower::{Layer, Service};
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The client-facing services.
-const SERVICES: [&str; 3] = [
+const SERVICES: [&str; 4] = [
+    backup_server::SERVICE_NAME,
     kv_server::SERVICE_NAME,
     raft_service_server::SERVICE_NAME,
     admin_server::SERVICE_NAME,
 ];
 
 /// Calls that change nothing, so that one without an answer has no outcome to speak of.
-const READS: [&str; 10] = [
+const READS: [&str; 12] = [
+    "Create",
+    "Inspect",
     "Get",
     "Scan",
     "Watch",

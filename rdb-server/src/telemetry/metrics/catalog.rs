@@ -110,6 +110,7 @@ pub const CATALOG: &[Exported] = &[
         &["namespace", "from", "to"],
     ),
     of("flaredb_store_contact_age_seconds", Gauge, &["store"]),
+    of("flaredb_last_backup_timestamp_seconds", Gauge, &[]),
     of("flaredb_clock_off", Gauge, &[]),
     of("flaredb_clock_skew_ms", Gauge, &[]),
     of("flaredb_clock_max_skew_ms", Gauge, &[]),

@@ -114,7 +114,7 @@ impl Totals {
 
     /// Whether it may have a conflict log: it is eventual, or was, and a switch may have set writes aside.
     fn may_list_conflicts(&self) -> bool {
-        self.is_eventual() || self.epoch > Epoch::FIRST.0
+        self.is_eventual() || self.epoch > Epoch::FIRST.0 || self.conflicts > 0
     }
 }
 
@@ -296,6 +296,16 @@ impl Collector for Regions {
         }
         encode_watches(&mut encoder, manager.watches())?;
         let tables = Namespaces::new(manager.clone()).tables();
+        let last_backup_ms = tables.cluster.as_ref().map_or(0, |it| it.last_backup_ms);
+        let last_backup = ConstGauge::new(number(last_backup_ms / 1000));
+        let help = "Unix time of the cluster's last backup of all namespaces; 0 if there was none";
+        let (name, unit) = ("last_backup_timestamp", Some(&Unit::Seconds));
+        last_backup.encode(encoder.encode_descriptor(
+            name,
+            help,
+            unit,
+            last_backup.metric_type(),
+        )?)?;
         let mut totals: BTreeMap<&str, Totals> = BTreeMap::new();
         for namespace in reports.iter().flat_map(|(report, _)| &report.namespaces) {
             let row = tables.namespaces.get(&NamespaceId(namespace.namespace_id));

@@ -11,6 +11,8 @@ use utoipa::ToSchema;
 pub(crate) struct Cluster {
     cluster_id: String,
     answered_by: u32,
+    /// The Unix time of the last backup of all namespaces; 0 if there was none.
+    last_backup_ms: Digits,
     stores: Vec<Store>,
     regions: Vec<Region>,
     namespaces: Vec<ClusterNamespace>,
@@ -78,6 +80,7 @@ impl From<admin::ClusterStatusResponse> for Cluster {
         Cluster {
             cluster_id: it.cluster_id.clone(),
             answered_by: it.answered_by,
+            last_backup_ms: it.last_backup_ms.into(),
             regions: regions.collect(),
             namespaces: rows
                 .map(|row| ClusterNamespace {

@@ -107,6 +107,8 @@ pub(crate) struct Namespace {
     keys: Digits,
     bytes: Digits,
     regions: u32,
+    /// A restore from a backup began and has not finished, so reads and writes are rejected.
+    restoring: bool,
 }
 
 impl From<raft::Namespace> for Namespace {
@@ -126,6 +128,7 @@ impl From<raft::Namespace> for Namespace {
             keys: it.keys.into(),
             bytes: it.bytes.into(),
             regions: it.regions,
+            restoring: it.restoring,
         }
     }
 }

@@ -1,0 +1,144 @@
+//! Measures `flaredb backup create` and `restore`, beside the put rate of the same cluster.
+
+use crate::flaredb::FlareDb;
+use crate::plan::{Op, Plan, Workload};
+use crate::run;
+use crate::target::Target;
+use rdb_testkit::Error;
+use rdb_testkit::process::{clean, find_server, resident_bytes};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::time::Instant;
+
+const FOREGROUND: Workload = Workload {
+    op: Op::Put,
+    callers: 16,
+};
+
+/// The parameters of a run.
+#[derive(clap::Args, Debug)]
+pub struct Args {
+    /// Numbers of keys to measure
+    #[arg(long, value_name = "N,...", value_delimiter = ',', default_value = "1000000,10000000", value_parser = clap::value_parser!(u64).range(1..))]
+    keys: Vec<u64>,
+    /// Seconds over which foreground latency is measured
+    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=3600))]
+    seconds: u32,
+    /// The rdb-server to measure, with flaredb next to it [default: next to this program]
+    #[arg(long, value_name = "FILE")]
+    rdb_server: Option<PathBuf>,
+}
+
+/// Runs the benchmark and passes each line of its report to `print`.
+///
+/// # Errors
+/// A cluster does not start, a command fails, or the restored cluster lacks keys.
+pub async fn measure(args: &Args, print: impl Fn(String)) -> Result<(), Error> {
+    let server = find_server(args.rdb_server.as_deref())?;
+    let cli = server.with_file_name("flaredb");
+    let dir =
+        tempfile::tempdir().map_err(|error| Error::because("no temporary directory", error))?;
+    let file = dir.path().join("bench.backup");
+    for keys in args.keys.iter().copied() {
+        let plan = Plan {
+            workloads: Vec::new(),
+            rounds: 1,
+            seconds: f64::from(args.seconds),
+            keys,
+            value_bytes: 256,
+        };
+        let source = FlareDb::start(&server, true).await?;
+        let loaded = run::load(&source, &plan).await?;
+        let report = |what: &str, cost: Cost| {
+            let (seconds, ratio) = (cost.took.as_secs_f64(), loaded.div_duration_f64(cost.took));
+            let (store, command) = (cost.store_bytes >> 20, cost.command_bytes >> 20);
+            print(format!(
+                "{keys} keys: {what} {seconds:.1} s, {ratio:.1}x the put rate; peak memory: store {store} MiB, command {command} MiB"
+            ));
+        };
+        print(format!("{keys} keys: put {:.1} s", loaded.as_secs_f64()));
+        report("backup", backup(&cli, &source, "create", &file).await?);
+
+        let before = run::measure(&source, &plan, FOREGROUND, 0).await?;
+        let repeated = async {
+            loop {
+                if let Err(error) = backup(&cli, &source, "create", Path::new("/dev/null")).await {
+                    return error;
+                }
+            }
+        };
+        let during = tokio::select! {
+            sample = run::measure(&source, &plan, FOREGROUND, 1) => sample?,
+            error = repeated => return Err(error),
+        };
+        let after = run::measure(&source, &plan, FOREGROUND, 2).await?;
+        let [before, during, after] =
+            [before, during, after].map(|sample| sample.p99_us as f64 / 1e3);
+        print(format!(
+            "{keys} keys: put p99 {before:.1} ms before, {during:.1} ms during and {after:.1} ms after a backup"
+        ));
+        let expected = source.client.describe_namespace("default").await?.keys;
+        drop(source);
+
+        let target = FlareDb::start(&server, true).await?;
+        target
+            .client
+            .delete("default", "ready", Default::default())
+            .await?;
+        report("restore", backup(&cli, &target, "restore", &file).await?);
+        let restored = target.client.describe_namespace("default").await?.keys;
+        if restored != expected {
+            return Err(Error::because(
+                "keys are missing",
+                format!("{restored} of {expected} were restored"),
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// The time that a command took, and the highest resident memory sampled meanwhile.
+#[derive(Default)]
+struct Cost {
+    took: Duration,
+    store_bytes: u64,
+    command_bytes: u64,
+}
+
+async fn backup(cli: &Path, cluster: &FlareDb, action: &str, file: &Path) -> Result<Cost, Error> {
+    let failed = |error| Error::because(format!("flaredb backup {action}"), error);
+    let mut command = tokio::process::Command::from(clean(cli));
+    let endpoints = cluster.cluster.endpoints().join(",");
+    command
+        .args([
+            "--endpoints",
+            &endpoints,
+            "--timeout",
+            "1m",
+            "backup",
+            action,
+        ])
+        .arg(file);
+    let (began, mut cost) = (Instant::now(), Cost::default());
+    let mut child = command
+        .stdout(Stdio::null())
+        .kill_on_drop(true)
+        .spawn()
+        .map_err(failed)?;
+    let status = loop {
+        let stores = cluster.resident_bytes().into_iter();
+        cost.store_bytes = stores.fold(cost.store_bytes, u64::max);
+        cost.command_bytes = cost
+            .command_bytes
+            .max(child.id().and_then(resident_bytes).unwrap_or(0));
+        if let Ok(status) = tokio::time::timeout(Duration::from_millis(100), child.wait()).await {
+            break status.map_err(failed)?;
+        }
+    };
+    cost.took = began.elapsed();
+    match status.success() {
+        true => Ok(cost),
+        false => Err(failed(std::io::Error::other(status.to_string()))),
+    }
+}

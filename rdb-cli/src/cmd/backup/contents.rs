@@ -1,0 +1,276 @@
+//! Checks the order and the totals of a backup's blocks, and summarizes them.
+
+use super::format::Decoder;
+use crate::cmd::ns::mode;
+use crate::cmd::status::bytes;
+use crate::{output, text};
+use rdb_proto::backup::{Header, Namespace, Trailer, block::Kind};
+use rdb_proto::convert;
+use rdb_types::NamespaceName;
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+use std::io::Read;
+
+/// What a backup holds.
+#[derive(Debug, Default)]
+pub(super) struct Contents {
+    pub(super) header: Header,
+    pub(super) namespaces: Vec<Summary>,
+}
+
+/// What a backup holds of one namespace.
+#[derive(Debug, Default)]
+pub(super) struct Summary {
+    pub(super) namespace: Namespace,
+    pub(super) records: u64,
+    pub(super) conflicts: u64,
+    /// Of the keys and values of all records.
+    bytes: u64,
+    pub(super) max_key_bytes: u64,
+    pub(super) max_value_bytes: u64,
+}
+
+/// Builds [`Contents`] block by block. Errors are messages for the user.
+#[derive(Default)]
+pub(super) struct Checker {
+    header: Option<Header>,
+    namespaces: Vec<Summary>,
+    names: BTreeSet<String>,
+    complete: bool,
+}
+
+impl Checker {
+    pub(super) fn add(&mut self, block: &Kind) -> Result<(), String> {
+        let expects_header = self.header.is_none();
+        match (block, self.namespaces.last_mut()) {
+            _ if self.complete => return Err("it has data after its end".to_owned()),
+            (Kind::Header(header), _) if expects_header => self.header = Some(header.clone()),
+            _ if expects_header => return Err("it has no header".to_owned()),
+            (Kind::Namespace(namespace), _) => {
+                let name = &namespace.name;
+                let valid = NamespaceName::parse(name).is_ok()
+                    && convert::mode(namespace.mode).is_some()
+                    && convert::policies(namespace.policies.as_ref())
+                        .is_ok_and(|it| it.check().is_ok());
+                if !valid || !self.names.insert(name.clone()) {
+                    return Err(format!("its namespace {name:?} is invalid or repeated"));
+                }
+                self.namespaces.push(Summary {
+                    namespace: namespace.clone(),
+                    ..Summary::default()
+                });
+            }
+            (Kind::Records(batch), Some(summary)) => {
+                for record in &batch.records {
+                    summary.records += 1;
+                    summary.bytes += (record.key.len() + record.value.len()) as u64;
+                    summary.measure(&record.key, &record.value)?;
+                }
+            }
+            (Kind::Conflicts(batch), Some(summary)) => {
+                for conflict in &batch.conflicts {
+                    summary.conflicts += 1;
+                    summary.measure(&conflict.key, &conflict.value)?;
+                }
+            }
+            (Kind::Trailer(trailer), _) => {
+                let counted = Trailer {
+                    namespaces: self.namespaces.len() as u64,
+                    records: self.namespaces.iter().map(|summary| summary.records).sum(),
+                    conflicts: self
+                        .namespaces
+                        .iter()
+                        .map(|summary| summary.conflicts)
+                        .sum(),
+                };
+                if counted != *trailer {
+                    return Err("its totals do not match its contents".to_owned());
+                }
+                self.complete = true;
+            }
+            _ => return Err("its blocks are out of order".to_owned()),
+        }
+        Ok(())
+    }
+
+    pub(super) fn finish(self) -> Result<Contents, String> {
+        match self.header {
+            Some(header) if self.complete => Ok(Contents {
+                header,
+                namespaces: self.namespaces,
+            }),
+            _ => Err("it is incomplete: the last block is missing".to_owned()),
+        }
+    }
+}
+
+impl Summary {
+    fn measure(&mut self, key: &[u8], value: &[u8]) -> Result<(), String> {
+        if key.is_empty() {
+            return Err(format!(
+                "its namespace {} has an empty key",
+                self.namespace.name
+            ));
+        }
+        self.max_key_bytes = self.max_key_bytes.max(key.len() as u64);
+        self.max_value_bytes = self.max_value_bytes.max(value.len() as u64);
+        Ok(())
+    }
+}
+
+impl Contents {
+    /// Reads and checks a whole file.
+    pub(super) fn read(input: impl Read) -> Result<Contents, String> {
+        let (mut decoder, mut checker) = (Decoder::new(input)?, Checker::default());
+        while let Some(block) = decoder.next()? {
+            checker.add(&block)?;
+        }
+        checker.finish()
+    }
+
+    /// What the backup lacks, one sentence each.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let missed = self.header.missed_stores.iter().map(|store| {
+            format!("store {store} was unreachable: eventual writes that only it held are not in the backup")
+        });
+        let skipped = self.header.skipped_namespaces.iter();
+        let skipped = skipped
+            .map(|name| format!("namespace {name:?} was being restored, and is not in the backup"));
+        missed.chain(skipped).collect()
+    }
+
+    pub(super) fn text(&self) -> String {
+        let rows = self.namespaces.iter().map(|summary| {
+            vec![
+                summary.namespace.name.clone(),
+                mode(summary.namespace.mode).to_owned(),
+                summary.records.to_string(),
+                bytes(summary.bytes),
+                summary.conflicts.to_string(),
+            ]
+        });
+        let table = output::table(
+            &["NAMESPACE", "MODE", "RECORDS", "SIZE", "CONFLICTS"],
+            rows.collect(),
+        );
+        let created = text::utc(self.header.created_at_ms);
+        let cluster = self.header.cluster_id.escape_debug();
+        format!("backup from cluster {cluster}, taken at {created}\n\n{table}")
+    }
+
+    pub(super) fn json(&self) -> Value {
+        let namespaces = self.namespaces.iter().map(|summary| {
+            json!({
+                "name": summary.namespace.name,
+                "mode": mode(summary.namespace.mode),
+                "records": summary.records.to_string(),
+                "bytes": summary.bytes.to_string(),
+                "conflicts": summary.conflicts.to_string(),
+            })
+        });
+        json!({
+            "backup_id": self.header.backup_id,
+            "cluster_id": self.header.cluster_id,
+            "created_at_ms": self.header.created_at_ms.to_string(),
+            "missed_stores": self.header.missed_stores,
+            "skipped_namespaces": self.header.skipped_namespaces,
+            "namespaces": namespaces.collect::<Vec<_>>(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::format::Encoder;
+    use super::*;
+    use rdb_proto::backup::{Block, Record, Records};
+
+    fn blocks() -> Vec<Kind> {
+        let records = |key: &'static str| {
+            let record = Record {
+                key: key.into(),
+                value: vec![7; 1000].into(),
+                ..Record::default()
+            };
+            Kind::Records(Records {
+                records: vec![record],
+            })
+        };
+        vec![
+            Kind::Header(Header::default()),
+            Kind::Namespace(Namespace {
+                name: "cart".into(),
+                mode: 2,
+                ..Namespace::default()
+            }),
+            records("a"),
+            records("b"),
+            Kind::Trailer(Trailer {
+                namespaces: 1,
+                records: 2,
+                conflicts: 0,
+            }),
+        ]
+    }
+
+    fn frames(blocks: Vec<Kind>) -> Vec<Vec<u8>> {
+        let mut encoder = Encoder::default();
+        let frame = |kind| encoder.encode(&Block { kind: Some(kind) }).unwrap();
+        blocks.into_iter().map(frame).collect()
+    }
+
+    fn read(frames: &[Vec<u8>]) -> Result<Contents, String> {
+        Contents::read(&frames.concat()[..])
+    }
+
+    #[test]
+    fn a_file_is_compressed_and_reads_back() {
+        let frames = frames(blocks());
+        assert!(frames.concat().len() < 500);
+        let summary = &read(&frames).unwrap().namespaces[0];
+        assert_eq!(
+            (summary.records, summary.bytes, summary.max_value_bytes),
+            (2, 2002, 1000)
+        );
+    }
+
+    #[test]
+    fn every_flipped_bit_and_every_truncation_is_detected() {
+        let file = frames(blocks()).concat();
+        for at in 0..file.len() {
+            assert!(Contents::read(&file[..at]).is_err(), "truncated to {at}");
+            for bit in 0..8 {
+                let mut flipped = file.clone();
+                flipped[at] ^= 1 << bit;
+                assert!(
+                    Contents::read(&flipped[..]).is_err(),
+                    "bit {bit} of byte {at}"
+                );
+            }
+        }
+        assert!(read(&[file, vec![0]]).is_err());
+    }
+
+    #[test]
+    fn moved_and_missing_blocks_are_detected() {
+        let mut swapped = frames(blocks());
+        swapped.swap(2, 3);
+        assert!(read(&swapped).unwrap_err().contains("checksum"));
+        for (omitted, why) in [
+            (0, "no header"),
+            (1, "out of order"),
+            (2, "totals"),
+            (4, "incomplete"),
+        ] {
+            let mut blocks = blocks();
+            blocks.remove(omitted);
+            assert!(read(&frames(blocks)).unwrap_err().contains(why), "{why}");
+        }
+    }
+
+    #[test]
+    fn a_newer_format_is_named() {
+        let error = Contents::read(&b"FLAREBAK\0\0\0\x02"[..]).unwrap_err();
+        assert!(error.contains("format version 2"), "{error}");
+    }
+}

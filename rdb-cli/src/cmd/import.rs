@@ -1,0 +1,218 @@
+//! `flaredb import`: writes the records of a JSON Lines or CSV file to one namespace.
+//!
+//! The whole file is checked before the first write. If a key appears twice, the later record wins.
+
+use crate::args::Shared;
+use crate::exit::{self, Error};
+use crate::location::Location;
+use crate::output::{Item, Output};
+use crate::records::{FileFormat, Parsed, Record, csv, jsonl};
+use clap::Args;
+use rdb_client::{Client, PutOptions};
+use rdb_proto::backup::InspectResponse;
+use rdb_types::namespace::MAX_TTL_MS;
+use serde_json::json;
+use std::collections::{BTreeMap, HashMap};
+use std::fs::File;
+use std::io::{BufRead, BufReader, Seek};
+use std::process::ExitCode;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use xxhash_rust::xxh3::xxh3_128;
+
+/// A batch of concurrent puts has at most this many records, or about this many bytes.
+const BATCH_RECORDS: usize = 512;
+const BATCH_BYTES: usize = 4 << 20;
+
+/// Arguments of `import`.
+#[derive(Args, Debug)]
+pub(crate) struct Import {
+    /// A path, - for stdin, or s3://BUCKET/KEY
+    file: Location,
+    /// The format [default: from the file's name or its first character]
+    #[arg(long, value_enum)]
+    format: Option<FileFormat>,
+    /// Check the file and count its records, without writing
+    #[arg(long)]
+    dry_run: bool,
+}
+
+#[derive(Default)]
+struct Counts {
+    records: u64,
+    expired: u64,
+    /// The last line with an expired record, by the hash of its key.
+    expired_on: HashMap<u128, u64>,
+}
+
+impl Counts {
+    /// Counts a record. Returns `false` if it has expired, or a later record of its key has.
+    fn add(&mut self, line: u64, record: &Record) -> bool {
+        let key = xxh3_128(&record.key);
+        if ttl_of(record) == Some(Duration::ZERO) {
+            let last = self.expired_on.entry(key).or_default();
+            *last = line.max(*last);
+        }
+        let alive = self.expired_on.get(&key).is_none_or(|last| *last < line);
+        self.records += u64::from(alive);
+        self.expired += u64::from(!alive);
+        alive
+    }
+}
+
+impl Import {
+    pub(crate) async fn run(self, shared: &Shared) -> Result<ExitCode, Error> {
+        let file = self.file.open().await?;
+        let client = shared.bulk_client()?;
+        // A dry run needs no cluster, and a 0.1.0 store does not report its limits.
+        let limits = client.inspect_restore(Vec::new()).await.ok();
+        let mut counts = self.check(&file, limits.as_ref())?;
+        if !self.dry_run {
+            // The session orders two writes of one key, even in an eventual namespace.
+            counts = self
+                .write(
+                    &file,
+                    counts.expired_on,
+                    &client.session(),
+                    &shared.namespace,
+                )
+                .await?;
+        } else if limits.is_none() {
+            exit::note("flaredb: no store reported its size limits, so they were not checked");
+        }
+        let header: &[&str] = if self.dry_run {
+            &["WOULD IMPORT", "EXPIRED"]
+        } else {
+            &["IMPORTED", "EXPIRED"]
+        };
+        let (records, expired) = (counts.records.to_string(), counts.expired.to_string());
+        let mut out = Output::one(shared.output, header);
+        out.add(Item {
+            json: json!({ "records": records, "expired": expired, "dry_run": self.dry_run }),
+            raw: records.clone().into_bytes(),
+            row: vec![records, expired],
+        })?;
+        out.end()?;
+        Ok(ExitCode::SUCCESS)
+    }
+
+    fn check(&self, file: &File, limits: Option<&InspectResponse>) -> Result<Counts, Error> {
+        let invalid =
+            |why: String| Error::Io(format!("{}: {why}. Nothing was imported", self.file));
+        let mut counts = Counts::default();
+        for parsed in self.records(file, true).map_err(invalid)? {
+            let (line, record) = parsed.map_err(invalid)?;
+            check(&record, limits).map_err(|why| invalid(format!("line {line}: {why}")))?;
+            counts.add(line, &record);
+        }
+        Ok(counts)
+    }
+
+    async fn write(
+        &self,
+        file: &File,
+        expired_on: HashMap<u128, u64>,
+        client: &Client,
+        namespace: &str,
+    ) -> Result<Counts, Error> {
+        let changed =
+            |why: String| Error::Io(format!("{} changed during the import: {why}", self.file));
+        let mut records = self.records(file, false).map_err(changed)?.peekable();
+        let mut counts = Counts {
+            expired_on,
+            ..Counts::default()
+        };
+        while records.peek().is_some() {
+            let (mut batch, mut bytes) = (BTreeMap::new(), 0);
+            while batch.len() < BATCH_RECORDS
+                && bytes < BATCH_BYTES
+                && let Some((line, record)) = records.next().transpose().map_err(changed)?
+            {
+                if counts.add(line, &record) {
+                    bytes += record.key.len() + record.value.len();
+                    batch.insert(record.key.clone(), (line, record));
+                }
+            }
+            let puts = batch.into_values().map(async |(line, record)| {
+                let options = PutOptions {
+                    ttl: ttl_of(&record).map(|ttl| ttl.max(Duration::from_millis(1))),
+                    ..PutOptions::default()
+                };
+                let put = client
+                    .put(namespace, record.key, record.value, options)
+                    .await;
+                put.map_err(|error| (line, error))
+            });
+            if let Err((line, error)) = futures::future::try_join_all(puts).await {
+                exit::note(&format!(
+                    "flaredb: {}: line {line} failed; other records may have been imported. Run the command again to finish",
+                    self.file
+                ));
+                return Err(error.into());
+            }
+        }
+        Ok(counts)
+    }
+
+    /// Reads the file from its start.
+    fn records<'f>(
+        &self,
+        mut file: &'f File,
+        report_ignored: bool,
+    ) -> Result<Box<dyn Iterator<Item = Parsed> + 'f>, String> {
+        file.rewind().map_err(|error| error.to_string())?;
+        let mut input = BufReader::new(file);
+        let start = input.fill_buf().map_err(|error| error.to_string())?;
+        if start.starts_with(super::backup::MAGIC) {
+            return Err("this is a backup; use `flaredb backup restore`".to_owned());
+        }
+        let looks_like_json = start
+            .iter()
+            .find(|byte| byte.is_ascii_graphic())
+            .is_none_or(|byte| b"{[".contains(byte));
+        let format = self.format.or(FileFormat::of(&self.file));
+        if format.map_or(looks_like_json, |format| format == FileFormat::Jsonl) {
+            return Ok(Box::new(jsonl::read(input)));
+        }
+        let reader = csv::Reader::new(input)?;
+        for name in reader.ignored_columns().iter().filter(|_| report_ignored) {
+            exit::note(&format!("flaredb: the column {name:?} is not imported"));
+        }
+        Ok(Box::new(reader))
+    }
+}
+
+/// The time until the record expires, which is zero if it has. `None` if it never does.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a command reads this machine's clock"
+)]
+fn ttl_of(record: &Record) -> Option<Duration> {
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
+    (record.expires_at_ms > 0)
+        .then(|| Duration::from_millis(record.expires_at_ms).saturating_sub(now))
+}
+
+fn check(record: &Record, limits: Option<&InspectResponse>) -> Result<(), String> {
+    if record.key.is_empty() {
+        return Err("the key is empty".to_owned());
+    }
+    if ttl_of(record) > Some(Duration::from_millis(MAX_TTL_MS.unsigned_abs())) {
+        return Err("the expiry time is more than 100 years away".to_owned());
+    }
+    let sizes = limits.iter().flat_map(|limits| {
+        [
+            ("key", record.key.len(), limits.max_key_bytes),
+            ("value", record.value.len(), limits.max_value_bytes),
+        ]
+    });
+    for (what, bytes, limit) in sizes {
+        if bytes as u64 > limit {
+            return Err(format!(
+                "the {what} has {bytes} bytes, and limits.max_{what} is {limit}"
+            ));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,235 @@
+//! Reads and writes the FILE arguments of commands: a path, `-` or `s3://BUCKET/KEY`.
+//!
+//! Invariant: a regular file or an S3 object appears, or replaces an earlier one, only when it is
+//! complete and durable.
+
+mod s3;
+
+use crate::exit::Error;
+use futures::future::LocalBoxFuture;
+use rdb_server::config::{ThisHost, expand_home};
+use std::fmt;
+use std::fs::{self, File};
+use std::io::{self, BufWriter, Seek, Write};
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use tempfile::NamedTempFile;
+use tokio::signal::unix::{SignalKind, signal};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Location {
+    /// Standard input or output.
+    Standard,
+    Path(PathBuf),
+    S3(s3::Object),
+}
+
+impl FromStr for Location {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Location, String> {
+        match text.split_once("://") {
+            // Treated as files, these would replace what the shell redirected them to.
+            None if [
+                "-",
+                "/dev/stdin",
+                "/dev/stdout",
+                "/dev/fd/1",
+                "/proc/self/fd/1",
+            ]
+            .contains(&text) =>
+            {
+                Ok(Location::Standard)
+            }
+            None if text.is_empty() => {
+                Err("it is empty; give a path, - or s3://BUCKET/KEY".to_owned())
+            }
+            None => Ok(Location::Path(expand_home(text.into(), &ThisHost))),
+            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("s3") => {
+                rest.parse().map(Location::S3)
+            }
+            Some((scheme, _)) => Err(format!(
+                "{scheme}:// is not supported; give a path, - or s3://BUCKET/KEY"
+            )),
+        }
+    }
+}
+
+impl fmt::Display for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Location::Standard => f.write_str("-"),
+            Location::Path(path) => path.display().fmt(f),
+            Location::S3(object) => object.fmt(f),
+        }
+    }
+}
+
+impl Location {
+    /// The file name extension, in lower case.
+    pub(crate) fn extension(&self) -> Option<String> {
+        let name = self.to_string().to_lowercase();
+        Some(Path::new(&name).extension()?.to_str()?.to_owned())
+    }
+
+    /// Opens the contents as a file that can be read repeatedly. Anything but a regular file is
+    /// first copied to an unnamed temporary file.
+    pub(crate) async fn open(&self) -> Result<File, Error> {
+        self.try_open()
+            .await
+            .map_err(|error| Error::Io(format!("cannot read {self}: {error}")))
+    }
+
+    async fn try_open(&self) -> io::Result<File> {
+        let temporary = || {
+            tempfile::tempfile().map_err(|error| {
+                io::Error::other(format!(
+                    "cannot create a temporary copy (set TMPDIR): {error}"
+                ))
+            })
+        };
+        let mut copy;
+        match self {
+            Location::Path(path) => {
+                let mut file = File::open(path)?;
+                if file.metadata()?.is_file() {
+                    return Ok(file);
+                }
+                copy = temporary()?;
+                io::copy(&mut file, &mut copy)?;
+            }
+            Location::Standard => {
+                copy = temporary()?;
+                io::copy(&mut io::stdin().lock(), &mut copy)?;
+            }
+            Location::S3(object) => {
+                copy = temporary()?;
+                object.download(&mut copy).await?;
+            }
+        }
+        copy.rewind()?;
+        Ok(copy)
+    }
+
+    /// Writes the contents that `fill` produces. If it fails or a signal arrives, they are discarded.
+    pub(crate) async fn write<T>(
+        &self,
+        fill: impl AsyncFnOnce(&mut Writer<'_>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let sink = self
+            .create()
+            .await
+            .map_err(|error| self.write_failed(&error))?;
+        // A stream has nothing to clean up, and a blocked write to it must stay interruptible.
+        let interrupted: LocalBoxFuture<'_, _> = match sink {
+            Sink::Stream(_) => Box::pin(std::future::pending()),
+            _ => Box::pin(interrupt()),
+        };
+        let mut writer = Writer {
+            location: self,
+            sink,
+        };
+        let filled = tokio::select! {
+            biased;
+            Ok(()) = interrupted => Err(Error::Io(format!("interrupted; {self} is unchanged"))),
+            filled = fill(&mut writer) => filled,
+        };
+        match filled {
+            Ok(_) => writer
+                .sink
+                .commit()
+                .await
+                .map_err(|error| self.write_failed(&error))?,
+            Err(_) => writer.sink.discard().await,
+        }
+        filled
+    }
+
+    async fn create(&self) -> io::Result<Sink> {
+        let stream = |out| Ok(Sink::Stream(BufWriter::new(out)));
+        let path = match self {
+            Location::Standard => return stream(Box::new(io::stdout()) as Box<dyn Write>),
+            Location::S3(object) => return object.upload().await.map(Sink::S3),
+            Location::Path(path) => path,
+        };
+        // A rename would replace a device, a pipe or a symbolic link instead of writing to it.
+        let path = match fs::metadata(path) {
+            Ok(metadata) if metadata.is_file() => fs::canonicalize(path)?,
+            Ok(_) => return stream(Box::new(File::options().write(true).open(path)?)),
+            Err(_) if path.is_symlink() => {
+                return Err(io::Error::other("it is a broken symbolic link"));
+            }
+            Err(_) => std::path::absolute(path)?,
+        };
+        let mut builder = tempfile::Builder::new();
+        let partial = builder
+            .prefix(".flaredb-")
+            .suffix(".partial")
+            .tempfile_in(directory_of(&path))?;
+        Ok(Sink::File(BufWriter::new(partial), path))
+    }
+
+    fn write_failed(&self, error: &io::Error) -> Error {
+        Error::io(&format!("cannot write {self}"), error)
+    }
+}
+
+fn directory_of(path: &Path) -> &Path {
+    path.parent().unwrap_or(path)
+}
+
+async fn interrupt() -> io::Result<()> {
+    let (mut int, mut term) = (
+        signal(SignalKind::interrupt())?,
+        signal(SignalKind::terminate())?,
+    );
+    tokio::select! {
+        _ = int.recv() => Ok(()),
+        _ = term.recv() => Ok(()),
+    }
+}
+
+/// A location that is being written.
+pub(crate) struct Writer<'a> {
+    location: &'a Location,
+    sink: Sink,
+}
+
+impl Writer<'_> {
+    pub(crate) async fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        let written = match &mut self.sink {
+            Sink::Stream(out) => out.write_all(bytes),
+            Sink::File(out, _) => out.write_all(bytes),
+            Sink::S3(upload) => upload.write(bytes).await,
+        };
+        written.map_err(|error| self.location.write_failed(&error))
+    }
+}
+
+enum Sink {
+    Stream(BufWriter<Box<dyn Write>>),
+    /// A temporary file, and the path that it is renamed to.
+    File(BufWriter<NamedTempFile>, PathBuf),
+    S3(s3::Upload),
+}
+
+impl Sink {
+    async fn commit(self) -> io::Result<()> {
+        match self {
+            Sink::Stream(mut out) => out.flush(),
+            Sink::File(out, path) => {
+                let partial = out.into_inner()?;
+                partial.as_file().sync_all()?;
+                partial.persist(&path)?;
+                File::open(directory_of(&path))?.sync_all()
+            }
+            Sink::S3(upload) => upload.finish().await,
+        }
+    }
+
+    async fn discard(self) {
+        if let Sink::S3(upload) = self {
+            upload.abort().await;
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! The text formats of `flaredb export` and `flaredb import`. `docs/backup.md` specifies them.
+
+pub(crate) mod csv;
+pub(crate) mod jsonl;
+mod rows;
+
+use crate::location::Location;
+use bytes::Bytes;
+use clap::ValueEnum;
+
+/// The limit of a record's text. It fits the largest value with every byte escaped.
+const MAX_TEXT_BYTES: u64 = 80 << 20;
+const BOM: &[u8] = b"\xEF\xBB\xBF";
+
+#[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FileFormat {
+    /// JSON Lines
+    Jsonl,
+    /// Comma-separated values, with a header row
+    Csv,
+}
+
+impl FileFormat {
+    /// The format that a file's name implies.
+    pub(crate) fn of(location: &Location) -> Option<FileFormat> {
+        match location.extension()?.as_str() {
+            "csv" => Some(FileFormat::Csv),
+            "jsonl" | "ndjson" => Some(FileFormat::Jsonl),
+            _ => None,
+        }
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Record {
+    pub(crate) key: Bytes,
+    pub(crate) value: Bytes,
+    /// Unix time; 0: never.
+    pub(crate) expires_at_ms: u64,
+}
+
+/// A record and the line on which it starts, or a message that names the line of an error.
+pub(crate) type Parsed = Result<(u64, Record), String>;
+
+fn too_long() -> String {
+    format!("the record is longer than {} MiB", MAX_TEXT_BYTES >> 20)
+}
+
+fn not_utf8() -> String {
+    "the text is not UTF-8; save the file with that encoding".to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rand::rngs::StdRng;
+    use rand::seq::IndexedRandom;
+    use rand::{RngExt, SeedableRng};
+
+    /// Records made of the pieces that text formats and spreadsheets treat specially.
+    fn awkward_records() -> Vec<Record> {
+        let text = "= + - @ \t \r \n , ; \" % %41 \0 \u{feff} \u{ff1d} \u{a0} key value 1 é \\ {";
+        let mut pieces: Vec<&[u8]> = text.split(' ').map(str::as_bytes).collect();
+        pieces.extend([&b" "[..], b"\xFF", b"\xC3"]);
+        let mut rng = StdRng::seed_from_u64(1);
+        let mut bytes = |least| -> Bytes {
+            let count = rng.random_range(least..5);
+            (0..count)
+                .flat_map(|_| pieces.choose(&mut rng).unwrap().to_vec())
+                .collect()
+        };
+        let record = |number: u64| Record {
+            key: bytes(1),
+            value: bytes(0),
+            expires_at_ms: number % 2 * (1_800_000_000_000 + number),
+        };
+        (0..3000).map(record).collect()
+    }
+
+    fn records(parsed: impl Iterator<Item = Parsed>) -> Vec<Record> {
+        parsed.map(|parsed| parsed.unwrap().1).collect()
+    }
+
+    #[test]
+    fn both_formats_are_lossless() {
+        let given = awkward_records();
+        let file = jsonl::encode(&given);
+        assert_eq!(records(jsonl::read(&file[..])), given);
+        let file = [csv::HEADER, &csv::encode(&given).unwrap()].concat();
+        assert_eq!(records(csv::Reader::new(&file[..]).unwrap()), given);
+    }
+
+    #[test]
+    fn no_exported_cell_is_a_formula_whatever_the_delimiter() {
+        let file = csv::encode(&awkward_records()).unwrap();
+        for delimiter in *b",;\t" {
+            let mut builder = ::csv::ReaderBuilder::new();
+            let builder = builder
+                .delimiter(delimiter)
+                .has_headers(false)
+                .flexible(true);
+            for row in builder.from_reader(&file[..]).records() {
+                for cell in &row.unwrap() {
+                    assert!(
+                        !cell
+                            .trim_start()
+                            .starts_with(['=', '+', '-', '@', '\u{ff1d}']),
+                        "{cell:?}"
+                    );
+                }
+            }
+        }
+    }
+}

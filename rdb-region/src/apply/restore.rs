@@ -1,0 +1,158 @@
+//! The phases of a namespace's restore from a backup.
+//!
+//! ```text
+//! empty ── Begin ──► clearing ── Begin, until empty ──► loading ── Finish ──► finished
+//!                       ▲                                  │
+//!                       └────────  Begin, new id  ─────────┘
+//! ```
+//!
+//! Records arrive as ordinary puts that carry the restore's id.
+//!
+//! # Invariants
+//!
+//! - A restore removes only records that an unfinished restore wrote.
+//! - Until it finishes, only its own puts are applied.
+//! - A repeated or delayed step never damages a finished restore.
+
+use super::{Applier, done, refuse};
+use crate::layout;
+use crate::state::NamespaceState;
+use bytes::Bytes;
+use rdb_proto::raft::command_outcome::Outcome as Answer;
+use rdb_proto::raft::restore_row::Phase;
+use rdb_proto::raft::{BeginRestore, FinishRestore, RestoreRow};
+use rdb_runtime::error::{Error, Outcome};
+use rdb_storage::{Family, KeyRange, StorageError};
+use rdb_types::{GlobalKey, Mode, NamespaceId, Reason, Record};
+
+/// One entry clears at most this many records, or about this many bytes.
+const CLEARED_RECORDS: usize = 4096;
+const CLEARED_BYTES: usize = 8 << 20;
+
+/// Checks that a write of this restore, or of a client if `restore_id` is 0, may be applied.
+///
+/// # Errors
+/// The namespace is being restored by someone else, or is no longer loading.
+pub fn admit(state: &NamespaceState, restore_id: u64) -> Result<(), Error> {
+    match &state.restore {
+        _ if restore_id == 0 && state.is_restoring() => Err(being_restored()),
+        _ if restore_id == 0 => Ok(()),
+        Some(restore) if restore.id == restore_id && restore.phase() == Phase::Loading => Ok(()),
+        _ => Err(superseded()),
+    }
+}
+
+fn being_restored() -> Error {
+    Error::new(
+        Reason::NotReady,
+        "the namespace is being restored from a backup; if that was interrupted, run `flaredb backup restore` again",
+    )
+    .with("doing", "restoring")
+    .outcome(Outcome::NotApplied)
+}
+
+fn superseded() -> Error {
+    let text = "another restore has taken over the namespace; let that one finish";
+    Error::new(Reason::AlreadyExists, text).outcome(Outcome::NotApplied)
+}
+
+impl Applier<'_> {
+    pub(super) fn begin_restore(&mut self, begin: &BeginRestore) -> Result<Answer, StorageError> {
+        let namespace = NamespaceId(begin.namespace_id);
+        let index = self.state.applied.map_or(0, |id| id.index);
+        let Some(state) = self.state.namespaces.get_mut(&namespace) else {
+            return Ok(refuse(self.not_here(namespace)));
+        };
+        let same = state
+            .restore
+            .as_ref()
+            .filter(|restore| restore.id == begin.restore_id);
+        let cleared_through = match same {
+            Some(restore) if restore.phase() != Phase::Clearing => return Ok(done()),
+            same => same.map(|restore| restore.cleared_through.clone()),
+        };
+        if state.mode != Mode::Strong {
+            let text = "a namespace must be strong while it is restored, and this one is eventual";
+            return Ok(refuse(
+                Error::new(Reason::WrongMode, text).outcome(Outcome::NotApplied),
+            ));
+        }
+        if state.keys > 0 && !state.is_restoring() {
+            let error = Error::new(Reason::AlreadyExists, "the namespace holds data");
+            return Ok(refuse(error.outcome(Outcome::NotApplied)));
+        }
+        if cleared_through.is_none() {
+            // Every watch position from before now lies behind a change that no history holds.
+            state.changed = Some((index, 1));
+            self.state.revision = begin.min_revision.max(self.state.revision + 1);
+        }
+        let cleared_through = self.clear(namespace, cleared_through.unwrap_or_default())?;
+        if let Some(state) = self.state.namespaces.get_mut(&namespace) {
+            let (phase, cleared_through) = match state.keys {
+                0 => (Phase::Loading, Bytes::new()),
+                _ => (Phase::Clearing, cleared_through),
+            };
+            state.restore = Some(RestoreRow {
+                id: begin.restore_id,
+                source: begin.source,
+                phase: phase.into(),
+                cleared_through,
+            });
+        }
+        self.touched.insert(namespace);
+        Ok(done())
+    }
+
+    /// Removes a batch of records, starting at the key `from`. Returns the last key removed.
+    fn clear(&mut self, namespace: NamespaceId, mut from: Bytes) -> Result<Bytes, StorageError> {
+        debug_assert!(self.fresh.is_empty(), "BeginRestore starts its batch");
+        let state = self.state.namespaces.get(&namespace);
+        let Some(state) = state.filter(|state| state.keys > 0) else {
+            return Ok(from);
+        };
+        let range = KeyRange {
+            start: GlobalKey::new(namespace, &from).as_bytes().clone(),
+            end: GlobalKey::namespace_end(namespace),
+        };
+        let (mut found, mut bytes) = (Vec::new(), 0);
+        for item in self.view.scan(Family::Data, &range, false) {
+            let (key, value) = item?;
+            let record = Record::decode(value).map_err(|error| {
+                StorageError::corruption(
+                    format!("record in region {}", self.state.id()),
+                    error.to_string(),
+                )
+            })?;
+            // Replicas can hold different dead records, so those must not count toward the limits.
+            if state.counts(&record) && layout::covers(&self.state.descriptor, &key) {
+                bytes += key.len() + record.value.len();
+                found.extend(GlobalKey::from_bytes(key).map(|global| (global, record)));
+            }
+            if found.len() >= CLEARED_RECORDS || bytes >= CLEARED_BYTES {
+                break;
+            }
+        }
+        for (global, record) in found {
+            from = global.user_key();
+            self.replace(&global, Some(record), None);
+        }
+        Ok(from)
+    }
+
+    pub(super) fn finish_restore(&mut self, finish: &FinishRestore) -> Answer {
+        let namespace = NamespaceId(finish.namespace_id);
+        let Some(state) = self.state.namespaces.get_mut(&namespace) else {
+            return refuse(self.not_here(namespace));
+        };
+        match &mut state.restore {
+            Some(restore)
+                if restore.id == finish.restore_id && restore.phase() != Phase::Clearing =>
+            {
+                restore.set_phase(Phase::Finished);
+                self.touched.insert(namespace);
+                done()
+            }
+            _ => refuse(superseded()),
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! Tests the phases of a restore against repeated, delayed and competing steps.
+
+use super::*;
+
+fn reason(answer: Answer) -> Option<Reason> {
+    match answer {
+        Answer::Error(error) => Some(Error::from_wire(error).reason),
+        _ => None,
+    }
+}
+
+impl Region {
+    fn begin(&mut self, restore_id: u64) -> Option<Reason> {
+        reason(self.run(command::Kind::BeginRestore(raft::BeginRestore {
+            namespace_id: 1,
+            restore_id,
+            source: 0,
+            min_revision: 1000,
+        })))
+    }
+
+    fn finish(&mut self, restore_id: u64) -> Option<Reason> {
+        let finish = raft::FinishRestore {
+            namespace_id: 1,
+            restore_id,
+        };
+        reason(self.run(command::Kind::FinishRestore(finish)))
+    }
+
+    /// Puts `count` expiring records for a restore, or for a client if its id is 0.
+    fn load(&mut self, restore_id: u64, count: u32) -> Option<Reason> {
+        let put = |number: u32| WriteOp {
+            restore_id,
+            expires_at_ms: T0 + 60_000,
+            ..op(Kind::Put, &number.to_be_bytes(), b"v")
+        };
+        let results = self.writes(1, (0..count).map(put).collect());
+        results
+            .into_iter()
+            .find_map(Result::err)
+            .map(|error| error.reason)
+    }
+
+    fn keys(&self) -> u64 {
+        let state = &self.state.namespaces[&NamespaceId::DEFAULT];
+        assert_eq!((state.keys, state.bytes, state.digest), self.recount());
+        assert_eq!(self.expiry_rows() as u64, state.keys);
+        state.keys
+    }
+}
+
+#[test]
+fn a_restore_never_removes_what_a_client_wrote() {
+    let mut region = Region::new();
+    assert_eq!(region.load(0, 1), None);
+    assert_eq!(region.begin(7), Some(Reason::AlreadyExists));
+    assert_eq!(region.load(7, 2), Some(Reason::AlreadyExists));
+    assert_eq!(region.keys(), 1);
+}
+
+#[test]
+fn repeated_steps_change_nothing() {
+    let mut region = Region::new();
+    assert_eq!((region.begin(7), region.load(7, 3)), (None, None));
+    assert_eq!(region.state.revision, 1003);
+    assert_eq!(region.load(0, 9), Some(Reason::NotReady));
+    assert_eq!(
+        (
+            region.begin(7),
+            region.finish(7),
+            region.finish(7),
+            region.begin(7)
+        ),
+        (None, None, None, None)
+    );
+    assert_eq!(region.load(7, 9), Some(Reason::AlreadyExists));
+    assert_eq!(region.begin(8), Some(Reason::AlreadyExists));
+    assert_eq!(region.keys(), 3);
+    assert_eq!(region.get(&[0; 4]).unwrap().expires_at_ms, T0 + 60_000);
+    assert_eq!(region.load(0, 4), None);
+}
+
+#[test]
+fn a_new_restore_clears_an_unfinished_one_in_batches() {
+    let mut region = Region::new();
+    assert_eq!(
+        (region.begin(7), region.load(7, 5000), region.begin(8)),
+        (None, None, None)
+    );
+    assert_eq!(region.keys(), 904);
+    for id in [7, 8] {
+        assert_eq!(region.load(id, 1), Some(Reason::AlreadyExists));
+        assert_eq!(region.finish(id), Some(Reason::AlreadyExists));
+    }
+    region.state = RegionState::load(region.state.descriptor.clone(), &region.engine).unwrap();
+    assert_eq!(
+        (region.begin(8), region.load(8, 2), region.finish(8)),
+        (None, None, None)
+    );
+    assert_eq!(region.keys(), 2);
+}

@@ -1,0 +1,266 @@
+//! Streams a backup from this store's replicas, and records when one was stored.
+//!
+//! # Invariants
+//!
+//! - The records of all namespaces come from one storage snapshot.
+//! - That snapshot holds every strong write acknowledged before the call, and every eventual write
+//!   that a store not listed as missed had acknowledged.
+//! - The trailer is sent only after everything else.
+
+use super::conflicts::ConflictLogs;
+use super::namespaces::find_row;
+use super::{Api, ApiError, ApiResult, ApiStream, Operation, RequestContext};
+use crate::peer::Peer;
+use crate::router::{PageTimeout, Pages};
+use futures::{StreamExt, TryStreamExt};
+use prost::Message;
+use rdb_proto::backup::{self, Block, block::Kind};
+use rdb_proto::raft::{self, NamespaceReport, StoreStatus, command};
+use rdb_proto::{WIRE_MINOR_BACKUPS, convert, kv};
+use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::tasks;
+use rdb_types::{Mode, NamespaceId, Reason, RegionId, StoreId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tokio_stream::wrappers::ReceiverStream;
+
+/// How long the reader may take for a block. It may be uploading over a slow link.
+const READER_TIMEOUT: PageTimeout = PageTimeout(Duration::from_secs(600));
+/// The size at which a block of conflicts is full.
+const BLOCK_BYTES: usize = 1 << 20;
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+impl Api {
+    /// Streams a backup of the named namespaces, or of all if `names` is empty.
+    pub(crate) async fn create_backup(
+        &self,
+        context: &RequestContext,
+        names: &[String],
+    ) -> ApiResult<ApiStream<Block>> {
+        let work = |deadline| async move {
+            let created_at_ms = self.router.unix_ms();
+            let tables = self.namespaces.refresh(deadline).await?;
+            let statuses = self.stores.statuses(&tables).await;
+            let peers = self.manager.data_peers();
+            for peer in &peers {
+                peer.barrier(deadline).await?;
+            }
+            let (rows, skipped): (Vec<_>, Vec<_>) = if names.is_empty() {
+                let rows = tables.namespaces.values().filter(|row| !row.deleted);
+                rows.cloned().partition(|row| !self.is_restoring(row))
+            } else {
+                let names = names.iter().map(|name| find_row(&tables, name));
+                let by_id = names.map(|row| row.map(|row| (row.id, row.clone())));
+                let by_id: BTreeMap<_, _> = by_id.collect::<Result<_, _>>()?;
+                (by_id.into_values().collect(), Vec::new())
+            };
+            let ids = rows.iter().map(|row| row.id).collect();
+            for peer in &peers {
+                catch_up(peer, &ids, &statuses, deadline).await?;
+            }
+            let pages = self
+                .router
+                .scan_all(&rows, READER_TIMEOUT, deadline)
+                .await?;
+            let missed = statuses.iter().filter(|(_, status)| status.is_err());
+            let missed: BTreeSet<StoreId> = missed.map(|(store, _)| *store).collect();
+            let header = backup::Header {
+                backup_id: uuid::Uuid::new_v4().to_string(),
+                cluster_id: tables.cluster.clone().unwrap_or_default().cluster_id,
+                created_at_ms,
+                server_version: env!("CARGO_PKG_VERSION").to_owned(),
+                missed_stores: missed.iter().map(|store| u32::from(store.get())).collect(),
+                skipped_namespaces: skipped.into_iter().map(|row| row.name).collect(),
+            };
+            let revisions = peers
+                .iter()
+                .map(|peer| peer.cell().with(|summary| summary.revision));
+            let revision = revisions.max().unwrap_or(0);
+            let namespaces = rows.into_iter().map(|row| {
+                let namespace = backup::Namespace {
+                    name: row.name.clone(),
+                    mode: row.mode,
+                    policies: self.describe(&row).policies,
+                    revision,
+                };
+                (namespace, self.conflict_logs_of(row))
+            });
+            let (blocks, receiver) = mpsc::channel(1);
+            let sender = Sender {
+                blocks,
+                missed,
+                totals: backup::Trailer::default(),
+            };
+            tasks::spawn(sender.run(header, namespaces.collect(), pages));
+            Ok(ReceiverStream::new(receiver).boxed())
+        };
+        self.run(context, Operation::CreateBackup, None, work).await
+    }
+
+    /// Records that a backup of all namespaces was stored.
+    pub(crate) async fn confirm_backup(
+        &self,
+        context: &RequestContext,
+        created_at_ms: u64,
+    ) -> ApiResult<()> {
+        let work = |deadline| async move {
+            let tables = self.namespaces.refresh(deadline).await?;
+            tables.all_know(WIRE_MINOR_BACKUPS, "record a backup")?;
+            // A time in the future would silence the alert.
+            let created_at_ms = created_at_ms.min(self.router.unix_ms());
+            let confirm = command::Kind::ConfirmBackup(raft::ConfirmBackup { created_at_ms });
+            propose(&*self.router.peer(RegionId::META)?, confirm, deadline).await
+        };
+        self.run(context, Operation::ConfirmBackup, None, work)
+            .await
+    }
+}
+
+/// Commits a command and waits until this replica has applied it.
+pub(super) async fn propose(
+    peer: &Peer,
+    kind: command::Kind,
+    deadline: Instant,
+) -> Result<(), Error> {
+    match peer
+        .command(raft::Command { kind: Some(kind) }, deadline)
+        .await?
+    {
+        raft::command_outcome::Outcome::Error(error) => Err(Error::from_wire(error)),
+        _ => peer
+            .barrier(deadline)
+            .await
+            .map(drop)
+            .map_err(|error| error.outcome(Outcome::Unknown)),
+    }
+}
+
+/// Waits until this replica has the eventual writes that the stores reported for these namespaces.
+async fn catch_up(
+    peer: &Peer,
+    namespaces: &BTreeSet<u32>,
+    statuses: &BTreeMap<StoreId, Result<StoreStatus, String>>,
+    deadline: Instant,
+) -> Result<(), Error> {
+    for (store, status) in statuses {
+        let regions = status.iter().flat_map(|status| &status.regions);
+        let regions = regions.filter(|region| region.region_id == peer.id().0);
+        let reports = regions.flat_map(|region| &region.namespaces);
+        for report in reports.filter(|report| namespaces.contains(&report.namespace_id)) {
+            while lacks_writes_of(peer, report) {
+                if Instant::now() + POLL_INTERVAL >= deadline {
+                    let text = format!(
+                        "this store has not received all eventual writes of store {store} yet; check the lag with `flaredb status`, or allow a longer timeout"
+                    );
+                    return Err(Error::new(Reason::StaleReplica, text).with("region", peer.id()));
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn lacks_writes_of(peer: &Peer, report: &NamespaceReport) -> bool {
+    let namespace = NamespaceId(report.namespace_id);
+    // A seal settles the writes of all earlier epochs.
+    let same_period = peer.cell().with(|summary| {
+        let state = summary.namespaces.get(&namespace);
+        state.is_some_and(|state| {
+            state.mode == Mode::Eventual && report.epoch >= state.last_seal().0
+        })
+    });
+    let (synced, skipped) = convert::known([report]);
+    let mut wanted = skipped.trimmed(&synced);
+    wanted.join(&convert::vector(&report.written).unwrap_or_default());
+    same_period && !peer.eventual().vector(namespace).covers(&wanted)
+}
+
+/// Sends the blocks of one backup.
+struct Sender {
+    blocks: mpsc::Sender<ApiResult<Block>>,
+    missed: BTreeSet<StoreId>,
+    totals: backup::Trailer,
+}
+
+type Namespaces = Vec<(backup::Namespace, ConflictLogs)>;
+type NumberedPages = Pages<(usize, kv::ScanResponse)>;
+
+impl Sender {
+    async fn run(mut self, header: backup::Header, namespaces: Namespaces, pages: NumberedPages) {
+        if let Err(mut error) = self.send_all(header, namespaces, pages).await {
+            error.message = format!("the backup is incomplete: {}", error.message);
+            // This fails only if the reader is gone.
+            let _ = self.blocks.send(Err(ApiError::idempotent(error))).await;
+        }
+    }
+
+    async fn send_all(
+        &mut self,
+        header: backup::Header,
+        namespaces: Namespaces,
+        mut pages: NumberedPages,
+    ) -> Result<(), Error> {
+        self.send(Kind::Header(header)).await?;
+        let mut next = pages.next().await.transpose()?;
+        for (position, (namespace, logs)) in namespaces.into_iter().enumerate() {
+            self.totals.namespaces += 1;
+            self.send(Kind::Namespace(namespace)).await?;
+            while let Some((_, page)) = next.take_if(|(of, _)| *of == position) {
+                self.send_records(page.entries).await?;
+                next = pages.next().await.transpose()?;
+            }
+            self.send_conflicts(logs).await?;
+        }
+        self.send(Kind::Trailer(self.totals)).await
+    }
+
+    async fn send_records(&mut self, entries: Vec<kv::KeyValue>) -> Result<(), Error> {
+        self.totals.records += entries.len() as u64;
+        let records = entries.into_iter().map(|entry| backup::Record {
+            key: entry.key,
+            value: entry.value,
+            expires_at_ms: entry.expires_at_ms.unsigned_abs(),
+            version: entry.version,
+        });
+        let records = records.collect();
+        self.send(Kind::Records(backup::Records { records })).await
+    }
+
+    async fn send_conflicts(&mut self, logs: ConflictLogs) -> Result<(), Error> {
+        let mut rows = logs.rows(&self.missed).await?;
+        loop {
+            let (mut conflicts, mut bytes) = (Vec::new(), 0);
+            while bytes < BLOCK_BYTES
+                && let Some(row) = rows.try_next().await?
+            {
+                bytes += row.encoded_len();
+                conflicts.push(backup::Conflict {
+                    key: row.key,
+                    value: row.value,
+                    deletion: row.deletion,
+                    version: row.stamp,
+                    winner_version: row.winner_stamp,
+                    expires_at_ms: row.expires_at_ms,
+                    quarantined: row.set_aside,
+                    reason: row.reason,
+                });
+            }
+            if !conflicts.is_empty() {
+                self.totals.conflicts += conflicts.len() as u64;
+                self.send(Kind::Conflicts(backup::Conflicts { conflicts }))
+                    .await?;
+            }
+            if bytes < BLOCK_BYTES {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn send(&self, kind: Kind) -> Result<(), Error> {
+        let sent = self.blocks.send(Ok(Block { kind: Some(kind) })).await;
+        sent.map_err(|_| Error::new(Reason::NotReady, "the reader is gone"))
+    }
+}

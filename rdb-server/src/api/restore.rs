@@ -1,0 +1,282 @@
+//! Runs the steps of a restore in every region of a namespace.
+//!
+//! The client drives the steps, and any store can run each one. [`rdb_region::apply::restore`] has
+//! the rules that make them safe to repeat.
+
+use super::backup::propose;
+use super::namespaces::{explicit_name, find_row};
+use super::{Api, ApiResult, Operation, RequestContext};
+use crate::peer::Peer;
+use crate::peer::strong::result_of;
+use rdb_proto::WIRE_MINOR_BACKUPS;
+use rdb_proto::backup::{self, RestoreResponse, restore_request::Step};
+use rdb_proto::raft::{self, NamespaceRow, WriteOp, command};
+use rdb_region::apply::restore;
+use rdb_region::state::NamespaceState;
+use rdb_runtime::error::{Error, Outcome};
+use rdb_types::{GlobalKey, NamespaceId, RegionId};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A restored region's revision starts this far above the backup's. Revisions that the old cluster
+/// issued after the backup then count as compacted, instead of naming unrelated changes.
+const REVISION_GAP: u64 = 1_000_000_000;
+/// No cluster reaches this revision. A higher one could overflow.
+const MAX_REVISION: u64 = 1 << 62;
+/// How long the last step waits for the other stores to open the namespace.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+impl Api {
+    /// Reports the state of each named namespace, and the size limits.
+    pub(crate) async fn inspect_restore(
+        &self,
+        context: &RequestContext,
+        names: &[String],
+    ) -> ApiResult<backup::InspectResponse> {
+        let work = |deadline| async move {
+            let mut targets = Vec::with_capacity(names.len());
+            if !names.is_empty() {
+                let tables = self.namespaces.refresh(deadline).await?;
+                tables.all_know(WIRE_MINOR_BACKUPS, "restore a backup")?;
+                for peer in self.manager.data_peers() {
+                    peer.barrier(deadline).await?;
+                }
+                for name in names {
+                    let row = tables.namespace(explicit_name(name)?.as_str());
+                    targets.push(row.map(|row| self.target(row)).unwrap_or_default());
+                }
+            }
+            let config = self.config.load();
+            Ok(backup::InspectResponse {
+                targets,
+                max_key_bytes: config.limits.max_key.as_bytes(),
+                max_value_bytes: config.limits.max_value.as_bytes(),
+                max_request_bytes: config.limits.max_request.as_bytes(),
+            })
+        };
+        self.run(context, Operation::InspectRestore, None, work)
+            .await
+    }
+
+    fn target(&self, row: &NamespaceRow) -> backup::Target {
+        let namespace = self.describe(row);
+        let peers = self.manager.data_peers();
+        let restore = peers.iter().find_map(|peer| state_in(peer, row)?.restore);
+        backup::Target {
+            mode: namespace.mode,
+            keys: namespace.keys,
+            restoring: namespace.restoring,
+            source: restore.map_or(0, |restore| restore.source),
+        }
+    }
+
+    /// Runs one step of a restore.
+    pub(crate) async fn restore(
+        &self,
+        context: &RequestContext,
+        request: backup::RestoreRequest,
+    ) -> ApiResult<RestoreResponse> {
+        let name = &request.namespace;
+        let work = |deadline| async move {
+            let Some(step) = request.step else {
+                return Err(invalid("step", "the request names no step"));
+            };
+            if request.restore_id == 0 {
+                return Err(invalid("restore_id", "restore_id must not be 0"));
+            }
+            let tables = self.namespaces.refresh(deadline).await?;
+            tables.all_know(WIRE_MINOR_BACKUPS, "restore a backup")?;
+            let run = RestoreStep {
+                api: self,
+                row: find_row(&tables, explicit_name(name)?.as_str())?,
+                id: request.restore_id,
+                deadline,
+            };
+            let mut response = RestoreResponse::default();
+            match step {
+                Step::Begin(begin) => response.leftover_keys = run.begin(begin).await?,
+                Step::Records(batch) => response.expired = run.load(batch.records).await?,
+                Step::Conflicts(batch) => run.load_conflicts(batch.conflicts).await?,
+                Step::Finish(_) => run.finish().await?,
+            }
+            Ok(response)
+        };
+        self.run(context, Operation::Restore, Some(name), work)
+            .await
+    }
+}
+
+struct RestoreStep<'a> {
+    api: &'a Api,
+    row: &'a NamespaceRow,
+    id: u64,
+    deadline: Instant,
+}
+
+impl RestoreStep<'_> {
+    /// Returns how many records of an unfinished restore remain to be cleared.
+    async fn begin(&self, begin: backup::Begin) -> Result<u64, Error> {
+        if begin.revision > MAX_REVISION {
+            return Err(invalid("revision", "the revision is too large"));
+        }
+        let mut leftover = 0;
+        for peer in self.api.manager.data_peers() {
+            if state_in(&peer, self.row).is_none() {
+                self.api
+                    .namespaces
+                    .install(&peer, self.row, self.deadline)
+                    .await?;
+            }
+            let command = command::Kind::BeginRestore(raft::BeginRestore {
+                namespace_id: self.row.id,
+                restore_id: self.id,
+                source: begin.source,
+                min_revision: begin.revision + REVISION_GAP,
+            });
+            propose(&peer, command, self.deadline).await?;
+            let state = state_in(&peer, self.row);
+            let clearing = state
+                .filter(|state| state.is_restoring() && restore::admit(state, self.id).is_err());
+            leftover += clearing.map_or(0, |state| state.keys.max(1));
+        }
+        Ok(leftover)
+    }
+
+    /// Returns how many records were skipped because they have expired.
+    async fn load(&self, mut records: Vec<backup::Record>) -> Result<u64, Error> {
+        let (given, now_ms) = (records.len(), self.api.router.unix_ms());
+        records.retain(|record| record.expires_at_ms == 0 || record.expires_at_ms > now_ms);
+        let expired = (given - records.len()) as u64;
+        let context = self.api.manager.context();
+        let per_entry = context.max_batch.min(context.max_inflight).max(1);
+        for (peer, records) in self.by_region(records, |record| (&record.key, &record.value))? {
+            let epoch = self.loading(&peer).await?.epoch.0;
+            let ops = records.into_iter().map(|record| WriteOp {
+                namespace_id: self.row.id,
+                epoch,
+                key: record.key,
+                value: record.value,
+                restore_id: self.id,
+                expires_at_ms: record.expires_at_ms,
+                ..WriteOp::default()
+            });
+            let mut ops = ops.peekable();
+            while ops.peek().is_some() {
+                for result in peer
+                    .write(ops.by_ref().take(per_entry).collect(), self.deadline)
+                    .await?
+                {
+                    result_of(result).map_err(|error| error.named(&self.row.name))?;
+                }
+            }
+        }
+        Ok(expired)
+    }
+
+    async fn load_conflicts(&self, conflicts: Vec<backup::Conflict>) -> Result<(), Error> {
+        for (peer, conflicts) in
+            self.by_region(conflicts, |conflict| (&conflict.key, &conflict.value))?
+        {
+            self.loading(&peer).await?;
+            let rows = conflicts.into_iter().map(|conflict| raft::ConflictRow {
+                key: conflict.key,
+                value: conflict.value,
+                deletion: conflict.deletion,
+                stamp: conflict.version,
+                winner_stamp: conflict.winner_version,
+                expires_at_ms: conflict.expires_at_ms,
+                set_aside: conflict.quarantined,
+                reason: conflict.reason,
+                from_backup: true,
+                ..Default::default()
+            });
+            let command = command::Kind::SetAside(raft::SetAside {
+                namespace_id: self.row.id,
+                rows: rows.collect(),
+                bound_bytes: self
+                    .row
+                    .policies
+                    .as_ref()
+                    .map_or(0, |it| it.conflict_log_bytes),
+            });
+            propose(&peer, command, self.deadline).await?;
+        }
+        Ok(())
+    }
+
+    async fn finish(&self) -> Result<(), Error> {
+        for peer in self.api.manager.data_peers() {
+            let command = command::Kind::FinishRestore(raft::FinishRestore {
+                namespace_id: self.row.id,
+                restore_id: self.id,
+            });
+            propose(&peer, command, self.deadline).await?;
+        }
+        // The restore is complete. Waiting only spares the first readers a retry.
+        let opened = async {
+            while self.is_closed_somewhere().await {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        let _ =
+            tokio::time::timeout_at(self.deadline.min(Instant::now() + OPEN_TIMEOUT), opened).await;
+        Ok(())
+    }
+
+    async fn is_closed_somewhere(&self) -> bool {
+        let statuses = self
+            .api
+            .stores
+            .statuses(&self.api.namespaces.tables())
+            .await;
+        let regions = statuses
+            .into_values()
+            .flatten()
+            .flat_map(|status| status.regions);
+        let mut reports = regions.flat_map(|region| region.namespaces);
+        reports.any(|report| report.namespace_id == self.row.id && report.restoring)
+    }
+
+    /// The namespace's current state, if this restore may load data into it.
+    async fn loading(&self, peer: &Peer) -> Result<NamespaceState, Error> {
+        peer.barrier(self.deadline).await?;
+        let state = state_in(peer, self.row);
+        let state = state.ok_or_else(|| invalid("step", "a restore starts with Begin"))?;
+        restore::admit(&state, self.id)?;
+        Ok(state)
+    }
+
+    /// Checks the size of each item's key and value, and groups the items by region.
+    fn by_region<T>(
+        &self,
+        items: Vec<T>,
+        pair: impl Fn(&T) -> (&[u8], &[u8]),
+    ) -> Result<impl Iterator<Item = (Arc<Peer>, Vec<T>)>, Error> {
+        let mut regions = BTreeMap::<RegionId, _>::new();
+        for item in items {
+            let (key, value) = pair(&item);
+            self.api.check_new_record(key, value)?;
+            let global = GlobalKey::new(NamespaceId(self.row.id), key);
+            let peer = self.api.manager.peer_of_key(global.as_bytes());
+            let peer = peer.ok_or_else(Error::joining)?;
+            regions
+                .entry(peer.id())
+                .or_insert((peer, Vec::new()))
+                .1
+                .push(item);
+        }
+        Ok(regions.into_values())
+    }
+}
+
+fn state_in(peer: &Peer, row: &NamespaceRow) -> Option<NamespaceState> {
+    peer.cell()
+        .with(|summary| summary.namespaces.get(&NamespaceId(row.id)).cloned())
+}
+
+fn invalid(field: &str, text: &str) -> Error {
+    Error::invalid(field, text).outcome(Outcome::NotApplied)
+}
