@@ -17,6 +17,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// How long a request waits for the stores of a new cluster to register.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The namespace that a write names.
 #[expect(
     clippy::large_enum_variant,
@@ -111,6 +114,24 @@ impl Namespaces {
     pub(crate) async fn refresh(&self, deadline: Instant) -> Result<Arc<MetaState>, Error> {
         self.meta_peer()?.barrier(deadline).await?;
         Ok(self.tables())
+    }
+
+    /// Like [`Namespaces::refresh`], for a caller that checks the stores' wire versions. The stores
+    /// of a new cluster can be ready just before they register theirs, so this waits briefly.
+    pub(crate) async fn refresh_versions(
+        &self,
+        deadline: Instant,
+    ) -> Result<Arc<MetaState>, Error> {
+        let until = deadline.min(Instant::now() + REGISTRATION_TIMEOUT);
+        self.refresh(deadline).await?;
+        loop {
+            let (seen, tables) = (self.applied_index(), self.tables());
+            if tables.stores.values().all(|row| row.registered) || Instant::now() >= until {
+                return Ok(tables);
+            }
+            self.changed(seen, until.saturating_duration_since(Instant::now()))
+                .await;
+        }
     }
 
     /// As [`Namespaces::refresh`], or, where that cannot be, what this store has: for whoever wants to see what is wrong.
@@ -256,7 +277,7 @@ impl Namespaces {
             only: only.to_vec(),
         };
         if !only.is_empty() {
-            let tables = self.refresh(deadline).await;
+            let tables = self.refresh_versions(deadline).await;
             let tables = tables.map_err(|error| error.outcome(Outcome::NotApplied))?;
             let row = tables.namespace(&update.name);
             let row = row.ok_or_else(|| meta::not_found(&update.name))?;

@@ -106,7 +106,7 @@ impl Api {
         created_at_ms: u64,
     ) -> ApiResult<()> {
         let work = |deadline| async move {
-            let tables = self.namespaces.refresh(deadline).await?;
+            let tables = self.namespaces.refresh_versions(deadline).await?;
             tables.all_know(WIRE_MINOR_BACKUPS, "record a backup")?;
             // A time in the future would silence the alert.
             let created_at_ms = created_at_ms.min(self.router.unix_ms());

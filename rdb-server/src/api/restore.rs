@@ -39,7 +39,7 @@ impl Api {
         let work = |deadline| async move {
             let mut targets = Vec::with_capacity(names.len());
             if !names.is_empty() {
-                let tables = self.namespaces.refresh(deadline).await?;
+                let tables = self.namespaces.refresh_versions(deadline).await?;
                 tables.all_know(WIRE_MINOR_BACKUPS, "restore a backup")?;
                 for peer in self.manager.data_peers() {
                     peer.barrier(deadline).await?;
@@ -87,7 +87,7 @@ impl Api {
             if request.restore_id == 0 {
                 return Err(invalid("restore_id", "restore_id must not be 0"));
             }
-            let tables = self.namespaces.refresh(deadline).await?;
+            let tables = self.namespaces.refresh_versions(deadline).await?;
             tables.all_know(WIRE_MINOR_BACKUPS, "restore a backup")?;
             let run = RestoreStep {
                 api: self,

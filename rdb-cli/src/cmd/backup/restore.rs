@@ -134,8 +134,7 @@ impl Restore {
 /// Checks that every namespace can be restored, before any is changed.
 fn check(jobs: &[Job<'_>], cluster: &InspectResponse) -> Result<(), Error> {
     // Namespaces that an interrupted run finished are skipped. If that leaves no work, this is a repeat.
-    let has_work =
-        |job: &Job<'_>| job.target.restoring || (job.target.source != job.source && !job.is_done());
+    let has_work = |job: &Job<'_>| job.target.restoring || job.target.source != job.source;
     let resumes = jobs.iter().any(has_work);
     let occupied = jobs
         .iter()
