@@ -17,9 +17,15 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         descriptors.encode_to_vec()
     })?;
     // Values and keys stay slices of the message that brought them: no copy on the way through.
-    tonic_prost_build::configure()
-        .bytes(".")
-        .btree_map(".")
+    let generator = || tonic_prost_build::configure().bytes(".").btree_map(".");
+    generator().compile_fds(descriptors.clone())?;
+    // With default methods, an implementation of `Admin` keeps compiling when the service grows. The option would change
+    // the signatures of streaming methods, so the other services do not use it.
+    let with_defaults = out.join("defaults");
+    std::fs::create_dir_all(&with_defaults)?;
+    generator()
+        .generate_default_stubs(true)
+        .out_dir(with_defaults)
         .compile_fds(descriptors)?;
     Ok(())
 }

@@ -157,6 +157,9 @@ pub(crate) enum Command {
     /// Manage namespaces and their modes
     #[command(subcommand)]
     Ns(cmd::ns::Ns),
+    /// List, remove, promote or demote stores; `rdb-server --join` adds one
+    #[command(subcommand)]
+    Member(cmd::member::Member),
     /// Show cluster health, stores, regions and namespaces
     ///
     /// Shows one store's view, with advice for each problem. Exits with code 4 if a region has no

@@ -21,8 +21,8 @@ use rdb_proto::kv::{
 };
 use rdb_types::{Reason, SessionToken};
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use tonic::codegen::http::HeaderValue;
@@ -47,6 +47,19 @@ struct Inner {
     cache: ModeCache,
     /// The cluster took a request id for old that was new: later ones do not tell when they were made.
     ageless_ids: AtomicBool,
+}
+
+/// A handle that does not keep the client alive.
+pub(crate) struct WeakClient(Weak<Inner>);
+
+impl WeakClient {
+    pub(crate) fn upgrade(&self) -> Option<Client> {
+        Some(Client {
+            inner: self.0.upgrade()?,
+            pinned: None,
+            session: None,
+        })
+    }
 }
 
 impl fmt::Debug for Client {
@@ -80,7 +93,7 @@ impl Client {
                 addresses.push(address);
             }
         }
-        let discovery = Discovery::new(options.discover && addresses.len() > 1);
+        let discovery = Discovery::new(options.discover, addresses.len());
         let cluster = ClusterPin::default();
         let nodes = addresses
             .into_iter()
@@ -509,6 +522,10 @@ impl Client {
             inner.dial.clone(),
             inner.cluster.clone(),
         )
+    }
+
+    pub(crate) fn downgrade(&self) -> WeakClient {
+        WeakClient(Arc::downgrade(&self.inner))
     }
 
     pub(crate) fn discovery(&self) -> &Discovery {

@@ -15,9 +15,10 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use rdb_proto::admin::{ClusterStatusRequest, ClusterStatusResponse, admin_client::AdminClient};
 use rdb_proto::kv::{self, kv_client::KvClient};
+use rdb_proto::raft::MemberState;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -28,24 +29,36 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const MODE_PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 
 pub(crate) struct Discovery {
-    enabled: bool,
+    enabled: AtomicBool,
+    /// Whether the task that follows the members has yet to be started.
+    must_follow: AtomicBool,
     began: Instant,
     /// Milliseconds after `began` at which the cluster is asked next.
     next_ms: AtomicU64,
 }
 
 impl Discovery {
-    pub(crate) fn new(enabled: bool) -> Discovery {
+    /// With a single endpoint, discovery starts only once that store leaves the cluster.
+    pub(crate) fn new(wanted: bool, endpoints: usize) -> Discovery {
         Discovery {
-            enabled,
+            enabled: AtomicBool::new(wanted && endpoints > 1),
+            must_follow: AtomicBool::new(wanted),
             began: Instant::now(),
             next_ms: AtomicU64::new(0),
         }
     }
 
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.enabled.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn enable(&self) {
+        self.enabled.store(true, Ordering::Relaxed);
+    }
+
     /// Whether it is time; says so to one caller only.
     fn is_due(&self) -> bool {
-        if !self.enabled {
+        if !self.is_enabled() {
             return false;
         }
         let now_ms = u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX);
@@ -62,7 +75,14 @@ impl Discovery {
 impl Client {
     /// Asks `node`, which just answered, about the cluster, beside the calls.
     pub(crate) fn discover_if_due(&self, node: &Arc<Node>) {
-        if self.is_pinned() || !self.discovery().is_due() {
+        if self.is_pinned() {
+            return;
+        }
+        let must_follow = &self.discovery().must_follow;
+        if must_follow.load(Ordering::Relaxed) && must_follow.swap(false, Ordering::Relaxed) {
+            tokio::spawn(crate::members::follow(self.downgrade()));
+        }
+        if !self.discovery().is_due() {
             return;
         }
         let (client, node) = (self.clone(), node.clone());
@@ -133,7 +153,7 @@ impl Client {
     }
 
     /// The position of a store's address once a connection to it stands.
-    async fn reachable(&self, address: &str, cluster: &str) -> Option<usize> {
+    pub(crate) async fn reachable(&self, address: &str, cluster: &str) -> Option<usize> {
         let deadline = Instant::now() + TIMEOUT;
         let known = self
             .endpoints()
@@ -223,7 +243,8 @@ fn read(status: &ClusterStatusResponse) -> Topology {
     // Region -> (term, leader): the report of the highest term is the newest.
     let mut leaders: BTreeMap<u64, (u64, u32)> = BTreeMap::new();
     for store in &status.stores {
-        let Some(member) = store.member.as_ref().filter(|_| store.reachable) else {
+        let serves = store.reachable && store.state() == MemberState::Up;
+        let Some(member) = store.member.as_ref().filter(|_| serves) else {
             continue;
         };
         addresses.insert(member.store_id, member.address.clone());

@@ -36,6 +36,7 @@ mod discovery;
 mod endpoints;
 mod error;
 mod failure;
+mod members;
 mod namespaces;
 mod node;
 mod options;

@@ -294,7 +294,7 @@ impl Client {
         self.call_service(call, connect, request, send).await
     }
 
-    async fn admin<Q, R, F, Fut>(
+    pub(crate) async fn admin<Q, R, F, Fut>(
         &self,
         call: Call<'_>,
         request: Q,

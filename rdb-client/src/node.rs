@@ -69,6 +69,8 @@ struct Health {
     /// See [`UNFIT`].
     unfit_until: Option<Instant>,
     avoided_until: Option<Instant>,
+    /// Its store is joining, leaving or removed.
+    out_of_service: bool,
     /// When it last answered a call; `None`: never.
     answered: Option<Instant>,
 }
@@ -127,10 +129,17 @@ impl Node {
 
     /// Until when other endpoints are better; `None`: nothing speaks against this one.
     pub(crate) fn avoided_until(&self, now: Instant) -> Option<Instant> {
-        self.health
-            .lock()
-            .avoided_until
-            .filter(|until| *until > now)
+        let health = self.health.lock();
+        let until = health
+            .out_of_service
+            .then(|| now + UNFIT)
+            .or(health.avoided_until);
+        until.filter(|until| *until > now)
+    }
+
+    /// Records whether the member list shows its store as serving.
+    pub(crate) fn set_serving(&self, serves: bool) {
+        self.health.lock().out_of_service = !serves;
     }
 
     /// This endpoint failed a call.

@@ -132,6 +132,16 @@ pub fn known<'r>(
     known
 }
 
+/// The name of a member's state, in JSON and for people.
+pub fn member_state_name(state: raft::MemberState) -> &'static str {
+    match state {
+        raft::MemberState::Up => "up",
+        raft::MemberState::Joining => "joining",
+        raft::MemberState::Leaving => "leaving",
+        raft::MemberState::Removed => "removed",
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -30,7 +30,7 @@ mod flaredb {
     }
     pub mod admin {
         pub mod v1 {
-            tonic::include_proto!("flaredb.admin.v1");
+            tonic::include_proto!("defaults/flaredb.admin.v1");
         }
     }
 }
@@ -61,13 +61,16 @@ pub const WIRE_MAJOR: u32 = 1;
 /// | 1 | namespaces are deleted |
 /// | 2 | updates of single policies |
 /// | 3 | restores, and the time of the last backup |
-pub const WIRE_MINOR: u32 = 3;
+/// | 4 | membership changes |
+pub const WIRE_MINOR: u32 = 4;
 /// The first minor version whose stores know what to do with a deleted namespace.
 pub const WIRE_MINOR_DELETES: u32 = 1;
 /// The first minor version whose stores apply `UpdateNamespaceCommand.only`.
 pub const WIRE_MINOR_PARTIAL_UPDATES: u32 = 2;
 /// The first minor version whose stores apply restores and record backups.
 pub const WIRE_MINOR_BACKUPS: u32 = 3;
+/// The first minor version whose stores apply membership changes.
+pub const WIRE_MINOR_MEMBERSHIP: u32 = 4;
 
 /// The gRPC header that carries a cluster id. In a response it names the store's cluster. In a
 /// request it names the only cluster that may serve the call, or any cluster if it is empty.

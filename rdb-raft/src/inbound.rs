@@ -383,6 +383,9 @@ where
                 .install_full_snapshot(vote, snapshot)
                 .await
                 .map_err(|error| stopped(region, error))?;
+            // The state machine has only accepted it. This request makes it finish, while the spooled copy is still locked.
+            let installed = raft.get_snapshot().await;
+            installed.map_err(|error| stopped(region, error))?;
             if answer.vote > vote {
                 // It was not put in place, and is as large as the region.
                 receiver.forget();

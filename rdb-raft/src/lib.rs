@@ -6,6 +6,7 @@
 //! |---|---|
 //! | [`replica`], [`status`], [`machine`] | the interface for other crates; start here |
 //! | [`settings`], [`runtime`], [`wire`] | openraft's configuration, async runtime and protobuf encoding |
+//! | [`recovery`] | offline access to a log, after a permanent loss of quorum |
 //! | [`log_store`] | a region's log, on disk with its tail in memory |
 //! | [`network`] | outgoing messages |
 //! | [`inbound`], [`snapshot_receiver`] | incoming messages |
@@ -30,6 +31,7 @@ mod log_store;
 mod log_tail;
 mod machine;
 mod network;
+pub mod recovery;
 mod replica;
 mod runtime;
 mod settings;
@@ -45,7 +47,7 @@ pub use log_retention::{LogRetention, Purge, RetentionInputs};
 pub use log_store::{LogStoreOptions, RaftLogStore};
 pub use machine::{Adapter, StateMachine};
 pub use network::{NetworkSettings, OnCorruption, QuorumView, RegionNetwork};
-pub use replica::{ProposeError, Replica};
+pub use replica::{MemberChange, ProposeError, Replica};
 pub use settings::{RaftSettings, SettingsError, raft_config};
 pub use snapshot::{
     FrozenSnapshot, InFlightSnapshots, ReceivedSnapshot, SnapshotData, SnapshotItem, SnapshotReader,

@@ -27,12 +27,18 @@ pub trait StateMachine: Send + Sync + 'static {
     /// Freezes the current state.
     fn snapshot(&self) -> impl Future<Output = io::Result<Snapshot>> + Send;
 
-    /// Replaces the state with the leader's snapshot.
+    /// Durably accepts the leader's snapshot as the new state. The replica cannot vote until this returns, so slow work
+    /// belongs in [`StateMachine::finish_install`].
     fn install_snapshot(
         &mut self,
         meta: &SnapshotMeta,
         snapshot: SnapshotData,
     ) -> impl Future<Output = io::Result<()>> + Send;
+
+    /// Completes the install of an accepted snapshot, if there is one. Called before any other use of the state.
+    fn finish_install(&mut self) -> impl Future<Output = io::Result<()>> + Send {
+        std::future::ready(Ok(()))
+    }
 }
 
 /// Presents a [`StateMachine`] to openraft.
@@ -50,6 +56,7 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for Adapter<M> {
     where
         S: Stream<Item = io::Result<EntryResponder>> + Unpin + Send,
     {
+        self.0.finish_install().await?;
         self.0.apply(entries).await
     }
 
@@ -62,7 +69,10 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for Adapter<M> {
     }
 
     async fn get_snapshot_builder(&mut self) -> Prebuilt {
-        Prebuilt(Some(self.0.snapshot().await))
+        Prebuilt(Some(match self.0.finish_install().await {
+            Ok(()) => self.0.snapshot().await,
+            Err(error) => Err(error),
+        }))
     }
 
     async fn install_snapshot(
@@ -70,10 +80,12 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for Adapter<M> {
         meta: &SnapshotMeta,
         snapshot: SnapshotData,
     ) -> io::Result<()> {
+        self.0.finish_install().await?;
         self.0.install_snapshot(meta, snapshot).await
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
+        self.0.finish_install().await?;
         match self.0.applied_state().0 {
             Some(_) => self.0.snapshot().await.map(Some),
             None => Ok(None),

@@ -5,6 +5,7 @@ use crate::{
     Command, Followers, Inbound, Outcome, RaftLogStore, RaftOf, RaftSettings, RaftStatus,
     RegionNetwork, Snapshot, SnapshotSpool, StoreNode, raft_config,
 };
+use openraft::ChangeMembers;
 use openraft::LinearizerOption;
 use openraft::errors::{ClientWriteError, RaftError};
 use rdb_runtime::error::Error;
@@ -31,6 +32,21 @@ pub enum ProposeError {
     Discarded,
     /// The replica has stopped. The outcome is unknown.
     Stopped(Error),
+}
+
+/// One change of a Raft group's members.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MemberChange {
+    /// Adds a replica that does not vote.
+    AddLearner(StoreId, StoreNode),
+    /// Makes a learner a voter.
+    Promote(StoreId),
+    /// Makes a voter a learner.
+    Demote(StoreId),
+    /// Removes a learner.
+    RemoveLearner(StoreId),
+    /// Completes a change of voters that an earlier leader left in a joint configuration.
+    LeaveJoint,
 }
 
 impl<M: StateMachine> Replica<M> {
@@ -109,6 +125,25 @@ impl<M: StateMachine> Replica<M> {
         let leads = vote.committed && vote.leader_id.voted_for == me;
         let confirmed = leads && followers.follow(me, vote, &voters, timeout).await;
         confirmed.then_some(index)
+    }
+
+    /// Commits a membership change. Fails unless this replica leads and the previous change is committed. Never returns on
+    /// an isolated leader.
+    pub async fn change_members(&self, change: MemberChange) -> Result<(), Error> {
+        let id = |store: StoreId| u64::from(store.get());
+        let change = match change {
+            MemberChange::AddLearner(store, node) => {
+                ChangeMembers::AddNodes([(id(store), node)].into())
+            }
+            MemberChange::Promote(store) => ChangeMembers::AddVoterIds([id(store)].into()),
+            MemberChange::Demote(store) => ChangeMembers::RemoveVoters([id(store)].into()),
+            MemberChange::RemoveLearner(store) => ChangeMembers::RemoveNodes([id(store)].into()),
+            MemberChange::LeaveJoint => ChangeMembers::AddVoterIds([].into()),
+        };
+        let changed = self.raft.change_membership(change, true).await;
+        changed
+            .map(drop)
+            .map_err(cannot(self.region, "change its members"))
     }
 
     /// Sets whether this replica may start elections. It votes either way.

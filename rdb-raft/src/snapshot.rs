@@ -192,6 +192,16 @@ impl FrozenSnapshot {
         }
     }
 
+    /// The same view with further ranges. Its id changes, because its bytes do.
+    #[must_use]
+    pub fn with_ranges(self, more: Vec<(Family, KeyRange)>, id_suffix: u64) -> FrozenSnapshot {
+        FrozenSnapshot {
+            id: format!("{}-{id_suffix:016x}", self.id).into(),
+            ranges: self.ranges.iter().cloned().chain(more).collect(),
+            ..self
+        }
+    }
+
     /// Where whoever sends it says so.
     pub fn snapshots_in_flight(&self) -> &InFlightSnapshots {
         &self.snapshots_in_flight

@@ -119,6 +119,9 @@ pub trait Handshake: Send + Sync + 'static {
     fn check_reply(&self, to: StoreId, reply: &rdb_proto::raft::HelloReply) -> Result<(), Error>;
     /// Where a store is dialled: host:port. `None`: not a member.
     fn address_of(&self, store: StoreId) -> Option<String>;
+
+    /// No stream to `store` could be opened at `address`, so another of its addresses may be worth trying.
+    fn dial_failed(&self, _store: StoreId, _address: &str) {}
 }
 
 /// A reference-counted transport.

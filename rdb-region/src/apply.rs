@@ -205,6 +205,18 @@ impl<'a> Applier<'a> {
             Some(command::Kind::ConfirmBackup(backup)) => {
                 self.meta(|meta| Ok((done(), meta.confirm_backup(backup.created_at_ms))))?
             }
+            Some(command::Kind::ChangeMember(change)) => {
+                self.meta(|meta| meta.change_member(change).map(|rows| (done(), rows)))?
+            }
+            Some(command::Kind::RetireStore(retire)) => self.retire(retire),
+            Some(command::Kind::RecoverCluster(recover)) if self.state.meta.is_some() => {
+                self.meta(|meta| meta.recover(recover).map(|rows| (done(), rows)))?
+            }
+            Some(command::Kind::RecoverCluster(recover)) => {
+                let retired = &mut self.state.retired;
+                retired.retain(|store| u32::from(store.get()) != recover.survivor);
+                done()
+            }
             None => return Err(newer("command")),
         };
         self.state.take_checkpoints(before);

@@ -26,13 +26,16 @@ use crate::layout::eventual as own;
 use crate::quarantine::{FenceScan, SnapshotCheck};
 use crate::state::{NamespaceState, RegionState};
 use crate::switching;
+use bytes::Bytes;
 use prost::Message;
 use rdb_proto::raft::{self, RegionDescriptor};
 use rdb_raft::wire;
 use rdb_raft::{ReceivedSnapshot, SnapshotData, SnapshotItem, SnapshotMeta, SnapshotSpool};
 use rdb_runtime::store_keys;
 use rdb_runtime::tasks;
-use rdb_storage::{Committer, Durability, Engine, Family, StorageError, View, WriteBatch};
+use rdb_storage::{
+    Committer, Durability, Engine, Family, KeyRange, StorageError, View, WriteBatch,
+};
 use rdb_types::{Mode, NamespaceId, RegionId, StoreId, VersionVector};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -56,6 +59,8 @@ pub(crate) struct Plan {
     meta: SnapshotMeta,
     /// Where the finished snapshot lies.
     slot: RegionId,
+    /// Whether it is a new replica's first snapshot, which includes [`layout::local_ranges`].
+    first: bool,
     /// Eventual namespaces whose own data the replica goes on with.
     kept: BTreeSet<NamespaceId>,
     /// Namespaces of another eventual time here, the fence that it ended with, and what is known of the data
@@ -95,9 +100,15 @@ impl Installer {
 
     /// Goes on with a filling that a crash has left half-done, if there is one.
     pub(crate) async fn resume(&self) -> io::Result<Option<SnapshotMeta>> {
-        let key = store_keys::installing(self.region());
-        let stored = self.engine.get(Family::Region, &key);
-        let Some(row) = stored.map_err(io::Error::other)? else {
+        let get = |key: Bytes| {
+            self.engine
+                .get(Family::Region, &key)
+                .map_err(io::Error::other)
+        };
+        let begun = get(store_keys::installing(self.region()))?;
+        let received = get(store_keys::received(self.region()))?;
+        let is_begun = begun.is_some();
+        let Some(row) = begun.or(received) else {
             return Ok(None);
         };
         let at = format!("the snapshot install marker of region {}", self.region());
@@ -109,8 +120,34 @@ impl Installer {
             region = self.descriptor.id,
             "resuming an interrupted snapshot install"
         );
-        self.replace(mark).await?;
+        if is_begun {
+            self.replace(mark).await?;
+        } else {
+            let plan = self.plan(&meta, self.region(), false).await?;
+            self.fill(plan).await?;
+        }
         Ok(Some(meta))
+    }
+
+    /// Durably records that the leader's snapshot is in the spool and must be installed, so that the log can be purged.
+    pub(crate) async fn accept(&self, meta: &SnapshotMeta) -> io::Result<()> {
+        let mark = raft::InstallMark {
+            meta: Some(wire::snapshot_meta_to_wire(meta, "")),
+            ..raft::InstallMark::default()
+        };
+        let mut batch = WriteBatch::new();
+        let key = store_keys::received(self.region());
+        batch.put(Family::Region, key, mark.encode_to_vec());
+        self.commit(batch, Durability::Synced).await
+    }
+
+    /// The ranges that a snapshot replaces.
+    fn ranges(&self, kept: &BTreeSet<NamespaceId>, first: bool) -> Vec<(Family, KeyRange)> {
+        let mut ranges = layout::replicated_ranges(&self.descriptor, kept);
+        if first {
+            ranges.extend(layout::local_ranges(self.region()));
+        }
+        ranges
     }
 
     /// Puts a snapshot where a crash does not reach it, unless it lies there already.
@@ -135,15 +172,21 @@ impl Installer {
     }
 
     /// Reads the finished snapshot in a slot and says what it will replace. Changes nothing.
-    pub(crate) async fn plan(&self, meta: &SnapshotMeta, slot: RegionId) -> io::Result<Plan> {
+    pub(crate) async fn plan(
+        &self,
+        meta: &SnapshotMeta,
+        slot: RegionId,
+        first: bool,
+    ) -> io::Result<Plan> {
         let (descriptor, engine, records) = (
             self.descriptor.clone(),
             self.engine.clone(),
             self.records(slot)?,
         );
-        let meta = meta.clone();
+        let (meta, ranges) = (meta.clone(), self.ranges(&BTreeSet::new(), first));
         blocking(move || {
-            let found = check(&descriptor, meta.last_log_id, records).map_err(io::Error::other)?;
+            let found = check(RegionId(descriptor.id), &ranges, meta.last_log_id, records)
+                .map_err(io::Error::other)?;
             let here = RegionState::load(descriptor, engine.as_ref()).map_err(io::Error::other)?;
             let (mut kept, mut replaced) = (BTreeSet::new(), BTreeMap::new());
             for (namespace, state) in &found.namespaces {
@@ -178,6 +221,7 @@ impl Installer {
             Ok(Plan {
                 meta,
                 slot,
+                first,
                 kept,
                 replaced,
                 dropped: dropped.collect(),
@@ -192,6 +236,7 @@ impl Installer {
         let mut mark = raft::InstallMark {
             meta: Some(wire::snapshot_meta_to_wire(&plan.meta, "")),
             slot: plan.slot.0,
+            first: plan.first,
             kept: plan.kept.iter().map(|namespace| namespace.0).collect(),
             dropped: plan.dropped.iter().map(|namespace| namespace.0).collect(),
             ..raft::InstallMark::default()
@@ -209,7 +254,10 @@ impl Installer {
                 self.walk(Durability::Synced, move |view| beyond.next_batch(view))
                     .await?;
             }
-            let row = here.replaced_by(self.me, replaced.row, replaced.was_there);
+            let row = match plan.first {
+                true => replaced.row.for_new_replica(),
+                false => here.replaced_by(self.me, replaced.row, replaced.was_there),
+            };
             mark.own.insert(namespace.0, row.to_row());
         }
         self.replace(mark).await
@@ -237,10 +285,11 @@ impl Installer {
     async fn replace(&self, mark: raft::InstallMark) -> io::Result<()> {
         let (region, slot) = (self.region(), RegionId(mark.slot));
         let kept = mark.kept.iter().copied().map(NamespaceId).collect();
-        let ranges = layout::replicated_ranges(&self.descriptor, &kept);
+        let ranges = self.ranges(&kept, mark.first);
         let key = store_keys::installing(region);
         let mut batch = WriteBatch::new();
         batch.put(Family::Region, key.clone(), mark.encode_to_vec());
+        batch.delete(Family::Region, store_keys::received(region));
         let (view, mut gone) = (self.engine.as_ref(), Vec::new());
         for namespace in mark.own.keys() {
             // Its logs say nothing of what is here from now on, and answers may be for what was set aside.
@@ -322,22 +371,21 @@ struct Found {
 /// Reads everything and changes nothing: whether this is a whole snapshot of this region that ends at
 /// `last`.
 fn check(
-    descriptor: &RegionDescriptor,
+    region: RegionId,
+    ranges: &[(Family, KeyRange)],
     last: Option<rdb_raft::LogId>,
     records: Records,
 ) -> Result<Found, StorageError> {
-    let region = RegionId(descriptor.id);
     let wrong =
         |why: String| StorageError::corruption(format!("a snapshot of region {region}"), why);
-    let ranges = layout::replicated_ranges(descriptor, &BTreeSet::new());
     let states = own::states(region);
     let (mut applied, mut found) = (None, Found::default());
     for item in records {
         let item = item?;
-        if !holds(&ranges, &item) {
+        if !holds(ranges, &item) {
             return Err(wrong("it holds a row that does not belong to it".into()));
         }
-        if item.family != Family::Region {
+        if item.family != Family::Region || item.key == own::ids(region) {
             continue;
         }
         if item.key.starts_with(&states) {
@@ -372,7 +420,7 @@ fn check(
     Ok(found)
 }
 
-fn holds(ranges: &[(Family, rdb_storage::KeyRange)], item: &SnapshotItem) -> bool {
+fn holds(ranges: &[(Family, KeyRange)], item: &SnapshotItem) -> bool {
     ranges
         .iter()
         .any(|(family, range)| *family == item.family && range.contains(&item.key))
@@ -381,7 +429,7 @@ fn holds(ranges: &[(Family, rdb_storage::KeyRange)], item: &SnapshotItem) -> boo
 /// The next records that lie in the ranges, some [`FILL_BYTES`] of them; `None` after the last.
 fn next_batch(
     mut records: Records,
-    ranges: &[(Family, rdb_storage::KeyRange)],
+    ranges: &[(Family, KeyRange)],
 ) -> io::Result<(Records, Option<WriteBatch>)> {
     let (mut batch, mut bytes, mut ended) = (WriteBatch::new(), 0, true);
     for item in records.by_ref() {

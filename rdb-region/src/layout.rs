@@ -227,6 +227,18 @@ pub(crate) fn replicated_ranges(
     ranges
 }
 
+/// The rows that a new replica's first snapshot has in addition: the source's own conflict logs and eventual request ids.
+pub fn local_ranges(id: RegionId) -> Vec<(Family, KeyRange)> {
+    vec![
+        (
+            Family::RequestIds,
+            KeyRange::prefix(&region(own::beside(id))),
+        ),
+        (Family::Conflicts, KeyRange::prefix(&region(id))),
+        (Family::Region, KeyRange::prefix(&own::ids(id))),
+    ]
+}
+
 /// What is left of a range without some others, which come in order.
 fn cut_out(whole: KeyRange, without: impl Iterator<Item = KeyRange>) -> Vec<KeyRange> {
     let mut parts = Vec::new();

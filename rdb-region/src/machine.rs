@@ -25,7 +25,7 @@ use rdb_raft::{
     StateMachine, StoredMembership,
 };
 use rdb_storage::{Committer, Durability, Engine, StorageError, WriteBatch};
-use rdb_types::{Mode, NamespaceId, StoreId};
+use rdb_types::{Mode, NamespaceId, RegionId, StoreId};
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
@@ -35,14 +35,18 @@ const ENTRIES_PER_BATCH: usize = 256;
 
 /// Fetches a snapshot of the region from another replica.
 pub trait SnapshotSource: Send + Sync {
-    /// Spools into `slot` a snapshot from one of `replicas` that has applied `index`. Retries until it succeeds, the
-    /// replica stops or the local disk fails.
-    fn fetch<'a>(
-        &'a self,
-        replicas: &'a BTreeSet<StoreId>,
-        index: u64,
-        slot: rdb_types::RegionId,
-    ) -> BoxFuture<'a, io::Result<SnapshotMeta>>;
+    /// Spools into `slot` a snapshot from any replica that can provide it. Retries until it succeeds, the replica stops or
+    /// the local disk fails.
+    fn fetch(&self, wanted: Wanted, slot: RegionId) -> BoxFuture<'_, io::Result<SnapshotMeta>>;
+}
+
+/// Which snapshot a replica needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Wanted {
+    /// One that includes the entry at this index.
+    Through(u64),
+    /// A new replica's first: taken after the entry that adds the replica, with [`layout::local_ranges`].
+    First,
 }
 
 /// A region's state machine.
@@ -56,6 +60,8 @@ pub struct RegionMachine {
     source: Option<Box<dyn SnapshotSource>>,
     cell: Arc<SummaryCell>,
     snapshots_in_flight: InFlightSnapshots,
+    /// A snapshot from the leader that is accepted but not installed yet.
+    received: Option<SnapshotMeta>,
 }
 
 impl RegionMachine {
@@ -97,6 +103,7 @@ impl RegionMachine {
             source,
             cell,
             snapshots_in_flight: InFlightSnapshots::default(),
+            received: None,
         })
     }
 
@@ -144,22 +151,46 @@ impl RegionMachine {
             "this replica needs a snapshot resync; writes that no other replica has will be quarantined"
         );
         self.cell.begin_resync(why);
-        let Some(source) = &self.source else {
-            return Err(io::Error::other(format!(
-                "region {region} needs a snapshot resync, but there is no other replica: {why}"
-            )));
-        };
-        let slot = self.installer.fetched_slot();
-        let members = self.state.members();
-        let meta = source.fetch(&members.all, index, slot).await?;
-        self.install(&meta, slot).await?;
+        self.fetch(Wanted::Through(index)).await?;
         tracing::info!(region = region.0, index, "snapshot resync complete");
         Ok(())
     }
 
+    /// Fills a new replica from a snapshot, unless that was done before.
+    ///
+    /// It must not start from the log instead. The log does not hold eventual data, and origin logs alone could bring back
+    /// a record whose tombstone the others have collected.
+    pub async fn take_first_snapshot(&mut self) -> io::Result<()> {
+        if self.state.applied.is_some() {
+            return Ok(());
+        }
+        let region = self.state.id().0;
+        tracing::info!(region, "fetching the region's data from another store");
+        self.fetch(Wanted::First).await?;
+        tracing::info!(region, "installed the region's data");
+        Ok(())
+    }
+
+    async fn fetch(&mut self, wanted: Wanted) -> io::Result<()> {
+        let Some(source) = &self.source else {
+            return Err(io::Error::other(format!(
+                "region {} needs a snapshot, but there is no other replica",
+                self.state.id()
+            )));
+        };
+        let slot = self.installer.fetched_slot();
+        let meta = source.fetch(wanted, slot).await?;
+        self.install(&meta, slot, wanted == Wanted::First).await
+    }
+
     /// Replaces the region by a finished snapshot.
-    async fn install(&mut self, meta: &SnapshotMeta, slot: rdb_types::RegionId) -> io::Result<()> {
-        let plan = match self.installer.plan(meta, slot).await {
+    async fn install(
+        &mut self,
+        meta: &SnapshotMeta,
+        slot: RegionId,
+        first: bool,
+    ) -> io::Result<()> {
+        let plan = match self.installer.plan(meta, slot, first).await {
             Ok(plan) => plan,
             Err(error) => {
                 self.cell.begin_installing(BTreeSet::new());
@@ -384,7 +415,17 @@ impl StateMachine for RegionMachine {
             return Ok(());
         }
         self.installer.keep(snapshot).await?;
-        self.install(meta, self.state.id()).await?;
+        self.installer.accept(meta).await?;
+        self.received = Some(meta.clone());
+        Ok(())
+    }
+
+    async fn finish_install(&mut self) -> io::Result<()> {
+        let Some(meta) = self.received.take() else {
+            return Ok(());
+        };
+        self.install(&meta, self.state.id(), false).await?;
+        let index = meta.last_log_id.map_or(0, |id| id.index);
         tracing::info!(region = self.state.id().0, index, "installed a snapshot");
         Ok(())
     }

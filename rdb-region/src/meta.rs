@@ -1,6 +1,6 @@
 //! The meta region's tables (namespaces, stores, region map) and the commands that change them.
 //!
-//! Mode commands are in [`modes`]. The rows are ordinary records of namespace 0, so snapshots, digests and reads
+//! Mode commands are in [`modes`], and membership commands in [`members`]. The rows are ordinary records of namespace 0, so snapshots, digests and reads
 //! need no special cases.
 //!
 //! # Invariants
@@ -9,6 +9,7 @@
 //! - A name refers to at most one live namespace.
 //! - Initialisation is idempotent.
 
+pub mod members;
 pub mod modes;
 
 use bytes::Bytes;
@@ -32,8 +33,10 @@ pub struct MetaState {
     pub namespaces: BTreeMap<NamespaceId, raft::NamespaceRow>,
     /// By name; deleted ones too.
     pub by_name: BTreeMap<String, NamespaceId>,
-    /// Every store that ever was a member.
+    /// The members, including those that are joining or leaving.
     pub stores: BTreeMap<StoreId, raft::StoreRow>,
+    /// Former members.
+    pub removed: BTreeMap<StoreId, raft::StoreRow>,
 }
 
 /// Rows to write, by user key in namespace 0.
@@ -74,7 +77,7 @@ impl MetaState {
                 .as_ref()
                 .and_then(|member| StoreId::new(u64::from(member.store_id)))
             {
-                self.stores.insert(id, row);
+                self.insert_store(id, row);
             }
         }
         Ok(())
@@ -98,7 +101,16 @@ impl MetaState {
     fn put_store(&mut self, rows: &mut Rows, id: StoreId, row: raft::StoreRow) {
         let key = [STORE, &id.get().to_be_bytes()].concat();
         rows.push((key.into(), row.encode_to_vec().into()));
-        self.stores.insert(id, row);
+        self.insert_store(id, row);
+    }
+
+    fn insert_store(&mut self, id: StoreId, row: raft::StoreRow) {
+        if row.state() == raft::MemberState::Removed {
+            self.stores.remove(&id);
+            self.removed.insert(id, row);
+        } else {
+            self.stores.insert(id, row);
+        }
     }
 
     fn put_cluster(&mut self, rows: &mut Rows, row: raft::ClusterRow) {
@@ -327,6 +339,7 @@ impl MetaState {
         let older: Vec<String> = self
             .stores
             .iter()
+            .filter(|(id, row)| !members::is_abandoned(**id, row))
             .filter(|(_, row)| !row.registered || row.wire_minor < wire_minor)
             .map(|(id, _)| id.to_string())
             .collect();
@@ -405,6 +418,7 @@ impl MetaState {
             version: command.version.clone(),
             http_address: command.http_address.clone(),
             registered: true,
+            ..before.clone()
         };
         let mut rows = Rows::new();
         if before != row {

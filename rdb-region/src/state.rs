@@ -58,6 +58,9 @@ pub struct NamespaceState {
     pub changed: Option<(u64, u32)>,
     /// Its last restore from a backup.
     pub restore: Option<raft::RestoreRow>,
+    /// Set if a store was retired during this eventual period, which must therefore end with a seal: the stores that the
+    /// seal may leave out.
+    pub fence_due: Option<BTreeSet<StoreId>>,
 }
 
 /// Size accounting for the bounded, replicated list of quarantined writes.
@@ -117,6 +120,7 @@ impl NamespaceState {
             set_aside: Quarantine::default(),
             changed: Some((1, 0)),
             restore: None,
+            fence_due: None,
         }
     }
 
@@ -199,6 +203,9 @@ impl NamespaceState {
             changed_index: self.changed.map_or(0, |(index, _)| index),
             changed_next: self.changed.map_or(0, |(_, next)| next),
             restore: self.restore.clone(),
+            fence_due: self.fence_due.as_ref().map(|missing| raft::FenceDue {
+                accept_missing: stores_to_wire(missing),
+            }),
         }
     }
 
@@ -236,6 +243,10 @@ impl NamespaceState {
             },
             changed: (row.changed_index > 0).then_some((row.changed_index, row.changed_next)),
             restore: row.restore.clone(),
+            fence_due: match &row.fence_due {
+                Some(due) => Some(stores_from_wire(&due.accept_missing)?),
+                None => None,
+            },
         })
     }
 }
@@ -246,7 +257,7 @@ pub fn stores_to_wire(stores: &BTreeSet<StoreId>) -> Vec<u32> {
 }
 
 /// Stores that came in; `None`: one of them cannot be.
-pub(crate) fn stores_from_wire(stores: &[u32]) -> Option<BTreeSet<StoreId>> {
+pub fn stores_from_wire(stores: &[u32]) -> Option<BTreeSet<StoreId>> {
     let stores = stores.iter();
     stores.map(|id| StoreId::new(u64::from(*id))).collect()
 }
@@ -260,6 +271,8 @@ pub struct RegionState {
     pub applied: Option<LogId>,
     /// The members as of the last membership entry applied.
     pub membership: StoredMembership,
+    /// Stores that accept no more eventual writes, because they are leaving or have left.
+    pub retired: BTreeSet<StoreId>,
     /// The largest stamp applied: the region's time, by which expiry is judged.
     pub last_stamp: Timestamp,
     /// Count of strong writes that took effect.
@@ -303,6 +316,7 @@ impl RegionState {
             descriptor,
             applied: None,
             membership: StoredMembership::default(),
+            retired: BTreeSet::new(),
             last_stamp: Timestamp::ZERO,
             revision: 0,
             ids: IdTable::default(),
@@ -382,6 +396,8 @@ impl RegionState {
                     state.membership =
                         wire::stored_membership(&row.membership.clone().unwrap_or_default())
                             .map_err(|error| damaged("membership", error.to_string()))?;
+                    state.retired = stores_from_wire(&row.retired)
+                        .ok_or_else(|| damaged("state", "invalid store id".to_owned()))?;
                     state.last_stamp = Timestamp(row.last_stamp);
                     state.revision = row.revision;
                     state.ids = IdTable {
@@ -445,6 +461,7 @@ impl RegionState {
             id_generation_started_ms: self.ids.started_ms,
             id_generation_count: self.ids.count,
             ids_forgotten_through_ms: self.ids.forgotten_through_ms,
+            retired: stores_to_wire(&self.retired),
         };
         batch.put(
             Family::Region,
@@ -458,6 +475,7 @@ impl RegionState {
         Summary {
             applied_index: self.applied.map_or(0, |id| id.index),
             membership: self.membership.clone(),
+            retired: self.retired.clone(),
             last_stamp: self.last_stamp,
             revision: self.revision,
             namespaces: self.namespaces.clone(),
@@ -493,6 +511,8 @@ pub struct Summary {
     pub applied_index: u64,
     /// The members as of that entry.
     pub membership: StoredMembership,
+    /// Stores that accept no more eventual writes, because they are leaving or have left.
+    pub retired: BTreeSet<StoreId>,
     /// The region's time.
     pub last_stamp: Timestamp,
     /// Count of strong writes that took effect.

@@ -7,6 +7,7 @@
 //! strong   (e)  SetEventual                -> eventual (e+1)
 //! eventual (e)  BeginSeal                  -> sealing  (e+1)
 //! sealing  (e)  Seal{fence, digest, ..}    -> strong   (e+1)
+//! sealing  (e)  Seal{.., reopen}           -> eventual (e+2), in a new period
 //! sealing  (e)  AbortSeal{why}             -> eventual (e+1)
 //! any      (e)  AbortSeal                  -> the same (e), attempt recorded
 //! ```
@@ -37,7 +38,7 @@ pub enum Change {
     Opened,
     /// No replica takes writes from here on.
     Begun,
-    /// Strong from here on.
+    /// The eventual period has ended. The namespace is strong from here on, unless the seal reopens it.
     Sealed,
     /// The seal was given up: every replica takes writes again.
     Aborted,
@@ -108,6 +109,12 @@ pub fn take(
             });
             if state.fences.len() > FENCES_KEPT {
                 state.fences.remove(0);
+            }
+            state.fence_due = None;
+            if seal.reopen {
+                // The same as a `SetEventual` directly after it.
+                state.mode = Mode::Eventual;
+                state.epoch = Epoch(state.epoch.0 + 1);
             }
             Change::Sealed
         }

@@ -269,6 +269,11 @@ impl StoreClock {
         self.compare();
     }
 
+    /// Follows a membership change: majorities are now of this store and `others`.
+    pub fn set_others(&self, others: &[StoreId]) {
+        self.compared.lock().readings.set_others(others);
+    }
+
     /// Whose clock it is.
     pub fn store(&self) -> StoreId {
         self.store

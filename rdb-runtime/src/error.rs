@@ -141,6 +141,14 @@ impl Error {
         Error::new(Reason::NotReady, text).with("doing", doing)
     }
 
+    /// A store that is being removed accepts no more requests.
+    pub fn leaving(store: rdb_types::StoreId) -> Error {
+        let text = format!("store {store} is leaving the cluster; use another store");
+        Error::new(Reason::NotReady, text)
+            .with("doing", "leaving its cluster")
+            .outcome(Outcome::NotApplied)
+    }
+
     /// How long a client should wait before it repeats; `None` where it must not, or where the same request
     /// meets the same refusal again.
     ///

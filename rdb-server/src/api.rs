@@ -12,6 +12,7 @@
 //! | [`conflicts`] | list, restore and dismiss writes that lost a conflict |
 //! | [`backup`], [`restore`] | stream a backup, and load one |
 //! | [`admin`] | cluster status, leadership transfer, reload, log level, clock |
+//! | [`members`] | add, list, remove, promote and demote stores |
 //! | [`health`] | readiness and metrics |
 //!
 //! Invariant: every operation passes through [`Api::admit`] before it reads or changes any data.
@@ -23,6 +24,7 @@ mod context;
 mod error;
 mod health;
 mod kv;
+mod members;
 mod modes;
 mod namespaces;
 mod operation;
@@ -100,6 +102,9 @@ impl Api {
         namespace: Option<&str>,
     ) -> Result<Instant, Error> {
         tracing::trace!(caller = ?context.caller, operation = operation.name(), namespace, "request");
+        if operation.needs_replica() {
+            self.namespaces.check_serving()?;
+        }
         let Some(deadline) = context.deadline else {
             return Ok(self.default_deadline());
         };

@@ -1,6 +1,6 @@
 //! Cluster membership and bootstrap.
 //!
-//! Holds a store's identity, its promise and the bootstrap config (`ClusterPlan`), and validates other stores with
+//! Holds a store's identity, its promise, the bootstrap config (`ClusterPlan`) and the current [`roster`], and validates other stores with
 //! [`handshake`]. This module does no I/O: it returns a [`Step`] for anything that must be persisted first.
 //!
 //! # Bootstrap
@@ -25,27 +25,31 @@
 //!    promised in both would hold two promises (1, 2). A second cluster would need a second data directory for
 //!    every id in the list, which amounts to starting over.
 //!
+//! A store with `--join` takes no part in this. It adopts the config once the roster names its disk.
+//!
 //! # Invariants
 //!
-//! - At most one config names a disk, and a disk adopts only a config that names it.
-//! - Only the handshake is served unless both stores hold the same cluster's config. Neither ever loses it, so no
-//!   other cluster is served and a stream's validation never goes stale.
+//! - A disk belongs to at most one cluster, whose config or roster names it.
+//! - Only the handshake is served unless both stores hold the same cluster's config. Neither loses it while it
+//!   runs, so no other cluster is served.
 //! - A wiped disk never votes under its old id, because its UUID is not in the config.
 //! - An older copy of a disk stops voting once it meets a store that has seen an incarnation it lacks
 //!   ([`incarnations`]).
 
 mod handshake;
 pub mod incarnations;
+pub mod roster;
 
 pub use handshake::{End, HandshakeInfo, Verdict, judge, keeps_promise};
 
 use parking_lot::Mutex;
-use rdb_proto::raft::{ClusterPlan, Hello, HelloReply, Member, Start, Starts};
+use rdb_proto::raft::{ClusterPlan, Hello, HelloReply, Member, Roster, Start, Starts};
 use rdb_proto::{WIRE_MAJOR, WIRE_MINOR};
 use rdb_raft::StoreNode;
 use rdb_raft::transport::{Greeting, Handshake};
 use rdb_runtime::error::Error;
 use rdb_types::{Reason, StoreId};
+use roster::Addresses;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::Notify;
@@ -58,21 +62,27 @@ pub struct Cluster {
     changed: Notify,
     /// Tells whoever runs the store that its disk is outdated.
     ended: Notify,
-    /// Configured addresses; they win over those in the plan, so that a store can move.
-    addresses: BTreeMap<StoreId, String>,
-    /// Hands what was seen of another store to the disk.
-    note: NoteSeen,
+    persist: Persist,
 }
 
-/// Hands a start that was seen of a store to the disk, without waiting. What this store writes afterwards
-/// must not be durable before it.
-pub type NoteSeen = Box<dyn Fn(u32, Start) + Send + Sync>;
+/// Something learned from another store that must survive a restart.
+pub enum Learned {
+    /// The latest start of that store.
+    Start(u32, Start),
+    /// A newer roster.
+    Roster(Roster),
+}
+
+/// Queues a write without waiting for it. What this store writes afterwards must not be durable before it.
+pub type Persist = Box<dyn Fn(Learned) + Send + Sync>;
 
 /// The membership state loaded from disk.
 #[derive(Default)]
 pub struct StoredMembership {
     /// What its cluster started from.
     pub plan: Option<ClusterPlan>,
+    /// The members, if they were ever recorded apart from the plan.
+    pub roster: Option<Roster>,
     /// The planner's disk that it has promised itself to.
     pub promised: Option<Member>,
     /// The starts of the disk, this one included.
@@ -86,12 +96,17 @@ struct State {
     card: HandshakeInfo,
     /// The last start of each other store; on disk, or on its way there before anything that comes of it.
     seen: BTreeMap<u32, Start>,
-    /// This disk is an older copy of the store's.
+    addresses: Addresses,
+    /// Whether it is to join an existing cluster instead of bootstrapping one, and why it has not yet.
+    joining: Option<String>,
+    /// Whether another store has accepted this one as a member since the start.
+    admitted: bool,
+    /// This store was removed, or this disk is an older copy of the store's.
     outdated: Option<Error>,
     /// The planner's disk, as it answered; a promise to it is not on disk yet.
     wanted: Option<Member>,
     /// A plan that another store sent and that is not on disk here yet.
-    offered: Option<ClusterPlan>,
+    offered: Option<(ClusterPlan, Option<Roster>)>,
     fatal: Option<Error>,
     /// Stores without a cluster that agreed with this one when they were last dialled.
     agreed: BTreeMap<u32, Member>,
@@ -111,8 +126,10 @@ pub enum Step {
     Promise(Member),
     /// All agree: draw up the plan with these members.
     Plan(Vec<Member>),
-    /// Write this plan to disk.
-    Adopt(ClusterPlan),
+    /// Ask to be added to the cluster at the `--join` addresses. The text says why that has not succeeded yet.
+    Join(String),
+    /// Write this plan and roster to disk.
+    Adopt(ClusterPlan, Option<Roster>),
     /// This store belongs to a cluster.
     Run(ClusterPlan),
 }
@@ -125,11 +142,14 @@ impl State {
         if let Some(plan) = &self.card.plan {
             return Ok(Step::Run(plan.clone()));
         }
-        if let Some(plan) = &self.offered {
-            return Ok(Step::Adopt(plan.clone()));
+        if let Some((plan, roster)) = &self.offered {
+            return Ok(Step::Adopt(plan.clone(), roster.clone()));
         }
         if let Some(error) = &self.fatal {
             return Err(error.clone());
+        }
+        if let Some(why) = &self.joining {
+            return Ok(Step::Join(why.clone()));
         }
         if let (None, Some(wanted)) = (&self.card.promised, &self.wanted) {
             return Ok(Step::Promise(wanted.clone()));
@@ -151,6 +171,38 @@ impl State {
         Ok(Step::Ask { missing, planner })
     }
 
+    /// The current members. Empty before the store belongs to a cluster.
+    fn members(&self) -> &[Member] {
+        match (&self.card.roster, &self.card.plan) {
+            (Some(roster), _) => &roster.members,
+            (None, Some(plan)) => &plan.members,
+            (None, None) => &[],
+        }
+    }
+
+    fn set_roster(&mut self, roster: Roster) {
+        // An unchanged entry may be older than the address from that store's last handshake.
+        let moved = roster
+            .members
+            .iter()
+            .filter(|member| !self.members().contains(member));
+        for member in moved.collect::<Vec<_>>() {
+            self.addresses.advertises(member);
+        }
+        if let Some(error) = roster::removal(&roster, self.card.member.store_id) {
+            self.outdated.get_or_insert(error);
+        }
+        self.card.roster = Some(roster);
+    }
+
+    fn set_plan(&mut self, plan: ClusterPlan, roster: Option<Roster>) {
+        self.addresses.bootstrapped(&plan);
+        self.card.plan = Some(plan);
+        if let Some(roster) = roster {
+            self.set_roster(roster);
+        }
+    }
+
     /// What this store says of itself to another.
     fn card_for(&self, other: u32) -> HandshakeInfo {
         HandshakeInfo {
@@ -168,7 +220,11 @@ impl State {
             End::Called => None,
         };
         match verdict {
-            Verdict::Member => (Ok(true), false),
+            Verdict::Member => {
+                self.admitted = true;
+                self.addresses.advertises(them);
+                (Ok(true), false)
+            }
             Verdict::Wait => (Ok(false), false),
             Verdict::Agree => {
                 let news = counted.as_ref() != Some(them);
@@ -180,13 +236,13 @@ impl State {
                 self.wanted.get_or_insert(planner);
                 (Ok(false), news)
             }
-            Verdict::Adopt(plan) => {
+            Verdict::Adopt(plan, roster) => {
                 let news = self.offered.is_none();
-                self.offered.get_or_insert(plan);
+                self.offered.get_or_insert((plan, roster));
                 (Ok(false), news)
             }
             Verdict::Stranger(error) if end == End::Called => {
-                tracing::warn!(store = them.store_id, %error, "sent the bootstrap config to a store that is not a member");
+                tracing::warn!(store = them.store_id, %error, "rejected a store that is not a member");
                 (Ok(false), false)
             }
             Verdict::Stranger(error) | Verdict::Refuse(error) => (Err(error), false),
@@ -209,10 +265,11 @@ impl Cluster {
         me: Member,
         peers: &BTreeMap<StoreId, String>,
         kept: StoredMembership,
-        note: NoteSeen,
+        persist: Persist,
     ) -> Option<Arc<Cluster>> {
         let StoredMembership {
             plan,
+            roster,
             promised,
             starts,
             seen,
@@ -220,10 +277,15 @@ impl Cluster {
         let id = StoreId::new(u64::from(me.store_id))?;
         let peer_ids: BTreeSet<u32> = first_members(id, peers);
         let is_planner = peer_ids.first() == Some(&me.store_id);
-        for member in plan.iter().flat_map(|plan| &plan.members) {
+        let known = roster.as_ref().map(|roster| &roster.members);
+        for member in known
+            .or(plan.as_ref().map(|plan| &plan.members))
+            .into_iter()
+            .flatten()
+        {
             let given = StoreId::new(u64::from(member.store_id)).and_then(|id| peers.get(&id));
             if let Some(given) = given.filter(|given| **given != member.address) {
-                tracing::warn!(store = member.store_id, %given, known = member.address, "a store's --peer address differs from the bootstrap config; using the --peer address");
+                tracing::warn!(store = member.store_id, %given, known = member.address, "a store's --peer address differs from the one that it last advertised; trying the --peer address first");
             }
         }
         let card = HandshakeInfo {
@@ -231,12 +293,19 @@ impl Cluster {
             peers: peer_ids,
             promised: promised.or_else(|| is_planner.then(|| me.clone())),
             member: me,
-            plan,
+            plan: None,
+            roster: None,
             starts,
             seen: None,
         };
-        let state = State {
+        let configured = peers
+            .iter()
+            .map(|(id, address)| (u32::from(id.get()), address.clone()));
+        let mut state = State {
             card,
+            addresses: Addresses::new(configured.collect()),
+            joining: None,
+            admitted: false,
             seen,
             outdated: None,
             wanted: None,
@@ -244,13 +313,15 @@ impl Cluster {
             fatal: None,
             agreed: BTreeMap::new(),
         };
+        if let Some(plan) = plan {
+            state.set_plan(plan, roster);
+        }
         Some(Arc::new(Cluster {
             me: id,
             state: Mutex::new(state),
             changed: Notify::new(),
             ended: Notify::new(),
-            addresses: peers.clone(),
-            note,
+            persist,
         }))
     }
 
@@ -279,7 +350,11 @@ impl Cluster {
     pub fn others(&self) -> Vec<StoreId> {
         let state = self.state.lock();
         let ids: BTreeSet<u32> = match &state.card.plan {
-            Some(plan) => plan.members.iter().map(|member| member.store_id).collect(),
+            Some(_) => state
+                .members()
+                .iter()
+                .map(|member| member.store_id)
+                .collect(),
             None => state.card.peers.clone(),
         };
         ids.into_iter()
@@ -295,9 +370,68 @@ impl Cluster {
     }
 
     /// The plan is on disk: from now on this store belongs to the cluster.
-    pub fn joined(&self, plan: ClusterPlan) {
-        self.state.lock().card.plan = Some(plan);
+    pub fn joined(&self, plan: ClusterPlan, roster: Option<Roster>) {
+        self.state.lock().set_plan(plan, roster);
         self.changed.notify_one();
+    }
+
+    /// Makes a store without a cluster join one instead of bootstrapping. `why`: what it is waiting for.
+    pub fn wait_to_join(&self, why: String) {
+        let mut state = self.state.lock();
+        state.joining = Some(why);
+        // So that no bootstrap coordinator counts it.
+        (state.card.peers, state.card.promised) = (BTreeSet::new(), None);
+    }
+
+    /// The revision of this store's roster.
+    pub fn roster_revision(&self) -> u64 {
+        self.state.lock().card.revision()
+    }
+
+    /// This store's roster, if it is newer than `revision`.
+    pub fn roster_after(&self, revision: u64) -> Option<Roster> {
+        let state = self.state.lock();
+        let roster = state.card.roster.as_ref();
+        roster.filter(|roster| roster.revision > revision).cloned()
+    }
+
+    /// Adopts a roster of this cluster, if it is newer.
+    pub fn learn(&self, roster: Roster) {
+        self.learn_in(&mut self.state.lock(), roster);
+    }
+
+    /// As [`Cluster::learn`], for a roster from the local store table, whose revision grows with every metadata change.
+    pub fn learn_if_changed(&self, roster: Roster) {
+        let mut state = self.state.lock();
+        let removed = state
+            .card
+            .roster
+            .as_ref()
+            .map_or(&[][..], |known| &known.removed);
+        if roster.members != state.members() || roster.removed != removed {
+            self.learn_in(&mut state, roster);
+        }
+    }
+
+    fn learn_in(&self, state: &mut State, roster: Roster) {
+        if roster.revision > state.card.revision() {
+            (self.persist)(Learned::Roster(roster.clone()));
+            state.set_roster(roster);
+            self.ended.notify_one();
+        }
+    }
+
+    /// Why a store's requests are rejected, if it was removed.
+    pub fn removal(&self, store: StoreId) -> Option<Error> {
+        let state = self.state.lock();
+        roster::removal(state.card.roster.as_ref()?, u32::from(store.get()))
+    }
+
+    /// Whether this store was drained and removed while it ran, as opposed to started after its removal.
+    pub fn has_left(&self) -> bool {
+        let state = self.state.lock();
+        let mut removed = state.card.roster.iter().flat_map(|roster| &roster.removed);
+        state.admitted && removed.any(|it| it.drained && it.store_id == u32::from(self.me.get()))
     }
 
     /// What start-up has to do next.
@@ -340,7 +474,11 @@ impl Cluster {
             // Under the lock, so that the disk hears of starts in their order; and before the other is
             // served: what comes of that is written behind it.
             state.seen.insert(them.member.store_id, start);
-            (self.note)(them.member.store_id, start);
+            (self.persist)(Learned::Start(them.member.store_id, start));
+        }
+        let is_same_cluster = me.plan.is_some() && cluster_id(&me) == cluster_id(them);
+        if let Some(roster) = them.roster.clone().filter(|_| is_same_cluster) {
+            self.learn_in(&mut state, roster);
         }
         let (answer, changed) = state.take(&them.member, verdict, end);
         drop(state);
@@ -395,6 +533,7 @@ impl Handshake for Cluster {
             to_store: u32::from(to.get()),
             peers: peers_to_wire(&card.peers),
             plan: card.plan,
+            roster: card.roster,
             promised: card.promised,
             starts: Some(card.starts),
             seen: card.seen,
@@ -417,6 +556,7 @@ impl Handshake for Cluster {
             peers: peers_of_wire(&hello.peers),
             promised: hello.promised.clone(),
             plan: hello.plan.clone(),
+            roster: hello.roster.clone(),
             starts: hello.starts.clone().unwrap_or_default(),
             seen: hello.seen,
         };
@@ -431,6 +571,7 @@ impl Handshake for Cluster {
                 me: Some(card.member),
                 peers: peers_to_wire(&card.peers),
                 plan: card.plan,
+                roster: card.roster,
                 promised: card.promised,
                 starts: Some(card.starts),
                 seen: card.seen,
@@ -455,6 +596,7 @@ impl Handshake for Cluster {
             peers: peers_of_wire(&reply.peers),
             promised: reply.promised.clone(),
             plan: reply.plan.clone(),
+            roster: reply.roster.clone(),
             starts: reply.starts.clone().unwrap_or_default(),
             seen: reply.seen,
         };
@@ -468,15 +610,15 @@ impl Handshake for Cluster {
     }
 
     fn address_of(&self, store: StoreId) -> Option<String> {
-        if let Some(address) = self.addresses.get(&store) {
-            return Some(address.clone());
-        }
         let state = self.state.lock();
-        let plan = state.card.plan.as_ref()?;
-        plan.members
-            .iter()
-            .find(|member| member.store_id == u32::from(store.get()))
-            .map(|member| member.address.clone())
+        let id = u32::from(store.get());
+        let is_known = state.card.plan.is_none() || roster::find(state.members(), id).is_some();
+        state.addresses.of(id).filter(|_| is_known).cloned()
+    }
+
+    fn dial_failed(&self, store: StoreId, address: &str) {
+        let addresses = &mut self.state.lock().addresses;
+        addresses.dial_failed(u32::from(store.get()), address);
     }
 }
 

@@ -8,9 +8,10 @@
 use clap::Parser;
 use rdb_server::config::{self, Cli, Config, LogConfig, LogFormat, Origins, ThisHost};
 use rdb_server::logging::{self, LogLevel};
-use rdb_server::server::{NewConfig, Store, StoreOptions, open_files, preflight};
+use rdb_server::server::offline::StoppedStore;
+use rdb_server::server::{NewConfig, StartError, Store, StoreOptions, open_files, preflight};
 use rdb_server::service_manager;
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 use std::pin::pin;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -93,7 +94,32 @@ fn run_process() -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return fail(&format!("cannot start: {error}")),
     };
+    if cli.recover {
+        let recovered = runtime.block_on(recover(&loaded.config, cli.yes));
+        return recovered.unwrap_or_else(|error| fail(&error.to_string()));
+    }
     runtime.block_on(run(loaded, cli, level))
+}
+
+/// Runs `--recover`.
+async fn recover(config: &Config, mut confirmed: bool) -> Result<ExitCode, StartError> {
+    let store = StoppedStore::open(&config.store.data_dir)?;
+    print!("{}", store.report().await?);
+    if !confirmed && std::io::stdin().is_terminal() {
+        eprint!("Make this store a new cluster of one? [y/N] ");
+        let answer = std::io::stdin().lines().next().and_then(Result::ok);
+        confirmed =
+            answer.is_some_and(|it| matches!(it.trim().to_lowercase().as_str(), "y" | "yes"));
+    }
+    if !confirmed {
+        return Ok(fail("nothing was changed: pass --yes to recover"));
+    }
+    let (cluster, id) = (store.recover().await?, store.disk.me);
+    println!(
+        "Store {id} is now the only member of cluster {cluster}. Start it as before (--store-id {id}), \
+         restart its clients, and add stores with --join."
+    );
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Runs `--check-config` and `--print-config`.
@@ -194,6 +220,7 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
             }
         }
     };
+    let failed = failed.filter(|_| !store.has_left());
     service_manager::stopping();
     if failed.is_none() {
         tokio::select! {

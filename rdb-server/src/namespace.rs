@@ -7,7 +7,9 @@ use crate::peer::Peer;
 use crate::peer::desired_state::DesiredMode;
 use crate::peer_manager::PeerManager;
 use rdb_proto::convert;
-use rdb_proto::raft::{self, CreateNamespaceCommand, NamespaceRow, command, command_outcome};
+use rdb_proto::raft::{
+    self, CreateNamespaceCommand, MemberState, NamespaceRow, command, command_outcome,
+};
 use rdb_region::meta::{self, MetaState};
 use rdb_region::modes::data_regions;
 use rdb_runtime::error::{Error, Outcome};
@@ -61,6 +63,28 @@ impl Namespaces {
             .peer(RegionId::META)
             .and_then(|peer| peer.cell().with(|summary| summary.meta.clone()))
             .unwrap_or_default()
+    }
+
+    /// Whether any store is being removed.
+    pub(crate) fn is_store_leaving(&self) -> bool {
+        let tables = self.tables();
+        tables
+            .stores
+            .values()
+            .any(|row| row.state() == MemberState::Leaving)
+    }
+
+    /// Fails while this store is joining, and once it is leaving.
+    ///
+    /// A store that was never `UP` has therefore accepted no writes, and can be removed without a fence.
+    pub(crate) fn check_serving(&self) -> Result<(), Error> {
+        let (tables, me) = (self.tables(), self.manager.context().me);
+        let row = tables.stores.get(&me).or_else(|| tables.removed.get(&me));
+        match row.map(raft::StoreRow::state) {
+            None | Some(MemberState::Up) => Ok(()),
+            Some(MemberState::Joining) => Err(Error::joining().outcome(Outcome::NotApplied)),
+            Some(MemberState::Leaving | MemberState::Removed) => Err(Error::leaving(me)),
+        }
     }
 
     /// Names and policies of all namespaces, as far as this store has applied the tables.

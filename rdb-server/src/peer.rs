@@ -12,6 +12,7 @@ pub mod corruption;
 pub mod desired_state;
 mod disk_space;
 pub mod eventual;
+mod members;
 mod monitor;
 mod quarantine;
 pub mod quorum;
@@ -23,6 +24,7 @@ mod snapshot_server;
 pub mod strong;
 pub mod switch;
 
+use crate::cluster::Cluster;
 use crate::config::LiveConfig;
 use commits::Commits;
 use consensus::Consensus;
@@ -75,6 +77,8 @@ pub struct PeerContext {
     pub clock: Arc<StoreClock>,
     /// The way to other stores.
     pub transport: SharedTransport,
+    /// Who they are.
+    pub cluster: Arc<Cluster>,
     /// When each other store was heard of.
     pub contacts: Arc<Contacts>,
     /// How this store and the others are off for room.
@@ -130,6 +134,8 @@ pub struct Peer {
     /// Snapshots for other replicas, which the log is kept for.
     snapshots_in_flight: InFlightSnapshots,
     progress: Progress,
+    /// While this replica leads: what each store's membership change is waiting for.
+    member_waits: Mutex<BTreeMap<StoreId, String>>,
     served_snapshots: tokio::sync::Mutex<BTreeMap<StoreId, ServedSnapshot>>,
     stop: CancellationToken,
 }
@@ -144,11 +150,12 @@ impl Peer {
     ) -> Result<Arc<Peer>, Error> {
         let region = RegionId(descriptor.id);
         let (stop, damage) = (CancellationToken::new(), Arc::new(Corruption::none(region)));
-        let mut opened = Consensus::open(context, &descriptor, &damage, &stop).await?;
+        let is_founder = founders.contains(&context.me);
+        let mut opened = Consensus::open(context, &descriptor, is_founder, &damage, &stop).await?;
         if opened.is_ahead_of_log().await {
             // It has taken a fresh copy while it was opened, and the library believes that the log goes as far.
             opened.raft.shutdown().await;
-            opened = Consensus::open(context, &descriptor, &damage, &stop).await?;
+            opened = Consensus::open(context, &descriptor, is_founder, &damage, &stop).await?;
         }
         let Consensus {
             raft,
@@ -232,6 +239,7 @@ impl Peer {
             damage,
             snapshots_in_flight,
             progress: Progress::default(),
+            member_waits: Mutex::default(),
             served_snapshots: tokio::sync::Mutex::default(),
             stop: stop.clone(),
         });
@@ -461,7 +469,7 @@ impl Peer {
         }
         if let peer_request::Body::TransferLeader(transfer) = &request
             && transfer.to == u64::from(self.me.get())
-            && self.cell.with(|summary| summary.fresh_copy.is_some())
+            && self.is_resyncing()
         {
             // Elected it could answer nobody before it has its copy.
             let declined = raft::TransferLeaderReply { accepted: false };
@@ -590,10 +598,15 @@ impl Peer {
             }
         }
         let followers = self.raft.status().followers().into_iter();
+        let (voters, retired) = (
+            self.quorum.voters(),
+            self.cell.with(|summary| summary.retired.clone()),
+        );
         let caught_up = followers
+            .filter(|(store, _)| voters.contains(store))
             // An unreachable store may have the whole log, but cannot take over.
             .filter(|(store, _)| !self.is_silent(*store))
-            .max_by_key(|(_, matched)| *matched);
+            .max_by_key(|(store, matched)| (!retired.contains(store), *matched));
         let Some(best) = to.or(caught_up.map(|(store, _)| store)) else {
             return Ok(false);
         };

@@ -178,7 +178,12 @@ impl PeerManager {
         let round_trips = self.context.contacts.round_trips().into_iter();
         let round_trips =
             round_trips.map(|(store, time)| (u32::from(store.get()), time.as_micros() as u64));
+        let contact_ages = self.cluster.others().into_iter().filter_map(|store| {
+            let age = self.contacts.age(store)?;
+            Some((u32::from(store.get()), age.as_millis() as u64))
+        });
         raft::StoreStatus {
+            contact_age_ms: contact_ages.collect(),
             round_trip_us: round_trips.collect(),
             member: Some(self.facts.member.clone()),
             regions: self.peers().iter().map(|peer| peer.report()).collect(),
@@ -285,16 +290,21 @@ impl PeerHandler for PeerManager {
         timeout: Duration,
     ) -> BoxFuture<'static, Result<peer_response::Body, Error>> {
         self.contacts.heard_from(from);
+        // Also for a removed store, which learns of its removal from the roster.
+        if let peer_request::Body::ClockReading(asked) = request {
+            let reading = peer_response::Body::ClockReading(raft::ClockReading {
+                unix_ms: self.context.clock.unix_ms(),
+                room: self.context.disk_levels.own().to_wire(),
+                roster: self.cluster.roster_after(asked.roster_revision),
+            });
+            return Box::pin(async move { Ok(reading) });
+        }
+        if let Some(error) = self.cluster.removal(from) {
+            return Box::pin(async move { Err(error) });
+        }
         if let peer_request::Body::Status(_) = request {
             let status = self.status();
             return Box::pin(async move { Ok(peer_response::Body::Status(status)) });
-        }
-        if let peer_request::Body::ClockReading(_) = request {
-            let unix_ms = self.context.clock.unix_ms();
-            let room = self.context.disk_levels.own().to_wire();
-            let reading = raft::ClockReading { unix_ms, room };
-            let reading = peer_response::Body::ClockReading(reading);
-            return Box::pin(async move { Ok(reading) });
         }
         match self.peer(region) {
             Some(peer) => {

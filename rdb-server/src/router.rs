@@ -101,6 +101,9 @@ const SWITCHES_UNDER_A_READ: usize = 8;
 const READ_AGAIN: usize = 3;
 /// How long a read waits at most until this replica has seen what its session has.
 const CATCH_UP: Duration = Duration::from_secs(2);
+/// How long a write waits for the seal that removes a store, and how often it is tried meanwhile.
+const FENCE_TIMEOUT: Duration = Duration::from_secs(2);
+const FENCE_RETRY: Duration = Duration::from_millis(5);
 /// Bytes of values in the answer to one request, at most one value more: a request of a megabyte may name keys
 /// with a hundred gigabytes.
 const ANSWER_BYTES: usize = 32 << 20;
@@ -493,6 +496,41 @@ impl Router {
     /// `ops` come without namespace id, and with an epoch only where they may be written in no other: both are
     /// filled in here.
     pub async fn write(
+        &self,
+        namespace: &str,
+        ops: Vec<(WriteOp, u64)>,
+        deadline: Instant,
+    ) -> Vec<Result<Written, Error>> {
+        if !self.namespaces.is_store_leaving() {
+            return self.write_once(namespace, ops, deadline).await;
+        }
+        // A removal pauses each eventual namespace for a moment. Its clients asked for no switch, so hide it from them.
+        let until = deadline.min(Instant::now() + FENCE_TIMEOUT);
+        let mut answers = self.write_once(namespace, ops.clone(), deadline).await;
+        loop {
+            let is_paused = |at: &usize| {
+                let reason = answers[*at]
+                    .as_ref()
+                    .err()
+                    .filter(|error| !error.is_unknown());
+                let reason = reason.map(|error| error.reason);
+                ops[*at].0.epoch == 0
+                    && matches!(reason, Some(Reason::ModeSwitching | Reason::ModeChanged))
+            };
+            let paused: Vec<usize> = (0..ops.len()).filter(is_paused).collect();
+            if paused.is_empty() || Instant::now() + 2 * FENCE_RETRY >= until {
+                return answers;
+            }
+            tokio::time::sleep(FENCE_RETRY).await;
+            let again = paused.iter().map(|at| ops[*at].clone()).collect();
+            let again = self.write_once(namespace, again, deadline).await;
+            for (at, answer) in paused.into_iter().zip(again) {
+                answers[at] = answer;
+            }
+        }
+    }
+
+    async fn write_once(
         &self,
         namespace: &str,
         ops: Vec<(WriteOp, u64)>,

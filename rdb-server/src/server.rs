@@ -14,6 +14,8 @@
 
 mod disk;
 mod front_ends;
+#[doc(hidden)]
+pub mod offline;
 pub mod open_files;
 pub mod preflight;
 mod task_scope;
@@ -222,6 +224,11 @@ impl Store {
             // Stopped in order: nothing failed.
             Err(_) => std::future::pending().await,
         }
+    }
+
+    /// Whether the store was drained and removed from its cluster while it ran. [`Store::failed`] resolves then too.
+    pub fn has_left(&self) -> bool {
+        self.front_ends.core().cluster().has_left()
     }
 
     /// Reloads the configuration and logs the result.

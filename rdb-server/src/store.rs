@@ -2,17 +2,20 @@
 //!
 //! Wires the components together and runs their lifecycle: joins the cluster ([`joining`]), compares clocks,
 //! monitors disk space ([`disk_monitor`]), opens the regions, and reconciles them with the cluster metadata
-//! ([`switches`], [`mismatches`]). [`crate::server`] adds listeners, connections and process handling. The
+//! ([`membership`], [`switches`], [`mismatches`]). [`crate::server`] adds listeners, connections and process handling. The
 //! simulator runs the same core with simulated I/O.
 
 pub(crate) mod clocks;
 pub mod disk_monitor;
 mod incarnations;
 pub mod joining;
+mod membership;
 mod mismatches;
 mod neighbours;
+pub mod recovery;
 pub mod reload;
 mod switches;
+pub mod unreplicated;
 
 use crate::cluster::{Cluster, StoredMembership, first_members};
 use crate::config::{Config, LiveConfig};
@@ -24,7 +27,7 @@ use crate::peer_manager::{PeerManager, StoreFacts};
 use crate::router::Router;
 use crate::telemetry::metrics::Metrics;
 use arc_swap::ArcSwap;
-use joining::{same_members, stored_plan, stored_promise};
+use joining::{SendJoin, same_members, stored_plan, stored_promise, stored_roster};
 pub(crate) use mismatches::declared_mode;
 use rdb_proto::raft::Member;
 use rdb_raft::contacts::{ContactTracker, Contacts};
@@ -128,6 +131,7 @@ pub struct StoreCore {
     committer: Committer,
     cluster: Arc<Cluster>,
     transport: SharedTransport,
+    send_join: SendJoin,
     manager: Arc<PeerManager>,
     namespaces: Namespaces,
     metrics: Arc<Metrics>,
@@ -160,6 +164,7 @@ impl StoreCore {
     /// The disk cannot be used, or belongs to another cluster.
     pub fn open(
         setup: StoreSetup,
+        send_join: SendJoin,
         connect: impl FnOnce(StoreId, &Arc<Cluster>) -> SharedTransport,
     ) -> Result<Arc<StoreCore>, StartError> {
         let StoreSetup {
@@ -206,9 +211,12 @@ impl StoreCore {
             .iter()
             .filter_map(|(id, address)| Some((StoreId::new(u64::from(*id))?, address.clone())))
             .collect();
+        let roster = stored_roster(engine.as_ref())?;
         let list = match &plan {
             Some(plan) => {
-                same_members(plan, me, &peers)?;
+                if !peers.is_empty() {
+                    same_members(plan, roster.as_ref(), &first_members(me, &peers))?;
+                }
                 None
             }
             None => Some(first_members(me, &peers)),
@@ -216,12 +224,16 @@ impl StoreCore {
         let kept = StoredMembership {
             promised: stored_promise(engine.as_ref(), &member, list.as_ref())?,
             plan,
+            roster,
             seen: incarnations::seen(engine.as_ref())?,
             starts: incarnations::count_start(engine.as_ref(), incarnation)?,
         };
-        let note = incarnations::notes(committer.clone());
-        let cluster = Cluster::new(member.clone(), &peers, kept, note)
+        let persist = incarnations::persist(committer.clone());
+        let cluster = Cluster::new(member.clone(), &peers, kept, persist)
             .ok_or_else(|| StartError::Disk("the store has no id".into()))?;
+        if list.is_some() && !config.cluster.join.is_empty() {
+            cluster.wait_to_join("no response from the --join addresses yet".to_owned());
+        }
         let contacts = Arc::new(Contacts::new());
         let transport: SharedTransport =
             ContactTracker::new(connect(me, &cluster), contacts.clone());
@@ -236,6 +248,7 @@ impl StoreCore {
             committer: committer.clone(),
             clock,
             transport: transport.clone(),
+            cluster: cluster.clone(),
             contacts,
             disk_levels: Arc::default(),
             reserve,
@@ -274,6 +287,7 @@ impl StoreCore {
             committer,
             cluster,
             transport,
+            send_join,
             manager,
             namespaces,
             metrics,
@@ -363,7 +377,11 @@ impl StoreCore {
                 }
             }
             if let Err(error) = lived {
-                tracing::error!(%error, "this store cannot continue");
+                if core.cluster.has_left() {
+                    tracing::info!("this store has left the cluster");
+                } else {
+                    tracing::error!(%error, "this store cannot continue");
+                }
                 core.failed.send_replace(Some(error.message.into()));
             }
         })
@@ -372,7 +390,7 @@ impl StoreCore {
     /// Everything that a store does by itself.
     async fn live(&self) -> Result<(), Error> {
         let plan = self.join().await?;
-        tracing::info!(cluster = %plan.cluster_id, members = plan.members.len(), regions = plan.regions.len(), "member of the cluster");
+        tracing::info!(cluster = %plan.cluster_id, members = self.cluster.others().len() + 1, regions = plan.regions.len(), "member of the cluster");
         // Before the regions: nothing is stamped until the clock knows that it is one of several.
         self.compare_clocks();
         let bootstraps = self
@@ -381,6 +399,9 @@ impl StoreCore {
             .is_some();
         for descriptor in &plan.regions {
             let peer = self.manager.open(descriptor.clone()).await?;
+            if peer.id() == RegionId::META {
+                self.report_replacement();
+            }
             if bootstraps {
                 peer.initialize(Cluster::nodes(&plan)).await?;
             }
@@ -392,6 +413,8 @@ impl StoreCore {
             futures::join!(
                 self.declare_changes(),
                 self.install_namespaces(),
+                self.finish_joining(),
+                self.change_members(),
                 self.drive_switches(),
                 self.look_for_mismatches(),
             );

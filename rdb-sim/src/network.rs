@@ -18,7 +18,9 @@ use rdb_proto::raft::{peer_request, peer_response};
 use rdb_raft::transport::{Handshake, Lane, PeerHandler, Transport, TransportError};
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks::Tasks;
+use rdb_server::api::{Api, Caller, RequestContext};
 use rdb_server::cluster::Cluster;
+use rdb_server::store::joining::SendJoin;
 use rdb_types::{RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -117,6 +119,8 @@ pub struct Endpoint {
     pub cluster: Arc<Cluster>,
     /// Where its work runs.
     pub tasks: Tasks,
+    /// Takes join requests.
+    pub api: Arc<Api>,
 }
 
 enum Event {
@@ -190,6 +194,42 @@ impl Network {
             me,
             network: self.clone(),
         })
+    }
+
+    /// How a store sends join requests. They are subject to partitions and loss.
+    pub fn joiner(&self, me: StoreId) -> SendJoin {
+        let network = self.clone();
+        Box::new(move |address, request| {
+            let to = address
+                .trim_start_matches("store-")
+                .parse()
+                .ok()
+                .and_then(StoreId::new);
+            let network = network.clone();
+            Box::pin(async move {
+                let to = to.ok_or("no such address")?;
+                let endpoint = network.cross(me, to).await?;
+                let (api, context) = (endpoint.api, RequestContext::new(Caller::Local, None));
+                let reply = endpoint
+                    .tasks
+                    .spawn(async move { api.join(&context, request).await });
+                let reply = reply.await.map_err(|_| "the connection broke")?;
+                network.cross(to, me).await?;
+                Ok(reply)
+            })
+        })
+    }
+
+    /// Takes as long as one message, and returns the store that it reaches.
+    async fn cross(&self, from: StoreId, to: StoreId) -> Result<Endpoint, &'static str> {
+        let delay = Duration::from_micros(self.0.state.lock().weather.slowest_us);
+        sleep_until(Instant::now() + delay).await;
+        let state = &mut *self.0.state.lock();
+        let is_lost = state.chance.random_range(0..1000) < state.weather.lost_permille;
+        if is_lost || state.cut.contains(&(from, to)) {
+            return Err("no response");
+        }
+        state.stores.get(&to).cloned().ok_or("nobody listens there")
     }
 
     /// Moves messages. Never ends.
@@ -449,6 +489,7 @@ pub fn kind(body: &peer_request::Body) -> &'static str {
         Body::AskSealing(_) => "ask-sealing",
         Body::FetchOrigins(_) => "fetch-origins",
         Body::ReadRegion(_) => "read-region",
+        Body::ReadRequestIds(_) => "read-request-ids",
     }
 }
 

@@ -178,7 +178,8 @@ impl SimStore {
             address: format!("store-{id}"),
             http_address: format!("store-{id}-http"),
         };
-        let opened = tasks.within(|| StoreCore::open(setup, |me, _| network.transport(me)));
+        let opened = tasks
+            .within(|| StoreCore::open(setup, network.joiner(id), |me, _| network.transport(me)));
         let core = match opened {
             Ok(core) => core,
             Err(error) => {
@@ -189,6 +190,7 @@ impl SimStore {
                 return Err(error);
             }
         };
+        let api = Api::new(&core);
         network.plug(
             id,
             Endpoint {
@@ -196,6 +198,7 @@ impl SimStore {
                 handler: core.manager().clone(),
                 cluster: core.cluster().clone(),
                 tasks: tasks.clone(),
+                api: api.clone(),
             },
         );
         core.start();
@@ -213,7 +216,6 @@ impl SimStore {
                 failed(Ended::Failed);
             }
         });
-        let api = Api::new(&core);
         trace.note(format_args!("store {id}: start"));
         self.process = Some(Process {
             core,

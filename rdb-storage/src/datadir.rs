@@ -14,7 +14,7 @@
 //!
 //! - A rejected directory is not modified.
 //! - `STORE` is replaced atomically: write a temporary file, sync, rename, sync the directory.
-//! - The store id and UUID never change. The cluster id is set once.
+//! - The store id and UUID never change. The cluster id is set once, and changes only in a recovery.
 
 mod read_only;
 mod store_file;
@@ -287,6 +287,17 @@ impl DataDir {
                 identity.cluster_id = Some(cluster_id);
                 Ok(())
             }
+        })
+    }
+
+    /// Durably moves the directory to another cluster. Only recovery does this.
+    ///
+    /// # Errors
+    /// Writing failed; then nothing changed.
+    pub fn replace_cluster_id(&self, cluster_id: Uuid) -> Result<(), DataDirError> {
+        self.update(|identity| {
+            identity.cluster_id = Some(cluster_id);
+            Ok(())
         })
     }
 

@@ -11,6 +11,7 @@ pub(crate) mod get;
 pub(crate) mod import;
 pub(crate) mod log_level;
 pub(crate) mod man;
+pub(crate) mod member;
 pub(crate) mod ns;
 pub(crate) mod put;
 mod receipt;
@@ -36,6 +37,7 @@ pub(crate) async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::Scan(scan) => scan.run(&shared).await,
         Command::Watch(watch) => watch.run(&shared).await,
         Command::Ns(ns) => ns.run(&shared).await,
+        Command::Member(member) => member.run(&shared).await,
         Command::Conflicts(conflicts) => conflicts.run(&shared).await,
         Command::Verify(verify) => verify.run(&shared).await,
         Command::Backup(backup) => backup.run(&shared).await,

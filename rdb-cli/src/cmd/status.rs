@@ -16,6 +16,7 @@ use crate::args::{Format, Shared};
 use crate::exit::Error;
 use crate::output;
 use rdb_proto::admin::{ClusterStatusResponse, StoreSummary};
+use rdb_proto::convert::member_state_name;
 use rdb_proto::raft::StoreStatus;
 use serde_json::{Value, json};
 use std::process::ExitCode;
@@ -65,7 +66,7 @@ fn screen(answer: &ClusterStatusResponse, verdict: &Verdict, colours: bool) -> S
             id.to_string(),
             address.to_owned(),
             // Why is a finding below: it would make the table too wide.
-            if store.reachable { "up" } else { "unreachable" }.to_owned(),
+            state(store),
             status.map_or_else(String::new, |_| leads.to_string()),
             status.map_or_else(String::new, |status| uptime(status.uptime_ms)),
             status.map_or_else(String::new, disk),
@@ -195,6 +196,16 @@ fn screen(answer: &ClusterStatusResponse, verdict: &Verdict, colours: bool) -> S
         text += &format!("\nand {further} more eventual namespaces: `flaredb status -o json`");
     }
     text
+}
+
+fn state(store: &StoreSummary) -> String {
+    let state = if store.reachable {
+        member_state_name(store.state())
+    } else {
+        "unreachable"
+    };
+    let role = if store.non_voting { ", non-voting" } else { "" };
+    format!("{state}{role}")
 }
 
 /// Whether to worry, about what, and what to do.
@@ -339,6 +350,8 @@ fn document(answer: &ClusterStatusResponse, verdict: &Verdict) -> Value {
                 "store_id": id,
                 "address": address,
                 "reachable": store.reachable,
+                "state": member_state_name(store.state()),
+                "non_voting": store.non_voting,
                 "error": store.error,
                 "version": status.map(|status| &status.version),
                 "uptime_ms": status.map(|status| status.uptime_ms.to_string()),

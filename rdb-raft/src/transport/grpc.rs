@@ -24,6 +24,7 @@ mod serve;
 
 pub use accept::{Accepted, Incoming, Listen};
 pub use dial::{Dial, Tcp};
+pub use link::explain;
 pub use permits::{Kind, PROBATION, Permit, Permits};
 pub use serve::PeerService;
 

@@ -12,14 +12,18 @@
 use super::{Applier, done, newer, not_installed, refuse};
 use crate::eventual::EventualState;
 use crate::layout::eventual as own;
+use crate::state::stores_from_wire;
 use crate::switching::{self, Change};
 use crate::{layout, removals};
 use bytes::Bytes;
 use rdb_proto::raft::command_outcome::Outcome as Answer;
 use rdb_proto::raft::switch_step::Step;
 use rdb_proto::raft::{self, SwitchStep};
+use rdb_runtime::error::Error;
 use rdb_storage::{Family, StorageError};
-use rdb_types::{Digest, Epoch, GlobalKey, NamespaceId, Skipped, Timestamp, VersionVector};
+use rdb_types::{
+    Digest, Epoch, GlobalKey, Mode, NamespaceId, Skipped, StoreId, Timestamp, VersionVector,
+};
 
 /// Dead rows that one batch removes at most.
 const SWEPT_PER_BATCH: usize = 256;
@@ -47,10 +51,30 @@ impl Applier<'_> {
                     return Err(newer("step of a switch"));
                 };
                 self.seal(namespace, seal)?;
+                if seal.reopen {
+                    self.open(namespace)?;
+                }
             }
             Change::Told | Change::Begun | Change::Aborted => {}
         }
         Ok(done())
+    }
+
+    /// Stops a store's eventual writes, and marks the current eventual periods as needing a fence. A repeat only adds to
+    /// the stores that those fences may leave out.
+    pub(super) fn retire(&mut self, retire: &raft::RetireStore) -> Answer {
+        let store = StoreId::new(u64::from(retire.store_id));
+        let (Some(store), Some(missing)) = (store, stores_from_wire(&retire.accept_missing)) else {
+            return refuse(Error::invalid("store_id", "invalid store id"));
+        };
+        let is_new = self.state.retired.insert(store);
+        for (namespace, state) in &mut self.state.namespaces {
+            if state.mode == Mode::Eventual && (is_new || state.fence_due.is_some()) {
+                state.fence_due.get_or_insert_default().extend(&missing);
+                self.touched.insert(*namespace);
+            }
+        }
+        done()
     }
 
     /// Hands a namespace's records to the replica's own writer: all replicas start from the same.

@@ -12,7 +12,7 @@
 
 use super::EventualState;
 use crate::checkpoint::Checkpoint;
-use rdb_types::{Digest, Epoch, NamespaceId, Skipped, StoreId, VersionVector};
+use rdb_types::{Digest, Dot, Epoch, NamespaceId, Skipped, StoreId, VersionVector};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -292,8 +292,47 @@ impl Reports {
             .try_fold(Duration::ZERO, |oldest, age| Some(oldest.max(age?)))
     }
 
+    /// Whether this replica has, at some time, held all that each responsive replica reported.
+    pub fn has_caught_up(&self, namespace: NamespaceId, now: Instant) -> bool {
+        let heard = self
+            .0
+            .get(&namespace)
+            .into_iter()
+            .flat_map(|of| of.heard.values());
+        let mut recent = heard.filter(|heard| now.saturating_duration_since(heard.at) < RECENT);
+        recent.clone().next().is_some() && recent.all(|heard| heard.fresh_as_of.is_some())
+    }
+
+    /// Whether no replica can provide a write after `dot`. Each of `required` must have reported recently in this epoch.
+    pub fn is_last(
+        &self,
+        namespace: NamespaceId,
+        epoch: Epoch,
+        dot: Dot,
+        required: &BTreeSet<StoreId>,
+        now: Instant,
+    ) -> bool {
+        let heard = self.0.get(&namespace).into_iter().flat_map(|of| &of.heard);
+        let recent = heard.filter(|(_, heard)| {
+            heard.report.epoch == epoch && now.saturating_duration_since(heard.at) < RECENT
+        });
+        let recent: BTreeMap<_, _> = recent.collect();
+        required.iter().all(|store| recent.contains_key(store))
+            && recent
+                .values()
+                .all(|heard| heard.report.vector.get(dot.origin) <= dot.sequence)
+    }
+
+    /// Forgets the reports of stores that are no longer replicas.
+    pub fn retain(&mut self, others: &BTreeSet<StoreId>) {
+        for of in self.0.values_mut() {
+            of.heard.retain(|store, _| others.contains(store));
+            of.lacking.retain(|(store, _), _| others.contains(store));
+        }
+    }
+
     /// Whether nobody else brings a replica the writes of an origin that it misses and this one has: it makes no progress, or the
-    /// origin has fallen silent. Then its progress is the relay's own, and no reason to pause.
+    /// origin has fallen silent or truncated its log. Then its progress is the relay's own, and no reason to pause.
     pub fn needs_relay(
         &self,
         namespace: NamespaceId,
@@ -306,7 +345,9 @@ impl Reports {
             let has = heard.report.vector.get(origin);
             let stands = heard.before.0.get(origin) == has && heard.at >= heard.before.1 + STALLED;
             let is_silent = heard_of(origin).is_none_or(|origin| heard.at >= origin.at + SILENT);
-            has < own.get(origin) && (stands || is_silent)
+            let is_truncated =
+                heard_of(origin).is_some_and(|at| at.report.truncated.get(origin) > has);
+            has < own.get(origin) && (stands || is_silent || is_truncated)
         })
     }
 

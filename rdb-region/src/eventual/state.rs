@@ -114,6 +114,17 @@ impl EventualState {
         }
     }
 
+    /// The state of a new replica whose first snapshot came with this one, and with the source's conflicts and request ids.
+    #[must_use]
+    pub(crate) fn for_new_replica(self) -> EventualState {
+        EventualState {
+            truncated: self.vector.clone(),
+            log_bytes: 0,
+            sequence_bound: 0,
+            ..self
+        }
+    }
+
     /// Entries in all logs.
     pub fn log_entries(&self) -> u64 {
         self.skipped.writes(&self.truncated, &self.vector)

@@ -99,6 +99,8 @@ pub struct Ring {
     breaks: u64,
     /// The number of the first change after the last turn.
     turned: u64,
+    /// Whether the last turn led from one eventual period straight into the next.
+    reopened: bool,
     /// The batches that await their sync, oldest first: the id of each, and the number of its first change.
     held: VecDeque<(u64, u64)>,
 }
@@ -127,6 +129,7 @@ impl Ring {
             turns: 0,
             breaks: 0,
             turned: 0,
+            reopened: false,
             held: VecDeque::new(),
         }
     }
@@ -166,6 +169,7 @@ impl Ring {
     ) {
         self.epoch = epoch;
         if self.time != time {
+            self.reopened = self.time.eventual && time.eventual;
             self.time = time;
             self.since_revision = revision;
             self.own = own();
@@ -366,6 +370,10 @@ impl Ring {
         }
         if !turned {
             self.reach_end(&mut cursor.place, head);
+        } else if cursor.turns + 1 == self.turns && self.reopened {
+            // A new eventual period began because a store left. The mode is the same, so the watch continues.
+            cursor.turns = self.turns;
+            piece.more = true;
         } else if piece.changes.is_empty() {
             return Err(Ended::Turned {
                 time: self.time,

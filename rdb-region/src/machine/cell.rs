@@ -98,6 +98,9 @@ impl SummaryCell {
             if summary.membership.log_id() != state.membership.log_id() {
                 summary.membership.clone_from(&state.membership);
             }
+            if summary.retired != state.retired {
+                summary.retired.clone_from(&state.retired);
+            }
             summary.last_stamp = state.last_stamp;
             summary.revision = state.revision;
             summary.ids = state.ids;

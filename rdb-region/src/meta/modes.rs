@@ -96,7 +96,9 @@ impl MetaState {
         if let Some(stranger) = missing.iter().find(|id| !is_member(**id)) {
             return refused(format!("store {stranger} is not a member of this cluster"));
         }
-        let (members, left) = (self.stores.len(), self.stores.len() - missing.len());
+        let voters = self.voters();
+        let stays = |id: &&StoreId| !missing.contains(&u32::from(id.get()));
+        let (members, left) = (voters.len(), voters.iter().filter(stays).count());
         if left <= members / 2 {
             return refused(format!(
                 "without these only {left} of {members} stores are left: a switch needs a majority of them"

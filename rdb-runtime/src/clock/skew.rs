@@ -65,6 +65,12 @@ pub struct Readings {
 }
 
 impl Readings {
+    /// Changes the cluster to this store and `others`.
+    pub fn set_others(&mut self, others: &[StoreId]) {
+        self.stores = others.len() + 1;
+        self.latest.retain(|store, _| others.contains(store));
+    }
+
     /// No readings yet, in a cluster of `stores` (this one counts).
     pub fn new(stores: usize, max_skew_ms: u64) -> Readings {
         Readings {

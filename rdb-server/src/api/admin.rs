@@ -19,13 +19,15 @@ impl Api {
             let stores = statuses
                 .into_iter()
                 .map(|(store, status)| {
-                    let row = tables.stores.get(&store).and_then(|row| row.member.clone());
+                    let row = tables.stores.get(&store).cloned().unwrap_or_default();
                     let (status, error) = match status {
                         Ok(status) => (Some(status), String::new()),
                         Err(error) => (None, error),
                     };
                     admin::StoreSummary {
-                        member: row,
+                        member: row.member,
+                        state: row.state,
+                        non_voting: row.non_voting,
                         reachable: status.is_some(),
                         error,
                         status,
@@ -36,6 +38,11 @@ impl Api {
             Ok(admin::ClusterStatusResponse {
                 cluster_id: cluster.cluster_id,
                 stores,
+                removed_stores: tables
+                    .removed
+                    .keys()
+                    .map(|id| u32::from(id.get()))
+                    .collect(),
                 last_backup_ms: cluster.last_backup_ms,
                 regions: cluster.regions,
                 namespaces: tables.namespaces.values().cloned().collect(),

@@ -115,6 +115,7 @@ fn membership_problem(cluster: &Cluster) -> Option<String> {
             let missing: Vec<String> = missing.iter().map(u32::to_string).collect();
             format!("waiting for a response from store {}", missing.join(", "))
         }
+        Ok(Step::Join(why)) => why,
         Ok(_) => "it is joining one".to_owned(),
         Err(error) => error.message,
     };
@@ -160,6 +161,9 @@ impl Health {
         if self.leaving.load(Ordering::Acquire) {
             let problem = "this store is shutting down".to_owned();
             checks.push(Check::new("leaving", Some(problem)));
+        }
+        if let Err(error) = self.namespaces.check_serving() {
+            checks.push(Check::new("member", Some(error.message)));
         }
         let initialised = self.namespaces.tables().cluster.is_some();
         checks.push(Check::new(

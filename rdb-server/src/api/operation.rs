@@ -30,6 +30,10 @@ pub(super) enum Operation {
     Reload,
     SetLogLevel,
     AdvanceClock,
+    Join,
+    ListMembers,
+    RemoveMember,
+    SetMemberRole,
     Readiness,
     Metrics,
 }
@@ -65,6 +69,10 @@ impl Operation {
             Self::Reload => "Reload",
             Self::SetLogLevel => "SetLogLevel",
             Self::AdvanceClock => "AdvanceClock",
+            Self::Join => "Join",
+            Self::ListMembers => "ListMembers",
+            Self::RemoveMember => "RemoveMember",
+            Self::SetMemberRole => "SetMemberRole",
             Self::Readiness => "Readiness",
             Self::Metrics => "Metrics",
         }
@@ -76,6 +84,15 @@ impl Operation {
             self,
             Self::Get | Self::Put | Self::Delete | Self::CompareAndSwap | Self::Scan | Self::Watch
         )
+    }
+
+    /// Whether it reads or writes this store's data, which a joining or leaving store must not do.
+    pub(super) fn needs_replica(self) -> bool {
+        self.accesses_keys()
+            || matches!(
+                self,
+                Self::RestoreConflict | Self::CreateBackup | Self::Restore
+            )
     }
 
     /// Whether a retry is safe after an unknown outcome, without a request id.

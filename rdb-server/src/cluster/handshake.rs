@@ -1,11 +1,12 @@
 //! Validates the handshake between two stores, as a pure function of what each reports about itself.
 //!
-//! Invariant: only [`Verdict::Member`] admits requests. It requires that both disks hold the same bootstrap config
-//! and continue from the incarnation that the other last saw. Neither fact changes while both processes run, so a
-//! stream is validated once, when it opens.
+//! Invariant: only [`Verdict::Member`] admits requests. It requires that both disks belong to the same cluster, are on
+//! the newer of their rosters, and continue from the incarnation that the other last saw. Only a removal can change that
+//! while both processes run, so each request is checked for that alone.
 
 use super::incarnations::goes_on;
-use rdb_proto::raft::{ClusterPlan, Member, Start, Starts};
+use super::roster;
+use rdb_proto::raft::{ClusterPlan, Member, Roster, Start, Starts};
 use rdb_runtime::error::Error;
 use rdb_types::Reason;
 use std::collections::BTreeSet;
@@ -24,6 +25,8 @@ pub struct HandshakeInfo {
     pub promised: Option<Member>,
     /// What its cluster started from. `None`: it belongs to no cluster yet.
     pub plan: Option<ClusterPlan>,
+    /// The members that it knows. `None`: those of the plan.
+    pub roster: Option<Roster>,
     /// The starts of its data directory.
     pub starts: Starts,
     /// The last start of the other one of the two that it has seen.
@@ -34,6 +37,11 @@ impl HandshakeInfo {
     /// The store of the list that draws up the plan: the one with the smallest id.
     pub fn planner(&self) -> Option<u32> {
         self.peers.first().copied()
+    }
+
+    /// The revision of its roster.
+    pub(super) fn revision(&self) -> u64 {
+        self.roster.as_ref().map_or(0, |roster| roster.revision)
     }
 
     fn is_planner(&self) -> bool {
@@ -63,14 +71,14 @@ pub enum Verdict {
     /// As `Agree`, and this store may promise itself to the other, which is the planner.
     Promise(Member),
     /// As `Wait`: this store joins the other's cluster.
-    Adopt(ClusterPlan),
+    Adopt(ClusterPlan, Option<Roster>),
     /// The other has no place in this store's cluster. It is shown the plan, and ends by it.
     Stranger(Error),
     /// They may not talk.
     Refuse(Error),
     /// This store itself may not go on: the other's cluster does not know its disk.
     Fatal(Error),
-    /// This store itself may never go on with this disk, member or not: it is an older copy of its own.
+    /// This store itself may never go on with this disk, member or not: it was removed, or the disk is an older copy.
     Outdated(Error),
 }
 
@@ -95,20 +103,33 @@ pub fn judge(me: &HandshakeInfo, them: &HandshakeInfo, end: End) -> Verdict {
     match (&me.plan, &them.plan) {
         (Some(plan), Some(other)) if plan.cluster_id != other.cluster_id => {
             Verdict::Refuse(refused(format!(
-                "store {theirs} belongs to cluster {}, store {mine} to cluster {}: check the addresses of --peer",
+                "store {theirs} belongs to cluster {}, store {mine} to cluster {}: check the addresses of --peer. After --recover, the other stores of the old cluster must join with empty directories and new ids",
                 other.cluster_id, plan.cluster_id
             )))
         }
-        (Some(plan), Some(_)) => match place_in(plan, them) {
-            Ok(()) => judge_disks(me, them).unwrap_or(Verdict::Member),
-            Err(error) => Verdict::Refuse(error),
-        },
-        (Some(plan), None) => match place_in(plan, them) {
+        (Some(plan), Some(_)) => {
+            let newer = if them.revision() > me.revision() {
+                them
+            } else {
+                me
+            };
+            let removal = |id| roster::removal(newer.roster.as_ref()?, id);
+            if let Some(error) = removal(mine) {
+                return Verdict::Outdated(error);
+            }
+            match (removal(theirs), place_in(plan, newer, them)) {
+                (Some(error), _) => Verdict::Stranger(error),
+                (None, Ok(())) => judge_disks(me, them).unwrap_or(Verdict::Member),
+                (None, Err(error)) => Verdict::Refuse(error),
+            }
+        }
+        (Some(plan), None) => match place_in(plan, me, them) {
             Ok(()) => judge_disks(me, them).unwrap_or(Verdict::Wait),
             Err(error) => Verdict::Stranger(error),
         },
-        (None, Some(plan)) => match place_in(plan, me) {
-            Ok(()) => judge_disks(me, them).unwrap_or_else(|| Verdict::Adopt(plan.clone())),
+        (None, Some(plan)) => match place_in(plan, them, me) {
+            Ok(()) => judge_disks(me, them)
+                .unwrap_or_else(|| Verdict::Adopt(plan.clone(), them.roster.clone())),
             Err(error) => Verdict::Fatal(Error {
                 message: format!("{} (reported by store {theirs}, a member)", error.message),
                 ..error
@@ -131,7 +152,7 @@ fn judge_disks(me: &HandshakeInfo, them: &HandshakeInfo) -> Option<Verdict> {
 fn older_copy(of: &HandshakeInfo, seen: Start, by: &HandshakeInfo) -> Error {
     let id = of.member.store_id;
     refused(format!(
-        "the data directory of store {id} (UUID {}, start {}) is an older copy: store {} has seen start {} of store {id}, which this directory has no record of, so it lacks the writes and votes of store {id} since the copy was made. Never start it again; bring back the directory that store {id} used last, or leave store {id} out: the others keep serving while they are a majority",
+        "the data directory of store {id} (UUID {}, start {}) is an older copy: store {} has seen start {} of store {id}, which this directory has no record of, so it lacks the writes and votes of store {id} since the copy was made. Never start it again; bring back the directory that store {id} used last, or replace store {id} (--join with --replace {id}): the others keep serving while they are a majority",
         of.member.store_uuid, of.starts.count, by.member.store_id, seen.count
     ))
 }
@@ -187,20 +208,23 @@ fn two_planners(me: &HandshakeInfo, mine: &Member, them: &HandshakeInfo, theirs:
     ))
 }
 
-/// Whether a store is a member of the plan, with the disk that the plan names.
-fn place_in(plan: &ClusterPlan, card: &HandshakeInfo) -> Result<(), Error> {
+/// Whether `card` is a member, with the right disk, according to the roster of `by`.
+fn place_in(plan: &ClusterPlan, by: &HandshakeInfo, card: &HandshakeInfo) -> Result<(), Error> {
     let id = card.member.store_id;
-    match plan.members.iter().find(|member| member.store_id == id) {
+    let members = by
+        .roster
+        .as_ref()
+        .map_or(&plan.members, |roster| &roster.members);
+    match roster::find(members, id) {
         None => {
-            let members: BTreeSet<u32> =
-                plan.members.iter().map(|member| member.store_id).collect();
+            let members: BTreeSet<u32> = members.iter().map(|member| member.store_id).collect();
             Err(refused(format!(
-                "store {id} is not a member of cluster {}, whose members are {members:?}: check its id and the addresses of its --peer list",
+                "store {id} is not a member of cluster {}, whose members are {members:?}: to add a store, start it with an unused --store-id and --join; otherwise check its id and the addresses of its --peer list",
                 plan.cluster_id
             )))
         }
         Some(member) if member.store_uuid != card.member.store_uuid => Err(refused(format!(
-            "store {id} of cluster {} has another data directory (UUID {}, at {}); this one (UUID {}) is new or was wiped. Bring back the directory that was used last, or end this process if the other one runs; a store that lost its disk must not vote under its old id",
+            "store {id} of cluster {} has another data directory (UUID {}, at {}); this one (UUID {}) is new or was wiped. Bring back the directory that was used last, or end this process if the other one runs; a store that lost its disk must not vote under its old id, so start its replacement with a new --store-id, --join and --replace {id}",
             plan.cluster_id, member.store_uuid, member.address, card.member.store_uuid
         ))),
         Some(_) => Ok(()),
@@ -363,7 +387,7 @@ mod tests {
         assert!(matches!(judge(&me, &new, End::Called), Verdict::Wait));
         assert!(matches!(
             judge(&new, &me, End::Caller),
-            Verdict::Adopt(adopted) if adopted == one
+            Verdict::Adopt(adopted, _) if adopted == one
         ));
     }
 

@@ -10,16 +10,18 @@ fn member(id: u32, uuid: &str) -> Member {
     }
 }
 
+fn peers() -> BTreeMap<StoreId, String> {
+    let peer = |id| (StoreId::new(id).unwrap(), format!("host{id}:1"));
+    (1..=3).map(peer).collect()
+}
+
 /// A store of the list 1, 2, 3 with this disk.
 fn store(id: u32, uuid: &str) -> Arc<Cluster> {
-    let peers = (1..=3)
-        .map(|id| (StoreId::new(id).unwrap(), format!("host{id}:1")))
-        .collect();
     let kept = StoredMembership {
         starts: incarnations::started(Starts::default(), 1),
         ..StoredMembership::default()
     };
-    Cluster::new(member(id, uuid), &peers, kept, Box::new(|_, _| ())).unwrap()
+    Cluster::new(member(id, uuid), &peers(), kept, Box::new(|_| ())).unwrap()
 }
 
 /// One dials the other, as on the wire. `Ok`: they talk.
@@ -36,7 +38,7 @@ fn dial(caller: &Cluster, called: &Cluster) -> Result<(), Error> {
 fn write(store: &Cluster) {
     match store.next_step() {
         Ok(Step::Promise(to)) => store.promised(to),
-        Ok(Step::Adopt(plan)) => store.joined(plan),
+        Ok(Step::Adopt(plan, roster)) => store.joined(plan, roster),
         _ => {}
     }
 }
@@ -54,11 +56,12 @@ fn started_again(store: &Cluster, incarnation: u64) -> Arc<Cluster> {
             .promised
             .filter(|to| to.store_id != card.member.store_id),
         plan: card.plan,
+        roster: card.roster,
         starts: incarnations::started(card.starts, incarnation),
         seen: store.state.lock().seen.clone(),
     };
-    let note = Box::new(|_, _| ());
-    Cluster::new(card.member, &store.addresses, kept, note).unwrap()
+    let note = Box::new(|_| ());
+    Cluster::new(card.member, &peers(), kept, note).unwrap()
 }
 
 fn restarted(store: &Cluster) -> Arc<Cluster> {
@@ -75,7 +78,7 @@ fn cluster() -> [Arc<Cluster>; 3] {
     };
     [1, 2, 3].map(|id| {
         let store = store(id, &format!("u{id}"));
-        store.joined(plan.clone());
+        store.joined(plan.clone(), None);
         store
     })
 }
@@ -89,7 +92,7 @@ fn begins(planner: &Cluster, cluster_id: &str) -> Option<ClusterPlan> {
         members,
         ..ClusterPlan::default()
     };
-    planner.joined(plan.clone());
+    planner.joined(plan.clone(), None);
     Some(plan)
 }
 
@@ -194,7 +197,7 @@ fn a_wiped_store_finds_a_cluster_instead_of_planning_one() {
         ..ClusterPlan::default()
     };
     let (one, two) = (store(1, "u1"), store(2, "u2"));
-    two.joined(known);
+    two.joined(known, None);
     assert!(dial(&one, &two).is_err());
     let error = one.next_step().unwrap_err();
     assert!(error.message.contains("wiped"), "{error}");
@@ -212,10 +215,10 @@ fn who_has_joined_does_not_end_by_what_it_heard_before() {
         members: vec![member(1, "u1"), member(2, uuid), member(3, "u3")],
         ..ClusterPlan::default()
     };
-    stranger.joined(named("other", "another disk"));
+    stranger.joined(named("other", "another disk"), None);
     assert!(dial(&two, &stranger).is_err());
     assert!(two.next_step().is_err());
-    two.joined(named("c", "u2"));
+    two.joined(named("c", "u2"), None);
     assert!(matches!(two.next_step(), Ok(Step::Run(_))));
     let error = dial(&two, &stranger).unwrap_err();
     assert!(error.message.contains("to cluster other"), "{error}");

@@ -22,6 +22,7 @@ pub(crate) fn check(builder: &mut Builder) {
     timing(builder);
     sizes(builder);
     listening(builder);
+    joining(builder);
     if !builder.errors.iter().any(|error| is_peer_path(&error.key)) {
         membership(builder);
     }
@@ -149,10 +150,42 @@ fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
     a.port() != 0 && a.port() == b.port() && same_ip
 }
 
+fn joining(builder: &mut Builder) {
+    if !sound(
+        builder,
+        &[
+            "store.id",
+            "cluster.join",
+            "cluster.replace",
+            "cluster.non_voting",
+        ],
+    ) {
+        return;
+    }
+    let (id, cluster) = (builder.config.store.id, builder.config.cluster.clone());
+    if cluster.join.is_empty() {
+        let given = [
+            ("cluster.replace", cluster.replace.is_some()),
+            ("cluster.non_voting", cluster.non_voting),
+        ];
+        for (key, _) in given.into_iter().filter(|(_, is_given)| *is_given) {
+            add(builder, key, "it requires cluster.join (--join)".to_owned());
+        }
+    } else if builder.origin("store.id") == Origin::Default {
+        let text = "store.id (--store-id) is not set: a joining store needs an unused id";
+        add(builder, "cluster.join", text.to_owned());
+    } else if cluster.replace == Some(id) {
+        let text = format!(
+            "store {id} cannot replace itself: ids are never reused, so choose a new --store-id"
+        );
+        add(builder, "cluster.replace", text);
+    }
+}
+
 fn membership(builder: &mut Builder) {
     let config = builder.config.clone();
     let (id, peers) = (config.store.id, &config.cluster.peers);
-    let others = peers.keys().any(|peer| *peer != id);
+    let others = peers.keys().any(|peer| *peer != id) || !config.cluster.join.is_empty();
     let advertised = config.advertised_addr();
 
     let mut owners: BTreeMap<&str, u16> = BTreeMap::new();

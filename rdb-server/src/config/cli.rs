@@ -16,7 +16,7 @@ use super::value::{Value, bad};
 
 /// A FlareDB store: one server process with one data directory.
 ///
-/// Without --peer, the store forms a single-store cluster. Flags override environment variables,
+/// Without --peer or --join, the store forms a single-store cluster. Flags override environment variables,
 /// which override the --config file, which overrides the defaults shown here.
 #[derive(Debug, Clone, Default, Parser)]
 #[command(name = "rdb-server", version, max_term_width = 100, after_long_help = AFTER_HELP)]
@@ -31,6 +31,13 @@ pub struct Cli {
     /// Print each effective value with its source, as TOML, and exit
     #[arg(long)]
     pub print_config: bool,
+    /// After a permanent loss of quorum: report what this data directory holds, make it a new
+    /// cluster of one store, and exit
+    #[arg(long, conflicts_with_all = ["check_config", "print_config"])]
+    pub recover: bool,
+    /// With --recover: do not ask for confirmation
+    #[arg(long, requires = "recover")]
+    pub yes: bool,
 
     /// Id of this store, 1 to 1023, fixed for the life of its data directory [default: 1]
     #[arg(long, value_name = "ID", help_heading = "Store")]
@@ -62,6 +69,16 @@ pub struct Cli {
     /// from the environment and the file
     #[arg(long = "peer", value_name = "ID=HOST:PORT", help_heading = "Cluster")]
     pub peers: Vec<String>,
+    /// Join the cluster of the stores at these addresses, with an unused --store-id. Ignored once the
+    /// data directory belongs to a cluster
+    #[arg(long, value_name = "HOST:PORT,...", help_heading = "Cluster")]
+    pub join: Option<String>,
+    /// With --join: first remove this dead store. Eventual writes that only it held are lost
+    #[arg(long, value_name = "ID", help_heading = "Cluster")]
+    pub replace: Option<String>,
+    /// With --join: hold a replica but do not vote, as at a remote site
+    #[arg(long, help_heading = "Cluster")]
+    pub non_voting: bool,
     /// For tests: split the keyspace at this key during bootstrap (repeatable)
     #[arg(long, value_name = "NAMESPACE_ID/KEY", hide = true)]
     pub bootstrap_split: Vec<String>,
@@ -188,7 +205,7 @@ Example:
 impl Cli {
     /// Each flag that stands for one key: flag, section, key, and what was given.
     #[rustfmt::skip]
-    pub(crate) fn single_flags(&self) -> [(&'static str, &'static str, &'static str, Option<&str>); 32] {
+    pub(crate) fn single_flags(&self) -> [(&'static str, &'static str, &'static str, Option<&str>); 35] {
         [
             ("--store-id", "store", "id", self.store_id.as_deref()),
             ("--addr", "store", "addr", self.addr.as_deref()),
@@ -198,6 +215,9 @@ impl Cli {
             ("--engine", "store", "engine", self.engine.as_deref()),
             ("--shutdown-delay", "store", "shutdown_delay", self.shutdown_delay.as_deref()),
             ("--cluster-name", "cluster", "name", self.cluster_name.as_deref()),
+            ("--join", "cluster", "join", self.join.as_deref()),
+            ("--replace", "cluster", "replace", self.replace.as_deref()),
+            ("--non-voting", "cluster", "non_voting", self.non_voting.then_some("true")),
             ("--default-mode", "consistency", "default_mode", self.default_mode.as_deref()),
             ("--quorum-timeout", "consistency", "quorum_timeout", self.quorum_timeout.as_deref()),
             ("--request-timeout", "consistency", "request_timeout", self.request_timeout.as_deref()),

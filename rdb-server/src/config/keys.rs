@@ -146,6 +146,14 @@ pub(crate) static KEYS: &[Key<Config>] = &[
         duration
     ),
     key!(cluster.name, Restart, Value::name, text),
+    key!(cluster.join, Restart, Value::host_ports, list),
+    key!(
+        cluster.replace,
+        Restart,
+        |v: &Value| store_id(v).map(Some),
+        |id: &Option<u16>| id.as_ref().and_then(bare)
+    ),
+    key!(cluster.non_voting, Restart, Value::boolean, bare),
     key!(cluster.bootstrap_split, Restart, Value::split_keys, list),
     key!(consistency.default_mode, Restart, mode, text),
     key!(

@@ -69,6 +69,12 @@ pub struct ClusterConfig {
     /// The first members: store id to `host:port`, as written; this store may be missing.
     /// [`Config::members`] completes it.
     pub peers: BTreeMap<u16, String>,
+    /// `host:port` of members of a cluster to join. Ignored once the data directory belongs to a cluster.
+    pub join: Vec<String>,
+    /// With `join`: a dead store to remove.
+    pub replace: Option<u16>,
+    /// With `join`: whether this store joins as a replica that does not vote.
+    pub non_voting: bool,
     /// For tests: where the keyspace is split into regions when the cluster is formed.
     pub bootstrap_split: Vec<SplitKey>,
 }
@@ -237,6 +243,9 @@ impl Default for ClusterConfig {
         Self {
             name: "flaredb".to_owned(),
             peers: BTreeMap::new(),
+            join: Vec::new(),
+            replace: None,
+            non_voting: false,
             bootstrap_split: Vec::new(),
         }
     }

@@ -195,6 +195,19 @@ impl Value {
         }
     }
 
+    /// Addresses: an array, or text that separates them by commas.
+    pub(crate) fn host_ports(&self) -> Read<Vec<String>> {
+        match self {
+            Self::List(items) => items.iter().map(Value::host_port).collect(),
+            _ => {
+                let texts = self.as_text(HOST_PORT)?.split(',');
+                texts
+                    .map(|text| Self::Bare(text.to_owned()).host_port())
+                    .collect()
+            }
+        }
+    }
+
     /// What may stand before a log line: levels, and levels per target.
     pub(crate) fn log_level(&self) -> Read<String> {
         let text = self.as_text(LOG_LEVEL)?;

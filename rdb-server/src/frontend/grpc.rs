@@ -1,4 +1,4 @@
-//! The gRPC front end: the `Kv`, `Admin`, `Backup` and health services, and their middleware.
+//! The gRPC front end: the `Kv`, `Admin`, `Backup`, `Join` and health services, and their middleware.
 //!
 //! The namespace and mode endpoints are in [`crate::raft_service`].
 
@@ -6,6 +6,7 @@ mod admin;
 mod backup;
 mod cluster_id;
 mod health;
+mod join;
 mod kv;
 mod middleware;
 mod receive_budget;
@@ -14,6 +15,7 @@ pub(crate) use admin::AdminService;
 pub(crate) use backup::BackupService;
 pub(crate) use cluster_id::ClusterIdLayer;
 pub(crate) use health::{health_service, report_health};
+pub(crate) use join::{JoinService, join_client};
 pub(crate) use kv::KvService;
 pub(crate) use middleware::{ClientLayer, accept};
 

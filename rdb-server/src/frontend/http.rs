@@ -4,7 +4,7 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | [`kv`], [`scan`], [`namespaces`], [`modes`], [`conflicts`], [`cluster`] | the `/v1` handlers |
+//! | [`kv`], [`scan`], [`namespaces`], [`modes`], [`conflicts`], [`cluster`], [`members`] | the `/v1` handlers |
 //! | [`probes`], [`openapi`] | health, metrics and API documentation |
 //! | [`request`], [`query`], [`json`], [`encoding`] | request parsing |
 //! | [`preconditions`], [`etag`] | conditional requests |
@@ -22,6 +22,7 @@ mod etag;
 mod json;
 mod kv;
 mod listener;
+mod members;
 mod modes;
 mod namespaces;
 mod openapi;
@@ -82,6 +83,12 @@ pub(crate) fn routes(api: Arc<Api>) -> Router {
             axum::routing::post(conflicts::dismiss),
         )
         .route("/v1/cluster", get(cluster::show))
+        .route("/v1/members", get(members::list))
+        .route("/v1/members/{id}", axum::routing::delete(members::remove))
+        .route(
+            "/v1/members/{id}/role",
+            axum::routing::put(members::set_role),
+        )
         .route("/openapi.json", get(openapi::document))
         .route("/docs", get(openapi::page))
         .merge(probes::routes())

@@ -29,18 +29,25 @@ impl Consensus {
     pub(super) async fn open(
         context: &PeerContext,
         descriptor: &raft::RegionDescriptor,
+        is_founder: bool,
         damage: &Arc<Corruption>,
         stop: &CancellationToken,
     ) -> Result<Consensus, Error> {
         let region = RegionId(descriptor.id);
-        let machine = RegionMachine::open(
+        let cannot_open = |error| {
+            Error::new(
+                Reason::NotReady,
+                format!("cannot open region {region}: {error}"),
+            )
+        };
+        let mut machine = RegionMachine::open(
             context.me,
             descriptor.clone(),
             context.engine.clone(),
             context.committer.clone(),
             context.spool.clone(),
             Some(Box::new(Resync {
-                me: context.me,
+                cluster: context.cluster.clone(),
                 region,
                 transport: context.transport.clone(),
                 spool: context.spool.clone(),
@@ -49,12 +56,10 @@ impl Consensus {
             })),
         )
         .await
-        .map_err(|error| {
-            Error::new(
-                Reason::NotReady,
-                format!("cannot open region {region}: {error}"),
-            )
-        })?;
+        .map_err(cannot_open)?;
+        if !is_founder {
+            machine.take_first_snapshot().await.map_err(cannot_open)?;
+        }
         let cell = machine.cell();
         let log = RaftLogStore::open(context.engine.clone(), context.committer.clone(), region)?;
         log.applied(machine.applied());

@@ -172,6 +172,8 @@ struct Shared {
     pushed: AdmissionLimiter,
     /// The comparison that is being answered for each other replica.
     comparing: Mutex<BTreeMap<StoreId, AdmissionLimiter>>,
+    /// When each replica that syncs a namespace from here last asked for a part of it.
+    syncing: Mutex<BTreeMap<(NamespaceId, StoreId), Instant>>,
     started: Instant,
     stop: CancellationToken,
 }
@@ -240,6 +242,7 @@ impl Eventual {
             load,
             pushed: AdmissionLimiter::new(INBOX),
             comparing: Mutex::default(),
+            syncing: Mutex::default(),
             started: Instant::now(),
             stop,
         });
@@ -319,6 +322,19 @@ impl Eventual {
         let others = self.0.others();
         let reports = self.0.reports.lock();
         reports.staleness(namespace, &others, Instant::now())
+    }
+
+    /// Whether, in every namespace, this replica has caught up with the replicas that it can reach.
+    pub(crate) fn has_caught_up(&self) -> bool {
+        self.0.served().into_keys().all(|namespace| {
+            let is_whole = self.0.state(namespace).partial.is_empty();
+            is_whole
+                && self
+                    .0
+                    .reports
+                    .lock()
+                    .has_caught_up(namespace, Instant::now())
+        })
     }
 
     /// Streams of other stores that are held for their stamps.
@@ -464,6 +480,10 @@ impl Eventual {
                 let reply = anti_entropy::compare(shared, from, compare).await?;
                 Ok(peer_response::Body::CompareRange(reply))
             })),
+            peer_request::Body::ReadRequestIds(read) => Ok(Box::pin(async move {
+                let page = anti_entropy::request_ids::serve(shared, from, read).await?;
+                Ok(peer_response::Body::RequestIds(page))
+            })),
             peer_request::Body::ReadConflicts(read) => {
                 let eventual = self.clone();
                 Ok(Box::pin(async move {
@@ -574,6 +594,11 @@ impl Shared {
             let served = self.serves(*of);
             served.is_some_and(|served| served.last_seal == hold.last_seal)
         });
+    }
+
+    /// Notes that a replica is syncing a namespace from this one.
+    fn serves_sync(&self, namespace: NamespaceId, to: StoreId) {
+        self.syncing.lock().insert((namespace, to), Instant::now());
     }
 
     /// The other replicas, learners too.

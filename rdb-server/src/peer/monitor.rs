@@ -34,7 +34,7 @@ impl Peer {
     /// A replica that waits for a fresh copy neither stands for election nor leads: whoever leads answers
     /// for everybody.
     async fn stand_back(&self, standing_back: &mut bool) {
-        let waits = self.cell.with(|summary| summary.fresh_copy.is_some());
+        let waits = self.is_resyncing();
         if waits != *standing_back {
             self.raft.allow_elections(!waits);
             *standing_back = waits;
@@ -126,6 +126,7 @@ pub(super) async fn watch_over(
         if turn.is_multiple_of(5) {
             peer.check_disk_space();
             peer.note_committed();
+            peer.stand_back(&mut standing_back).await;
             // A store that has just started is not ready before it has caught up.
             peer.reads.catch_up();
         }
@@ -136,9 +137,9 @@ pub(super) async fn watch_over(
             if peer.snapshots_in_flight.is_owed() {
                 peer.raft.trigger_snapshot().await;
             }
+            peer.keep_log_for_learners();
             peer.trim_log(&mut retention).await;
             peer.drop_abandoned_snapshots();
-            peer.stand_back(&mut standing_back).await;
             peer.give_up_leading().await;
             peer.step_down_if_full(&mut warned_of_space).await;
             peer.give_up_timing(clock.standing(), &mut told, &mut done)

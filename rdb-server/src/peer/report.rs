@@ -4,6 +4,7 @@ use super::Peer;
 use rdb_proto::{convert, raft};
 use rdb_raft::Position;
 use rdb_region::checkpoint::Checkpoint;
+use rdb_region::state::{Summary, stores_to_wire};
 use rdb_types::{Mode, NamespaceId, StoreId};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -74,7 +75,16 @@ impl Peer {
                 report.conflicts_dropped += own.conflicts_dropped;
             }
         }
+        let members = self.cell.with(Summary::members);
+        let waits = self.member_waits.lock().clone().into_iter();
         raft::RegionReport {
+            voters: stores_to_wire(&members.voters),
+            replicas: stores_to_wire(&members.all),
+            member_waits: waits
+                .map(|(store, why)| (u32::from(store.get()), why))
+                .collect(),
+            resyncing: self.is_resyncing(),
+            unreported_writes: self.has_unreported_writes(),
             region_id: self.descriptor.id,
             leader: position.leader.map_or(0, |leader| u32::from(leader.get())),
             term: position.term,

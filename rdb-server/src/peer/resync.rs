@@ -1,17 +1,17 @@
-//! Snapshot resync: fetches the region for a replica that cannot continue with its own data.
+//! Snapshot resync: fetches the region for a new replica, or one that cannot continue with its own data.
 //!
 //! Selects a source, downloads chunks into a spool slot, and retries on failure. The caller installs the snapshot.
 //! Any replica can be the source if it has applied the required entry and needs no resync itself.
 
+use crate::cluster::Cluster;
 use futures::future::BoxFuture;
 use rdb_proto::raft::{ReadRegion, SnapshotPiece, peer_request, peer_response};
 use rdb_raft::transport::{Lane, SharedTransport, TransportError};
 use rdb_raft::{SnapshotMeta, SnapshotSpool, wire};
-use rdb_region::machine::SnapshotSource;
+use rdb_region::machine::{SnapshotSource, Wanted};
 use rdb_runtime::disk_space::{DiskLevels, Level};
 use rdb_runtime::tasks;
 use rdb_types::{RegionId, StoreId};
-use std::collections::BTreeSet;
 use std::io;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -32,8 +32,8 @@ const FIT_AGAIN: Duration = Duration::from_secs(5 * 60);
 
 /// Fetches snapshots from other replicas.
 pub(super) struct Resync {
-    /// This store.
-    pub me: StoreId,
+    /// The possible sources. The region's own membership will not do, since it stops at the entry that cannot be applied.
+    pub cluster: Arc<Cluster>,
     /// The region.
     pub region: RegionId,
     /// The way to the others.
@@ -52,32 +52,21 @@ fn is_full(error: &io::Error) -> bool {
 }
 
 impl SnapshotSource for Resync {
-    fn fetch<'a>(
-        &'a self,
-        replicas: &'a BTreeSet<StoreId>,
-        index: u64,
-        slot: RegionId,
-    ) -> BoxFuture<'a, io::Result<SnapshotMeta>> {
-        Box::pin(self.fetch_from_any(replicas, index, slot))
+    fn fetch(&self, wanted: Wanted, slot: RegionId) -> BoxFuture<'_, io::Result<SnapshotMeta>> {
+        Box::pin(self.fetch_from_any(wanted, slot))
     }
 }
 
 impl Resync {
-    /// Fetches the region from whichever of `replicas` has applied `index`, into a slot of the spool. Asks until one
-    /// of them gives it.
+    /// Fetches the region into a slot of the spool, asking each store in turn until one provides it.
     ///
     /// # Errors
     /// This replica is stopped, or its disk refuses.
-    async fn fetch_from_any(
-        &self,
-        replicas: &BTreeSet<StoreId>,
-        index: u64,
-        slot: RegionId,
-    ) -> io::Result<SnapshotMeta> {
+    async fn fetch_from_any(&self, wanted: Wanted, slot: RegionId) -> io::Result<SnapshotMeta> {
         let mut told = false;
         loop {
             let mut rest = BACKOFF;
-            for donor in replicas.iter().filter(|store| **store != self.me) {
+            for donor in self.cluster.others() {
                 if self.disk_levels.own() != Level::Normal {
                     if !std::mem::replace(&mut told, true) {
                         tracing::warn!(
@@ -90,7 +79,7 @@ impl Resync {
                 let fetched = tokio::select! {
                     biased;
                     () = self.stop.cancelled() => return Err(io::Error::other("the store is stopped")),
-                    fetched = self.fetch_from(*donor, index, slot) => fetched,
+                    fetched = self.fetch_from(donor, wanted, slot) => fetched,
                 };
                 match fetched {
                     Ok(Ok(meta)) => return Ok(meta),
@@ -126,14 +115,24 @@ impl Resync {
     async fn fetch_from(
         &self,
         donor: StoreId,
-        index: u64,
+        wanted: Wanted,
         slot: RegionId,
     ) -> io::Result<Result<SnapshotMeta, String>> {
+        let (index, first) = match wanted {
+            Wanted::Through(index) => (index, false),
+            Wanted::First => (0, true),
+        };
         let mut spooled = self.spool.create(slot)?;
         let (mut id, mut offset) = (String::new(), 0);
         let mut came = Instant::now();
         loop {
-            let piece = match self.ask(donor, index, &id, offset).await {
+            let read = ReadRegion {
+                min_index: index,
+                snapshot_id: id.clone(),
+                offset,
+                first,
+            };
+            let piece = match self.ask(donor, read).await {
                 Ok(piece) => piece,
                 // It keeps the copy for a while, and its last piece can be read again.
                 Err(TransportError::Unreachable { .. } | TransportError::NoAnswer { .. })
@@ -178,18 +177,8 @@ impl Resync {
         }
     }
 
-    async fn ask(
-        &self,
-        donor: StoreId,
-        min_index: u64,
-        id: &str,
-        offset: u64,
-    ) -> Result<SnapshotPiece, TransportError> {
-        let request = peer_request::Body::ReadRegion(ReadRegion {
-            min_index,
-            snapshot_id: id.to_owned(),
-            offset,
-        });
+    async fn ask(&self, donor: StoreId, read: ReadRegion) -> Result<SnapshotPiece, TransportError> {
+        let request = peer_request::Body::ReadRegion(read);
         let reply = self
             .transport
             .call(donor, Lane::Bulk, self.region, request, TIMEOUT);

@@ -4,16 +4,18 @@
 //!
 //! # Invariants
 //!
-//! - A served snapshot is synced and includes the requested entry.
+//! - A served snapshot is synced and includes the requested entry, or the one that adds the requester.
 //! - A replica that is waiting for a resync serves no snapshot.
 
 use super::Peer;
 use parking_lot::Mutex;
+use rand::Rng;
 use rdb_proto::raft;
 use rdb_raft::{Snapshot, SnapshotData, SnapshotReader, wire};
+use rdb_region::layout;
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
-use rdb_types::{Reason, StoreId};
+use rdb_types::{Reason, RegionId, StoreId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -35,10 +37,14 @@ const ABANDONED: Duration = Duration::from_secs(60);
 const PIECE_BYTES: usize = 1 << 20;
 
 impl ServedSnapshot {
-    fn of(snapshot: Snapshot) -> Option<ServedSnapshot> {
-        let SnapshotData::Frozen(frozen) = snapshot.snapshot else {
+    /// `first_of`: the region, if this is a new replica's first snapshot.
+    fn of(snapshot: Snapshot, first_of: Option<RegionId>) -> Option<ServedSnapshot> {
+        let SnapshotData::Frozen(mut frozen) = snapshot.snapshot else {
             return None;
         };
+        if let Some(region) = first_of {
+            frozen = frozen.with_ranges(layout::local_ranges(region), tasks::random().next_u64());
+        }
         let id = frozen.id().to_owned();
         Some(ServedSnapshot {
             meta: wire::snapshot_meta_to_wire(&snapshot.meta, &id),
@@ -87,6 +93,13 @@ impl Peer {
         if waits || applied < read.min_index {
             return Err(refuse("this replica has not caught up itself"));
         }
+        if read.first
+            && !self
+                .cell
+                .with(|summary| summary.members().all.contains(&to))
+        {
+            return Err(refuse("the requester is not a learner here yet"));
+        }
         let mut served_snapshots = self.served_snapshots.lock().await;
         if read.snapshot_id.is_empty() {
             let snapshot = self
@@ -97,7 +110,9 @@ impl Peer {
             served_snapshots.remove(&to);
             served_snapshots.extend(
                 snapshot
-                    .and_then(ServedSnapshot::of)
+                    .and_then(|snapshot| {
+                        ServedSnapshot::of(snapshot, read.first.then(|| self.id()))
+                    })
                     .map(|given| (to, given)),
             );
         }

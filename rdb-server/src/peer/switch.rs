@@ -12,6 +12,7 @@
 //!                          promise: send the fence, and ask each to hold exactly that
 //!                          Seal if all agree; AbortSeal on timeout or mismatch
 //! sealing      otherwise   AbortSeal
+//! eventual     eventual    if a store was retired: as for strong, but the Seal reopens the namespace
 //! already as desired       AbortSeal, to record the attempt in the region
 //! ```
 //!
@@ -83,7 +84,20 @@ impl Facts<'_> {
         state.attempt > order.attempt
             || (state.attempt == order.attempt
                 && state.mode == order.target
-                && state.sealing.is_none())
+                && state.sealing.is_none()
+                && state.fence_due.is_none())
+    }
+
+    /// Whether the operator has accepted a seal without `store`.
+    fn may_leave_out(&self, store: &StoreId) -> bool {
+        let for_switch =
+            self.order.target == Mode::Strong && self.order.accept_missing.contains(store);
+        for_switch
+            || self
+                .state
+                .fence_due
+                .iter()
+                .any(|missing| missing.contains(store))
     }
 }
 
@@ -154,8 +168,9 @@ impl SwitchMachine {
             ..
         } = facts;
         let overtaken = order.attempt > state.attempt;
+        let wants_seal = order.target == Mode::Strong || state.fence_due.is_some();
         match (&state.sealing, state.mode, order.target) {
-            (Some(_), _, target) if overtaken || target != Mode::Strong => {
+            (Some(_), _, _) if overtaken || !wants_seal => {
                 self.propose(facts, abort("the switch was cancelled or superseded"))
             }
             (Some(sealing), _, _) => self.ask(facts, sealing.participants.clone(), None),
@@ -163,6 +178,9 @@ impl SwitchMachine {
                 self.propose(facts, Step::SetEventual(SetEventual {}))
             }
             (None, Mode::Eventual, Mode::Strong) => self.ask(facts, members.all.clone(), None),
+            (None, Mode::Eventual, Mode::Eventual) if wants_seal && !overtaken => {
+                self.ask(facts, members.all.clone(), None)
+            }
             (None, _, _) => self.propose(facts, abort("")),
         }
     }
@@ -234,7 +252,7 @@ impl SwitchMachine {
             }
         }
         let unfit = self.waiting_for.keys();
-        let unfit = unfit.filter(|store| facts.order.accept_missing.contains(*store));
+        let unfit = unfit.filter(|store| facts.may_leave_out(store));
         self.unfit.extend(unfit);
         let why = match self.why().as_str() {
             "" => "it took too long".to_owned(),
@@ -355,7 +373,7 @@ impl SwitchMachine {
                 }
             };
             match why {
-                Some(_) if facts.order.accept_missing.contains(store) => {
+                Some(_) if facts.may_leave_out(store) => {
                     left_out.insert(*store);
                 }
                 Some(why) => {
@@ -423,6 +441,7 @@ impl SwitchMachine {
             expiry_cut_ms: cut_ms,
             last_stamp: last_stamp.unwrap_or_default().0,
             participants: stores_to_wire(&held.keys().copied().collect()),
+            reopen: facts.order.target == Mode::Eventual,
         };
         self.propose(facts, Step::Seal(seal))
     }

@@ -9,8 +9,8 @@
 use super::task_scope::TaskScopeLayer;
 use crate::api::{Api, Health};
 use crate::frontend::grpc::{
-    AdminService, BackupService, ClientLayer, ClusterIdLayer, KvService, health_service,
-    report_health,
+    AdminService, BackupService, ClientLayer, ClusterIdLayer, JoinService, KvService,
+    health_service, join_client, report_health,
 };
 use crate::frontend::http;
 use crate::raft_service::{self, ModeService};
@@ -19,6 +19,7 @@ use futures::TryStreamExt;
 use rdb_proto::admin::admin_server::AdminServer;
 use rdb_proto::backup::backup_server::BackupServer;
 use rdb_proto::kv::kv_server::KvServer;
+use rdb_proto::raft::join_server::JoinServer;
 use rdb_proto::raft::raft_service_server::RaftServiceServer;
 use rdb_raft::transport::SharedTransport;
 use rdb_raft::transport::grpc::{
@@ -54,7 +55,7 @@ impl FrontEnds {
     ) -> Result<Arc<FrontEnds>, StartError> {
         let options = raft_service::peer_options(&setup.config);
         let mut dialler = None;
-        let core = StoreCore::open(setup, |me, cluster| {
+        let core = StoreCore::open(setup, join_client(dial.clone()), |me, cluster| {
             let grpc = GrpcTransport::with_dial(me, cluster.clone(), options.clone(), dial);
             dialler = Some(grpc.clone());
             match wrap {
@@ -154,6 +155,7 @@ impl FrontEnds {
             .add_optional_service(reflection().build_v1().ok())
             .add_optional_service(reflection().build_v1alpha().ok())
             .add_service(self.peer_service.server())
+            .add_service(JoinServer::new(JoinService { api: api() }))
             .add_service(kv)
             .add_service(modes)
             .add_service(admin)

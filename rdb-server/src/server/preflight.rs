@@ -6,13 +6,13 @@
 
 use super::StartError;
 use crate::config::{Config, EngineKind};
+use crate::store::joining::same_members;
 use prost::Message;
-use rdb_proto::raft::ClusterPlan;
+use rdb_proto::raft::{ClusterPlan, Roster};
 use rdb_runtime::store_keys;
 use rdb_storage::{DataDir, DataDirError, Family};
 use rustix::fs::{Access, access};
 use socket2::{Domain, Socket, Type};
-use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -106,27 +106,28 @@ fn check_members(config: &Config, findings: &mut Findings) {
     if config.cluster.peers.is_empty() {
         return;
     }
-    let row = DataDir::read_row(
-        &config.store.data_dir,
-        Family::Region,
-        &store_keys::row("plan"),
-    );
-    let plan = match row {
-        Ok(row) => row.and_then(|row| ClusterPlan::decode(row.as_slice()).ok()),
+    let read = |name| {
+        DataDir::read_row(
+            &config.store.data_dir,
+            Family::Region,
+            &store_keys::row(name),
+        )
+    };
+    let (plan, roster) = match (read("plan"), read("roster")) {
+        (Ok(plan), Ok(roster)) => (plan, roster),
         // A start can repair some of what a read-only open cannot.
-        Err(error) => {
+        (Err(error), _) | (_, Err(error)) => {
             return findings
                 .warnings
                 .push(format!("the members were not checked: {error}"));
         }
     };
-    let Some(plan) = plan else { return };
-    let members: BTreeSet<u32> = plan.members.iter().map(|member| member.store_id).collect();
-    let listed: BTreeSet<u32> = config.members().into_keys().map(u32::from).collect();
-    if listed != members {
-        findings.errors.push(StartError::Disk(format!(
-            "the data directory belongs to cluster {} with the members {members:?}, but --peer lists {listed:?}: the members of a cluster cannot change",
-            plan.cluster_id
-        )));
+    let plan = plan.and_then(|row| ClusterPlan::decode(row.as_slice()).ok());
+    let roster = roster.and_then(|row| Roster::decode(row.as_slice()).ok());
+    if let Some(plan) = plan {
+        let listed = config.members().into_keys().map(u32::from).collect();
+        findings
+            .errors
+            .extend(same_members(&plan, roster.as_ref(), &listed).err());
     }
 }

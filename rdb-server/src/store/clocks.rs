@@ -1,4 +1,4 @@
-//! Polls the other stores for their time, disk space and round-trip time, and advances the cluster's clocks on request.
+//! Polls the other stores for their time, disk space, round-trip time and roster, and advances the cluster's clocks on request.
 //!
 //! Polling runs every second, and faster while the local clock is unconfirmed, so that a majority confirms it
 //! before an election needs it. [`rdb_runtime::clock`] and [`rdb_runtime::disk_space`] interpret the responses. An
@@ -88,19 +88,15 @@ impl StoreCore {
         });
     }
 
-    /// Compares this store's clock with those of the other members for as long as the store lives. A
-    /// store alone has nobody to ask.
+    /// Compares this store's clock with those of the other members for as long as the store lives.
     pub(super) fn compare_clocks(&self) {
         let clock = self.manager.context().clock.clone();
-        let others = self.cluster.others().len();
-        clock.joined(others + 1);
-        if others > 0 {
-            let (cluster, transport) = (self.cluster.clone(), self.transport.clone());
-            let disk_levels = self.manager.context().disk_levels.clone();
-            let contacts = self.manager.context().contacts.clone();
-            self.tasks
-                .spawn(compare(clock, disk_levels, contacts, cluster, transport));
-        }
+        clock.joined(self.cluster.others().len() + 1);
+        let (cluster, transport) = (self.cluster.clone(), self.transport.clone());
+        let disk_levels = self.manager.context().disk_levels.clone();
+        let contacts = self.manager.context().contacts.clone();
+        self.tasks
+            .spawn(compare(clock, disk_levels, contacts, cluster, transport));
     }
 }
 
@@ -112,9 +108,19 @@ async fn compare(
     transport: SharedTransport,
 ) {
     loop {
-        let others = cluster.others().into_iter();
-        let asked = others.map(|store| ask(&clock, &disk_levels, &contacts, &transport, store));
-        futures::future::join_all(asked).await;
+        let others = cluster.others();
+        clock.set_others(&others);
+        let ask = |store: &StoreId| {
+            ask(
+                &clock,
+                &disk_levels,
+                &contacts,
+                &cluster,
+                &transport,
+                *store,
+            )
+        };
+        futures::future::join_all(others.iter().map(ask)).await;
         // Also when nobody answered: the wall clock may have been set.
         clock.compare();
         let pause = match clock.standing() {
@@ -130,10 +136,12 @@ async fn ask(
     clock: &StoreClock,
     disk_levels: &DiskLevels,
     contacts: &Contacts,
+    cluster: &Cluster,
     transport: &SharedTransport,
     store: StoreId,
 ) {
-    let request = peer_request::Body::ClockReading(ClockReadingRequest {});
+    let roster_revision = cluster.roster_revision();
+    let request = peer_request::Body::ClockReading(ClockReadingRequest { roster_revision });
     let asked_ms = clock.monotonic_ms();
     let sent = Instant::now();
     let answer = transport
@@ -145,6 +153,9 @@ async fn ask(
             disk_levels.heard(store, Level::from_wire(reading.room));
             clock.heard(store, asked_ms, reading.unix_ms);
             clock.compare();
+            if let Some(roster) = reading.roster {
+                cluster.learn(roster);
+            }
         }
         Ok(_) => tracing::debug!(store = store.get(), "unexpected response to a clock probe"),
         Err(error) => tracing::debug!(store = store.get(), %error, "clock probe failed"),

@@ -5,7 +5,7 @@
 //! and waits for the sync.
 
 use super::StartError;
-use crate::cluster::{NoteSeen, incarnations};
+use crate::cluster::{Learned, Persist, incarnations};
 use prost::Message;
 use rdb_proto::raft::{Start, Starts};
 use rdb_runtime::store_keys as layout;
@@ -48,14 +48,17 @@ pub(super) fn seen(engine: &dyn Engine) -> Result<BTreeMap<u32, Start>, StorageE
 
 /// Keeps what is seen from now on. All batches lie behind each other in one write-ahead log, so nothing
 /// that this store writes after having met the other is durable without it.
-pub(super) fn notes(committer: Committer) -> NoteSeen {
-    Box::new(move |store, start| {
+pub(super) fn persist(committer: Committer) -> Persist {
+    Box::new(move |learned| {
+        let (key, value) = match learned {
+            Learned::Start(store, start) => (format!("{SEEN}{store}"), start.encode_to_vec()),
+            Learned::Roster(roster) => ("roster".to_owned(), roster.encode_to_vec()),
+        };
         let mut batch = WriteBatch::new();
-        let key = layout::row(&format!("{SEEN}{store}"));
-        batch.put(Family::Region, key, start.encode_to_vec());
+        batch.put(Family::Region, layout::row(&key), value);
         let done = move |result: Result<(), StorageError>| {
             if let Err(error) = result {
-                tracing::warn!(store, %error, "could not persist another store's incarnation");
+                tracing::warn!(key, %error, "could not persist what another store reported");
             }
         };
         committer.submit(batch, Durability::Synced, Box::new(done));
@@ -78,7 +81,7 @@ pub(super) async fn refuse(
 /// What the key of a row about another store begins with; its id follows.
 const SEEN: &str = "seen/";
 
-fn stored(engine: &dyn Engine) -> Result<Starts, StorageError> {
+pub(super) fn stored(engine: &dyn Engine) -> Result<Starts, StorageError> {
     match engine.get(Family::Region, &layout::row("starts"))? {
         None => Ok(Starts::default()),
         Some(stored) => Starts::decode(stored).map_err(|error| {
@@ -133,13 +136,13 @@ mod tests {
     async fn what_was_seen_of_others_is_found_again() {
         let engine = std::sync::Arc::new(MemoryEngine::new());
         let (committer, mut driver) = Committer::manual(engine.clone(), Box::new(|_| ()));
-        let note = notes(committer);
+        let note = persist(committer);
         let start = |count| Start {
             count,
             incarnation: u64::MAX - count,
         };
         for (store, count) in [(2, 1), (3, 1), (2, 4), (1023, 2)] {
-            note(store, start(count));
+            note(Learned::Start(store, start(count)));
         }
         let group = driver.next_group().await.unwrap();
         driver.run(group);

@@ -7,24 +7,43 @@
 //! await, the row is either written or absent, and the next start resumes from either state.
 
 use super::{StartError, StoreCore};
-use crate::cluster::{Step, first_members, keeps_promise};
+use crate::cluster::{Step, keeps_promise, roster};
 use crate::config::Config;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use prost::Message;
-use rdb_proto::raft::{self, ClusterPlan, Member, RegionDescriptor, command, peer_request};
-use rdb_proto::{WIRE_MINOR, convert};
+use rdb_proto::raft::{self, ClusterPlan, Member, RegionDescriptor, Roster, command, peer_request};
+use rdb_proto::{WIRE_MAJOR, WIRE_MINOR, convert};
 use rdb_raft::transport::Lane;
 use rdb_runtime::error::Error;
 use rdb_runtime::store_keys as layout;
 use rdb_storage::{Durability, Engine, Family, StorageError, WriteBatch};
 use rdb_types::{GlobalKey, NamespaceId, Reason, RegionId, StoreId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 /// How long a store with an empty directory and no list of peers listens before it begins a cluster by itself. Members
 /// dial one of theirs that is down twice a second: a member that lost its disk hears that it is one.
 const LISTEN: Duration = Duration::from_millis(750);
+
+/// How long one join request may take.
+pub const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause after every `--join` address has been tried.
+const JOIN_RETRY: Duration = Duration::from_millis(250);
+
+/// Sends a join request to the store at an address.
+pub type SendJoin = Box<
+    dyn Fn(&str, raft::JoinRequest) -> BoxFuture<'static, Result<raft::JoinReply, String>>
+        + Send
+        + Sync,
+>;
+
+pub(super) fn stored_roster(engine: &dyn Engine) -> Result<Option<Roster>, StorageError> {
+    let stored = engine.get(Family::Region, &layout::row("roster"))?;
+    let roster = stored.map(Roster::decode).transpose();
+    roster.map_err(|error| StorageError::corruption("the list of members", error.to_string()))
+}
 
 pub(super) fn stored_plan(engine: &dyn Engine) -> Result<Option<ClusterPlan>, StorageError> {
     match engine.get(Family::Region, &layout::row("plan"))? {
@@ -57,22 +76,22 @@ pub(super) fn stored_promise(
 }
 
 /// A directory of another cluster under the same store id must not be served as if it were this one's:
-/// where `--peer` names the members, they are the members of the plan.
-pub(super) fn same_members(
+/// where `--peer` names the members, they are the members of the plan. Once the members have changed, the list only
+/// supplies addresses.
+pub(crate) fn same_members(
     plan: &ClusterPlan,
-    me: StoreId,
-    peers: &BTreeMap<StoreId, String>,
+    roster: Option<&Roster>,
+    listed: &BTreeSet<u32>,
 ) -> Result<(), StartError> {
-    if peers.is_empty() {
+    if roster.is_some_and(|roster| roster::has_changed(plan, roster)) {
         return Ok(());
     }
-    let listed = first_members(me, peers);
     let members: BTreeSet<u32> = plan.members.iter().map(|member| member.store_id).collect();
-    if listed == members {
+    if *listed == members {
         return Ok(());
     }
     Err(StartError::Disk(format!(
-        "the data directory belongs to cluster {} with the members {members:?}, but --peer lists {listed:?}: use the directory of this cluster, or the --peer list of that one; a directory that bootstrapped a cluster by mistake (a start without --peer) and holds no data can be removed",
+        "the data directory belongs to cluster {} with the members {members:?}, but --peer lists {listed:?}: use the directory of this cluster, or the --peer list of that one. Stores are added with --join, not --peer. A directory that bootstrapped a cluster by mistake (a start without --peer) and holds no data can be removed",
         plan.cluster_id
     )))
 }
@@ -151,9 +170,20 @@ impl StoreCore {
                         ),
                     };
                     tracing::info!(cluster = %plan.cluster_id, "bootstrapping a cluster");
-                    self.keep_plan(plan, true).await?;
+                    self.keep_plan(plan, None, true).await?;
                 }
-                Step::Adopt(plan) => self.keep_plan(plan, false).await?,
+                Step::Adopt(plan, roster) => self.keep_plan(plan, roster, false).await?,
+                Step::Join(_) => {
+                    let Some(why) = self.ask_to_join().await? else {
+                        continue;
+                    };
+                    if last_word.is_none_or(|at: Instant| at.elapsed() > Duration::from_secs(5)) {
+                        last_word = Some(Instant::now());
+                        tracing::warn!(why, "cannot join the cluster yet; retrying");
+                    }
+                    self.cluster.wait_to_join(why);
+                    tokio::time::sleep(JOIN_RETRY).await;
+                }
                 Step::Ask { missing, planner } => {
                     if last_word.is_none_or(|at: Instant| at.elapsed() > Duration::from_secs(5)) {
                         last_word = Some(Instant::now());
@@ -193,8 +223,57 @@ impl StoreCore {
             .map(|error| error.to_string())
     }
 
-    async fn keep_plan(&self, plan: ClusterPlan, bootstraps: bool) -> Result<(), Error> {
+    /// Asks the stores at the `--join` addresses to add this one. Returns why none did, if that may change.
+    async fn ask_to_join(&self) -> Result<Option<String>, Error> {
+        let config = self.config.load_full();
+        let request = raft::JoinRequest {
+            store: Some(self.registration()),
+            non_voting: config.cluster.non_voting,
+            replace: config.cluster.replace.map_or(0, u32::from),
+            wire_major: WIRE_MAJOR,
+        };
+        let mut failures = Vec::new();
+        for address in &config.cluster.join {
+            let why = match (self.send_join)(address, request.clone()).await {
+                Ok(raft::JoinReply {
+                    plan: Some(plan),
+                    roster,
+                    ..
+                }) => {
+                    self.keep_plan(plan, roster, false).await?;
+                    return Ok(None);
+                }
+                Ok(reply) => match Error::from_wire(reply.error.unwrap_or_default()) {
+                    error if error.is_passing() || error.reason == Reason::DeadlineExceeded => {
+                        error.message
+                    }
+                    error => {
+                        let message =
+                            format!("cannot join the cluster at {address}: {}", error.message);
+                        return Err(Error { message, ..error });
+                    }
+                },
+                Err(why) => why,
+            };
+            failures.push(format!("{address}: {why}"));
+        }
+        Ok(Some(failures.join("; ")))
+    }
+
+    async fn keep_plan(
+        &self,
+        plan: ClusterPlan,
+        roster: Option<Roster>,
+        bootstraps: bool,
+    ) -> Result<(), Error> {
         let mut batch = WriteBatch::new();
+        if let Some(roster) = &roster {
+            batch.put(
+                Family::Region,
+                layout::row("roster"),
+                roster.encode_to_vec(),
+            );
+        }
         batch.put(Family::Region, layout::row("plan"), plan.encode_to_vec());
         if bootstraps {
             batch.put(
@@ -205,7 +284,7 @@ impl StoreCore {
         }
         self.committer.commit(batch, Durability::Synced).await?;
         self.note_cluster(&plan)?;
-        self.cluster.joined(plan);
+        self.cluster.joined(plan, roster);
         Ok(())
     }
 
@@ -233,7 +312,7 @@ impl StoreCore {
             plan: Some(plan.clone()),
         });
         // Both change nothing where they were done before.
-        for kind in [init, self.registration()] {
+        for kind in [init, command::Kind::RegisterStore(self.registration())] {
             loop {
                 match self.meta_command(kind.clone()).await {
                     Ok(()) => break,
@@ -256,21 +335,22 @@ impl StoreCore {
 
     /// Says in the cluster's tables what this store is and declares now.
     pub(super) async fn register_store(&self) -> Result<(), Error> {
-        self.meta_command(self.registration()).await
+        self.meta_command(command::Kind::RegisterStore(self.registration()))
+            .await
     }
 
-    fn registration(&self) -> command::Kind {
+    fn registration(&self) -> raft::RegisterStore {
         let facts = self.manager.facts().clone();
-        command::Kind::RegisterStore(raft::RegisterStore {
+        raft::RegisterStore {
             member: Some(facts.member),
             declared: self.manager.declared(),
             wire_minor: WIRE_MINOR,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             http_address: facts.http_address,
-        })
+        }
     }
 
-    async fn meta_command(&self, kind: command::Kind) -> Result<(), Error> {
+    pub(super) async fn meta_command(&self, kind: command::Kind) -> Result<(), Error> {
         let peer = self.manager.open(self.meta_descriptor()?).await?;
         let command = raft::Command { kind: Some(kind) };
         match peer

@@ -60,6 +60,7 @@ impl StoreCore {
                 self.manager.contact_age(store)
             });
             neighbours::tell(&tables.stores, changes);
+            self.update_roster();
             self.policies.set(self.namespaces.policies());
             self.orders.set(self.namespaces.orders());
             self.namespaces.changed(seen, IDLE).await;

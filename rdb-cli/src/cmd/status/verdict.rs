@@ -6,22 +6,24 @@
 //!
 //! The verdict is "healthy" only if:
 //! - every endpoint belongs to this cluster;
-//! - every store responds and every region has a quorum;
+//! - every store responds, none is joining or leaving, and every region has a quorum;
 //! - no data is corrupt and no replica is behind its leader;
 //! - no clock is skewed and no disk is filling;
 //! - every store has applied the cluster's modes and no switch is stuck;
 //! - every eventual namespace is within `max_lag`, holds back no writes and has not diverged.
 
+mod members;
 mod namespaces;
 
 use super::bytes;
 use super::lag;
 use super::view::{Region, name, reports, switches};
 use crate::exit;
+use members::voting;
 use namespaces::{Findings, Kind, of_conflicts, of_modes, of_replica, of_switch};
 use rdb_proto::admin::{ClusterStatusResponse, StoreSummary};
 use rdb_proto::convert;
-use rdb_proto::raft::{DiskStatus, NamespaceRow, RegionReport, StoreStatus};
+use rdb_proto::raft::{DiskStatus, MemberState, NamespaceRow, RegionReport, StoreStatus};
 use rdb_types::{Mode, RegionId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
@@ -57,10 +59,12 @@ impl Verdict {
         verdict.of_quorums(answer);
         for store in &answer.stores {
             match store.status.as_ref().filter(|_| store.reachable) {
-                None => verdict.of_silent(store),
+                _ if store.state() != MemberState::Up => verdict.of_changing(store),
+                None => verdict.of_silent(answer, store),
                 Some(status) => {
                     verdict.of_lone_store(answer, store, status);
                     verdict.of_unopened_regions(answer, store, status);
+                    verdict.of_corruption(answer, store, status);
                     verdict.of_store(store, status, answer.stores.len() > 1);
                 }
             }
@@ -137,7 +141,10 @@ impl Verdict {
                     "all stores are up, but they cannot reach each other in time: check the \
                      network between them and their load"
                 }
-                false => "restart the missing stores, or repair the network between them",
+                false => {
+                    "restart the missing stores, or repair the network between them. If they are \
+                     lost for good, see `rdb-server --recover`"
+                }
             };
             let sealing = match &sealing(answer, region.id)[..] {
                 [] => String::new(),
@@ -154,7 +161,7 @@ impl Verdict {
                 "region {} has no quorum ({} of {} replicas are reachable): {stands_still}{sealing}; {do_next}",
                 region.id,
                 view.replicas,
-                answer.stores.len()
+                view.voters
             ));
         }
         if answer.regions.is_empty() {
@@ -167,7 +174,7 @@ impl Verdict {
         }
     }
 
-    fn of_silent(&mut self, store: &StoreSummary) {
+    fn of_silent(&mut self, answer: &ClusterStatusResponse, store: &StoreSummary) {
         let (id, address) = name(store);
         let why = if store.error.is_empty() {
             "no answer"
@@ -175,7 +182,14 @@ impl Verdict {
             let known = format!("store {id} cannot be reached: ");
             store.error.strip_prefix(&known).unwrap_or(&store.error)
         };
-        self.degraded.push(format!("store {id} at {address} is unreachable ({why}): start it again, or check the network to it"));
+        let replace = match self.lost.is_empty() {
+            true => format!(
+                ". If its disk is lost, replace it: {}",
+                members::replacement(answer, id)
+            ),
+            false => String::new(),
+        };
+        self.degraded.push(format!("store {id} at {address} is unreachable ({why}): start it again, or check the network to it{replace}"));
     }
 
     /// A store that answers, and that the others do not reach: it refuses what they serve.
@@ -222,8 +236,15 @@ impl Verdict {
 
     /// Whether it can wait until the morning.
     fn of_spare_stores(&mut self, answer: &ClusterStatusResponse) {
-        let all = answer.stores.len();
-        let there = answer.stores.iter().filter(|store| store.reachable).count();
+        let all = voting(answer).count();
+        let there = voting(answer).filter(|store| store.reachable).count();
+        if all == 2 {
+            self.notes.push(
+                "the cluster has two voters, so strong namespaces stop if either fails: add a third store with \
+                 `rdb-server --join`, or run `flaredb member demote ID`"
+                    .to_owned(),
+            );
+        }
         if self.lost.is_empty() && there < all && there == all / 2 + 1 {
             self.degraded.push(format!(
                 "{there} of {all} stores are left, the minimum for a quorum: reads and writes \
@@ -257,11 +278,11 @@ impl Verdict {
 
     /// Whether so many disks are full that no quorum takes data.
     fn of_no_space(&mut self, answer: &ClusterStatusResponse) {
-        let disks = answer.stores.iter().filter(|store| store.reachable);
+        let disks = voting(answer).filter(|store| store.reachable);
         let disks = disks.flat_map(|store| &store.status).flat_map(|it| it.disk);
         let is_full = |disk: &DiskStatus| disk.room > 0 || disk.stalled;
-        let (all, full) = (answer.stores.len(), disks.filter(is_full).count());
-        let there = answer.stores.iter().filter(|store| store.reachable).count();
+        let (all, full) = (voting(answer).count(), disks.filter(is_full).count());
+        let there = voting(answer).filter(|store| store.reachable).count();
         if self.lost.is_empty() && full > 0 && there - full <= all / 2 {
             self.no_space.push(format!(
                 "{full} of {all} stores are out of disk space: strong namespaces reject new data \
@@ -274,15 +295,6 @@ impl Verdict {
 
     fn of_store(&mut self, store: &StoreSummary, status: &StoreStatus, has_others: bool) {
         let (id, address) = name(store);
-        for region in status.regions.iter().filter(|it| !it.damage.is_empty()) {
-            self.degraded.push(format!(
-                "the data of region {} on store {id} at {address} is corrupt ({}): it no longer \
-                 acts as leader, and the other stores keep serving. Leave it running while any \
-                 other store is down or behind, because it votes and may hold writes that they \
-                 lack. Then replace its disk, and do not reuse the data directory",
-                region.region_id, region.damage
-            ));
-        }
         for region in &status.regions {
             if region.namespaces.iter().any(|it| it.fresh_copy_needed) {
                 self.degraded.push(format!(

@@ -11,8 +11,9 @@ pub(crate) struct Region {
     pub(crate) term: u64,
     pub(crate) applied: u64,
     pub(crate) quorum: bool,
-    /// Stores that report it.
+    /// Voters that report it.
     pub(crate) replicas: usize,
+    pub(crate) voters: usize,
     pub(crate) keys: u64,
 }
 
@@ -21,7 +22,6 @@ impl Region {
         let mut region = Region::default();
         let mut newest_term = 0;
         for (_, report) in reports(answer, id) {
-            region.replicas += 1;
             region.quorum |= report.quorum;
             region.term = region.term.max(report.term);
             // Of those who know a leader, the newest term knows best.
@@ -38,11 +38,25 @@ impl Region {
             }
         }
         // For a while after its loss who is left still reports the quorum it had.
-        region.quorum &= region.replicas > answer.stores.len() / 2;
+        let voters = voters(answer, id);
+        region.voters = voters.len();
+        region.replicas = reports(answer, id)
+            .filter(|(store, _)| voters.contains(&name(store).0))
+            .count();
+        region.quorum &= region.replicas > region.voters / 2;
         if !region.quorum {
             region.leader = 0;
         }
         region
+    }
+}
+
+/// The ids of a region's voters. Stores of release 0.1.0 do not report them, and then all stores vote.
+pub(crate) fn voters(answer: &ClusterStatusResponse, region: u64) -> Vec<u32> {
+    let newest = reports(answer, region).max_by_key(|(_, report)| report.applied_index);
+    match newest.filter(|(_, report)| !report.voters.is_empty()) {
+        Some((_, report)) => report.voters.clone(),
+        None => answer.stores.iter().map(|store| name(store).0).collect(),
     }
 }
 

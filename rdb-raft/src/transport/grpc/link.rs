@@ -84,13 +84,19 @@ impl Link {
         requests: impl Stream<Item = PeerRequest> + Send + 'static,
     ) -> Result<Streaming<PeerResponse>, NoStream> {
         let limit = self.options.connect_timeout + HANDSHAKE_TIMEOUT;
-        match timeout(limit, self.shake_hands(requests)).await {
+        let address = self.handshake.address_of(self.to);
+        let opened = match timeout(limit, self.shake_hands(requests)).await {
             Ok(opened) => opened,
             Err(_elapsed) => Err(NoStream::Broken(format!(
                 "no handshake within {} ms",
                 limit.as_millis()
             ))),
+        };
+        if let (Err(NoStream::Broken(_) | NoStream::Refused(_)), Some(address)) = (&opened, address)
+        {
+            self.handshake.dial_failed(self.to, &address);
         }
+        opened
     }
 
     async fn shake_hands(
@@ -184,7 +190,7 @@ impl Link {
 }
 
 /// A status in words, with the cause at the bottom of it. "transport error" only says that there is one.
-pub(super) fn explain(status: &Status) -> String {
+pub fn explain(status: &Status) -> String {
     let mut text = status.message().to_owned();
     let mut cause = std::error::Error::source(status);
     while let Some(error) = cause {

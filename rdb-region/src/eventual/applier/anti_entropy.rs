@@ -5,9 +5,11 @@
 
 use super::{EventualApplier, READ_TOGETHER, Source};
 use crate::layout::eventual as layout;
+use crate::request_ids::IdentifiedWrite;
 use bytes::Bytes;
+use rdb_proto::raft::read_request_ids_reply;
 use rdb_storage::{Family, StorageError};
-use rdb_types::{GlobalKey, NamespaceId, Record, StoreId, VersionVector};
+use rdb_types::{GlobalKey, NamespaceId, Record, RequestId, StoreId, Timestamp, VersionVector};
 
 impl EventualApplier<'_> {
     /// Merges records of a copy. `of` is what the replica that they come from had applied, and `beyond` what may be among
@@ -51,6 +53,52 @@ impl EventualApplier<'_> {
         Ok(true)
     }
 
+    /// Remembers the responses to writes that a sync brought. `unknown_through_ms` comes with the last of them, and replaces
+    /// the bound that [`EventualApplier::copied`] set.
+    ///
+    /// # Errors
+    /// Reading failed.
+    pub fn adopt_request_ids(
+        &mut self,
+        namespace: NamespaceId,
+        rows: &[read_request_ids_reply::Row],
+        unknown_through_ms: Option<u64>,
+        retention_ms: u64,
+    ) -> Result<(), StorageError> {
+        let Some(now) = self.states.get(&namespace).map(|state| state.last_stamp) else {
+            return Ok(());
+        };
+        let region = layout::beside(self.region);
+        for row in rows {
+            let (Some(id), Some(response)) = (RequestId::new(row.id.clone()), row.response) else {
+                continue;
+            };
+            if self
+                .ids
+                .knows(self.view, &self.fresh_ids, (region, namespace), &row.id)?
+            {
+                continue;
+            }
+            self.turn_ids(now, retention_ms);
+            let write = IdentifiedWrite {
+                region,
+                namespace,
+                fingerprint: response.fingerprint,
+                id: &id,
+                now: Timestamp(response.stamp),
+            };
+            let applied = response.applied.unwrap_or_default();
+            self.ids
+                .remember(&mut self.batch, &mut self.fresh_ids, write, applied);
+        }
+        if let Some(through_ms) = unknown_through_ms
+            && let Some(state) = self.change(namespace)
+        {
+            state.unanswered_through_ms = through_ms;
+        }
+        Ok(())
+    }
+
     /// Ends a copy: everything up to `of` has been merged.
     pub fn copied(&mut self, namespace: NamespaceId, of: &VersionVector) {
         let region = self.region;
@@ -64,7 +112,7 @@ impl EventualApplier<'_> {
             .filter(|(origin, sequence)| *sequence > state.vector.get(*origin))
             .collect();
         if let Some(state) = self.change(namespace).filter(|_| !ahead.is_empty()) {
-            // Answers do not come along.
+            // Until their responses have come too.
             let last_ms = state.last_stamp.unix_ms();
             state.unanswered_through_ms = state.unanswered_through_ms.max(last_ms);
         }

@@ -134,8 +134,10 @@ impl DryRun<'_> {
         // All of them at once: who goes on without one alone waits for the next.
         let without = self.accept_missing.iter().chain(unreachable.keys());
         let without: BTreeSet<u32> = without.copied().collect();
+        let voters = self.tables.voters();
+        let is_missing = |id: &&StoreId| without.contains(&u32::from(id.get()));
+        let majority = voters.iter().filter(is_missing).count() * 2 < voters.len();
         let without: Vec<String> = without.iter().map(u32::to_string).collect();
-        let majority = without.len() * 2 < self.tables.stores.len();
         let without = without.join(" --accept-missing ");
         for (store, why) in unreachable.iter().filter(|(store, _)| takes_part(store)) {
             let known = format!("store {store} cannot be reached: ");

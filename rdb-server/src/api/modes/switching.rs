@@ -425,7 +425,7 @@ impl Watcher {
             ..progress(row, views)
         };
         self.report(change).await;
-        let members = self.switching.namespaces.tables().stores.len();
+        let members = self.switching.namespaces.tables().voters().len();
         let error = ApiError::idempotent(aborted(row, end, &self.without, members));
         let _ = self.changes.send(Err(error)).await;
     }

@@ -49,4 +49,28 @@ impl Admin for AdminService {
         self.api.advance_clock(&context, &request).await?;
         Ok(Response::new(admin::AdvanceClockResponse {}))
     }
+
+    async fn list_members(
+        &self,
+        request: Request<admin::ListMembersRequest>,
+    ) -> Reply<admin::ListMembersResponse> {
+        let (context, request) = accept(request);
+        reply(self.api.list_members(&context, request).await)
+    }
+
+    async fn remove_member(
+        &self,
+        request: Request<admin::RemoveMemberRequest>,
+    ) -> Reply<admin::RemoveMemberResponse> {
+        let (context, request) = accept(request);
+        reply(self.api.remove_member(&context, request).await)
+    }
+
+    async fn set_member_role(
+        &self,
+        request: Request<admin::SetMemberRoleRequest>,
+    ) -> Reply<admin::SetMemberRoleResponse> {
+        let (context, request) = accept(request);
+        reply(self.api.set_member_role(&context, request).await)
+    }
 }

@@ -40,6 +40,9 @@ use utoipa::{IntoParams, IntoResponses, Modify, OpenApi};
         super::conflicts::restore,
         super::conflicts::dismiss,
         super::cluster::show,
+        super::members::list,
+        super::members::remove,
+        super::members::set_role,
     ),
     components(schemas(Document)),
     modifiers(&Common),
@@ -48,7 +51,7 @@ use utoipa::{IntoParams, IntoResponses, Modify, OpenApi};
         (name = "namespaces", description = "Namespaces, their policies and replication status"),
         (name = "modes", description = "Live switching between strong and eventual consistency"),
         (name = "conflicts", description = "Eventual writes that lost a conflict"),
-        (name = "cluster", description = "Stores and regions"),
+        (name = "cluster", description = "Stores, regions and membership"),
     )
 )]
 pub(super) struct ApiDoc;

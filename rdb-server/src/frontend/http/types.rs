@@ -6,6 +6,7 @@
 pub(super) mod cluster;
 pub(super) mod conflicts;
 pub(super) mod kv;
+pub(super) mod members;
 pub(super) mod modes;
 pub(super) mod namespaces;
 pub(super) mod replication;

@@ -1,8 +1,9 @@
 //! Anti-entropy sync: compares key ranges with another replica and merges those that differ.
 //!
 //! It is used when a replica is behind every origin log, or when its data has diverged. The requester summarises
-//! its data range by range. The source returns the records of the differing ranges, and finally its conflicts.
-//! Neither side keeps state for the other between messages, and memory is bounded by one message.
+//! its data range by range. The source returns the records of the differing ranges, and finally its conflicts and
+//! request ids.
+//! Memory is bounded by one message. The source keeps its origin logs longer meanwhile, so that one sync is enough.
 //!
 //! # Invariants
 //!
@@ -11,6 +12,7 @@
 //! - The replica is partial during a sync, until its vector covers everything merged.
 
 mod request;
+pub(super) mod request_ids;
 
 use super::Shared;
 use super::writer::{Job, Piece};
@@ -89,6 +91,7 @@ pub(super) async fn compare(
             .or_insert(AdmissionLimiter::new(1))
             .take(1, 0)
     };
+    shared.serves_sync(namespace, from);
     let _turn = turn.map_err(|_| {
         Error::new(
             Reason::Overloaded,
@@ -241,7 +244,7 @@ pub(super) async fn take(
         namespace,
         epoch: served.epoch,
     };
-    let had = shared.state(namespace).vector.clone();
+    let before = shared.state(namespace);
     let mut came = SyncedRange::default();
     let mut start: Option<Bytes> = None;
     let mut whole: Option<VersionVector> = None;
@@ -299,8 +302,11 @@ pub(super) async fn take(
             .await?;
         if start.is_none() {
             if need != Need::Repair {
-                taking.conflicts(&had, &brought).await?;
+                taking.conflicts(&before.vector, &brought).await?;
                 taking.merge(Piece::Whole(whole.clone())).await?;
+                taking
+                    .request_ids(whole, before.unanswered_through_ms)
+                    .await?;
             }
             return Ok(came);
         }

@@ -46,7 +46,9 @@ impl Shared {
                 let oldest_ms = first_missing
                     .into_iter()
                     .filter_map(|(origin, sequence)| {
-                        let logged_ms = self.accepted_ms(namespace, origin, sequence, state);
+                        let logged_ms = self
+                            .first_stamp(namespace, origin, sequence, state)
+                            .map(Timestamp::unix_ms);
                         // One that is in no log here is no younger than the newest.
                         let is_gone = lag.writes > 0 && sequence <= state.truncated.get(origin);
                         let logged_ms = logged_ms.or(is_gone.then(|| state.last_stamp.unix_ms()));
@@ -69,14 +71,14 @@ impl Shared {
             .collect()
     }
 
-    /// When the first write from this number on was accepted whose entry is here.
-    fn accepted_ms(
+    /// The timestamp of the first write from this number on whose entry is here.
+    pub(super) fn first_stamp(
         &self,
         namespace: NamespaceId,
         origin: StoreId,
         sequence: u64,
         state: &EventualState,
-    ) -> Option<u64> {
+    ) -> Option<Timestamp> {
         let last = state.vector.get(origin);
         let range = layout::entries(self.region, namespace, origin, sequence, last);
         let entries = self.core.engine.scan(Family::OriginLog, &range, false);
@@ -87,6 +89,6 @@ impl Shared {
         // Numbers that were skipped have no time.
         let first = stamps.take_while(Option::is_some).flatten();
         let mut writes = first.filter(|stamp| *stamp > 0);
-        writes.next().map(|stamp| Timestamp(stamp).unix_ms())
+        writes.next().map(Timestamp)
     }
 }

@@ -7,17 +7,18 @@
 
 use super::{Served, Shared, anti_entropy, link};
 use rdb_region::eventual::EventualState;
+use rdb_region::eventual::reports::RECENT;
 use rdb_runtime::disk_space::Level;
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
-use rdb_types::{Epoch, NamespaceId, Reason, StoreId};
+use rdb_types::{Dot, Epoch, NamespaceId, Reason, StoreId, VersionVector};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::writer::Job;
+use super::writer::{Job, Piece};
 
 /// How often everything is looked at.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -25,6 +26,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const SYNC_BACKOFF: Duration = Duration::from_secs(2);
 /// How often the log says again that an objective is missed.
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
+
+/// While a replica syncs from here, the origin logs may grow to this many times their limit, plus the namespace's size.
+const SYNC_LOG_FACTOR: u64 = 4;
+const MIN_SYNC_LOG_BYTES: u64 = 128 << 20;
+/// A replica that lacks no more writes than this has caught up after its sync.
+const CAUGHT_UP_WRITES: u64 = 100;
 
 /// The task. Ends with the region.
 pub(super) async fn run(shared: Arc<Shared>) {
@@ -48,7 +55,9 @@ pub(super) async fn run(shared: Arc<Shared>) {
         if served.is_empty() {
             continue;
         }
-        keeper.link(&shared.others());
+        let others = shared.others();
+        shared.reports.lock().retain(&others);
+        keeper.link(&others);
         let (first, served) = (keeper.first, &served);
         for (&namespace, &served) in served.range(first..).chain(served.range(..first)) {
             if let Err(error) = keeper.keep(namespace, served).await {
@@ -120,7 +129,7 @@ impl MaintenanceWorker {
                     expired_through_ms: if is_damaged { 0 } else { now_ms },
                     expired_elsewhere_ms: if is_damaged { 0 } else { expired_elsewhere_ms },
                     settled,
-                    log_bytes: shared.core.config.load().limits.origin_log.as_bytes(),
+                    log_bytes: self.log_limit(namespace, &durable),
                     reply,
                 })
                 .await;
@@ -135,7 +144,87 @@ impl MaintenanceWorker {
         }
         self.watch_lag(namespace, served.epoch, &durable, now_ms);
         self.mend(namespace, served);
-        Ok(())
+        self.abandon_sync(namespace, served, &durable).await
+    }
+
+    /// The size limit of a namespace's origin logs. It is higher while a replica syncs from here and until that replica has
+    /// caught up, because otherwise a sustained load would truncate the writes that it needs next.
+    fn log_limit(&self, namespace: NamespaceId, state: &EventualState) -> u64 {
+        let (shared, now) = (&self.shared, Instant::now());
+        let (reports, mut syncing) = (shared.reports.lock(), shared.syncing.lock());
+        syncing.retain(|(of, store), asked| {
+            let is_catching_up = || {
+                let responds = reports
+                    .age(namespace, *store, now)
+                    .is_some_and(|age| age < RECENT);
+                responds && reports.lag(namespace, *store, state).writes > CAUGHT_UP_WRITES
+            };
+            *of != namespace || now - *asked < RECENT || is_catching_up()
+        });
+        let limit = shared.core.config.load().limits.origin_log.as_bytes();
+        let is_source = syncing.keys().any(|(of, _)| *of == namespace);
+        match is_source && shared.core.disk_levels.own() == Level::Normal {
+            true => (SYNC_LOG_FACTOR * limit).max(MIN_SYNC_LOG_BYTES) + state.bytes,
+            false => limit,
+        }
+    }
+
+    /// Ends a sync whose source is gone for good, with the part of that store's writes that has arrived. The replica would
+    /// otherwise stay partial forever. The others then sync those writes from it.
+    async fn abandon_sync(
+        &self,
+        namespace: NamespaceId,
+        served: Served,
+        state: &EventualState,
+    ) -> Result<(), Error> {
+        if state.partial.is_empty() || self.copying.is_some() {
+            return Ok(());
+        }
+        let shared = &self.shared;
+        let (mut others, retired, missing) = shared.core.cell.with(|summary| {
+            let due = summary
+                .namespaces
+                .get(&namespace)
+                .and_then(|it| it.fence_due.clone());
+            (
+                summary.members().all,
+                summary.retired.clone(),
+                due.unwrap_or_default(),
+            )
+        });
+        let is_gone = |origin: &StoreId| {
+            !others.contains(origin) || (retired.contains(origin) && missing.contains(origin))
+        };
+        let mut lost: Vec<_> = state
+            .partial
+            .iter()
+            .filter(|(origin, last)| is_gone(origin) && *last > state.vector.get(*origin))
+            .collect();
+        others.retain(|store| *store != shared.core.me && !missing.contains(store));
+        lost.retain(|(origin, _)| {
+            let own = Dot {
+                origin: *origin,
+                sequence: state.vector.get(*origin),
+            };
+            shared
+                .reports
+                .lock()
+                .is_last(namespace, served.epoch, own, &others, Instant::now())
+        });
+        if lost.is_empty() {
+            return Ok(());
+        }
+        let lost: VersionVector = lost.into_iter().collect();
+        tracing::warn!(region = shared.region.0, namespace = shared.name_of(namespace), through = %lost, "the source of an anti-entropy sync was removed: keeping the part of its writes that arrived");
+        let (epoch, piece) = (served.epoch, Piece::Whole(lost));
+        shared
+            .do_job(|reply| Job::SyncedRange {
+                namespace,
+                epoch,
+                piece,
+                reply,
+            })
+            .await
     }
 
     /// Says when a replica is further behind than the namespace's objective.

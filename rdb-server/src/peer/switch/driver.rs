@@ -22,7 +22,7 @@ use rdb_raft::transport::{Lane, SharedTransport};
 use rdb_region::state::NamespaceState;
 use rdb_region::switching::Members;
 use rdb_runtime::error::Error;
-use rdb_types::{Digest, Epoch, NamespaceId, StoreId, Timestamp};
+use rdb_types::{Digest, Epoch, Mode, NamespaceId, StoreId, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -41,6 +41,9 @@ const PROPOSED: Duration = Duration::from_secs(2);
 /// How long to rest after a seal was given up, at first and at most: what it was given up for takes longer than moments
 /// to mend, and each seal stops the writes. Twice as long each time.
 const AFTER_ABORT: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
+
+/// Namespaces that are fenced at a time when a store leaves. With more, seals would wait for each other and time out.
+const CONCURRENT_FENCES: usize = 8;
 
 /// How far the switches are that this replica drives.
 #[derive(Clone, Default)]
@@ -181,6 +184,7 @@ impl Driver {
         let orders = self.core.orders.all();
         self.driven
             .retain(|namespace, _| orders.contains_key(namespace));
+        let mut fences = 0;
         for (namespace, order) in orders {
             let Some(seen) = see(peer, namespace) else {
                 continue;
@@ -189,6 +193,12 @@ impl Driver {
                 if self.driven.remove(&namespace).is_some() {
                     self.core.progress.0.lock().remove(&namespace);
                 }
+                continue;
+            }
+            let is_fence = order.target == Mode::Eventual && seen.state.fence_due.is_some();
+            let is_new = !self.driven.contains_key(&namespace) && seen.state.sealing.is_none();
+            fences += usize::from(is_fence);
+            if is_fence && is_new && fences > CONCURRENT_FENCES {
                 continue;
             }
             self.step(peer, namespace, order, &seen);
@@ -360,7 +370,8 @@ fn propose(
     use rdb_proto::raft::switch_step::Step;
     let told = match &step.step {
         Some(Step::SetEventual(_)) => "the namespace becomes eventual",
-        Some(Step::BeginSeal(_)) => "the namespace is being sealed: no writes until it is strong",
+        Some(Step::BeginSeal(_)) => "the namespace is being sealed: writes are paused",
+        Some(Step::Seal(seal)) if seal.reopen => "fenced the namespace for a store that is leaving",
         Some(Step::Seal(_)) => "the namespace becomes strong",
         Some(Step::AbortSeal(_)) | None => "",
     };

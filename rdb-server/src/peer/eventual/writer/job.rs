@@ -9,6 +9,7 @@ use bytes::Bytes;
 use rdb_proto::convert::vector_to_wire;
 use rdb_proto::raft::{
     ConflictRow, NamespaceVector, OriginRun, PushOriginsReply, StoredRecord, WriteOp, WriteResult,
+    read_request_ids_reply,
 };
 use rdb_runtime::error::Error;
 use rdb_types::{Epoch, NamespaceId, StoreId, Timestamp, VersionVector};
@@ -88,8 +89,13 @@ pub(in crate::peer::eventual) enum Piece {
         had: VersionVector,
         brought: VersionVector,
     },
-    /// The end: all of this is here.
+    /// All of these writes are here.
     Whole(VersionVector),
+    /// Responses to the writes that came. The last page says which older request ids remain unknown.
+    RequestIds {
+        rows: Vec<read_request_ids_reply::Row>,
+        unknown_through_ms: Option<u64>,
+    },
 }
 
 /// Work for a seal.
@@ -119,6 +125,7 @@ impl Job {
                 Piece::Records { records, .. } => records.iter().map(|it| it.record.len()).sum(),
                 Piece::Conflicts { rows, .. } => rows.iter().map(|row| row.value.len()).sum(),
                 Piece::Whole(_) => 0,
+                Piece::RequestIds { rows, .. } => rows.iter().map(|row| row.id.len()).sum(),
             },
             Job::Seal {
                 work: SealWork::Gather { entries, .. },

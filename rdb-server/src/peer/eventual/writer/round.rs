@@ -86,6 +86,18 @@ impl Round<'_, '_> {
                         Ok(self.fold.adopt_conflicts(*namespace, rows, had, brought)?)
                     }
                     Piece::Whole(whole) => self.end_copy(*namespace, whole),
+                    Piece::RequestIds {
+                        rows,
+                        unknown_through_ms,
+                    } => {
+                        let retention_ms = self.retention_ms();
+                        Ok(self.fold.adopt_request_ids(
+                            *namespace,
+                            rows,
+                            *unknown_through_ms,
+                            retention_ms,
+                        )?)
+                    }
                 };
                 self.bound_conflicts(*namespace)?;
                 Ok(merged.map(|()| JobOutcome::Done))
@@ -161,6 +173,16 @@ impl Round<'_, '_> {
         };
         let namespace = NamespaceId(first.namespace_id);
         let served = self.enter(namespace);
+        // After `enter`: a period that began after the retirement is never seen without it.
+        let me = self.shared.core.me;
+        if self
+            .shared
+            .core
+            .cell
+            .with(|summary| summary.retired.contains(&me))
+        {
+            return Ok(Err(Error::leaving(me)));
+        }
         let seen = self.fold.state(namespace).map(|state| state.last_stamp);
         debug_assert!(
             seen.is_none_or(|seen| stamp > seen),
@@ -279,7 +301,7 @@ impl Round<'_, '_> {
     fn switching(&self, namespace: NamespaceId) -> Error {
         let error = Error::new(
             Reason::ModeSwitching,
-            "the namespace is being switched to strong; retry shortly",
+            "the namespace is being switched to strong, or fenced because a store is leaving; retry shortly",
         )
         .with("namespace", namespace)
         .with("region", self.shared.region)

@@ -1,0 +1,294 @@
+//! `flaredb member`: lists and removes stores, and changes their roles.
+//!
+//! The cluster carries out a change by itself. These commands request it and then poll, so interrupting one is harmless.
+
+mod unreplicated;
+
+use crate::args::Shared;
+use crate::exit::{self, Error};
+use crate::output::{Item, Output};
+use crate::text;
+use clap::{Args, Subcommand, value_parser};
+use rdb_client::Client;
+use rdb_proto::admin::{
+    MemberInfo, RemoveMemberRequest, RemoveMemberResponse, SetMemberRoleRequest,
+};
+use rdb_proto::convert::member_state_name;
+use rdb_proto::raft::MemberState;
+use serde_json::{Value, json};
+use std::process::ExitCode;
+use std::time::Duration;
+use tokio::time::Instant;
+
+const COLUMNS: &[&str] = &["STORE", "ADDRESS", "ROLE", "STATE", "VERSION", "NOTES"];
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Progress is printed at most this often.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum Member {
+    /// List the stores, their roles and the progress of changes
+    List {
+        /// Include removed stores
+        #[arg(long)]
+        all: bool,
+    },
+    /// Drain a store and remove it from the cluster
+    ///
+    /// Returns when the store can be switched off. Exits with code 4 if the removal makes no progress
+    /// for --timeout; it then continues in the cluster, and running the command again resumes waiting.
+    Remove(Remove),
+    /// Make a non-voting store a voter
+    Promote(Store),
+    /// Make a voter a non-voting store
+    Demote(Store),
+    /// List the eventual writes that only a removed store's data directory holds
+    ///
+    /// Needs no cluster. With -n, only that namespace is listed. To write the values back, run
+    /// `flaredb member unreplicated DIR -n NS --importable | flaredb import -n NS -`.
+    Unreplicated(unreplicated::Unreplicated),
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Store {
+    /// The store id
+    #[arg(value_parser = value_parser!(u32).range(1..=1023))]
+    id: u32,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Remove {
+    #[command(flatten)]
+    store: Store,
+    /// Do not ask for confirmation on a terminal
+    #[arg(long, short)]
+    yes: bool,
+    /// Check the removal and describe it, without changing anything
+    #[arg(long)]
+    dry_run: bool,
+    /// Proceed without the stores that do not respond. Eventual writes that only the removed store
+    /// holds are lost; those of another missing store are quarantined when it returns
+    #[arg(long)]
+    accept_missing: bool,
+}
+
+impl Member {
+    pub(crate) async fn run(self, shared: &Shared) -> Result<ExitCode, Error> {
+        match self {
+            Member::List { all } => {
+                let mut out = Output::list(shared.output, COLUMNS);
+                for member in shared.client()?.list_members().await? {
+                    if all || member.state() != MemberState::Removed {
+                        out.add(item(&member))?;
+                    }
+                }
+                out.end().map(|()| ExitCode::SUCCESS)
+            }
+            Member::Remove(remove) => remove.run(shared).await,
+            Member::Promote(store) => set_role(shared, store.id, false).await,
+            Member::Demote(store) => set_role(shared, store.id, true).await,
+            Member::Unreplicated(list) => list.run(shared),
+        }
+    }
+}
+
+impl Remove {
+    async fn run(self, shared: &Shared) -> Result<ExitCode, Error> {
+        let id = self.store.id;
+        let client = client_without(shared, id).await?;
+        let request = RemoveMemberRequest {
+            store_id: id,
+            dry_run: true,
+            accept_missing: self.accept_missing,
+        };
+        let plan = client.remove_member(request).await?;
+        let member = plan.member.clone().unwrap_or_default();
+        if member.state() == MemberState::Removed {
+            exit::note(&format!("flaredb: store {id} was removed already"));
+            return show(shared, item(&member));
+        }
+        for line in consequences(&member, &plan) {
+            exit::note(&format!("flaredb: {line}"));
+        }
+        if self.dry_run {
+            exit::note("flaredb: dry run: the removal is possible, and nothing was changed");
+            let mut item = item(&member);
+            item.json["missing"] = json!(plan.missing);
+            item.json["warnings"] = json!(plan.warnings);
+            return show(shared, item);
+        }
+        if !self.yes && !exit::confirmed(&format!("Remove store {id}? It can never rejoin.")) {
+            exit::note("flaredb: nothing was changed");
+            return Ok(ExitCode::from(exit::ERROR));
+        }
+        client
+            .remove_member(RemoveMemberRequest {
+                dry_run: false,
+                ..request
+            })
+            .await?;
+        let is_removed = |member: &MemberInfo| member.state() == MemberState::Removed;
+        let Some(member) = wait(shared, &client, id, is_removed).await? else {
+            exit::note(
+                "flaredb: if a store that it waits for is not coming back, add --accept-missing",
+            );
+            return Ok(ExitCode::from(exit::UNAVAILABLE));
+        };
+        exit::note(&format!(
+            "flaredb: store {id} is removed and can be switched off"
+        ));
+        show(shared, item(&member))
+    }
+}
+
+fn consequences(member: &MemberInfo, plan: &RemoveMemberResponse) -> Vec<String> {
+    let (id, address) = (member.store_id, &member.address);
+    let mut lines = vec![match (member.state(), member.reachable) {
+        (MemberState::Joining, _) => format!(
+            "store {id} at {address} has not finished joining, so it holds no writes of its own"
+        ),
+        (_, true) if plan.missing.contains(&id) => {
+            format!("store {id} at {address} will be removed even if draining it fails")
+        }
+        (_, true) => format!("store {id} at {address} will be drained, so no write is lost"),
+        (_, false) => format!(
+            "store {id} at {address} was last heard at {}: eventual writes that only it holds will be lost",
+            text::utc(member.silent_since_ms)
+        ),
+    }];
+    lines.extend(plan.missing.iter().filter(|other| **other != id).map(|other| {
+        format!("store {other} is missing: eventual writes that only it holds will be quarantined if it returns")
+    }));
+    lines.extend(
+        plan.warnings
+            .iter()
+            .map(|warning| format!("warning: {warning}")),
+    );
+    lines
+}
+
+async fn set_role(shared: &Shared, id: u32, non_voting: bool) -> Result<ExitCode, Error> {
+    let client = shared.client()?;
+    let request = SetMemberRoleRequest {
+        store_id: id,
+        non_voting,
+    };
+    for warning in client.set_member_role(request).await?.warnings {
+        exit::note(&format!("flaredb: warning: {warning}"));
+    }
+    let has_role =
+        |member: &MemberInfo| member.non_voting == non_voting && member.pending.is_empty();
+    match wait(shared, &client, id, has_role).await? {
+        Some(member) => show(shared, item(&member)),
+        None => Ok(ExitCode::from(exit::UNAVAILABLE)),
+    }
+}
+
+/// A client that also knows the stores that stay, since the only endpoint may be the store that leaves.
+async fn client_without(shared: &Shared, leaving: u32) -> Result<Client, Error> {
+    let first = shared.client()?;
+    let members = first.list_members().await?;
+    let is_leaving = |endpoint: &String| {
+        members
+            .iter()
+            .any(|it| it.store_id == leaving && it.address == *endpoint)
+    };
+    let (last, mut endpoints): (Vec<_>, Vec<_>) =
+        shared.endpoints.iter().cloned().partition(is_leaving);
+    let staying = members
+        .iter()
+        .filter(|it| it.store_id != leaving && it.reachable && it.state() == MemberState::Up);
+    endpoints.extend(staying.map(|member| member.address.clone()).chain(last));
+    let client = shared.client_of(endpoints)?;
+    if let Some(cluster) = first.cluster_id() {
+        client.pin_cluster(cluster)?;
+    }
+    Ok(client)
+}
+
+/// Polls a member until `is_done`, printing its progress. `None`: nothing changed for the timeout.
+async fn wait(
+    shared: &Shared,
+    client: &Client,
+    id: u32,
+    is_done: impl Fn(&MemberInfo) -> bool,
+) -> Result<Option<MemberInfo>, Error> {
+    let (mut pending, mut changed_at) = (String::new(), Instant::now());
+    let mut printed: Option<(String, Instant)> = None;
+    loop {
+        let members = client.list_members().await?;
+        let member = members
+            .into_iter()
+            .find(|member| member.store_id == id)
+            .unwrap_or_default();
+        if is_done(&member) {
+            return Ok(Some(member));
+        }
+        let now = member.pending.join("; ");
+        if now != pending {
+            (pending, changed_at) = (now, Instant::now());
+        }
+        if changed_at.elapsed() >= shared.timeout {
+            exit::note(&format!(
+                "flaredb: the change of store {id} is blocked: {pending}. It continues once that is resolved; follow it with `flaredb member list`"
+            ));
+            return Ok(None);
+        }
+        let is_news =
+            |(text, at): &(String, Instant)| *text != pending && at.elapsed() >= PROGRESS_INTERVAL;
+        if !pending.is_empty() && printed.as_ref().is_none_or(is_news) {
+            exit::note(&format!("flaredb: waiting: {pending}"));
+            printed = Some((pending.clone(), Instant::now()));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn show(shared: &Shared, item: Item) -> Result<ExitCode, Error> {
+    let mut out = Output::one(shared.output, COLUMNS);
+    out.add(item)?;
+    out.end().map(|()| ExitCode::SUCCESS)
+}
+
+fn item(member: &MemberInfo) -> Item {
+    let state = member_state_name(member.state());
+    let mut notes = member.pending.clone();
+    if member.silent_since_ms > 0 {
+        notes.insert(
+            0,
+            format!("not heard since {}", text::utc(member.silent_since_ms)),
+        );
+    }
+    let shown_state = match member.state() {
+        MemberState::Up if !member.reachable => "unreachable",
+        _ => state,
+    };
+    let role = if member.non_voting {
+        "non-voting"
+    } else {
+        "voter"
+    };
+    let row = [
+        &member.store_id.to_string(),
+        &member.address,
+        role,
+        shown_state,
+        &member.version,
+        &notes.join("; "),
+    ];
+    Item {
+        row: row.map(|cell| text::cell(cell.as_bytes())).into(),
+        json: json!({
+            "store_id": member.store_id,
+            "address": member.address,
+            "http_address": member.http_address,
+            "version": member.version,
+            "state": state,
+            "non_voting": member.non_voting,
+            "reachable": member.reachable,
+            "silent_since_ms": Value::from(member.silent_since_ms.to_string()),
+            "pending": member.pending,
+        }),
+        raw: member.store_id.to_string().into_bytes(),
+    }
+}

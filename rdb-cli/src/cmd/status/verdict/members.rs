@@ -1,0 +1,93 @@
+//! Findings about membership changes, and about the problems that a membership change repairs.
+
+use super::Verdict;
+use crate::cmd::status::view::{name, voters};
+use rdb_proto::admin::{ClusterStatusResponse, StoreSummary};
+use rdb_proto::convert::member_state_name;
+use rdb_proto::raft::{MemberState, StoreStatus};
+use rdb_types::RegionId;
+
+/// The stores that vote in the meta region.
+pub(super) fn voting(answer: &ClusterStatusResponse) -> impl Iterator<Item = &StoreSummary> {
+    let voters = voters(answer, RegionId::META.0);
+    answer
+        .stores
+        .iter()
+        .filter(move |store| voters.contains(&name(store).0))
+}
+
+/// The flags with which a new store joins in the role of store `id`.
+fn join_flags(answer: &ClusterStatusResponse, id: u32) -> String {
+    let ids = answer.stores.iter().map(|store| name(store).0);
+    let unused = ids
+        .chain(answer.removed_stores.iter().copied())
+        .max()
+        .unwrap_or(0)
+        + 1;
+    let serving = answer
+        .stores
+        .iter()
+        .filter(|store| store.reachable && store.state() == MemberState::Up);
+    let seed = serving.map(name).min_by_key(|(other, _)| *other == id);
+    let is_non_voting = answer
+        .stores
+        .iter()
+        .any(|store| name(store).0 == id && store.non_voting);
+    let role = if is_non_voting { " --non-voting" } else { "" };
+    format!(
+        "--store-id {unused} --join {}{role}",
+        seed.map_or("HOST:PORT", |(_, address)| address)
+    )
+}
+
+/// How to replace dead store `id`.
+pub(super) fn replacement(answer: &ClusterStatusResponse, id: u32) -> String {
+    format!(
+        "run `rdb-server {} --replace {id}` on an empty directory",
+        join_flags(answer, id)
+    )
+}
+
+impl Verdict {
+    pub(super) fn of_changing(&mut self, store: &StoreSummary) {
+        let ((id, address), state) = (name(store), member_state_name(store.state()));
+        let advice = match (store.reachable, store.state()) {
+            (true, _) => ": `flaredb member list` shows its progress".to_owned(),
+            (false, MemberState::Joining) => {
+                format!(
+                    " and unreachable, which blocks switches to strong: start it again, or run `flaredb member remove {id}`"
+                )
+            }
+            (false, _) => {
+                " and unreachable: `flaredb member list` shows what the removal is waiting for"
+                    .to_owned()
+            }
+        };
+        self.degraded
+            .push(format!("store {id} at {address} is {state}{advice}"));
+    }
+
+    pub(super) fn of_corruption(
+        &mut self,
+        answer: &ClusterStatusResponse,
+        store: &StoreSummary,
+        status: &StoreStatus,
+    ) {
+        let (id, address) = name(store);
+        let repair = match answer.stores.len() {
+            1 => "It has no other replica: start a new store and run `flaredb backup restore`"
+                .to_owned(),
+            _ => format!(
+                "It no longer acts as leader, and the other stores keep serving. To repair the cluster, run \
+                 `flaredb member remove {id}`, then `rdb-server {}` on an empty directory of a healthy disk",
+                join_flags(answer, id)
+            ),
+        };
+        for region in status.regions.iter().filter(|it| !it.damage.is_empty()) {
+            self.degraded.push(format!(
+                "the data of region {} on store {id} at {address} is corrupt ({}). {repair}",
+                region.region_id, region.damage
+            ));
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! Reads and resets a region's log while no replica runs, for recovery from a permanent loss of quorum.
+
+use crate::log_disk::{self, next_index};
+use crate::log_keys as keys;
+use crate::log_tail::ReadBudget;
+use crate::{Entry, LogId, Vote, wire};
+use prost::Message;
+use rdb_storage::{Family, StorageError, View, WriteBatch};
+use rdb_types::{RegionId, StoreId};
+
+/// Bytes of entries in one [`read`].
+const READ_BYTES: usize = 4 << 20;
+
+/// Where a log ends.
+#[derive(Clone, Copy, Debug)]
+pub struct LogEnd {
+    /// The index after the last entry.
+    pub next_index: u64,
+    /// The highest term that the replica has seen.
+    pub term: u64,
+}
+
+/// Finds the end of a region's log.
+pub fn log_end(view: &dyn View, region: RegionId) -> Result<LogEnd, StorageError> {
+    let stored = log_disk::load(view, region)?;
+    let voted = stored.vote.map(|vote| wire::vote_to_wire(&vote).term);
+    let logged = stored.last.map(|last| wire::log_id_to_wire(&last).term);
+    Ok(LogEnd {
+        next_index: next_index(stored.last),
+        term: voted.max(logged).unwrap_or(0),
+    })
+}
+
+/// Reads the first few entries of a range of indexes.
+pub fn read(
+    view: &dyn View,
+    region: RegionId,
+    indexes: std::ops::Range<u64>,
+) -> Result<Vec<Entry>, StorageError> {
+    let mut budget = ReadBudget::new(READ_BYTES);
+    log_disk::read(view, region, indexes.start, indexes.end, &mut budget)
+}
+
+/// A batch that leaves an empty log which ends at `last`.
+pub fn reset(region: RegionId, me: StoreId, last: LogId) -> WriteBatch {
+    let (mut batch, last) = (WriteBatch::new(), wire::log_id_to_wire(&last));
+    let entries = (keys::entry(region, 0), keys::entry(region, u64::MAX));
+    batch.delete_range(Family::RaftLog, entries.0, entries.1);
+    for name in [keys::PURGED, keys::COMMITTED] {
+        batch.put(
+            Family::RaftState,
+            keys::state(region, name),
+            last.encode_to_vec(),
+        );
+    }
+    let vote = wire::vote_to_wire(&Vote::new(last.term, me.get().into()));
+    batch.put(
+        Family::RaftState,
+        keys::state(region, keys::VOTE),
+        vote.encode_to_vec(),
+    );
+    batch
+}

@@ -1,0 +1,260 @@
+//! The commands that change the store table, which is the authority on membership.
+//!
+//! ```text
+//! JOINING ──> UP ──> LEAVING ──> REMOVED
+//!    └──────────────────^
+//! ```
+//!
+//! Each region's leader moves its Raft group toward this table (`rdb_server::store::membership`).
+//!
+//! # Invariants
+//!
+//! - A state never goes back, and a store id is never reused.
+//! - At least one voter is `UP`.
+
+use super::{MetaState, Rows, not_initialised};
+use crate::state::stores_from_wire;
+use rdb_proto::raft::change_member::{Add, Change, Leave};
+use rdb_proto::raft::{self, MemberState, StoreRow};
+use rdb_runtime::error::{Error, Outcome};
+use rdb_types::{NamespaceId, Reason, StoreId};
+use std::collections::BTreeSet;
+
+/// Whether a store is being removed without its cooperation.
+pub fn is_abandoned(id: StoreId, row: &StoreRow) -> bool {
+    row.accept_missing.contains(&u32::from(id.get()))
+}
+
+/// An error for a membership change that must not be retried as it is.
+pub fn refused(message: String) -> Error {
+    Error::new(Reason::Refused, message).outcome(Outcome::NotApplied)
+}
+
+/// Validates a store id from a request.
+pub fn store_id(id: u32) -> Result<StoreId, Error> {
+    StoreId::new(u64::from(id)).ok_or_else(|| {
+        let text = format!("{id} is not a store id; ids are 1 to {}", StoreId::MAX);
+        Error::invalid("store_id", text).outcome(Outcome::NotApplied)
+    })
+}
+
+impl MetaState {
+    /// The row of a current or former member.
+    pub fn member(&self, id: StoreId) -> Result<&StoreRow, Error> {
+        let row = self.stores.get(&id).or_else(|| self.removed.get(&id));
+        row.ok_or_else(|| {
+            let text = format!("store {id} is not a member: see `flaredb member list`");
+            Error::invalid("store_id", text).outcome(Outcome::NotApplied)
+        })
+    }
+
+    /// The stores that vote and are neither joining nor leaving.
+    pub fn voters(&self) -> BTreeSet<StoreId> {
+        let rows = self.stores.iter();
+        rows.filter(|(_, row)| row.state() == MemberState::Up && !row.non_voting)
+            .map(|(id, _)| *id)
+            .collect()
+    }
+
+    /// The store table as it travels in handshakes. `revision` is the meta region's.
+    pub fn roster(&self, revision: u64) -> raft::Roster {
+        let members = self.stores.values().filter_map(|row| row.member.clone());
+        let removed = self.removed.iter().map(|(id, row)| raft::RemovedStore {
+            store_id: u32::from(id.get()),
+            drained: row.never_served || !is_abandoned(*id, row),
+            kept: row.kept.clone(),
+        });
+        raft::Roster {
+            revision,
+            members: members.collect(),
+            removed: removed.collect(),
+        }
+    }
+
+    /// Applies a change of one member. Every change is idempotent. After an error the tables must be discarded.
+    pub fn change_member(&mut self, command: &raft::ChangeMember) -> Result<Rows, Error> {
+        if self.cluster.is_none() {
+            return Err(not_initialised());
+        }
+        let (id, mut rows) = (store_id(command.store_id)?, Rows::new());
+        let row = match &command.change {
+            Some(Change::Add(add)) => self.added(id, add, &mut rows)?,
+            Some(Change::Leave(leave)) => self.leaving(id, leave)?,
+            Some(Change::SetRole(role)) => self.with_role(id, role.non_voting)?,
+            Some(Change::Activate(_)) => {
+                let mut row = self.member(id)?.clone();
+                if row.state() == MemberState::Joining {
+                    row.set_state(MemberState::Up);
+                }
+                row
+            }
+            Some(Change::Remove(remove)) => {
+                let mut row = self.member(id)?.clone();
+                if row.state() == MemberState::Leaving {
+                    row.set_state(MemberState::Removed);
+                    row.kept = remove.kept.clone().filter(|_| is_abandoned(id, &row));
+                }
+                row
+            }
+            None => return Err(Error::invalid("change", "it is empty")),
+        };
+        if self.member(id).ok() != Some(&row) {
+            self.put_store(&mut rows, id, row);
+        }
+        Ok(rows)
+    }
+
+    /// Whether this data directory has joined already.
+    ///
+    /// # Errors
+    /// Its store id belongs to another directory, or was removed.
+    pub fn has_joined(&self, member: &raft::Member) -> Result<bool, Error> {
+        let id = store_id(member.store_id)?;
+        let Ok(row) = self.member(id) else {
+            return Ok(false);
+        };
+        let uuid = row.member.as_ref().map(|known| &known.store_uuid);
+        let is_member = self.stores.contains_key(&id);
+        if is_member && uuid == Some(&member.store_uuid) {
+            return Ok(true);
+        }
+        let mut ids = (1..=u64::from(StoreId::MAX)).filter_map(StoreId::new);
+        let advice = match ids.find(|id| self.member(*id).is_err()) {
+            Some(free) if is_member => format!(
+                "use an empty directory and --store-id {free}, with --replace {id} if store {id} has lost its disk"
+            ),
+            Some(free) => format!("use an empty directory and --store-id {free}"),
+            None => "all ids are used, so restore a backup into a new cluster".to_owned(),
+        };
+        Err(refused(format!(
+            "store id {id} has been used in this cluster, and a new data directory needs a new id: {advice}"
+        )))
+    }
+
+    fn added(&mut self, id: StoreId, add: &Add, rows: &mut Rows) -> Result<StoreRow, Error> {
+        let request = add.request.clone().unwrap_or_default();
+        let store = request.store.unwrap_or_default();
+        let member = store.member.unwrap_or_default();
+        if self.has_joined(&member)? {
+            return self.member(id).cloned();
+        }
+        if let Some(leave) = &add.replaced {
+            let replaced = store_id(request.replace)?;
+            let row = self.leaving(replaced, leave)?;
+            self.put_store(rows, replaced, row);
+        }
+        let owner = self.stores.iter().find(|(other, row)| {
+            let address = row.member.as_ref().map(|other| &other.address);
+            address == Some(&member.address) && !is_abandoned(**other, row)
+        });
+        if let Some((owner, _)) = owner {
+            return Err(refused(format!(
+                "{} is the address of store {owner}: choose another --addr, or add --replace {owner} if that store is dead",
+                member.address
+            )));
+        }
+        Ok(StoreRow {
+            member: Some(member),
+            declared: store.declared,
+            wire_minor: store.wire_minor,
+            version: store.version,
+            http_address: store.http_address,
+            registered: true,
+            state: MemberState::Joining.into(),
+            non_voting: request.non_voting,
+            replaces: request.replace,
+            ..StoreRow::default()
+        })
+    }
+
+    fn leaving(&self, id: StoreId, leave: &Leave) -> Result<StoreRow, Error> {
+        let mut row = self.member(id)?.clone();
+        if row.state() == MemberState::Removed {
+            return Ok(row);
+        }
+        self.keeps_a_voter(id)?;
+        if stores_from_wire(&leave.accept_missing).is_none() {
+            return Err(Error::invalid("accept_missing", "invalid store id"));
+        }
+        row.accept_missing.extend(&leave.accept_missing);
+        if row.state() == MemberState::Joining {
+            row.never_served = true;
+            row.accept_missing.push(u32::from(id.get()));
+        }
+        row.accept_missing.sort_unstable();
+        row.accept_missing.dedup();
+        row.silent_since_ms = row.silent_since_ms.max(leave.silent_since_ms);
+        row.set_state(MemberState::Leaving);
+        Ok(row)
+    }
+
+    fn with_role(&self, id: StoreId, non_voting: bool) -> Result<StoreRow, Error> {
+        let row = self.member(id)?.clone();
+        if matches!(row.state(), MemberState::Leaving | MemberState::Removed) {
+            return Err(refused(format!(
+                "store {id} is leaving or has left the cluster, so its role cannot change"
+            )));
+        }
+        if non_voting {
+            self.keeps_a_voter(id)?;
+        }
+        Ok(StoreRow { non_voting, ..row })
+    }
+
+    fn keeps_a_voter(&self, without: StoreId) -> Result<(), Error> {
+        if self.voters().iter().any(|voter| *voter != without) {
+            return Ok(());
+        }
+        Err(refused(format!(
+            "store {without} is the last voter: add or promote another store first"
+        )))
+    }
+
+    /// Makes the survivor the only member of a new cluster, and adds what its data regions know and these tables lack.
+    pub(crate) fn recover(&mut self, command: &raft::RecoverCluster) -> Result<Rows, Error> {
+        let mut cluster = self.cluster.clone().ok_or_else(not_initialised)?;
+        let mut rows = Rows::new();
+        for member in &command.known {
+            let id = store_id(member.store_id)?;
+            if self.member(id).is_err() {
+                let member = Some(member.clone());
+                let row = StoreRow {
+                    member,
+                    ..StoreRow::default()
+                };
+                self.stores.insert(id, row);
+            }
+        }
+        for (id, mut row) in self.stores.clone() {
+            row.accept_missing.clear();
+            if u32::from(id.get()) == command.survivor {
+                row.set_state(MemberState::Up);
+                (row.non_voting, row.never_served, row.silent_since_ms) = (false, false, 0);
+            } else {
+                row.set_state(MemberState::Removed);
+                row.accept_missing.push(u32::from(id.get()));
+            }
+            self.put_store(&mut rows, id, row);
+        }
+        for held in &command.namespaces {
+            let known = self.namespaces.get(&NamespaceId(held.id));
+            if known
+                .is_some_and(|row| row.deleted || (row.attempt >= held.attempt && !held.dropped))
+            {
+                continue;
+            }
+            let mut row = known.cloned().unwrap_or_else(|| raft::NamespaceRow {
+                id: held.id,
+                name: format!("recovered-{}", held.id),
+                ..raft::NamespaceRow::default()
+            });
+            (row.mode, row.target, row.deleted) = (held.mode, held.mode, held.dropped);
+            (row.attempt, row.settled_attempt) = (held.attempt, held.attempt);
+            self.put_namespace(&mut rows, row);
+            cluster.next_namespace_id = cluster.next_namespace_id.max(held.id + 1);
+        }
+        cluster.cluster_id.clone_from(&command.cluster_id);
+        self.put_cluster(&mut rows, cluster);
+        Ok(rows)
+    }
+}

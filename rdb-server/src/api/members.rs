@@ -1,0 +1,213 @@
+//! Adds, lists and removes stores, and changes their roles.
+//!
+//! An operation checks the change against the stores that respond, and records it in the store table. The regions then
+//! follow by themselves (`crate::store::membership`).
+
+mod view;
+
+use super::operation::Operation;
+use super::{Api, ApiResult, RequestContext};
+use rdb_proto::raft::change_member::{Add, Change, SetRole};
+use rdb_proto::raft::{self, MemberState, command, command_outcome};
+use rdb_proto::{WIRE_MAJOR, WIRE_MINOR_MEMBERSHIP, admin};
+use rdb_region::meta::members::{refused, store_id};
+use rdb_region::meta::{self, MetaState};
+use rdb_runtime::error::{Error, Outcome};
+use rdb_types::{Reason, RegionId};
+use std::sync::Arc;
+use tokio::time::Instant;
+use view::{View, recorded};
+
+impl Api {
+    /// Adds the calling store to the store table, and returns what it needs to start its regions.
+    pub async fn join(
+        &self,
+        context: &RequestContext,
+        request: raft::JoinRequest,
+    ) -> raft::JoinReply {
+        let work = |deadline| async move {
+            if request.wire_major != WIRE_MAJOR {
+                return Err(refused(
+                    "the stores speak different wire versions: upgrade the older one".to_owned(),
+                ));
+            }
+            let member = request
+                .store
+                .as_ref()
+                .and_then(|store| store.member.clone());
+            let member = member.unwrap_or_default();
+            let view = self.members(self.current_tables(deadline).await?).await;
+            if !view.tables.has_joined(&member)? {
+                view.check_address(&member.address)?;
+                let replaced = match request.replace {
+                    0 => None,
+                    replaced => Some(view.replacement(store_id(replaced)?)?),
+                };
+                let request = Some(request);
+                let change = Change::Add(Add { request, replaced });
+                self.change_member(&view.tables, member.store_id, change, Some(deadline))
+                    .await?;
+            }
+            let meta = self.router.peer(RegionId::META)?;
+            meta.barrier(deadline).await?;
+            let (tables, revision) = meta.cell().with(|it| (it.meta.clone(), it.revision));
+            Ok(raft::JoinReply {
+                plan: self.manager.context().cluster.plan(),
+                roster: tables.map(|tables| tables.roster(revision)),
+                error: None,
+            })
+        };
+        let reply = self.run(context, Operation::Join, None, work).await;
+        reply.unwrap_or_else(|failed| raft::JoinReply {
+            error: Some(failed.error.to_wire()),
+            ..raft::JoinReply::default()
+        })
+    }
+
+    /// Lists current and former members. Uses local metadata, so it needs no quorum.
+    pub async fn list_members(
+        &self,
+        context: &RequestContext,
+        request: admin::ListMembersRequest,
+    ) -> ApiResult<admin::ListMembersResponse> {
+        let work = |_| async move {
+            let tables = self.namespaces.tables();
+            let cluster = tables.cluster.as_ref().ok_or_else(Error::joining)?;
+            let rows = tables.stores.iter().chain(&tables.removed);
+            let mut members: Vec<_> = if request.local {
+                rows.map(|(id, row)| recorded(*id, row)).collect()
+            } else {
+                let view = self.members(tables.clone()).await;
+                rows.map(|(id, row)| view.info(*id, row)).collect()
+            };
+            members.sort_by_key(|member| member.store_id);
+            Ok(admin::ListMembersResponse {
+                members,
+                cluster_id: cluster.cluster_id.clone(),
+                answered_by: u32::from(self.store_id.get()),
+            })
+        };
+        self.run(context, Operation::ListMembers, None, work).await
+    }
+
+    /// Starts to remove a store.
+    pub async fn remove_member(
+        &self,
+        context: &RequestContext,
+        request: admin::RemoveMemberRequest,
+    ) -> ApiResult<admin::RemoveMemberResponse> {
+        let work = |deadline| async move {
+            let store = store_id(request.store_id)?;
+            let view = self.members(self.current_tables(deadline).await?).await;
+            let row = view.tables.member(store)?;
+            let mut response = admin::RemoveMemberResponse {
+                member: Some(view.info(store, row)),
+                ..admin::RemoveMemberResponse::default()
+            };
+            if row.state() == MemberState::Removed {
+                return Ok(response);
+            }
+            let leave = view.removal(store, request.accept_missing)?;
+            response.missing.clone_from(&leave.accept_missing);
+            let commit = (!request.dry_run).then_some(deadline);
+            let after =
+                self.change_member(&view.tables, request.store_id, Change::Leave(leave), commit);
+            response.warnings = warnings(&after.await?);
+            Ok(response)
+        };
+        self.run(context, Operation::RemoveMember, None, work).await
+    }
+
+    /// Starts to promote or demote a store.
+    pub async fn set_member_role(
+        &self,
+        context: &RequestContext,
+        request: admin::SetMemberRoleRequest,
+    ) -> ApiResult<admin::SetMemberRoleResponse> {
+        let work = |deadline| async move {
+            let (store, non_voting) = (store_id(request.store_id)?, request.non_voting);
+            let view = self.members(self.current_tables(deadline).await?).await;
+            let row = view.tables.member(store)?;
+            if non_voting {
+                view.check_quorum_without(store)?;
+            } else if row.non_voting
+                && view.tables.stores.contains_key(&store)
+                && !view.responds(store)
+            {
+                return Err(refused(format!(
+                    "store {store} does not respond, so its vote would endanger the quorum: start it first"
+                )));
+            }
+            let change = Change::SetRole(SetRole { non_voting });
+            let after = self.change_member(&view.tables, request.store_id, change, Some(deadline));
+            let warnings = warnings(&after.await?);
+            Ok(admin::SetMemberRoleResponse { warnings })
+        };
+        self.run(context, Operation::SetMemberRole, None, work)
+            .await
+    }
+
+    async fn current_tables(&self, deadline: Instant) -> Result<Arc<MetaState>, Error> {
+        let tables = self.namespaces.refresh_versions(deadline).await.map_err(|mut error| {
+            if error.reason == Reason::NoQuorum {
+                error.message.push_str(
+                    ". Members cannot change without a quorum; if it is lost for good, see `rdb-server --recover`",
+                );
+            }
+            error.outcome(Outcome::NotApplied)
+        })?;
+        match tables.cluster {
+            Some(_) => Ok(tables),
+            None => Err(meta::not_initialised()),
+        }
+    }
+
+    async fn members(&self, tables: Arc<MetaState>) -> View {
+        View {
+            statuses: self.stores.statuses(&tables).await,
+            now_ms: self.router.unix_ms(),
+            tables,
+        }
+    }
+
+    /// Tries a change on a copy of the tables and returns the copy. With a deadline, also commits the change.
+    async fn change_member(
+        &self,
+        tables: &MetaState,
+        store_id: u32,
+        change: Change,
+        commit: Option<Instant>,
+    ) -> Result<MetaState, Error> {
+        let change = raft::ChangeMember {
+            store_id,
+            change: Some(change),
+        };
+        let mut after = tables.clone();
+        after.change_member(&change)?;
+        after.all_know(WIRE_MINOR_MEMBERSHIP, "change the members")?;
+        let Some(deadline) = commit else {
+            return Ok(after);
+        };
+        let meta = self.router.peer(RegionId::META)?;
+        let kind = Some(command::Kind::ChangeMember(change));
+        if let command_outcome::Outcome::Error(error) =
+            meta.command(raft::Command { kind }, deadline).await?
+        {
+            return Err(Error::from_wire(error));
+        }
+        // So that the caller's next listing shows it. The change is committed either way.
+        let _ = meta.barrier(deadline).await;
+        Ok(after)
+    }
+}
+
+fn warnings(tables: &MetaState) -> Vec<String> {
+    let warning = match tables.voters().len() {
+        1 => "the cluster will have one voter, so strong namespaces stop if it fails",
+        2 => {
+            "the cluster will have two voters, so strong namespaces stop if either fails: add a third"
+        }
+        _ => return Vec::new(),
+    };
+    vec![warning.to_owned()]
+}

@@ -1,0 +1,270 @@
+//! Checks membership changes against the stores that respond, and describes their progress. No I/O.
+
+use crate::api::replication::Statuses;
+use rdb_proto::raft::change_member::Leave;
+use rdb_proto::raft::{MemberState, RegionReport, StoreRow};
+use rdb_proto::{admin, convert};
+use rdb_region::meta::MetaState;
+use rdb_region::meta::members::{is_abandoned, refused};
+use rdb_region::state::stores_to_wire;
+use rdb_runtime::error::{Error, Outcome};
+use rdb_types::{Mode, Reason, StoreId};
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+/// A store that any member heard from more recently than this may still be alive. Probes run every second.
+const ALIVE_MS: u64 = 1500;
+
+/// What the store table says about a member.
+pub(super) fn recorded(store: StoreId, row: &StoreRow) -> admin::MemberInfo {
+    admin::MemberInfo {
+        store_id: u32::from(store.get()),
+        address: row
+            .member
+            .as_ref()
+            .map(|it| it.address.clone())
+            .unwrap_or_default(),
+        http_address: row.http_address.clone(),
+        version: row.version.clone(),
+        state: row.state,
+        non_voting: row.non_voting,
+        ..admin::MemberInfo::default()
+    }
+}
+
+fn named(stores: &BTreeSet<StoreId>) -> String {
+    let ids: Vec<String> = stores.iter().map(StoreId::to_string).collect();
+    match &ids[..] {
+        [one] => format!("store {one} does"),
+        ids => format!("stores {} do", ids.join(", ")),
+    }
+}
+
+/// The store table, and what the stores report now.
+pub(super) struct View {
+    pub(super) tables: Arc<MetaState>,
+    pub(super) statuses: Statuses,
+    pub(super) now_ms: u64,
+}
+
+impl View {
+    pub(super) fn responds(&self, store: StoreId) -> bool {
+        self.statuses.get(&store).is_some_and(Result::is_ok)
+    }
+
+    /// How long no responding store has heard from `store`.
+    fn silence_ms(&self, store: StoreId) -> u64 {
+        let statuses = || self.statuses.values().flatten();
+        let heard =
+            statuses().filter_map(|status| status.contact_age_ms.get(&u32::from(store.get())));
+        let longest_uptime = || statuses().map(|status| status.uptime_ms).max();
+        heard.copied().min().or_else(longest_uptime).unwrap_or(0)
+    }
+
+    fn silent_since_ms(&self, store: StoreId) -> u64 {
+        match self.responds(store) {
+            true => 0,
+            false => self.now_ms.saturating_sub(self.silence_ms(store)),
+        }
+    }
+
+    /// Rejects an address that the other stores could never dial, before it uses up a store id.
+    pub(super) fn check_address(&self, address: &str) -> Result<(), Error> {
+        let is_loopback = |address: &str| match address.parse::<SocketAddr>() {
+            Ok(address) => Some(address.ip().is_loopback()),
+            Err(_) => None,
+        };
+        let mut members = self
+            .tables
+            .stores
+            .values()
+            .filter_map(|row| row.member.as_ref());
+        if is_loopback(address) == Some(true)
+            && members.all(|it| is_loopback(&it.address) == Some(false))
+        {
+            return Err(refused(format!(
+                "the other stores cannot reach {address}: set --addr or --advertise-addr to this machine's address"
+            )));
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_quorum_without(&self, store: StoreId) -> Result<(), Error> {
+        let mut voters = self.tables.voters();
+        voters.remove(&store);
+        let down: BTreeSet<StoreId> = voters
+            .iter()
+            .copied()
+            .filter(|it| !self.responds(*it))
+            .collect();
+        if down.is_empty() || down.len() * 2 < voters.len() {
+            return Ok(());
+        }
+        Err(refused(format!(
+            "without store {store} the cluster would lose its quorum, because {} not respond: restart or remove the unresponsive stores first",
+            named(&down)
+        )))
+    }
+
+    /// The unresponsive stores that a removal would wait for, unless it is told not to.
+    fn blockers(&self, store: StoreId) -> BTreeSet<StoreId> {
+        let mut rows = self.tables.namespaces.values().filter(|row| !row.deleted);
+        let eventual = convert::mode_to_wire(Mode::Eventual);
+        let needs_fence = rows.any(|row| row.mode == eventual || row.target == eventual);
+        let never_served = |row: &StoreRow| row.never_served || row.state() == MemberState::Joining;
+        let Some(target) = self
+            .tables
+            .stores
+            .get(&store)
+            .filter(|row| !never_served(row))
+        else {
+            return BTreeSet::new();
+        };
+        let is_accepted = |id: StoreId, row| is_abandoned(id, row) || is_abandoned(id, target);
+        let rows = self.tables.stores.iter();
+        rows.filter(|(id, row)| {
+            (needs_fence || **id == store) && !self.responds(**id) && !is_accepted(**id, row)
+        })
+        .map(|(id, _)| *id)
+        .collect()
+    }
+
+    pub(super) fn removal(&self, store: StoreId, accept_missing: bool) -> Result<Leave, Error> {
+        self.check_quorum_without(store)?;
+        let mut missing = self.blockers(store);
+        if !accept_missing && !missing.is_empty() {
+            let effect = match missing.contains(&store) {
+                true => "Eventual writes that only the removed store holds are then lost",
+                false => {
+                    "Eventual writes that only a missing store holds are quarantined when it returns"
+                }
+            };
+            return Err(refused(format!(
+                "cannot drain store {store}, because {} not respond: start the missing stores, or pass --accept-missing. {effect}",
+                named(&missing)
+            )));
+        }
+        // The store responds, so the flag can only mean that draining it fails.
+        if accept_missing && missing.is_empty() {
+            missing.insert(store);
+        }
+        let abandoned = self
+            .tables
+            .stores
+            .iter()
+            .filter(|(id, row)| is_abandoned(**id, row));
+        missing.extend(abandoned.map(|(id, _)| *id));
+        Ok(Leave {
+            accept_missing: stores_to_wire(&missing),
+            silent_since_ms: self.silent_since_ms(store),
+        })
+    }
+
+    pub(super) fn replacement(&self, store: StoreId) -> Result<Leave, Error> {
+        if self.tables.member(store)?.state() == MemberState::Removed {
+            return Ok(Leave::default());
+        }
+        if self.responds(store) {
+            return Err(refused(format!(
+                "store {store} is running, and --replace is only for a dead store: join without it, then run `flaredb member remove {store}`"
+            )));
+        }
+        let wait =
+            |text: String| Err(Error::new(Reason::NotReady, text).outcome(Outcome::NotApplied));
+        let silence_ms = self.silence_ms(store);
+        if silence_ms < ALIVE_MS {
+            return wait(format!(
+                "store {store} has been silent for only {silence_ms} ms, and may be running"
+            ));
+        }
+        let mut others = self.blockers(store);
+        others.remove(&store);
+        if !others.is_empty() {
+            return wait(format!(
+                "{} not respond either: start the missing stores, or first run `flaredb member remove {store} --accept-missing`",
+                named(&others)
+            ));
+        }
+        self.removal(store, true)
+    }
+
+    pub(super) fn info(&self, store: StoreId, row: &StoreRow) -> admin::MemberInfo {
+        let is_removed = row.state() == MemberState::Removed;
+        admin::MemberInfo {
+            reachable: self.responds(store),
+            silent_since_ms: if is_removed {
+                row.silent_since_ms
+            } else {
+                self.silent_since_ms(store)
+            },
+            pending: if is_removed {
+                Vec::new()
+            } else {
+                self.pending(store, row)
+            },
+            ..recorded(store, row)
+        }
+    }
+
+    /// What keeps a store from having the state and role that the table gives it.
+    fn pending(&self, store: StoreId, row: &StoreRow) -> Vec<String> {
+        let (id, mut pending) = (u32::from(store.get()), Vec::new());
+        let is_leaving = row.state() == MemberState::Leaving;
+        for region in self
+            .tables
+            .cluster
+            .iter()
+            .flat_map(|cluster| &cluster.regions)
+        {
+            // A store of release 0.1.0 reports no members, and then none can be changing.
+            let Some(report) = self
+                .newest_report(region.id)
+                .filter(|it| !it.replicas.is_empty())
+            else {
+                continue;
+            };
+            let (is_replica, votes) = (report.replicas.contains(&id), report.voters.contains(&id));
+            if is_replica != is_leaving && (is_leaving || votes != row.non_voting) {
+                continue;
+            }
+            let mut why = match report.member_waits.get(&id) {
+                Some(why) => why.clone(),
+                None if report.quorum => "the change is in progress".to_owned(),
+                None => "the region has no quorum".to_owned(),
+            };
+            let drains = report
+                .namespaces
+                .iter()
+                .filter_map(|it| it.progress.as_ref());
+            if let Some(drain) = drains.filter(|_| is_leaving).find(|it| !it.why.is_empty()) {
+                why = format!("{why} ({})", drain.why);
+            }
+            pending.push(format!("region {}: {why}", region.id));
+        }
+        match row.state() {
+            MemberState::Joining if pending.is_empty() => {
+                pending.push("it is catching up".to_owned())
+            }
+            MemberState::Leaving if pending.is_empty() => {
+                pending.push("the removal is being recorded".to_owned())
+            }
+            _ => {}
+        }
+        pending
+    }
+
+    /// The report of a region's leader, or else of the replica that has applied most.
+    fn newest_report(&self, region: u64) -> Option<&RegionReport> {
+        let statuses = self
+            .statuses
+            .iter()
+            .filter_map(|(id, status)| Some((id, status.as_ref().ok()?)));
+        let reports =
+            statuses.flat_map(|(id, status)| status.regions.iter().map(move |report| (id, report)));
+        let reports = reports.filter(|(_, report)| report.region_id == region);
+        let newest = reports
+            .max_by_key(|(id, it)| (it.term, it.leader == u32::from(id.get()), it.applied_index));
+        newest.map(|(_, report)| report)
+    }
+}

@@ -1,0 +1,58 @@
+//! A replica's part in membership changes. [`crate::store`] decides which change to make.
+
+use super::Peer;
+use rdb_raft::MemberChange;
+use rdb_region::layout::eventual as layout;
+use rdb_runtime::error::Error;
+use rdb_storage::Family;
+use rdb_types::{NamespaceId, StoreId};
+use std::collections::BTreeMap;
+
+/// A learner that lacks more entries than this is catching up.
+const CATCHING_UP_ENTRIES: u64 = 16;
+
+impl Peer {
+    /// Commits a change of the Raft group. See [`rdb_raft::Replica::change_members`].
+    pub(crate) async fn change_members(&self, change: MemberChange) -> Result<(), Error> {
+        self.raft.change_members(change).await
+    }
+
+    /// Publishes what membership changes are waiting for, in this replica's report.
+    pub(crate) fn set_member_waits(&self, waits: BTreeMap<StoreId, String>) {
+        *self.member_waits.lock() = waits;
+    }
+
+    /// Whether this replica is installing a snapshot or waiting for one.
+    pub(super) fn is_resyncing(&self) -> bool {
+        self.settled().is_err() || self.cell.with(|summary| summary.fresh_copy.is_some())
+    }
+
+    /// Whether this replica is retired and holds quarantined writes that it has not put into the Raft log.
+    pub(super) fn has_unreported_writes(&self) -> bool {
+        let namespaces: Vec<NamespaceId> = self.cell.with(|summary| {
+            let namespaces = summary.namespaces.keys().copied();
+            namespaces
+                .filter(|_| summary.retired.contains(&self.me))
+                .collect()
+        });
+        namespaces.into_iter().any(|namespace| {
+            let rows = layout::all_untold(self.id(), namespace);
+            self.engine
+                .scan(Family::Conflicts, &rows, false)
+                .next()
+                .is_some()
+        })
+    }
+
+    /// On a leader, keeps the log for a learner that is catching up, which would otherwise need a second snapshot.
+    pub(super) fn keep_log_for_learners(&self) {
+        let (voters, applied) = (self.quorum.voters(), self.cell.applied_index());
+        let is_catching_up = |(store, matched): &(StoreId, Option<u64>)| {
+            let is_behind = matched.is_none_or(|matched| matched + CATCHING_UP_ENTRIES < applied);
+            is_behind && !voters.contains(store) && !self.is_silent(*store)
+        };
+        if self.raft.status().followers().iter().any(is_catching_up) {
+            self.snapshots_in_flight.begin().arrived();
+        }
+    }
+}

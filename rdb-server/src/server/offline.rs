@@ -1,0 +1,111 @@
+//! Opens the data directory of a stopped store, to recover a cluster from it or to export from it.
+
+use super::StartError;
+use super::disk::open_disk;
+use crate::config::Config;
+use crate::store::recovery::{Holdings, Survivor};
+use crate::store::store_id;
+use rdb_storage::{DataDir, DataDirError};
+use rdb_types::{Mode, Timestamp};
+use std::fmt::Write;
+use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
+
+/// A locked data directory.
+pub struct StoppedStore {
+    /// Its contents.
+    pub disk: Survivor,
+    data_dir: DataDir,
+}
+
+impl StoppedStore {
+    /// Opens a directory, whichever store it belongs to. Fails if that store is running.
+    pub fn open(path: &Path) -> Result<StoppedStore, StartError> {
+        let no_store = || {
+            StartError::Disk(format!(
+                "{} is not the data directory of a store",
+                path.display()
+            ))
+        };
+        let mut config = Config::default();
+        path.clone_into(&mut config.store.data_dir);
+        // No store has id 0, so the error names the owner.
+        config.store.id = match DataDir::inspect(path, 0) {
+            Err(DataDirError::OtherStore { found, .. }) => {
+                u16::try_from(found).map_err(|_| no_store())?
+            }
+            Err(error) => return Err(error.into()),
+            Ok(_) => return Err(no_store()),
+        };
+        let disk = open_disk(&config, Box::new(|_| ()))?;
+        Ok(StoppedStore {
+            data_dir: disk.data_dir.ok_or_else(no_store)?,
+            disk: Survivor {
+                me: store_id(&config)?,
+                engine: disk.engine,
+                committer: disk.committer,
+                spool: disk.spool,
+            },
+        })
+    }
+
+    /// Describes what the store holds, and what a recovery from it may lose.
+    pub async fn report(&self) -> Result<String, StartError> {
+        let Holdings {
+            cluster_id,
+            others,
+            rejected,
+            unapplied_entries,
+            last_write,
+            namespaces,
+        } = self.disk.holdings().await?;
+        let mut text = format!("Store {} of cluster {cluster_id} holds:\n", self.disk.me);
+        for (name, (mode, keys)) in &namespaces {
+            let _ = writeln!(text, "  {name}: {keys} keys ({mode})");
+        }
+        let newest = match last_write {
+            Timestamp::ZERO => "none".to_owned(),
+            stamp => humantime::format_rfc3339_millis(
+                UNIX_EPOCH + Duration::from_millis(stamp.unix_ms()),
+            )
+            .to_string(),
+        };
+        let _ = writeln!(
+            text,
+            "  newest write: {newest}\n  unapplied log entries: {unapplied_entries}"
+        );
+        if let Some(why) = rejected {
+            let _ = writeln!(text, "This directory cannot start as it is: {why}");
+        }
+        text.push_str(
+            "What may be lost:\n  Strong writes that the other stores committed without this one. \
+             Unapplied entries will be applied, even if their writes timed out.\n",
+        );
+        if namespaces.values().any(|(mode, _)| *mode == Mode::Eventual) {
+            text.push_str("  Eventual writes that other stores accepted and had not replicated to this one.\n");
+        }
+        let others: Vec<String> = others.iter().map(u32::to_string).collect();
+        if !others.is_empty() {
+            let _ = writeln!(
+                text,
+                "The other members ({}) can never rejoin. If several stores survive, recover only the one with the newest write, and keep the rest stopped.",
+                others.join(", ")
+            );
+        }
+        Ok(text)
+    }
+
+    /// Makes the store the only member of a new cluster, and returns that cluster's id.
+    pub async fn recover(&self) -> Result<String, StartError> {
+        let id = uuid::Uuid::new_v4();
+        let record = || Ok(self.data_dir.replace_cluster_id(id)?);
+        self.disk.recover(id.to_string(), record).await?;
+        Ok(id.to_string())
+    }
+}
+
+impl Drop for StoppedStore {
+    fn drop(&mut self) {
+        self.disk.committer.shutdown();
+    }
+}

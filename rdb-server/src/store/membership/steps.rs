@@ -1,0 +1,245 @@
+//! Chooses a region's next membership change from the store table and the region's state. No I/O.
+//!
+//! ```text
+//! join      AddLearner, (the store fetches a snapshot and catches up), Promote
+//! remove    Retire, (each eventual namespace is sealed), TransferLeader, Demote, RemoveLearner
+//! ```
+//!
+//! # Invariants
+//!
+//! - Voters change only if a majority of the resulting voters has caught up.
+//! - A store that has served stays a replica until every eventual period in which it could write has a fence.
+//! - A store is removed only if the table says so, so a stale table cannot undo a join.
+//! - Members do not change during a seal, which would have to abort.
+
+use rdb_proto::raft::{MemberState, StoreRow};
+use rdb_region::Summary;
+use rdb_region::meta::MetaState;
+use rdb_region::meta::members::is_abandoned;
+use rdb_region::state::stores_from_wire;
+use rdb_region::switching::Members;
+use rdb_types::StoreId;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+/// A step that a region's leader takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    AddLearner(StoreId),
+    Promote(StoreId),
+    Retire(StoreId),
+    TransferLeader(StoreId),
+    Demote(StoreId),
+    RemoveLearner(StoreId),
+    LeaveJoint,
+}
+
+/// The state of a replica, as its store reports it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Health {
+    Unreachable,
+    Resyncing,
+    /// By this many log entries.
+    Behind(u64),
+    /// It holds quarantined writes that no other replica lists yet.
+    Unreported,
+    /// It has caught up, but some of its data is unreadable.
+    Corrupt,
+    CaughtUp,
+}
+
+impl fmt::Display for Health {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Health::Unreachable => f.write_str("does not respond"),
+            Health::Resyncing => f.write_str("is fetching or installing a snapshot"),
+            Health::Behind(entries) => write!(f, "is {entries} log entries behind"),
+            Health::Unreported => f.write_str("is replicating its quarantined writes"),
+            Health::Corrupt => f.write_str("has corrupt data"),
+            Health::CaughtUp => f.write_str("has caught up"),
+        }
+    }
+}
+
+/// What a leader knows of its region.
+#[derive(Clone, Debug)]
+pub(super) struct Region {
+    me: StoreId,
+    members: Members,
+    is_joint: bool,
+    is_sealing: bool,
+    retired: BTreeSet<StoreId>,
+    /// For each namespace that needs a fence, the stores that the fence may leave out.
+    fences_due: Vec<BTreeSet<StoreId>>,
+    /// In the meta region, the replicas of the data regions. A store needs current tables until it has left those.
+    pub(super) data_replicas: Option<BTreeSet<StoreId>>,
+    pub(super) health: BTreeMap<StoreId, Health>,
+}
+
+/// The next step, and what each store's change is waiting for.
+#[derive(Debug, Default)]
+pub(super) struct Next {
+    pub(super) step: Option<Step>,
+    pub(super) waits: BTreeMap<StoreId, String>,
+}
+
+impl Next {
+    pub(super) fn is_idle(&self) -> bool {
+        self.step.is_none() && self.waits.is_empty()
+    }
+}
+
+/// A store's next step, or why it must wait.
+type Decision = Result<Option<Step>, String>;
+
+pub(super) fn next(tables: &MetaState, region: &Region) -> Next {
+    let mut next = Next::default();
+    if region.is_joint {
+        next.step = Some(Step::LeaveJoint);
+        return next;
+    }
+    for (store, row) in tables.removed.iter().chain(&tables.stores) {
+        let decision = match row.state() {
+            MemberState::Joining | MemberState::Up => region.staying(tables, *store, row),
+            MemberState::Leaving | MemberState::Removed => region.leaving(tables, *store, row),
+        };
+        match decision {
+            Ok(Some(step)) if matches!(step, Step::Retire(_)) || !region.is_sealing => {
+                next.step.get_or_insert(step);
+            }
+            Ok(Some(_)) => drop(
+                next.waits
+                    .insert(*store, "a namespace is being sealed".to_owned()),
+            ),
+            Ok(None) => {}
+            Err(why) => drop(next.waits.insert(*store, why)),
+        }
+    }
+    next
+}
+
+impl Region {
+    pub(super) fn of(me: StoreId, summary: &Summary) -> Region {
+        let states = || summary.namespaces.values();
+        Region {
+            me,
+            members: summary.members(),
+            is_joint: summary.membership.membership().get_joint_config().len() > 1,
+            is_sealing: states().any(|state| state.sealing.is_some()),
+            retired: summary.retired.clone(),
+            fences_due: states()
+                .filter_map(|state| state.fence_due.clone())
+                .collect(),
+            data_replicas: None,
+            health: BTreeMap::new(),
+        }
+    }
+
+    fn health(&self, store: StoreId) -> Health {
+        self.health
+            .get(&store)
+            .copied()
+            .unwrap_or(Health::Unreachable)
+    }
+
+    fn staying(&self, tables: &MetaState, store: StoreId, row: &StoreRow) -> Decision {
+        if !self.members.all.contains(&store) {
+            // Otherwise this leader has not applied the first membership yet.
+            if row.state() != MemberState::Joining || self.members.all.is_empty() {
+                return Ok(None);
+            }
+            // A learner would have to take part in the fence, and an earlier snapshot would be wasted.
+            let replaced = StoreId::new(u64::from(row.replaces));
+            return match replaced.filter(|replaced| tables.stores.contains_key(replaced)) {
+                Some(replaced) => Err(format!("store {replaced} must be removed first")),
+                None => Ok(Some(Step::AddLearner(store))),
+            };
+        }
+        match (self.members.voters.contains(&store), row.non_voting) {
+            (true, true) => self.demote(tables, store),
+            (false, false) if self.health(store) != Health::CaughtUp => {
+                Err(format!("store {store} {}", self.health(store)))
+            }
+            (false, false) => {
+                self.has_quorum(self.members.voters.iter().copied().chain([store]))?;
+                Ok(Some(Step::Promote(store)))
+            }
+            (true, false) | (false, true) => Ok(None),
+        }
+    }
+
+    fn leaving(&self, tables: &MetaState, store: StoreId, row: &StoreRow) -> Decision {
+        if !self.members.all.contains(&store) {
+            return Ok(None);
+        }
+        match &self.data_replicas {
+            Some(replicas) if replicas.contains(&store) => {
+                return Err("the data regions must release it first".to_owned());
+            }
+            None if !row.never_served => {
+                let missing = stores_from_wire(&row.accept_missing).unwrap_or_default();
+                let is_told = self.fences_due.iter().all(|due| due.is_superset(&missing));
+                if !self.retired.contains(&store) || !is_told {
+                    return Ok(Some(Step::Retire(store)));
+                }
+                if !self.fences_due.is_empty() {
+                    let left = self.fences_due.len();
+                    return Err(format!("{left} eventual namespaces are not drained yet"));
+                }
+                let is_drained = matches!(self.health(store), Health::CaughtUp | Health::Corrupt);
+                if !is_drained && !is_abandoned(store, row) {
+                    return Err(format!("store {store} {}", self.health(store)));
+                }
+            }
+            _ => {}
+        }
+        match self.members.voters.contains(&store) {
+            true => self.demote(tables, store),
+            false => Ok(Some(Step::RemoveLearner(store))),
+        }
+    }
+
+    fn demote(&self, tables: &MetaState, store: StoreId) -> Decision {
+        let others = self
+            .members
+            .voters
+            .iter()
+            .copied()
+            .filter(|voter| *voter != store);
+        self.has_quorum(others.clone())?;
+        if store != self.me {
+            return Ok(Some(Step::Demote(store)));
+        }
+        let staying = tables.voters();
+        let mut successors = others.filter(|voter| staying.contains(voter));
+        let successor = successors.find(|voter| self.health(*voter) == Health::CaughtUp);
+        let successor = successor.ok_or("no other voter can take over leadership yet")?;
+        Ok(Some(Step::TransferLeader(successor)))
+    }
+
+    /// Checks that a majority of these voters has caught up, and that one of them has intact data.
+    fn has_quorum(&self, voters: impl Iterator<Item = StoreId>) -> Result<(), String> {
+        let health: Vec<_> = voters.map(|voter| (voter, self.health(voter))).collect();
+        let count = |wanted| {
+            health
+                .iter()
+                .filter(|(_, health)| *health == wanted)
+                .count()
+        };
+        let intact = count(Health::CaughtUp);
+        if intact > 0 && (intact + count(Health::Corrupt)) * 2 > health.len() {
+            return Ok(());
+        }
+        let unfit = health
+            .iter()
+            .filter(|(_, health)| *health != Health::CaughtUp);
+        let unfit = unfit.map(|(store, health)| format!("; store {store} {health}"));
+        Err(format!(
+            "the change would leave no quorum{}",
+            unfit.collect::<String>()
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests;

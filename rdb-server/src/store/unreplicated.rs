@@ -1,0 +1,104 @@
+//! Finds the eventual writes that only a removed store's disk holds.
+//!
+//! A store that has learned of its removal knows which of its writes the cluster kept. Any other store only knows which
+//! writes every replica had acknowledged, so its list can include writes that the cluster has.
+
+use super::StartError;
+use super::recovery::Survivor;
+use rdb_proto::raft::{ConflictRow, KeptWrites, RegionDescriptor};
+use rdb_region::RegionState;
+use rdb_region::eventual::{EventualState, conflicts};
+use rdb_region::layout::{self, eventual};
+use rdb_storage::{Family, KeyRange, StorageError};
+use rdb_types::{GlobalKey, Mode, NamespaceId, Record, RegionId};
+
+/// Whether the list of unreplicated writes is exact.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Precision {
+    /// The cluster has none of them.
+    Exact,
+    /// The cluster may have some of them.
+    UpperBound,
+}
+
+impl Survivor {
+    /// Calls `visit` with the namespace and the write, for the last unreplicated write of each key.
+    pub fn unreplicated(
+        &self,
+        mut visit: impl FnMut(&str, ConflictRow),
+    ) -> Result<Precision, StartError> {
+        let (plan, roster) = self.cluster()?;
+        let removed = roster
+            .removed
+            .iter()
+            .find(|it| it.store_id == u32::from(self.me.get()));
+        if removed.is_some_and(|removed| removed.drained) {
+            return Ok(Precision::Exact);
+        }
+        let kept = removed.and_then(|removed| removed.kept.as_ref());
+        let mut tables = Default::default();
+        // The meta region comes first.
+        for descriptor in &plan.regions {
+            let state = RegionState::load(descriptor.clone(), self.engine.as_ref())?;
+            if let Some(meta) = state.meta {
+                tables = meta;
+                continue;
+            }
+            for (id, of) in &state.namespaces {
+                let name = tables.namespaces.get(id).map(|row| row.name.clone());
+                let name = name.unwrap_or_else(|| id.to_string());
+                let quarantined = eventual::all_untold(RegionId(descriptor.id), *id);
+                for row in self.engine.scan(Family::Conflicts, &quarantined, false) {
+                    let row = conflicts::decode(RegionId(descriptor.id), row?.1)?;
+                    if !row.key.is_empty() {
+                        visit(&name, row);
+                    }
+                }
+                if of.mode == Mode::Eventual {
+                    self.own_records(descriptor, *id, kept, |row| visit(&name, row))?;
+                }
+            }
+        }
+        Ok(kept.map_or(Precision::UpperBound, |_| Precision::Exact))
+    }
+
+    /// Visits the records that this store wrote after those that the cluster is known to have.
+    fn own_records(
+        &self,
+        descriptor: &RegionDescriptor,
+        namespace: NamespaceId,
+        kept: Option<&KeptWrites>,
+        mut visit: impl FnMut(ConflictRow),
+    ) -> Result<(), StorageError> {
+        let own = EventualState::load(RegionId(descriptor.id), namespace, self.engine.as_ref())?;
+        let mut logs = kept.iter().flat_map(|kept| &kept.logs);
+        let log =
+            logs.find(|log| (log.region_id, log.namespace_id) == (descriptor.id, namespace.0));
+        let replicated = own
+            .settled
+            .get(self.me)
+            .max(log.map_or(0, |log| log.sequence));
+        if own.vector.get(self.me) <= replicated {
+            return Ok(());
+        }
+        let all = KeyRange {
+            start: GlobalKey::namespace_start(namespace),
+            end: GlobalKey::namespace_end(namespace),
+        };
+        for row in self
+            .engine
+            .scan(Family::Data, &layout::intersect(descriptor, &all), false)
+        {
+            let (key, record) = row?;
+            let record = Record::decode(record)
+                .map_err(|error| StorageError::corruption("a record", error.to_string()))?;
+            if conflicts::dot(&record)
+                .is_some_and(|dot| dot.origin == self.me && dot.sequence > replicated)
+            {
+                let key = key.slice(rdb_types::key::PREFIX_BYTES..);
+                visit(conflicts::row(&key, &record, &Record::default(), ""));
+            }
+        }
+        Ok(())
+    }
+}
