@@ -114,6 +114,16 @@ impl Cluster {
         self.nodes[store].launch()
     }
 
+    /// Launches a new store with the next id, which joins through store `seed`. Returns its index without waiting.
+    pub fn join(&mut self, seed: usize, args: &[&str]) -> Result<usize, Error> {
+        let (store, seed) = (self.len(), self.addr(seed).to_string());
+        let mut node = Node::new(self.nodes[0].program(), &self.dir, store, args)?;
+        node.set_flag("--join", &seed);
+        node.launch()?;
+        self.nodes.push(node);
+        Ok(store)
+    }
+
     /// Launches all stores and waits until they are ready.
     pub async fn start_all(&mut self) -> Result<(), Error> {
         self.nodes.iter_mut().try_for_each(Node::launch)?;

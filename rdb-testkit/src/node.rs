@@ -60,6 +60,11 @@ impl Node {
         self.set_flag("--http-addr", &http_addr.to_string());
     }
 
+    /// The binary.
+    pub fn program(&self) -> &Path {
+        &self.program
+    }
+
     /// Sets the binary, for example to upgrade one store of a cluster.
     pub fn set_program(&mut self, program: &Path) {
         self.program = program.to_owned();
