@@ -61,6 +61,13 @@ impl Mesh {
         self.set(true, |one, other| (one, other) == (from, to));
     }
 
+    /// Reopens the links between two stores.
+    pub fn reconnect(&self, one: usize, other: usize) {
+        self.set(false, |from, to| {
+            [(one, other), (other, one)].contains(&(from, to))
+        });
+    }
+
     /// Reopens every link.
     pub fn heal(&self) {
         self.set(false, |_, _| true);

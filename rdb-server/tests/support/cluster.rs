@@ -46,8 +46,13 @@ impl Cluster {
 
     /// Like [`Cluster::start`], with proxies between the stores.
     pub(crate) async fn start_meshed(count: usize, args: &[&str]) -> Cluster {
+        Cluster::start_delayed(count, args, Duration::ZERO).await
+    }
+
+    /// Like [`Cluster::start_meshed`], with a one-way delay.
+    pub(crate) async fn start_delayed(count: usize, args: &[&str], delay: Duration) -> Cluster {
         let mut cluster = Cluster::prepare(count, args);
-        let mesh = Mesh::between(&mut cluster.nodes, Duration::ZERO).await;
+        let mesh = Mesh::between(&mut cluster.nodes, delay).await;
         cluster.mesh = Some(mesh.unwrap());
         cluster.start_all().await.unwrap();
         cluster
@@ -68,6 +73,14 @@ impl Cluster {
 
     pub(crate) async fn restart(&mut self, store: usize) {
         self.inner.restart(store).await.unwrap();
+    }
+
+    /// Restarts stores that need each other to become ready.
+    pub(crate) async fn restart_all(&mut self, stores: &[usize]) {
+        stores.iter().for_each(|store| self.launch(*store));
+        for store in stores {
+            self.wait_ready(*store).await;
+        }
     }
 
     pub(crate) async fn wait_ready(&mut self, store: usize) {

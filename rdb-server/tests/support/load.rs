@@ -30,7 +30,11 @@ impl Workload {
 
 impl History {
     pub(crate) async fn check(self, cluster: &Cluster) {
-        let readers = FlareDb::readers(&cluster.endpoints(), &self.0.options).unwrap();
+        self.check_at(&cluster.endpoints()).await;
+    }
+
+    pub(crate) async fn check_at(self, endpoints: &[String]) {
+        let readers = FlareDb::readers(endpoints, &self.0.options).unwrap();
         match self.0.check(&readers).await {
             Ok(summary) => println!("{summary}"),
             Err(error) => panic!("{error}"),

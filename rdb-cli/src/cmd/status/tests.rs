@@ -73,7 +73,7 @@ fn cluster(stores: Vec<StoreSummary>) -> ClusterStatusResponse {
             ..Default::default()
         }],
         answered_by: 1,
-        last_backup_ms: 0,
+        ..Default::default()
     }
 }
 

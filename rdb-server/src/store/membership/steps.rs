@@ -173,6 +173,8 @@ impl Region {
             return Ok(None);
         }
         match &self.data_replicas {
+            // A replica may never learn of its own removal, so another store must watch for it.
+            Some(_) if store == self.me => {}
             Some(replicas) if replicas.contains(&store) => {
                 return Err("the data regions must release it first".to_owned());
             }

@@ -108,3 +108,16 @@ fn a_voter_stays_while_the_others_would_have_no_quorum() {
         Some(Step::TransferLeader(id(3)))
     );
 }
+
+#[test]
+fn a_leaving_store_hands_over_the_meta_region_without_waiting_for_the_data_regions() {
+    let (mut tables, mut region) = three();
+    region.data_replicas = Some(region.members.all.clone());
+    set(&mut tables, 3, MemberState::Leaving);
+    assert!(wait(&tables, &region, 3).contains("data regions"));
+    set(&mut tables, 1, MemberState::Leaving);
+    assert_eq!(
+        next(&tables, &region).step,
+        Some(Step::TransferLeader(id(2)))
+    );
+}

@@ -1,0 +1,84 @@
+//! Recovery from a permanent loss of quorum.
+
+use super::*;
+use crate::support::cluster::DATA;
+use crate::support::process::{Exit, run_to_exit};
+use rdb_testkit::workload::switching::switch;
+use rdb_types::Mode;
+
+async fn recover(cluster: &Cluster, store: usize, more: &[&str]) -> Exit {
+    let dir = cluster.node(store).data_dir().to_str().unwrap();
+    let args = ["--data-dir", dir, "--recover"]
+        .into_iter()
+        .chain(more.iter().copied());
+    run_to_exit(&args.map(str::to_owned).collect::<Vec<_>>(), START).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_survivor_becomes_a_new_cluster_that_the_old_members_cannot_disturb() {
+    let mut cluster = Cluster::start(3, &CART).await;
+    let old_id = cluster.cluster_status(0).await.unwrap().cluster_id;
+    assert!(
+        recover(&cluster, 1, &["--yes"])
+            .await
+            .refused()
+            .contains("in use")
+    );
+
+    // The survivor has the last write in its log, but may not have heard that it was committed.
+    cluster.move_leader(DATA, 0).await;
+    cluster.kill(2);
+    put(&cart(&cluster, 1).await, "item", "1").await;
+    let leader = Plain::on(&cluster, 0).await;
+    for number in 0..20 {
+        put(&leader, "last", &number.to_string()).await;
+    }
+    cluster.kill_all(&[0, 1]);
+
+    let asked = recover(&cluster, 1, &[]).await;
+    assert!(asked.refused().contains("--yes"));
+    for part in [
+        "Store 2 of cluster",
+        "default: 1 keys (strong)",
+        "cart: 1 keys (eventual)",
+        "may be lost",
+        "(1, 3)",
+    ] {
+        assert!(asked.stdout.contains(part), "{part}: {asked:?}");
+    }
+    // Running it twice is harmless.
+    for _ in 0..2 {
+        let done = recover(&cluster, 1, &["--yes"]).await;
+        assert!(done.status.success(), "{done:?}");
+    }
+
+    cluster.restart(1).await;
+    let survivor = Plain::on(&cluster, 1).await;
+    holds(&survivor, "last", Some("19")).await;
+    holds(&cart(&cluster, 1).await, "item", Some("1")).await;
+    let status = cluster.cluster_status(1).await.unwrap();
+    assert_ne!(status.cluster_id, old_id);
+    assert_eq!(
+        (status.stores.len(), status.removed_stores),
+        (1, vec![1, 3])
+    );
+
+    let term = cluster.report(1, DATA).await.unwrap().term;
+    cluster.restart_all(&[0, 2]).await;
+    put(
+        &Plain::on(&cluster, 0).await,
+        "last",
+        "from the old cluster",
+    )
+    .await;
+    cluster.says(0, "belongs to cluster").await;
+    assert_eq!(text(&survivor.get("last").await.unwrap()).unwrap(), "19");
+    assert_eq!(cluster.report(1, DATA).await.unwrap().term, term);
+    cluster.kill_all(&[0, 2]);
+
+    let new = join(&mut cluster, 1, &[]).await;
+    holds(&Plain::on(&cluster, new).await, "last", Some("19")).await;
+    switch(&client_of(&cluster, &[new]), "cart", Mode::Strong)
+        .await
+        .unwrap();
+}
