@@ -6,6 +6,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "src/raft_server.proto",
         "src/admin.proto",
         "src/backup.proto",
+        "src/scrub.proto",
     ];
     for file in files {
         println!("cargo:rerun-if-changed={file}");

@@ -12,6 +12,8 @@ mod fixtures;
 mod real_stores;
 #[path = "commands/s3.rs"]
 mod s3;
+#[path = "commands/scrub.rs"]
+mod scrub;
 #[path = "commands/transfer.rs"]
 mod transfer;
 

@@ -41,6 +41,7 @@ mod node;
 mod options;
 mod retry;
 mod scan;
+mod scrub;
 mod switching;
 mod watch;
 

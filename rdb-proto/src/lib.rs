@@ -23,6 +23,11 @@ mod flaredb {
             tonic::include_proto!("flaredb.raft.v1");
         }
     }
+    pub mod scrub {
+        pub mod v1 {
+            tonic::include_proto!("flaredb.scrub.v1");
+        }
+    }
     pub mod backup {
         pub mod v1 {
             tonic::include_proto!("flaredb.backup.v1");
@@ -43,6 +48,8 @@ pub use flaredb::backup::v1 as backup;
 pub use flaredb::kv::v1 as kv;
 /// `flaredb.raft.v1`: mode endpoints, and what stores say to each other and keep in their logs.
 pub use flaredb::raft::v1 as raft;
+/// `flaredb.scrub.v1`: on-demand scrubs.
+pub use flaredb::scrub::v1 as scrub;
 
 pub mod convert;
 

@@ -10,6 +10,7 @@
 //! | [`meta`] | the meta region's tables of namespaces and stores |
 //! | [`history`], [`change`] | recent changes, for watches |
 //! | [`session`] | what a read with a session token must wait for |
+//! | [`scrub`] | reading all rows to find corruption |
 //!
 //! # Invariants
 //!
@@ -33,6 +34,7 @@ pub mod modes;
 mod quarantine;
 pub mod removals;
 pub mod request_ids;
+pub mod scrub;
 pub mod session;
 pub mod state;
 pub mod switching;

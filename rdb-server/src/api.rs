@@ -11,6 +11,7 @@
 //! | [`modes`] | show and switch consistency modes |
 //! | [`conflicts`] | list, restore and dismiss writes that lost a conflict |
 //! | [`backup`], [`restore`] | stream a backup, and load one |
+//! | [`scrub`] | check a namespace on the disks of all stores |
 //! | [`admin`] | cluster status, leadership transfer, reload, log level, clock |
 //! | [`health`] | readiness and metrics |
 //!
@@ -28,6 +29,7 @@ mod namespaces;
 mod operation;
 mod replication;
 mod restore;
+mod scrub;
 
 pub(crate) use context::MAX_TIMEOUT;
 pub use context::{Caller, RequestContext};

@@ -14,6 +14,7 @@
 //! | `store` | assembles a store without its listeners and runs its background tasks |
 //! | `telemetry` | metrics and logs |
 //! | `router`, `namespace` | from a namespace and key to a replica |
+//! | `scrub` | background and on-demand checks of the data on disk |
 //! | `stores` | collects the status of the other stores |
 //! | `peer_manager`, `peer` | this store's replicas |
 //! | `cluster` | bootstrap, membership and the handshake between stores |
@@ -30,6 +31,7 @@ mod namespace;
 mod peer_manager;
 mod raft_service;
 mod router;
+mod scrub;
 mod stores;
 mod telemetry;
 

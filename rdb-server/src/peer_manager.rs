@@ -4,6 +4,7 @@ pub(crate) mod watches;
 
 use crate::cluster::Cluster;
 use crate::peer::{Peer, PeerContext};
+use crate::scrub::Scrubs;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use rdb_proto::convert;
@@ -45,6 +46,7 @@ pub struct PeerManager {
     switches: Mutex<SwitchTimes>,
     disk: DiskWatch,
     watches: Watches,
+    scrubs: Arc<Scrubs>,
     started: Instant,
 }
 
@@ -62,6 +64,7 @@ impl PeerManager {
             switches: Mutex::default(),
             disk: DiskWatch::default(),
             watches: Watches::default(),
+            scrubs: Arc::default(),
             started: Instant::now(),
         })
     }
@@ -69,6 +72,11 @@ impl PeerManager {
     /// The watches that this store serves.
     pub fn watches(&self) -> &Watches {
         &self.watches
+    }
+
+    /// This store's scrubs.
+    pub(crate) fn scrubs(&self) -> &Scrubs {
+        &self.scrubs
     }
 
     /// What all peers share.
@@ -288,6 +296,10 @@ impl PeerHandler for PeerManager {
         if let peer_request::Body::Status(_) = request {
             let status = self.status();
             return Box::pin(async move { Ok(peer_response::Body::Status(status)) });
+        }
+        if let peer_request::Body::Scrub(poll) = &request {
+            let progress = self.scrubs.poll(self, poll);
+            return Box::pin(async move { progress.map(peer_response::Body::Scrub) });
         }
         if let peer_request::Body::ClockReading(_) = request {
             let unix_ms = self.context.clock.unix_ms();

@@ -386,6 +386,8 @@ impl StoreCore {
             }
         }
         self.follow_meta();
+        let scrub = crate::scrub::run_in_background(self.manager.clone());
+        self.tasks.spawn(scrub);
         let registered = async {
             self.register(&plan).await?;
             // None of these ends.

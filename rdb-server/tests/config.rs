@@ -96,6 +96,8 @@ const ALL_KEYS: &[&str] = &[
     "namespaces.logs.ttl",
     "namespaces.logs.conflict_log",
     "storage.reserve",
+    "storage.scrub_interval",
+    "storage.scrub_rate",
     "limits.max_key",
     "limits.max_value",
     "limits.max_request",
@@ -147,6 +149,8 @@ fn nothing_at_all_is_a_cluster_of_one_with_the_documented_defaults() {
     assert_eq!(config.raft.snapshot_after, 20_000);
     assert_eq!(config.raft.max_batch, 512);
     assert_eq!(config.storage.reserve.as_bytes(), 256 << 20);
+    assert_eq!(config.storage.scrub_interval.as_secs(), 24 * 3600);
+    assert_eq!(config.storage.scrub_rate.as_bytes(), 16 << 20);
     assert_eq!(config.limits.max_key.as_bytes(), 4 << 10);
     assert_eq!(config.limits.max_value.as_bytes(), 1 << 20);
     assert_eq!(config.limits.max_request.as_bytes(), 4 << 20);
@@ -209,6 +213,8 @@ mode = "strong"
 
 [storage]
 reserve = "1GiB"
+scrub_interval = "7d"
+scrub_rate = "1MiB"
 
 [limits]
 max_key = 1024

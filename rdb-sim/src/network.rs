@@ -439,6 +439,7 @@ pub fn kind(body: &peer_request::Body) -> &'static str {
         Body::Write(_) => "write",
         Body::Propose(_) => "propose",
         Body::Status(_) => "status",
+        Body::Scrub(_) => "scrub",
         Body::PushOrigins(_) => "push-origins",
         Body::Reports(_) => "reports",
         Body::CompareRange(_) => "compare-range",

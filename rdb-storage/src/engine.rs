@@ -94,6 +94,11 @@ pub trait View: Send + Sync {
     /// Keys in `range` with their values, ascending, or descending if `reverse`. The whole
     /// scan sees the moment of this call; reading happens while the caller iterates.
     fn scan(&self, family: Family, range: &KeyRange, reverse: bool) -> Scan<'_>;
+
+    /// Like [`View::scan`], for bulk reads: a snapshot adds no blocks to the engine's cache.
+    fn scan_uncached(&self, family: Family, range: &KeyRange, reverse: bool) -> Scan<'_> {
+        self.scan(family, range, reverse)
+    }
 }
 
 /// A storage engine: adds writes, syncs and snapshots to [`View`].
@@ -115,6 +120,10 @@ pub trait Engine: View + 'static {
 
     /// The state of this moment, frozen. It keeps the engine open as long as it lives.
     fn snapshot(&self) -> Arc<dyn View>;
+
+    /// Evicts the cached blocks that are not in use. Checksums are verified only when a block is read
+    /// from its file, so a cached block hides corruption even from [`View::scan_uncached`].
+    fn clear_cache(&self) {}
 
     /// Gives back the room of what was deleted, as far as nobody reads it any more. For when the disk is
     /// full: it rewrites all that deletions lie beside, which takes long, needs some room for a while, and is

@@ -65,6 +65,7 @@ struct Database {
     write_buffer_bytes: usize,
     /// Shared by all families; kept to ask for its usage.
     cache: rocksdb::Cache,
+    cache_bytes: usize,
     written_bytes: AtomicU64,
     skipped_tombstones: AtomicU64,
     maintenance: Maintenance,
@@ -91,6 +92,7 @@ impl RocksEngine {
             |error: &rocksdb::Error| StorageError::from_rocks("opening the database", path, error);
         let spare_disk_bytes = options.spare_disk_bytes;
         let write_buffer_bytes = options.write_buffer_bytes;
+        let cache_bytes = options.block_cache_bytes;
         let settings = options::Settings::new(options).map_err(|error| opening(&error))?;
         let open = || {
             let families = Family::ALL
@@ -121,6 +123,7 @@ impl RocksEngine {
             spare_disk_bytes,
             write_buffer_bytes,
             cache: settings.cache,
+            cache_bytes,
             written_bytes: AtomicU64::new(0),
             skipped_tombstones: AtomicU64::new(0),
             maintenance: Maintenance::default(),
@@ -298,6 +301,12 @@ impl Engine for RocksEngine {
 
     fn snapshot(&self) -> Arc<dyn View> {
         Arc::new(RocksSnapshot::new(Arc::clone(&self.database)))
+    }
+
+    fn clear_cache(&self) {
+        let mut cache = self.database.cache.clone();
+        cache.set_capacity(0);
+        cache.set_capacity(self.database.cache_bytes);
     }
 
     fn reclaim(&self, stop: &dyn Fn() -> bool) -> Result<(), StorageError> {

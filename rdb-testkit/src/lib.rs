@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`cluster`], [`node`] | a cluster of server processes, and one such process |
 //! | [`mesh`], [`proxy`] | TCP proxies that delay or partition traffic between stores |
+//! | [`corrupt`] | a bit flip in a store's SST files |
 //! | [`workload`] | clients that record their calls for `rdb-check` |
 //! | [`mock`] | a mock store for client and CLI tests |
 //! | [`http`], [`metrics`] | an HTTP client and a parser for `/metrics` |
@@ -13,6 +14,7 @@
 //! links it, so clients for other databases belong in `rdb-bench`.
 
 pub mod cluster;
+pub mod corrupt;
 pub mod http;
 pub mod mesh;
 pub mod metrics;

@@ -1,8 +1,9 @@
 //! `flaredb verify`: checks that all replicas of a namespace hold the same data.
 //!
-//! This module polls and prints. `compare` decides the result.
+//! This module polls and prints. `compare` decides the result, and `deep` runs the scrubs.
 
 pub(crate) mod compare;
+mod deep;
 
 use super::ns::mode;
 use super::status::name_of;
@@ -10,39 +11,60 @@ use crate::args::Shared;
 use crate::exit::{self, Error};
 use crate::output::{Item, Output};
 use compare::{Comparison, Outcome, State};
+use deep::Scrubs;
 use rdb_client::Client;
 use rdb_proto::admin::ClusterStatusResponse;
 use serde_json::json;
 use std::process::ExitCode;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
+use tonic::Code;
 
 /// Arguments of `verify`.
 #[derive(clap::Args, Debug)]
 pub(crate) struct Verify {
     /// The namespace
     name: String,
+    /// First have every store read the namespace from disk, verify checksums and recompute digests.
+    /// Exits with code 1 on corruption. This may take longer than --timeout
+    #[arg(long)]
+    deep: bool,
 }
 
 /// Between two looks.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The last column appears only with `--deep`.
 const REPLICA: &[&str] = &[
-    "REGION", "STORE", "MODE", "POSITION", "KEYS", "DIGEST", "STATE",
+    "REGION", "STORE", "MODE", "POSITION", "KEYS", "DIGEST", "STATE", "SCRUB",
 ];
 
 impl Verify {
     pub(crate) async fn run(self, shared: &Shared) -> Result<ExitCode, Error> {
         let client = shared.client()?;
+        let scrubs = match self.deep {
+            false => None,
+            true => match Scrubs::run(&client, &self.name, shared.timeout).await {
+                Err(Error::Client(error)) if error.code == Code::Unimplemented => {
+                    exit::note(
+                        "flaredb: the store that answered runs a release without `verify --deep`; \
+                         upgrade all stores",
+                    );
+                    return Ok(ExitCode::from(exit::UNAVAILABLE));
+                }
+                scrubs => Some(scrubs?),
+            },
+        };
         let comparison = poll(&client, &self.name, shared.timeout).await?;
-        let mut out = Output::list(shared.output, REPLICA);
+        let columns = REPLICA.len() - usize::from(!self.deep);
+        let mut out = Output::list(shared.output, &REPLICA[..columns]);
         for region in &comparison.regions {
             for replica in &region.replicas {
                 let store = replica.store_id;
                 let digest = hexadecimal(&replica.digest);
                 let position = region.position_of(replica);
                 let state = region.state_of(replica);
-                out.add(Item {
+                let mut item = Item {
                     row: vec![
                         region.id.to_string(),
                         store.to_string(),
@@ -63,11 +85,25 @@ impl Verify {
                     }),
                     raw: format!("{}\t{store}\t{digest}\t{}", region.id, state.as_str())
                         .into_bytes(),
-                })?;
+                };
+                if let Some(scrubs) = &scrubs {
+                    let scrub = scrubs.state(store, region.id);
+                    item.row.push(scrub.to_owned());
+                    item.json["scrub"] = scrub.into();
+                    item.json["scrubbed_bytes"] = scrubs.read_bytes(store).to_string().into();
+                    item.raw.extend(format!("\t{scrub}").bytes());
+                }
+                out.add(item)?;
             }
         }
         out.end()?;
-        let verdict = report(&self.name, &comparison, shared.timeout);
+        let verdict = match scrubs.map(|scrubs| scrubs.report(&self.name)) {
+            Some(exit::ERROR) => return Ok(ExitCode::from(exit::ERROR)),
+            Some(exit::UNAVAILABLE) if comparison.outcome == Outcome::Equal => {
+                ExitCode::from(exit::UNAVAILABLE)
+            }
+            _ => report(&self.name, &comparison, shared.timeout),
+        };
         let status = client.cluster_status().await;
         let corrupt = status.map_or_else(|_| Vec::new(), |status| corrupt(&status, &comparison));
         if corrupt.is_empty() {

@@ -118,6 +118,12 @@ pub struct Cli {
     /// at a tenth of the file system; 0 disables it [default: 256MiB]
     #[arg(long, value_name = "SIZE", help_heading = "Storage")]
     pub reserve: Option<String>,
+    /// Time between the starts of two background scrubs; 0 disables them [default: 1d]
+    #[arg(long, value_name = "DURATION", help_heading = "Storage")]
+    pub scrub_interval: Option<String>,
+    /// Bytes per second that the background scrub reads; 0 disables it [default: 16MiB]
+    #[arg(long, value_name = "SIZE", help_heading = "Storage")]
+    pub scrub_rate: Option<String>,
 
     /// Maximum key size of new writes [default: 4KiB]
     #[arg(long, value_name = "SIZE", help_heading = "Limits")]
@@ -188,7 +194,7 @@ Example:
 impl Cli {
     /// Each flag that stands for one key: flag, section, key, and what was given.
     #[rustfmt::skip]
-    pub(crate) fn single_flags(&self) -> [(&'static str, &'static str, &'static str, Option<&str>); 32] {
+    pub(crate) fn single_flags(&self) -> [(&'static str, &'static str, &'static str, Option<&str>); 34] {
         [
             ("--store-id", "store", "id", self.store_id.as_deref()),
             ("--addr", "store", "addr", self.addr.as_deref()),
@@ -213,6 +219,8 @@ impl Cli {
             ("--snapshot-after", "raft", "snapshot_after", self.snapshot_after.as_deref()),
             ("--max-batch", "raft", "max_batch", self.max_batch.as_deref()),
             ("--reserve", "storage", "reserve", self.reserve.as_deref()),
+            ("--scrub-interval", "storage", "scrub_interval", self.scrub_interval.as_deref()),
+            ("--scrub-rate", "storage", "scrub_rate", self.scrub_rate.as_deref()),
             ("--max-key", "limits", "max_key", self.max_key.as_deref()),
             ("--max-value", "limits", "max_value", self.max_value.as_deref()),
             ("--max-request", "limits", "max_request", self.max_request.as_deref()),

@@ -228,6 +228,18 @@ pub(crate) static KEYS: &[Key<Config>] = &[
         text
     ),
     key!(
+        storage.scrub_interval,
+        Live,
+        |v: &Value| v.duration(Duration::ZERO..=CENTURY),
+        duration
+    ),
+    key!(
+        storage.scrub_rate,
+        Live,
+        |v: &Value| v.size(NOTHING..=TIB),
+        text
+    ),
+    key!(
         limits.max_key,
         Live,
         |v: &Value| v.size(BYTE..=LARGEST_KEY),

@@ -143,6 +143,10 @@ pub struct StorageConfig {
     /// Disk space reserved for deletes and compaction. With less free, the store rejects new data.
     /// Capped at a tenth of the file system; 0 disables it.
     pub reserve: ByteSize,
+    /// Time between the starts of two background scrubs; 0 disables them.
+    pub scrub_interval: Duration,
+    /// Bytes per second that the background scrub reads; 0 disables it.
+    pub scrub_rate: ByteSize,
 }
 
 /// `[limits]`
@@ -287,6 +291,8 @@ impl Default for StorageConfig {
         Self {
             // A compaction rewrites a file of 16 MiB and the ten below it: that has to fit in.
             reserve: ByteSize::from_mib(256),
+            scrub_interval: Duration::from_secs(24 * 3600),
+            scrub_rate: ByteSize::from_mib(16),
         }
     }
 }

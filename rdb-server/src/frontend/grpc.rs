@@ -1,4 +1,4 @@
-//! The gRPC front end: the `Kv`, `Admin`, `Backup` and health services, and their middleware.
+//! The gRPC front end: the `Kv`, `Admin`, `Backup`, `Scrub` and health services, and their middleware.
 //!
 //! The namespace and mode endpoints are in [`crate::raft_service`].
 
@@ -9,6 +9,7 @@ mod health;
 mod kv;
 mod middleware;
 mod receive_budget;
+mod scrub;
 
 pub(crate) use admin::AdminService;
 pub(crate) use backup::BackupService;
@@ -16,6 +17,7 @@ pub(crate) use cluster_id::ClusterIdLayer;
 pub(crate) use health::{health_service, report_health};
 pub(crate) use kv::KvService;
 pub(crate) use middleware::{ClientLayer, accept};
+pub(crate) use scrub::ScrubService;
 
 use crate::api::{ApiError, ApiResult, ApiStream};
 use futures::TryStreamExt;

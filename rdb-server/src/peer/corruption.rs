@@ -24,6 +24,8 @@ pub enum ReadKind {
     Changed,
     /// Eventual writes, or a snapshot, that other stores are to get.
     Sent,
+    /// Every row, by a scrub.
+    Scrub,
 }
 
 /// The findings of one region.

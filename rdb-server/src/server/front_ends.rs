@@ -9,8 +9,8 @@
 use super::task_scope::TaskScopeLayer;
 use crate::api::{Api, Health};
 use crate::frontend::grpc::{
-    AdminService, BackupService, ClientLayer, ClusterIdLayer, KvService, health_service,
-    report_health,
+    AdminService, BackupService, ClientLayer, ClusterIdLayer, KvService, ScrubService,
+    health_service, report_health,
 };
 use crate::frontend::http;
 use crate::raft_service::{self, ModeService};
@@ -20,6 +20,7 @@ use rdb_proto::admin::admin_server::AdminServer;
 use rdb_proto::backup::backup_server::BackupServer;
 use rdb_proto::kv::kv_server::KvServer;
 use rdb_proto::raft::raft_service_server::RaftServiceServer;
+use rdb_proto::scrub::scrub_server::ScrubServer;
 use rdb_raft::transport::SharedTransport;
 use rdb_raft::transport::grpc::{
     Dial, GrpcOptions, GrpcTransport, Incoming, Listen, PeerService, Permits,
@@ -132,6 +133,8 @@ impl FrontEnds {
         let backup = BackupServer::new(BackupService { api: api() })
             .max_decoding_message_size(max_request)
             .max_encoding_message_size(usize::MAX);
+        let scrub =
+            ScrubServer::new(ScrubService { api: api() }).max_decoding_message_size(max_request);
         let (health_reporter, health) = health_service(self.health());
         let reflection = || {
             tonic_reflection::server::Builder::configure()
@@ -158,6 +161,7 @@ impl FrontEnds {
             .add_service(modes)
             .add_service(admin)
             .add_service(backup)
+            .add_service(scrub)
             .serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
         tasks.spawn(async move {
             if let Err(error) = server.await {

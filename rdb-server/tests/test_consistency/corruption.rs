@@ -5,8 +5,8 @@ use crate::support::cluster::{Cluster, DATA, START};
 use crate::support::http;
 use crate::support::wait::eventually;
 use rdb_storage::{RocksEngine, RocksOptions};
+use rdb_testkit::corrupt::flip_bit;
 use std::fs;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tonic::Code;
@@ -73,29 +73,13 @@ async fn settled_files(data_dir: &Path) -> Vec<PathBuf> {
 }
 
 /// Flips one bit of the value of [`KEY`] in the sorted files of a store, in place: it may be running.
-fn flip(files: &[PathBuf]) {
+async fn flip(data_dir: &Path) {
+    settled_files(data_dir).await;
     // Part of the value: compression may begin or end in the middle of it.
     let value = value(KEY);
-    let needle = &value.as_bytes()[300..316];
-    let mut flipped = 0;
-    for path in files {
-        let bytes = fs::read(path).unwrap();
-        // The value stands in the log, too. Its files name their family among their properties.
-        if bytes.windows(8).any(|window| window == b"raft_log") {
-            continue;
-        }
-        let found: Vec<usize> = bytes
-            .windows(needle.len())
-            .enumerate()
-            .filter_map(|(at, window)| (window == needle).then_some(at))
-            .collect();
-        let file = fs::OpenOptions::new().write(true).open(path).unwrap();
-        for at in found {
-            file.write_all_at(&[bytes[at] ^ 1], at as u64).unwrap();
-            flipped += 1;
-        }
-    }
-    assert!(flipped > 0, "the value is in no sorted file");
+    flip_bit(data_dir, &value.as_bytes()[300..316])
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -107,7 +91,7 @@ async fn a_store_that_reads_damaged_data_says_so_and_leads_no_more() {
     flush(cluster.node(0).data_dir());
     cluster.restart(0).await;
     cluster.move_leader(DATA, 0).await;
-    flip(&settled_files(cluster.node(0).data_dir()).await);
+    flip(cluster.node(0).data_dir()).await;
 
     let store = Plain::on(&cluster, 0).await;
     for _ in 0..5 {
@@ -182,7 +166,7 @@ async fn a_store_whose_compaction_meets_damage_ends_with_exit_code_1_and_names_t
         flush(cluster.node(0).data_dir());
         cluster.restart(0).await;
     }
-    flip(&settled_files(cluster.node(0).data_dir()).await);
+    flip(cluster.node(0).data_dir()).await;
     // More than is held in memory, until it ends; and nothing that would read the damage itself.
     let store = Plain::on(&cluster, 0).await;
     let large = "large ".repeat(100_000);

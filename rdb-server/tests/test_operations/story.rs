@@ -83,6 +83,8 @@ const STILL: &[(&str, &[&str])] = &[
     ("flaredb_storage_room_level", &["0"]),
     ("flaredb_storage_reserve_bytes", &[]),
     ("flaredb_storage_reserve_held_bytes", &[]),
+    // rdb-cli/tests/commands/scrub.rs runs background scrubs.
+    ("flaredb_last_scrub_timestamp_seconds", &["0"]),
     // rdb-cli/tests/commands/backup.rs makes backups.
     ("flaredb_last_backup_timestamp_seconds", &["0"]),
     // Nobody watches here: test_consistency/watch.rs does.

@@ -195,4 +195,11 @@ impl View for RocksSnapshot {
         options.set_snapshot(&self.snapshot);
         self.database.scan(family, range, reverse, options)
     }
+
+    fn scan_uncached(&self, family: Family, range: &KeyRange, reverse: bool) -> Scan<'_> {
+        let mut options = ReadOptions::default();
+        options.set_snapshot(&self.snapshot);
+        options.fill_cache(false);
+        self.database.scan(family, range, reverse, options)
+    }
 }

@@ -21,6 +21,7 @@ use rdb_proto::admin::admin_server;
 use rdb_proto::backup::backup_server;
 use rdb_proto::kv::kv_server;
 use rdb_proto::raft::{peer_server, raft_service_server};
+use rdb_proto::scrub::scrub_server;
 use rdb_raft::transport::grpc::{Accepted, Kind, Permit};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::Reason;
@@ -38,15 +39,17 @@ use tower::{Layer, Service};
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The client-facing services.
-const SERVICES: [&str; 4] = [
+const SERVICES: [&str; 5] = [
     backup_server::SERVICE_NAME,
+    scrub_server::SERVICE_NAME,
     kv_server::SERVICE_NAME,
     raft_service_server::SERVICE_NAME,
     admin_server::SERVICE_NAME,
 ];
 
 /// Calls that change nothing, so that one without an answer has no outcome to speak of.
-const READS: [&str; 12] = [
+const READS: [&str; 13] = [
+    "Poll",
     "Create",
     "Inspect",
     "Get",

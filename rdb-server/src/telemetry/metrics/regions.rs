@@ -294,6 +294,13 @@ impl Collector for Regions {
             let found = ConstCounter::new(peer.damage().found());
             found.encode(descriptor.encode_family(&labels)?)?;
         }
+        let last_scrub = ConstGauge::new(number(manager.scrubs().completed_ms() / 1000));
+        last_scrub.encode(encoder.encode_descriptor(
+            "last_scrub_timestamp",
+            "Unix time of this store's last completed background scrub; 0 if there was none since it started",
+            Some(&Unit::Seconds),
+            last_scrub.metric_type(),
+        )?)?;
         encode_watches(&mut encoder, manager.watches())?;
         let tables = Namespaces::new(manager.clone()).tables();
         let last_backup_ms = tables.cluster.as_ref().map_or(0, |it| it.last_backup_ms);

@@ -1,0 +1,104 @@
+//! `flaredb verify --deep`: has every store scrub the namespace, and waits for the results.
+//!
+//! `--timeout` limits how long a store may be unreachable, not how long its scrub may take.
+
+use super::POLL_INTERVAL;
+use crate::exit::{self, Error};
+use indicatif::{HumanBytes, ProgressBar};
+use rdb_client::Client;
+use rdb_proto::scrub::StoreScrub;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// The last report of each store.
+#[derive(Default)]
+pub(super) struct Scrubs(BTreeMap<u32, StoreScrub>);
+
+impl Scrubs {
+    /// Polls until every store is done, cannot scrub, or has not answered for `timeout`.
+    pub(super) async fn run(
+        client: &Client,
+        namespace: &str,
+        timeout: Duration,
+    ) -> Result<Scrubs, Error> {
+        let (scrub_id, mut scrubs) = (rand::random(), Scrubs::default());
+        let mut answered = BTreeMap::new();
+        // Drawn only on a terminal, and cleared when dropped.
+        let bar = ProgressBar::new_spinner();
+        loop {
+            let mut running = 0;
+            for store in client.poll_scrub(namespace, scrub_id).await? {
+                if scrubs.0.get(&store.store_id).is_some_and(is_final) {
+                    continue;
+                }
+                let answered = answered.entry(store.store_id).or_insert_with(Instant::now);
+                if store.progress.is_some() {
+                    *answered = Instant::now();
+                }
+                running += usize::from(!is_final(&store) && answered.elapsed() < timeout);
+                scrubs.0.insert(store.store_id, store);
+            }
+            if running == 0 {
+                return Ok(scrubs);
+            }
+            let bytes = scrubs.0.keys().map(|store| scrubs.read_bytes(*store));
+            let bytes = HumanBytes(bytes.sum());
+            bar.set_message(format!("scrubbing: {bytes} read, stores left: {running}"));
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    pub(super) fn read_bytes(&self, store: u32) -> u64 {
+        let progress = self.0.get(&store).and_then(|it| it.progress.as_ref());
+        progress.map_or(0, |progress| progress.read_bytes)
+    }
+
+    /// The result for one replica.
+    pub(super) fn state(&self, store: u32, region: u64) -> &'static str {
+        let store = self.0.get(&store);
+        match store.and_then(|store| store.progress.as_ref()) {
+            Some(progress) if progress.corruption.contains_key(&region) => "corrupt",
+            Some(progress) if progress.done && progress.error.is_empty() => "ok",
+            Some(_) => "failed",
+            None if store.is_some_and(|store| store.unsupported) => "unsupported",
+            None => "unreachable",
+        }
+    }
+
+    /// Prints the findings and returns the exit code.
+    pub(super) fn report(&self, namespace: &str) -> u8 {
+        let (mut corrupt, mut incomplete) = (false, false);
+        for (id, store) in &self.0 {
+            for (region, found) in store.progress.iter().flat_map(|it| &it.corruption) {
+                corrupt = true;
+                exit::note(&format!(
+                    "flaredb: region {region} on store {id} is CORRUPT: {found}"
+                ));
+            }
+            let why = match &store.progress {
+                Some(progress) if progress.done && progress.error.is_empty() => continue,
+                Some(progress) => &progress.error,
+                None if store.unsupported => "its release has no `verify --deep`; upgrade it",
+                None => &store.error,
+            };
+            incomplete = true;
+            exit::note(&format!("flaredb: store {id} was not scrubbed: {why}"));
+        }
+        if corrupt {
+            exit::note("flaredb: run `flaredb status` for the repair");
+            return exit::ERROR;
+        }
+        if incomplete {
+            return exit::UNAVAILABLE;
+        }
+        exit::note(&format!(
+            "flaredb: every store read {namespace} from disk and found no corruption"
+        ));
+        0
+    }
+}
+
+fn is_final(store: &StoreScrub) -> bool {
+    store.unsupported || store.progress.as_ref().is_some_and(|it| it.done)
+}

@@ -1,0 +1,160 @@
+//! `verify --deep` and the background scrub, on real stores.
+
+use super::real_stores::{TIMEOUT, client, endpoints, json, put_all, start};
+use super::{Ran, run};
+use rdb_client::{PutOptions, ReadOptions};
+use rdb_testkit::cluster::Cluster;
+use rdb_testkit::corrupt::flip_bit;
+use rdb_testkit::wait::{ensure, eventually};
+use rdb_testkit::workload::switching::Switching;
+use serde_json::Value;
+use std::time::Duration;
+
+const DATA: u64 = 2;
+const COMPLETED: &str = "flaredb_last_scrub_timestamp_seconds";
+
+/// Writes enough for a flush, and returns the value of the key `100`.
+async fn fill(cluster: &Cluster) -> Vec<u8> {
+    let value = |_| Vec::from_iter((0..8000).map(|_| rand::random::<u8>()));
+    let values = Vec::from_iter((0..200).map(value));
+    let keys = (0..).map(|number: u32| number.to_string().into_bytes());
+    put_all(&client(cluster), "default", keys.zip(values.clone())).await;
+    values[100].clone()
+}
+
+fn deep(cluster: &Cluster, timeout: &str) -> (Ran, Vec<String>) {
+    let args = ["verify", "default", "--deep", "-o", "json"];
+    let args = [&args[..], &["--timeout", timeout]].concat();
+    let ran = run(&endpoints(cluster), &args);
+    let rows: Vec<Value> = serde_json::from_str(ran.out()).expect(&ran.err);
+    let state = |row: &Value| row["scrub"].as_str().unwrap().to_owned();
+    (ran, rows.iter().map(state).collect())
+}
+
+async fn damage(cluster: &Cluster, store: usize) -> Result<String, String> {
+    Ok(cluster.report(store, DATA).await?.damage)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deep_verify_finds_a_flipped_bit_that_the_digests_and_the_block_cache_hide() {
+    let cluster = start(3, &[]).await;
+    let value = fill(&cluster).await;
+    let needle = &value[4000..4016];
+    let (ran, states) = deep(&cluster, "30s");
+    assert_eq!((ran.code, states.join(" ")), (0, "ok ok ok".into()));
+
+    // Flipping the bit twice waits for the flush and leaves the file intact, so a read can cache the block.
+    let data_dir = cluster.node(1).data_dir();
+    flip_bit(data_dir, needle).await.unwrap();
+    let flipped = [&[needle[0] ^ 1], &needle[1..]].concat();
+    flip_bit(data_dir, &flipped).await.unwrap();
+    let store = client(&cluster).on_endpoint(1);
+    let read = async || store.get("default", "100", ReadOptions::default()).await;
+    read().await.unwrap();
+    flip_bit(data_dir, needle).await.unwrap();
+    read().await.unwrap();
+    let plain = json(&endpoints(&cluster), &["verify", "default"]);
+    assert_eq!(plain[1].get("scrub"), None);
+
+    let (ran, states) = deep(&cluster, "30s");
+    assert_eq!((ran.code, states.join(" ")), (1, "ok corrupt ok".into()));
+    for part in ["region 2 on store 2 is CORRUPT", ".sst", "`flaredb status`"] {
+        assert!(ran.err.contains(part), "{}", ran.err);
+    }
+    assert!(damage(&cluster, 1).await.unwrap().contains(".sst"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deep_verify_names_an_unreachable_store_and_an_unknown_namespace() {
+    let mut cluster = start(3, &[]).await;
+    let unknown = run(&endpoints(&cluster), &["verify", "missing", "--deep"]);
+    assert_eq!(unknown.code, 3, "{}", unknown.err);
+    cluster.stop(2).await.unwrap();
+    let (ran, states) = deep(&cluster, "3s");
+    assert_eq!(
+        (ran.code, states.join(" ")),
+        (4, "ok ok unreachable".into())
+    );
+    assert!(ran.err.contains("store 3 was not scrubbed"), "{}", ran.err);
+}
+
+#[test]
+fn deep_verify_asks_to_upgrade_a_store_without_the_service() {
+    let store = super::fixtures::Store::start();
+    let ran = run(&store.address, &["verify", "default", "--deep"]);
+    assert_eq!(ran.code, 4, "{}", ran.err);
+    assert!(ran.err.contains("upgrade"), "{}", ran.err);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_background_scrub_finds_a_flipped_bit_without_any_read() {
+    let cluster = start(1, &["--scrub-interval", "200ms"]).await;
+    let value = fill(&cluster).await;
+    let completed = async || ensure(cluster.metric(0, COMPLETED).await? > 0.0, "none has");
+    let waited = eventually(TIMEOUT, "a scrub completes", completed).await;
+    waited.unwrap();
+    assert_eq!(damage(&cluster, 0).await.unwrap(), "");
+
+    let flipped = flip_bit(cluster.node(0).data_dir(), &value[4000..4016]).await;
+    flipped.unwrap();
+    let found = async || ensure(damage(&cluster, 0).await?.contains(".sst"), "it is not");
+    let waited = eventually(TIMEOUT, "the corruption is reported", found).await;
+    waited.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scrubs_raise_no_false_alarm_during_writes_switches_and_snapshot_installs() {
+    let mut cluster = start(
+        3,
+        &[
+            ["--scrub-interval", "10ms"],
+            ["--snapshot-after", "20"],
+            ["--namespace-mode", "cart=eventual"],
+        ]
+        .concat(),
+    )
+    .await;
+    let writer = client(&cluster);
+    // Overwrites, deletes and expiries. Some fail while a store is down.
+    let load = tokio::spawn(async move {
+        for number in 0u64.. {
+            let options = PutOptions {
+                ttl: (number % 3 == 0).then_some(Duration::from_millis(50)),
+                ..PutOptions::default()
+            };
+            let key = |factor: u64| (number * factor % 101).to_string();
+            let _ = tokio::join!(
+                writer.put("cart", key(1), vec![1; 1000], options.clone()),
+                writer.put("default", key(1), vec![1; 1000], options),
+                writer.delete("cart", key(7), Default::default()),
+            );
+        }
+    });
+    let switching = Switching::start(cluster.endpoints(), "cart").unwrap();
+    switching.more(2).await.unwrap();
+
+    // A stopped store would lose its findings.
+    assert_eq!(damage(&cluster, 2).await.unwrap(), "");
+    cluster.stop(2).await.unwrap();
+    let behind = cluster.report(0, DATA).await.unwrap().applied_index + 200;
+    let advanced = async || {
+        let applied = cluster.report(0, DATA).await?.applied_index;
+        ensure(applied > behind, applied)
+    };
+    let waited = eventually(TIMEOUT, "the log moves on", advanced).await;
+    waited.unwrap();
+    cluster.restart(2).await.unwrap();
+    switching.more(3).await.unwrap();
+    switching.stop().await.unwrap();
+    assert!(cluster.node(2).log().contains("installed a snapshot"));
+
+    let rows = json(&endpoints(&cluster), &["verify", "cart", "--deep"]);
+    load.abort();
+    for store in 0..3 {
+        assert_eq!(rows[store]["scrub"], "ok");
+        assert!(cluster.metric(store, COMPLETED).await.unwrap() > 0.0);
+        for region in cluster.status(store).await.unwrap().regions {
+            assert_eq!(region.damage, "");
+        }
+    }
+}

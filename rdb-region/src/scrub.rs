@@ -1,0 +1,241 @@
+//! Reads all rows of a replica in bounded pieces, to find corruption that no request has met.
+//!
+//! The engine verifies block checksums as it reads. A scrub also decodes the records, recomputes each namespace's
+//! digest and key count, and compares them with the stored ones. The caller schedules the pieces.
+//!
+//! # Invariants
+//!
+//! - A namespace's records are compared only with the state in the same engine snapshot. Both change in one batch,
+//!   so concurrent writes and mode switches cause no mismatch.
+//! - Nothing is compared in a snapshot that holds the marker of a Raft snapshot install.
+//! - A range ends at the last key that it had when it was started, so a scrub ends under any write load.
+
+use crate::eventual::EventualState;
+use crate::layout::{self, eventual as own};
+use crate::state::NamespaceState;
+use bytes::Bytes;
+use prost::Message;
+use rdb_proto::raft::{RegionDescriptor, RegionNamespaceRow};
+use rdb_runtime::store_keys;
+use rdb_storage::{Engine, Family, KeyRange, StorageError, View};
+use rdb_types::key::PREFIX_BYTES;
+use rdb_types::{Digest, GlobalKey, Mode, NamespaceId, Record, RegionId};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// One step reads this many bytes of keys and values, plus at most one row.
+const PIECE_BYTES: u64 = 1 << 20;
+
+/// The result of one step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// This many bytes were read.
+    Read(u64),
+    /// A Raft snapshot is being installed. Try again later.
+    Installing,
+    /// Everything was read.
+    Done,
+}
+
+/// A scrub of one replica.
+pub struct Scrub {
+    region: RegionId,
+    /// Ranges that were not started. Those of the data family name their namespace.
+    pending: Vec<(Family, KeyRange, Option<NamespaceId>)>,
+    current: Option<Cursor>,
+}
+
+/// The unread rest of a range.
+struct Cursor {
+    family: Family,
+    range: KeyRange,
+    recount: Option<Recount>,
+}
+
+/// The digest and key count of a namespace, as stored and as recomputed so far.
+struct Recount {
+    namespace: NamespaceId,
+    snapshot: Arc<dyn View>,
+    started: Instant,
+    stored: StoredState,
+    digest: Digest,
+    keys: u64,
+}
+
+/// The state that holds a namespace's digest in its current mode.
+enum StoredState {
+    Strong(NamespaceState),
+    Eventual(EventualState),
+}
+
+impl Scrub {
+    /// Prepares a scrub of the records of `namespaces`, and of the region's rows in all other families.
+    pub fn new(descriptor: &RegionDescriptor, namespaces: &[NamespaceId]) -> Scrub {
+        let region = RegionId(descriptor.id);
+        let mut pending = Vec::new();
+        for family in Family::ALL.into_iter().filter(|it| *it != Family::Data) {
+            for id in [region, own::beside(region)] {
+                pending.push((family, KeyRange::prefix(&layout::region(id)), None));
+            }
+        }
+        // The meta region's scrub covers the rows that belong to the store.
+        let local = match region {
+            RegionId::META => store_keys::row(""),
+            _ => own::states(region),
+        };
+        pending.push((Family::Region, KeyRange::prefix(&local), None));
+        for namespace in namespaces {
+            let whole = KeyRange {
+                start: GlobalKey::namespace_start(*namespace),
+                end: GlobalKey::namespace_end(*namespace),
+            };
+            let range = layout::intersect(descriptor, &whole);
+            pending.push((Family::Data, range, Some(*namespace)));
+        }
+        Scrub {
+            region,
+            pending,
+            current: None,
+        }
+    }
+
+    /// Reads the next piece. Blocks on the disk.
+    ///
+    /// # Errors
+    /// Reading failed, or the data is corrupt. The next step continues with the next range.
+    pub fn step(&mut self, engine: &dyn Engine) -> Result<Step, StorageError> {
+        let Some(mut cursor) = self.current.take() else {
+            return self.start_range(engine.snapshot());
+        };
+        let view = match &cursor.recount {
+            Some(recount) => recount.snapshot.clone(),
+            None => engine.snapshot(),
+        };
+        let mut bytes = 0;
+        for row in view.scan_uncached(cursor.family, &cursor.range, false) {
+            let (key, value) = row?;
+            if bytes >= PIECE_BYTES {
+                cursor.range.start = key;
+                self.current = Some(cursor);
+                return Ok(Step::Read(bytes));
+            }
+            bytes += (key.len() + value.len()) as u64;
+            if cursor.family == Family::Data {
+                let record = Record::decode(value).map_err(|error| {
+                    let at = format!("record in region {}", self.region);
+                    StorageError::corruption(at, error.to_string())
+                })?;
+                if let Some(recount) = &mut cursor.recount {
+                    recount.add(&key, &record);
+                }
+            }
+        }
+        if let Some(recount) = cursor.recount {
+            recount.compare(self.region)?;
+        }
+        Ok(Step::Read(bytes))
+    }
+
+    /// Releases the engine snapshot if it is `max_age` old, and returns its namespace. The rest of that namespace
+    /// is still read and decoded, but its digest is not compared.
+    pub fn release_snapshot(&mut self, max_age: Duration) -> Option<NamespaceId> {
+        let recount = &mut self.current.as_mut()?.recount;
+        let released = recount.take_if(|recount| recount.started.elapsed() >= max_age);
+        released.map(|recount| recount.namespace)
+    }
+
+    fn start_range(&mut self, snapshot: Arc<dyn View>) -> Result<Step, StorageError> {
+        let Some((family, mut range, namespace)) = self.pending.pop() else {
+            return Ok(Step::Done);
+        };
+        let marker = store_keys::installing(self.region);
+        if snapshot.get(Family::Region, &marker)?.is_some() {
+            self.pending.push((family, range, namespace));
+            return Ok(Step::Installing);
+        }
+        let last = snapshot.scan_uncached(family, &range, true).next();
+        range.end = Some(match last.transpose()? {
+            Some((key, _)) => own::behind(&key),
+            None => range.start.clone(),
+        });
+        let recount = match namespace {
+            Some(namespace) => Recount::start(self.region, namespace, snapshot)?,
+            None => None,
+        };
+        self.current = Some(Cursor {
+            family,
+            range,
+            recount,
+        });
+        Ok(Step::Read(0))
+    }
+}
+
+impl Recount {
+    /// Returns `None` if the replica does not hold the namespace.
+    fn start(
+        region: RegionId,
+        namespace: NamespaceId,
+        snapshot: Arc<dyn View>,
+    ) -> Result<Option<Recount>, StorageError> {
+        let key = layout::region_namespace(region, namespace);
+        let Some(row) = snapshot.get(Family::Region, &key)? else {
+            return Ok(None);
+        };
+        let unreadable = || corrupt(region, namespace, "its state cannot be decoded".to_owned());
+        let row = RegionNamespaceRow::decode(row).map_err(|_| unreadable())?;
+        if row.dropped {
+            return Ok(None);
+        }
+        let state = NamespaceState::from_row(&row).ok_or_else(unreadable)?;
+        let stored = match state.mode {
+            Mode::Strong => StoredState::Strong(state),
+            Mode::Eventual => {
+                StoredState::Eventual(EventualState::load(region, namespace, snapshot.as_ref())?)
+            }
+        };
+        Ok(Some(Recount {
+            namespace,
+            snapshot,
+            started: Instant::now(),
+            stored,
+            digest: Digest::default(),
+            keys: 0,
+        }))
+    }
+
+    fn add(&mut self, global: &Bytes, record: &Record) {
+        let is_live = match &self.stored {
+            StoredState::Strong(state) => state.counts(record),
+            StoredState::Eventual(state) => state.is_live(record),
+        };
+        if is_live {
+            let key = global.get(PREFIX_BYTES..).unwrap_or_default();
+            self.digest.add(key, record);
+            self.keys += 1;
+        }
+    }
+
+    fn compare(&self, region: RegionId) -> Result<(), StorageError> {
+        let (keys, digest) = match &self.stored {
+            StoredState::Strong(state) => (state.keys, state.digest),
+            StoredState::Eventual(state) => (state.keys, state.digest),
+        };
+        if (keys, digest) == (self.keys, self.digest) {
+            return Ok(());
+        }
+        let why = format!(
+            "it holds {} keys with digest {}, but {keys} keys with digest {digest} were written",
+            self.keys, self.digest
+        );
+        Err(corrupt(region, self.namespace, why))
+    }
+}
+
+fn corrupt(region: RegionId, namespace: NamespaceId, why: String) -> StorageError {
+    StorageError::corruption(format!("namespace {namespace} in region {region}"), why)
+}
+
+#[cfg(test)]
+mod tests;

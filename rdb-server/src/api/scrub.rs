@@ -1,0 +1,66 @@
+//! Starts and polls a scrub of one namespace on all stores. [`crate::scrub`] runs it on each.
+
+use super::{Api, ApiResult, Operation, RequestContext};
+use futures::future::join_all;
+use rdb_proto::raft::{PollScrub, peer_request, peer_response};
+use rdb_proto::scrub::{PollRequest, PollResponse, StoreScrub};
+use rdb_raft::transport::{Lane, PeerHandler, TransportError};
+use rdb_types::{Reason, RegionId, StoreId};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A store answers a poll from memory. After this long it counts as unreachable.
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Api {
+    /// Returns the progress of a scrub on every store, and starts it where it is unknown.
+    pub(crate) async fn poll_scrub(
+        &self,
+        context: &RequestContext,
+        request: &PollRequest,
+    ) -> ApiResult<PollResponse> {
+        let work = |deadline: Instant| async move {
+            let poll = PollScrub {
+                namespace_id: self.find_namespace(&request.namespace, deadline).await?.id,
+                scrub_id: request.scrub_id,
+            };
+            // Leaves time to report the stores that did answer.
+            let timeout = POLL_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);
+            let tables = self.namespaces.tables();
+            let stores = tables.stores.keys();
+            let polls = stores.map(|store| self.poll_store(*store, poll, timeout));
+            Ok(PollResponse {
+                stores: join_all(polls).await,
+            })
+        };
+        self.run(context, Operation::Scrub, Some(&request.namespace), work)
+            .await
+    }
+
+    async fn poll_store(&self, store: StoreId, poll: PollScrub, timeout: Duration) -> StoreScrub {
+        let (request, region) = (peer_request::Body::Scrub(poll), RegionId(0));
+        let response = if store == self.store_id {
+            let response = self.manager.handle(store, region, request, timeout);
+            response.await.map_err(TransportError::Refused)
+        } else {
+            let transport = &self.manager.context().transport;
+            let response = transport.call(store, Lane::Control, region, request, timeout);
+            response.await
+        };
+        let mut scrub = StoreScrub {
+            store_id: u32::from(store.get()),
+            ..StoreScrub::default()
+        };
+        match response {
+            Ok(peer_response::Body::Scrub(progress)) => scrub.progress = Some(progress),
+            Ok(_) => scrub.error = "unexpected response".to_owned(),
+            Err(error) => {
+                // A store rejects a peer request of an unknown kind as an invalid argument.
+                scrub.unsupported = matches!(&error, TransportError::Refused(error)
+                    if matches!(error.reason, Reason::InvalidArgument | Reason::Unimplemented));
+                scrub.error = error.to_string();
+            }
+        }
+        scrub
+    }
+}

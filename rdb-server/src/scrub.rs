@@ -1,0 +1,241 @@
+//! Schedules this store's scrubs: the rate-limited background scrub, and those of `flaredb verify --deep`.
+//!
+//! [`rdb_region::scrub`] reads and checks the rows. Findings go to the replica's corruption state.
+//!
+//! # Invariants
+//!
+//! - One scrub reads at a time. A requested scrub pauses the background scrub.
+//! - A requested scrub stops, and is forgotten, once nobody polls it.
+
+use crate::peer::Peer;
+use crate::peer::corruption::ReadKind;
+use crate::peer_manager::PeerManager;
+use parking_lot::Mutex;
+use rdb_proto::raft::{PollScrub, ScrubProgress};
+use rdb_region::scrub::{Scrub, Step};
+use rdb_runtime::error::Error;
+use rdb_runtime::tasks;
+use rdb_storage::{Engine, KeyRange};
+use rdb_types::{GlobalKey, NamespaceId, Reason};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// The first background scrub starts this long after the store, and a failed one is retried after this long.
+const FIRST_DELAY: Duration = Duration::from_secs(5 * 60);
+/// The background scrub holds an engine snapshot at most this long, because compaction cannot drop what it sees.
+const MAX_SNAPSHOT_AGE: Duration = Duration::from_secs(10 * 60);
+/// How often a waiting scrub checks the configuration, or whether a snapshot install has ended.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A requested scrub is dropped this long after its last poll.
+const ABANDONED_AFTER: Duration = Duration::from_secs(30);
+/// Requested scrubs that are waiting, running or remembered.
+const MAX_REQUESTS: usize = 1024;
+
+/// The scrub state of a store.
+#[derive(Default)]
+pub(crate) struct Scrubs {
+    reading: tokio::sync::Mutex<()>,
+    requests: Mutex<BTreeMap<(u64, NamespaceId), Arc<Mutex<Request>>>>,
+    completed_ms: AtomicU64,
+}
+
+struct Request {
+    progress: ScrubProgress,
+    polled: Instant,
+}
+
+impl Request {
+    fn is_abandoned(&self) -> bool {
+        self.polled.elapsed() >= ABANDONED_AFTER
+    }
+}
+
+impl Scrubs {
+    /// Unix time at which the last background scrub of this process completed, or 0.
+    pub(crate) fn completed_ms(&self) -> u64 {
+        self.completed_ms.load(Ordering::Relaxed)
+    }
+
+    /// Returns the progress of a requested scrub. The first poll starts it.
+    pub(crate) fn poll(
+        self: &Arc<Self>,
+        manager: &PeerManager,
+        poll: &PollScrub,
+    ) -> Result<ScrubProgress, Error> {
+        let namespace = NamespaceId(poll.namespace_id);
+        let mut requests = self.requests.lock();
+        requests.retain(|_, request| !request.lock().is_abandoned());
+        if let Some(request) = requests.get(&(poll.scrub_id, namespace)) {
+            let mut request = request.lock();
+            request.polled = Instant::now();
+            return Ok(request.progress.clone());
+        }
+        if requests.len() >= MAX_REQUESTS {
+            let text = "too many scrubs were requested from this store; try again later";
+            return Err(Error::new(Reason::Overloaded, text).with("limit", MAX_REQUESTS));
+        }
+        let range = KeyRange {
+            start: GlobalKey::namespace_start(namespace),
+            end: GlobalKey::namespace_end(namespace),
+        };
+        let peers = manager.peers_of_range(&range).ok_or_else(Error::joining)?;
+        let request = Arc::new(Mutex::new(Request {
+            progress: ScrubProgress::default(),
+            polled: Instant::now(),
+        }));
+        requests.insert((poll.scrub_id, namespace), request.clone());
+        let (scrubs, engine) = (self.clone(), manager.context().engine.clone());
+        manager.context().tasks.spawn(async move {
+            let _reading = scrubs.reading.lock().await;
+            let peers = peers.into_iter().map(|(peer, _)| peer);
+            let scrubbed = run_request(&engine, peers, namespace, &request).await;
+            let progress = &mut request.lock().progress;
+            progress.done = true;
+            progress.error = scrubbed.err().map(|it| it.to_string()).unwrap_or_default();
+        });
+        Ok(ScrubProgress::default())
+    }
+}
+
+async fn run_request(
+    engine: &Arc<dyn Engine>,
+    peers: impl Iterator<Item = Arc<Peer>>,
+    namespace: NamespaceId,
+    request: &Mutex<Request>,
+) -> Result<(), Error> {
+    clear_cache(engine).await?;
+    for peer in peers {
+        let mut scrub = Scrub::new(peer.descriptor(), &[namespace]);
+        while let Some((rest, bytes)) = step(engine, &peer, scrub).await? {
+            scrub = rest;
+            let mut request = request.lock();
+            request.progress.read_bytes += bytes;
+            if request.is_abandoned() {
+                return Err(Error::new(
+                    Reason::DeadlineExceeded,
+                    "nobody polls the scrub",
+                ));
+            }
+        }
+        if let Some(found) = peer.damage().first() {
+            let corruption = &mut request.lock().progress.corruption;
+            corruption.insert(peer.id().0, found.to_owned());
+        }
+    }
+    Ok(())
+}
+
+/// Scrubs all replicas soon after the store starts, and then once per `storage.scrub_interval`.
+pub(crate) async fn run_in_background(manager: Arc<PeerManager>) {
+    let context = manager.context();
+    let (mut since, mut max_delay) = (Instant::now(), FIRST_DELAY);
+    loop {
+        let interval = context.config.load().storage.scrub_interval;
+        let wait = match rate(&manager) {
+            Some(_) => interval.min(max_delay).saturating_sub(since.elapsed()),
+            None => RECHECK_INTERVAL,
+        };
+        if !wait.is_zero() {
+            sleep(wait.min(RECHECK_INTERVAL)).await;
+            continue;
+        }
+        (since, max_delay) = (Instant::now(), FIRST_DELAY);
+        match scrub_store(&manager).await {
+            Ok(Some(bytes)) => {
+                let elapsed_ms = since.elapsed().as_millis() as u64;
+                tracing::info!(bytes, elapsed_ms, "background scrub completed");
+                let completed_ms = &manager.scrubs().completed_ms;
+                completed_ms.store(context.clock.unix_ms(), Ordering::Relaxed);
+                max_delay = Duration::MAX;
+            }
+            Ok(None) => {}
+            Err(error) => {
+                tracing::warn!(%error, "background scrub failed and will be retried");
+                since = Instant::now();
+            }
+        }
+    }
+}
+
+/// Bytes per second that the background scrub may read, or `None` if it is disabled.
+fn rate(manager: &PeerManager) -> Option<u64> {
+    let storage = &manager.context().config.load().storage;
+    let rate = storage.scrub_rate.as_bytes();
+    (rate > 0 && !storage.scrub_interval.is_zero()).then_some(rate)
+}
+
+/// Returns the bytes read, or `None` if the scrub was disabled meanwhile.
+async fn scrub_store(manager: &PeerManager) -> Result<Option<u64>, Error> {
+    let (engine, mut total) = (&manager.context().engine, 0);
+    clear_cache(engine).await?;
+    for peer in manager.peers() {
+        let namespaces = peer
+            .cell()
+            .with(|summary| Vec::from_iter(summary.namespaces.keys().copied()));
+        let mut scrub = Scrub::new(peer.descriptor(), &namespaces);
+        loop {
+            let reading = manager.scrubs().reading.lock().await;
+            let Some((rest, mut unpaid)) = step(engine, &peer, scrub).await? else {
+                break;
+            };
+            drop(reading);
+            (scrub, total) = (rest, total + unpaid);
+            // A second at a time, so that a very low rate delays neither a reload nor the snapshot's release.
+            while unpaid > 0 {
+                let Some(rate) = rate(manager) else {
+                    return Ok(None);
+                };
+                let paid = unpaid.min(rate);
+                sleep(Duration::from_secs_f64(paid as f64 / rate as f64)).await;
+                unpaid -= paid;
+                if let Some(namespace) = scrub.release_snapshot(MAX_SNAPSHOT_AGE) {
+                    tracing::info!(
+                        region = peer.id().0,
+                        namespace_id = namespace.0,
+                        "the namespace is too large to recompute its digest at storage.scrub_rate; verifying checksums only"
+                    );
+                }
+            }
+        }
+    }
+    Ok(Some(total))
+}
+
+/// Reads one piece and records any corruption. Returns the scrub and the bytes read, or `None` at the end.
+async fn step(
+    engine: &Arc<dyn Engine>,
+    peer: &Peer,
+    mut scrub: Scrub,
+) -> Result<Option<(Scrub, u64)>, Error> {
+    let engine = engine.clone();
+    let (step, scrub) = blocking(move || (scrub.step(engine.as_ref()), scrub)).await?;
+    let bytes = match step {
+        Ok(Step::Done) => return Ok(None),
+        Ok(Step::Read(bytes)) => bytes,
+        Ok(Step::Installing) => {
+            sleep(RECHECK_INTERVAL).await;
+            0
+        }
+        Err(error) if error.is_bad_read() => {
+            peer.damage().met(ReadKind::Scrub, &error);
+            0
+        }
+        Err(error) => return Err(error.into()),
+    };
+    Ok(Some((scrub, bytes)))
+}
+
+async fn clear_cache(engine: &Arc<dyn Engine>) -> Result<(), Error> {
+    let engine = engine.clone();
+    blocking(move || engine.clear_cache()).await
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Error> {
+    let interrupted = |error| Error::new(Reason::NotReady, format!("the scrub stopped: {error}"));
+    tasks::blocking(work).await.map_err(interrupted)
+}
