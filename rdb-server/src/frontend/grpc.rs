@@ -1,4 +1,4 @@
-//! The gRPC front end: the `Kv`, `Admin`, `Backup`, `Join` and health services, and their middleware.
+//! The gRPC front end: the `Kv`, `Admin`, `Backup`, `Join`, `Scrub` and health services, and their middleware.
 //!
 //! The namespace and mode endpoints are in [`crate::raft_service`].
 
@@ -10,6 +10,7 @@ mod join;
 mod kv;
 mod middleware;
 mod receive_budget;
+mod scrub;
 
 pub(crate) use admin::AdminService;
 pub(crate) use backup::BackupService;
@@ -18,6 +19,7 @@ pub(crate) use health::{health_service, report_health};
 pub(crate) use join::{JoinService, join_client};
 pub(crate) use kv::KvService;
 pub(crate) use middleware::{ClientLayer, accept};
+pub(crate) use scrub::ScrubService;
 
 use crate::api::{ApiError, ApiResult, ApiStream};
 use futures::TryStreamExt;
