@@ -1,4 +1,4 @@
-//! Runs the shell examples of the quickstart and of [`PAGES`] in order, and `scripts/verify-raft.sh`.
+//! Runs the shell examples of the quickstart, of [`PAGES`] and of the runbooks in order, and `scripts/verify-raft.sh`.
 //! They use the real programs, with their own ports and directory.
 //!
 //! Invariant: every command on those pages is run, or is listed in [`LEFT_OUT`] with the reason.
@@ -121,7 +121,7 @@ fn free_ports() -> (u16, u16) {
     static NEXT: Mutex<u16> = Mutex::new(0);
     let mut next = NEXT.lock().unwrap();
     let free =
-        |tens: u16| (1..=3).all(|last| TcpListener::bind(("127.0.0.1", tens * 10 + last)).is_ok());
+        |tens: u16| (1..=6).all(|last| TcpListener::bind(("127.0.0.1", tens * 10 + last)).is_ok());
     // Tests that run side by side have neighbouring process ids, and each takes two.
     let start = 900 + (std::process::id() % 70) as u16 * 4;
     let mut tens = (start.max(*next)..1_200).filter(|tens| free(*tens));
@@ -330,4 +330,81 @@ fn every_command_of_the_manual_does_what_it_says() {
         rest = &rest[at + said.len()..];
     }
     assert!(errors.contains("NO_QUORUM"), "{told}");
+}
+
+/// Runs the examples of a page on the CLI page's cluster. `steps` adds commands before the sections that it names,
+/// and after the last one under the name "". Returns the output, having checked that no command failed.
+fn rehearse(page: &str, steps: &[(&str, &str)]) -> String {
+    let read = |page| blocks(&std::fs::read_to_string(repository().join(page)).unwrap());
+    let step = |heading: &str| {
+        steps
+            .iter()
+            .find(|step| step.0 == heading)
+            .map_or("", |step| step.1)
+    };
+    let mut script = "trap 'echo \"failed: $BASH_COMMAND\" >&2' ERR\n".to_owned();
+    script += &read("docs/cli.md")[0].commands;
+    script += "flaredb put balance 100; flaredb ns create cart --mode eventual; flaredb -n cart put item 1\n";
+    script += "flaredb verify cart\n";
+    for block in read(page) {
+        script += &format!("{}\n{}", step(&block.heading), block.commands);
+        script += "echo \"kept $(flaredb get balance) $(flaredb -n cart get item)\"\n";
+    }
+    script += &format!("{}\nkill $(jobs -pr)\nwait\n", step(""));
+    let (stores, probes) = free_ports();
+    let script = script
+        .replace("127.0.0.1:5005", &format!("127.0.0.1:{stores}"))
+        .replace("127.0.0.1:5006", &format!("127.0.0.1:{probes}"));
+    let home = tempfile::tempdir().unwrap();
+    let mut bash = Command::new("timeout");
+    bash.args([TIMEOUT_SECONDS, "bash", "-c", &script]);
+    bash.current_dir(&home).env("PATH", search_path());
+    let (output, told) = Script::start(&mut bash).end();
+    assert!(output.status.success(), "{told}");
+    assert_eq!(refused(&told), [""; 0], "{told}");
+    assert_eq!(
+        told.matches("kept 100 1\n").count(),
+        read(page).len(),
+        "{told}"
+    );
+    told
+}
+
+#[test]
+fn the_membership_examples_add_change_and_remove_a_store() {
+    let last = "wait $(cat cluster/4/LOCK); flaredb member list --all -o table; flaredb member demote 3; flaredb status";
+    let output = rehearse("docs/membership.md", &[("", last)]);
+    for part in [
+        r#""non_voting":true"#,
+        "store 4 at 127.0.0.1:",
+        "will be drained, so no write is lost",
+        "store 4 is removed and can be switched off",
+        "the cluster has two voters",
+    ] {
+        assert!(output.contains(part), "{part}: {output}");
+    }
+}
+
+#[test]
+fn the_runbooks_recover_from_a_lost_disk_quorum_and_cluster() {
+    let destroy = |ids: &str| {
+        format!(
+            "for id in {ids}; do pid=$(cat cluster/$id/LOCK); kill -9 $pid; wait $pid || true; rm -r cluster/$id; done"
+        )
+    };
+    let lost_disk = destroy("3") + "; flaredb status || true";
+    let steps = [
+        ("Lost disk", &*lost_disk),
+        ("Lost quorum", &*destroy("2 4")),
+        ("Lost cluster", &*destroy("1 5 6")),
+    ];
+    let output = rehearse("docs/recovery.md", &steps);
+    for part in [
+        "--store-id 4 --join 127.0.0.1:",
+        "--replace 3",
+        "was last heard at",
+        "What may be lost",
+    ] {
+        assert!(output.contains(part), "{part}: {output}");
+    }
 }

@@ -42,7 +42,7 @@ pub trait StateMachine: Send + Sync + 'static {
 }
 
 /// Presents a [`StateMachine`] to openraft.
-pub struct Adapter<M>(pub(crate) M);
+pub struct Adapter<M>(pub M);
 
 impl<M: StateMachine> RaftStateMachine<TypeConfig> for Adapter<M> {
     type SnapshotData = SnapshotData;

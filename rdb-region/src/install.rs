@@ -350,7 +350,7 @@ impl Installer {
         let region = self.region();
         let stream = self.spool.finished(slot)?.ok_or_else(|| {
             io::Error::other(format!(
-                "region {region} was installing a snapshot that is no longer in the snapshot directory: put the missing file back, or leave this store out. Never use an older copy of the directory; the other stores keep serving while they are a majority"
+                "region {region} was installing a snapshot that is no longer in the snapshot directory: put the missing file back, or replace this store with --join and --replace. Never use an older copy of the directory; the other stores keep serving while they are a majority"
             ))
         })?;
         let received = ReceivedSnapshot::new(format!("of region {region}"), stream);

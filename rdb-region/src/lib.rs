@@ -7,6 +7,7 @@
 //! | [`state`], [`layout`] | a region's metadata, and the keys of its rows |
 //! | [`eventual`] | accepting, merging and garbage-collecting eventual writes |
 //! | [`switching`], [`modes`] | a mode switch within one region, and across regions |
+//! | [`member_steps`] | the next step of a join, a removal or a change of role |
 //! | [`meta`] | the meta region's tables of namespaces and stores |
 //! | [`history`], [`change`] | recent changes, for watches |
 //! | [`session`] | what a read with a session token must wait for |
@@ -28,6 +29,7 @@ pub mod history;
 mod install;
 pub mod layout;
 pub mod machine;
+pub mod member_steps;
 mod members;
 pub mod meta;
 pub mod modes;

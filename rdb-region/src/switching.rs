@@ -17,7 +17,8 @@
 //! - A step is valid only in the epoch that it names, and only if no higher attempt was recorded. Delayed steps
 //!   therefore have no effect.
 //! - An epoch has the same mode on all replicas.
-//! - The participants of a seal include a quorum of the voters.
+//! - The participants of a seal are a quorum of the voters when it begins, so they intersect every quorum after one
+//!   membership change.
 
 use crate::eventual::EventualState;
 pub use crate::members::Members;

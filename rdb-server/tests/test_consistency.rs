@@ -36,6 +36,8 @@ mod policies;
 mod replicas;
 #[path = "test_consistency/sessions.rs"]
 mod sessions;
+#[path = "test_consistency/stale_directories.rs"]
+mod stale_directories;
 mod support;
 #[path = "test_consistency/switches.rs"]
 mod switches;

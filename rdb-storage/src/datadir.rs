@@ -169,7 +169,7 @@ pub enum DataDirError {
     #[error(
         "data directory {path} has lost its database (db/ is missing or empty); store {store_id} \
          must not restart without its data: restore the directory that it used last (never an \
-         older copy of it)"
+         older copy of it), or replace it with a new --store-id, --join and --replace {store_id}"
     )]
     Wiped {
         /// The directory.

@@ -1,6 +1,6 @@
 //! `verify --deep` and the background scrub, on real stores.
 
-use super::real_stores::{TIMEOUT, client, endpoints, json, put_all, start};
+use super::real_stores::{TIMEOUT, client, endpoints, json, put_all, records, start};
 use super::{Ran, run};
 use rdb_client::{PutOptions, ReadOptions};
 use rdb_testkit::cluster::Cluster;
@@ -62,6 +62,67 @@ async fn deep_verify_finds_a_flipped_bit_that_the_digests_and_the_block_cache_hi
         assert!(ran.err.contains(part), "{}", ran.err);
     }
     assert!(damage(&cluster, 1).await.unwrap().contains(".sst"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_advice_of_status_repairs_a_corrupt_store() {
+    let mut cluster = start(3, &["--namespace-mode", "cart=eventual"]).await;
+    let value = fill(&cluster).await;
+    put_all(
+        &client(&cluster).on_endpoint(1),
+        "cart",
+        [(b"item".to_vec(), b"1".to_vec())],
+    )
+    .await;
+    let before = records(&client(&cluster), "default").await;
+    flip_bit(cluster.node(1).data_dir(), &value[4000..4016])
+        .await
+        .unwrap();
+    assert_eq!(deep(&cluster, "30s").0.code, 1);
+
+    let status = run(&endpoints(&cluster), &["status"]);
+    let advice = status
+        .out()
+        .split_whitespace()
+        .collect::<Vec<_>>()
+        .join(" ");
+    let command = |program: &str| {
+        let found = advice
+            .split('`')
+            .find_map(|part| part.strip_prefix(program));
+        found.expect(&advice).split(' ').collect::<Vec<_>>()
+    };
+    let removed = run(&endpoints(&cluster), &command("flaredb "));
+    assert_eq!(removed.code, 0, "{}", removed.err);
+    assert!(
+        cluster
+            .node_mut(1)
+            .wait_exit(TIMEOUT)
+            .await
+            .unwrap()
+            .success()
+    );
+    let seed = cluster.addr(0).to_string();
+    assert_eq!(command("rdb-server "), ["--store-id", "4", "--join", &seed]);
+    let new = cluster.join(0, &[]).unwrap();
+    cluster.wait_ready(new).await.unwrap();
+
+    let (ran, states) = deep(&cluster, "30s");
+    assert_eq!((ran.code, states.join(" ")), (0, "ok ok ok".into()));
+    let replacement = client(&cluster).on_endpoint(new);
+    assert_eq!(records(&replacement, "default").await, before);
+    assert_eq!(records(&replacement, "cart").await.len(), 1);
+    let healthy = async || {
+        let status = run(&seed, &["status"]);
+        // The test machine's own disk may be filling.
+        ensure(
+            status.out().contains("healthy") || status.out().contains(" is filling "),
+            status.out(),
+        )
+    };
+    eventually(TIMEOUT, "the cluster is healthy", healthy)
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use rdb_proto::raft::{peer_request, peer_response};
 use rdb_raft::transport::{Lane, PeerHandler, Transport, TransportError};
 use rdb_raft::{
-    Command, Inbound, Metrics, NetworkSettings, QuorumView, RaftLogStore, RaftOf, RaftSettings,
-    RegionNetwork, SnapshotSpool, StoreNode, raft_config,
+    Adapter, Command, Inbound, Metrics, NetworkSettings, QuorumView, RaftLogStore, RaftOf,
+    RaftSettings, RegionNetwork, SnapshotSpool, StoreNode, raft_config,
 };
 use rdb_runtime::error::Error;
 use rdb_storage::{Committer, MemoryEngine};
@@ -230,7 +230,7 @@ impl Net {
     }
 }
 
-struct Handler(Inbound<TestMachine>);
+struct Handler(Inbound<Adapter<TestMachine>>);
 
 impl PeerHandler for Handler {
     fn handle(
@@ -251,7 +251,7 @@ impl PeerHandler for Handler {
 }
 
 pub(crate) struct Store {
-    pub(crate) raft: RaftOf<TestMachine>,
+    pub(crate) raft: RaftOf<Adapter<TestMachine>>,
     pub(crate) network: RegionNetwork,
     /// Writes and syncs what the committer was given.
     disk: tokio::task::JoinHandle<()>,
@@ -265,6 +265,7 @@ pub(crate) struct Cluster {
     pub(crate) settings: RaftSettings,
     pub(crate) network: NetworkSettings,
     pub(crate) spool: Arc<dyn SnapshotSpool>,
+    pub(crate) install_time: Duration,
 }
 
 impl Cluster {
@@ -284,6 +285,7 @@ impl Cluster {
             settings,
             network,
             spool,
+            install_time: Duration::ZERO,
         };
         for id in 1..=3 {
             cluster.start(id).await;
@@ -325,7 +327,8 @@ impl Cluster {
             }
         });
         let log = RaftLogStore::open(disk.clone(), committer, REGION).unwrap();
-        let machine = TestMachine::new(REGION, id, disk);
+        let mut machine = TestMachine::new(REGION, id, disk);
+        machine.install_time = self.install_time;
         let dead = Arc::new(AtomicBool::new(false));
         let transport = NetTransport {
             me: store_id(id),
@@ -345,7 +348,7 @@ impl Cluster {
             Arc::new(|_| ()),
         );
         let config = raft_config("test", &self.settings).unwrap();
-        let raft = RaftOf::new(id, config, network.clone(), log, machine)
+        let raft = RaftOf::new(id, config, network.clone(), log, Adapter(machine))
             .await
             .unwrap();
         tokio::spawn(monitor_quorum(raft.metrics(), view, dead.clone()));

@@ -257,6 +257,30 @@ async fn a_store_that_was_away_beyond_the_log_is_filled_by_a_snapshot() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_replica_votes_and_acknowledges_entries_while_it_installs_a_snapshot() {
+    let mut cluster = cluster(short_log()).await;
+    let leader = cluster.leader(&[1, 2, 3]).await;
+    let [away, other] = [leader % 3 + 1, (leader + 1) % 3 + 1];
+    cluster.kill(away).await;
+    cluster.write_all(&[leader], keys("before", 600)).await;
+    eventually("the log to be purged", || {
+        cluster.metrics(leader).purged.filter(|id| id.index > 100)
+    })
+    .await;
+    cluster.install_time = Duration::from_secs(3600);
+    cluster.start(away).await;
+    let started = Instant::now();
+    eventually("the snapshot to arrive", || cluster.metrics(away).purged).await;
+
+    cluster.kill(leader).await;
+    cluster.write_all(&[other], keys("during", 10)).await;
+    assert!(started.elapsed() < cluster.install_time);
+    assert!(cluster.metrics(away).last_applied < cluster.metrics(other).last_applied);
+    sleep(cluster.install_time).await;
+    assert_eq!(cluster.converged().await.len(), 610);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_snapshot_goes_on_after_a_broken_connection() {
     let network = NetworkSettings {
         snapshot_chunk_bytes: 10_000,

@@ -8,8 +8,8 @@ use openraft::type_config::TypeConfigExt;
 use openraft::{RaftTypeConfig, StorageError};
 use prost::Message;
 use rdb_raft::{
-    Command, Entry, EntryPayload, LogId, LogStoreOptions, RaftLogStore, TypeConfig, Vote, log_id,
-    wire,
+    Adapter, Command, Entry, EntryPayload, LogId, LogStoreOptions, RaftLogStore, TypeConfig, Vote,
+    log_id, wire,
 };
 use rdb_storage::{
     CommitDriver, Committer, Engine, Family, KeyRange, MemoryEngine, StorageError as EngineError,
@@ -28,8 +28,10 @@ fn never_fatal() -> rdb_storage::committer::OnFatal {
 
 struct InMemory;
 
-impl StoreBuilder<TypeConfig, RaftLogStore, TestMachine, ()> for InMemory {
-    async fn build(&self) -> Result<((), RaftLogStore, TestMachine), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, RaftLogStore, Adapter<TestMachine>, ()> for InMemory {
+    async fn build(
+        &self,
+    ) -> Result<((), RaftLogStore, Adapter<TestMachine>), StorageError<TypeConfig>> {
         let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
         let committer = Committer::start(engine.clone(), never_fatal());
         let log = RaftLogStore::open(engine.clone(), committer, REGION).unwrap();
@@ -45,8 +47,10 @@ fn openrafts_suite_passes_in_memory() {
 /// As [`InMemory`], but nothing stays cached: every read comes from the disk as soon as it can.
 struct Uncached;
 
-impl StoreBuilder<TypeConfig, RaftLogStore, TestMachine, ()> for Uncached {
-    async fn build(&self) -> Result<((), RaftLogStore, TestMachine), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, RaftLogStore, Adapter<TestMachine>, ()> for Uncached {
+    async fn build(
+        &self,
+    ) -> Result<((), RaftLogStore, Adapter<TestMachine>), StorageError<TypeConfig>> {
         let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
         let committer = Committer::start(engine.clone(), never_fatal());
         let options = LogStoreOptions {

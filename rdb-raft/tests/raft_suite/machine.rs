@@ -4,20 +4,19 @@
 
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
-use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine};
-use parking_lot::Mutex;
 use prost::Message;
 use rdb_proto::raft;
 use rdb_raft::{
-    EntryPayload, EntryResponder, FrozenSnapshot, LogId, Outcome, Snapshot, SnapshotData,
-    SnapshotMeta, StoredMembership, TypeConfig, wire,
+    Adapter, EntryPayload, EntryResponder, FrozenSnapshot, LogId, Outcome, Snapshot, SnapshotData,
+    SnapshotMeta, StateMachine, StoredMembership, wire,
 };
 use rdb_storage::{Engine, Family, KeyRange, WriteBatch};
 use rdb_types::RegionId;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
 
-#[derive(Clone)]
 pub(crate) struct TestMachine {
     region: RegionId,
     /// Makes the ids of snapshots differ between stores.
@@ -25,11 +24,10 @@ pub(crate) struct TestMachine {
     engine: Arc<dyn Engine>,
     /// Whether entries have to come without a gap. openraft's suite leaves some.
     strict: bool,
-    built: Arc<Mutex<Built>>,
+    is_installing: bool,
+    /// How long it takes to finish an install.
+    pub(crate) install_time: Duration,
 }
-
-/// How many snapshots there were, and the last of them.
-type Built = (u64, Option<(SnapshotMeta, FrozenSnapshot)>);
 
 fn prefix(region: RegionId) -> [u8; 8] {
     region.0.to_be_bytes()
@@ -56,15 +54,16 @@ impl TestMachine {
             store,
             engine,
             strict: true,
-            built: Arc::default(),
+            is_installing: false,
+            install_time: Duration::ZERO,
         }
     }
 
-    pub(crate) fn lenient(self) -> TestMachine {
-        TestMachine {
+    pub(crate) fn lenient(self) -> Adapter<TestMachine> {
+        Adapter(TestMachine {
             strict: false,
             ..self
-        }
+        })
     }
 
     fn row_key(&self) -> Bytes {
@@ -106,18 +105,15 @@ impl TestMachine {
     }
 }
 
-impl RaftStateMachine<TypeConfig> for TestMachine {
-    type SnapshotData = SnapshotData;
-    type SnapshotBuilder = TestMachine;
-
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        Ok(self.row())
+impl StateMachine for TestMachine {
+    fn applied_state(&self) -> (Option<LogId>, StoredMembership) {
+        self.row()
     }
 
-    async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>
-    where
-        Strm: Stream<Item = Result<EntryResponder, io::Error>> + Unpin + Send,
-    {
+    async fn apply(
+        &mut self,
+        mut entries: impl Stream<Item = io::Result<EntryResponder>> + Unpin + Send,
+    ) -> io::Result<()> {
         let (mut applied, mut membership) = self.row();
         while let Some((entry, responder)) = entries.try_next().await? {
             assert!(
@@ -152,15 +148,28 @@ impl RaftStateMachine<TypeConfig> for TestMachine {
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> TestMachine {
-        self.clone()
+    fn may_compact_log(&self, _force: bool) -> bool {
+        true
+    }
+
+    async fn snapshot(&self) -> io::Result<Snapshot> {
+        let (last_log_id, last_membership) = self.applied_state();
+        let id = format!("{}-{}-{last_log_id:?}", self.store, self.region);
+        let frozen = FrozenSnapshot::new(id, self.engine.snapshot(), self.ranges());
+        Ok(Snapshot {
+            meta: SnapshotMeta {
+                last_log_id,
+                last_membership,
+            },
+            snapshot: SnapshotData::Frozen(frozen),
+        })
     }
 
     async fn install_snapshot(
         &mut self,
         meta: &SnapshotMeta,
         snapshot: SnapshotData,
-    ) -> Result<(), io::Error> {
+    ) -> io::Result<()> {
         let mut batch = WriteBatch::new();
         for (family, range) in self.ranges() {
             batch.delete_range(family, range.start, range.end.unwrap());
@@ -173,53 +182,14 @@ impl RaftStateMachine<TypeConfig> for TestMachine {
             batch.put(item.family, item.key, item.value);
         }
         self.put_row(&mut batch, meta.last_log_id, &meta.last_membership);
-        self.engine.write(&batch).map_err(io::Error::other)?;
-        let frozen = FrozenSnapshot::new(self.next_id(), self.engine.snapshot(), self.ranges());
-        self.built.lock().1 = Some((meta.clone(), frozen));
+        self.is_installing = true;
+        self.engine.write(&batch).map_err(io::Error::other)
+    }
+
+    async fn finish_install(&mut self) -> io::Result<()> {
+        if std::mem::take(&mut self.is_installing) {
+            sleep(self.install_time).await;
+        }
         Ok(())
-    }
-
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        let current = self.built.lock().1.clone();
-        Ok(current.map(|(meta, frozen)| Snapshot {
-            meta,
-            snapshot: SnapshotData::Frozen(frozen),
-        }))
-    }
-}
-
-impl TestMachine {
-    fn next_id(&self) -> String {
-        let mut built = self.built.lock();
-        built.0 += 1;
-        format!("{}-{}-{}", self.store, self.region, built.0)
-    }
-}
-
-impl RaftSnapshotBuilder<TypeConfig> for TestMachine {
-    type SnapshotData = SnapshotData;
-
-    async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        // One moment for both: a replica may apply more while its snapshot is built.
-        let view = self.engine.snapshot();
-        let row = view
-            .get(Family::Region, &self.row_key())
-            .unwrap()
-            .map(|row| raft::RegionRow::decode(row).unwrap());
-        let row = row.unwrap_or_default();
-        let membership = row
-            .membership
-            .as_ref()
-            .map(|wire| wire::stored_membership(wire).unwrap());
-        let meta = SnapshotMeta {
-            last_log_id: row.applied.as_ref().map(wire::log_id),
-            last_membership: membership.unwrap_or_default(),
-        };
-        let frozen = FrozenSnapshot::new(self.next_id(), view, self.ranges());
-        self.built.lock().1 = Some((meta.clone(), frozen.clone()));
-        Ok(Snapshot {
-            meta,
-            snapshot: SnapshotData::Frozen(frozen),
-        })
     }
 }

@@ -5,7 +5,7 @@ use openraft::StorageError;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::TypeConfigExt;
-use rdb_raft::{Command, Entry, EntryPayload, RaftLogStore, TypeConfig, Vote, log_id};
+use rdb_raft::{Adapter, Command, Entry, EntryPayload, RaftLogStore, TypeConfig, Vote, log_id};
 use rdb_storage::{Committer, Engine, RocksEngine, RocksOptions};
 use rdb_types::RegionId;
 use std::path::Path;
@@ -36,8 +36,10 @@ impl Drop for Held {
     }
 }
 
-impl StoreBuilder<TypeConfig, RaftLogStore, TestMachine, Held> for OnDisk {
-    async fn build(&self) -> Result<(Held, RaftLogStore, TestMachine), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, RaftLogStore, Adapter<TestMachine>, Held> for OnDisk {
+    async fn build(
+        &self,
+    ) -> Result<(Held, RaftLogStore, Adapter<TestMachine>), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let (engine, committer, log) = open(dir.path());
         let held = Held {

@@ -258,3 +258,6 @@ impl MetaState {
         Ok(rows)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -37,6 +37,7 @@ fn begin(missing: &[u32]) -> Step {
 
 fn seal(participants: &[u32]) -> Step {
     Step::Seal(Seal {
+        reopen: false,
         fence: convert::vector_to_wire(&vector(&[(1, 5), (2, 3)])),
         digest: Digest(9).to_bytes().to_vec().into(),
         expiry_cut_ms: 70,

@@ -4,21 +4,19 @@
 //! chooses, the meta region's leader records completed removals, and a joining store records its own completion. The
 //! loops keep no state that matters, so any leader can continue after a crash at any step.
 
-mod steps;
-
 use super::StoreCore;
 use crate::peer::Peer;
 use rdb_proto::raft::change_member::{Activate, Change, Remove};
 use rdb_proto::raft::{self, MemberState, StoreStatus, command, command_outcome, kept_writes};
 use rdb_raft::{MemberChange, StoreNode};
 use rdb_region::Summary;
+use rdb_region::member_steps::{self as steps, Health, Region, Step};
 use rdb_region::meta::MetaState;
 use rdb_region::meta::members::is_abandoned;
 use rdb_runtime::error::Error;
 use rdb_types::{Reason, RegionId, StoreId};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use steps::{Health, Region, Step};
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// The pause between rounds while a change is in progress.
@@ -125,12 +123,15 @@ impl StoreCore {
     }
 
     async fn step(&self, peer: &Peer, deadline: Instant) -> Result<(), Error> {
-        // A replica has caught up if it is as far as this one was a moment before it responded.
-        let index = peer.barrier(deadline).await?;
+        // A replica has caught up if it is as far as this one was a moment before it responded. The region is read
+        // first: a leaving store must have applied every seal that counts as done, or it might not quarantine its writes.
+        peer.barrier(deadline).await?;
+        let mut region = self.region(peer);
+        let index = peer.cell().with(|summary| summary.applied_index);
         sleep(self.config.load().raft.heartbeat * 2).await;
         let statuses = self.stores().statuses(&self.namespaces.tables()).await;
         let tables = self.namespaces.refresh(deadline).await?;
-        let mut region = self.region(peer);
+        region.is_sealing = self.region(peer).is_sealing;
         for (store, status) in statuses {
             region
                 .health

@@ -1,123 +1,221 @@
-//! Starting a store from an outdated copy of its data directory.
-//!
-//! Such a store lacks writes that it acknowledged, so a majority may no longer have them. It could
-//! also vote twice in one term.
+//! Anti-entropy sync, for a replica that needs writes which no origin log holds any more.
 
-use crate::support::calls::{PATIENT, Plain, text};
-use crate::support::cluster::Cluster;
+use super::eventual::{NAME, agree, at, converge, create, report, value};
+use super::modes::{STRONG, request, update};
+use crate::support::calls::PATIENT;
+use crate::support::cluster::{Cluster, DATA};
 use crate::support::wait::eventually;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use rdb_proto::kv;
+use rdb_proto::raft::{Policies, UpdateNamespaceModeRequest};
+use rdb_testkit::wait::ensure;
 use std::time::Duration;
 
-/// Far beyond what it takes to meet another store.
-const ENDS: Duration = Duration::from_secs(30);
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_away_past_truncation_syncs_with_request_ids_and_keeps_its_own_writes() {
+    let cluster = Cluster::start_meshed(3, &["--origin-log", "64KiB"]).await;
+    let id = create(&cluster, Policies::default()).await;
+    let [one, two, three] = [
+        at(&cluster, 0).await,
+        at(&cluster, 1).await,
+        at(&cluster, 2).await,
+    ];
+    three.put("shared", "old").await.unwrap();
+    one.put("deleted meanwhile", "old").await.unwrap();
+    converge(&cluster, id).await;
+    cluster.mesh().isolate(2);
+    for number in 0..10 {
+        three.put(&format!("own/{number}"), "v").await.unwrap();
+    }
+    let [answered, unsent] = ["answered", "unsent"].map(|key| kv::PutRequest {
+        key: key.into(),
+        value: "v".into(),
+        request_id: uuid::Uuid::now_v7().as_bytes().to_vec().into(),
+        ..Default::default()
+    });
+    let first = one.put_as(answered.clone()).await.unwrap();
+    let large = "x".repeat(4096);
+    // At one store: it then never needs a copy itself, and knows what was answered.
+    for number in 0..200 {
+        one.put(&format!("one/{number:03}"), &large).await.unwrap();
+    }
+    one.delete("deleted meanwhile", "").await.unwrap();
+    two.put("shared", "new").await.unwrap();
+    // Long enough for the logs to be cut.
+    eventually(PATIENT, "the two others agree", async || {
+        let reports = [
+            report(&cluster, 0, id).await?,
+            report(&cluster, 1, id).await?,
+        ];
+        ensure(
+            reports[0].vector == reports[1].vector,
+            format!("{reports:?}"),
+        )
+    })
+    .await;
+    tokio::time::sleep(Duration::from_millis(600)).await;
+    cluster.mesh().heal();
+    let reports = converge(&cluster, id).await;
+    assert_eq!(reports[2].keys, 212);
+    assert_eq!(value(&three, "shared").await.as_deref(), Some("new"));
+    assert_eq!(value(&three, "deleted meanwhile").await, None);
+    cluster.says(2, "anti-entropy sync complete").await;
+    let retried = three.put_as(answered.clone()).await.unwrap();
+    assert_eq!(retried.version, first.version);
 
-/// Copies what lies in a directory, as an operator does.
-fn copy(from: &Path, to: &Path) {
-    let copied = Command::new("cp").arg("-a").arg(from).arg(to).status();
-    assert!(copied.unwrap().success());
+    let to_strong = UpdateNamespaceModeRequest {
+        namespace: NAME.to_owned(),
+        ..request(STRONG)
+    };
+    update(&cluster, 0, to_strong).await.1.unwrap();
+    cluster.move_leader(DATA, 0).await;
+    let again = three.put_as(answered).await.unwrap();
+    assert_eq!(again.version, first.version);
+    let new = three.put_as(unsent).await.unwrap();
+    assert!(new.version > first.version);
 }
 
-/// A copy of a store's data directory as it is now.
-fn copy_of(cluster: &Cluster, store: usize) -> PathBuf {
-    let to = cluster.dir().join(format!("copy of {}", store + 1));
-    copy(cluster.node(store).data_dir(), &to);
-    to
+/// Regression: each side of a long cut had outgrown its logs and dropped what was dead, and would take a copy only of who had
+/// seen all that it had: neither ever got the other's writes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn both_sides_of_a_partition_outgrow_their_logs_and_sync_from_each_other() {
+    let cluster = Cluster::start_meshed(3, &["--origin-log", "64KiB"]).await;
+    let id = create(&cluster, Policies::default()).await;
+    let (one, three) = (at(&cluster, 0).await, at(&cluster, 2).await);
+    for number in 0..5 {
+        let brief = kv::PutRequest {
+            key: format!("brief/{number}").into(),
+            value: "v".into(),
+            ttl_ms: 10_000,
+            ..Default::default()
+        };
+        one.put_as(brief).await.unwrap();
+    }
+    agree(&cluster, id).await;
+    // All have told each other that they have it, so that it is dropped during the cut.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    cluster.mesh().isolate(2);
+    let large = "x".repeat(4096);
+    for number in 0..100 {
+        one.put(&format!("one/{number:03}"), &large).await.unwrap();
+        three
+            .put(&format!("three/{number:03}"), &large)
+            .await
+            .unwrap();
+    }
+    eventually(PATIENT, "both sides have buried what expired", async || {
+        for store in [0, 2] {
+            let report = report(&cluster, store, id).await?;
+            if report.keys != 100 {
+                return Err(format!("{report:?}"));
+            }
+        }
+        Ok(())
+    })
+    .await;
+    // What is dead is dropped, and logs are cut, in the turns after that.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    cluster.mesh().heal();
+    let reports = converge(&cluster, id).await;
+    assert_eq!(reports[0].keys, 200);
+    eventually(PATIENT, "both sides took copies", async || {
+        let took = |store| cluster.log(store).contains("anti-entropy sync complete");
+        ensure(took(2) && (took(0) || took(1)), "one of them did not")
+    })
+    .await;
 }
 
-/// Writes that are acknowledged: by whom is up to the test.
-async fn put_all(cluster: &Cluster, store: usize, what: &str) {
-    let plain = Plain::on(cluster, store).await.timeout(PATIENT);
-    for number in 1..=5 {
-        let key = format!("{what}{number}");
-        eventually(PATIENT, &format!("{key} is acknowledged"), async || {
-            plain.put(&key, what).await.map_err(|e| e.to_string())
-        })
-        .await;
+/// Regression: what had lost while a replica was away was not on its disk after a copy, and went with the others.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn conflicts_come_along_with_a_sync() {
+    let mut cluster = Cluster::start_meshed(3, &["--origin-log", "64KiB"]).await;
+    let id = create(&cluster, Policies::default()).await;
+    let (one, two) = (at(&cluster, 0).await, at(&cluster, 1).await);
+    cluster.kill(2);
+    cluster.mesh().isolate(1);
+    // More than a page of conflicts.
+    let large = "x".repeat(8192);
+    for number in 0..50 {
+        for store in [&one, &two] {
+            store.put(&format!("k{number}"), &large).await.unwrap();
+        }
+    }
+    cluster.mesh().heal();
+    eventually(PATIENT, "both list what lost", async || {
+        let found = [
+            report(&cluster, 0, id).await?.conflicts,
+            report(&cluster, 1, id).await?.conflicts,
+        ];
+        (found == [50; 2]).then_some(()).ok_or(format!("{found:?}"))
+    })
+    .await;
+    cluster.restart(2).await;
+    cluster.says(2, "anti-entropy sync complete").await;
+    assert_eq!(agree(&cluster, id).await[2].conflicts, 50);
+}
+
+/// Keys that take 25 round trips to sync.
+const MANY: u64 = 100;
+
+async fn put_large(cluster: &Cluster, prefix: &str, count: u64) {
+    let (store, large) = (at(cluster, 0).await, "x".repeat(250 << 10));
+    for number in 0..count {
+        store
+            .put(&format!("{prefix}/{number:03}"), &large)
+            .await
+            .unwrap();
     }
 }
 
-async fn found(cluster: &Cluster, store: usize, key: &str) -> Option<String> {
-    let plain = Plain::on(cluster, store).await.timeout(PATIENT);
-    text(&plain.get(key).await.unwrap())
+/// Returns while the last store is in the middle of a sync from the first.
+async fn syncing(stores: usize) -> (Cluster, u32) {
+    let delay = Duration::from_millis(75);
+    let mut cluster = Cluster::start_delayed(stores, &["--origin-log", "64KiB"], delay).await;
+    let (id, last) = (create(&cluster, Policies::default()).await, stores - 1);
+    cluster.kill(last);
+    put_large(&cluster, "before", MANY).await;
+    for store in 1..last {
+        holds(&cluster, store, id, MANY).await;
+        cluster.mesh().partition(store, last);
+    }
+    cluster.launch(last);
+    assert!(holds(&cluster, last, id, 1).await < MANY);
+    (cluster, id)
+}
+
+async fn holds(cluster: &Cluster, store: usize, id: u32, at_least: u64) -> u64 {
+    eventually(PATIENT, "the keys arrive", async || {
+        let keys = report(cluster, store, id).await?.keys;
+        ensure(keys >= at_least, keys).map(|()| keys)
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_older_copy_of_a_data_directory_is_refused_and_nothing_is_lost() {
-    let mut cluster = Cluster::start(3, &[]).await;
-    put_all(&cluster, 0, "before").await;
-    cluster.stop(1).await;
-    let copied = copy_of(&cluster, 1);
-    cluster.restart(1).await;
-    cluster.wait_all_ready().await;
-    cluster.kill(2);
-    put_all(&cluster, 0, "after").await;
-    cluster.kill_all(&[0, 1]);
-
-    let right = cluster.node(1).data_dir().to_owned();
-    cluster.node_mut(1).set_data_dir(copied.clone());
-    for again in 0..2 {
-        cluster.launch(1);
-        if again == 0 {
-            cluster.launch(2);
-        }
-        let exit = cluster.node_mut(1).wait_exit(ENDS).await.unwrap();
-        assert_eq!(exit.code(), Some(1), "start {again}");
-        let log = cluster.node(1).log_since_start();
-        let line = log.lines().last().unwrap_or_default();
-        for part in [
-            "is an older copy",
-            "store 3 has seen start 2",
-            "Never start",
-        ] {
-            assert!(line.contains(part), "start {again}: {part:?} in {line}");
-        }
-    }
-    assert!(cluster.is_running(2));
-    cluster.says(2, "older copy").await;
-
-    // The right one is accepted, and holds what was acknowledged.
-    cluster.node_mut(1).set_data_dir(right);
-    cluster.restart(1).await;
-    cluster.wait_ready(2).await;
-    for number in 1..=5 {
-        let key = format!("after{number}");
-        assert_eq!(found(&cluster, 2, &key).await.as_deref(), Some("after"));
-    }
-    cluster.restart(0).await;
-}
-
-/// A copy of the very run that the others saw last cannot be told from it, so acknowledged writes can be lost
-/// with it. Who still has them does not give them up without a word.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_whose_leader_contradicts_what_it_applied_stops_and_says_so() {
-    let mut cluster = Cluster::start(3, &[]).await;
-    put_all(&cluster, 0, "before").await;
-    cluster.pause(1);
-    let copied = copy_of(&cluster, 1);
-    cluster.resume(1);
-    cluster.kill(2);
-    put_all(&cluster, 0, "after").await;
-    cluster.kill_all(&[0, 1]);
-
-    cluster.node_mut(1).set_data_dir(copied);
-    cluster.launch(1);
-    cluster.launch(2);
-    cluster.wait_ready(1).await;
-    cluster.wait_ready(2).await;
-    put_all(&cluster, 2, "other").await;
-    assert_eq!(found(&cluster, 2, "after1").await, None, "not the story");
-
-    cluster.launch(0);
-    let exit = cluster.node_mut(0).wait_exit(ENDS).await.unwrap();
-    assert_eq!(exit.code(), Some(1));
-    let log = cluster.node(0).log_since_start();
-    let line = log.lines().last().unwrap_or_default();
-    assert!(
-        line.contains("contradicts what is committed here"),
-        "{line}"
+async fn one_sync_is_enough_although_far_more_than_the_log_limit_is_written_meanwhile() {
+    let (cluster, id) = syncing(2).await;
+    // These keys sort before the ranges that the sync has yet to compare.
+    put_large(&cluster, "added", 8).await;
+    assert_eq!(agree(&cluster, id).await[1].keys, MANY + 8);
+    let log = cluster.node(1).log_since_start();
+    assert_eq!(
+        log.matches("anti-entropy sync complete").count(),
+        1,
+        "{log}"
     );
-    assert!(line.contains("Keep all data directories"), "{line}");
-    assert!(!log.contains("panicked"), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sync_continues_from_another_store_when_its_source_dies() {
+    let (mut cluster, id) = syncing(3).await;
+    cluster.kill(0);
+    cluster.mesh().heal();
+    cluster.says(2, "anti-entropy sync complete").await;
+    let [second, third] = [
+        report(&cluster, 1, id).await.unwrap(),
+        report(&cluster, 2, id).await.unwrap(),
+    ];
+    assert_eq!(
+        (third.keys, third.vector, third.digest),
+        (MANY, second.vector, second.digest)
+    );
 }

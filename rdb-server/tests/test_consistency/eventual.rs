@@ -1,15 +1,12 @@
 //! Eventual namespaces: isolated replicas accept writes, replicas converge, only a newer write
 //! replaces an acknowledged one, and deleted keys stay deleted.
 
-use super::modes::{STRONG, request, update};
 use crate::support::calls::{PATIENT, Plain, Refusal, text};
 use crate::support::cluster::{Cluster, DATA};
 use crate::support::wait::eventually;
 use rdb_proto::kv;
 use rdb_proto::raft::raft_service_client::RaftServiceClient;
-use rdb_proto::raft::{
-    CreateNamespaceRequest, NamespaceReport, Policies, UpdateNamespaceModeRequest,
-};
+use rdb_proto::raft::{CreateNamespaceRequest, NamespaceReport, Policies};
 use rdb_storage::{Family, KeyRange, RocksEngine, RocksOptions, View};
 use rdb_testkit::wait::ensure;
 use rdb_types::{GlobalKey, NamespaceId};
@@ -20,10 +17,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Code;
 
-const NAME: &str = "cart";
+pub(super) const NAME: &str = "cart";
 
 /// Creates the namespace and waits until every store serves it.
-async fn create(cluster: &Cluster, policies: Policies) -> u32 {
+pub(super) async fn create(cluster: &Cluster, policies: Policies) -> u32 {
     let channel = crate::support::calls::channel(cluster.addr(0)).await;
     let request = CreateNamespaceRequest {
         name: NAME.to_owned(),
@@ -45,7 +42,11 @@ async fn create(cluster: &Cluster, policies: Policies) -> u32 {
 }
 
 /// What a store says of its replica of the namespace.
-async fn report(cluster: &Cluster, store: usize, id: u32) -> Result<NamespaceReport, String> {
+pub(super) async fn report(
+    cluster: &Cluster,
+    store: usize,
+    id: u32,
+) -> Result<NamespaceReport, String> {
     let report = cluster.report(store, DATA).await?;
     let mut namespaces = report.namespaces.into_iter();
     namespaces
@@ -54,7 +55,7 @@ async fn report(cluster: &Cluster, store: usize, id: u32) -> Result<NamespaceRep
 }
 
 /// Waits until all stores hold the same writes and say that they hold the same data.
-async fn agree(cluster: &Cluster, id: u32) -> Vec<NamespaceReport> {
+pub(super) async fn agree(cluster: &Cluster, id: u32) -> Vec<NamespaceReport> {
     let started = Instant::now();
     let reports = eventually(PATIENT, "all replicas hold the same writes", async || {
         let asked = (0..cluster.len()).map(|store| report(cluster, store, id));
@@ -74,7 +75,7 @@ async fn agree(cluster: &Cluster, id: u32) -> Vec<NamespaceReport> {
 }
 
 /// As [`agree`], and asserts that scans show the same. Not while something is about to expire.
-async fn converge(cluster: &Cluster, id: u32) -> Vec<NamespaceReport> {
+pub(super) async fn converge(cluster: &Cluster, id: u32) -> Vec<NamespaceReport> {
     let reports = agree(cluster, id).await;
     let mut scans = Vec::new();
     for store in 0..cluster.len() {
@@ -85,11 +86,11 @@ async fn converge(cluster: &Cluster, id: u32) -> Vec<NamespaceReport> {
     reports
 }
 
-async fn at(cluster: &Cluster, store: usize) -> Plain {
+pub(super) async fn at(cluster: &Cluster, store: usize) -> Plain {
     Plain::on(cluster, store).await.namespace(NAME)
 }
 
-async fn value(store: &Plain, key: &str) -> Option<String> {
+pub(super) async fn value(store: &Plain, key: &str) -> Option<String> {
     text(&store.get(key).await.unwrap())
 }
 
@@ -227,149 +228,6 @@ async fn a_store_killed_before_it_replicated_brings_its_writes_back() {
     cluster.restart(2).await;
     let reports = converge(&cluster, id).await;
     assert_eq!(reports[0].keys, 51);
-}
-
-/// Beyond the end of the logs a replica takes a copy, and keeps what it wrote alone. Answers do not come with it: once the
-/// namespace is strong, the leader is asked whether a write of before was answered.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_away_past_truncation_takes_a_copy_and_keeps_its_own_writes() {
-    let cluster = Cluster::start_meshed(3, &["--origin-log", "64KiB"]).await;
-    let id = create(&cluster, Policies::default()).await;
-    let [one, two, three] = [
-        at(&cluster, 0).await,
-        at(&cluster, 1).await,
-        at(&cluster, 2).await,
-    ];
-    three.put("shared", "old").await.unwrap();
-    one.put("deleted meanwhile", "old").await.unwrap();
-    converge(&cluster, id).await;
-    cluster.mesh().isolate(2);
-    for number in 0..10 {
-        three.put(&format!("own/{number}"), "v").await.unwrap();
-    }
-    let [answered, unsent] = ["answered", "unsent"].map(|key| kv::PutRequest {
-        key: key.into(),
-        value: "v".into(),
-        request_id: uuid::Uuid::now_v7().as_bytes().to_vec().into(),
-        ..Default::default()
-    });
-    let first = one.put_as(answered.clone()).await.unwrap();
-    let large = "x".repeat(4096);
-    // At one store: it then never needs a copy itself, and knows what was answered.
-    for number in 0..200 {
-        one.put(&format!("one/{number:03}"), &large).await.unwrap();
-    }
-    one.delete("deleted meanwhile", "").await.unwrap();
-    two.put("shared", "new").await.unwrap();
-    // Long enough for the logs to be cut.
-    eventually(PATIENT, "the two others agree", async || {
-        let reports = [
-            report(&cluster, 0, id).await?,
-            report(&cluster, 1, id).await?,
-        ];
-        ensure(
-            reports[0].vector == reports[1].vector,
-            format!("{reports:?}"),
-        )
-    })
-    .await;
-    tokio::time::sleep(Duration::from_millis(600)).await;
-    cluster.mesh().heal();
-    let reports = converge(&cluster, id).await;
-    assert_eq!(reports[2].keys, 212);
-    assert_eq!(value(&three, "shared").await.as_deref(), Some("new"));
-    assert_eq!(value(&three, "deleted meanwhile").await, None);
-    cluster.says(2, "anti-entropy sync complete").await;
-
-    let to_strong = UpdateNamespaceModeRequest {
-        namespace: NAME.to_owned(),
-        ..request(STRONG)
-    };
-    update(&cluster, 0, to_strong).await.1.unwrap();
-    cluster.move_leader(DATA, 0).await;
-    let again = three.put_as(answered).await.unwrap();
-    assert_eq!(again.version, first.version);
-    let new = three.put_as(unsent).await.unwrap();
-    assert!(new.version > first.version);
-}
-
-/// Regression: each side of a long cut had outgrown its logs and dropped what was dead, and would take a copy only of who had
-/// seen all that it had: neither ever got the other's writes.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn both_sides_of_a_cut_outgrow_their_logs_and_take_copies_of_each_other() {
-    let cluster = Cluster::start_meshed(3, &["--origin-log", "64KiB"]).await;
-    let id = create(&cluster, Policies::default()).await;
-    let (one, three) = (at(&cluster, 0).await, at(&cluster, 2).await);
-    for number in 0..5 {
-        let brief = kv::PutRequest {
-            key: format!("brief/{number}").into(),
-            value: "v".into(),
-            ttl_ms: 10_000,
-            ..Default::default()
-        };
-        one.put_as(brief).await.unwrap();
-    }
-    agree(&cluster, id).await;
-    // All have told each other that they have it, so that it is dropped during the cut.
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    cluster.mesh().isolate(2);
-    let large = "x".repeat(4096);
-    for number in 0..100 {
-        one.put(&format!("one/{number:03}"), &large).await.unwrap();
-        three
-            .put(&format!("three/{number:03}"), &large)
-            .await
-            .unwrap();
-    }
-    eventually(PATIENT, "both sides have buried what expired", async || {
-        for store in [0, 2] {
-            let report = report(&cluster, store, id).await?;
-            if report.keys != 100 {
-                return Err(format!("{report:?}"));
-            }
-        }
-        Ok(())
-    })
-    .await;
-    // What is dead is dropped, and logs are cut, in the turns after that.
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    cluster.mesh().heal();
-    let reports = converge(&cluster, id).await;
-    assert_eq!(reports[0].keys, 200);
-    eventually(PATIENT, "both sides took copies", async || {
-        let took = |store| cluster.log(store).contains("anti-entropy sync complete");
-        ensure(took(2) && (took(0) || took(1)), "one of them did not")
-    })
-    .await;
-}
-
-/// Regression: what had lost while a replica was away was not on its disk after a copy, and went with the others.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn conflicts_come_along_with_a_copy() {
-    let mut cluster = Cluster::start_meshed(3, &["--origin-log", "64KiB"]).await;
-    let id = create(&cluster, Policies::default()).await;
-    let (one, two) = (at(&cluster, 0).await, at(&cluster, 1).await);
-    cluster.kill(2);
-    cluster.mesh().isolate(1);
-    // More than a page of conflicts.
-    let large = "x".repeat(8192);
-    for number in 0..50 {
-        for store in [&one, &two] {
-            store.put(&format!("k{number}"), &large).await.unwrap();
-        }
-    }
-    cluster.mesh().heal();
-    eventually(PATIENT, "both list what lost", async || {
-        let found = [
-            report(&cluster, 0, id).await?.conflicts,
-            report(&cluster, 1, id).await?.conflicts,
-        ];
-        (found == [50; 2]).then_some(()).ok_or(format!("{found:?}"))
-    })
-    .await;
-    cluster.restart(2).await;
-    cluster.says(2, "anti-entropy sync complete").await;
-    assert_eq!(agree(&cluster, id).await[2].conflicts, 50);
 }
 
 /// Who has read that a key is gone is told what a write has to come after.

@@ -71,6 +71,7 @@ impl Replica {
     fn seal(&mut self, cut_ms: u64) {
         let own = self.own();
         self.step(Step::Seal(Seal {
+            reopen: false,
             fence: convert::vector_to_wire(&own.vector),
             digest: own.digest.to_bytes().to_vec().into(),
             expiry_cut_ms: cut_ms,

@@ -188,7 +188,7 @@ impl Link {
                 .find_map(|end| durable.skipped.lost_before(me, end));
             if let Some(last) = lost_before.or((theirs > last).then_some(last)) {
                 let _ = shared.core.fatal.send(Some(format!(
-                    "store {} holds write {theirs} of this store in namespace {namespace}, and this disk ends at {last}: it is older than what the cluster has seen. Was it restored from an older copy? Bring back the directory that was used last, or leave this store out",
+                    "store {} holds write {theirs} of this store in namespace {namespace}, and this disk ends at {last}: it is older than what the cluster has seen. Was it restored from an older copy? Bring back the directory that was used last, or replace this store: start one with a new --store-id, --join and --replace",
                     self.to
                 ).into()));
                 return;

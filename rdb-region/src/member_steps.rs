@@ -10,34 +10,43 @@
 //! - Voters change only if a majority of the resulting voters has caught up.
 //! - A store that has served stays a replica until every eventual period in which it could write has a fence.
 //! - A store is removed only if the table says so, so a stale table cannot undo a join.
-//! - Members do not change during a seal, which would have to abort.
+//! - No change is proposed during a seal. One may still commit during a seal, which is safe.
 
+use crate::Summary;
+use crate::meta::MetaState;
+use crate::meta::members::is_abandoned;
+use crate::state::stores_from_wire;
+use crate::switching::Members;
 use rdb_proto::raft::{MemberState, StoreRow};
-use rdb_region::Summary;
-use rdb_region::meta::MetaState;
-use rdb_region::meta::members::is_abandoned;
-use rdb_region::state::stores_from_wire;
-use rdb_region::switching::Members;
 use rdb_types::StoreId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 /// A step that a region's leader takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub enum Step {
+    /// Replicate the log to a store.
     AddLearner(StoreId),
+    /// Give a learner a vote.
     Promote(StoreId),
+    /// End a store's eventual writes and make fences due.
     Retire(StoreId),
+    /// Hand leadership to this store.
     TransferLeader(StoreId),
+    /// Make a voter a learner.
     Demote(StoreId),
+    /// Stop replicating to a store.
     RemoveLearner(StoreId),
+    /// Complete an interrupted change of the voters.
     LeaveJoint,
 }
 
 /// The state of a replica, as its store reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Health {
+pub enum Health {
+    /// It does not respond.
     Unreachable,
+    /// It is fetching or installing a snapshot.
     Resyncing,
     /// By this many log entries.
     Behind(u64),
@@ -45,6 +54,7 @@ pub(super) enum Health {
     Unreported,
     /// It has caught up, but some of its data is unreadable.
     Corrupt,
+    /// It has applied everything that [`Region`] reflects.
     CaughtUp,
 }
 
@@ -63,28 +73,33 @@ impl fmt::Display for Health {
 
 /// What a leader knows of its region.
 #[derive(Clone, Debug)]
-pub(super) struct Region {
+pub struct Region {
     me: StoreId,
     members: Members,
     is_joint: bool,
-    is_sealing: bool,
+    /// Whether a namespace is being sealed.
+    pub is_sealing: bool,
     retired: BTreeSet<StoreId>,
     /// For each namespace that needs a fence, the stores that the fence may leave out.
     fences_due: Vec<BTreeSet<StoreId>>,
     /// In the meta region, the replicas of the data regions. A store needs current tables until it has left those.
-    pub(super) data_replicas: Option<BTreeSet<StoreId>>,
-    pub(super) health: BTreeMap<StoreId, Health>,
+    pub data_replicas: Option<BTreeSet<StoreId>>,
+    /// The state of each replica. One that is absent is unreachable.
+    pub health: BTreeMap<StoreId, Health>,
 }
 
 /// The next step, and what each store's change is waiting for.
 #[derive(Debug, Default)]
-pub(super) struct Next {
-    pub(super) step: Option<Step>,
-    pub(super) waits: BTreeMap<StoreId, String>,
+pub struct Next {
+    /// The step to take now.
+    pub step: Option<Step>,
+    /// Why a change cannot proceed, by store.
+    pub waits: BTreeMap<StoreId, String>,
 }
 
 impl Next {
-    pub(super) fn is_idle(&self) -> bool {
+    /// Whether the region matches the store table.
+    pub fn is_idle(&self) -> bool {
         self.step.is_none() && self.waits.is_empty()
     }
 }
@@ -92,7 +107,8 @@ impl Next {
 /// A store's next step, or why it must wait.
 type Decision = Result<Option<Step>, String>;
 
-pub(super) fn next(tables: &MetaState, region: &Region) -> Next {
+/// Chooses at most one step.
+pub fn next(tables: &MetaState, region: &Region) -> Next {
     let mut next = Next::default();
     if region.is_joint {
         next.step = Some(Step::LeaveJoint);
@@ -119,7 +135,8 @@ pub(super) fn next(tables: &MetaState, region: &Region) -> Next {
 }
 
 impl Region {
-    pub(super) fn of(me: StoreId, summary: &Summary) -> Region {
+    /// The region as a replica has applied it, with the health of its replicas unknown.
+    pub fn of(me: StoreId, summary: &Summary) -> Region {
         let states = || summary.namespaces.values();
         Region {
             me,
