@@ -36,6 +36,7 @@ pub struct CallError {
 pub struct ClientNetwork(Arc<Shared>);
 
 struct Shared {
+    stores: Mutex<Vec<StoreId>>,
     running: Mutex<BTreeMap<StoreId, Process>>,
     chance: Mutex<Xoshiro256PlusPlus>,
 }
@@ -44,9 +45,20 @@ impl ClientNetwork {
     /// Nobody runs.
     pub fn new(seed: u64) -> ClientNetwork {
         ClientNetwork(Arc::new(Shared {
+            stores: Mutex::default(),
             running: Mutex::default(),
             chance: Mutex::new(Xoshiro256PlusPlus::seed_from_u64(seed)),
         }))
+    }
+
+    /// Sets the stores that clients choose from, running or not.
+    pub fn set_stores(&self, stores: Vec<StoreId>) {
+        *self.0.stores.lock() = stores;
+    }
+
+    /// The stores that clients choose from.
+    pub fn stores(&self) -> Vec<StoreId> {
+        self.0.stores.lock().clone()
     }
 
     /// A store can be reached.

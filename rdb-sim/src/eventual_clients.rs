@@ -9,7 +9,7 @@
 use crate::client_network::{CallError, ClientNetwork, Operation};
 use crate::clock::EPOCH_MS;
 use crate::eventual_observer::ANY_TIME_MS;
-use crate::invariants::kept::{At, Ended, Write, Writes};
+use crate::invariants::kept::{self, At, Ended, Write, Writes};
 use crate::invariants::{Findings, accepted, answered_once, in_time, sessions};
 use crate::trace::Trace;
 use crate::workload::{ATTEMPT, delete, get, number, number_of, put, scan};
@@ -55,6 +55,10 @@ struct Shared {
     next_value: u64,
     /// Until when a disk was last full; `u64::MAX`: it is.
     full_until_ms: BTreeMap<StoreId, u64>,
+    /// Whether a removal was requested. Its seal pauses writes, and needs a quorum to end.
+    may_fence: bool,
+    /// Whether a removal was allowed to leave a store out.
+    may_leave_out: bool,
 }
 
 impl EventualLedger {
@@ -76,6 +80,24 @@ impl EventualLedger {
     pub fn crashed(&self, store: StoreId) {
         let at_ms = self.trace.now_ms();
         self.shared.lock().writes.crashed(store, at_ms);
+    }
+
+    /// A removal is requested.
+    pub fn may_fence(&self) {
+        self.shared.lock().may_fence = true;
+    }
+
+    /// A removal is allowed to leave a store out.
+    pub fn may_leave_out(&self) {
+        self.shared.lock().may_leave_out = true;
+    }
+
+    /// A write is quarantined, or only a removed store holds it.
+    pub fn left_out(&self, at: At, stamp: Timestamp) {
+        let mut shared = self.shared.lock();
+        let verdict = kept::may_be_left_out(&at, stamp, shared.may_leave_out);
+        self.findings.check(kept::NAME, verdict);
+        shared.writes.left_out(&at, stamp);
     }
 
     /// The disk of a store is full from now on, or is not.
@@ -125,7 +147,6 @@ pub struct EventualClient {
     number: u64,
     door: ClientNetwork,
     ledger: EventualLedger,
-    stores: Vec<StoreId>,
     chance: Xoshiro256PlusPlus,
     session: sessions::Session,
     /// What the session has seen, by the region that told it.
@@ -142,13 +163,11 @@ impl EventualClient {
         seed: u64,
         door: ClientNetwork,
         ledger: EventualLedger,
-        stores: Vec<StoreId>,
     ) -> EventualClient {
         EventualClient {
             number,
             door,
             ledger,
-            stores,
             chance: Xoshiro256PlusPlus::seed_from_u64(seed ^ number.wrapping_mul(0xe7e7)),
             session: sessions::Session::default(),
             tokens: BTreeMap::new(),
@@ -176,8 +195,8 @@ impl EventualClient {
     }
 
     fn store(&mut self) -> StoreId {
-        let at = self.chance.random_range(0..self.stores.len());
-        self.stores[at]
+        let stores = self.door.stores();
+        stores[self.chance.random_range(0..stores.len())]
     }
 
     /// Every other client has a session. The reads of one wait, in a partition, for what it has seen
@@ -213,6 +232,15 @@ impl EventualClient {
             self.ledger.findings.check(in_time::NAME, verdict);
         }
         let ended = answer.as_ref().err().map(|r| r.reason.as_str());
+        if ended == Some("SESSION_LOST") {
+            let shared = self.ledger.shared.lock();
+            // A relaxed write that a crash lost is beyond the next fence too.
+            if !shared.may_leave_out && !shared.writes.any_crashed() {
+                let why = format!("store {store} returned SESSION_LOST, but no store was left out");
+                self.ledger.findings.report(sessions::NAME, why);
+            }
+            (self.session, self.tokens) = Default::default();
+        }
         self.ledger.trace.note(format_args!(
             "eventual client {}: {what} at store {store}: {}",
             self.number,
@@ -257,7 +285,10 @@ impl EventualClient {
                         .served
                         .contains(&(store, at.0, at.1[0]));
                     let full = self.ledger.was_full(store, sent_ms);
-                    let verdict = accepted::check(store, &refusal.reason, served, full);
+                    let is_fenced =
+                        refusal.reason == "NO_QUORUM" && self.ledger.shared.lock().may_fence;
+                    let verdict =
+                        accepted::check(store, &refusal.reason, served && !is_fenced, full);
                     let right = self.ledger.with_writes(Writes::clocks_are_right);
                     let verdict =
                         verdict.and(accepted::despite_clock(store, &refusal.reason, right));
@@ -315,7 +346,8 @@ impl EventualClient {
         let again = self.attempt(store, "write again", operation()).await;
         let mut shared = self.ledger.shared.lock();
         // Acknowledged before it was synced, it may be gone with its id: then this is a write of its own.
-        if write.relaxed && shared.writes.crashed_since(store, at_ms) {
+        // So may one that was quarantined.
+        if shared.may_leave_out || (write.relaxed && shared.writes.crashed_since(store, at_ms)) {
             shared.writes.began(at.clone(), write);
             return;
         }

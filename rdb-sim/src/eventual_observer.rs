@@ -172,11 +172,16 @@ impl EventualObserver {
 
     /// Why not all replicas are equal yet; `None`: they are. Streams that are held for a stamp do not
     /// count where `wild` clocks explain them: (what, how many are held).
-    pub fn differing(&self, running: &[(StoreId, Process)], wild: bool) -> (Option<String>, usize) {
+    pub fn differing(
+        &self,
+        running: &[(StoreId, Process)],
+        stores: usize,
+        wild: bool,
+    ) -> (Option<String>, usize) {
         let mut first: BTreeMap<(RegionId, NamespaceId), (StoreId, Arc<EventualState>)> =
             BTreeMap::new();
         let (mut why, mut held_count) = (None, 0);
-        if running.len() < self.disks.len() {
+        if running.len() < stores {
             return (Some("a store is down".to_owned()), 0);
         }
         for (store, process) in running {

@@ -154,6 +154,9 @@ struct Size {
     /// Run only strong clients, with no mode switches.
     #[arg(long)]
     strong: bool,
+    /// Add, remove and replace stores during the run.
+    #[arg(long)]
+    members: bool,
 }
 
 impl Size {
@@ -165,6 +168,7 @@ impl Size {
             switched: if self.strong { nobody } else { usual.switched },
             bug: self.bug,
             stores: self.stores,
+            members: self.members || self.bug.is_some_and(Bug::is_about_members),
             fault_s: self.seconds,
             rate: self.rate,
             ..usual
@@ -255,6 +259,12 @@ fn command(command: Command) -> std::io::Result<ExitCode> {
                 real.as_secs_f64(),
                 simulated.as_secs_f64() / real.as_secs_f64().max(0.001)
             );
+            if size.members {
+                let [started, departed, fenced] = found.members;
+                println!(
+                    "{started} stores started to join, {departed} left or were refused; {fenced} seals for removals"
+                );
+            }
             for failed in found.failed.iter().take(SHRUNK) {
                 say_smallest(&size.options(failed.seed), RUNS_TO_SHRINK, &size)?;
             }
@@ -486,6 +496,10 @@ fn name(bug: Bug) -> String {
 
 /// Plants one bug, in the seed `first` and then in those from 1 on, until it is caught. Without it all has to hold there.
 fn one_bug(seeds: u64, bug: Bug, first: Option<u64>, size: &Size) -> std::io::Result<ExitCode> {
+    let size = &Size {
+        members: bug.is_about_members(),
+        ..*size
+    };
     let base = RunOptions {
         bug: Some(bug),
         ..size.options(1)
@@ -563,6 +577,9 @@ fn again(seed: u64, without: &BTreeSet<usize>, size: &Size) -> String {
     }
     if size.rate != 200 {
         command.push_str(&format!(" --rate {}", size.rate));
+    }
+    if size.members {
+        command.push_str(" --members");
     }
     if size.strong {
         command.push_str(" --strong");

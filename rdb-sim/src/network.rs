@@ -97,6 +97,8 @@ struct State {
     chance: Xoshiro256PlusPlus,
     weather: Weather,
     cut: BTreeSet<(StoreId, StoreId)>,
+    /// Stores that are cut off from all others, whatever `cut` says.
+    isolated: BTreeSet<StoreId>,
     /// How much longer what a store sends on a lane is on its way.
     clogged: BTreeMap<(StoreId, Lane), Duration>,
     stores: BTreeMap<StoreId, Endpoint>,
@@ -106,6 +108,14 @@ struct State {
     last: BTreeMap<(StoreId, StoreId, Lane, bool), Instant>,
     under_way: BTreeMap<(Instant, u64), Event>,
     numbered: u64,
+}
+
+impl State {
+    fn is_cut(&self, from: StoreId, to: StoreId) -> bool {
+        self.cut.contains(&(from, to))
+            || self.isolated.contains(&from)
+            || self.isolated.contains(&to)
+    }
 }
 
 /// A running store, as the network sees it.
@@ -147,6 +157,7 @@ impl Network {
                 chance: Xoshiro256PlusPlus::seed_from_u64(seed),
                 weather: Weather::HEALTHY,
                 cut: BTreeSet::new(),
+                isolated: BTreeSet::new(),
                 clogged: BTreeMap::new(),
                 stores: BTreeMap::new(),
                 met: BTreeMap::new(),
@@ -170,6 +181,11 @@ impl Network {
     /// Cuts these links, in the given direction only, and mends all others.
     pub fn set_cuts(&self, cut: BTreeSet<(StoreId, StoreId)>) {
         self.0.state.lock().cut = cut;
+    }
+
+    /// Cuts these stores off from all others, in addition to [`Network::set_cuts`].
+    pub fn isolate(&self, stores: BTreeSet<StoreId>) {
+        self.0.state.lock().isolated = stores;
     }
 
     /// What `store` sends on `lane` takes so much longer from now on. Lanes are streams of their own: one can
@@ -226,7 +242,7 @@ impl Network {
         sleep_until(Instant::now() + delay).await;
         let state = &mut *self.0.state.lock();
         let is_lost = state.chance.random_range(0..1000) < state.weather.lost_permille;
-        if is_lost || state.cut.contains(&(from, to)) {
+        if is_lost || state.is_cut(from, to) {
             return Err("no response");
         }
         state.stores.get(&to).cloned().ok_or("nobody listens there")
@@ -274,7 +290,7 @@ impl Network {
             state.chance.random_range(span.clone()),
             state.chance.random_range(span),
         );
-        if loss < weather.lost_permille || state.cut.contains(&(from, to)) {
+        if loss < weather.lost_permille || state.is_cut(from, to) {
             return;
         }
         let now = Instant::now();
@@ -323,7 +339,7 @@ impl Network {
                 answer,
                 reply,
             } => {
-                if self.0.state.lock().cut.contains(&(letter.to, letter.from)) {
+                if self.0.state.lock().is_cut(letter.to, letter.from) {
                     return;
                 }
                 self.note("answer", &letter, answer_size(&answer));
@@ -343,7 +359,7 @@ impl Network {
     ) {
         let endpoint = {
             let state = self.0.state.lock();
-            if state.cut.contains(&(letter.from, letter.to)) {
+            if state.is_cut(letter.from, letter.to) {
                 return;
             }
             state.stores.get(&letter.to).cloned()

@@ -2,6 +2,8 @@
 //!
 //! The plan is generated before the run, so a failing run can be replayed with some faults omitted.
 
+pub mod members;
+
 use crate::disk::Point;
 use crate::network::Weather;
 use rand::rngs::Xoshiro256PlusPlus;
@@ -96,6 +98,8 @@ pub enum Fault {
     Switch(StoreId, Ask),
     /// No fault: the store's file declares that namespace in this mode, and the store reads it again.
     Declare(StoreId, Mode),
+    /// No fault: an operator asks this store for a membership change.
+    Members(StoreId, members::Change),
 }
 
 impl Fault {
@@ -136,6 +140,8 @@ pub enum Step {
     Sealed,
     /// A seal was given up.
     Aborted,
+    /// A region's members changed, or one was retired. Not a step of a switch, so not in [`Step::ALL`].
+    MembersChanged,
 }
 
 impl Step {

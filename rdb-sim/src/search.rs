@@ -30,6 +30,8 @@ pub struct SearchResult {
     pub aborted: u64,
     /// Snapshots that were put in place.
     pub snapshots: usize,
+    /// Stores that were started to join, stores that left, and seals for a removal.
+    pub members: [u64; 3],
     /// Runs in which something did not hold.
     pub failed: Vec<Report>,
 }
@@ -58,6 +60,8 @@ pub fn search(
         searched.switches += changes / Layout::of(report.seed).regions();
         searched.aborted += report.switches.aborted;
         searched.snapshots += report.looked.snapshots;
+        let members = [report.members.0, report.members.1, report.switches.fenced];
+        searched.members = std::array::from_fn(|at| searched.members[at] + members[at]);
         let go_on = each(&report);
         if !report.violations.is_empty() {
             searched.failed.push(report);

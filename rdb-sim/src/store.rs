@@ -9,13 +9,17 @@ use crate::network::{Endpoint, Network};
 use crate::switch_observer::SwitchObserver;
 use crate::trace::Trace;
 use parking_lot::Mutex;
+use rdb_proto::raft::ConflictRow;
 use rdb_raft::MemorySpool;
+use rdb_runtime::store_keys;
 use rdb_runtime::tasks::{Blocking, Tasks};
 use rdb_server::api::Api;
 use rdb_server::config::Config;
+use rdb_server::store::recovery::Survivor;
 use rdb_server::store::reload::NewConfig;
 use rdb_server::store::{self, StoreCore, StoreSetup};
 use rdb_storage::Committer;
+use rdb_storage::{Family, View};
 use rdb_types::{Mode, StoreId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -111,6 +115,37 @@ impl SimStore {
             // What is legal is taken up.
             let _ = process.core.reloader().reload();
         }
+    }
+
+    /// Configures it to join through any of the stores 1 to `last`.
+    pub fn joins(&self, last: u64, non_voting: bool, replace: Option<StoreId>) {
+        let cluster = &mut self.config.lock().cluster;
+        let others = (1..=last).filter(|id| *id != u64::from(self.id.get()));
+        cluster.peers.clear();
+        cluster.join = others.map(|id| format!("store-{id}")).collect();
+        (cluster.non_voting, cluster.replace) = (non_voting, replace.map(StoreId::get));
+    }
+
+    /// Exports the writes that only its disk holds, as an operator does after its removal.
+    ///
+    /// # Errors
+    /// The export fails.
+    pub fn unreplicated(&self, visit: impl FnMut(&str, ConflictRow)) -> Result<(), String> {
+        let engine = self.disk.engine.clone();
+        if !engine
+            .get(Family::Region, &store_keys::row("plan"))
+            .is_ok_and(|row| row.is_some())
+        {
+            return Ok(());
+        }
+        let stopped = Survivor {
+            me: self.id,
+            committer: Committer::manual(engine.clone(), Box::new(|_| ())).0,
+            engine,
+            spool: self.spool.clone(),
+        };
+        let exported = stopped.unreplicated(visit).map(drop);
+        exported.map_err(|error| format!("store {} cannot export its writes: {error}", self.id))
     }
 
     /// The running process.

@@ -21,7 +21,7 @@ use bytes::{Buf, Bytes};
 use parking_lot::Mutex;
 use prost::Message;
 use rdb_proto::convert;
-use rdb_proto::raft::{InstallMark, OriginEntry, RegionDescriptor, RegionNamespaceRow};
+use rdb_proto::raft::{InstallMark, OriginEntry, RegionDescriptor, RegionNamespaceRow, RegionRow};
 use rdb_region::eventual::{EventualState, listing};
 use rdb_region::layout;
 use rdb_region::layout::eventual as own;
@@ -42,6 +42,8 @@ pub struct Switches {
     pub opened: u64,
     /// Regions that became strong.
     pub sealed: u64,
+    /// Seals for a removal.
+    pub fenced: u64,
     /// Seals that were given up.
     pub aborted: u64,
     /// Calls that were judged between a seal and the next eventual time.
@@ -59,6 +61,8 @@ struct Seen {
     modes: one_mode::Modes,
     sealed: BTreeMap<one_mode::EpochKey, Sealed>,
     damaged: BTreeSet<StoreId>,
+    /// For each region, the index of its last membership and the number of its retired stores.
+    members: BTreeMap<RegionId, (u64, usize)>,
     count: Switches,
 }
 
@@ -152,6 +156,19 @@ impl SwitchObserver {
         Some(())
     }
 
+    /// A region's own row is about to be written.
+    fn members(&self, region: RegionId, row: &[u8]) -> Option<()> {
+        let row = RegionRow::decode(row).ok()?;
+        let now = (row.membership?.log_id?.index, row.retired.len());
+        let mut seen = self.seen.lock();
+        let known = seen.members.entry(region).or_insert(now);
+        if now > *known {
+            *known = now;
+            self.aim.stepped(Step::MembersChanged, region);
+        }
+        Some(())
+    }
+
     /// How much was looked at.
     pub fn switches(&self) -> Switches {
         self.seen.lock().count
@@ -188,12 +205,19 @@ impl SwitchObserver {
             }
         };
         let Some(old) = old else { return Ok(()) };
-        if old.epoch.0 + 1 != new.epoch.0 {
+        // A seal that reopens the namespace takes two epochs.
+        let is_seal = new.last_seal().0 == old.epoch.0 + 1;
+        let is_reopened = is_seal && new.epoch.0 == old.epoch.0 + 2;
+        if old.epoch.0 + 1 != new.epoch.0 && !is_reopened {
             return Ok(());
         }
         if first {
             let count = &mut seen.count;
             let step = match (old.mode, new.mode, &old.sealing) {
+                _ if is_reopened => {
+                    count.fenced += 1;
+                    Step::Sealed
+                }
                 (Mode::Strong, Mode::Eventual, _) => {
                     count.opened += 1;
                     Step::Opened
@@ -216,9 +240,7 @@ impl SwitchObserver {
                 if way.sealing { ", sealing" } else { "" }
             ));
         }
-        if new.mode == Mode::Strong
-            && let Some(sealing) = &old.sealing
-        {
+        if is_seal && let Some(sealing) = &old.sealing {
             let held = EventualState::load(region, namespace, before)?;
             let Some(descriptor) = seen.regions.get(&region) else {
                 return Ok(());
@@ -227,6 +249,7 @@ impl SwitchObserver {
                 new.counts(record)
             })?;
             let fence = new.fences.last().map(|fence| fence.vector.clone());
+            let place = (region, namespace, new.last_seal().0);
             let sealed = seen.sealed.entry(place).or_insert_with(|| Sealed {
                 by: store,
                 fence: fence.unwrap_or_default(),
@@ -547,7 +570,7 @@ fn of_peer(
 }
 
 /// What a store lists as set aside.
-fn listed(
+pub(crate) fn listed(
     disk: &dyn View,
     namespace: NamespaceId,
 ) -> Result<Vec<(Bytes, Timestamp, u64)>, StorageError> {
@@ -614,6 +637,15 @@ impl Engine for Watched {
                 let _ = self
                     .watch
                     .step(self.store, (region, namespace), self, value);
+            }
+            if let Op::Put {
+                family: Family::Region,
+                key,
+                value,
+            } = op
+                && let Some(region) = region_of(key).filter(|_| key.len() == 8)
+            {
+                self.watch.members(region, value);
             }
         }
         self.inner.write(batch)

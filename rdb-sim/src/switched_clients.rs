@@ -153,6 +153,14 @@ impl SwitchedLedger {
         new
     }
 
+    /// A write is quarantined, or only a removed store holds it.
+    pub fn left_out(&self, key: Bytes, stamp: Timestamp) {
+        let (mut shared, at) = (self.shared.lock(), (SWITCHED, key));
+        let verdict = crate::invariants::kept::may_be_left_out(&at, stamp, shared.left_out);
+        self.findings.check(crate::invariants::kept::NAME, verdict);
+        shared.writes.left_out(&at, stamp);
+    }
+
     /// The clock of a store jumps or drifts.
     pub fn clock_goes_wrong(&self) {
         self.shared.lock().writes.clock_goes_wrong();
@@ -201,7 +209,6 @@ pub struct SwitchedClient {
     number: u64,
     door: ClientNetwork,
     ledger: SwitchedLedger,
-    stores: Vec<StoreId>,
     chance: Xoshiro256PlusPlus,
     /// What it believes of keys: version and value.
     known: BTreeMap<Bytes, (u64, Option<u64>)>,
@@ -225,13 +232,11 @@ impl SwitchedClient {
         seed: u64,
         door: ClientNetwork,
         ledger: SwitchedLedger,
-        stores: Vec<StoreId>,
     ) -> SwitchedClient {
         SwitchedClient {
             number,
             door,
             ledger,
-            stores,
             chance: Xoshiro256PlusPlus::seed_from_u64(seed ^ number.wrapping_mul(0x5e17)),
             known: BTreeMap::new(),
             seen: BTreeMap::new(),
@@ -258,8 +263,8 @@ impl SwitchedClient {
     }
 
     fn store(&mut self) -> StoreId {
-        let at = self.chance.random_range(0..self.stores.len());
-        self.stores[at]
+        let stores = self.door.stores();
+        stores[self.chance.random_range(0..stores.len())]
     }
 
     /// Keys that expire are others than those that do not: of these a history is judged.

@@ -182,7 +182,6 @@ pub struct Client {
     number: u64,
     door: ClientNetwork,
     ledger: Ledger,
-    stores: Vec<StoreId>,
     chance: Xoshiro256PlusPlus,
     /// What it believes of registers: version and value.
     known: BTreeMap<u64, (u64, Option<u64>)>,
@@ -209,18 +208,11 @@ impl<T> Ended<T> {
 
 impl Client {
     /// The client of this number.
-    pub fn new(
-        number: u64,
-        seed: u64,
-        door: ClientNetwork,
-        ledger: Ledger,
-        stores: Vec<StoreId>,
-    ) -> Client {
+    pub fn new(number: u64, seed: u64, door: ClientNetwork, ledger: Ledger) -> Client {
         Client {
             number,
             door,
             ledger,
-            stores,
             chance: Xoshiro256PlusPlus::seed_from_u64(seed ^ number.wrapping_mul(0xc11e)),
             known: BTreeMap::new(),
             session: Bytes::new(),
@@ -266,8 +258,8 @@ impl Client {
     }
 
     fn store(&mut self) -> StoreId {
-        let at = self.chance.random_range(0..self.stores.len());
-        self.stores[at]
+        let stores = self.door.stores();
+        stores[self.chance.random_range(0..stores.len())]
     }
 
     fn request_id(&mut self) -> Bytes {

@@ -4,6 +4,7 @@
 //! `world/verdict.rs`, and store configuration is in `world/setup.rs`.
 
 mod faults;
+mod members;
 mod setup;
 mod verdict;
 
@@ -18,6 +19,7 @@ use crate::eventual_observer::{EventualCoverage, EventualObserver};
 use crate::invariants::{Findings, Violation, liveness, no_panic, stays_up};
 use crate::network::{Network, Tap};
 use crate::observer::{Coverage, Observer};
+use crate::plan::members::plan_with_changes;
 use crate::plan::{Keep, Planned, plan};
 use crate::store::{Ended, SimStore};
 use crate::switch_observer::{SwitchObserver, Switches};
@@ -58,6 +60,8 @@ pub struct RunOptions {
     pub without: BTreeSet<usize>,
     /// Stores.
     pub stores: u64,
+    /// Whether stores join and leave.
+    pub members: bool,
     /// Clients.
     pub clients: u64,
     /// Operations a second, of all clients together, if answers took no time.
@@ -83,6 +87,7 @@ impl RunOptions {
             bug: None,
             without: BTreeSet::new(),
             stores: 3,
+            members: false,
             clients: 8,
             rate: 200,
             only_writes: false,
@@ -121,6 +126,8 @@ pub struct Report {
     pub simulated_ms: u64,
     /// Starts of stores after a crash.
     pub restarts: u64,
+    /// Stores that were started to join, and stores that stopped because they were removed or refused.
+    pub members: (u64, u64),
     /// What clients saw.
     pub tally: Tally,
     /// What was looked at inside.
@@ -197,6 +204,7 @@ struct World {
     /// Stores with flipped bits. They may refuse to serve, or to start.
     damaged: BTreeSet<StoreId>,
     restarts: u64,
+    operator: members::Operator,
 }
 
 impl World {
@@ -215,13 +223,17 @@ impl World {
             .collect();
         let (says_ended, hears_ended) = mpsc::channel(64);
         let began = Instant::now();
-        let stores = ids.iter().map(|id| {
+        let spares = if options.members { members::SPARES } else { 0 };
+        let all: Vec<StoreId> = (1..=options.stores + spares)
+            .filter_map(StoreId::new)
+            .collect();
+        let stores = all.iter().map(|id| {
             let clock = MachineClock::new(began);
             let seed = seed ^ u64::from(id.get()).wrapping_mul(0x5702);
             let tune = |config: &mut Config| setup::tune(config, options);
             (*id, SimStore::new(*id, seed, clock, &peers, tune))
         });
-        let stores: BTreeMap<StoreId, SimStore> = stores.collect();
+        let mut stores: BTreeMap<StoreId, SimStore> = stores.collect();
         let disks = stores.iter().map(|(id, store)| (*id, store.disk.clone()));
         let eventual = EventualObserver::new(findings.clone(), trace.clone(), disks.collect());
         // The observers see what was sent, and the bugs change it after that.
@@ -230,7 +242,16 @@ impl World {
         taps.extend(bugs.taps());
         taps.push(aim.clone());
         let network = Network::new(seed ^ 0x2e7, trace.clone(), taps);
+        let mut operator = members::Operator::default();
+        operator.spares.extend(
+            all[ids.len()..]
+                .iter()
+                .rev()
+                .filter_map(|id| stores.remove(id)),
+        );
+        door.set_stores(ids.clone());
         World {
+            operator,
             options: options.clone(),
             stores,
             network,
@@ -266,11 +287,19 @@ impl World {
             .options
             .plan
             .take()
-            .unwrap_or_else(|| plan(self.options.seed, &self.ids, FIRST_FAULT_MS, until_ms));
+            .unwrap_or_else(|| match self.options.members {
+                true => plan_with_changes(
+                    self.options.seed,
+                    self.options.stores,
+                    FIRST_FAULT_MS,
+                    until_ms,
+                ),
+                false => plan(self.options.seed, &self.ids, FIRST_FAULT_MS, until_ms),
+            });
         let switched = self.options.switched.0 > 0;
         let network = tokio::spawn(self.network.clone().run());
         for id in self.ids.clone() {
-            self.start(id);
+            self.start(id).await;
         }
         let mut clients = JoinSet::new();
         let until = self.began + Duration::from_millis(until_ms);
@@ -281,7 +310,6 @@ impl World {
                 self.options.seed,
                 self.door.clone(),
                 self.ledger.clone(),
-                self.ids.clone(),
             );
             match self.options.only_writes {
                 true => clients.spawn(client.only_write(until, pace)),
@@ -296,7 +324,6 @@ impl World {
                 self.options.seed,
                 self.door.clone(),
                 self.eventual_ledger.clone(),
-                self.ids.clone(),
             );
             clients.spawn(client.run(until, pace));
         }
@@ -308,7 +335,6 @@ impl World {
                 self.options.seed,
                 self.door.clone(),
                 self.switched_ledger.clone(),
-                self.ids.clone(),
             );
             clients.spawn(client.run(until, pace));
         }
@@ -320,9 +346,12 @@ impl World {
             }
             let left_out = self.options.without.contains(&number);
             if !left_out && (switched || !planned.fault.is_about_switches()) {
-                self.trace
-                    .note(format_args!("fault {number}: {:?}", planned.fault));
-                self.inflict(&planned.fault).await;
+                let at = |position: StoreId| {
+                    self.ids[usize::from(position.get()).min(self.ids.len()) - 1]
+                };
+                let fault = planned.fault.for_stores(at);
+                self.trace.note(format_args!("fault {number}: {fault:?}"));
+                self.inflict(&fault).await;
             }
         }
         self.live(until, Findings::any).await;
@@ -341,6 +370,7 @@ impl World {
             self.network.unplug(*id);
         }
         self.stores.clear();
+        let departed = self.operator.departed();
         Report {
             seed: self.options.seed,
             violations: self.findings.all(),
@@ -348,6 +378,10 @@ impl World {
             trace: (self.trace.hash(), self.trace.events()),
             simulated_ms: self.trace.now_ms(),
             restarts: self.restarts,
+            members: (
+                self.ids.len() as u64 + departed - self.options.stores,
+                departed,
+            ),
             tally: self.ledger.tally(),
             looked: self.observer.looked(),
             eventual,
@@ -378,6 +412,9 @@ impl World {
             }
             if now >= next_look {
                 self.look();
+                if self.options.members {
+                    self.look_at_members();
+                }
                 next_look = now + OBSERVE_INTERVAL;
             }
             let due: Vec<StoreId> = self
@@ -388,15 +425,15 @@ impl World {
                 .collect();
             for id in due {
                 self.due.remove(&id);
-                self.start(id);
+                self.start(id).await;
             }
             let wake = self.due.values().copied().min().unwrap_or(until);
             tokio::select! {
                 biased;
                 Some((id, how)) = self.hears_ended.recv() => {
                     self.trace.note(format_args!("store {id}: ended: {how:?}"));
-                    if how == Ended::Failed {
-                        self.judge_end(id);
+                    if how == Ended::Failed && self.judge_end(id).await {
+                        continue;
                     }
                     let down = match how {
                         Ended::AtStep => Duration::from_millis(self.at_step_ms),
@@ -409,13 +446,17 @@ impl World {
         }
     }
 
-    /// A store said that it may not go on.
-    fn judge_end(&self, id: StoreId) {
+    /// A store said that it may not go on. Returns whether it is gone for good.
+    async fn judge_end(&mut self, id: StoreId) -> bool {
         let process = self.stores.get(&id).and_then(|store| store.process());
         let why = process.and_then(|process| process.core.failure().borrow().clone());
         let why = why.map(|ending| ending.why).unwrap_or_default();
+        if self.departs(id, &why).await {
+            return true;
+        }
         let verdict = stays_up::check(id, &why, self.damaged.contains(&id));
         self.findings.check(stays_up::NAME, verdict);
+        false
     }
 
     fn look(&self) {
@@ -439,7 +480,7 @@ impl World {
         }
     }
 
-    fn start(&mut self, id: StoreId) {
+    async fn start(&mut self, id: StoreId) {
         let Some(store) = self.stores.get_mut(&id) else {
             return;
         };
@@ -462,6 +503,9 @@ impl World {
             Err(error) => {
                 let what = format!("store {id} does not start: {error}");
                 self.trace.note(format_args!("{what}"));
+                if self.departs(id, &what).await {
+                    return;
+                }
                 // A disk that is full or fails a sync at the start is refused, as it should be.
                 let disk_fault = matches!(
                     &error,

@@ -122,6 +122,9 @@ impl Engine for FaultyEngine {
         if let Some(rewritten) = super::switching::rewrite(self.bug, &passed) {
             passed = rewritten;
         }
+        if self.bug.is_about_members() {
+            passed = super::members::rewrite(self.bug, self.real.as_ref(), &passed);
+        }
         self.real.write(&passed)?;
         let mut unsynced = self.unsynced.lock();
         unsynced.entry(self.store).or_default().push(passed);

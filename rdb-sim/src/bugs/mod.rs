@@ -2,13 +2,14 @@
 //!
 //! Adapters inject the bugs into the storage engine (`engine`), the network (`wire`) and crashed disks (`crash`).
 //! Bugs in eventual namespaces are in `eventual`. Bugs in mode switches are in `switching`, `promises` and `votes`.
-//! The server has no hooks for them.
+//! Bugs in membership changes are in `members`. The server has no hooks for them.
 //!
 //! Invariant: if no bug is selected, every adapter passes its input through unchanged.
 
 mod crash;
 mod engine;
 mod eventual;
+mod members;
 mod promises;
 mod switching;
 mod votes;
@@ -98,6 +99,25 @@ pub enum Bug {
     IdsForgottenAtSeal,
     /// A switch excludes a store without permission.
     LeftOutUnasked,
+    /// A store that is still fetching its first snapshot counts as caught up.
+    PromotedEarly,
+    /// A new store's snapshot lacks the records of eventual namespaces.
+    JoinWithoutEventualData,
+    /// A new store's snapshot lacks the tombstones.
+    JoinWithoutTombstones,
+    /// The fence of a removal omits the writes that only the leaving store holds.
+    DrainSkipped,
+    /// A store that was given up believes that it was drained, and exports nothing.
+    AbandonedCountsAsDrained,
+    /// A running store is not told of its removal.
+    RemovalNotAnnounced,
+}
+
+impl Bug {
+    /// Whether only a run with membership changes can trigger it.
+    pub fn is_about_members(self) -> bool {
+        self >= Bug::PromotedEarly
+    }
 }
 
 /// The adapters of one run.
@@ -142,6 +162,9 @@ impl Bugs {
     pub fn taps(&self) -> Vec<Arc<dyn Tap>> {
         match self.bug {
             None => Vec::new(),
+            Some(bug) if bug.is_about_members() => {
+                vec![Arc::new(members::Forger::new(bug, self.disks.clone()))]
+            }
             Some(bug) => vec![Arc::new(wire::Forger::new(bug, self.disks.clone()))],
         }
     }

@@ -71,6 +71,21 @@ impl Write {
     }
 }
 
+/// Checks a write that is quarantined or that only a removed store holds.
+///
+/// # Errors
+/// The operator never accepted that.
+pub fn may_be_left_out(at: &At, stamp: Timestamp, accepted: bool) -> Result<(), String> {
+    match accepted {
+        true => Ok(()),
+        false => Err(format!(
+            "{stamp:?} of key {} of {} was left out, but no store was allowed to be",
+            at.1.escape_ascii(),
+            at.0
+        )),
+    }
+}
+
 /// The write history of all clients.
 #[derive(Default)]
 pub struct Writes {
@@ -122,6 +137,25 @@ impl Writes {
     /// A write is listed as set aside: whoever asked for the switch accepted that.
     pub fn set_aside(&mut self, at: At, stamp: Timestamp) {
         self.set_aside.insert((at, stamp));
+    }
+
+    /// A write is quarantined, or only a removed store holds it. Only the last such write of a key may be listed, so the
+    /// older ones that it replaced may be gone too.
+    pub fn left_out(&mut self, at: &At, stamp: Timestamp) {
+        let older = self
+            .of
+            .get(at)
+            .into_iter()
+            .flatten()
+            .filter_map(Write::stamp);
+        let older = older.filter(|older| *older <= stamp);
+        self.set_aside
+            .extend(older.map(|stamp| (at.clone(), stamp)));
+    }
+
+    /// Whether any store has lost unsynced writes.
+    pub fn any_crashed(&self) -> bool {
+        !self.crashes.is_empty()
     }
 
     /// Whether a store crashed since.

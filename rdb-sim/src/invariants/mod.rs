@@ -47,6 +47,8 @@
 //! | [`listed_by_all`] | all stores list the same quarantined writes at the end |
 //! | [`done_or_undone`] | every switch terminates after healing |
 //! | [`voted_by_all`] | all config files declare the target of an unrequested switch |
+//!
+//! [`members`] covers membership changes.
 
 pub mod accepted;
 pub mod answered_once;
@@ -64,6 +66,7 @@ pub mod kept;
 pub mod linearizable;
 pub mod listed_by_all;
 pub mod liveness;
+pub mod members;
 pub mod no_panic;
 pub mod nothing_lost;
 pub mod nothing_to_repair;

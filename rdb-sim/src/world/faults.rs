@@ -105,6 +105,7 @@ impl World {
                 self.network.clog(*id, Lane::Origins, by);
             }
             Fault::Switch(id, ask) => self.switch(*id, *ask),
+            Fault::Members(id, change) => self.change_members(*id, *change).await,
             Fault::Declare(id, mode) => {
                 self.ballot.declares(*id, *mode);
                 if let Some(store) = self.stores.get(id) {

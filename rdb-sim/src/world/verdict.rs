@@ -15,7 +15,6 @@ use crate::switched_clients::SWITCHED;
 use crate::workload;
 use rdb_region::layout::eventual as layout;
 use rdb_storage::{Family, View};
-use rdb_types::NamespaceId;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -24,6 +23,12 @@ impl World {
     /// Mends everything, and holds what clients saw and stores hold against what must be.
     pub(super) async fn heal_and_judge(&mut self, clients: &mut JoinSet<()>) -> EventualCoverage {
         self.heal().await;
+        if self.options.members {
+            self.settle_members().await;
+            if self.findings.any() {
+                return EventualCoverage::default();
+            }
+        }
         let healed = Instant::now();
         // Calls that were under way end by their own deadlines.
         while let Ok(Some(_)) =
@@ -39,6 +44,9 @@ impl World {
             eventual.held = self.converge().await.held;
         }
         self.tell().await;
+        if self.options.members {
+            self.account_for_left_out_writes();
+        }
         self.settle(eventual.held == 0).await;
         let (running, sane) = (self.door.running(), self.far_ahead.len() < 2);
         let disks = self.stores.iter();
@@ -119,7 +127,9 @@ impl World {
         let began = Instant::now();
         loop {
             let running = self.door.running();
-            let (differs, held) = self.eventual.differing(&running, !self.wild.is_empty());
+            let (differs, held) =
+                self.eventual
+                    .differing(&running, self.ids.len(), !self.wild.is_empty());
             let took_ms = began.elapsed().as_millis() as u64;
             let late = took_ms >= convergence::WITHIN_MS;
             let Some(why) = differs.filter(|_| !late || held == 0) else {
@@ -233,12 +243,11 @@ fn has_untold(store: &SimStore) -> bool {
         return false;
     };
     let tables = process.core.namespaces().tables();
-    let Some(switched) = tables.namespace(SWITCHED) else {
-        return false;
-    };
     process.core.manager().data_peers().iter().any(|peer| {
-        let untold = layout::all_untold(peer.id(), NamespaceId(switched.id));
-        let mut rows = store.disk.engine.scan(Family::Conflicts, &untold, false);
-        rows.next().is_some()
+        tables.namespaces.keys().any(|namespace| {
+            let untold = layout::all_untold(peer.id(), *namespace);
+            let mut rows = store.disk.engine.scan(Family::Conflicts, &untold, false);
+            rows.next().is_some()
+        })
     })
 }

@@ -1,0 +1,278 @@
+//! Plays the operator in a run with membership changes, and checks their outcome.
+
+use super::{OBSERVE_INTERVAL, World};
+use crate::invariants::{kept, members};
+use crate::plan::Keep;
+use crate::plan::members::Change;
+use crate::switch_observer::listed;
+use crate::switched_clients::SWITCHED;
+use crate::{eventual_clients, store::SimStore};
+use rdb_proto::admin::{RemoveMemberRequest, SetMemberRoleRequest};
+use rdb_proto::raft::MemberState;
+use rdb_region::meta::MetaState;
+use rdb_region::{Summary, layout};
+use rdb_runtime::store_keys;
+use rdb_server::api::{Caller, RequestContext};
+use rdb_storage::{Family, View};
+use rdb_types::{NamespaceId, StoreId, Timestamp};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Stores that can join in one run.
+pub(super) const SPARES: u64 = 8;
+/// No store joins while this many exist.
+const MAX_STORES: usize = 6;
+/// How long a replaced store stays away, unless it is removed sooner.
+const AWAY: Duration = Duration::from_secs(6);
+
+/// What the operator has done.
+#[derive(Default)]
+pub(super) struct Operator {
+    /// Stores that have not been started yet, the next one last.
+    pub(super) spares: Vec<SimStore>,
+    /// Stores that have stopped for good.
+    former: Vec<SimStore>,
+    /// Stores that are to be replaced and are cut off, with the end of their partition.
+    isolated: Vec<(StoreId, Instant)>,
+}
+
+impl Operator {
+    /// How many stores have stopped for good.
+    pub(super) fn departed(&self) -> u64 {
+        self.former.len() as u64
+    }
+}
+
+impl World {
+    pub(super) async fn change_members(&mut self, asked: StoreId, change: Change) {
+        let (mut removal, mut role) = (None, None);
+        match change {
+            Change::Join { non_voting } => self.join(non_voting, None).await,
+            Change::Replace { store, isolated } => {
+                self.may_leave_out();
+                self.eventual_ledger.may_fence();
+                if isolated {
+                    self.operator.isolated.push((store, Instant::now() + AWAY));
+                } else {
+                    self.crash(store, Keep::Some, AWAY).await;
+                }
+                self.join(false, Some(store)).await;
+            }
+            Change::Remove {
+                store,
+                accept_missing,
+            } => {
+                if accept_missing {
+                    self.may_leave_out();
+                }
+                self.eventual_ledger.may_fence();
+                let store_id = u32::from(store.get());
+                removal = Some(RemoveMemberRequest {
+                    store_id,
+                    accept_missing,
+                    dry_run: false,
+                });
+            }
+            Change::OtherRole(store) => {
+                let non_voting = self
+                    .tables()
+                    .stores
+                    .get(&store)
+                    .is_some_and(|row| !row.non_voting);
+                role = Some(SetMemberRoleRequest {
+                    store_id: u32::from(store.get()),
+                    non_voting,
+                });
+            }
+        }
+        let Some(process) = self.stores.get(&asked).and_then(SimStore::process) else {
+            return;
+        };
+        let (api, trace) = (process.api.clone(), self.trace.clone());
+        process.tasks.spawn(async move {
+            let context = RequestContext::new(Caller::Local, None);
+            let result = match (removal, role) {
+                (Some(request), _) => api.remove_member(&context, request).await.map(drop),
+                (_, Some(request)) => api.set_member_role(&context, request).await.map(drop),
+                (None, None) => return,
+            };
+            let result = result.map_err(|failed| failed.error.message);
+            trace.note(format_args!("{change:?} at store {asked}: {result:?}"));
+        });
+    }
+
+    fn may_leave_out(&self) {
+        self.switched_ledger.may_leave_out();
+        self.eventual_ledger.may_leave_out();
+    }
+
+    async fn join(&mut self, non_voting: bool, replace: Option<StoreId>) {
+        if self.ids.len() >= MAX_STORES {
+            return;
+        }
+        let Some(store) = self.operator.spares.pop() else {
+            return;
+        };
+        let id = store.id;
+        store.joins(self.options.stores + SPARES, non_voting, replace);
+        self.stores.insert(id, store);
+        self.ids.push(id);
+        self.door.set_stores(self.ids.clone());
+        self.start(id).await;
+    }
+
+    /// Takes a store away for good, if it stopped because it was removed or may not join. Returns whether it did.
+    pub(super) async fn departs(&mut self, id: StoreId, why: &str) -> bool {
+        let is_rejected = [
+            "was removed from the cluster",
+            "cannot join the cluster",
+            "is not a member",
+        ];
+        if !self.options.members || !is_rejected.iter().any(|words| why.contains(words)) {
+            return false;
+        }
+        self.crash(id, Keep::Everything, Duration::ZERO).await;
+        self.due.remove(&id);
+        self.ids.retain(|other| *other != id);
+        self.door.set_stores(self.ids.clone());
+        self.operator.former.extend(self.stores.remove(&id));
+        true
+    }
+
+    /// The newest tables of any running store.
+    fn tables(&self) -> Arc<MetaState> {
+        let running = self.stores.values().filter_map(SimStore::process);
+        let newest = running
+            .map(|it| it.core.namespaces())
+            .max_by_key(|it| it.applied_index());
+        newest.map(|it| it.tables()).unwrap_or_default()
+    }
+
+    /// Keeps replaced stores cut off, and checks the voters.
+    pub(super) fn look_at_members(&mut self) {
+        self.operator
+            .isolated
+            .retain(|(_, until)| *until > Instant::now());
+        self.network.isolate(
+            self.operator
+                .isolated
+                .iter()
+                .map(|(store, _)| *store)
+                .collect(),
+        );
+        let running = self.stores.values().filter_map(SimStore::process);
+        for peer in running.flat_map(|process| process.core.manager().peers()) {
+            let voters = peer.cell().with(Summary::members).voters.into_iter();
+            for voter in voters.filter(|voter| u64::from(voter.get()) > self.options.stores) {
+                let Some(store) = self.stores.get(&voter) else {
+                    continue;
+                };
+                let rows = [layout::region(peer.id()), store_keys::installing(peer.id())];
+                let has = |key| {
+                    store
+                        .disk
+                        .engine
+                        .get(Family::Region, key)
+                        .is_ok_and(|row| row.is_some())
+                };
+                let verdict = members::voter(voter, peer.id(), rows.iter().any(|key| has(key)));
+                self.findings.check(members::VOTERS_HOLD_DATA, verdict);
+            }
+        }
+    }
+
+    /// Waits until the running stores are exactly the members, each in its role.
+    pub(super) async fn settle_members(&mut self) {
+        let give_up = Instant::now() + Duration::from_millis(members::WITHIN_MS);
+        let mut settled_since = Instant::now();
+        // A request that was in flight at the healing may still take effect.
+        while settled_since.elapsed() < Duration::from_secs(3) {
+            match self.unsettled_member() {
+                Some((invariant, why)) if Instant::now() >= give_up => {
+                    return self.findings.report(invariant, why);
+                }
+                Some(_) => settled_since = Instant::now(),
+                None => {}
+            }
+            self.live_until(Instant::now() + OBSERVE_INTERVAL).await;
+        }
+    }
+
+    fn unsettled_member(&self) -> Option<(&'static str, String)> {
+        let tables = self.tables();
+        let unfinished = |why| Some((members::CHANGES_FINISH, why));
+        let voters = tables.voters();
+        let all: BTreeSet<StoreId> = tables.stores.keys().copied().collect();
+        let mut waits = Vec::new();
+        for process in self.stores.values().filter_map(SimStore::process) {
+            waits.extend(
+                process
+                    .core
+                    .manager()
+                    .peers()
+                    .iter()
+                    .flat_map(|peer| peer.report().member_waits),
+            );
+        }
+        for (id, row) in &tables.stores {
+            let Some(process) = self.stores.get(id).and_then(SimStore::process) else {
+                return unfinished(format!("store {id} is a member and does not run"));
+            };
+            if row.state() != MemberState::Up {
+                return unfinished(format!("store {id} is {:?}: {waits:?}", row.state()));
+            }
+            for peer in process.core.manager().peers() {
+                let members = peer.cell().with(Summary::members);
+                if members.voters != voters || members.all != all {
+                    return unfinished(format!(
+                        "store {id} has {members:?} in region {}: {waits:?}",
+                        peer.id()
+                    ));
+                }
+            }
+        }
+        let outsider = self.ids.iter().find(|id| !all.contains(id))?;
+        match tables.removed.contains_key(outsider) {
+            true => Some((
+                members::REMOVED_STORES_STOP,
+                format!("store {outsider} was removed and still runs"),
+            )),
+            false => unfinished(format!(
+                "store {outsider} has neither joined nor been refused"
+            )),
+        }
+    }
+
+    /// Tells the ledgers which writes were quarantined, and which only a removed store can export.
+    pub(super) fn account_for_left_out_writes(&self) {
+        let names = [
+            eventual_clients::SYNCED,
+            eventual_clients::RELAXED,
+            SWITCHED,
+        ];
+        let left_out = |name: &str, key, stamp| match names.into_iter().find(|it| *it == name) {
+            Some(SWITCHED) => self.switched_ledger.left_out(key, stamp),
+            Some(name) => self.eventual_ledger.left_out((name, key), stamp),
+            None => {}
+        };
+        for store in &self.operator.former {
+            let exported =
+                store.unreplicated(|name, row| left_out(name, row.key, Timestamp(row.stamp)));
+            self.findings.check(kept::NAME, exported);
+        }
+        let tables = self.tables();
+        for (store, row) in self
+            .stores
+            .values()
+            .flat_map(|store| tables.namespaces.values().map(move |row| (store, row)))
+        {
+            for (key, stamp, _) in
+                listed(store.disk.engine.as_ref(), NamespaceId(row.id)).unwrap_or_default()
+            {
+                left_out(&row.name, key, stamp);
+            }
+        }
+    }
+}
