@@ -19,6 +19,7 @@ use crate::meta;
 use crate::request_ids::{FreshIds, IdentifiedWrite, Known, fingerprint};
 use crate::state::{NamespaceState, RegionState};
 use bytes::Bytes;
+use foldhash::HashMap;
 use rdb_proto::convert;
 use rdb_proto::raft::command_outcome::Outcome as Answer;
 use rdb_proto::raft::write_op::Kind;
@@ -28,7 +29,7 @@ use rdb_proto::raft::{
 };
 use rdb_raft::{LogId, Membership, StoredMembership};
 use rdb_runtime::error::{Error, Outcome};
-use rdb_storage::{Family, StorageError, View, WriteBatch};
+use rdb_storage::{Family, KeyRange, StorageError, View, WriteBatch};
 use rdb_types::{GlobalKey, NamespaceId, Reason, Record, RequestId, StoreId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,6 +38,8 @@ use std::sync::Arc;
 pub(crate) const EXPIRED_PER_TICK: usize = 1000;
 /// And bytes of their values, at most one more.
 const EXPIRED_BYTES_PER_TICK: usize = 8 << 20;
+/// About what a record's row takes beside its key and value.
+const ROW_OVERHEAD_BYTES: usize = 64;
 
 /// Applies entries one after the other on top of a state and a view, and collects what they change.
 pub struct Applier<'a> {
@@ -45,7 +48,9 @@ pub struct Applier<'a> {
     view: &'a dyn View,
     batch: WriteBatch,
     /// Records that entries of this batch wrote (`None`: deleted), by global key.
-    fresh: BTreeMap<GlobalKey, Option<Record>>,
+    fresh: HashMap<GlobalKey, Option<Record>>,
+    /// While an entry's writes are applied: a range of global keys in which the view has no record.
+    vacant: Option<KeyRange>,
     fresh_ids: FreshIds,
     touched: BTreeSet<NamespaceId>,
     /// This replica's own rows of namespaces that it owns in this batch: those that are strong, or were when
@@ -66,7 +71,8 @@ impl<'a> Applier<'a> {
             state,
             view,
             batch: WriteBatch::new(),
-            fresh: BTreeMap::new(),
+            fresh: HashMap::default(),
+            vacant: None,
             fresh_ids: FreshIds::default(),
             touched: BTreeSet::new(),
             own: BTreeMap::new(),
@@ -224,6 +230,13 @@ impl<'a> Applier<'a> {
         self.state
             .ids
             .turn_over(&mut self.batch, region, now, retention_ms);
+        self.vacant = self.vacant_range(&writes.ops);
+        let row_bytes = |op: &WriteOp| op.key.len() + op.value.len() + ROW_OVERHEAD_BYTES;
+        let count = writes.ops.len();
+        self.batch
+            .reserve(count, writes.ops.iter().map(row_bytes).sum());
+        self.fresh.reserve(count);
+        self.changes.reserve(count);
         let mut results = Vec::with_capacity(writes.ops.len());
         for op in &writes.ops {
             let stamp = reserved.at_least_after(self.state.last_stamp);
@@ -239,6 +252,7 @@ impl<'a> Applier<'a> {
                 outcome: Some(outcome),
             });
         }
+        self.vacant = None;
         // Time passes, too, where nothing took effect.
         self.state.last_stamp = self.state.last_stamp.max(Timestamp(writes.stamp));
         Ok(raft::WriteForwardReply { results })
@@ -398,6 +412,10 @@ impl<'a> Applier<'a> {
     pub(crate) fn standing(&self, global: &GlobalKey) -> Result<Option<Record>, StorageError> {
         if let Some(fresh) = self.fresh.get(global) {
             return Ok(fresh.clone());
+        }
+        let vacant = self.vacant.as_ref();
+        if vacant.is_some_and(|range| range.contains(global.as_bytes())) {
+            return Ok(None);
         }
         let Some(stored) = self.view.get(Family::Data, global.as_bytes())? else {
             return Ok(None);

@@ -20,7 +20,7 @@ use crate::state::NamespaceState;
 use bytes::Bytes;
 use rdb_proto::raft::command_outcome::Outcome as Answer;
 use rdb_proto::raft::restore_row::Phase;
-use rdb_proto::raft::{BeginRestore, FinishRestore, RestoreRow};
+use rdb_proto::raft::{BeginRestore, FinishRestore, RestoreRow, WriteOp};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::{Family, KeyRange, StorageError};
 use rdb_types::{GlobalKey, Mode, NamespaceId, Reason, Record};
@@ -57,6 +57,23 @@ fn superseded() -> Error {
 }
 
 impl Applier<'_> {
+    /// The range that the writes of a restore span, if the view has no record in it. A backup is
+    /// sorted, so this one seek usually replaces a lookup for each write.
+    pub(super) fn vacant_range(&self, ops: &[WriteOp]) -> Option<KeyRange> {
+        let [first, .., last] = ops else {
+            return None;
+        };
+        if first.restore_id == 0 || first.restore_id != last.restore_id {
+            return None;
+        }
+        let namespace = NamespaceId(first.namespace_id);
+        let start = GlobalKey::new(namespace, &first.key).into_bytes();
+        let end = layout::eventual::behind(GlobalKey::new(namespace, &last.key).as_bytes());
+        let range = KeyRange::new(start, end);
+        let found = self.view.scan(Family::Data, &range, false).next();
+        found.is_none().then_some(range)
+    }
+
     pub(super) fn begin_restore(&mut self, begin: &BeginRestore) -> Result<Answer, StorageError> {
         let namespace = NamespaceId(begin.namespace_id);
         let index = self.state.applied.map_or(0, |id| id.index);

@@ -81,6 +81,28 @@ fn repeated_steps_change_nothing() {
 }
 
 #[test]
+fn overlapping_and_unsorted_batches_count_each_key_once() {
+    let mut region = Region::new();
+    assert_eq!(region.begin(7), None);
+    for (batch, keys) in [
+        ("bbd", 2),
+        ("de", 3),
+        ("ab", 4),
+        ("fag", 6),
+        ("gb", 6),
+        ("cc", 7),
+    ] {
+        let put = |key: u8| WriteOp {
+            restore_id: 7,
+            expires_at_ms: T0 + 60_000,
+            ..op(Kind::Put, &[key], b"v")
+        };
+        region.writes(1, batch.bytes().map(put).collect());
+        assert_eq!(region.keys(), keys, "{batch}");
+    }
+}
+
+#[test]
 fn a_new_restore_clears_an_unfinished_one_in_batches() {
     let mut region = Region::new();
     assert_eq!(
