@@ -38,9 +38,12 @@ const MAX_REQUESTS: usize = 1024;
 #[derive(Default)]
 pub(crate) struct Scrubs {
     reading: tokio::sync::Mutex<()>,
-    requests: Mutex<BTreeMap<(u64, NamespaceId), Arc<Mutex<Request>>>>,
+    requests: Mutex<BTreeMap<RequestKey, Arc<Mutex<Request>>>>,
     completed_ms: AtomicU64,
 }
+
+/// The client's scrub id, and the namespace.
+type RequestKey = (u64, NamespaceId);
 
 struct Request {
     progress: ScrubProgress,

@@ -26,9 +26,30 @@ fn deep(cluster: &Cluster, timeout: &str) -> (Ran, Vec<String>) {
     let args = ["verify", "default", "--deep", "-o", "json"];
     let args = [&args[..], &["--timeout", timeout]].concat();
     let ran = run(&endpoints(cluster), &args);
-    let rows: Vec<Value> = serde_json::from_str(ran.out()).expect(&ran.err);
+    assert!(!ran.out.is_empty(), "{}", ran.err);
+    let rows: Vec<Value> = serde_json::from_str(ran.out()).unwrap();
     let state = |row: &Value| row["scrub"].as_str().unwrap().to_owned();
     (ran, rows.iter().map(state).collect())
+}
+
+/// Waits until RocksDB has no reason to compact the file of the key `100`, which would stop a corrupt store.
+///
+/// When a snapshot is released, RocksDB rewrites new bottommost files once, to zero their sequence numbers.
+async fn settle(cluster: &Cluster, store: usize) {
+    let is_rewritten = |file: std::fs::DirEntry| {
+        let bytes = std::fs::read(file.path()).unwrap_or_default();
+        let holds = |text: &[u8]| bytes.windows(text.len()).any(|it| it == text);
+        // The key with sequence number 0, in a file that is complete.
+        holds(b"100\x01\0\0\0\0\0\0\0") && holds(b"column.family")
+    };
+    let settled = async || {
+        let (ran, _) = deep(cluster, "30s");
+        assert_eq!(ran.code, 0, "{}", ran.err);
+        let files = std::fs::read_dir(cluster.node(store).data_dir().join("db")).unwrap();
+        ensure(files.flatten().any(is_rewritten), "it is not")
+    };
+    let waited = eventually(TIMEOUT, "the file is rewritten", settled).await;
+    waited.unwrap();
 }
 
 async fn damage(cluster: &Cluster, store: usize) -> Result<String, String> {
@@ -39,19 +60,12 @@ async fn damage(cluster: &Cluster, store: usize) -> Result<String, String> {
 async fn deep_verify_finds_a_flipped_bit_that_the_digests_and_the_block_cache_hide() {
     let cluster = start(3, &[]).await;
     let value = fill(&cluster).await;
-    let needle = &value[4000..4016];
-    let (ran, states) = deep(&cluster, "30s");
-    assert_eq!((ran.code, states.join(" ")), (0, "ok ok ok".into()));
-
-    // Flipping the bit twice waits for the flush and leaves the file intact, so a read can cache the block.
-    let data_dir = cluster.node(1).data_dir();
-    flip_bit(data_dir, needle).await.unwrap();
-    let flipped = [&[needle[0] ^ 1], &needle[1..]].concat();
-    flip_bit(data_dir, &flipped).await.unwrap();
+    settle(&cluster, 1).await;
     let store = client(&cluster).on_endpoint(1);
     let read = async || store.get("default", "100", ReadOptions::default()).await;
     read().await.unwrap();
-    flip_bit(data_dir, needle).await.unwrap();
+    let flipped = flip_bit(cluster.node(1).data_dir(), &value[4000..4016]).await;
+    flipped.unwrap();
     read().await.unwrap();
     let plain = json(&endpoints(&cluster), &["verify", "default"]);
     assert_eq!(plain[1].get("scrub"), None);
@@ -90,6 +104,7 @@ fn deep_verify_asks_to_upgrade_a_store_without_the_service() {
 async fn the_background_scrub_finds_a_flipped_bit_without_any_read() {
     let cluster = start(1, &["--scrub-interval", "200ms"]).await;
     let value = fill(&cluster).await;
+    settle(&cluster, 0).await;
     let completed = async || ensure(cluster.metric(0, COMPLETED).await? > 0.0, "none has");
     let waited = eventually(TIMEOUT, "a scrub completes", completed).await;
     waited.unwrap();
