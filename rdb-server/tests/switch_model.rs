@@ -2,32 +2,29 @@
 //!
 //! Mode switches and tombstone collection have separate models, which keeps each state space small. Production code
 //! makes the decisions. The models supply the environment: an agreed log, replicas that write and sync, delayed and
-//! lost messages, crashes that lose unsynced writes, leader changes and a joining store.
+//! lost messages, crashes that lose unsynced writes, leader changes and membership changes.
 //!
 //! | File | Contents |
 //! |---|---|
 //! | `world.rs`, `model.rs` | state and actions of the switch model |
-//! | `leader.rs`, `replica.rs`, `log.rs` | state transitions |
+//! | `leader.rs`, `membership.rs`, `replica.rs`, `log.rs` | state transitions |
 //! | `properties.rs` | safety and reachability properties |
-//! | `switches.rs`, `joins.rs` | tests and their bounds |
+//! | `switches.rs`, `joins.rs`, `removals.rs` | tests and their bounds |
 //! | `gc.rs`, `gc/` | the GC model: tombstone collection and the initial state of a joining store |
 //! | `rules.rs` | protocol rules that a test can disable to show that each is necessary |
 //!
 //! Production code under test:
 //! - [`rdb_server::peer::switch::SwitchMachine`] queries replicas and proposes steps;
+//! - `rdb_server::store::membership::steps` chooses the steps of a join or a removal;
 //! - [`rdb_region::switching`] applies steps, validates replicas and distinguishes eventual periods;
 //! - [`rdb_region::eventual::Reports`] determines which writes are causally stable;
 //! - [`rdb_region::eventual::EventualState`] decides what may be merged, how collection advances the GC watermark,
 //!   and what a replica retains after a snapshot resync;
 //! - [`rdb_types::merge`] resolves conflicts between records.
 //!
-//! The server does not support membership changes yet, so the models define those rules: how and when a store
-//! becomes a member, that it starts only from a snapshot, and how recent the snapshot must be. See
-//! `docs/internals/switching.md`.
-//!
-//! Neither model covers time (a timeout may fire in any state), Raft quorums and elections (there is one agreed
-//! log, and the leader has all of it), expiry, disk corruption, or the removal of a store other than by
-//! replacement.
+//! Neither model covers time (a timeout may fire in any state), Raft quorums, elections and joint consensus (there is
+//! one agreed log, and the leader has all of it), expiry or disk corruption. A partitioned or dead store is one whose
+//! messages are lost or stay in flight.
 //!
 //! Each test prints the number of distinct states in which it checked the properties.
 
@@ -53,6 +50,8 @@ mod log;
 mod model;
 #[path = "switch_model/properties.rs"]
 mod properties;
+#[path = "switch_model/removals.rs"]
+mod removals;
 #[path = "switch_model/replica.rs"]
 mod replica;
 #[path = "switch_model/rules.rs"]
@@ -62,7 +61,16 @@ mod switches;
 #[path = "switch_model/world.rs"]
 mod world;
 
+/// The server's choice of membership steps. It is private to the server, so it is compiled here, with its unit tests.
+#[path = "../src/store/membership"]
+mod server {
+    #[path = "../../../tests/switch_model/membership.rs"]
+    pub mod membership;
+    pub mod steps;
+}
+
 use rules::Rule;
+use server::membership;
 use stateright::{Checker, Expectation, HasDiscoveries, Model};
 use std::fmt::Debug;
 use std::hash::Hash;

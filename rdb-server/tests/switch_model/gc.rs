@@ -42,7 +42,6 @@ const NONE: Budget = Budget {
     joins: 0,
     aborts: 0,
     turns: 0,
-    replaced: 0,
 };
 
 const DELETED: Budget = Budget {
@@ -81,21 +80,6 @@ fn given_up(left: Budget) -> GcModel {
 fn left_out() -> GcModel {
     let mut model = GcModel::new(Budget { turns: 1, ..RACE });
     model.may_be_missing = Set::one(2);
-    model
-}
-
-/// As [`left_out`]; and the store that is missing has lost its disk: another one joins under its id, which gives the same
-/// numbers again.
-fn replaced() -> GcModel {
-    let mut model = GcModel::new(Budget {
-        turns: 1,
-        replaced: 1,
-        ..DELETED
-    });
-    model.later = RACE;
-    model.may_be_missing = Set::one(2);
-    model.deleters = vec![2];
-    model.writers = vec![1];
     model
 }
 
@@ -189,17 +173,6 @@ fn a_seal_that_leaves_a_store_out() {
         left_out(),
         &[Reach::Forgotten, Reach::ForgottenHere, Reach::CameBack],
     );
-}
-
-#[test]
-fn a_store_is_replaced_under_its_id() {
-    holds(replaced(), &[Reach::Forgotten, Reach::NumberAgain]);
-}
-
-/// What one replica said of the first disk would be taken for a word about the second.
-#[test]
-fn a_report_of_another_epoch_that_counts_is_caught() {
-    caught(Rule::ReportOfEpoch, replaced());
 }
 
 #[test]

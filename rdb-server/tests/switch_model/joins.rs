@@ -1,9 +1,10 @@
 //! Model checks for a store that joins during a mode switch, with a counterexample for each disabled rule.
 //!
-//! A log entry adds the store as a voter or learner. The store starts from a snapshot taken after that entry. The
+//! A log entry adds the store as a learner. The store starts from a snapshot taken after that entry, and is then promoted. The
 //! GC model (`gc.rs`) covers concurrent collection and shows why the snapshot must be that recent.
 
 use super::log::voters;
+use super::membership::Request;
 use super::model::SwitchModel;
 use super::properties::Reach;
 use super::rules::Rule;
@@ -15,21 +16,25 @@ use rdb_types::Mode;
 /// Two begin, and the third may join.
 fn of_two(mut model: SwitchModel, votes: bool) -> SwitchModel {
     model.founders = voters([0, 1]);
-    model.joins_as_voter = votes;
+    model.requests = vec![Request::Join {
+        replica: 2,
+        votes,
+        replaces: None,
+    }];
     model
 }
 
 #[test]
 fn a_voter_that_joins_anywhere() {
-    let left = Budget {
-        writes: 2,
-        joins: 1,
-        ..NONE
-    };
+    let left = Budget { writes: 2, ..NONE };
     let model = of_two(eventual(&[STRONG], 4, left), true);
     holds(
         model,
-        &[Reach::StrongWithWritesOfTwo, Reach::StrongWithTheNewOne],
+        &[
+            Reach::StrongWithWritesOfTwo,
+            Reach::StrongWithTheNewOne,
+            Reach::ChangeDuringSeal,
+        ],
     );
 }
 
@@ -37,7 +42,6 @@ fn a_voter_that_joins_anywhere() {
 fn a_learner_that_joins_a_region_which_changes_its_leader() {
     let left = Budget {
         writes: 1,
-        joins: 1,
         elections: 1,
         ..NONE
     };
@@ -50,7 +54,6 @@ fn a_learner_that_joins_a_region_which_changes_its_leader() {
 fn a_store_that_joins_while_processes_die() {
     let left = Budget {
         writes: 1,
-        joins: 1,
         crashes: 1,
         ..NONE
     };
@@ -63,7 +66,6 @@ fn a_store_that_joins_while_processes_die() {
 fn a_store_that_joins_while_a_seal_is_given_up() {
     let left = Budget {
         writes: 1,
-        joins: 1,
         aborts: 1,
         ..NONE
     };
@@ -76,7 +78,6 @@ fn a_store_that_joins_while_a_seal_is_given_up() {
 fn a_store_that_joins_with_a_copy_that_comes_late() {
     let left = Budget {
         writes: 1,
-        joins: 1,
         late: 1,
         ..NONE
     };
@@ -90,7 +91,6 @@ fn a_store_that_joins_between_strong_and_eventual() {
     let left = Budget {
         writes: 1,
         puts: 1,
-        joins: 1,
         ..NONE
     };
     let mut model = of_two(from(Mode::Strong, &[EVENTUAL, STRONG], 5, left), true);
@@ -99,32 +99,15 @@ fn a_store_that_joins_between_strong_and_eventual() {
 }
 
 #[test]
-fn a_store_that_joins_while_it_is_sealed_is_caught() {
-    let left = Budget { joins: 1, ..NONE };
-    let mut model = of_two(eventual(&[STRONG], 3, left), true);
-    // Of one voter, so that one more makes another quorum.
-    model.founders = voters([0]);
-    caught(Rule::NoJoinWhileSealed, model);
-}
-
-#[test]
 fn a_learner_that_has_no_part_is_caught() {
-    let left = Budget {
-        writes: 1,
-        joins: 1,
-        ..NONE
-    };
+    let left = Budget { writes: 1, ..NONE };
     let model = of_two(eventual(&[STRONG], 3, left), false);
     caught(Rule::LearnersTakePart, model);
 }
 
 #[test]
 fn a_store_that_takes_writes_before_it_is_named_is_caught() {
-    let left = Budget {
-        writes: 1,
-        joins: 1,
-        ..NONE
-    };
+    let left = Budget { writes: 1, ..NONE };
     let model = of_two(eventual(&[STRONG], 3, left), true);
     caught(Rule::WritesAfterNamed, model);
 }
@@ -134,7 +117,6 @@ fn a_store_that_takes_writes_before_it_is_named_is_caught() {
 fn a_new_store_that_may_be_missing() {
     let left = Budget {
         writes: 1,
-        joins: 1,
         losses: 1,
         ..NONE
     };

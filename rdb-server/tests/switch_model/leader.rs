@@ -8,11 +8,12 @@ use super::log::{Entry, taking_part};
 use super::model::SwitchModel;
 use super::rules::Rule;
 use super::world::{
-    CANCELLED_CAME_BACK, Call, Driving, LOG, NAMESPACE, Proposal, Question, REPLICAS, Reply, Set,
+    CANCELLED_CAME_BACK, Call, Driving, LOG, NAMESPACE, Proposal, Question, Reply, STORES, Set,
     Vector, World, Write, replica, small, store,
 };
 use rdb_proto::convert::vector;
 use rdb_proto::raft::AskSealing;
+use rdb_server::peer::desired_state::DesiredMode;
 use rdb_server::peer::switch::{Effect, Facts, Held, SwitchMachine};
 use rdb_types::{Epoch, StoreId, Timestamp};
 
@@ -23,10 +24,18 @@ impl World {
         model: &SwitchModel,
         what: impl FnOnce(&mut SwitchMachine, Facts<'_>) -> Vec<Effect>,
     ) {
-        let (Some(leader), Some(order)) = (self.leader, self.ordered) else {
+        let is_idle = self.ordered.is_none() && self.log.last().retired.is_empty();
+        let Some(leader) = self.leader.filter(|_| !is_idle) else {
             return;
         };
-        let order = &model.orders[usize::from(order)];
+        let initial = DesiredMode {
+            target: model.mode,
+            attempt: 0,
+            accept_missing: Default::default(),
+        };
+        let order = self
+            .ordered
+            .map_or(&initial, |order| &model.orders[usize::from(order)]);
         let mut drive = self.driving.take();
         let log = self.log.clone();
         let members = taking_part(&log.last().members, model.rules);
@@ -126,7 +135,8 @@ impl World {
         }
         if let Some(leader) = self.leader {
             self.apply_all(model.rules, leader);
-            if self.written(leader).stuck {
+            let votes = self.log.last().members.voters.contains(&store(leader));
+            if self.written(leader).stuck || !votes {
                 // It may not lead on.
                 self.depose();
                 return;
@@ -190,7 +200,7 @@ impl World {
 }
 
 fn question(ask: &AskSealing) -> Question {
-    let mut holders = [0; REPLICAS as usize];
+    let mut holders = [0; STORES as usize];
     for holder in &ask.holders {
         let origin = StoreId::new(u64::from(holder.origin)).unwrap();
         let store = StoreId::new(u64::from(holder.store_id)).unwrap();

@@ -4,7 +4,7 @@
 //! log. The rest of the model handles proposals, including those that are delayed or lost in a leader change.
 
 use super::rules::{Rule, Rules};
-use super::world::{NAMESPACE, Set, Vector, small};
+use super::world::{NAMESPACE, Set, Vector, small, store};
 use prost::Message;
 use rdb_proto::raft::{SwitchStep, switch_step::Step};
 use rdb_region::state::NamespaceState;
@@ -21,10 +21,17 @@ pub enum Entry {
     Step(Arc<[u8]>),
     /// A strong write that a client made in this epoch.
     Put { epoch: u8 },
-    /// A store is named a member: a voter, or a learner.
-    Join { replica: u8, votes: bool },
-    /// A store is a member no more.
-    Leave { replica: u8 },
+    /// A change of the Raft group.
+    Member { replica: u8, role: Role },
+    /// Stops a store's eventual writes. The fence may leave out the stores in `missing`.
+    Retire { replica: u8, missing: Set },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Role {
+    Learner,
+    Voter,
+    Removed,
 }
 
 impl Entry {
@@ -57,13 +64,15 @@ impl Seen {
 /// A position in the log.
 #[derive(Clone, Debug)]
 pub struct LogPosition {
-    entry: Entry,
+    pub entry: Entry,
     /// The step, if it counted, and what it changed.
     pub change: Option<(Change, SwitchStep)>,
     /// Whether this is a strong write that was applied.
     pub put: bool,
     /// Who replicates the region from here on.
     pub members: Arc<Members>,
+    /// The stores that are leaving or have left.
+    pub retired: Set,
     /// The namespace from here on.
     pub state: NamespaceState,
     pub seen: Seen,
@@ -90,7 +99,7 @@ impl Hash for Log {
 
 /// These replicas, as voters.
 pub fn voters(replicas: impl IntoIterator<Item = u8>) -> Members {
-    let all: BTreeSet<StoreId> = replicas.into_iter().map(super::world::store).collect();
+    let all: BTreeSet<StoreId> = replicas.into_iter().map(store).collect();
     Members {
         voters: all.clone(),
         all,
@@ -106,6 +115,7 @@ impl Log {
             change: None,
             put: false,
             members: Arc::new(members),
+            retired: Set::default(),
             seen: see(&state, 0),
             state,
         };
@@ -135,7 +145,7 @@ impl Log {
     /// Appends what consensus has agreed on. `true`: a step of an attempt that was overtaken has counted.
     pub fn append(&mut self, entry: Entry, rules: Rules) -> bool {
         let before = self.last();
-        let mut members = before.members.clone();
+        let (mut members, mut retired) = (before.members.clone(), before.retired);
         let (mut state, mut last_stamp) = (before.state.clone(), before.seen.last_stamp);
         let (mut change, mut put, mut overtaken) = (None, false, false);
         match &entry {
@@ -144,19 +154,27 @@ impl Log {
                     || !rules.keep(Rule::EpochOfWrites);
                 last_stamp += u8::from(put);
             }
-            Entry::Join { replica, votes } => {
-                if before.seen.sealing.is_none() || !rules.keep(Rule::NoJoinWhileSealed) {
-                    let joined = Arc::make_mut(&mut members);
-                    joined.all.insert(super::world::store(*replica));
-                    if *votes {
-                        joined.voters.insert(super::world::store(*replica));
-                    }
-                }
+            Entry::Member { replica, role } => {
+                let (members, store) = (Arc::make_mut(&mut members), store(*replica));
+                members.all.remove(&store);
+                members.voters.remove(&store);
+                members
+                    .all
+                    .extend((*role != Role::Removed).then_some(store));
+                members
+                    .voters
+                    .extend((*role == Role::Voter).then_some(store));
             }
-            Entry::Leave { replica } => {
-                let left = Arc::make_mut(&mut members);
-                left.all.remove(&super::world::store(*replica));
-                left.voters.remove(&super::world::store(*replica));
+            // As `Applier::retire`, which needs a storage engine.
+            Entry::Retire { replica, missing } => {
+                let is_due = (!retired.has(*replica) || state.fence_due.is_some())
+                    && (state.sealing.is_none() || rules.keep(Rule::FenceDueWhileSealing));
+                if state.mode == Mode::Eventual && is_due {
+                    let due = state.fence_due.get_or_insert_default();
+                    due.extend(missing.items().map(store));
+                    due.extend((!rules.keep(Rule::LeaverTakesPart)).then(|| store(*replica)));
+                }
+                retired = retired.with(Set::one(*replica));
             }
             Entry::Step(encoded) => {
                 let mut step = SwitchStep::decode(&encoded[..]).unwrap();
@@ -196,6 +214,7 @@ impl Log {
             change,
             put,
             members,
+            retired,
             seen: see(&state, last_stamp),
             state,
         });
@@ -207,14 +226,10 @@ impl std::fmt::Display for LogPosition {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match (&self.entry, &self.change) {
             (Entry::Put { epoch }, _) => write!(f, "put of epoch {epoch}, counted: {}", self.put),
-            (Entry::Join { replica, votes }, _) => {
-                let store = super::world::store(*replica);
-                let counts = self.members.all.contains(&store);
-                write!(f, "store {store} joins, voter: {votes}, counted: {counts}")
+            (Entry::Member { replica, role }, _) => {
+                write!(f, "store {}: {role:?}", store(*replica))
             }
-            (Entry::Leave { replica }, _) => {
-                write!(f, "store {} leaves", super::world::store(*replica))
-            }
+            (Entry::Retire { replica, .. }, _) => write!(f, "store {} retires", store(*replica)),
             (_, None) => write!(f, "a step that does not count"),
             (_, Some((change, step))) => {
                 write!(f, "{change:?} by attempt {}", step.attempt)

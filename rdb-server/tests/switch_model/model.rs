@@ -1,9 +1,10 @@
 //! Actions of the switch model, and its interface to the model checker.
 
 use super::log::{Entry, Log, voters};
+use super::membership::Request;
 use super::properties::{self, Reach};
 use super::rules::{Rule, Rules};
-use super::world::{Budget, COPY_OF_NO_USE, Call, Late, Node, REPLICAS, Set, World, store};
+use super::world::{Budget, COPY_OF_NO_USE, Call, Late, Node, REPLICAS, STORES, Set, World, store};
 use rdb_region::switching::Members;
 use rdb_server::peer::desired_state::DesiredMode;
 use rdb_types::Mode;
@@ -19,8 +20,10 @@ pub enum Action {
     Write(u8),
     /// A client makes a strong write.
     Put,
-    /// The leader wants the one store that is left to join.
-    Join,
+    /// The store table records the next membership request.
+    Request,
+    /// The leader takes its next membership step. It finds that the replicas in the set have caught up.
+    ChangeMembers(Set),
     /// A proposal gets into the log.
     Append(usize),
     /// The leader hears nothing of its proposal, which may get into the log later.
@@ -67,8 +70,8 @@ pub struct SwitchModel {
     pub rules: Rules,
     /// Whom the region begins with.
     pub founders: Members,
-    /// Whether who joins votes.
-    pub joins_as_voter: bool,
+    /// Membership requests, in order. The store table holds the first from the start.
+    pub requests: Vec<Request>,
     pub mode: Mode,
     /// What the meta region wants, one after the other.
     pub orders: Vec<DesiredMode>,
@@ -89,7 +92,7 @@ impl SwitchModel {
         SwitchModel {
             rules: Rules::default(),
             founders: voters(0..REPLICAS),
-            joins_as_voter: false,
+            requests: Vec::new(),
             mode,
             orders,
             left,
@@ -123,7 +126,7 @@ impl SwitchModel {
             }
         }
         for (at, late) in world.late.iter().enumerate() {
-            actions.extend((0..REPLICAS).filter_map(|to| {
+            actions.extend((0..STORES).filter_map(|to| {
                 let arrives = match *late {
                     Late::Writes {
                         from,
@@ -146,7 +149,8 @@ impl SwitchModel {
 
     fn at_replica(&self, world: &World, me: u8, actions: &mut Vec<Action>) {
         let (mine, seen, left) = (world.written(me), world.seen(me), &world.left);
-        if mine.applied < world.log.end() && !mine.waits() && world.leader != Some(me) {
+        let follows = world.leader != Some(me) && world.named(me, mine.applied);
+        if mine.applied < world.log.end() && !mine.waits() && follows {
             actions.push(Action::Apply(me));
         }
         if left.writes > 0 && self.writers.contains(&me) && world.takes_writes(self.rules, me) {
@@ -166,7 +170,7 @@ impl SwitchModel {
             actions.push(Action::Elect(me));
         }
         let passes = world.passes_on(me);
-        for to in (0..REPLICAS).filter(|to| *to != me) {
+        for to in (0..STORES).filter(|to| *to != me) {
             let theirs = world.written(to);
             if let Some((epoch, vector, _)) = passes
                 && seen.epoch == world.seen(to).epoch
@@ -186,7 +190,9 @@ impl SwitchModel {
             if passes.is_some_and(|(_, vector, _)| vector != seen.fence) {
                 actions.push(Action::KeepWrites(me));
             }
-            if (0..REPLICAS).any(|to| world.written(to).applied < mine.applied) {
+            let lags =
+                |to| world.written(to).applied < mine.applied && world.named(to, mine.applied);
+            if (0..STORES).any(lags) {
                 actions.push(Action::KeepSnapshot(me));
             }
         }
@@ -209,17 +215,12 @@ impl SwitchModel {
         if world.leader.is_some() && last.strong && world.left.puts > 0 {
             actions.push(Action::Put);
         }
-        let joins = world.leader.is_some() && world.left.joins > 0;
-        if joins && (last.sealing.is_none() || !self.rules.keep(Rule::NoJoinWhileSealed)) {
-            actions.push(Action::Join);
+        if usize::from(world.requested) < self.requests.len() {
+            actions.push(Action::Request);
         }
+        actions.extend(world.caught_up(self).map(Action::ChangeMembers));
         let proposes = world.proposals.iter().any(|proposal| proposal.awaited);
-        if world.leader.is_some()
-            && last.sealing.is_some()
-            && world.left.aborts > 0
-            && !proposes
-            && world.ordered.is_some()
-        {
+        if world.leader.is_some() && last.sealing.is_some() && world.left.aborts > 0 && !proposes {
             actions.push(Action::GiveUp);
         }
     }
@@ -246,7 +247,9 @@ fn tidy(world: &mut World) {
     });
     late.retain(|late| match late {
         Late::Writes { .. } => true,
-        Late::Snapshot { applied, .. } => nodes.iter().any(|node| node.durable.applied < *applied),
+        Late::Snapshot { applied, .. } => (0..STORES).zip(&*nodes).any(|(me, node)| {
+            node.durable.applied < *applied && log.at(*applied).members.all.contains(&store(me))
+        }),
     });
 }
 
@@ -255,14 +258,15 @@ impl Model for SwitchModel {
     type Action = Action;
 
     fn init_states(&self) -> Vec<World> {
-        let mut nodes = [Node::default(); REPLICAS as usize];
-        for (me, node) in (0..REPLICAS).zip(&mut nodes) {
+        let mut nodes = [Node::default(); STORES as usize];
+        for (me, node) in (0..STORES).zip(&mut nodes) {
             node.written.blank = !self.founders.all.contains(&store(me));
             node.durable = node.written;
         }
         vec![World {
             log: Log::new(self.mode, self.founders.clone()),
             ordered: None,
+            requested: u8::from(!self.requests.is_empty()),
             leader: Some(0),
             driving: Default::default(),
             round: 0,
@@ -279,7 +283,7 @@ impl Model for SwitchModel {
     fn actions(&self, world: &World, actions: &mut Vec<Action>) {
         self.by_leader(world, actions);
         self.messages(world, actions);
-        for me in 0..REPLICAS {
+        for me in 0..STORES {
             self.at_replica(world, me, actions);
         }
     }
@@ -327,17 +331,8 @@ impl SwitchModel {
                     awaited: false,
                 });
             }
-            Action::Join => {
-                world.left.joins -= 1;
-                let joining = (0..REPLICAS).find(|who| !self.founders.all.contains(&store(*who)));
-                if let Some(replica) = joining {
-                    let votes = self.joins_as_voter;
-                    world.proposals.push(super::world::Proposal {
-                        entry: Entry::Join { replica, votes },
-                        awaited: false,
-                    });
-                }
-            }
+            Action::Request => world.requested += 1,
+            Action::ChangeMembers(caught_up) => world.change_members(self, caught_up),
             Action::Append(at) => {
                 let proposal = world.proposals.remove(at);
                 world.append(self, proposal);

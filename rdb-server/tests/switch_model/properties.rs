@@ -3,10 +3,11 @@
 //! The reachability properties detect bounds that are too tight for a test to be meaningful.
 
 use super::ModelState;
+use super::log::{Entry, Role};
 use super::model::SwitchModel;
 use super::world::{
     ACKNOWLEDGED_BEHIND_SEAL, CANCELLED_CAME_BACK, COPY_OF_NO_USE, PARTICIPANT_LEFT_BEHIND,
-    REPLICAS, Replica, Set, Vector, World, Write, small, store,
+    REPLICAS, Replica, STORES, Set, Vector, World, Write, small, store,
 };
 use rdb_region::switching::Change;
 use stateright::Property;
@@ -22,6 +23,14 @@ pub fn all() -> Vec<Property<SwitchModel>> {
         always("equal index, equal data", |_, world| equal(world)),
         always("nothing acknowledged is lost", |model, world| {
             (0..small(world.writes.len())).all(|at| is_kept(model, world, at))
+        }),
+        always(
+            "the remaining replicas agree on a removed store's writes",
+            |_, world| removals(world).all(|(index, gone)| agree_on(world, index, gone)),
+        ),
+        always("a drained removal loses no write", |model, world| {
+            let mut drained = removals(world).filter(|(_, gone)| !world.may_miss(model).has(*gone));
+            drained.all(|(index, gone)| is_drained(world, index, gone))
         }),
         always("nothing old sneaks in", |_, world| {
             clean(world).all(|mine| nothing_old(world, mine))
@@ -80,6 +89,14 @@ pub enum Reach {
     StrongWrite,
     /// With a write of the last replica, which joined.
     StrongWithTheNewOne,
+    /// The members change between the start and the end of a seal.
+    ChangeDuringSeal,
+    /// A store is removed, and the last fence includes a write of it.
+    RemovedWithItsWrite,
+    /// A store is removed, and the last fence excludes a write of it.
+    RemovedWithoutItsWrite,
+    /// The replacement has accepted a write.
+    ReplacementWrites,
 }
 
 impl Reach {
@@ -93,6 +110,10 @@ impl Reach {
             Reach::StrongWithTheNewOne => {
                 "it becomes strong, with a write of the store that joined"
             }
+            Reach::ChangeDuringSeal => "the members change during a seal",
+            Reach::RemovedWithItsWrite => "a store is removed and its write is kept",
+            Reach::RemovedWithoutItsWrite => "a store is removed and its write is left out",
+            Reach::ReplacementWrites => "the replacement accepts a write",
             Reach::StrongWrite => "a strong write is acknowledged",
         }
     }
@@ -102,7 +123,7 @@ impl Reach {
             Reach::Strong => |_, world| changes(world, Change::Sealed) > 0,
             Reach::StrongWithWritesOfTwo => |_, world| {
                 let fence = world.log.last().seen.fence;
-                (0..REPLICAS).filter(|at| fence.get(*at) > 0).count() > 1
+                (0..STORES).filter(|at| fence.get(*at) > 0).count() > 1
             },
             Reach::StrongWithTheNewOne => {
                 |_, world| world.log.last().seen.fence.get(REPLICAS - 1) > 0
@@ -115,6 +136,13 @@ impl Reach {
                 let mut nodes = world.nodes.iter();
                 nodes.any(|node| !node.durable.aside.is_empty())
             },
+            Reach::ChangeDuringSeal => |_, world| {
+                let last = world.log.last();
+                matches!(last.entry, Entry::Member { .. }) && last.seen.sealing.is_some()
+            },
+            Reach::RemovedWithItsWrite => |_, world| has_removed_write(world, true),
+            Reach::RemovedWithoutItsWrite => |_, world| has_removed_write(world, false),
+            Reach::ReplacementWrites => |_, world| world.written(STORES - 1).given > 0,
             Reach::StrongWrite => |_, world| world.writes.iter().any(|write| write.is_strong()),
         };
         Property::<SwitchModel>::sometimes(self.name(), is_there)
@@ -125,6 +153,49 @@ fn changes(world: &World, change: Change) -> usize {
     let made = world.log.places();
     made.filter(|(_, place)| matches!(&place.change, Some((c, _)) if *c == change))
         .count()
+}
+
+/// The index of each removal, and the removed replica.
+fn removals(world: &World) -> impl Iterator<Item = (u8, u8)> {
+    world
+        .log
+        .places()
+        .filter_map(|(index, place)| match place.entry {
+            Entry::Member {
+                replica,
+                role: Role::Removed,
+            } => Some((index, replica)),
+            _ => None,
+        })
+}
+
+fn has_removed_write(world: &World, in_fence: bool) -> bool {
+    let fence = world.log.last().seen.fence;
+    removals(world).any(|(_, gone)| {
+        let mut writes = world.writes.iter();
+        writes.any(|write| write.origin == gone && write.within(fence) == in_fence)
+    })
+}
+
+/// For each remaining replica that has applied the removal at `index`, the writes of `gone` that it holds.
+fn inherited(world: &World, index: u8, gone: u8) -> impl Iterator<Item = Set> {
+    let remaining = (0..STORES).filter(move |me| world.named(*me, index));
+    remaining
+        .map(|me| world.written(me))
+        .filter(move |mine| !mine.waits() && mine.applied >= index)
+        .map(move |mine| world.filter(mine.data, |write| write.origin == gone))
+}
+
+fn agree_on(world: &World, index: u8, gone: u8) -> bool {
+    let first = inherited(world, index, gone).next();
+    inherited(world, index, gone).all(|held| Some(held) == first)
+}
+
+/// Each write of `gone` is on all remaining replicas, unless a switch left the store out and it quarantined the write.
+fn is_drained(world: &World, index: u8, gone: u8) -> bool {
+    let written = world.filter(Set(u16::MAX), |write| write.origin == gone);
+    let expected = written.without(world.node(gone).durable.aside);
+    inherited(world, index, gone).all(|held| held == expected)
 }
 
 /// Replicas that serve.
@@ -143,14 +214,27 @@ fn one_mode(world: &World) -> bool {
     })
 }
 
-/// Whoever is lost from a seal on, as long as it is a minority: what was sealed is held by another.
+/// The participants are a quorum when a seal begins. The voters may change before it ends, but every quorum then
+/// still includes a participant.
 fn has_quorum(world: &World, index: u8) -> bool {
     let place = world.log.at(index);
-    let Some((Change::Sealed, _)) = place.change else {
-        return true;
+    let participants = |index| {
+        &world
+            .log
+            .at(index)
+            .state
+            .sealing
+            .as_ref()
+            .unwrap()
+            .participants
     };
-    let participants = world.log.at(index - 1).state.sealing.as_ref();
-    participants.is_some_and(|sealing| place.members.is_quorum(&sealing.participants))
+    match place.change {
+        Some((Change::Begun, _)) => place.members.is_quorum(participants(index)),
+        Some((Change::Sealed, _)) => !place
+            .members
+            .is_quorum(&(&place.members.voters - participants(index - 1))),
+        _ => true,
+    }
 }
 
 fn holds_fence(world: &World, mine: &Replica) -> bool {
@@ -181,7 +265,7 @@ fn equal(world: &World) -> bool {
 }
 
 /// A write that was acknowledged is on a disk; every replica beyond the seal that ended its time, or beyond its
-/// own place in the log, holds it; or the seal was allowed to leave a store behind, and there it is.
+/// own place in the log, holds it; or the seal was allowed to leave a store behind, which has it, and no participant does.
 fn is_kept(model: &SwitchModel, world: &World, at: u8) -> bool {
     let write = world.writes[usize::from(at)];
     let nodes = || world.nodes.iter().map(|node| &node.durable);
@@ -205,10 +289,14 @@ fn is_kept(model: &SwitchModel, world: &World, at: u8) -> bool {
     let may_be_missing = |who: u8| {
         let mut orders = model.orders.iter();
         orders.any(|order| order.accept_missing.contains(&store(who)))
+            || world.may_miss(model).has(who)
     };
     let left_behind = |who: u8| !participants.has(who) && may_be_missing(who);
-    let mut stores = (0..REPLICAS).filter(|who| left_behind(*who));
+    let mut stores = (0..STORES).filter(|who| left_behind(*who));
     !write.within(seal.seen.fence)
+        && participants
+            .items()
+            .all(|who| !world.written(who).data.has(at))
         && stores.any(|who| {
             let mine = &world.node(who).durable;
             mine.aside.has(at) || mine.applied < index && mine.data.has(at)

@@ -7,8 +7,8 @@
 
 use super::rules::{Rule, Rules};
 use super::world::{
-    ACKNOWLEDGED_BEHIND_SEAL, Late, PARTICIPANT_LEFT_BEHIND, Question, REPLICAS, Replica, Reply,
-    Set, Vector, World, Write, small, store,
+    ACKNOWLEDGED_BEHIND_SEAL, Late, PARTICIPANT_LEFT_BEHIND, Question, Replica, Reply, STORES, Set,
+    Vector, World, Write, small, store,
 };
 use rdb_proto::raft::switch_step::Step;
 use rdb_region::eventual::EventualState;
@@ -70,7 +70,9 @@ impl World {
         let seen = self.seen(me);
         let open = seen.open() || !seen.strong && !rules.keep(Rule::ClosedWhileSealed);
         let mine = self.written(me);
-        open && !mine.stuck && (!mine.blank || !rules.keep(Rule::WritesAfterNamed))
+        let retired =
+            self.log.at(mine.applied).retired.has(me) && rules.keep(Rule::RetiredRejectsWrites);
+        open && !retired && !mine.stuck && (!mine.blank || !rules.keep(Rule::WritesAfterNamed))
     }
 
     /// Takes one: synced, then acknowledged.
@@ -107,7 +109,7 @@ impl World {
 
     /// What a replica can lose of what another one has, too: a record was not written, or not as it was.
     pub fn losable(&self, me: u8) -> Set {
-        let others = (0..REPLICAS).filter(|other| *other != me);
+        let others = (0..STORES).filter(|other| *other != me);
         let held = others.map(|other| self.node(other).durable.data);
         let held = held.fold(Set::default(), Set::with);
         let mine = self.written(me).data;
@@ -168,7 +170,7 @@ impl World {
             return Some(self.says(seen.epoch, self.written(me)));
         };
         seen.sealing?;
-        for origin in 0..REPLICAS {
+        for origin in 0..STORES {
             let have = self.written(me).vector.get(origin);
             if have < fence.get(origin) {
                 let holder = holders[usize::from(origin)];

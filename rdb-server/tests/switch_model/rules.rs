@@ -41,18 +41,24 @@ pub enum Rule {
     StuckLeadsNobody,
     /// A fresh copy is from beyond the seal that it is needed for: so nobody who waits for one himself gives any.
     CopyBeyondSeal,
-    /// Nobody joins while a seal is under way.
-    NoJoinWhileSealed,
     /// Learners take part in a seal, as voters do.
     LearnersTakePart,
     /// A store takes writes only after it has applied the entry that names it a member.
     WritesAfterNamed,
+    /// A store stays a member until no fence is due.
+    RemoveAfterFence,
+    /// A drained store stays a member until it has applied the fence, and so has quarantined any excess.
+    RemoveAfterCatchUp,
+    /// A retired store rejects eventual writes, also in later periods.
+    RetiredRejectsWrites,
+    /// Retiring a store during a seal also makes a fence due, because that seal may abort.
+    FenceDueWhileSealing,
+    /// A fence leaves out a leaving store only if the operator accepted that.
+    LeaverTakesPart,
     /// What is settled waits for the writes that others reported: that all have seen it is not enough.
     OwnCoversReports,
     /// Learners have to report, as voters do.
     LearnersReport,
-    /// A report counts only in the epoch that this replica is in.
-    ReportOfEpoch,
     /// A report from a log that is ahead of this replica's does not count.
     ReportOfLog,
     /// A report bears the index as of after its vector.

@@ -21,7 +21,6 @@ pub const NONE: Budget = Budget {
     losses: 0,
     late: 0,
     aborts: 0,
-    joins: 0,
     damages: 0,
 };
 

@@ -1,4 +1,4 @@
-//! State of the switch model: the log, three replicas, in-flight messages and the remaining event budget.
+//! State of the switch model: the log, the replicas, in-flight messages and the remaining event budget.
 //!
 //! The state is compact because the checker creates and compares millions of them.
 
@@ -11,8 +11,10 @@ use std::sync::Arc;
 
 pub const NAMESPACE: NamespaceId = NamespaceId(7);
 pub const REPLICAS: u8 = 3;
+/// Store ids are never reused, so a replacement needs one more.
+pub const STORES: u8 = REPLICAS + 1;
 /// The origin of strong writes: the log.
-pub const LOG: u8 = REPLICAS;
+pub const LOG: u8 = STORES;
 
 /// A number of a model is a small one.
 pub fn small(number: impl TryInto<u8>) -> u8 {
@@ -46,6 +48,10 @@ impl Set {
         self.0 & 1 << item != 0
     }
 
+    pub fn items(self) -> impl Iterator<Item = u8> {
+        (0..16).filter(move |item| self.has(*item))
+    }
+
     pub fn with(self, other: Set) -> Set {
         Set(self.0 | other.0)
     }
@@ -65,9 +71,9 @@ impl Set {
     }
 }
 
-/// A version vector of three origins.
+/// A version vector.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Vector(pub [u8; REPLICAS as usize]);
+pub struct Vector(pub [u8; STORES as usize]);
 
 impl Vector {
     pub fn get(self, origin: u8) -> u8 {
@@ -86,11 +92,11 @@ impl Vector {
     }
 
     pub fn join(&mut self, other: Vector) {
-        (0..REPLICAS).for_each(|origin| self.raise(origin, other.get(origin)));
+        (0..STORES).for_each(|origin| self.raise(origin, other.get(origin)));
     }
 
     pub fn covers(self, other: Vector) -> bool {
-        (0..REPLICAS).all(|origin| self.get(origin) >= other.get(origin))
+        (0..STORES).all(|origin| self.get(origin) >= other.get(origin))
     }
 
     pub fn from_real(vector: &VersionVector) -> Vector {
@@ -102,7 +108,7 @@ impl Vector {
     }
 
     pub fn to_real(self) -> VersionVector {
-        let parts = (0..REPLICAS).map(|origin| (store(origin), u64::from(self.get(origin))));
+        let parts = (0..STORES).map(|origin| (store(origin), u64::from(self.get(origin))));
         parts.filter(|(_, sequence)| *sequence > 0).collect()
     }
 }
@@ -179,7 +185,7 @@ impl Node {
 pub struct Question {
     pub epoch: u8,
     /// The fence, and who holds the writes of each origin.
-    pub promise: Option<(Vector, [u8; REPLICAS as usize])>,
+    pub promise: Option<(Vector, [u8; STORES as usize])>,
 }
 
 /// A replica's reply.
@@ -241,7 +247,6 @@ pub struct Budget {
     pub late: u8,
     /// How often the patience with a seal is over.
     pub aborts: u8,
-    pub joins: u8,
     /// Records that a replica loses of what others have, too.
     pub damages: u8,
 }
@@ -291,6 +296,8 @@ pub struct World {
     pub log: Log,
     /// Which of the orders is in force; none before the first.
     pub ordered: Option<u8>,
+    /// How many of the membership requests the store table holds.
+    pub requested: u8,
     pub leader: Option<u8>,
     pub driving: Driving,
     /// The last round of questions of the present drive.
@@ -300,7 +307,7 @@ pub struct World {
     pub late: Vec<Late>,
     /// All writes that were ever acknowledged, in order; sets of writes count them by their places here.
     pub writes: Vec<Write>,
-    pub nodes: [Node; REPLICAS as usize],
+    pub nodes: [Node; STORES as usize],
     pub left: Budget,
     /// Promises that were broken in a step.
     pub broken: Set,

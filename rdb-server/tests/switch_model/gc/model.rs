@@ -2,7 +2,7 @@
 
 use super::properties::{self, Reach};
 use super::world::{Budget, Heard, Node, Replica, World, Write};
-use crate::log::{Entry, Log, voters};
+use crate::log::{Entry, Log, Role, voters};
 use crate::rules::{Rule, Rules};
 use crate::world::{LOG, NAMESPACE, REPLICAS, Set, Vector, store};
 use rdb_proto::convert::vector_to_wire;
@@ -59,12 +59,10 @@ pub enum Action {
     /// A seal is begun, and given up.
     GiveUp,
     /// The time ends with a seal, without a store perhaps, and another begins. Meanwhile these replicas
-    /// swept their tombstone away. The store without which it ends may have lost its disk: it leaves, and another one
-    /// joins under its id.
+    /// swept their tombstone away.
     Turn {
         without: Set,
         swept: Set,
-        replaced: bool,
     },
 }
 
@@ -74,12 +72,9 @@ pub struct GcModel {
     pub rules: Rules,
     /// Whom the region begins with.
     pub founders: Members,
-    pub joins_as_voter: bool,
     /// A seal may go on without these.
     pub may_be_missing: Set,
     pub left: Budget,
-    /// What clients do besides, once a time has ended.
-    pub later: Budget,
     /// Clients delete at these replicas, and put at these.
     pub deleters: Vec<u8>,
     pub writers: Vec<u8>,
@@ -92,10 +87,8 @@ impl GcModel {
         GcModel {
             rules: Rules::default(),
             founders: voters(0..REPLICAS),
-            joins_as_voter: false,
             may_be_missing: Set::default(),
             left,
-            later: Budget::default(),
             deleters: (0..REPLICAS).collect(),
             writers: (0..REPLICAS).collect(),
             reach: Vec::new(),
@@ -171,9 +164,7 @@ impl GcModel {
         if left.aborts > 0 {
             actions.push(Action::GiveUp);
         }
-        // A disk that gave no number has none that another could give again.
-        let gave_none = left.replaced > 0 && left.deletions > 0;
-        if left.turns == 0 || gave_none {
+        if left.turns == 0 {
             return;
         }
         let one = (0..REPLICAS).map(Set::one);
@@ -182,21 +173,12 @@ impl GcModel {
             if !world.can_turn(without) {
                 continue;
             }
-            let turn = |swept| Action::Turn {
-                without,
-                swept,
-                replaced: left.replaced > 0 && !without.is_empty(),
-            };
+            let turn = |swept| Action::Turn { without, swept };
             let dead = (0..REPLICAS).filter(|who| {
                 let standing = world.written(*who).standing;
                 !without.has(*who) && standing.is_some_and(|write| write.deletion)
             });
             let dead = dead.map(Set::one).fold(Set::default(), Set::with);
-            if left.replaced > 0 {
-                // Until a new disk is there all of it is.
-                actions.push(turn(dead));
-                continue;
-            }
             let all = (0..1 << REPLICAS).map(Set);
             let swept = all.filter(|swept| swept.without(dead).is_empty());
             actions.extend(swept.map(turn));
@@ -212,7 +194,6 @@ impl Model for GcModel {
         let first = Write {
             time: 0,
             origin: LOG,
-            disk: 0,
             sequence: 0,
             stamp: 0,
             deletion: false,
@@ -284,9 +265,8 @@ impl GcModel {
             let over = world.left.deletions == 0
                 && mine.standing.is_none_or(|write| !write.deletion)
                 && deletions.all(|write| write.within(mine.vector));
-            let epochs_count = self.rules.keep(Rule::ReportOfEpoch);
             for heard in &mut world.node_mut(me).heard {
-                let late = |heard: &Heard| epochs_count && heard.epoch < epoch;
+                let late = |heard: &Heard| heard.epoch < epoch;
                 if over || heard.as_ref().is_some_and(late) {
                     *heard = None;
                 }
@@ -358,9 +338,9 @@ impl GcModel {
             Action::Join => {
                 world.left.joins -= 1;
                 let new = (0..REPLICAS).find(|who| !self.founders.all.contains(&store(*who)));
-                let votes = self.joins_as_voter;
+                let role = Role::Learner;
                 if let Some(replica) = new {
-                    world.log.append(Entry::Join { replica, votes }, rules);
+                    world.log.append(Entry::Member { replica, role }, rules);
                 }
             }
             Action::GiveUp => {
@@ -368,11 +348,7 @@ impl GcModel {
                 self.step(world, Step::BeginSeal(BeginSeal::default()));
                 self.step(world, Step::AbortSeal(AbortSeal::default()));
             }
-            Action::Turn {
-                without,
-                swept,
-                replaced,
-            } => self.turn(world, without, swept, replaced),
+            Action::Turn { without, swept } => self.turn(world, without, swept),
         }
     }
 
@@ -392,10 +368,8 @@ impl GcModel {
 
     /// How a seal comes about is the other world's to show: here all that take part hold the fence, and go on
     /// together.
-    fn turn(&self, world: &mut World, without: Set, swept: Set, replaced: bool) {
+    fn turn(&self, world: &mut World, without: Set, swept: Set) {
         world.left.turns -= 1;
-        world.left.puts += self.later.puts;
-        world.left.deletions += self.later.deletions;
         let missing = (0..REPLICAS).filter(|who| without.has(*who)).map(store);
         let missing = stores_to_wire(&missing.collect());
         self.step(
@@ -415,29 +389,7 @@ impl GcModel {
             ..Seal::default()
         };
         self.step(world, Step::Seal(seal));
-        let replaced = (0..REPLICAS).filter(|who| replaced && without.has(*who));
-        let replaced: Vec<u8> = replaced.collect();
-        for replica in &replaced {
-            world.left.replaced -= 1;
-            let replica = *replica;
-            world.log.append(Entry::Leave { replica }, self.rules);
-        }
         self.step(world, Step::SetEventual(SetEventual::default()));
-        for replica in replaced {
-            let votes = true;
-            let joins = Entry::Join { replica, votes };
-            world.log.append(joins, self.rules);
-            let new = Replica {
-                disk: world.written(replica).disk + 1,
-                blank: true,
-                ..Replica::default()
-            };
-            *world.node_mut(replica) = Node {
-                written: new,
-                durable: new,
-                ..Node::default()
-            };
-        }
         for me in participants {
             if swept.has(me) {
                 world.node_mut(me).written.standing = None;

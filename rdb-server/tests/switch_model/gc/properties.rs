@@ -29,7 +29,7 @@ pub fn all() -> Vec<Property<GcModel>> {
                 .all(|write| is_kept(model, world, *write))
         }),
         always("a number is given once", |_, world| {
-            let number = |write: &Write| (write.origin, write.disk, write.sequence);
+            let number = |write: &Write| (write.origin, write.sequence);
             let mut numbers: Vec<_> = world.writes.iter().map(number).collect();
             numbers.sort_unstable();
             numbers.windows(2).all(|two| two[0] != two[1])
@@ -48,8 +48,6 @@ pub enum Reach {
     NewOneWrites,
     /// A store that a seal left out has its copy.
     CameBack,
-    /// Another disk under a store's id has given a number that the one before had given.
-    NumberAgain,
 }
 
 impl Reach {
@@ -71,18 +69,6 @@ impl Reach {
                 Property::<GcModel>::sometimes("the store that joined writes", |model, world| {
                     let new = |who: u8| !model.founders.all.contains(&store(who));
                     world.writes.iter().any(|write| new(write.origin))
-                })
-            }
-            Reach::NumberAgain => {
-                Property::<GcModel>::sometimes("a number is given by two disks", |_, world| {
-                    let again = |one: &Write, other: &Write| {
-                        (one.origin, one.sequence) == (other.origin, other.sequence)
-                            && one.disk != other.disk
-                    };
-                    let writes = &world.writes;
-                    writes
-                        .iter()
-                        .any(|one| writes.iter().any(|other| again(one, other)))
                 })
             }
             Reach::CameBack => {

@@ -41,7 +41,6 @@ impl World {
         let write = Write {
             time: self.time(&mine),
             origin: me,
-            disk: mine.disk,
             sequence: mine.vector.get(me).max(mine.given) + 1,
             // The next beyond all that it knows of, and the writer.
             stamp: (mine.last_stamp / 4 + 1) * 4 + me,
@@ -116,9 +115,6 @@ impl World {
         let mut reports = Reports::default();
         for (from, heard) in (0..REPLICAS).zip(node.heard) {
             let Some(mut heard) = heard else { continue };
-            if !rules.keep(Rule::ReportOfEpoch) {
-                heard.epoch = self.epoch(mine);
-            }
             if !rules.keep(Rule::ReportOfLog) {
                 heard.applied = 0;
             }

@@ -15,8 +15,6 @@ pub struct Write {
     /// In which eventual time it was acknowledged: the epoch of the seal before it.
     pub time: u8,
     pub origin: u8,
-    /// Which disk of that store: another one begins its numbers anew.
-    pub disk: u8,
     pub sequence: u8,
     /// Larger than all that its writer had seen; unique, since it ends with the writer.
     pub stamp: u8,
@@ -50,8 +48,6 @@ pub struct Replica {
     pub given: u8,
     /// The largest stamp that it knows of.
     pub last_stamp: u8,
-    /// How many disks of this store there were before.
-    pub disk: u8,
     /// What stands under the key, deletions included.
     pub standing: Option<Write>,
     /// It joins, and waits for its first copy.
@@ -128,8 +124,6 @@ pub struct Budget {
     pub aborts: u8,
     /// Times that end with a seal, and the next ones begin. A store may be left out.
     pub turns: u8,
-    /// Stores that are left out for good: another disk takes the id.
-    pub replaced: u8,
 }
 
 /// One state of the model.

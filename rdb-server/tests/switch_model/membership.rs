@@ -1,0 +1,143 @@
+//! Membership transitions in the switch model, which runs [`steps::next`] in place of the reconciliation loop.
+//!
+//! The leader chooses a step from its applied state. The proposal enters the log at any later time, so it races with
+//! the steps of a seal.
+
+use super::steps::{self, Health, Region, Step};
+use crate::log::{Entry, Role};
+use crate::model::SwitchModel;
+use crate::rules::Rule;
+use crate::world::{NAMESPACE, Proposal, STORES, Set, World, replica, store};
+use rdb_proto::raft::{MemberState, RegionDescriptor, StoreRow};
+use rdb_raft::{Membership, StoredMembership};
+use rdb_region::Summary;
+use rdb_region::meta::MetaState;
+use rdb_region::state::RegionState;
+use rdb_types::StoreId;
+use std::collections::BTreeSet;
+
+/// An operator's change of the store table.
+#[derive(Clone, Copy, Debug)]
+pub enum Request {
+    Join {
+        replica: u8,
+        votes: bool,
+        replaces: Option<u8>,
+    },
+    /// The fence may leave out the stores in `missing`.
+    Remove { replica: u8, missing: Set },
+}
+
+impl World {
+    /// The stores that the removals requested so far may leave out.
+    pub fn may_miss(&self, model: &SwitchModel) -> Set {
+        let requests = model.requests.iter().take(usize::from(self.requested));
+        requests.fold(Set::default(), |all, request| match request {
+            Request::Remove { missing, .. } => all.with(*missing),
+            Request::Join { .. } => all,
+        })
+    }
+
+    /// The replicas that the leader would find caught up. `None` while it cannot take a step.
+    ///
+    /// The leader polls the replicas and then reads its own state, so a seal may progress in between. A poll is only
+    /// known to be later than the previous membership step.
+    pub fn caught_up(&self, model: &SwitchModel) -> Option<Set> {
+        let is_step = |entry: &Entry| matches!(entry, Entry::Member { .. } | Entry::Retire { .. });
+        let is_busy = self.proposals.iter().any(|it| is_step(&it.entry));
+        if self.leader.is_none() || self.requested == 0 || is_busy {
+            return None;
+        }
+        let steps = self.log.places().filter(|(_, place)| is_step(&place.entry));
+        let polled = steps.last().map_or(0, |(index, _)| index);
+        let caught_up = (0..STORES).filter(|me| {
+            let mine = self.written(*me);
+            !mine.blank && mine.applied >= polled || !model.rules.keep(Rule::RemoveAfterCatchUp)
+        });
+        Some(caught_up.map(Set::one).fold(Set::default(), Set::with))
+    }
+
+    pub fn change_members(&mut self, model: &SwitchModel, caught_up: Set) {
+        let mut region = Region::of(store(self.leader.unwrap()), &self.summary(model));
+        region.health = caught_up
+            .items()
+            .map(|me| (store(me), Health::CaughtUp))
+            .collect();
+        let member = |store, role| Entry::Member {
+            replica: replica(store),
+            role,
+        };
+        let entry = match steps::next(&self.tables(model), &region).step {
+            Some(Step::AddLearner(store) | Step::Demote(store)) => member(store, Role::Learner),
+            Some(Step::Promote(store)) => member(store, Role::Voter),
+            Some(Step::RemoveLearner(store)) => member(store, Role::Removed),
+            Some(Step::Retire(store)) => Entry::Retire {
+                replica: replica(store),
+                missing: self.may_miss(model),
+            },
+            Some(Step::TransferLeader(store)) => return self.elect(model, replica(store)),
+            Some(Step::LeaveJoint) | None => return,
+        };
+        self.proposals.push(Proposal {
+            entry,
+            awaited: false,
+        });
+    }
+
+    /// The store table. A removal is recorded as soon as the region no longer lists the store.
+    fn tables(&self, model: &SwitchModel) -> MetaState {
+        let id = |replica: u8| u32::from(store(replica).get());
+        let mut tables = MetaState::default();
+        for founder in &model.founders.all {
+            tables.stores.entry(*founder).or_default().non_voting =
+                !model.founders.voters.contains(founder);
+        }
+        for request in &model.requests[..usize::from(self.requested)] {
+            match *request {
+                Request::Join {
+                    replica,
+                    votes,
+                    replaces,
+                } => {
+                    let row = StoreRow {
+                        state: MemberState::Joining.into(),
+                        non_voting: !votes,
+                        replaces: replaces.map_or(0, id),
+                        ..StoreRow::default()
+                    };
+                    tables.stores.insert(store(replica), row);
+                }
+                Request::Remove { replica, missing } if self.named(replica, self.log.end()) => {
+                    let row = tables.stores.entry(store(replica)).or_default();
+                    row.set_state(MemberState::Leaving);
+                    row.accept_missing.extend(missing.items().map(id));
+                }
+                Request::Remove { replica, .. } => drop(tables.stores.remove(&store(replica))),
+            }
+        }
+        tables
+    }
+
+    /// The leader's applied state.
+    fn summary(&self, model: &SwitchModel) -> Summary {
+        let last = self.log.last();
+        let ids = |stores: &BTreeSet<StoreId>| {
+            stores
+                .iter()
+                .map(|id| u64::from(id.get()))
+                .collect::<BTreeSet<_>>()
+        };
+        let members =
+            Membership::new_with_defaults(vec![ids(&last.members.voters)], ids(&last.members.all));
+        let mut namespace = last.state.clone();
+        namespace
+            .fence_due
+            .take_if(|_| !model.rules.keep(Rule::RemoveAfterFence));
+        Summary {
+            membership: StoredMembership::new(None, members),
+            retired: last.retired.items().map(store).collect(),
+            namespaces: [(NAMESPACE, namespace)].into(),
+            ..RegionState::empty(RegionDescriptor::default()).summary()
+        }
+    }
+}
