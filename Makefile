@@ -105,7 +105,7 @@ chaos: chaos-build ## inject faults into real stores and check the client histor
 
 chaos-short: chaos-build ## run the control experiments, then each fault once from a fixed seed
 	"$(bin)/rdb-chaos" control --etcd-if-installed $(ARGS)
-	"$(bin)/rdb-chaos" run --seed 3 --rounds 13 --longest 5 --patience 5 $(ARGS)
+	"$(bin)/rdb-chaos" run --seed 3 --rounds 15 --longest 5 --patience 5 $(ARGS)
 
 deb: ## build the Debian package (needs cargo-deb)
 	scripts/deb.sh

@@ -63,6 +63,11 @@ impl Disks {
         self.kind
     }
 
+    /// Where a disk is mounted.
+    pub fn path(&self, disk: usize) -> &Path {
+        &self.mounts[disk]
+    }
+
     /// Takes up all the space on a store's disk.
     ///
     /// # Errors

@@ -10,13 +10,14 @@ mod disk_full;
 mod flipped_bit;
 mod freeze;
 mod kill;
+mod membership;
 mod partition;
 mod torn_tail;
 
+use crate::load::Load;
 use crate::testbed::Testbed;
 use rdb_testkit::Error;
 use rdb_testkit::rng::Rng;
-use rdb_testkit::workload::Workload;
 use std::pin::Pin;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -31,9 +32,11 @@ pub struct Context<'a> {
     /// The stores.
     pub cluster: &'a mut Testbed,
     /// The load on them.
-    pub load: &'a Workload,
+    pub load: &'a Load,
     /// That on an eventual namespace: client N writes at store N alone, counted from 0.
-    pub eventual: &'a Workload,
+    pub eventual: &'a Load,
+    /// Like `eventual`, on the namespace that switches modes.
+    pub switched: &'a Load,
 }
 
 /// The result of injecting a fault.
@@ -112,11 +115,15 @@ pub enum Kind {
     FlippedBit,
     /// Skew one store's clock and make it jump
     Clocks,
+    /// Destroy a store's disk and replace the store, with a kill or a partition during the change
+    Replace,
+    /// Join a new store, then drain and remove an old one, with a kill or a partition during the change
+    JoinRemove,
 }
 
 impl Kind {
     /// All of them.
-    pub const ALL: [Kind; 13] = [
+    pub const ALL: [Kind; 15] = [
         Kind::KillOne,
         Kind::KillLeader,
         Kind::KillAll,
@@ -130,6 +137,8 @@ impl Kind {
         Kind::TornTail,
         Kind::FlippedBit,
         Kind::Clocks,
+        Kind::Replace,
+        Kind::JoinRemove,
     ];
 
     /// Its name, as `--only` takes it.
@@ -148,6 +157,8 @@ impl Kind {
             Kind::TornTail => "torn-tail",
             Kind::FlippedBit => "flipped-bit",
             Kind::Clocks => "clocks",
+            Kind::Replace => "replace",
+            Kind::JoinRemove => "join-remove",
         }
     }
 
@@ -167,6 +178,8 @@ impl Kind {
             Kind::TornTail => Box::new(torn_tail::TornTail::new(rng)),
             Kind::FlippedBit => Box::new(flipped_bit::FlippedBit::new(rng)),
             Kind::Clocks => Box::new(clocks::Clocks::new(rng)),
+            Kind::Replace => Box::new(membership::Change::replace(rng, longest)),
+            Kind::JoinRemove => Box::new(membership::Change::join_remove(rng, longest)),
         }
     }
 }

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`faults`] | the faults and their recovery targets, one file each |
 //! | [`schedule`] | the order of faults, derived from a seed |
+//! | [`load`] | workloads that follow membership changes |
 //! | [`run`] | the main loop and the final checks |
 //! | [`control`], [`etcd`] | tests of the harness itself |
 //! | [`heal`] | convergence after a long partition |
@@ -21,6 +22,7 @@ pub mod disks;
 pub mod etcd;
 pub mod faults;
 pub mod heal;
+pub mod load;
 pub mod netns;
 pub mod run;
 pub mod run_dir;

@@ -4,13 +4,14 @@
 //! Faults that this machine does not support are reported as skipped.
 
 use crate::faults::{Context, Fault, Kind};
+use crate::load::Load;
 use crate::schedule::Schedule;
 use crate::testbed::{STORES, Testbed, TestbedOptions};
 use rdb_testkit::Error;
 use rdb_testkit::wait::eventually;
 use rdb_testkit::workload::registers::FlareDb;
 use rdb_testkit::workload::switching::Switching;
-use rdb_testkit::workload::{History, Workload, WorkloadOptions};
+use rdb_testkit::workload::{History, WorkloadOptions};
 use rdb_types::Mode;
 use std::collections::BTreeMap;
 use std::fmt::{self, Write};
@@ -73,9 +74,9 @@ const SWITCHED: &str = "switched";
 
 /// What goes on beside the faults.
 struct Loads {
-    strong: Workload,
-    eventual: Workload,
-    switched: Workload,
+    strong: Load,
+    eventual: Load,
+    switched: Load,
     switching: Switching,
 }
 
@@ -217,7 +218,7 @@ impl Loads {
             Loads::eventual(cluster, SWITCHED, seed).await?,
         );
         Ok(Loads {
-            strong: Workload::on(&endpoints, load_options(seed))?,
+            strong: Load::on(&endpoints, load_options(seed))?,
             eventual,
             switched,
             switching: Switching::start(endpoints, SWITCHED)?,
@@ -225,13 +226,13 @@ impl Loads {
     }
 
     /// Makes an eventual namespace, and has it written.
-    async fn eventual(cluster: &Testbed, namespace: &str, seed: u64) -> Result<Workload, Error> {
+    async fn eventual(cluster: &Testbed, namespace: &str, seed: u64) -> Result<Load, Error> {
         let options = eventual_options(namespace, seed);
         let client = cluster.client_of(0);
         let made = client.create_namespace(namespace, Some(Mode::Eventual), None);
         made.await
             .map_err(|error| Error::because("no eventual namespace", error))?;
-        Workload::on(&cluster.endpoints(), options)
+        Load::on(&cluster.endpoints(), options)
     }
 }
 
@@ -269,6 +270,7 @@ async fn rounds(
             cluster,
             load: &loads.strong,
             eventual: &loads.eventual,
+            switched: &loads.switched,
         };
         let report = one_round(options, fault.as_mut(), &mut ctx, loads, times).await;
         let report =
@@ -291,7 +293,7 @@ async fn one_round(
     let mut report = String::new();
     let mut slow = false;
     ctx.load.more(CALM_WRITES).await?;
-    let failed_before = ctx.load.errors();
+    let (failed_before, ids_before) = (ctx.load.errors(), ctx.cluster.ids());
 
     let injected = fault.inject(ctx).await?;
     line(&mut report, &injected.description);
@@ -329,6 +331,13 @@ async fn one_round(
         measured.push_str("  (slower than the target)");
     }
     line(&mut report, &measured);
+    if ctx.cluster.ids() != ids_before {
+        let ids = ctx.cluster.ids();
+        line(
+            &mut report,
+            &format!("stores 1 to {STORES} now have the ids {ids:?}"),
+        );
+    }
     let failed = ctx.load.errors().into_iter().filter_map(|(reason, count)| {
         let more = count - failed_before.get(&reason).copied().unwrap_or_default();
         (more > 0).then(|| format!("{reason} {more}"))
@@ -384,7 +393,7 @@ fn readers(cluster: &Testbed, history: &History) -> Result<Vec<FlareDb>, Error> 
     FlareDb::readers(&cluster.endpoints(), &history.options)
 }
 
-async fn converged(cluster: &Testbed, history: &History) -> Result<(), Error> {
+pub(crate) async fn converged(cluster: &Testbed, history: &History) -> Result<(), Error> {
     history.converged(&readers(cluster, history)?).await
 }
 

@@ -60,7 +60,10 @@ mod tests {
 
     #[test]
     fn every_kind_comes_before_any_comes_again() {
-        let mut kinds: Vec<Kind> = plans(9, 13).into_iter().map(|(kind, _)| kind).collect();
+        let mut kinds: Vec<Kind> = plans(9, Kind::ALL.len())
+            .into_iter()
+            .map(|(kind, _)| kind)
+            .collect();
         kinds.sort();
         assert_eq!(kinds, Kind::ALL);
     }

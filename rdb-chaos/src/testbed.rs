@@ -2,6 +2,9 @@
 //!
 //! Network namespaces drop packets, but need root, Linux and iproute2. TCP proxies stall connections
 //! and work everywhere. With either, clients can always reach every store.
+//!
+//! A *host* is a network namespace with a disk. One host is spare, for a store that joins. A new store
+//! takes over the index of the store that it succeeds, so an index does not determine the store id.
 
 use crate::disks::Disks;
 use crate::netns::Namespaces;
@@ -11,12 +14,18 @@ use rdb_proto::raft::RegionReport;
 use rdb_testkit::Error;
 use rdb_testkit::cluster::{Cluster, DATA};
 use rdb_testkit::mesh::Mesh;
+use rdb_testkit::node::Node;
 use std::ops::{Deref, DerefMut};
 use std::path::PathBuf;
 use std::time::Duration;
 
 /// The number of stores.
 pub const STORES: usize = 3;
+const HOSTS: usize = STORES + 1;
+/// The arguments of every store.
+const ARGS: [&str; 2] = ["--log-level", "info"];
+/// Makes a store exit with the harness, even if that is killed with SIGKILL.
+const SETPRIV: &str = "setpriv --pdeathsig KILL --";
 
 /// How the stores are connected.
 #[derive(clap::ValueEnum, Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -54,6 +63,8 @@ pub struct Testbed {
     disks: Result<Disks, String>,
     network: Network,
     run_dir: RunDir,
+    /// The host of each store.
+    hosts: Vec<usize>,
     clients: Vec<Client>,
     /// Describes the network and disks in use.
     pub description: String,
@@ -77,12 +88,12 @@ impl Testbed {
     /// Starts the stores and waits until they are ready.
     pub async fn start(options: &TestbedOptions) -> Result<Testbed, Error> {
         let run_dir = RunDir::make(&options.parent)?;
-        let (dir, args) = (run_dir.path(), ["--log-level", "info"]);
-        let mut cluster = Cluster::prepare_in(&options.program, dir, STORES, &args)?;
+        let dir = run_dir.path();
+        let mut cluster = Cluster::prepare_in(&options.program, dir, STORES, &ARGS)?;
         cluster.timeout = Duration::from_secs(60);
         let namespaces = match options.network {
             NetworkKind::Proxies => Err("as requested".to_owned()),
-            _ => Namespaces::make(STORES),
+            _ => Namespaces::make(HOSTS),
         };
         let (network, name) = match namespaces {
             Ok(it) => (Network::Namespaces(it), "network namespaces".to_owned()),
@@ -94,7 +105,7 @@ impl Testbed {
                 (Network::Proxies(mesh), format!("TCP proxies ({why})"))
             }
         };
-        let mounts = Vec::from_iter((1..=STORES).map(|id| dir.join(format!("disk-{id}"))));
+        let mounts = Vec::from_iter((1..=HOSTS).map(|id| dir.join(format!("disk-{id}"))));
         let disks = match options.own_disks {
             true => Disks::mount(&mounts),
             false => Err("no disk is filled".to_owned()),
@@ -103,43 +114,99 @@ impl Testbed {
             Ok(disks) => format!("network: {name}; disks: {}", disks.kind()),
             Err(why) => format!("network: {name}; disks: the host's ({why})"),
         };
-        // Makes the stores exit with the harness, even if it is killed with SIGKILL.
-        let setpriv = "setpriv --pdeathsig KILL --";
-        let has_setpriv = command(&format!("{setpriv} true")).is_ok();
-        let mut clients = Vec::new();
-        for (store, node) in cluster.nodes.iter_mut().enumerate() {
-            let mut wrapper = Vec::new();
-            if let Network::Namespaces(net) = &network {
-                node.set_addrs(net.addr(store), net.http_addr(store));
-                node.set_peers(&Vec::from_iter((0..STORES).map(|peer| net.addr(peer))));
-                wrapper = net.wrapper(store);
-            }
-            if has_setpriv {
-                wrapper.extend(setpriv.split(' ').map(str::to_owned));
-            }
-            node.set_wrapper(wrapper);
-            if disks.is_ok() {
-                node.set_data_dir(mounts[store].join("data"));
-            }
-            clients.push(Client::new(ClientOptions {
-                request_timeout: Duration::from_secs(3),
-                retry: RetryPolicy {
-                    max_attempts: Some(1),
-                    ..RetryPolicy::default()
-                },
-                ..ClientOptions::new([node.addr().to_string()])
-            })?);
-        }
         let mut testbed = Testbed {
             cluster,
             disks,
             network,
             run_dir,
-            clients,
+            hosts: Vec::new(),
+            clients: Vec::new(),
             description,
         };
+        (0..STORES).try_for_each(|host| testbed.place_next(host))?;
+        if let Network::Namespaces(net) = &testbed.network {
+            let peers = Vec::from_iter((0..STORES).map(|host| net.addr(host)));
+            for node in &mut testbed.cluster.nodes {
+                node.set_peers(&peers);
+            }
+        }
         testbed.start_all().await?;
         Ok(testbed)
+    }
+
+    /// Gives the first store that has no host yet the network and disk of `host`.
+    fn place_next(&mut self, host: usize) -> Result<(), Error> {
+        let node = self.cluster.node_mut(self.hosts.len());
+        let mut wrapper = Vec::new();
+        if let Network::Namespaces(net) = &self.network {
+            node.set_addrs(net.addr(host), net.http_addr(host));
+            wrapper = net.wrapper(host);
+        }
+        if command(&format!("{SETPRIV} true")).is_ok() {
+            wrapper.extend(SETPRIV.split(' ').map(str::to_owned));
+        }
+        node.set_wrapper(wrapper);
+        if let Ok(disks) = &self.disks {
+            node.set_data_dir(disks.path(host).join("data"));
+        }
+        self.hosts.push(host);
+        self.clients.push(Client::new(ClientOptions {
+            request_timeout: Duration::from_secs(3),
+            retry: RetryPolicy {
+                max_attempts: Some(1),
+                ..RetryPolicy::default()
+            },
+            ..ClientOptions::new([node.addr().to_string()])
+        })?);
+        Ok(())
+    }
+
+    /// Whether a store that joins can be partitioned. Proxies connect only the initial stores.
+    pub fn supports_joins(&self) -> bool {
+        matches!(self.network, Network::Namespaces(_))
+    }
+
+    /// Launches a new store at index [`STORES`]. It joins on the spare host, or on the host of the dead
+    /// store that it `replaces`.
+    pub fn launch_joiner(&mut self, replaces: Option<usize>) -> Result<(), Error> {
+        let newest = self.ids().into_iter().max().unwrap_or_default();
+        let mut node = Node::new(self.node(0).program(), self.dir(), newest as usize, &ARGS)?;
+        let mut seeds = self.endpoints();
+        if let Some(dead) = replaces {
+            seeds.remove(dead);
+            node.set_flag("--replace", &self.node(dead).id().to_string());
+        }
+        node.set_flag("--join", &seeds.join(","));
+        let spare = (0..HOSTS).find(|host| !self.hosts.contains(host));
+        let host = replaces.map(|dead| self.hosts[dead]).or(spare);
+        let host = host.ok_or_else(|| Error::Harness("no host is spare".to_owned()))?;
+        self.nodes.push(node);
+        self.place_next(host)?;
+        self.launch(STORES)
+    }
+
+    /// Forgets a removed store, and moves the joiner to its index.
+    pub fn succeed(&mut self, removed: usize) {
+        self.nodes.swap_remove(removed);
+        self.hosts.swap_remove(removed);
+        self.clients.swap_remove(removed);
+    }
+
+    /// Kills a store and deletes its data.
+    pub fn destroy(&mut self, store: usize) -> Result<(), Error> {
+        self.kill(store);
+        let dir = self.node(store).data_dir();
+        std::fs::remove_dir_all(dir).map_err(|error| Error::because(dir.display(), error))
+    }
+
+    /// The id of the store at each index.
+    pub fn ids(&self) -> Vec<u32> {
+        self.nodes.iter().map(Node::id).collect()
+    }
+
+    /// A store's host, which is also the number of its disk.
+    pub fn host_of(&self, store: usize) -> usize {
+        self.hosts[store]
     }
 
     /// Keeps the run directory after exit, and records the reason in it.
@@ -163,7 +230,9 @@ impl Testbed {
     /// opened, whereas one-way packet loss stalls those of both stores.
     pub fn block(&self, from: usize, to: usize) -> Result<(), Error> {
         match &self.network {
-            Network::Namespaces(namespaces) => namespaces.block(from, to)?,
+            Network::Namespaces(namespaces) => {
+                namespaces.block(self.hosts[from], self.hosts[to])?
+            }
             Network::Proxies(mesh) => mesh.block(from, to),
         }
         Ok(())
@@ -171,7 +240,7 @@ impl Testbed {
 
     /// Partitions a store from all others.
     pub fn isolate(&self, store: usize) -> Result<(), Error> {
-        let mut others = (0..STORES).filter(|other| *other != store);
+        let mut others = (0..self.len()).filter(|other| self.hosts[*other] != self.hosts[store]);
         others.try_for_each(|other| self.block(store, other).and(self.block(other, store)))
     }
 

@@ -218,7 +218,7 @@ impl Cluster {
 
     /// A store's own status.
     pub async fn status(&self, store: usize) -> Result<StoreStatus, String> {
-        let id = store as u32 + 1;
+        let id = self.nodes[store].id();
         let stores = self.cluster_status(store).await?.stores.into_iter();
         stores
             .filter_map(|summary| summary.status)
@@ -273,7 +273,7 @@ impl Cluster {
             let reports = join_all(asked).await;
             let leaders = reports.iter().filter_map(|(store, report)| {
                 let report = report.as_ref().ok()?;
-                (report.leader == *store as u32 + 1 && report.quorum)
+                (report.leader == self.nodes[*store].id() && report.quorum)
                     .then_some((report.term, *store))
             });
             Ok(leaders.max().ok_or_else(|| format!("{reports:?}"))?.1)
@@ -291,7 +291,7 @@ impl Cluster {
             }
             let request = TransferLeaderRequest {
                 region_id: region,
-                to_store: to as u32 + 1,
+                to_store: self.nodes[to].id(),
             };
             let request = timed(request, Duration::from_secs(5));
             let response = self.admin(leader)?.transfer_leader(request).await;

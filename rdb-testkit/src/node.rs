@@ -15,6 +15,7 @@ use std::time::Duration;
 
 /// A server process. Setters take effect at the next launch.
 pub struct Node {
+    id: u32,
     program: PathBuf,
     addr: SocketAddr,
     http_addr: SocketAddr,
@@ -35,6 +36,7 @@ impl Node {
     pub fn new(program: &Path, dir: &Path, store: usize, args: &[&str]) -> Result<Node, Error> {
         let (id, ports) = (store + 1, [Port::take()?, Port::take()?]);
         let mut node = Node {
+            id: id as u32,
             program: program.to_owned(),
             addr: ports[0].addr(),
             http_addr: ports[1].addr(),
@@ -51,6 +53,11 @@ impl Node {
         node.set_data_dir(dir.join(format!("store-{id}")));
         node.args.extend(args.iter().map(|arg| (*arg).to_owned()));
         Ok(node)
+    }
+
+    /// The store id that it was prepared with.
+    pub fn id(&self) -> u32 {
+        self.id
     }
 
     /// Sets the gRPC and HTTP addresses.

@@ -118,7 +118,8 @@ impl Fault for Clocks {
             let (before, began) = (timestamp_ms(ctx.cluster).await, Instant::now());
             let leader = ctx.cluster.leader_of(DATA).await?;
             let client = ctx.cluster.client_of(leader);
-            let asked = client.transfer_leader(DATA, self.store as u32 + 1).await;
+            let id = ctx.cluster.node(self.store).id();
+            let asked = client.transfer_leader(DATA, id).await;
             tokio::time::sleep(self.lasts / 6).await;
             self.set(ctx.cluster, self.offsets[1])?;
             tokio::time::sleep(self.lasts / 2).await;

@@ -70,7 +70,7 @@ impl Fault for DiskFull {
             let leader = ctx.cluster.leader_of(DATA).await?;
             let at = Instant::now();
             if let Ok(disks) = ctx.cluster.disks() {
-                disks.fill(self.store)?;
+                disks.fill(ctx.cluster.host_of(self.store))?;
             }
             Ok(Injected {
                 at,
@@ -113,7 +113,7 @@ impl Fault for DiskFull {
     fn heal<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, ()> {
         Box::pin(async move {
             if let Ok(disks) = ctx.cluster.disks() {
-                disks.empty(self.store)?;
+                disks.empty(ctx.cluster.host_of(self.store))?;
             }
             // It may have ended in this very moment, and be found so a little later.
             tokio::time::sleep(Duration::from_millis(300)).await;
