@@ -1,15 +1,20 @@
-//! Measures `flaredb backup create` and `restore`, beside the put rate of the same cluster.
+//! Measures `flaredb backup create` and `restore`, and the join of a new store, beside the put rate of the same cluster.
 
 use crate::flaredb::FlareDb;
 use crate::plan::{Op, Plan, Workload};
 use crate::run;
 use crate::target::Target;
 use rdb_testkit::Error;
+use rdb_testkit::cluster::{Cluster, DATA, START};
+use rdb_testkit::node::Node;
 use rdb_testkit::process::{clean, find_server, resident_bytes};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::time::Instant;
+
+/// The interval at which memory is sampled.
+const SAMPLE: Duration = Duration::from_millis(100);
 
 const FOREGROUND: Workload = Workload {
     op: Op::Put,
@@ -33,7 +38,7 @@ pub struct Args {
 /// Runs the benchmark and passes each line of its report to `print`.
 ///
 /// # Errors
-/// A cluster does not start, a command fails, or the restored cluster lacks keys.
+/// A cluster does not start, a command fails, or the new store or the restored cluster lacks keys.
 pub async fn measure(args: &Args, print: impl Fn(String)) -> Result<(), Error> {
     let server = find_server(args.rdb_server.as_deref())?;
     let cli = server.with_file_name("flaredb");
@@ -48,7 +53,7 @@ pub async fn measure(args: &Args, print: impl Fn(String)) -> Result<(), Error> {
             keys,
             value_bytes: 256,
         };
-        let source = FlareDb::start(&server, true).await?;
+        let mut source = FlareDb::start(&server, true).await?;
         let loaded = run::load(&source, &plan).await?;
         let report = |what: &str, cost: Cost| {
             let (seconds, ratio) = (cost.took.as_secs_f64(), loaded.div_duration_f64(cost.took));
@@ -79,6 +84,19 @@ pub async fn measure(args: &Args, print: impl Fn(String)) -> Result<(), Error> {
             "{keys} keys: put p99 {before:.1} ms before, {during:.1} ms during and {after:.1} ms after a backup"
         ));
         let expected = source.client.describe_namespace("default").await?.keys;
+        // Last, so that the other measurements see three stores.
+        let cost = join(&mut source.cluster, expected, START + 10 * loaded).await?;
+        let (put_rate, rate) = (
+            keys as f64 / loaded.as_secs_f64(),
+            expected as f64 / cost.took.as_secs_f64(),
+        );
+        print(format!(
+            "{keys} keys: join {:.1} s, {rate:.0} keys/s, {:.1}x the put rate; peak memory: store {} MiB, joiner {} MiB",
+            cost.took.as_secs_f64(),
+            rate / put_rate,
+            cost.store_bytes >> 20,
+            cost.command_bytes >> 20
+        ));
         drop(source);
 
         let target = FlareDb::start(&server, true).await?;
@@ -103,7 +121,39 @@ pub async fn measure(args: &Args, print: impl Fn(String)) -> Result<(), Error> {
 struct Cost {
     took: Duration,
     store_bytes: u64,
+    /// Of the backup command or the joining store.
     command_bytes: u64,
+}
+
+/// Adds a store, waits up to `limit` until it is ready, and checks that it holds `keys` keys.
+async fn join(cluster: &mut Cluster, keys: u64, limit: Duration) -> Result<Cost, Error> {
+    let others = Vec::from_iter(cluster.nodes.iter().filter_map(Node::pid));
+    let (began, mut cost) = (Instant::now(), Cost::default());
+    let joiner = cluster.join(0, &["--log-level", "warn"])?;
+    let pid = cluster.node(joiner).pid();
+    cluster.timeout = limit;
+    let mut ready = Box::pin(cluster.wait_ready(joiner));
+    loop {
+        let ended = tokio::time::timeout(SAMPLE, &mut ready).await;
+        let stores = others.iter().copied().filter_map(resident_bytes);
+        cost.store_bytes = stores.fold(cost.store_bytes, u64::max);
+        cost.command_bytes = cost
+            .command_bytes
+            .max(pid.and_then(resident_bytes).unwrap_or(0));
+        if let Ok(ended) = ended {
+            break ended?;
+        }
+    }
+    cost.took = began.elapsed();
+    drop(ready);
+    let report = cluster.report(joiner, DATA).await.map_err(Error::Broken)?;
+    match report.namespaces.iter().map(|it| it.keys).sum::<u64>() {
+        held if held == keys => Ok(cost),
+        held => Err(Error::because(
+            "keys are missing",
+            format!("the new store holds {held} of {keys}"),
+        )),
+    }
 }
 
 async fn backup(cli: &Path, cluster: &FlareDb, action: &str, file: &Path) -> Result<Cost, Error> {
@@ -132,7 +182,7 @@ async fn backup(cli: &Path, cluster: &FlareDb, action: &str, file: &Path) -> Res
         cost.command_bytes = cost
             .command_bytes
             .max(child.id().and_then(resident_bytes).unwrap_or(0));
-        if let Ok(status) = tokio::time::timeout(Duration::from_millis(100), child.wait()).await {
+        if let Ok(status) = tokio::time::timeout(SAMPLE, child.wait()).await {
             break status.map_err(failed)?;
         }
     };

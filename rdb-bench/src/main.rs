@@ -68,7 +68,7 @@ struct Args {
 /// What else can be measured.
 #[derive(clap::Subcommand, Debug)]
 enum Other {
-    /// Measure the time and memory of a backup and a restore, and put latency during a backup
+    /// Measure the time and memory of a backup, a join and a restore, and put latency during a backup
     Backup(backup::Args),
     /// Measure disk use, idle CPU and read latency after data is removed
     ///
