@@ -5,7 +5,7 @@
 //! |---|---|
 //! | [`scenario`] | the sequence of steps |
 //! | [`cluster`], [`node`] | the embedded stores, with real TCP and disks |
-//! | [`load`], [`partition`], [`cart`], [`switching`], [`view`] | workloads and observations |
+//! | [`load`], [`partition`], [`cart`], [`switching`], [`replacement`], [`view`] | workloads and observations |
 //! | [`checks`] | the results table |
 //! | [`screen`], [`prompt`] | output, and the prompt of `--keep` |
 //!
@@ -21,6 +21,7 @@ mod load;
 mod node;
 mod partition;
 mod prompt;
+mod replacement;
 mod scenario;
 mod screen;
 mod switching;
@@ -43,8 +44,9 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::sleep;
 use tracing_subscriber::EnvFilter;
 
-/// Starts three stores under load, kills the leader, partitions a store, and switches a namespace
-/// between modes. Then checks linearizability, durability and convergence. Takes under a minute.
+/// Starts three stores under load, kills the leader, partitions a store, switches a namespace between
+/// modes, and replaces a store that lost its disk. Then checks linearizability, durability and
+/// convergence. Takes under a minute.
 #[derive(Args, Debug)]
 pub(crate) struct Demo {
     /// Keep the cluster running afterwards, with a prompt for injecting faults

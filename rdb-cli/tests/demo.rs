@@ -45,6 +45,8 @@ fn every_promise_holds_and_nothing_is_left_behind() {
         "is written on both sides of the partition",
         "lost to newer ones and are listed: shared/",
         "eventual: the newest write wins",
+        "store 4 replaced store 3",
+        "a replacement for a lost disk has all the data",
         "Every promise held.",
     ] {
         assert!(out.contains(part), "{part} is missing in\n{out}");
@@ -114,7 +116,7 @@ fn kept_clusters_obey_and_given_directories_stay() {
         .stdin(Stdio::piped())
         .spawn()
         .unwrap();
-    let commands = "put k some words\nkill 2\nget k\nrestart 2\npartition 3\nget k 3\nheal\nswitch bank eventual\nexplode\nquit\n";
+    let commands = "put k some words\nkill 2\nget k\nrestart 2\npartition 4\nget k 4\nheal\nkill 3\nkill 4\nrestart 4\nswitch bank eventual\nexplode\nquit\n";
     child
         .stdin
         .take()
@@ -136,8 +138,10 @@ fn kept_clusters_obey_and_given_directories_stay() {
         "store 2 is dead",
         "some words\n  linearizable",
         "store 2 restarted",
-        "store 3 is partitioned from stores 1 and 2",
-        "stale, from store 3",
+        "store 4 is partitioned from stores 1 and 2",
+        "stale, from store 4",
+        "\"3\" is not a store; the stores are 1, 2, 4",
+        "store 4 restarted",
         "all partitions are removed",
         "bank is eventual after",
         "there is no command \"explode\"",
@@ -145,6 +149,7 @@ fn kept_clusters_obey_and_given_directories_stay() {
         assert!(prompt.contains(part), "{part} is missing in\n{prompt}");
     }
     assert!(data.join("store-1").is_dir() && data.join("stores.log").is_file());
+    assert!(data.join("store-4").is_dir() && !data.join("store-3").exists());
 
     let again = demo(temp.path())
         .arg("--data-dir")

@@ -11,6 +11,7 @@ mod tests;
 
 use super::cart::Cart;
 use super::partition::{Isolated, StaleRead};
+use super::replacement::Replaced;
 use super::screen::{grouped, spent};
 use super::switching::Switched;
 use bytes::Bytes;
@@ -41,6 +42,7 @@ pub(super) struct Evidence {
     pub(super) isolated: Isolated,
     pub(super) cart: Cart,
     pub(super) switched: Switched,
+    pub(super) replaced: Replaced,
     pub(super) quorum_timeout: Duration,
     /// How long no write was acknowledged when the leader was killed. `None`: none ever was again.
     pub(super) leader_lost: Option<Duration>,
@@ -74,7 +76,10 @@ pub(super) fn check(evidence: &Evidence) -> Vec<Finding> {
     let eventual = cart::check(&evidence.cart);
     let switches = switching::check(&evidence.switched);
     let findings = strong.into_iter().chain(eventual);
-    findings.chain(switches).collect()
+    findings
+        .chain(switches)
+        .chain([replaced(&evidence.replaced)])
+        .collect()
 }
 
 fn finding(promise: &'static str, seen: String, broken: Option<String>) -> Finding {
@@ -253,6 +258,42 @@ fn others_went_on(isolated: &Isolated) -> Finding {
             finding(PROMISE, "no write".to_owned(), Some(why))
         }
     }
+}
+
+fn replaced(replaced: &Replaced) -> Finding {
+    let (strong, eventual) = (
+        replaced.acknowledged.len(),
+        replaced.carts[0].scan.as_ref().map_or(0, Vec::len),
+    );
+    let broken = match replaced
+        .found
+        .as_ref()
+        .map(|found| &replaced.acknowledged - found)
+    {
+        Err(why) => Some(format!("the new store could not be read: {why}")),
+        Ok(missing) if !missing.is_empty() => Some(format!(
+            "the new store lacks {} acknowledged writes, first {:?}",
+            missing.len(),
+            missing.first()
+        )),
+        Ok(_) if replaced.writes == 0 => {
+            Some("no write was acknowledged during the replacement".to_owned())
+        }
+        Ok(_) => convergence::verify(&replaced.carts).err(),
+    };
+    let idle = (strong == 0 || eventual == 0)
+        .then(|| "the old store held no keys: this proves nothing".to_owned());
+    let seen = format!(
+        "ready after {}; {} strong and {} eventual keys checked on the new store",
+        spent(replaced.took),
+        grouped(strong),
+        grouped(eventual)
+    );
+    finding(
+        "a replacement for a lost disk has all the data",
+        seen,
+        broken.or(idle),
+    )
 }
 
 fn replicas(replicas: &[Replica<Digests, Bytes, Bytes>]) -> Finding {

@@ -1,5 +1,6 @@
 //! Three embedded stores that communicate over TCP, with injectable partitions.
 
+use super::failed;
 use super::node::Node;
 use crate::exit::Error;
 use bytes::Bytes;
@@ -24,6 +25,7 @@ const SEED: u64 = 1;
 
 pub(super) struct Cluster {
     nodes: Vec<Node>,
+    /// The addresses of the initial stores.
     peers: BTreeMap<u16, String>,
     faults: Arc<Faults>,
 }
@@ -52,7 +54,8 @@ impl Cluster {
     }
 
     pub(super) fn addr(&self, store: StoreId) -> String {
-        self.peers.get(&store.get()).cloned().unwrap_or_default()
+        let node = self.nodes.iter().find(|node| node.id() == store);
+        node.map(|node| node.addr().to_string()).unwrap_or_default()
     }
 
     pub(super) fn is_running(&self, store: StoreId) -> bool {
@@ -85,6 +88,18 @@ impl Cluster {
         if let Some(node) = self.nodes.iter_mut().find(|node| node.id() == store) {
             node.kill();
         }
+    }
+
+    /// Kills a store and deletes its data. Returns the id of its replacement, which [`Cluster::start`] starts.
+    pub(super) async fn destroy(&mut self, store: StoreId) -> Result<StoreId, Error> {
+        let newest = self.ids().into_iter().max();
+        let next = newest.and_then(|id| StoreId::new(u64::from(id.get()) + 1));
+        let node = self.nodes.iter_mut().find(|node| node.id() == store);
+        let (node, next) = node
+            .zip(next)
+            .ok_or_else(|| failed(format!("cannot replace store {store}")))?;
+        node.destroy(next).await?;
+        Ok(next)
     }
 
     /// Nothing passes any more between this store and the others. Clients still reach all of them.

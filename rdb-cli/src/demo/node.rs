@@ -12,8 +12,10 @@ use rdb_server::server::{StartError, Store, StoreOptions};
 use rdb_server::transport::faults::{Faults, FaultyTransport};
 use rdb_storage::DataDirError;
 use rdb_testkit::ports::Port;
+use rdb_testkit::wait::eventually;
 use rdb_types::StoreId;
 use std::collections::BTreeMap;
+use std::fs::{self, File};
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -33,6 +35,8 @@ pub(super) struct Node {
     id: StoreId,
     ports: [Port; 2],
     data_dir: PathBuf,
+    /// The dead store that this one replaces. It then joins instead of bootstrapping.
+    replaces: Option<StoreId>,
     running: Option<Running>,
 }
 
@@ -49,6 +53,7 @@ impl Node {
             id,
             ports: [Port::take()?, Port::take()?],
             data_dir,
+            replaces: None,
             running: None,
         })
     }
@@ -118,7 +123,14 @@ impl Node {
         config.store.http_addr = self.ports[1].addr();
         config.store.data_dir.clone_from(&self.data_dir);
         config.cluster.name = "demo".to_owned();
-        config.cluster.peers.clone_from(peers);
+        match self.replaces.map(StoreId::get) {
+            Some(dead) => {
+                let others = peers.iter().filter(|(id, _)| **id != dead);
+                config.cluster.join = others.map(|(_, addr)| addr.clone()).collect();
+                config.cluster.replace = Some(dead);
+            }
+            None => config.cluster.peers.clone_from(peers),
+        }
         let faults = Arc::clone(faults);
         let runtime = OwnRuntime::new(self.id)
             .map_err(|error| StartError::Disk(format!("no threads: {error}")))?;
@@ -139,6 +151,28 @@ impl Node {
     /// Ends it in the middle of whatever it does.
     pub(super) fn kill(&mut self) {
         self.running = None;
+    }
+
+    /// Kills the store and deletes its data. The next start is that of its replacement `id`, on the same ports.
+    pub(super) async fn destroy(&mut self, id: StoreId) -> Result<(), Error> {
+        self.kill();
+        // The killed store's threads share this process, and close their files in the background.
+        let dir = &self.data_dir;
+        let unlocked = async || {
+            let lock = File::open(dir.join("LOCK")).map_err(|it| it.to_string())?;
+            lock.try_lock().map_err(|it| it.to_string())
+        };
+        eventually(
+            RELEASE_TIMEOUT,
+            "the killed store unlocks its data",
+            unlocked,
+        )
+        .await?;
+        let deleted = async || fs::remove_dir_all(dir).map_err(|it| it.to_string());
+        eventually(RELEASE_TIMEOUT, "its data is deleted", deleted).await?;
+        self.data_dir.set_file_name(format!("store-{id}"));
+        (self.replaces, self.id) = (Some(self.id), id);
+        Ok(())
     }
 
     /// Ends it in order.

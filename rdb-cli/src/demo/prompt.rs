@@ -51,7 +51,8 @@ pub(super) async fn run(cluster: &mut Cluster) -> Result<(), Error> {
         .map(|store| cluster.addr(store))
         .collect();
     output::line(&format!(
-        "The cluster stays up. Type help, or use another terminal:\n  flaredb --endpoints {} -n {NAMESPACE} status\n",
+        "The cluster stays up, with stores {}. Type help, or use another terminal:\n  flaredb --endpoints {} -n {NAMESPACE} status\n",
+        listed(&cluster.ids()),
         endpoints.join(",")
     ))?;
     let mut lines = lines();
@@ -180,12 +181,7 @@ fn parse<'a>(line: &'a str, stores: &[StoreId]) -> Result<Command<'a>, String> {
             .ok()
             .and_then(StoreId::new)
             .filter(|id| stores.contains(id));
-        id.ok_or_else(|| {
-            format!(
-                "{text:?} is not a store; the stores are 1 to {}",
-                stores.len()
-            )
-        })
+        id.ok_or_else(|| format!("{text:?} is not a store; the stores are {}", listed(stores)))
     };
     Ok(match word.to_ascii_lowercase().as_str() {
         "" => Command::Nothing,
@@ -216,6 +212,10 @@ fn parse<'a>(line: &'a str, stores: &[StoreId]) -> Result<Command<'a>, String> {
         "quit" | "exit" => Command::Quit,
         other => return Err(format!("there is no command {other:?}; type help")),
     })
+}
+
+fn listed(stores: &[StoreId]) -> String {
+    Vec::from_iter(stores.iter().map(StoreId::to_string)).join(", ")
 }
 
 /// Lines of stdin, read on a thread of their own: a read that nothing interrupts must not keep the
@@ -267,7 +267,7 @@ mod tests {
             ("get", "get KEY"),
             ("get k 4", "not a store"),
             ("kill", "not a store"),
-            ("kill 0", "1 to 3"),
+            ("kill 0", "1, 2, 3"),
             ("kill all", "not a store"),
             ("switch cart", "switch NAME strong"),
             ("switch cart weak", "or switch NAME eventual"),

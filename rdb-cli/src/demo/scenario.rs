@@ -6,6 +6,7 @@ use super::cluster::Cluster;
 use super::failed;
 use super::load::{self, CLIENTS, NAMESPACE};
 use super::partition::{self, Isolated};
+use super::replacement;
 use super::screen::{Screen, grouped, spent};
 use super::switching::{self};
 use super::view::View;
@@ -46,6 +47,7 @@ pub(super) async fn run(
     let (isolated, cart) =
         isolate_the_leader(screen, cluster, &client, &load, phase, leaderless).await?;
     let switched = switching::there_and_back(screen, cluster, phase).await?;
+    let replaced = replacement::replace_a_store(screen, cluster, &load).await?;
     screen.doing("stopping the clients");
     let history = load.stop().await?;
     screen.doing("comparing the stores");
@@ -71,6 +73,7 @@ pub(super) async fn run(
         isolated,
         cart,
         switched,
+        replaced,
         quorum_timeout: Config::default().consistency.quorum_timeout,
         leader_lost,
         replicas,

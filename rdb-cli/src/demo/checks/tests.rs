@@ -208,6 +208,17 @@ fn good() -> Evidence {
         },
         cart: good_cart(),
         switched: good_switches(),
+        replaced: Replaced {
+            took: MS * 2500,
+            writes: 40,
+            acknowledged: names(&["order/1"]),
+            found: Ok(names(&["order/1", "order/2"])),
+            carts: [3, 4].map(|store| Replica {
+                name: format!("store {store}"),
+                digest: Ok(()),
+                scan: replica(store, "").scan,
+            }),
+        },
         quorum_timeout: MS * 2000,
         leader_lost: Some(MS * 400),
         replicas: vec![replica(1, "aa"), replica(2, "aa"), replica(3, "aa")],
@@ -297,6 +308,11 @@ fn every_promise_can_break() {
         (|e| e.replicas[1].scan = Err("gone".into()), "gone"),
         (|e| e.replicas[1].scan.as_mut().unwrap().clear(), "store 2"),
         (|e| e.replicas.truncate(1), "1"),
+        (|e| e.replaced.found = Ok(names(&["order/2"])), "order/1"),
+        (|e| e.replaced.found = Err("gone".into()), "gone"),
+        (|e| e.replaced.carts[1].scan = Ok(Vec::new()), "store 4"),
+        (|e| e.replaced.writes = 0, "during the replacement"),
+        (|e| e.replaced.acknowledged.clear(), "proves nothing"),
     ];
     for (number, (spoil, word)) in table.iter().enumerate() {
         let mut evidence = good();
