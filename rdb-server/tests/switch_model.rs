@@ -15,7 +15,7 @@
 //!
 //! Production code under test:
 //! - [`rdb_server::peer::switch::SwitchMachine`] queries replicas and proposes steps;
-//! - `rdb_server::store::membership::steps` chooses the steps of a join or a removal;
+//! - [`rdb_region::member_steps`] chooses the steps of a join or a removal;
 //! - [`rdb_region::switching`] applies steps, validates replicas and distinguishes eventual periods;
 //! - [`rdb_region::eventual::Reports`] determines which writes are causally stable;
 //! - [`rdb_region::eventual::EventualState`] decides what may be merged, how collection advances the GC watermark,
@@ -46,6 +46,8 @@ mod joins;
 mod leader;
 #[path = "switch_model/log.rs"]
 mod log;
+#[path = "switch_model/membership.rs"]
+mod membership;
 #[path = "switch_model/model.rs"]
 mod model;
 #[path = "switch_model/properties.rs"]
@@ -61,16 +63,7 @@ mod switches;
 #[path = "switch_model/world.rs"]
 mod world;
 
-/// The server's choice of membership steps. It is private to the server, so it is compiled here, with its unit tests.
-#[path = "../src/store/membership"]
-mod server {
-    #[path = "../../../tests/switch_model/membership.rs"]
-    pub mod membership;
-    pub mod steps;
-}
-
 use rules::Rule;
-use server::membership;
 use stateright::{Checker, Expectation, HasDiscoveries, Model};
 use std::fmt::Debug;
 use std::hash::Hash;

@@ -1,16 +1,16 @@
-//! Membership transitions in the switch model, which runs [`steps::next`] in place of the reconciliation loop.
+//! Membership transitions in the switch model, which runs [`member_steps::next`] in place of the reconciliation loop.
 //!
 //! The leader chooses a step from its applied state. The proposal enters the log at any later time, so it races with
 //! the steps of a seal.
 
-use super::steps::{self, Health, Region, Step};
-use crate::log::{Entry, Role};
-use crate::model::SwitchModel;
-use crate::rules::Rule;
-use crate::world::{NAMESPACE, Proposal, STORES, Set, World, replica, store};
+use super::log::{Entry, Role};
+use super::model::SwitchModel;
+use super::rules::Rule;
+use super::world::{NAMESPACE, Proposal, STORES, Set, World, replica, store};
 use rdb_proto::raft::{MemberState, RegionDescriptor, StoreRow};
 use rdb_raft::{Membership, StoredMembership};
 use rdb_region::Summary;
+use rdb_region::member_steps::{self, Health, Region, Step};
 use rdb_region::meta::MetaState;
 use rdb_region::state::RegionState;
 use rdb_types::StoreId;
@@ -40,8 +40,8 @@ impl World {
 
     /// The replicas that the leader would find caught up. `None` while it cannot take a step.
     ///
-    /// The leader polls the replicas and then reads its own state, so a seal may progress in between. A poll is only
-    /// known to be later than the previous membership step.
+    /// The leader reads its own state first and measures the replicas against it. In the opposite order, a seal may
+    /// progress in between, and a poll is only known to be later than the previous membership step.
     pub fn caught_up(&self, model: &SwitchModel) -> Option<Set> {
         let is_step = |entry: &Entry| matches!(entry, Entry::Member { .. } | Entry::Retire { .. });
         let is_busy = self.proposals.iter().any(|it| is_step(&it.entry));
@@ -49,7 +49,10 @@ impl World {
             return None;
         }
         let steps = self.log.places().filter(|(_, place)| is_step(&place.entry));
-        let polled = steps.last().map_or(0, |(index, _)| index);
+        let polled = match model.rules.keep(Rule::PollAfterRead) {
+            true => self.log.end(),
+            false => steps.last().map_or(0, |(index, _)| index),
+        };
         let caught_up = (0..STORES).filter(|me| {
             let mine = self.written(*me);
             !mine.blank && mine.applied >= polled || !model.rules.keep(Rule::RemoveAfterCatchUp)
@@ -67,7 +70,7 @@ impl World {
             replica: replica(store),
             role,
         };
-        let entry = match steps::next(&self.tables(model), &region).step {
+        let entry = match member_steps::next(&self.tables(model), &region).step {
             Some(Step::AddLearner(store) | Step::Demote(store)) => member(store, Role::Learner),
             Some(Step::Promote(store)) => member(store, Role::Voter),
             Some(Step::RemoveLearner(store)) => member(store, Role::Removed),

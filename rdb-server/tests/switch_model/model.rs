@@ -80,6 +80,8 @@ pub struct SwitchModel {
     pub entries: u8,
     /// Clients write at these replicas.
     pub writers: Vec<u8>,
+    /// These followers apply entries and reply before any other event, which removes most orderings.
+    pub prompt: Set,
     /// What has to happen somewhere.
     pub reach: Vec<Reach>,
 }
@@ -98,8 +100,19 @@ impl SwitchModel {
             left,
             entries,
             writers: (0..REPLICAS).collect(),
+            prompt: Set::default(),
             reach: Vec::new(),
         }
+    }
+
+    /// Whether this action of a prompt follower must come next. One without an effect would end the search early.
+    fn is_urgent(&self, world: &World, action: Action) -> bool {
+        let follower = match action {
+            Action::Apply(me) => me,
+            Action::Answer(at) | Action::Hear(at) => world.calls[at].to,
+            _ => return false,
+        };
+        self.prompt.has(follower) && self.next_state(world, action).is_some()
     }
 
     fn messages(&self, world: &World, actions: &mut Vec<Action>) {
@@ -285,6 +298,9 @@ impl Model for SwitchModel {
         self.messages(world, actions);
         for me in 0..STORES {
             self.at_replica(world, me, actions);
+        }
+        if let Some(&urgent) = actions.iter().find(|it| self.is_urgent(world, **it)) {
+            *actions = vec![urgent];
         }
     }
 

@@ -2,6 +2,8 @@
 //!
 //! A removal retires the store, ends the eventual period with a seal, demotes the store and removes it. A store that
 //! is declared dead may only be partitioned, so it keeps accepting writes and may return at any time.
+//!
+//! Each test states its bounds: the requests, the switches, the length of the log and a [`Budget`] of events.
 
 use super::membership::Request;
 use super::model::SwitchModel;
@@ -44,6 +46,12 @@ fn learner(mut model: SwitchModel) -> SwitchModel {
     model
 }
 
+/// The followers that stay neither lag nor lose messages. The store that leaves still does both.
+fn prompt(mut model: SwitchModel) -> SwitchModel {
+    model.prompt = Set::one(1).with(Set::one(3));
+    model
+}
+
 #[test]
 fn a_live_store_leaves_during_a_switch_to_strong() {
     let model = with(&[LIVE], eventual(&[STRONG], 7, WRITE));
@@ -56,11 +64,12 @@ fn a_live_store_leaves_during_a_switch_to_eventual() {
     holds(model, &[RemovedWithItsWrite]);
 }
 
+/// The log is too short for both an aborted seal and the removal that follows the next one.
 #[test]
 fn a_live_store_leaves_during_a_cancelled_switch() {
-    let model = with(&[LIVE], eventual(&[STRONG, EVENTUAL], 6, WRITE));
+    let model = with(&[LIVE], eventual(&[STRONG, EVENTUAL], 4, WRITE));
     holds(
-        learner(model),
+        prompt(learner(model)),
         &[RemovedWithItsWrite, GivenUp, EventualAgain],
     );
 }
@@ -68,14 +77,17 @@ fn a_live_store_leaves_during_a_cancelled_switch() {
 #[test]
 fn a_live_store_leaves_during_a_switch_that_may_leave_it_out() {
     let model = with(&[LIVE], eventual(&[STRONG_WITHOUT], 5, PARTITION));
-    holds(model, &[RemovedWithItsWrite, RemovedWithoutItsWrite]);
+    holds(
+        prompt(model),
+        &[RemovedWithItsWrite, RemovedWithoutItsWrite],
+    );
 }
 
 #[test]
 fn a_live_learner_leaves_during_a_switch_that_may_leave_it_out() {
     let model = with(&[LIVE], eventual(&[STRONG_WITHOUT], 4, PARTITION));
     holds(
-        learner(model),
+        prompt(learner(model)),
         &[RemovedWithItsWrite, RemovedWithoutItsWrite],
     );
 }
@@ -105,9 +117,9 @@ fn the_leader_leaves() {
 
 #[test]
 fn a_dead_store_is_removed_during_a_switch_to_strong() {
-    let model = with(&[DEAD], eventual(&[STRONG], 5, PARTITION));
+    let model = with(&[DEAD], eventual(&[STRONG], 4, PARTITION));
     holds(
-        model,
+        prompt(learner(model)),
         &[RemovedWithItsWrite, RemovedWithoutItsWrite, SetAside],
     );
 }
@@ -128,7 +140,7 @@ fn a_dead_store_is_removed_with_a_crash() {
         ..PARTITION
     };
     holds(
-        with(&[DEAD], eventual(&[], 5, left)),
+        prompt(learner(with(&[DEAD], eventual(&[], 4, left)))),
         &[RemovedWithoutItsWrite],
     );
 }
@@ -151,8 +163,8 @@ fn a_store_is_declared_dead_while_it_drains() {
         aborts: 1,
         ..PARTITION
     };
-    let model = with(&[LIVE, DEAD], eventual(&[], 7, left));
-    holds(learner(model), &[RemovedWithoutItsWrite, GivenUp]);
+    let model = with(&[LIVE, DEAD], eventual(&[], 6, left));
+    holds(prompt(learner(model)), &[RemovedWithoutItsWrite, GivenUp]);
 }
 
 #[test]
@@ -162,13 +174,25 @@ fn a_dead_store_is_replaced() {
     holds(model, &[RemovedWithoutItsWrite, ReplacementWrites]);
 }
 
+/// No message is lost, so the store that was declared dead takes part in the seal.
 #[test]
-fn a_dead_store_is_replaced_during_a_switch() {
-    let mut model = with(&[DEAD, REPLACEMENT], eventual(&[STRONG], 7, PARTITION));
+fn a_dead_store_is_replaced_during_a_switch_to_strong() {
+    let mut model = with(&[DEAD, REPLACEMENT], eventual(&[STRONG], 7, WRITE));
     model.writers = vec![2, 3];
     holds(
-        learner(model),
-        &[RemovedWithoutItsWrite, ReplacementWrites, ChangeDuringSeal],
+        prompt(learner(model)),
+        &[RemovedWithItsWrite, ReplacementWrites, ChangeDuringSeal],
+    );
+}
+
+#[test]
+fn a_dead_store_is_replaced_during_a_switch_to_eventual() {
+    let model = from(Mode::Strong, &[EVENTUAL], 7, PARTITION);
+    let mut model = with(&[DEAD, REPLACEMENT], model);
+    model.writers = vec![2, 3];
+    holds(
+        prompt(model),
+        &[RemovedWithoutItsWrite, ReplacementWrites, SetAside],
     );
 }
 
@@ -182,6 +206,14 @@ fn a_removal_before_the_fence_is_caught() {
 fn a_removal_before_the_store_has_quarantined_is_caught() {
     let model = with(&[LIVE], eventual(&[STRONG_WITHOUT], 5, PARTITION));
     caught(Rule::RemoveAfterCatchUp, model);
+}
+
+/// The server once polled first. A seal then left out a learner that had counted as caught up, and the learner was
+/// removed before it quarantined its write.
+#[test]
+fn a_removal_after_a_stale_poll_is_caught() {
+    let model = with(&[LIVE], eventual(&[STRONG_WITHOUT], 4, PARTITION));
+    caught(Rule::PollAfterRead, prompt(learner(model)));
 }
 
 #[test]

@@ -49,6 +49,8 @@ pub enum Rule {
     RemoveAfterFence,
     /// A drained store stays a member until it has applied the fence, and so has quarantined any excess.
     RemoveAfterCatchUp,
+    /// The leader polls the replicas after it reads the state from which it chooses a membership step.
+    PollAfterRead,
     /// A retired store rejects eventual writes, also in later periods.
     RetiredRejectsWrites,
     /// Retiring a store during a seal also makes a fence due, because that seal may abort.
