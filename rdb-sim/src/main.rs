@@ -534,11 +534,12 @@ fn one_bug(seeds: u64, bug: Bug, first: Option<u64>, size: &Size) -> std::io::Re
     match &caught {
         Some(report) if !sound => {
             println!(
-                "{:<28} {:>6}  BROKEN without the bug, too: rdb-sim run --seed {} --seconds {}",
+                "{:<28} {:>6}  BROKEN without the bug, too: rdb-sim run --seed {} --seconds {}{}",
                 name(bug),
                 "none",
                 report.seed,
-                size.seconds
+                size.seconds,
+                if size.members { " --members" } else { "" }
             );
         }
         Some(report) => {

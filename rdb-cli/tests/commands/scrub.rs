@@ -89,6 +89,7 @@ async fn the_advice_of_status_repairs_a_corrupt_store() {
     )
     .await;
     let before = records(&client(&cluster), "default").await;
+    settle(&cluster, 1).await;
     flip_bit(cluster.node(1).data_dir(), &value[4000..4016])
         .await
         .unwrap();

@@ -446,7 +446,21 @@ impl Eventual {
         peer_request::Body,
     > {
         let shared = self.0.clone();
+        let is_removed = || {
+            let cell = &shared.core.cell;
+            cell.with(|it| it.retired.contains(&from) && !it.members().all.contains(&from))
+        };
         match request {
+            // Garbage collection no longer waits for that store, so it could not catch up correctly.
+            peer_request::Body::Reports(_) | peer_request::Body::CompareRange(_)
+                if is_removed() =>
+            {
+                let error = Error::new(
+                    Reason::Refused,
+                    format!("store {from} is no longer a replica"),
+                );
+                Ok(Box::pin(async move { Err(error) }))
+            }
             peer_request::Body::PushOrigins(push) => {
                 let (reply, answer) = oneshot::channel();
                 let slots = shared.pushed.take(1, push.encoded_len()).ok();

@@ -5,7 +5,7 @@
 //!
 //! Invariant: each outage is logged once when it begins and once when it ends.
 
-use rdb_proto::raft::StoreRow;
+use rdb_proto::raft::{MemberState, StoreRow};
 use rdb_types::StoreId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -46,7 +46,8 @@ impl Neighbours {
                 changes.push((*store, Change::Member));
             }
             let age = age(*store);
-            if age > SILENCE {
+            // A joining store may not have been contacted yet.
+            if age > SILENCE && row.state() != MemberState::Joining {
                 if self.silent.insert(*store) {
                     changes.push((*store, Change::Silent(age)));
                 }
