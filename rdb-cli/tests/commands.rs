@@ -843,15 +843,20 @@ fn manual_pages() {
 /// What bash offers for the last of these words. Called as bash calls it, in a directory with one file.
 fn bash_offers(words: &[&str]) -> Vec<String> {
     let script = run("x:1", &["completion", "bash"]);
-    let dir = tempfile::tempdir().unwrap();
+    let (dir, file) = (
+        tempfile::tempdir().unwrap(),
+        tempfile::NamedTempFile::new().unwrap(),
+    );
     std::fs::write(dir.path().join("a-file"), "").unwrap();
     // `complete` exists; `compopt` works only while a person presses tab.
     let mut asked = String::from("compopt() { :; }\n");
     asked += script.out();
     asked += "\nCOMP_WORDS=(\"$@\"); COMP_CWORD=$(($# - 1)); COMPREPLY=()\n";
     asked += "_flaredb flaredb \"${@: -1}\" \"${@: -2:1}\"\nprintf '%s\\n' \"${COMPREPLY[@]}\"\n";
+    std::fs::write(&file, asked).unwrap();
     let output = Command::new("bash")
-        .args(["--norc", "-c", &asked, "bash", "flaredb"])
+        .arg(file.path())
+        .arg("flaredb")
         .args(words)
         .current_dir(dir.path())
         .output()

@@ -76,6 +76,9 @@ const ALL_KEYS: &[&str] = &[
     "store.shutdown_delay",
     "cluster.name",
     "cluster.peers",
+    "cluster.join",
+    "cluster.replace",
+    "cluster.non_voting",
     "consistency.default_mode",
     "consistency.quorum_timeout",
     "consistency.request_timeout",
@@ -178,6 +181,9 @@ shutdown_delay = "20s"
 
 [cluster]
 name = "prod"
+join = ["db1.example:6000"]
+replace = 9
+non_voting = true
 bootstrap_split = ["2/m", "3/"]
 peers = { 1 = "db1.example:6000", 2 = "db2.example:6000", 3 = "[::1]:6000" }
 

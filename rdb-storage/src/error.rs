@@ -20,8 +20,8 @@ pub enum StorageError {
     },
     /// Bytes on disk are not what was written.
     #[error(
-        "stored data is corrupt ({at}): {detail}; replace this store, as `flaredb status` \
-         describes. Never start it from an older copy, which would lack acknowledged writes. \
+        "stored data is corrupt ({at}): {detail}; replace this store with a new \
+         one. Never start it from an older copy, which would lack acknowledged writes. \
          The other stores keep serving as long as they form a majority"
     )]
     Corruption {

@@ -87,8 +87,17 @@ async fn open(engine: &Arc<MemoryEngine>, spool: &MemorySpool) -> io::Result<Reg
     .await
 }
 
+async fn install(
+    machine: &mut RegionMachine,
+    meta: &SnapshotMeta,
+    data: SnapshotData,
+) -> io::Result<()> {
+    machine.install_snapshot(meta, data).await?;
+    machine.finish_install().await
+}
+
 #[tokio::test]
-async fn a_crash_at_any_moment_leaves_the_old_region_or_leads_to_the_new_one() {
+async fn an_accepted_snapshot_is_installed_despite_a_crash_at_any_moment() {
     let source = region(10, b'n', log_id(2, 90));
     let (mut after_batches, mut interrupted) = (0, 0);
     loop {
@@ -96,12 +105,13 @@ async fn a_crash_at_any_moment_leaves_the_old_region_or_leads_to_the_new_one() {
         let old = rows(engine.as_ref());
         let spool = MemorySpool::default();
         let mut machine = open(&engine, &spool).await.unwrap();
-        // The last sync fails, so that nothing of the filling is safe; the crash keeps what it likes.
-        engine.fail_next_sync();
-        let installed = machine
+        let accepted = machine
             .install_snapshot(&meta(log_id(2, 90)), frozen(&source))
             .await;
-        assert!(installed.is_err());
+        accepted.unwrap();
+        // The last sync fails, so that nothing of the filling is safe; the crash keeps what it likes.
+        engine.fail_next_sync();
+        assert!(machine.finish_install().await.is_err());
         assert_eq!(
             machine.cell().with(|summary| summary.installs) % 2,
             1,
@@ -116,11 +126,7 @@ async fn a_crash_at_any_moment_leaves_the_old_region_or_leads_to_the_new_one() {
 
         let machine = open(&engine, &spool).await.unwrap();
         let now = rows(engine.as_ref());
-        let expected = if after_batches == 0 {
-            (7, old)
-        } else {
-            (90, rows(source.as_ref()))
-        };
+        let expected = (90, rows(source.as_ref()));
         assert!(
             (machine.cell().applied_index(), now) == expected,
             "after {after_batches} of {batches} batches"
@@ -145,9 +151,7 @@ async fn a_snapshot_that_is_none_of_this_region_changes_nothing() {
     let spool = MemorySpool::default();
     let mut machine = open(&engine, &spool).await.unwrap();
     // It says that it ends elsewhere.
-    let wrong_end = machine
-        .install_snapshot(&meta(log_id(2, 91)), frozen(&source))
-        .await;
+    let wrong_end = install(&mut machine, &meta(log_id(2, 91)), frozen(&source)).await;
     assert!(wrong_end.is_err());
     assert!(rows(engine.as_ref()) == old);
     // It holds a row of another region.
@@ -161,8 +165,7 @@ async fn a_snapshot_that_is_none_of_this_region_changes_nothing() {
         .unwrap();
     let foreign = SnapshotData::Frozen(FrozenSnapshot::new("f", source.snapshot(), ranges));
     assert!(
-        machine
-            .install_snapshot(&meta(log_id(2, 90)), foreign)
+        install(&mut machine, &meta(log_id(2, 90)), foreign)
             .await
             .is_err()
     );
@@ -223,9 +226,7 @@ async fn what_this_replica_held_of_a_namespace_that_was_deleted_goes_with_it() {
         if crash {
             engine.fail_next_sync();
         }
-        let installed = machine
-            .install_snapshot(&meta(log_id(2, 90)), frozen(&source))
-            .await;
+        let installed = install(&mut machine, &meta(log_id(2, 90)), frozen(&source)).await;
         assert_eq!(installed.is_err(), crash);
         if crash {
             drop(machine);
@@ -296,9 +297,7 @@ async fn answers_stay_good_where_nothing_was_set_aside() {
         let engine = region(2, b'o', log_id(1, 7));
         write(&engine, &here, &EventualState::default());
         let mut machine = open(&engine, &MemorySpool::default()).await.unwrap();
-        let installed = machine
-            .install_snapshot(&meta(log_id(2, 90)), frozen(&source))
-            .await;
+        let installed = install(&mut machine, &meta(log_id(2, 90)), frozen(&source)).await;
         installed.unwrap();
         let ids = KeyRange::prefix(&layout::request_id(
             own::beside(RegionId(2)),

@@ -76,7 +76,7 @@ pub struct Cli {
     /// With --join: first remove this dead store. Eventual writes that only it held are lost
     #[arg(long, value_name = "ID", help_heading = "Cluster")]
     pub replace: Option<String>,
-    /// With --join: hold a replica but do not vote, as at a remote site
+    /// With --join: hold a replica but do not vote, as at a remote site [default: false]
     #[arg(long, help_heading = "Cluster")]
     pub non_voting: bool,
     /// For tests: split the keyspace at this key during bootstrap (repeatable)

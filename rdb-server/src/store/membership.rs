@@ -132,10 +132,15 @@ impl StoreCore {
         let statuses = self.stores().statuses(&self.namespaces.tables()).await;
         let tables = self.namespaces.refresh(deadline).await?;
         region.is_sealing = self.region(peer).is_sealing;
+        let regions = self.manager.peers().len();
         for (store, status) in statuses {
-            region
-                .health
-                .insert(store, health(status.ok().as_ref(), peer.id(), index));
+            let health = match status {
+                Err(_) => Health::Unreachable,
+                // A store runs this loop only once all its regions are open, so it must not be able to lead before.
+                Ok(status) if status.regions.len() < regions => Health::Resyncing,
+                Ok(status) => health(&status, peer.id(), index),
+            };
+            region.health.insert(store, health);
         }
         let next = steps::next(&tables, &region);
         peer.set_member_waits(next.waits);
@@ -253,10 +258,7 @@ async fn retire(
     }
 }
 
-fn health(status: Option<&StoreStatus>, region: RegionId, index: u64) -> Health {
-    let Some(status) = status else {
-        return Health::Unreachable;
-    };
+fn health(status: &StoreStatus, region: RegionId, index: u64) -> Health {
     match status
         .regions
         .iter()

@@ -220,8 +220,9 @@ pub(super) async fn guard(
     if verdict == Verdict::Proceed {
         return Ok(next.run(request).await);
     }
+    let names_a_store = request.uri().path().starts_with("/v1/members/");
     let call = HttpRequest::of(&api, request).map_err(reject)?;
-    if !call.namespace.is_empty() {
+    if !call.namespace.is_empty() && !names_a_store {
         let found = api
             .describe_namespace(&call.context(), &call.namespace)
             .await;
