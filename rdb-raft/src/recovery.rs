@@ -18,6 +18,8 @@ pub struct LogEnd {
     pub next_index: u64,
     /// The highest term that the replica has seen.
     pub term: u64,
+    /// The term of the last entry.
+    pub last_term: u64,
 }
 
 /// Finds the end of a region's log.
@@ -28,6 +30,7 @@ pub fn log_end(view: &dyn View, region: RegionId) -> Result<LogEnd, StorageError
     Ok(LogEnd {
         next_index: next_index(stored.last),
         term: voted.max(logged).unwrap_or(0),
+        last_term: logged.unwrap_or(0),
     })
 }
 

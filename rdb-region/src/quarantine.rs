@@ -22,7 +22,8 @@ use rdb_types::{GlobalKey, NamespaceId, Record, RegionId, Timestamp, VersionVect
 const BATCH_BYTES: usize = 4 << 20;
 
 /// Why a write is in the list.
-const REASON: &str = "it was not exchanged before the namespace became strong without this store";
+const REASON: &str =
+    "it was not exchanged before a switch to strong or a removal went ahead without this store";
 
 /// Scans for writes beyond a fence, one batch at a time.
 pub(crate) struct FenceScan {

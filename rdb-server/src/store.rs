@@ -214,6 +214,7 @@ impl StoreCore {
         let roster = stored_roster(engine.as_ref())?;
         let list = match &plan {
             Some(plan) => {
+                joining::check_not_alone(plan, roster.as_ref(), &config, &member)?;
                 if !peers.is_empty() {
                     same_members(plan, roster.as_ref(), &first_members(me, &peers))?;
                 }

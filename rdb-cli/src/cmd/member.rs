@@ -152,7 +152,7 @@ fn consequences(member: &MemberInfo, plan: &RemoveMemberResponse) -> Vec<String>
         }
         (_, true) => format!("store {id} at {address} will be drained, so no write is lost"),
         (_, false) => format!(
-            "store {id} at {address} was last heard at {}: eventual writes that only it holds will be lost",
+            "store {id} at {address} was last heard at {}, or earlier if the other stores started then: eventual writes that only it holds will be lost",
             text::utc(member.silent_since_ms)
         ),
     }];

@@ -56,12 +56,16 @@ impl StoppedStore {
             others,
             rejected,
             unapplied_entries,
+            log_ends,
             last_write,
             namespaces,
         } = self.disk.holdings().await?;
         let mut text = format!("Store {} of cluster {cluster_id} holds:\n", self.disk.me);
         for (name, (mode, keys)) in &namespaces {
             let _ = writeln!(text, "  {name}: {keys} keys ({mode})");
+        }
+        for (term, index) in log_ends {
+            let _ = writeln!(text, "  log of strong writes: term {term}, index {index}");
         }
         let newest = match last_write {
             Timestamp::ZERO => "none".to_owned(),
@@ -72,7 +76,7 @@ impl StoppedStore {
         };
         let _ = writeln!(
             text,
-            "  newest write: {newest}\n  unapplied log entries: {unapplied_entries}"
+            "  newest eventual write: {newest}\n  unapplied log entries: {unapplied_entries}"
         );
         if let Some(why) = rejected {
             let _ = writeln!(text, "This directory cannot start as it is: {why}");
@@ -88,7 +92,7 @@ impl StoppedStore {
         if !others.is_empty() {
             let _ = writeln!(
                 text,
-                "The other members ({}) can never rejoin. If several stores survive, recover only the one with the newest write, and keep the rest stopped.",
+                "The other members ({}) can never rejoin. If several stores survive, recover only the one whose log has the highest term, then the highest index. Keep the rest stopped; `flaredb member unreplicated` lists their eventual writes.",
                 others.join(", ")
             );
         }

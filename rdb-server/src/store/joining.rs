@@ -96,6 +96,27 @@ pub(crate) fn same_members(
     )))
 }
 
+/// Rejects `--join` on a directory that formed its own cluster. It would be ignored, and the store would look ready.
+pub(super) fn check_not_alone(
+    plan: &ClusterPlan,
+    roster: Option<&Roster>,
+    config: &Config,
+    me: &Member,
+) -> Result<(), StartError> {
+    let is_alone = plan
+        .members
+        .iter()
+        .all(|member| member.store_id == me.store_id)
+        && !roster.is_some_and(|roster| roster::has_changed(plan, roster));
+    if !is_alone || config.cluster.join.is_empty() || config.cluster.join.contains(&me.address) {
+        return Ok(());
+    }
+    Err(StartError::Disk(format!(
+        "--join needs an empty directory, but this one was started without it and is a cluster of its own ({}): use an empty directory to join, or omit --join to keep its data",
+        plan.cluster_id
+    )))
+}
+
 /// The regions that a cluster starts with: the meta region, and the data regions between the splits.
 fn first_regions(config: &Config) -> Vec<RegionDescriptor> {
     let data_start = GlobalKey::namespace_start(NamespaceId::DEFAULT);

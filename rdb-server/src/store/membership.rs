@@ -59,7 +59,7 @@ impl StoreCore {
             tracing::warn!(
                 replaced = id.get(),
                 last_heard = %humantime::format_rfc3339_millis(since),
-                "replacing a store: eventual writes that only it held when it was last heard, and any that it accepted later, are lost"
+                "replacing a store: eventual writes that only it held when it was last heard (or earlier, if the other stores started then), and any that it accepted later, are lost"
             );
         }
     }

@@ -47,7 +47,9 @@ pub struct Holdings {
     pub rejected: Option<String>,
     /// Log entries that it has not applied.
     pub unapplied_entries: u64,
-    /// The timestamp of the newest write that it has applied.
+    /// The term and index at which each data region's log ends. The highest holds the most strong writes.
+    pub log_ends: Vec<(u64, u64)>,
+    /// The timestamp of the newest eventual write that it has applied.
     pub last_write: Timestamp,
     /// Mode and number of keys, by name.
     pub namespaces: BTreeMap<String, (Mode, u64)>,
@@ -99,6 +101,7 @@ impl Survivor {
                 .collect(),
             rejected: Some(refused).filter(|why| !why.is_empty()),
             unapplied_entries: 0,
+            log_ends: Vec::new(),
             last_write: Timestamp::ZERO,
             namespaces: BTreeMap::new(),
         };
@@ -106,19 +109,23 @@ impl Survivor {
         // The meta region comes first.
         for descriptor in &plan.regions {
             let region = RegionId(descriptor.id);
-            let summary = self.open(descriptor).await?.cell().with(Summary::clone);
+            let machine = self.open(descriptor).await?;
+            let summary = machine.cell().with(Summary::clone);
             let end = recovery::log_end(self.engine.as_ref(), region)?;
             holdings.unapplied_entries += end.next_index.saturating_sub(summary.applied_index + 1);
             if let Some(meta) = summary.meta {
                 tables = meta;
                 continue;
             }
+            let applied = machine
+                .applied()
+                .map(|id| (wire::log_id_to_wire(&id).term, id.index));
+            holdings
+                .log_ends
+                .extend(applied.max(Some((end.last_term, end.next_index.saturating_sub(1)))));
             for (id, state) in &summary.namespaces {
                 let own = EventualState::load(region, *id, self.engine.as_ref())?;
-                holdings.last_write = holdings
-                    .last_write
-                    .max(summary.last_stamp)
-                    .max(own.last_stamp);
+                holdings.last_write = holdings.last_write.max(own.last_stamp);
                 let name = tables.namespaces.get(id).map(|row| row.name.clone());
                 let name = name.unwrap_or_else(|| format!("recovered-{id}"));
                 let (_, keys) = holdings.namespaces.entry(name).or_insert((state.mode, 0));

@@ -281,3 +281,18 @@ async fn a_store_that_missed_the_replacement_of_all_others_catches_up() {
     holds(&cart(&cluster, sleeper).await, "later", Some("2")).await;
     holds(&cart(&cluster, sleeper).await, "replicated", Some("1")).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_directory_that_formed_its_own_cluster_does_not_ignore_join() {
+    let (mut cluster, other) = (Cluster::start(1, &[]).await, Port::take().unwrap());
+    cluster.stop(0).await;
+    cluster
+        .node_mut(0)
+        .set_flag("--join", &other.addr().to_string());
+    cluster.launch(0);
+    assert!(
+        rejection(&mut cluster, 0)
+            .await
+            .contains("a cluster of its own")
+    );
+}

@@ -82,3 +82,29 @@ async fn a_survivor_becomes_a_new_cluster_that_the_old_members_cannot_disturb() 
         .await
         .unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_report_ranks_survivors_by_their_strong_writes() {
+    let mut cluster = Cluster::start(1, &CART).await;
+    let stale = join(&mut cluster, 0, &["--non-voting"]).await;
+    cluster.stop(stale).await;
+    put(&Plain::on(&cluster, 0).await, "late", "1").await;
+    cluster.kill(0);
+    cluster.launch(stale);
+    let accepts = async || cluster.report(stale, DATA).await;
+    eventually(START, "the store serves", accepts).await;
+    put(&cart(&cluster, stale).await, "newest", "1").await;
+    cluster.kill(stale);
+
+    let log_end = async |store| {
+        let report = recover(&cluster, store, &[]).await.stdout;
+        let line = report
+            .lines()
+            .find(|line| line.contains("log of strong writes"))
+            .unwrap();
+        line.split([' ', ','])
+            .filter_map(|word| word.parse().ok())
+            .collect::<Vec<u64>>()
+    };
+    assert!(log_end(0).await > log_end(stale).await);
+}

@@ -140,8 +140,14 @@ impl View {
                     "Eventual writes that only a missing store holds are quarantined when it returns"
                 }
             };
+            let is_leaving = self.tables.member(store)?.state() == MemberState::Leaving;
+            let cannot = if is_leaving {
+                "its removal is in progress, but cannot"
+            } else {
+                "cannot"
+            };
             return Err(refused(format!(
-                "cannot drain store {store}, because {} not respond: start the missing stores, or pass --accept-missing. {effect}",
+                "{cannot} drain store {store}, because {} not respond: start the missing stores, or pass --accept-missing. {effect}",
                 named(&missing)
             )));
         }

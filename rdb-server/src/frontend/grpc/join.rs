@@ -38,7 +38,7 @@ pub(crate) fn join_client(dial: Arc<dyn Dial>) -> SendJoin {
                     "that store's release cannot add members: upgrade all stores first".to_owned(),
                 ),
                 Err(status) => Err(format!(
-                    "{} (expected a store's gRPC port)",
+                    "no store's gRPC port responds there ({})",
                     explain(&status)
                 )),
             }

@@ -55,7 +55,7 @@ impl Verdict {
             (true, _) => ": `flaredb member list` shows its progress".to_owned(),
             (false, MemberState::Joining) => {
                 format!(
-                    " and unreachable, which blocks switches to strong: start it again, or run `flaredb member remove {id}`"
+                    " and unreachable, which blocks switches to strong: start it again, correct its --advertise-addr, or run `flaredb member remove {id}`"
                 )
             }
             (false, _) => {

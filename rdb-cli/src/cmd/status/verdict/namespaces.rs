@@ -251,7 +251,7 @@ pub(super) fn of_conflicts(answer: &ClusterStatusResponse) -> Findings {
             Kind::Conflicts,
             format!(
                 "namespace {0} lists {listed} writes that lost to concurrent ones or were \
-                 quarantined by a switch{pushed_out}: use `flaredb conflicts {0}` to list or \
+                 quarantined by a switch or a removal{pushed_out}: use `flaredb conflicts {0}` to list or \
                  restore them",
                 row.name
             ),
