@@ -79,6 +79,7 @@ fn the_example_file_names_every_key() {
 #[test]
 fn every_key_has_a_flag_or_is_named_in_the_help() {
     let help = Cli::command().render_long_help().to_string();
+    let help = help.replace('\n', " ");
     for key in ALL_KEYS {
         let (section, name) = key.rsplit_once('.').expect("a dotted key");
         let plain = format!("--{} ", name.replace('_', "-"));
