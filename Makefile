@@ -9,7 +9,7 @@
 
 .DEFAULT_GOAL := help
 .PHONY: help setup build release install up down demo test verify fix bench openapi api-check upgrade-check
-.PHONY: sim sim-build sim-three sim-others sim-bugs sim-search chaos chaos-build chaos-short deb deb-test clean
+.PHONY: sim sim-build sim-three sim-others sim-bugs sim-search chaos chaos-build chaos-short fuzz deb deb-test clean
 
 PREFIX ?= $(HOME)/.local
 # Some shells do not expand the tilde in PREFIX=~/dir.
@@ -104,9 +104,12 @@ chaos-build:
 chaos: chaos-build ## inject faults into real stores and check the client histories (MINUTES=10)
 	"$(bin)/rdb-chaos" run --minutes $(or $(MINUTES),10) $(ARGS)
 
-chaos-short: chaos-build ## run the control experiments, then each fault once from a fixed seed
+chaos-short: chaos-build ## run the control experiments, then each fault once with TLS and auth
 	"$(bin)/rdb-chaos" control --etcd-if-installed $(ARGS)
-	"$(bin)/rdb-chaos" run --seed 3 --rounds 15 --longest 5 --patience 5 $(ARGS)
+	"$(bin)/rdb-chaos" run --seed 3 --rounds 15 --longest 5 --patience 5 --secure $(ARGS)
+
+fuzz: setup ## feed mutated input to each decoder (MINUTES=10 each; needs cargo-nextest)
+	FUZZ_SECONDS=$$((60 * $(or $(MINUTES),10))) cargo nextest run --workspace --profile fuzz fuzz_
 
 deb: ## build the Debian package (needs cargo-deb)
 	scripts/deb.sh

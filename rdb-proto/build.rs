@@ -5,6 +5,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "src/kv.proto",
         "src/raft_server.proto",
         "src/admin.proto",
+        "src/auth.proto",
         "src/backup.proto",
         "src/scrub.proto",
     ];

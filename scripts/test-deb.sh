@@ -137,7 +137,7 @@ inside() {
   [[ -z $(run dpkg --audit) ]]
   ok "installed with its dependencies: $(run dpkg-query -W -f '${Version} needs ${Depends}' flaredb)"
 
-  [[ $(run stat -c '%U:%G %a' /var/lib/flaredb) == 'flaredb:flaredb 750' ]]
+  [[ $(run stat -c '%U:%G %a' /var/lib/flaredb) == 'flaredb:flaredb 700' ]]
   [[ $(run getent passwd flaredb | cut -d: -f7) == */nologin ]]
   says ' /etc/flaredb/flaredb.toml ' run dpkg-query -W -f '${Conffiles}' flaredb
   [[ ! -e $root/etc/systemd/system/multi-user.target.wants/flaredb.service ]]

@@ -810,3 +810,25 @@ tests:
               summary: 'The last backup of flaredb is over 26 hours old'
               description: 'No backup of all namespaces of flaredb has completed for over 26 hours.'
               runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbbackupoverdue
+  - interval: 5m
+    input_series:
+      - series: 'flaredb_tls_expiry_timestamp_seconds{certificate="store",instance="s1:50061",job="flaredb"}'
+        values: '1213200x30'
+      - series: 'flaredb_tls_expiry_timestamp_seconds{certificate="ca",instance="s1:50061",job="flaredb"}'
+        values: '99999999x30'
+    alert_rule_test:
+      - eval_time: 30m
+        alertname: FlareDBCertificateExpiring
+        exp_alerts: []
+      - eval_time: 90m
+        alertname: FlareDBCertificateExpiring
+        exp_alerts:
+          - exp_labels:
+              certificate: 'store'
+              instance: 's1:50061'
+              job: 'flaredb'
+              severity: 'warning'
+            exp_annotations:
+              summary: 'The store certificate of s1:50061 expires within 14 days'
+              description: 'Once the store certificate of s1:50061 has expired, no client or store can connect to it.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbcertificateexpiring

@@ -304,3 +304,11 @@ groups:
           summary: 'The last backup of {{ $labels.job }} is over 26 hours old'
           description: 'No backup of all namespaces of {{ $labels.job }} has completed for over 26 hours.'
           runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbbackupoverdue
+      - alert: FlareDBCertificateExpiring
+        expr: 'flaredb_tls_expiry_timestamp_seconds - time() < 14 * 86400'
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires within 14 days'
+          description: 'Once the {{ $labels.certificate }} certificate of {{ $labels.instance }} has expired, no client or store can connect to it.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbcertificateexpiring

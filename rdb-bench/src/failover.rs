@@ -5,9 +5,10 @@
 
 use crate::NODES;
 use crate::flaredb::{FlareDb, NAMESPACE};
-use rdb_client::{Client, ClientOptions, PutOptions, ReadOptions};
+use rdb_client::{ClientOptions, PutOptions, ReadOptions};
 use rdb_testkit::Error;
 use rdb_testkit::cluster::DATA;
+use rdb_testkit::security;
 use rdb_testkit::wait::ensure;
 use rdb_testkit::workload::{Workload, WorkloadOptions, registers};
 use std::path::Path;
@@ -67,7 +68,7 @@ pub async fn measure(
     let mut stores = FlareDb::start(program, true).await?;
     let cluster = &mut stores.cluster;
     cluster.timeout = CATCH_UP;
-    let client = Client::new(ClientOptions {
+    let client = security::client(ClientOptions {
         request_timeout: WRITE_TIMEOUT,
         ..ClientOptions::new(cluster.endpoints())
     })?;

@@ -9,6 +9,7 @@ use rdb_testkit::cluster::Cluster;
 use rdb_testkit::mesh::Mesh;
 use rdb_testkit::metrics::{Sample, scrape};
 use rdb_testkit::node::Node;
+use rdb_testkit::security;
 use rdb_types::{Durability, Mode, Policies};
 use std::path::Path;
 use std::time::Duration;
@@ -105,7 +106,7 @@ impl FlareDb {
             _ => Some(Mesh::between(&mut cluster.nodes, round_trip / 2).await?),
         };
         cluster.nodes.iter_mut().try_for_each(Node::launch)?;
-        let client = Client::new(ClientOptions {
+        let client = security::client(ClientOptions {
             batch,
             ..ClientOptions::new(cluster.endpoints())
         })?;

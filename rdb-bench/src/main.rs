@@ -27,6 +27,9 @@ use std::time::Duration;
 struct Args {
     #[command(subcommand)]
     other: Option<Other>,
+    /// Run the stores with TLS and auth
+    #[arg(long)]
+    secure: bool,
     /// Database to measure [default: both if etcd is installed]
     #[arg(long, value_enum, value_name = "STORE")]
     target: Option<Which>,
@@ -156,6 +159,10 @@ fn main() -> ExitCode {
 }
 
 async fn bench(args: &Args) -> Result<(), Error> {
+    let _certificates = args
+        .secure
+        .then(rdb_testkit::security::secure_everything)
+        .transpose()?;
     if let Some(Other::Backup(args)) = &args.other {
         return backup::measure(args, |line| println!("{line}")).await;
     }

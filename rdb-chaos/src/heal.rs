@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use rdb_testkit::Error;
 use rdb_testkit::cluster::DATA;
+use rdb_testkit::security;
 use rdb_testkit::wait::eventually;
 
 use rdb_client::{Client, ClientOptions, PutOptions, ReadOptions, ScanOptions};
@@ -173,7 +174,7 @@ fn clients(cluster: &Testbed) -> Result<Vec<Client>, Error> {
                 discover: false,
                 ..ClientOptions::new([endpoint])
             };
-            Client::new(options).map_err(|error| Error::because("no client", error))
+            security::client(options).map_err(|error| Error::because("no client", error))
         })
         .collect()
 }

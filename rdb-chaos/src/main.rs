@@ -23,6 +23,9 @@ use std::time::Duration;
 struct Args {
     #[command(subcommand)]
     command: Command,
+    /// Run the stores with TLS and auth
+    #[arg(long, global = true)]
+    secure: bool,
 }
 
 #[derive(clap::Subcommand, Debug)]
@@ -110,7 +113,7 @@ fn minutes(text: &str) -> Result<f64, String> {
 
 fn main() -> ExitCode {
     // The stores must be spawned by the main thread: they are killed when their parent thread exits.
-    match run_until_signal(execute(Args::parse().command)) {
+    match run_until_signal(execute(Args::parse())) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
@@ -120,8 +123,12 @@ fn main() -> ExitCode {
     }
 }
 
-async fn execute(command: Command) -> Result<bool, Error> {
-    match command {
+async fn execute(args: Args) -> Result<bool, Error> {
+    let _certificates = args
+        .secure
+        .then(rdb_testkit::security::secure_everything)
+        .transpose()?;
+    match args.command {
         Command::Run(args) => chaos(args).await,
         Command::Control {
             seed,

@@ -15,6 +15,7 @@ use rdb_testkit::Error;
 use rdb_testkit::cluster::{Cluster, DATA};
 use rdb_testkit::mesh::Mesh;
 use rdb_testkit::node::Node;
+use rdb_testkit::security;
 use std::ops::{Deref, DerefMut};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -150,7 +151,7 @@ impl Testbed {
             node.set_data_dir(disks.path(host).join("data"));
         }
         self.hosts.push(host);
-        self.clients.push(Client::new(ClientOptions {
+        self.clients.push(security::client(ClientOptions {
             request_timeout: Duration::from_secs(3),
             retry: RetryPolicy {
                 max_attempts: Some(1),

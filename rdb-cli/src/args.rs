@@ -2,12 +2,14 @@
 //!
 //! Flag names are a stable interface. Each command defines its own arguments in `cmd/`.
 
+mod credentials;
+
 use crate::cmd;
 use crate::exit::{self, Error};
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::parser::ValueSource;
 use clap::{Args as ClapArgs, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
-use rdb_client::{Client, ClientOptions, RetryPolicy};
+use rdb_client::{Client, ClientOptions, Credentials, RetryPolicy};
 use rdb_server::config::{ThisHost, expand_home};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -30,6 +32,7 @@ impl Args {
         let mut args = Args::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
         args.shared.has_namespace =
             matches.value_source("namespace") == Some(ValueSource::CommandLine);
+        args.shared.credentials = Some(args.shared.credential_args.resolve(&matches));
         args
     }
 }
@@ -112,6 +115,11 @@ pub(crate) struct Shared {
     #[arg(long, global = true, value_name = "DURATION", default_value = "10s", value_parser = duration, allow_hyphen_values = true)]
     #[arg(help_heading = "Global options")]
     pub(crate) timeout: Duration,
+
+    #[command(flatten)]
+    credential_args: credentials::CredentialArgs,
+    #[arg(skip)]
+    credentials: Option<Result<Credentials, String>>,
 }
 
 /// An output format.
@@ -160,6 +168,18 @@ pub(crate) enum Command {
     /// List, remove, promote or demote stores; `rdb-server --join` adds one
     #[command(subcommand)]
     Member(cmd::member::Member),
+    /// Create a CA, and TLS certificates for stores and clients
+    ///
+    /// Run `cert init` once and `cert store` for each store. Start each with --tls-ca, --tls-cert and
+    /// --tls-key, then run `flaredb auth enable`.
+    #[command(subcommand)]
+    Cert(cmd::cert::Cert),
+    /// Enable authentication, or show its status
+    #[command(subcommand)]
+    Auth(cmd::token::Auth),
+    /// Create, list, rotate or revoke tokens
+    #[command(subcommand)]
+    Token(cmd::token::Token),
     /// Show cluster health, stores, regions and namespaces
     ///
     /// Shows one store's view, with advice for each problem. Exits with code 4 if a region has no
@@ -235,7 +255,7 @@ impl Shared {
         let attempts = u32::try_from(endpoints.len() * 2)
             .unwrap_or(u32::MAX)
             .max(5);
-        let client = Client::new(ClientOptions {
+        let options = ClientOptions {
             endpoints,
             request_timeout: self.timeout,
             batch,
@@ -247,7 +267,8 @@ impl Shared {
                 ..RetryPolicy::default()
             },
             ..ClientOptions::default()
-        })?;
+        };
+        let client = Client::with_credentials(options, &self.credentials()?)?;
         if let Some(id) = self.cluster_id.as_ref().filter(|id| !id.is_empty()) {
             client.pin_cluster(id)?;
         }

@@ -54,13 +54,20 @@ impl From<ClientError> for Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Error::Client(error) if error.kind == ErrorKind::Connect && error.reason.is_none() => {
+            Error::Client(error)
+                if error.kind == ErrorKind::Connect
+                    && error.reason.is_none()
+                    && !error.is_tls_failure() =>
+            {
                 write!(
                     f,
                     "{error}\n  Start your stores, each with its own flags and data directory (for a \
                  new cluster, run rdb-server),\n  \
                  or choose others with --endpoints HOST:PORT,... (or FLAREDB_ENDPOINTS)"
                 )
+            }
+            Error::Client(error) if error.is_denied() && error.outcome != Outcome::Unknown => {
+                error.fmt(f)
             }
             // What an HTTP/1 server's words look like to a gRPC library.
             Error::Client(error) if error.message.contains("compression flag") => write!(

@@ -332,6 +332,21 @@ fn every_command_of_the_manual_does_what_it_says() {
     assert!(errors.contains("NO_QUORUM"), "{told}");
 }
 
+/// Runs a script with its own ports and directory, and returns both its outputs.
+fn run_script(script: &str) -> String {
+    let (stores, probes) = free_ports();
+    let script = script
+        .replace("127.0.0.1:5005", &format!("127.0.0.1:{stores}"))
+        .replace("127.0.0.1:5006", &format!("127.0.0.1:{probes}"));
+    let home = tempfile::tempdir().unwrap();
+    let mut bash = Command::new("timeout");
+    bash.args([TIMEOUT_SECONDS, "bash", "-c", &script]);
+    bash.current_dir(&home).env("PATH", search_path());
+    let (output, told) = Script::start(&mut bash).end();
+    assert!(output.status.success(), "{told}");
+    told
+}
+
 /// Runs the examples of a page on the CLI page's cluster. `steps` adds commands before the sections that it names,
 /// and after the last one under the name "". Returns the output, having checked that no command failed.
 fn rehearse(page: &str, steps: &[(&str, &str)]) -> String {
@@ -351,16 +366,7 @@ fn rehearse(page: &str, steps: &[(&str, &str)]) -> String {
         script += "echo \"kept $(flaredb get balance) $(flaredb -n cart get item)\"\n";
     }
     script += &format!("{}\nkill $(jobs -pr)\nwait\n", step(""));
-    let (stores, probes) = free_ports();
-    let script = script
-        .replace("127.0.0.1:5005", &format!("127.0.0.1:{stores}"))
-        .replace("127.0.0.1:5006", &format!("127.0.0.1:{probes}"));
-    let home = tempfile::tempdir().unwrap();
-    let mut bash = Command::new("timeout");
-    bash.args([TIMEOUT_SECONDS, "bash", "-c", &script]);
-    bash.current_dir(&home).env("PATH", search_path());
-    let (output, told) = Script::start(&mut bash).end();
-    assert!(output.status.success(), "{told}");
+    let told = run_script(&script);
     assert_eq!(refused(&told), [""; 0], "{told}");
     assert_eq!(
         told.matches("kept 100 1\n").count(),
@@ -404,6 +410,55 @@ fn the_runbooks_recover_from_a_lost_disk_quorum_and_cluster() {
         "--replace 3",
         "was last heard at",
         "What may be lost",
+    ] {
+        assert!(output.contains(part), "{part}: {output}");
+    }
+}
+
+#[test]
+fn the_security_page_sets_up_a_cluster_whose_tokens_and_quotas_survive_a_restore() {
+    let page = std::fs::read_to_string(repository().join("docs/security.md")).unwrap();
+    let mut script = "trap 'echo \"failed: $BASH_COMMAND\" >&2' ERR\n".to_owned();
+    script.extend(blocks(&page).into_iter().map(|block| block.commands));
+    script += r#"
+flaredb cert init --dir certs
+flaredb token create app --grant root --save app.token
+flaredb ns create slow --max-rate 20
+(echo key,value; seq 50 | sed 's/$/,v/') | flaredb -n slow import -
+flaredb --token-file app.token status
+flaredb --token-file prometheus.token status
+flaredb backup create all.backup
+stat -c 'mode %a %n' certs/ca.key certs/store-1.key secure/2 all.backup
+kill $(jobs -pr); wait
+head -c 32 /dev/urandom | base64 >root.token
+rdb-server --addr 127.0.0.1:50051 --http-addr 127.0.0.1:50061 --data-dir new --root-token-file root.token \
+  --tls-ca certs/ca.crt --tls-cert certs/store-1.crt --tls-key certs/store-1.key 2>new.log &
+until curl -fs --cacert certs/ca.crt https://127.0.0.1:50061/readyz; do sleep 0.2; done
+export FLAREDB_ENDPOINTS=https://127.0.0.1:50051
+flaredb backup restore all.backup -n shop --as copy
+flaredb --token-file app.token auth status
+flaredb backup restore all.backup -n shop --tokens
+echo "restored $(flaredb --token-file app.token -n shop get greeting)"
+flaredb ns describe shop
+kill $(jobs -pr); wait
+"#;
+    let output = run_script(&script);
+    let denied = [
+        "flaredb cert init --dir certs",
+        "flaredb token create app --grant root --save app.token",
+        "flaredb --token-file app.token status",
+        "flaredb --token-file prometheus.token status",
+        "flaredb --token-file app.token auth status",
+    ];
+    assert_eq!(refused(&output), denied, "{output}");
+    for part in [
+        "PERMISSION_DENIED: ClusterStatus needs the grant monitor",
+        "UNAUTHENTICATED: the token is unknown or revoked",
+        "mode 600 certs/ca.key\nmode 600 certs/store-1.key\nmode 700 secure/2\nmode 600 all.backup",
+        "skipped: token root already exists",
+        "restored hello",
+        r#""records":"50""#,
+        r#""max_bytes":"1073741824""#,
     ] {
         assert!(output.contains(part), "{part}: {output}");
     }

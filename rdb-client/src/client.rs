@@ -6,6 +6,7 @@ use crate::batch::{MAX_ANSWER_BYTES, encoded_bytes};
 use crate::cache::{ModeCache, SessionState};
 use crate::call::{AttemptParams, Call};
 use crate::cluster_id::{ClusterPin, PinnedChannel};
+use crate::credentials::Credentials;
 use crate::dial::{Dial, Tcp};
 use crate::discovery::Discovery;
 use crate::endpoints::{Endpoints, parse};
@@ -80,6 +81,22 @@ impl Client {
 
     /// Like [`Client::new`], with a custom way to open connections.
     pub fn with_dial(options: ClientOptions, dial: Arc<dyn Dial>) -> Result<Client, ClientError> {
+        Client::build(options, dial, &Credentials::default())
+    }
+
+    /// Like [`Client::new`], with TLS and a token. It reads the TLS files now.
+    pub fn with_credentials(
+        options: ClientOptions,
+        credentials: &Credentials,
+    ) -> Result<Client, ClientError> {
+        Client::build(options, credentials.dial()?, credentials)
+    }
+
+    fn build(
+        options: ClientOptions,
+        dial: Arc<dyn Dial>,
+        credentials: &Credentials,
+    ) -> Result<Client, ClientError> {
         if options.endpoints.is_empty() {
             return Err(ClientError::usage(
                 "connecting",
@@ -88,13 +105,17 @@ impl Client {
         }
         let mut addresses: Vec<String> = Vec::new();
         for endpoint in &options.endpoints {
-            let address = parse(endpoint)?;
+            let bare = endpoint
+                .trim()
+                .strip_prefix("https://")
+                .filter(|_| credentials.has_tls());
+            let address = parse(bare.unwrap_or(endpoint))?;
             if !addresses.contains(&address) {
                 addresses.push(address);
             }
         }
         let discovery = Discovery::new(options.discover, addresses.len());
-        let cluster = ClusterPin::default();
+        let cluster = ClusterPin::new(credentials.authorization()?);
         let nodes = addresses
             .into_iter()
             .map(|address| {

@@ -39,11 +39,20 @@ pub(crate) struct ClusterPin(Arc<Shared>);
 #[derive(Debug, Default)]
 struct Shared {
     id: OnceLock<HeaderValue>,
+    /// The `authorization` header of every request.
+    authorization: Option<HeaderValue>,
     /// The endpoints after the first were compared, and did not disagree.
     may_fall_back: AtomicBool,
 }
 
 impl ClusterPin {
+    pub(crate) fn new(authorization: Option<HeaderValue>) -> ClusterPin {
+        ClusterPin(Arc::new(Shared {
+            authorization,
+            ..Shared::default()
+        }))
+    }
+
     pub(crate) fn get(&self) -> Option<&str> {
         self.0.id.get()?.to_str().ok()
     }
@@ -112,7 +121,7 @@ async fn cluster_of(node: &Node, deadline: Instant) -> Option<Option<String>> {
     Some(id.and_then(|id| id.to_str().ok()).map(str::to_owned))
 }
 
-/// A channel that sends and checks the cluster id.
+/// A channel that sends the token, and sends and checks the cluster id.
 #[derive(Clone, Debug)]
 pub(crate) struct PinnedChannel {
     channel: Channel,
@@ -133,6 +142,11 @@ impl Service<Request<Body>> for PinnedChannel {
         let store_checks = pinned.is_some();
         let expected = pinned.unwrap_or(HeaderValue::from_static(""));
         request.headers_mut().insert(CLUSTER_ID_HEADER, expected);
+        if let Some(authorization) = &self.pin.0.authorization {
+            request
+                .headers_mut()
+                .insert("authorization", authorization.clone());
+        }
         let response = self.channel.call(request);
         if store_checks {
             return Box::pin(response);

@@ -183,7 +183,10 @@ async fn status_of(node: &Arc<Node>, deadline: Instant) -> Option<ClusterStatusR
         .unary(deadline, async |channel| {
             AdminClient::new(channel)
                 .max_decoding_message_size(MAX_ANSWER_BYTES)
-                .cluster_status(with_deadline(ClusterStatusRequest {}, deadline))
+                .cluster_status(with_deadline(
+                    ClusterStatusRequest { routing_only: true },
+                    deadline,
+                ))
                 .await
         })
         .await;
@@ -215,7 +218,11 @@ async fn probe(
     let answer = node
         .unary(deadline, async |channel| {
             let mut client = KvClient::new(channel);
-            client.get(with_deadline(request, deadline)).await
+            let mut request = with_deadline(request, deadline);
+            request
+                .metadata_mut()
+                .insert(rdb_proto::PROBE_HEADER, 1.into());
+            client.get(request).await
         })
         .await;
     // A refusal is an answer, too.

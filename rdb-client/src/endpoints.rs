@@ -193,7 +193,7 @@ pub(crate) fn parse(endpoint: &str) -> Result<String, ClientError> {
         return refuse("it is empty");
     }
     if text.starts_with("https://") {
-        return refuse("TLS is not supported yet");
+        return refuse("TLS needs a CA to trust (--tls-ca)");
     }
     let text = text.strip_prefix("http://").unwrap_or(text);
     let text = text.strip_suffix('/').unwrap_or(text);

@@ -92,6 +92,16 @@ impl ClientError {
         }
     }
 
+    /// Whether the token is missing or invalid, or lacks a grant. [`ClientError::code`] says which, and there is no `reason`.
+    pub fn is_denied(&self) -> bool {
+        matches!(self.code, Code::Unauthenticated | Code::PermissionDenied)
+    }
+
+    /// Whether TLS failed, which retrying will not change.
+    pub fn is_tls_failure(&self) -> bool {
+        self.kind == ErrorKind::Connect && self.message.contains(": TLS: ")
+    }
+
     /// Whether the error is transient, so that the same call may succeed later.
     pub fn is_unavailable(&self) -> bool {
         matches!(
@@ -138,6 +148,9 @@ impl ClientError {
                 _ => "the write may have been applied; read before deciding",
             });
         }
+        if self.metadata.contains_key("access") || self.is_tls_failure() {
+            return None;
+        }
         if self.code == Code::Unimplemented && self.reason.is_none() {
             return Some(Self::OTHER_PORT);
         }
@@ -171,6 +184,9 @@ impl fmt::Display for ClientError {
         match self.reason {
             Some(reason) if self.kind != ErrorKind::Usage => write!(f, "{reason}: ")?,
             _ => {}
+        }
+        if let Some(denial) = self.metadata.get("access") {
+            write!(f, "{denial}: ")?;
         }
         f.write_str(&self.message)?;
         match self.next_step() {

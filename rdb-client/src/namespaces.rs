@@ -121,6 +121,16 @@ impl Client {
         .await
     }
 
+    /// Changes the limits that are present in `request`. 0 removes a limit.
+    pub async fn set_quota(&self, request: raft::SetQuota) -> Result<raft::Namespace, ClientError> {
+        let name = request.namespace.clone();
+        let call = Call::declaration("setting a quota", &name);
+        self.admin(call, request, |mut client, request| async move {
+            client.set_quota(request).await
+        })
+        .await
+    }
+
     /// Deletes a namespace and all of its data.
     pub async fn delete_namespace(&self, name: &str) -> Result<(), ClientError> {
         // It is sent once: to a store that has just answered, whatever it said.
@@ -208,7 +218,7 @@ impl Client {
     /// Returns one store's view of the stores, regions and namespaces.
     pub async fn cluster_status(&self) -> Result<admin::ClusterStatusResponse, ClientError> {
         let call = Call::read("reading the cluster's status", "", None);
-        let request = admin::ClusterStatusRequest {};
+        let request = admin::ClusterStatusRequest::default();
         self.admin(call, request, |mut client, request| async move {
             client.cluster_status(request).await
         })

@@ -28,6 +28,11 @@ mod flaredb {
             tonic::include_proto!("flaredb.scrub.v1");
         }
     }
+    pub mod auth {
+        pub mod v1 {
+            tonic::include_proto!("defaults/flaredb.auth.v1");
+        }
+    }
     pub mod backup {
         pub mod v1 {
             tonic::include_proto!("flaredb.backup.v1");
@@ -42,6 +47,8 @@ mod flaredb {
 
 /// `flaredb.admin.v1`: what operators call.
 pub use flaredb::admin::v1 as admin;
+/// `flaredb.auth.v1`: authentication and tokens.
+pub use flaredb::auth::v1 as auth;
 /// `flaredb.backup.v1`: backup and restore, and the contents of a backup file.
 pub use flaredb::backup::v1 as backup;
 /// `flaredb.kv.v1`: what application developers call.
@@ -69,7 +76,8 @@ pub const WIRE_MAJOR: u32 = 1;
 /// | 2 | updates of single policies |
 /// | 3 | restores, and the time of the last backup |
 /// | 4 | membership changes |
-pub const WIRE_MINOR: u32 = 4;
+/// | 5 | tokens and quotas |
+pub const WIRE_MINOR: u32 = 5;
 /// The first minor version whose stores know what to do with a deleted namespace.
 pub const WIRE_MINOR_DELETES: u32 = 1;
 /// The first minor version whose stores apply `UpdateNamespaceCommand.only`.
@@ -78,7 +86,13 @@ pub const WIRE_MINOR_PARTIAL_UPDATES: u32 = 2;
 pub const WIRE_MINOR_BACKUPS: u32 = 3;
 /// The first minor version whose stores apply membership changes.
 pub const WIRE_MINOR_MEMBERSHIP: u32 = 4;
+/// The first minor version whose stores apply tokens and quotas.
+pub const WIRE_MINOR_SECURITY: u32 = 5;
 
 /// The gRPC header that carries a cluster id. In a response it names the store's cluster. In a
 /// request it names the only cluster that may serve the call, or any cluster if it is empty.
 pub const CLUSTER_ID_HEADER: &str = "flaredb-cluster-id";
+
+/// The gRPC header that marks a `Get` whose caller wants only the receipt. The store reads a key that the caller's token
+/// covers, in place of the one in the request.
+pub const PROBE_HEADER: &str = "flaredb-probe";

@@ -214,6 +214,12 @@ impl<'a> Applier<'a> {
             Some(command::Kind::ChangeMember(change)) => {
                 self.meta(|meta| meta.change_member(change).map(|rows| (done(), rows)))?
             }
+            Some(command::Kind::ChangeAuth(change)) => {
+                self.meta(|meta| meta.change_auth(change).map(|rows| (done(), rows)))?
+            }
+            Some(command::Kind::SetQuota(set)) => {
+                self.meta(|meta| meta.set_quota(set).map(|rows| (done(), rows)))?
+            }
             Some(command::Kind::RetireStore(retire)) => self.retire(retire),
             Some(command::Kind::RecoverCluster(recover)) if self.state.meta.is_some() => {
                 self.meta(|meta| meta.recover(recover).map(|rows| (done(), rows)))?

@@ -1,6 +1,7 @@
-//! The meta region's tables (namespaces, stores, region map) and the commands that change them.
+//! The meta region's tables (namespaces, stores, tokens, region map) and the commands that change them.
 //!
-//! Mode commands are in [`modes`], and membership commands in [`members`]. The rows are ordinary records of namespace 0, so snapshots, digests and reads
+//! Mode commands are in [`modes`], membership commands in [`members`], and token commands in [`auth`].
+//! The rows are ordinary records of namespace 0, so snapshots, digests and reads
 //! need no special cases.
 //!
 //! # Invariants
@@ -9,6 +10,7 @@
 //! - A name refers to at most one live namespace.
 //! - Initialisation is idempotent.
 
+pub mod auth;
 pub mod members;
 pub mod modes;
 
@@ -19,6 +21,7 @@ use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::{Family, KeyRange, StorageError, View};
 use rdb_types::{GlobalKey, Mode, NamespaceId, NamespaceName, Reason, Record, StoreId};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 const CLUSTER: &[u8] = b"cluster";
 const NAMESPACE: &[u8] = b"namespace/";
@@ -37,6 +40,8 @@ pub struct MetaState {
     pub stores: BTreeMap<StoreId, raft::StoreRow>,
     /// Former members.
     pub removed: BTreeMap<StoreId, raft::StoreRow>,
+    /// The tokens.
+    pub auth: Arc<auth::AuthState>,
 }
 
 /// Rows to write, by user key in namespace 0.
@@ -70,6 +75,10 @@ impl MetaState {
             let row = raft::NamespaceRow::decode(value)?;
             self.by_name.insert(row.name.clone(), NamespaceId(row.id));
             self.namespaces.insert(NamespaceId(row.id), row);
+        } else if key == auth::AUTH {
+            Arc::make_mut(&mut self.auth).row = raft::AuthRow::decode(value)?;
+        } else if key.starts_with(auth::TOKEN) {
+            Arc::make_mut(&mut self.auth).insert(raft::TokenRow::decode(value)?);
         } else if key.starts_with(STORE) {
             let row = raft::StoreRow::decode(value)?;
             if let Some(id) = row
@@ -261,6 +270,8 @@ impl MetaState {
             policies: command.policies.clone(),
             from_default: convert::mode(command.mode).is_none(),
             first_epoch,
+            // Otherwise its admin could escape the quota by recreating it.
+            quota: known.and_then(|deleted| deleted.quota),
             ..raft::NamespaceRow::default()
         };
         self.put_namespace(&mut rows, row.clone());
@@ -300,6 +311,22 @@ impl MetaState {
         let mut rows = Rows::new();
         self.put_namespace(&mut rows, row.clone());
         Ok((row, rows))
+    }
+
+    /// Changes the given limits of a namespace.
+    pub(crate) fn set_quota(&mut self, command: &raft::SetQuota) -> Result<Rows, Error> {
+        let known = self.namespace(&command.namespace).cloned();
+        let mut row = known.ok_or_else(|| not_found(&command.namespace))?;
+        let old = row.quota.unwrap_or_default();
+        let quota = raft::Quota {
+            max_bytes: command.max_bytes.unwrap_or(old.max_bytes),
+            max_keys: command.max_keys.unwrap_or(old.max_keys),
+            max_rate: command.max_rate.unwrap_or(old.max_rate),
+        };
+        row.quota = (quota != raft::Quota::default()).then_some(quota);
+        let mut rows = Rows::new();
+        self.put_namespace(&mut rows, row);
+        Ok(rows)
     }
 
     /// Deletes a namespace: its name stands for nothing from here on, and regions let go of what they hold

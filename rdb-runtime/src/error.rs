@@ -17,6 +17,14 @@ use tonic_types::{ErrorDetails, StatusExt};
 /// The domain of every ErrorInfo.
 pub const DOMAIN: &str = "flaredb";
 
+/// The metadata key that makes a `Refused` error one of the two below. [`Reason`] is a released enum and cannot grow.
+const ACCESS: &str = "access";
+const UNAUTHENTICATED: &str = "UNAUTHENTICATED";
+const PERMISSION_DENIED: &str = "PERMISSION_DENIED";
+
+/// The metadata key that gives an `InvalidArgument` error the code `NOT_FOUND`.
+const NOT_FOUND: &str = "not_found";
+
 /// Whether a failed write may have been applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
@@ -46,7 +54,7 @@ impl Outcome {
 
 /// An error returned to a client or another store.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{reason}: {message}")]
+#[error("{}: {message}", self.reason_name())]
 pub struct Error {
     /// Which row of the table.
     pub reason: Reason,
@@ -83,6 +91,48 @@ impl Error {
             reason,
             message: message.into(),
             metadata: BTreeMap::new(),
+        }
+    }
+
+    /// A well-formed argument names something that does not exist.
+    pub fn not_found(field: &str, message: impl Into<String>) -> Error {
+        let error = Error::new(Reason::InvalidArgument, message);
+        error.with("field", field).with(NOT_FOUND, true)
+    }
+
+    /// The caller has no valid token.
+    pub fn unauthenticated(message: impl Into<String>) -> Error {
+        Error::new(Reason::Refused, message)
+            .with(ACCESS, UNAUTHENTICATED)
+            .outcome(Outcome::NotApplied)
+    }
+
+    /// The caller may not do this.
+    pub fn permission_denied(message: impl Into<String>) -> Error {
+        Error::new(Reason::Refused, message)
+            .with(ACCESS, PERMISSION_DENIED)
+            .outcome(Outcome::NotApplied)
+    }
+
+    /// Whether it is one of those two.
+    pub fn is_denial(&self) -> bool {
+        self.metadata.contains_key(ACCESS)
+    }
+
+    /// The reason as clients see it.
+    pub fn reason_name(&self) -> &str {
+        self.metadata
+            .get(ACCESS)
+            .map_or(self.reason.as_str(), String::as_str)
+    }
+
+    /// The gRPC code.
+    pub fn code(&self) -> Code {
+        match self.reason_name() {
+            UNAUTHENTICATED => Code::Unauthenticated,
+            PERMISSION_DENIED => Code::PermissionDenied,
+            _ if self.metadata.contains_key(NOT_FOUND) => Code::NotFound,
+            _ => code(self.reason),
         }
     }
 
@@ -154,6 +204,14 @@ impl Error {
     ///
     /// `has_request_id`: the request was a write that brought one, or a read.
     pub fn retry_after(&self, has_request_id: bool) -> Option<Duration> {
+        if self.reason == Reason::QuotaExceeded {
+            return self
+                .metadata
+                .get("retry_after_ms")?
+                .parse()
+                .ok()
+                .map(Duration::from_millis);
+        }
         // Whether there will be room is for people to see to; that a later try costs nothing is sure.
         let passes = self.is_passing() || self.reason == Reason::NoSpace;
         if !passes || (self.is_unknown() && !has_request_id) {
@@ -179,7 +237,7 @@ impl Error {
     pub fn to_status(&self, has_request_id: bool) -> Status {
         let mut details = ErrorDetails::new();
         details.set_error_info(
-            self.reason.as_str(),
+            self.reason_name(),
             DOMAIN,
             self.metadata
                 .clone()
@@ -189,14 +247,14 @@ impl Error {
         if let Some(delay) = self.retry_after(has_request_id) {
             details.set_retry_info(Some(delay));
         }
-        Status::with_error_details(code(self.reason), self.message.clone(), details)
+        Status::with_error_details(self.code(), self.message.clone(), details)
     }
 
     /// As an answer in a batch.
     pub fn to_failure(&self, has_request_id: bool) -> kv::Failure {
         kv::Failure {
-            code: code(self.reason) as i32,
-            reason: self.reason.as_str().to_owned(),
+            code: self.code() as i32,
+            reason: self.reason_name().to_owned(),
             message: self.message.clone(),
             metadata: self.metadata.clone(),
             retry_after_ms: self

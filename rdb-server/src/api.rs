@@ -1,7 +1,8 @@
 //! Every client operation, implemented once and independent of any protocol.
 //!
 //! A front end decodes a request, builds a [`RequestContext`], calls one method of [`Api`] and
-//! encodes the result. Validation, admission, deadlines and request metrics belong here. The
+//! encodes the result. Authorization ([`access`]), the [`audit`] log, validation, admission, deadlines and request
+//! metrics belong here. The
 //! protobuf messages serve as plain data types; no tonic or axum type appears in this module.
 //!
 //! | Module | Operations |
@@ -14,11 +15,14 @@
 //! | [`scrub`] | check a namespace on the disks of all stores |
 //! | [`admin`] | cluster status, leadership transfer, reload, log level, clock |
 //! | [`members`] | add, list, remove, promote and demote stores |
+//! | [`tokens`] | enable auth; create, list, rotate and revoke tokens |
 //! | [`health`] | readiness and metrics |
 //!
 //! Invariant: every operation passes through [`Api::admit`] before it reads or changes any data.
 
+mod access;
 mod admin;
+mod audit;
 mod backup;
 mod conflicts;
 mod context;
@@ -29,16 +33,18 @@ mod members;
 mod modes;
 mod namespaces;
 mod operation;
+mod rate;
 mod replication;
 mod restore;
 mod scrub;
+mod tokens;
 
-pub(crate) use context::MAX_TIMEOUT;
 pub use context::{Caller, RequestContext};
+pub(crate) use context::{Credentials, MAX_TIMEOUT, require_tls};
 pub use error::{ApiError, ApiResult, ApiStream};
 pub(crate) use health::Health;
 
-use crate::config::LiveConfig;
+use crate::config::{Config, LiveConfig};
 use crate::namespace::Namespaces;
 use crate::peer_manager::PeerManager;
 use crate::router::Router;
@@ -46,7 +52,8 @@ use crate::store::StoreCore;
 use crate::store::reload::Reloader;
 use crate::stores::Stores;
 use crate::telemetry::metrics::Metrics;
-use operation::Operation;
+use access::{Access, Principal};
+use operation::{Call, Operation};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, StoreId};
 use std::sync::Arc;
@@ -63,13 +70,21 @@ pub struct Api {
     reloader: Arc<Reloader>,
     metrics: Arc<Metrics>,
     health: Health,
+    access: Arc<Access>,
+    quotas: kv::Quotas,
 }
 
 impl Api {
     /// Creates the API of a store. All front ends must share one instance, because it holds the
     /// limits on concurrent reads and scans.
     pub fn new(core: &StoreCore) -> Arc<Api> {
-        Arc::new(Api {
+        let access = Arc::new(Access::new(core));
+        if access.has_tls() {
+            core.tasks().spawn(access.clone().confirm_tokens());
+        }
+        let api = Arc::new(Api {
+            access,
+            quotas: kv::Quotas::default(),
             store_id: core.me(),
             config: core.config().clone(),
             router: core.router(),
@@ -79,7 +94,17 @@ impl Api {
             reloader: core.reloader().clone(),
             metrics: core.metrics().clone(),
             health: Health::new(core),
-        })
+        });
+        if let Some(path) = api
+            .config()
+            .auth
+            .root_token_file
+            .clone()
+            .filter(|_| api.access.has_tls())
+        {
+            core.tasks().spawn(api.clone().apply_root_token_file(path));
+        }
+        api
     }
 
     /// The deadline of a request that starts now and has no timeout of its own.
@@ -93,17 +118,36 @@ impl Api {
                 .min(MAX_TIMEOUT)
     }
 
-    /// Decides whether an operation may start, and returns its deadline.
-    ///
-    /// `namespace` is the unvalidated name from the request, or `None` if the operation is not
-    /// about a single namespace.
+    /// The configuration in force.
+    pub(crate) fn config(&self) -> Arc<Config> {
+        self.config.load_full()
+    }
+
+    /// See [`require_tls`].
+    pub(crate) fn check_encrypted(&self, origin: Option<&rdb_tls::Origin>) -> Result<(), Error> {
+        require_tls(self.access.has_tls(), origin)
+    }
+
+    /// Audits a request that the HTTP front end rejects before routing it, and returns its error.
+    pub(crate) fn deny_http(&self, context: &RequestContext, detail: String, why: &str) -> Error {
+        let call = Call::from(Operation::HttpRequest).detail(detail);
+        self.access
+            .deny(context, None, &call, Error::permission_denied(why))
+    }
+
+    /// Decides whether a call may start, and returns its caller and deadline.
     fn admit(
         &self,
         context: &RequestContext,
-        operation: Operation,
-        namespace: Option<&str>,
-    ) -> Result<Instant, Error> {
-        tracing::trace!(caller = ?context.caller, operation = operation.name(), namespace, "request");
+        call: &Call<'_>,
+    ) -> Result<(Principal, Instant), Error> {
+        tracing::trace!(caller = ?context.caller, operation = call.operation.name(), namespace = call.namespace, "request");
+        let principal = self.access.authorize(context, call)?;
+        Ok((principal, self.start(context, call.operation)?))
+    }
+
+    /// The part of [`Api::admit`] that follows authorization.
+    fn start(&self, context: &RequestContext, operation: Operation) -> Result<Instant, Error> {
         if operation.needs_replica() {
             self.namespaces.check_serving()?;
         }
@@ -118,16 +162,33 @@ impl Api {
         Ok(deadline)
     }
 
-    /// Admits an operation and runs `work` with its deadline.
-    async fn run<T, F: Future<Output = Result<T, Error>>>(
+    /// Admits a call and runs `work` with its deadline.
+    async fn run<'a, T, F: Future<Output = Result<T, Error>>>(
         &self,
         context: &RequestContext,
-        operation: Operation,
-        namespace: Option<&str>,
+        call: impl Into<Call<'a>>,
         work: impl FnOnce(Instant) -> F,
     ) -> ApiResult<T> {
-        let failed = |error| ApiError::new(error, operation.is_idempotent());
-        let deadline = self.admit(context, operation, namespace).map_err(failed)?;
-        work(deadline).await.map_err(failed)
+        Ok(self.run_as(context, call, work).await?.1)
+    }
+
+    /// Like [`Api::run`], and also returns the caller.
+    async fn run_as<'a, T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        context: &RequestContext,
+        call: impl Into<Call<'a>>,
+        work: impl FnOnce(Instant) -> F,
+    ) -> ApiResult<(Principal, T)> {
+        let call = call.into();
+        let failed = |error| ApiError::new(error, call.operation.is_idempotent());
+        let (principal, deadline) = self.admit(context, &call).map_err(failed)?;
+        let record = call
+            .is_audited
+            .then(|| self.access.audit.begin(context, principal.token(), &call));
+        let result = work(deadline).await;
+        if let Some(record) = record {
+            record.finish(result.as_ref().err());
+        }
+        Ok((principal, result.map_err(failed)?))
     }
 }

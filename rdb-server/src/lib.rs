@@ -18,6 +18,7 @@
 //! | `stores` | collects the status of the other stores |
 //! | `peer_manager`, `peer` | this store's replicas |
 //! | `cluster` | bootstrap, membership and the handshake between stores |
+//! | `security` | certificates, and hashes of secrets |
 //! | `client_buffers` | the memory budget for slow clients |
 //! | [`config`] | flags, environment variables and the configuration file |
 
@@ -32,6 +33,7 @@ mod peer_manager;
 mod raft_service;
 mod router;
 mod scrub;
+mod security;
 mod stores;
 mod telemetry;
 

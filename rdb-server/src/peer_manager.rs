@@ -5,6 +5,7 @@ pub(crate) mod watches;
 use crate::cluster::Cluster;
 use crate::peer::{Peer, PeerContext};
 use crate::scrub::Scrubs;
+use crate::security::Security;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use rdb_proto::convert;
@@ -47,6 +48,7 @@ pub struct PeerManager {
     disk: DiskWatch,
     watches: Watches,
     scrubs: Arc<Scrubs>,
+    security: Arc<Security>,
     started: Instant,
 }
 
@@ -65,6 +67,7 @@ impl PeerManager {
             disk: DiskWatch::default(),
             watches: Watches::default(),
             scrubs: Arc::default(),
+            security: Arc::default(),
             started: Instant::now(),
         })
     }
@@ -72,6 +75,11 @@ impl PeerManager {
     /// The watches that this store serves.
     pub fn watches(&self) -> &Watches {
         &self.watches
+    }
+
+    /// This store's certificates.
+    pub(crate) fn security(&self) -> &Arc<Security> {
+        &self.security
     }
 
     /// This store's scrubs.
@@ -190,7 +198,15 @@ impl PeerManager {
             let age = self.contacts.age(store)?;
             Some((u32::from(store.get()), age.as_millis() as u64))
         });
+        let tables = self
+            .peer(RegionId::META)
+            .and_then(|meta| meta.cell().with(|it| it.meta.clone()));
+        let auth_enabled = tables.is_some_and(|tables| tables.auth.row.enabled);
         raft::StoreStatus {
+            security: Some(
+                self.security
+                    .status(&self.context.config.load(), auth_enabled),
+            ),
             contact_age_ms: contact_ages.collect(),
             round_trip_us: round_trips.collect(),
             member: Some(self.facts.member.clone()),

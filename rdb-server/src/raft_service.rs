@@ -26,6 +26,7 @@ pub(crate) fn peer_options(config: &Config) -> GrpcOptions {
     let max_request = usize::try_from(config.limits.max_request.as_bytes()).unwrap_or(usize::MAX);
     let needed = max_request.saturating_mul(2).saturating_add(1 << 20);
     options.max_message_bytes = options.max_message_bytes.max(needed);
+    options.require_certificate = config.tls.cert.is_some();
     options
 }
 

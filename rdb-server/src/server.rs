@@ -20,7 +20,7 @@ pub mod open_files;
 pub mod preflight;
 mod task_scope;
 
-use crate::config::{Config, LiveConfig};
+use crate::config::Config;
 use crate::frontend::http;
 pub use crate::frontend::http::{
     IDLE_TIMEOUT as HTTP_IDLE_TIMEOUT, MAX_CONNECTIONS as HTTP_MAX_CONNECTIONS,
@@ -142,6 +142,8 @@ impl Store {
         let (http_listener, probe_listener) =
             duplicate(http_listener).map_err(|error| StartError::Disk(error.to_string()))?;
 
+        // Before the data directory is created.
+        crate::security::load(&config).map_err(StartError::Disk)?;
         let disk = open_disk(&config, on_fatal)?;
         let address = if config.store.addr.port() == 0 {
             addr.to_string()
@@ -166,16 +168,14 @@ impl Store {
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         front_ends.serve(&mut tasks, listener, &stop);
-        let (routes, halt) = (front_ends.http(), stop.clone());
-        let accepted =
-            http::BoundedListener::new(http_listener, front_ends.core().config().clone());
-        tasks.spawn(async move {
-            let served =
-                axum::serve(accepted, routes).with_graceful_shutdown(halt.cancelled_owned());
-            if let Err(error) = served.await {
-                tracing::error!(%error, "the HTTP port is closed");
-            }
-        });
+        let served = http::serve(
+            http_listener,
+            front_ends.core().config().clone(),
+            front_ends.tls(),
+            front_ends.http(),
+            stop.clone(),
+        );
+        tasks.spawn(served);
         let (fatal, life) = (front_ends.core().failure(), front_ends.core().start());
         let cluster = front_ends.core().config().load().cluster.name.clone();
         tracing::info!(store = front_ends.core().me().get(), %addr, %http_addr, cluster, "listening");
@@ -273,12 +273,19 @@ impl Store {
         self.life.abort();
         // Before the port's other server ends: at no moment does nobody answer.
         let (stop_probes, mut probes) = (CancellationToken::new(), JoinSet::new());
-        serve_probes(
-            &mut probes,
-            (self.probe_listener, self.front_ends.core().config().clone()),
-            self.front_ends.last_http(),
-            stop_probes.clone(),
-        );
+        match TcpListener::from_std(self.probe_listener) {
+            Ok(port) => {
+                let (front_ends, stop) = (&self.front_ends, stop_probes.clone());
+                probes.spawn(http::serve(
+                    port,
+                    front_ends.core().config().clone(),
+                    front_ends.tls(),
+                    front_ends.last_http(),
+                    stop,
+                ));
+            }
+            Err(error) => tracing::warn!(%error, "cannot serve the probes during shutdown"),
+        }
         self.stop.cancel();
         self.front_ends.close();
         let drained = async { while self.tasks.join_next().await.is_some() {} };
@@ -312,29 +319,6 @@ fn duplicate(listener: TcpListener) -> io::Result<(TcpListener, std::net::TcpLis
     let first = listener.into_std()?;
     let second = first.try_clone()?;
     Ok((TcpListener::from_std(first)?, second))
-}
-
-/// Serves the shutdown routes until `stop_probes` is cancelled.
-fn serve_probes(
-    tasks: &mut JoinSet<()>,
-    (port, config): (std::net::TcpListener, LiveConfig),
-    routes: axum::Router,
-    stop_probes: CancellationToken,
-) {
-    let port = match TcpListener::from_std(port) {
-        Ok(port) => port,
-        Err(error) => {
-            tracing::warn!(%error, "cannot serve the probes during shutdown");
-            return;
-        }
-    };
-    tasks.spawn(async move {
-        let served = axum::serve(http::BoundedListener::new(port, config), routes)
-            .with_graceful_shutdown(stop_probes.cancelled_owned());
-        if let Err(error) = served.await {
-            tracing::warn!(%error, "cannot serve the probes during shutdown");
-        }
-    });
 }
 
 async fn listen(

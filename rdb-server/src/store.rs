@@ -14,6 +14,7 @@ mod mismatches;
 mod neighbours;
 pub mod recovery;
 pub mod reload;
+mod security;
 mod switches;
 pub mod unreplicated;
 
@@ -310,6 +311,11 @@ impl StoreCore {
         &self.config
     }
 
+    /// Whether it keeps its data in a directory.
+    pub(crate) fn has_data_dir(&self) -> bool {
+        self.data_dir.is_some()
+    }
+
     /// Takes up new configurations.
     pub fn reloader(&self) -> &Arc<Reloader> {
         &self.reloader
@@ -412,7 +418,6 @@ impl StoreCore {
         self.tasks.spawn(scrub);
         let registered = async {
             self.register(&plan).await?;
-            // None of these ends.
             futures::join!(
                 self.declare_changes(),
                 self.install_namespaces(),
@@ -424,10 +429,11 @@ impl StoreCore {
             Ok(())
         };
         tokio::select! {
-            biased;
-            registered = registered => registered,
-            () = self.keep_books() => Ok(()),
-        }
+                   biased;
+                   registered = registered => registered,
+                   () = self.keep_books() => Ok(()),
+        () = self.sync_auth() => Ok(()),
+               }
     }
 
     /// Whether this store leads the meta region, as far as it knows.

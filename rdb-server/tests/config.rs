@@ -108,6 +108,13 @@ const ALL_KEYS: &[&str] = &[
     "limits.max_connections",
     "limits.origin_log",
     "limits.watch_history",
+    "tls.ca",
+    "tls.cert",
+    "tls.key",
+    "auth.root_token_file",
+    "auth.max_grant_age",
+    "audit.file",
+    "http.allowed_hosts",
     "log.level",
     "log.format",
 ];
@@ -230,6 +237,21 @@ max_inflight = 10
 max_connections = 20
 origin_log = "2MiB"
 watch_history = 30
+
+[tls]
+ca = "/certs/ca.crt"
+cert = "/certs/store-2.crt"
+key = "/certs/store-2.key"
+
+[auth]
+root_token_file = "/certs/root.token"
+max_grant_age = "1h"
+
+[audit]
+file = "/logs/audit.log"
+
+[http]
+allowed_hosts = ["db2.example", "::1"]
 
 [log]
 level = "warn,rdb_server::raft=debug"

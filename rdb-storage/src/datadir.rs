@@ -27,6 +27,7 @@ use std::{
         ErrorKind::{QuotaExceeded, StorageFull},
         Read, Seek, Write,
     },
+    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
 };
 
@@ -213,6 +214,8 @@ impl DataDir {
         let identity = match check(path, store_id)? {
             Some(identity) => identity,
             None => {
+                // This fails on a volume that another user owns, whose mode is that user's choice.
+                let _ = fs::set_permissions(path, fs::Permissions::from_mode(0o700));
                 let identity = StoreIdentity::new(store_id, changed_unix_s(&lock));
                 write_store_file(path, &identity)?;
                 identity

@@ -8,7 +8,7 @@
 
 use crate::node::Node;
 use crate::wait::{ensure, eventually};
-use crate::{Error, http, metrics};
+use crate::{Error, http, metrics, security};
 use futures::future::{join_all, try_join_all};
 use rdb_proto::admin::admin_client::AdminClient;
 use rdb_proto::admin::{ClusterStatusRequest, ClusterStatusResponse, TransferLeaderRequest};
@@ -204,6 +204,9 @@ impl Cluster {
     }
 
     fn admin(&self, store: usize) -> Result<AdminClient<Channel>, String> {
+        if let Some(authority) = security::everywhere() {
+            return security::channel(self.addr(store), authority.files()).map(AdminClient::new);
+        }
         let endpoint = Endpoint::from_shared(format!("http://{}", self.addr(store)));
         let endpoint = endpoint.map_err(|error| error.to_string())?;
         Ok(AdminClient::new(endpoint.connect_lazy()))
@@ -211,7 +214,7 @@ impl Cluster {
 
     /// One store's view of the cluster.
     pub async fn cluster_status(&self, store: usize) -> Result<ClusterStatusResponse, String> {
-        let request = timed(ClusterStatusRequest {}, Duration::from_secs(4));
+        let request = timed(ClusterStatusRequest::default(), Duration::from_secs(4));
         let response = self.admin(store)?.cluster_status(request).await;
         Ok(response.map_err(|status| status.to_string())?.into_inner())
     }
@@ -317,6 +320,11 @@ impl Drop for Cluster {
 pub fn timed<T>(message: T, timeout: Duration) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.set_timeout(timeout);
+    if let Some(Ok(bearer)) =
+        security::everywhere().map(|_| format!("Bearer {}", security::ROOT_TOKEN).parse())
+    {
+        request.metadata_mut().insert("authorization", bearer);
+    }
     request
 }
 

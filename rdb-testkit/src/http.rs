@@ -1,5 +1,6 @@
 //! An HTTP/1.1 client that uses one connection per request.
 
+use crate::security::{Authority, ROOT_TOKEN};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
@@ -47,6 +48,9 @@ impl Response {
 /// Sends a GET request with the short timeout of a health probe.
 pub async fn get(addr: SocketAddr, path: &str) -> Result<Response, String> {
     within(PROBE_TIMEOUT, async {
+        if let Some(authority) = crate::security::everywhere() {
+            return Ok(curl(authority, addr, path, &["--oauth2-bearer", ROOT_TOKEN]).await?);
+        }
         Ok(send(addr, "GET", path, &[], &[]).await?)
     })
     .await
@@ -85,20 +89,46 @@ pub async fn send_raw(addr: SocketAddr, request: &[u8]) -> Result<Response, Stri
         // A server that rejects the request may reset the connection before reading all of it.
         let _ = stream.write_all(request).await;
         let _ = stream.read_to_end(&mut bytes).await;
-        let mut slots = [httparse::EMPTY_HEADER; 64];
-        let mut head = httparse::Response::new(&mut slots);
-        let (httparse::Status::Complete(end), Some(status)) = (head.parse(&bytes)?, head.code)
-        else {
-            return Err(format!("incomplete response: {}", bytes.escape_ascii()).into());
-        };
-        let mut headers = HeaderMap::new();
-        for header in head.headers {
-            let name = HeaderName::try_from(header.name)?;
-            headers.append(name, HeaderValue::from_bytes(header.value)?);
-        }
-        Ok(Response::new(status, headers, &bytes[end..]))
+        parse(&bytes)
     })
     .await
+}
+
+/// Sends a request over TLS, with curl and its arguments.
+pub async fn curl(
+    authority: &Authority,
+    addr: SocketAddr,
+    path: &str,
+    args: &[&str],
+) -> Result<Response, String> {
+    let mut curl = tokio::process::Command::new("curl");
+    curl.args(["-q", "-sSi", "--noproxy", "*", "--cacert"])
+        .arg(authority.path("ca.crt"));
+    curl.args(args)
+        .arg(format!("https://{addr}{path}"))
+        .kill_on_drop(true);
+    within(TIMEOUT, async {
+        let output = curl.output().await?;
+        match output.status.success() {
+            true => parse(&output.stdout),
+            false => Err(String::from_utf8_lossy(&output.stderr).into()),
+        }
+    })
+    .await
+}
+
+fn parse(bytes: &[u8]) -> Result<Response, Box<dyn std::error::Error + Send + Sync>> {
+    let mut slots = [httparse::EMPTY_HEADER; 64];
+    let mut head = httparse::Response::new(&mut slots);
+    let (httparse::Status::Complete(end), Some(status)) = (head.parse(bytes)?, head.code) else {
+        return Err(format!("incomplete response: {}", bytes.escape_ascii()).into());
+    };
+    let mut headers = HeaderMap::new();
+    for header in head.headers {
+        let name = HeaderName::try_from(header.name)?;
+        headers.append(name, HeaderValue::from_bytes(header.value)?);
+    }
+    Ok(Response::new(status, headers, &bytes[end..]))
 }
 
 async fn within(

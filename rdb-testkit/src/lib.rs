@@ -4,6 +4,8 @@
 //! |---|---|
 //! | [`cluster`], [`node`] | a cluster of server processes, and one such process |
 //! | [`mesh`], [`proxy`] | TCP proxies that delay or partition traffic between stores |
+//! | [`security`] | certificates and a root token |
+//! | [`fuzz`] | mutated input for decoders |
 //! | [`corrupt`] | a bit flip in a store's SST files |
 //! | [`workload`] | clients that record their calls for `rdb-check` |
 //! | [`mock`] | a mock store for client and CLI tests |
@@ -15,6 +17,7 @@
 
 pub mod cluster;
 pub mod corrupt;
+pub mod fuzz;
 pub mod http;
 pub mod mesh;
 pub mod metrics;
@@ -24,6 +27,7 @@ pub mod ports;
 pub mod process;
 pub mod proxy;
 pub mod rng;
+pub mod security;
 pub mod wait;
 pub mod workload;
 

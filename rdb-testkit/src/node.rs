@@ -189,6 +189,11 @@ impl Node {
             let what = format!("the store is already running: {:?}", self.args);
             return Err(Error::Harness(what));
         }
+        let is_flaredb = self.args.iter().any(|arg| arg == "--store-id");
+        if let Some(authority) = crate::security::everywhere().filter(|_| is_flaredb) {
+            authority.secure(self)?;
+            authority.require_token(self);
+        }
         let spawn = || {
             let log = File::options().create(true).append(true).open(&self.log)?;
             let before = log.metadata()?.len() as usize;

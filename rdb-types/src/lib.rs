@@ -5,6 +5,7 @@
 //! in as arguments.
 
 pub mod digest;
+pub mod grant;
 pub mod ids;
 pub mod key;
 pub mod merge;
@@ -19,6 +20,7 @@ pub mod vector;
 pub mod watch_token;
 
 pub use digest::Digest;
+pub use grant::{Grant, Keys, Level};
 pub use ids::{Epoch, NamespaceId, RegionId, StoreId};
 pub use key::GlobalKey;
 pub use namespace::{Durability, Mode, NameError, NamespaceName, Policies};

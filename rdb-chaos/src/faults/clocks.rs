@@ -5,11 +5,12 @@
 
 use super::{Context, Fault, Injected, Step, millis};
 use crate::testbed::{STORES, Testbed};
-use rdb_client::{Client, ClientOptions, PutOptions};
+use rdb_client::{ClientOptions, PutOptions};
 use rdb_testkit::Error;
 use rdb_testkit::cluster::DATA;
 use rdb_testkit::process::faketime_env;
 use rdb_testkit::rng::Rng;
+use rdb_testkit::security;
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -57,7 +58,7 @@ impl Clocks {
 /// The time in the version of a write, in milliseconds: above 12 bits of counter and 10 of store id.
 /// `None`: it was not taken, which the load checks.
 async fn timestamp_ms(cluster: &Testbed) -> Option<i64> {
-    let client = Client::new(ClientOptions::new(cluster.endpoints())).ok()?;
+    let client = security::client(ClientOptions::new(cluster.endpoints())).ok()?;
     let options = PutOptions {
         timeout: Some(Duration::from_secs(3)),
         ..PutOptions::default()

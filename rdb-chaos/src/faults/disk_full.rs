@@ -5,10 +5,11 @@
 
 use super::{Context, Fault, Injected, Step, millis};
 use crate::testbed::{STORES, Testbed};
-use rdb_client::{Client, ClientOptions, PutOptions, ReadOptions};
+use rdb_client::{ClientOptions, PutOptions, ReadOptions};
 use rdb_testkit::Error;
 use rdb_testkit::cluster::DATA;
 use rdb_testkit::rng::Rng;
+use rdb_testkit::security;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -84,7 +85,7 @@ impl Fault for DiskFull {
             // Through the others: this one may hang.
             let mut endpoints = ctx.cluster.endpoints();
             endpoints.remove(self.store);
-            let writer = Client::new(ClientOptions::new(endpoints))?;
+            let writer = security::client(ClientOptions::new(endpoints))?;
             let (began, mut written) = (Instant::now(), 0);
             while began.elapsed() < self.lasts || (written < ENOUGH && began.elapsed() < LONGEST) {
                 // A few keys: they take no more space in the end.

@@ -133,18 +133,31 @@ impl Import {
                 }
             }
             let puts = batch.into_values().map(async |(line, record)| {
-                let options = PutOptions {
-                    ttl: ttl_of(&record).map(|ttl| ttl.max(Duration::from_millis(1))),
-                    ..PutOptions::default()
-                };
-                let put = client
-                    .put(namespace, record.key, record.value, options)
-                    .await;
-                put.map_err(|error| (line, error))
+                loop {
+                    let options = PutOptions {
+                        ttl: ttl_of(&record).map(|ttl| ttl.max(Duration::from_millis(1))),
+                        ..PutOptions::default()
+                    };
+                    match client
+                        .put(namespace, record.key.clone(), record.value.clone(), options)
+                        .await
+                    {
+                        // The rate quota refills within a second.
+                        Err(error)
+                            if error
+                                .metadata
+                                .get("quota")
+                                .is_some_and(|quota| quota == "max_rate") =>
+                        {
+                            tokio::time::sleep(Duration::from_secs(1)).await;
+                        }
+                        put => return put.map_err(|error| (line, error)),
+                    }
+                }
             });
             if let Err((line, error)) = futures::future::try_join_all(puts).await {
                 exit::note(&format!(
-                    "flaredb: {}: line {line} failed; other records may have been imported. Run the command again to finish",
+                    "flaredb: {}: line {line} failed; other records may have been imported. Run the command again once the cause is fixed",
                     self.file
                 ));
                 return Err(error.into());

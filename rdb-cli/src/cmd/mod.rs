@@ -3,6 +3,7 @@
 pub(crate) mod advance_clock;
 pub(crate) mod backup;
 pub(crate) mod cas;
+pub(crate) mod cert;
 pub(crate) mod completion;
 pub(crate) mod conflicts;
 pub(crate) mod del;
@@ -18,6 +19,7 @@ mod receipt;
 pub(crate) mod reload;
 pub(crate) mod scan;
 pub(crate) mod status;
+pub(crate) mod token;
 pub(crate) mod top;
 mod value;
 pub(crate) mod verify;
@@ -38,6 +40,9 @@ pub(crate) async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::Watch(watch) => watch.run(&shared).await,
         Command::Ns(ns) => ns.run(&shared).await,
         Command::Member(member) => member.run(&shared).await,
+        Command::Cert(cert) => cert.run(),
+        Command::Auth(auth) => auth.run(&shared).await,
+        Command::Token(token) => token.run(&shared).await,
         Command::Conflicts(conflicts) => conflicts.run(&shared).await,
         Command::Verify(verify) => verify.run(&shared).await,
         Command::Backup(backup) => backup.run(&shared).await,

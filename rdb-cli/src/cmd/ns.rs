@@ -7,7 +7,7 @@ use crate::exit::{self, Error};
 use crate::output::{Item, Output};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
-use rdb_client::PolicyChange;
+use rdb_client::{Client, PolicyChange};
 use rdb_proto::raft;
 use rdb_proto::{convert, kv};
 use rdb_server::config::{ByteSize, show_duration};
@@ -29,6 +29,32 @@ fn duration_or_none(text: &str) -> Result<Duration, String> {
         true => Ok(Duration::ZERO),
         false => duration(text),
     }
+}
+
+/// Parses a quota. Zero is rejected, because it could mean either no limit or no data.
+fn quota(text: &str, parse: impl Fn(&str) -> Result<u64, String>) -> Result<u64, String> {
+    match text.trim() {
+        word if word.eq_ignore_ascii_case("none") => Ok(0),
+        text => Some(parse(text)?)
+            .filter(|limit| *limit > 0)
+            .ok_or_else(|| "a quota is above 0; write none to remove it".to_owned()),
+    }
+}
+
+fn size_or_none(text: &str) -> Result<u64, String> {
+    quota(text, |text| {
+        text.parse()
+            .map(ByteSize::as_bytes)
+            .map_err(|why| format!("{why} (examples: 512MiB, 10GB, none)"))
+    })
+}
+
+fn count_or_none(text: &str) -> Result<u64, String> {
+    quota(text, |text| {
+        text.trim_end_matches("/s")
+            .parse()
+            .map_err(|_| "expected a whole number, or none".to_owned())
+    })
 }
 
 /// Parses a conflict log size. Zero is rejected because it means "not set" on the wire.
@@ -61,7 +87,7 @@ pub(crate) enum Ns {
     },
     /// Show each namespace's mode and any mismatch between stores
     Modes,
-    /// Change the given policies of a namespace and keep the others
+    /// Change the given policies and quotas of a namespace and keep the others
     Update {
         /// The namespace
         name: String,
@@ -113,9 +139,48 @@ pub(crate) struct PolicyArgs {
     /// Size limit of the conflict log in each region: 512KiB, 1GiB or bytes (64MiB unless set)
     #[arg(long, value_name = "SIZE", value_parser = log_size)]
     conflict_log: Option<ByteSize>,
+    /// Quota on the size of keys and values: 512MiB, 10GiB, or none
+    #[arg(long, value_name = "SIZE", value_parser = size_or_none)]
+    max_bytes: Option<u64>,
+    /// Quota on the number of keys, or none
+    #[arg(long, value_name = "COUNT", value_parser = count_or_none)]
+    max_keys: Option<u64>,
+    /// Quota on reads and writes per second through each store, or none
+    #[arg(long, value_name = "COUNT", value_parser = count_or_none)]
+    max_rate: Option<u64>,
 }
 
 impl PolicyArgs {
+    /// Sets the given quotas, if any, and returns the namespace as it then is.
+    async fn set_quota(
+        &self,
+        client: &Client,
+        namespace: raft::Namespace,
+    ) -> Result<raft::Namespace, Error> {
+        let PolicyArgs {
+            max_bytes,
+            max_keys,
+            max_rate,
+            ..
+        } = *self;
+        if max_bytes.or(max_keys).or(max_rate).is_none() {
+            return Ok(namespace);
+        }
+        let request = raft::SetQuota {
+            namespace: namespace.name.clone(),
+            max_bytes,
+            max_keys,
+            max_rate,
+        };
+        let note = |_: &_| {
+            exit::note(&format!(
+                "flaredb: namespace {} exists, but its quota was not set",
+                namespace.name
+            ))
+        };
+        Ok(client.set_quota(request).await.inspect_err(note)?)
+    }
+
     fn change(&self) -> PolicyChange {
         let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let mut change = PolicyChange::default();
@@ -137,7 +202,7 @@ impl Ns {
                 let made = client
                     .create_namespace(&create.name, create.mode, Some(policies))
                     .await?;
-                show_namespace(shared, &made)?;
+                show_namespace(shared, &create.policies.set_quota(&client, made).await?)?;
             }
             Ns::Describe { name } => {
                 show_namespace(shared, &client.describe_namespace(&name).await?)?
@@ -145,7 +210,7 @@ impl Ns {
             Ns::Modes => show_modes(shared, client.list_modes().await?)?,
             Ns::Update { name, policies } => {
                 let updated = client.change_policies(&name, policies.change()).await?;
-                show_namespace(shared, &updated)?;
+                show_namespace(shared, &policies.set_quota(&client, updated).await?)?;
             }
             Ns::Delete { name, yes } => {
                 if !yes && !exit::confirmed(&format!("Delete {name} and all of its data?")) {
@@ -169,6 +234,7 @@ const NAMESPACE: &[&str] = &[
     "REGIONS",
     "TTL",
     "DURABILITY",
+    "QUOTA",
 ];
 
 fn show_namespaces(shared: &Shared, namespaces: Vec<raft::Namespace>) -> Result<(), Error> {
@@ -187,6 +253,21 @@ fn show_namespace(shared: &Shared, namespace: &raft::Namespace) -> Result<(), Er
 
 fn namespace_item(namespace: &raft::Namespace) -> Item {
     let policies = namespace.policies.clone().unwrap_or_default();
+    let raft::Quota {
+        max_bytes,
+        max_keys,
+        max_rate,
+    } = namespace.quota.unwrap_or_default();
+    let limits = [
+        (max_bytes, "bytes"),
+        (max_keys, "keys"),
+        (max_rate, "ops/s"),
+    ]
+    .into_iter()
+    .filter(|(limit, _)| *limit > 0);
+    let limits: Vec<_> = limits
+        .map(|(limit, unit)| format!("{limit} {unit}"))
+        .collect();
     let ttl = match u64::try_from(policies.ttl_ms) {
         Ok(ms @ 1..) => show_duration(Duration::from_millis(ms)),
         _ => "never expires".to_owned(),
@@ -206,6 +287,11 @@ fn namespace_item(namespace: &raft::Namespace) -> Item {
             namespace.regions.to_string(),
             ttl,
             policies.durability.clone(),
+            if limits.is_empty() {
+                "none".to_owned()
+            } else {
+                limits.join(", ")
+            },
         ],
         json: json!({
             "id": namespace.id,
@@ -216,6 +302,11 @@ fn namespace_item(namespace: &raft::Namespace) -> Item {
             "bytes": namespace.bytes.to_string(),
             "regions": namespace.regions,
             "restoring": namespace.restoring,
+            "quota": {
+                "max_bytes": max_bytes.to_string(),
+                "max_keys": max_keys.to_string(),
+                "max_rate": max_rate.to_string(),
+            },
             "policies": {
                 "durability": policies.durability,
                 "max_lag_ms": policies.max_lag_ms.to_string(),

@@ -23,7 +23,7 @@ mod permits;
 mod serve;
 
 pub use accept::{Accepted, Incoming, Listen};
-pub use dial::{Dial, Tcp};
+pub use dial::{Dial, Tcp, TcpWithTls};
 pub use link::explain;
 pub use permits::{Kind, PROBATION, Permit, Permits};
 pub use serve::PeerService;
@@ -82,6 +82,8 @@ pub struct GrpcOptions {
     pub max_message_bytes: usize,
     /// Unanswered requests per lane, here and at the receiver.
     pub max_in_flight: usize,
+    /// Whether a caller needs the certificate of the store that it claims to be.
+    pub require_certificate: bool,
 }
 
 impl Default for GrpcOptions {
@@ -92,6 +94,7 @@ impl Default for GrpcOptions {
             keep_alive_timeout: Duration::from_millis(1500),
             max_message_bytes: 16 << 20,
             max_in_flight: 4096,
+            require_certificate: false,
         }
     }
 }

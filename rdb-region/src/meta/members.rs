@@ -44,7 +44,7 @@ impl MetaState {
         let row = self.stores.get(&id).or_else(|| self.removed.get(&id));
         row.ok_or_else(|| {
             let text = format!("store {id} is not a member: see `flaredb member list`");
-            Error::invalid("store_id", text).outcome(Outcome::NotApplied)
+            Error::not_found("store_id", text).outcome(Outcome::NotApplied)
         })
     }
 

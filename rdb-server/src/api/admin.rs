@@ -1,9 +1,9 @@
 //! Operations on the cluster and on this store.
 
-use super::{Api, ApiResult, Operation, RequestContext};
+use super::{Api, ApiResult, Call, Operation, RequestContext};
 use crate::config::KeyChange;
 use crate::store::clocks;
-use rdb_proto::admin;
+use rdb_proto::{admin, raft};
 use rdb_runtime::error::Error;
 use rdb_types::{RegionId, StoreId};
 
@@ -12,6 +12,7 @@ impl Api {
     pub(crate) async fn cluster_status(
         &self,
         context: &RequestContext,
+        routing_only: bool,
     ) -> ApiResult<admin::ClusterStatusResponse> {
         let work = |_| async move {
             let tables = self.namespaces.tables();
@@ -49,8 +50,14 @@ impl Api {
                 answered_by: u32::from(self.store_id.get()),
             })
         };
-        self.run(context, Operation::ClusterStatus, None, work)
-            .await
+        if !routing_only {
+            return self.run(context, Operation::ClusterStatus, work).await;
+        }
+        let (caller, mut status) = self.run_as(context, Operation::Routing, work).await?;
+        status
+            .namespaces
+            .retain(|row| !row.deleted && caller.sees(&row.name));
+        Ok(routes_of(status))
     }
 
     /// Transfers leadership of one region, or of all regions that this store leads.
@@ -86,8 +93,11 @@ impl Api {
             }
             Ok(admin::TransferLeaderResponse { regions })
         };
-        self.run(context, Operation::TransferLeader, None, work)
-            .await
+        let call = Call::from(Operation::TransferLeader).detail(format!(
+            "region={} to_store={}",
+            request.region_id, request.to_store
+        ));
+        self.run(context, call, work).await
     }
 
     /// Reloads this store's configuration.
@@ -105,7 +115,7 @@ impl Api {
                 warnings: reloaded.warnings,
             })
         };
-        self.run(context, Operation::Reload, None, work).await
+        self.run(context, Operation::Reload, work).await
     }
 
     /// Sets the log filter of this process.
@@ -122,7 +132,10 @@ impl Api {
                 level,
             })
         };
-        self.run(context, Operation::SetLogLevel, None, work).await
+        let call = Call::from(Operation::SetLogLevel)
+            .detail(format!("level={level}"))
+            .audited_if(!level.is_empty());
+        self.run(context, call, work).await
     }
 
     /// Advances the clock to the requested time.
@@ -134,6 +147,38 @@ impl Api {
         let work = |deadline| async move {
             clocks::advance(&self.manager, request.to_unix_ms, deadline).await
         };
-        self.run(context, Operation::AdvanceClock, None, work).await
+        let call = Call::from(Operation::AdvanceClock)
+            .detail(format!("to_unix_ms={}", request.to_unix_ms));
+        self.run(context, call, work).await
+    }
+}
+
+/// The part of a status that a client needs to find the leaders.
+fn routes_of(status: admin::ClusterStatusResponse) -> admin::ClusterStatusResponse {
+    let leader = |report: raft::RegionReport| raft::RegionReport {
+        region_id: report.region_id,
+        leader: report.leader,
+        term: report.term,
+        ..Default::default()
+    };
+    let store = |store: admin::StoreSummary| admin::StoreSummary {
+        status: store.status.map(|status| raft::StoreStatus {
+            regions: status.regions.into_iter().map(leader).collect(),
+            ..Default::default()
+        }),
+        error: String::new(),
+        ..store
+    };
+    let namespace = |row: raft::NamespaceRow| raft::NamespaceRow {
+        id: row.id,
+        name: row.name,
+        mode: row.mode,
+        ..Default::default()
+    };
+    admin::ClusterStatusResponse {
+        stores: status.stores.into_iter().map(store).collect(),
+        namespaces: status.namespaces.into_iter().map(namespace).collect(),
+        last_backup_ms: 0,
+        ..status
     }
 }

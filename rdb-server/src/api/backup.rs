@@ -72,6 +72,12 @@ impl Api {
                 created_at_ms,
                 server_version: env!("CARGO_PKG_VERSION").to_owned(),
                 missed_stores: missed.iter().map(|store| u32::from(store.get())).collect(),
+                tokens: tables
+                    .auth
+                    .tokens()
+                    .filter(|_| names.is_empty())
+                    .map(|token| token.row.clone())
+                    .collect(),
                 skipped_namespaces: skipped.into_iter().map(|row| row.name).collect(),
             };
             let revisions = peers
@@ -84,6 +90,7 @@ impl Api {
                     mode: row.mode,
                     policies: self.describe(&row).policies,
                     revision,
+                    quota: row.quota,
                 };
                 (namespace, self.conflict_logs_of(row))
             });
@@ -96,7 +103,22 @@ impl Api {
             tasks::spawn(sender.run(header, namespaces.collect(), pages));
             Ok(ReceiverStream::new(receiver).boxed())
         };
-        self.run(context, Operation::CreateBackup, None, work).await
+        let mut calls: Vec<_> = names
+            .iter()
+            .map(|name| Operation::BackUpNamespace.on(name))
+            .collect();
+        let call = calls.pop().map_or(Operation::CreateBackup.into(), |call| {
+            call.detail(names.join(" "))
+        });
+        for other in &calls {
+            self.admit(context, other).map_err(ApiError::idempotent)?;
+        }
+        let operation = call.operation;
+        let (caller, blocks) = self.run_as(context, call, work).await?;
+        Ok(self
+            .access
+            .guard(context, (operation, caller), blocks)
+            .boxed())
     }
 
     /// Records that a backup of all namespaces was stored.
@@ -113,8 +135,7 @@ impl Api {
             let confirm = command::Kind::ConfirmBackup(raft::ConfirmBackup { created_at_ms });
             propose(&*self.router.peer(RegionId::META)?, confirm, deadline).await
         };
-        self.run(context, Operation::ConfirmBackup, None, work)
-            .await
+        self.run(context, Operation::ConfirmBackup, work).await
     }
 }
 

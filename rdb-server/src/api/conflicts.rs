@@ -50,13 +50,16 @@ impl Api {
             });
             Ok((rows.take(limit).boxed(), missing))
         };
-        self.run(
-            context,
-            Operation::ListConflicts,
-            Some(&request.namespace),
-            work,
-        )
-        .await
+        let call = Operation::ListConflicts
+            .on(&request.namespace)
+            .prefix(&request.prefix);
+        let (caller, (rows, missing)) = self.run_as(context, call, work).await?;
+        Ok((
+            self.access
+                .guard(context, (Operation::ListConflicts, caller), rows)
+                .boxed(),
+            missing,
+        ))
     }
 
     /// Writes the selected conflicts again as new writes.
@@ -65,19 +68,24 @@ impl Api {
         context: &RequestContext,
         request: &raft::RestoreConflictRequest,
     ) -> ApiResult<raft::RestoreConflictResponse> {
+        let selection = Selection::parse(&request.id, request.all, &request.prefix);
+        let prefix = selection
+            .as_ref()
+            .map_or(request.prefix.clone(), Selection::prefix);
         let work = |deadline| async move {
-            let selection = Selection::parse(&request.id, request.all, &request.prefix)?;
+            let selection = selection?;
             let logs = self.conflict_logs(&request.namespace, deadline).await?;
             logs.restore(&self.router, &selection, request.if_untouched, deadline)
                 .await
         };
-        self.run(
-            context,
-            Operation::RestoreConflict,
-            Some(&request.namespace),
-            work,
-        )
-        .await
+        let call = Operation::RestoreConflict
+            .on(&request.namespace)
+            .detail(format!(
+                "id={} all={} prefix={:?}",
+                request.id, request.all, request.prefix
+            ))
+            .prefix(&prefix);
+        self.run(context, call, work).await
     }
 
     /// Removes the selected conflicts from the logs without changing any key.
@@ -86,18 +94,23 @@ impl Api {
         context: &RequestContext,
         request: &raft::DismissConflictsRequest,
     ) -> ApiResult<raft::DismissConflictsResponse> {
+        let selection = Selection::parse(&request.id, request.all, &request.prefix);
+        let prefix = selection
+            .as_ref()
+            .map_or(request.prefix.clone(), Selection::prefix);
         let work = |deadline| async move {
-            let selection = Selection::parse(&request.id, request.all, &request.prefix)?;
+            let selection = selection?;
             let logs = self.conflict_logs(&request.namespace, deadline).await?;
             logs.dismiss(&selection).await
         };
-        self.run(
-            context,
-            Operation::DismissConflicts,
-            Some(&request.namespace),
-            work,
-        )
-        .await
+        let call = Operation::DismissConflicts
+            .on(&request.namespace)
+            .detail(format!(
+                "id={} all={} prefix={:?}",
+                request.id, request.all, request.prefix
+            ))
+            .prefix(&prefix);
+        self.run(context, call, work).await
     }
 
     async fn conflict_logs(&self, name: &str, deadline: Instant) -> Result<ConflictLogs, Error> {

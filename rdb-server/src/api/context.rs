@@ -3,7 +3,9 @@
 use crate::client_buffers::Account;
 use bytes::Bytes;
 use rdb_region::session;
-use rdb_runtime::error::Error;
+use rdb_runtime::error::{Error, Outcome};
+use rdb_tls::{Identity, Origin};
+use rdb_types::Reason;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -11,7 +13,7 @@ use tokio::time::Instant;
 /// The upper bound on any request timeout.
 pub(crate) const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// The origin of a request. Callers are not authenticated.
+/// The front end through which a request came.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Caller {
@@ -19,14 +21,50 @@ pub enum Caller {
     Grpc,
     /// A client of the HTTP port.
     Http,
-    /// Code in the same process, such as the simulator.
+    /// Code in the same process, such as the simulator. It needs no token.
     Local,
+}
+
+/// What a caller presented. It holds no secret.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Credentials {
+    pub(crate) origin: Option<Arc<Origin>>,
+    pub(super) secret_hash: Option<[u8; 32]>,
+}
+
+impl Credentials {
+    /// `authorization` is the value of that header. Schemes other than `Bearer` are ignored.
+    pub(crate) fn new(origin: Option<Arc<Origin>>, authorization: Option<&[u8]>) -> Credentials {
+        let parts = authorization.and_then(|value| value.split_at_checked("Bearer ".len()));
+        let secret = parts.filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"Bearer "));
+        let secret_hash = secret.map(|(_, secret)| crate::security::hash(secret.trim_ascii()));
+        Credentials {
+            origin,
+            secret_hash,
+        }
+    }
+
+    pub(super) fn identity(&self) -> Option<&Identity> {
+        self.origin.as_ref()?.identity()
+    }
+}
+
+/// Rejects plaintext on a store that has TLS. Front ends call this before they route a request.
+pub(crate) fn require_tls(has_tls: bool, origin: Option<&Origin>) -> Result<(), Error> {
+    if !has_tls || origin.is_some_and(Origin::is_encrypted) {
+        return Ok(());
+    }
+    let text = "this port requires TLS, but the connection is plaintext: use https://, or give flaredb and rdb-server --tls-ca";
+    Err(Error::new(Reason::Refused, text).outcome(Outcome::NotApplied))
 }
 
 /// The caller, deadline and session of a request.
 #[derive(Clone, Debug)]
 pub struct RequestContext {
     pub(super) caller: Caller,
+    pub(super) credentials: Credentials,
+    /// See [`rdb_proto::PROBE_HEADER`].
+    pub(super) is_probe: bool,
     pub(super) deadline: Option<Instant>,
     /// Empty if the request has no session.
     pub(super) session: Bytes,
@@ -40,6 +78,8 @@ impl RequestContext {
     pub fn new(caller: Caller, deadline: Option<Instant>) -> RequestContext {
         RequestContext {
             caller,
+            credentials: Credentials::default(),
+            is_probe: false,
             deadline,
             session: Bytes::new(),
             account: None,
@@ -60,6 +100,17 @@ impl RequestContext {
     /// Attaches the buffer account of the caller's connection.
     pub(crate) fn with_account(self, account: Option<Arc<Account>>) -> RequestContext {
         RequestContext { account, ..self }
+    }
+
+    pub(crate) fn with_credentials(self, credentials: Credentials) -> RequestContext {
+        RequestContext {
+            credentials,
+            ..self
+        }
+    }
+
+    pub(crate) fn with_probe(self, is_probe: bool) -> RequestContext {
+        RequestContext { is_probe, ..self }
     }
 
     pub(crate) fn session(&self) -> &Bytes {

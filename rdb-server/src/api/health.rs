@@ -38,7 +38,21 @@ impl Api {
             notes.extend(disk.await.unwrap_or_default());
             Ok((checks, notes))
         };
-        self.run(context, Operation::Readiness, None, work).await
+        let operation = if verbose && self.access.is_required() {
+            Operation::ReadinessDetails
+        } else {
+            Operation::Readiness
+        };
+        let (mut checks, mut notes) = self.run(context, operation, work).await?;
+        let details = Operation::ReadinessDetails;
+        let caller = || self.access.authenticate(context, details);
+        if self.access.is_required() && !caller().is_ok_and(|caller| caller.may(&details.into())) {
+            notes.clear();
+            for problem in checks.iter_mut().filter_map(|check| check.problem.as_mut()) {
+                "failed; the log or a monitor token gives details".clone_into(problem);
+            }
+        }
+        Ok((checks, notes))
     }
 
     /// Encodes all metrics as OpenMetrics text. The inner error is an encoding failure.
@@ -52,7 +66,7 @@ impl Api {
             let encoded = tokio::task::spawn_blocking(move || metrics.encode()).await;
             Ok(encoded.unwrap_or(Err(std::fmt::Error)))
         };
-        self.run(context, Operation::Metrics, None, work).await
+        self.run(context, Operation::Metrics, work).await
     }
 
     /// The health state, for the store's own background tasks and shutdown.

@@ -6,15 +6,19 @@
 
 mod batch;
 mod group;
+mod quota;
 mod validate;
 
-use super::{Api, ApiError, ApiResult, ApiStream, Operation, RequestContext};
+pub(super) use quota::Quotas;
+
+use super::operation::name_of;
+use super::{Api, ApiError, ApiResult, ApiStream, Call, Operation, Principal, RequestContext};
 use crate::telemetry::metrics::{Streamed, Timed};
 use futures::stream::{self, StreamExt};
-use group::{namespace_of, operation_of};
+use group::{Group, OpResult, call_of};
 use rdb_proto::kv::{self, batch_request::Op, batch_response::Result as Response};
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::Reason;
+use rdb_types::{Keys, Level, Reason};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -26,6 +30,15 @@ impl Api {
         mut request: kv::GetRequest,
     ) -> ApiResult<kv::GetResponse> {
         inherit_session(context, &mut request.read);
+        if context.is_probe
+            && let Ok(Principal::Token(token)) = self.access.authenticate(context, Operation::Get)
+            && let Some(prefix) = token
+                .grants
+                .iter()
+                .find_map(|grant| grant.prefix_for(Level::Read, name_of(&request.namespace)))
+        {
+            request.key = [prefix, b"\0"].concat().into();
+        }
         match self.execute_one(context, Op::Get(request)).await? {
             Response::Get(response) => Ok(response),
             _ => unreachable!("a response has the kind of its request"),
@@ -112,7 +125,14 @@ impl Api {
             key: request.key.clone(),
             read: None,
         };
-        let sessionless = RequestContext::new(context.caller.clone(), context.deadline);
+        let call = Operation::CompareAndSwap
+            .on(&request.namespace)
+            .prefix(&request.key);
+        self.admit(context, &call).map_err(ApiError::idempotent)?;
+        let sessionless = RequestContext {
+            session: Default::default(),
+            ..context.clone()
+        };
         let is_strong = |receipt: &kv::Receipt| receipt.mode == kv::Mode::Strong as i32;
         match self.get(&sessionless, get).await {
             Ok(found) if found.receipt.as_ref().is_some_and(is_strong) => {
@@ -148,12 +168,25 @@ impl Api {
         inherit_session(context, &mut request.read);
         let namespace = std::mem::take(&mut request.namespace);
         let name = namespace.as_str();
+        let (start, end, prefix) = (
+            request.start.clone(),
+            request.end.clone(),
+            request.prefix.clone(),
+        );
+        let call = match (&*prefix, &*start, &*end) {
+            ([], [_, ..], _) | ([], _, [_, ..]) => Call {
+                keys: Keys::Range(&start, &end),
+                ..Operation::Scan.on(name)
+            },
+            _ => Operation::Scan.on(name).prefix(&prefix),
+        };
         let open = |deadline| async move {
             let spec = self.validate_scan(request, page_timeout)?;
+            self.check_rate(name)?;
             self.router.scan(name, spec, deadline).await
         };
-        let pages = self.run(context, Operation::Scan, Some(name), open).await;
-        let pages = pages.inspect_err(|failed| {
+        let pages = self.run_as(context, call, open).await;
+        let (caller, pages) = pages.inspect_err(|failed| {
             Timed::since(&self.metrics, method, name, started).done(Some(&failed.error));
         })?;
         let counted = Streamed::begin(self.metrics.clone(), method, namespace, started);
@@ -164,7 +197,10 @@ impl Api {
             }
             Some((page?.map_err(ApiError::idempotent), (pages, counted)))
         });
-        Ok(pages.boxed())
+        Ok(self
+            .access
+            .guard(context, (Operation::Scan, caller), pages.boxed())
+            .boxed())
     }
 
     /// Streams changes to a key or prefix, until the context's deadline if it has one.
@@ -176,19 +212,32 @@ impl Api {
         let namespace = std::mem::take(&mut request.namespace);
         let name = namespace.as_str();
         let timed = Timed::start(&self.metrics, Operation::Watch.name(), name);
+        let prefix = if request.key.is_empty() {
+            &request.prefix
+        } else {
+            &request.key
+        }
+        .clone();
         let open = |deadline: Instant| async move {
             let open_by = deadline.min(self.default_deadline());
             let spec = self.validate_watch(request)?;
+            self.check_rate(name)?;
             self.router
                 .watch(name, spec, open_by, context.deadline)
                 .await
         };
-        let watch = self.run(context, Operation::Watch, Some(name), open).await;
+        let watch = self
+            .run_as(context, Operation::Watch.on(name).prefix(&prefix), open)
+            .await;
         timed.done(watch.as_ref().err().map(|failed| &failed.error));
-        let events = stream::unfold(watch?, |mut watch| async move {
+        let (caller, watch) = watch?;
+        let events = stream::unfold(watch, |mut watch| async move {
             Some((watch.next().await?.map_err(ApiError::idempotent), watch))
         });
-        Ok(events.boxed())
+        Ok(self
+            .access
+            .guard(context, (Operation::Watch, caller), events.boxed())
+            .boxed())
     }
 
     /// Waits until this replica has seen the session's writes. The last writer wins in an eventual
@@ -211,15 +260,19 @@ impl Api {
                 .await
                 .map_err(|error| error.outcome(Outcome::NotApplied))
         };
-        self.run(context, operation, Some(namespace), wait).await
+        self.run(context, operation.on(namespace).prefix(key), wait)
+            .await
     }
 
     async fn execute_one(&self, context: &RequestContext, op: Op) -> ApiResult<Response> {
-        let (operation, namespace) = (operation_of(&op), namespace_of(&op));
-        let timed = Timed::start(&self.metrics, operation.name(), namespace);
-        let admitted = self.admit(context, operation, Some(namespace));
-        let result = match admitted.and_then(|deadline| Ok((self.validate(op)?, deadline))) {
-            Ok((op, deadline)) => match op.into_group().execute(&self.router, deadline).await.pop()
+        let call = call_of(&op);
+        let timed = Timed::start(&self.metrics, call.operation.name(), call.name());
+        let admitted = self.admit(context, &call);
+        let result = match admitted.and_then(|admitted| Ok((self.validate(op)?, admitted))) {
+            Ok((op, (caller, deadline))) => match self
+                .execute(context, &caller, op.into_group(), deadline)
+                .await
+                .pop()
             {
                 Some((_, result)) => result,
                 None => Err(ApiError::idempotent(Error::new(
@@ -231,6 +284,78 @@ impl Api {
         };
         timed.done(result.as_ref().err().map(|failed| &failed.error));
         result
+    }
+
+    /// Executes authorized operations within their namespace's quota.
+    async fn execute(
+        &self,
+        context: &RequestContext,
+        caller: &Principal,
+        group: Group,
+        deadline: Instant,
+    ) -> Vec<OpResult> {
+        let (tables, name) = (self.namespaces.tables(), name_of(group.namespace()));
+        match tables.namespace(name) {
+            Some(row) if row.quota.is_some() => {
+                Box::pin(self.execute_within_quota(row, group, deadline)).await
+            }
+            None if matches!(group, Group::Writes { .. }) => {
+                Box::pin(self.execute_creating(context, caller, group, deadline)).await
+            }
+            _ => group.execute(&self.router, deadline).await,
+        }
+    }
+
+    /// Executes writes to a namespace that this store does not know, which may create it.
+    async fn execute_creating(
+        &self,
+        context: &RequestContext,
+        caller: &Principal,
+        group: Group,
+        deadline: Instant,
+    ) -> Vec<OpResult> {
+        let name = name_of(group.namespace()).to_owned();
+        let call = Operation::CreateNamespace
+            .on(&name)
+            .detail("by its first write".to_owned());
+        if caller.may(&call) {
+            let results = group.execute(&self.router, deadline).await;
+            if self
+                .namespaces
+                .tables()
+                .namespace(&name)
+                .is_some_and(|row| row.from_default)
+            {
+                self.access
+                    .audit
+                    .begin(context, caller.token(), &call)
+                    .finish(None);
+            }
+            return results;
+        }
+        let error = match self.namespaces.find(&name, deadline).await {
+            Ok(row) => return self.execute_within_quota(&row, group, deadline).await,
+            Err(error)
+                if error.reason == Reason::NamespaceNotFound
+                    && self.config.load().consistency.auto_create =>
+            {
+                let text = format!(
+                    "there is no namespace {name}, and creating it needs the grant admin:{name}"
+                );
+                self.access.deny(
+                    context,
+                    caller.token(),
+                    &call,
+                    Error::permission_denied(text),
+                )
+            }
+            Err(error) => error.outcome(Outcome::NotApplied),
+        };
+        group
+            .ids()
+            .iter()
+            .map(|id| (*id, Err(ApiError::new(error.clone(), false))))
+            .collect()
     }
 }
 

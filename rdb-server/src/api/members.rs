@@ -6,7 +6,7 @@
 mod view;
 
 use super::operation::Operation;
-use super::{Api, ApiResult, RequestContext};
+use super::{Api, ApiResult, Call, RequestContext};
 use rdb_proto::raft::change_member::{Add, Change, SetRole};
 use rdb_proto::raft::{self, MemberState, command, command_outcome};
 use rdb_proto::{WIRE_MAJOR, WIRE_MINOR_MEMBERSHIP, admin};
@@ -25,17 +25,25 @@ impl Api {
         context: &RequestContext,
         request: raft::JoinRequest,
     ) -> raft::JoinReply {
+        let member = request
+            .store
+            .as_ref()
+            .and_then(|store| store.member.clone());
+        let member = member.unwrap_or_default();
+        let detail = format!(
+            "store={} address={} replace={}",
+            member.store_id, member.address, request.replace
+        );
+        let call = Call {
+            store_id: member.store_id,
+            ..Call::from(Operation::Join).detail(detail)
+        };
         let work = |deadline| async move {
             if request.wire_major != WIRE_MAJOR {
                 return Err(refused(
                     "the stores speak different wire versions: upgrade the older one".to_owned(),
                 ));
             }
-            let member = request
-                .store
-                .as_ref()
-                .and_then(|store| store.member.clone());
-            let member = member.unwrap_or_default();
             let view = self.members(self.current_tables(deadline).await?).await;
             if !view.tables.has_joined(&member)? {
                 view.check_address(&member.address)?;
@@ -57,7 +65,7 @@ impl Api {
                 error: None,
             })
         };
-        let reply = self.run(context, Operation::Join, None, work).await;
+        let reply = self.run(context, call, work).await;
         reply.unwrap_or_else(|failed| raft::JoinReply {
             error: Some(failed.error.to_wire()),
             ..raft::JoinReply::default()
@@ -87,7 +95,12 @@ impl Api {
                 answered_by: u32::from(self.store_id.get()),
             })
         };
-        self.run(context, Operation::ListMembers, None, work).await
+        let operation = if request.local {
+            Operation::Routing
+        } else {
+            Operation::ListMembers
+        };
+        self.run(context, operation, work).await
     }
 
     /// Starts to remove a store.
@@ -115,7 +128,13 @@ impl Api {
             response.warnings = warnings(&after.await?);
             Ok(response)
         };
-        self.run(context, Operation::RemoveMember, None, work).await
+        let call = Call::from(Operation::RemoveMember)
+            .detail(format!(
+                "store={} accept_missing={}",
+                request.store_id, request.accept_missing
+            ))
+            .audited_if(!request.dry_run);
+        self.run(context, call, work).await
     }
 
     /// Starts to promote or demote a store.
@@ -143,8 +162,11 @@ impl Api {
             let warnings = warnings(&after.await?);
             Ok(admin::SetMemberRoleResponse { warnings })
         };
-        self.run(context, Operation::SetMemberRole, None, work)
-            .await
+        let call = Call::from(Operation::SetMemberRole).detail(format!(
+            "store={} non_voting={}",
+            request.store_id, request.non_voting
+        ));
+        self.run(context, call, work).await
     }
 
     async fn current_tables(&self, deadline: Instant) -> Result<Arc<MetaState>, Error> {

@@ -7,6 +7,7 @@ mod switching;
 
 use super::namespaces::find_row;
 use super::{Api, ApiResult, ApiStream, Operation, RequestContext};
+use futures::StreamExt;
 use rdb_proto::raft;
 use switching::Switching;
 
@@ -23,8 +24,7 @@ impl Api {
             let statuses = self.stores.statuses(&tables).await;
             Ok(listing::of(row, &tables, &statuses, self.router.unix_ms()))
         };
-        self.run(context, Operation::GetMode, Some(name), work)
-            .await
+        self.run(context, Operation::GetMode.on(name), work).await
     }
 
     /// Like [`Api::get_mode`], for all namespaces.
@@ -39,10 +39,13 @@ impl Api {
             let rows = tables.namespaces.values().filter(|row| !row.deleted);
             Ok(rows
                 .map(|row| listing::of(row, &tables, &statuses, now_ms))
-                .collect())
+                .collect::<Vec<_>>())
         };
-        self.run(context, Operation::ListNamespaceModes, None, work)
-            .await
+        let (caller, mut modes) = self
+            .run_as(context, Operation::ListNamespaceModes, work)
+            .await?;
+        modes.retain(|mode| caller.sees(&mode.namespace));
+        Ok(modes)
     }
 
     /// Starts, cancels or plans a switch. The deadline covers recording the request. With `wait`,
@@ -53,12 +56,21 @@ impl Api {
         request: &raft::UpdateNamespaceModeRequest,
     ) -> ApiResult<ApiStream<raft::ModeChange>> {
         let work = |deadline| async move { Switching::new(self).update(request, deadline).await };
-        self.run(
-            context,
-            Operation::UpdateNamespaceMode,
-            Some(&request.namespace),
-            work,
-        )
-        .await
+        let operation = Operation::UpdateNamespaceMode;
+        let detail = format!(
+            "mode={} cancel={} accept_missing={:?}",
+            request.mode().as_str_name(),
+            request.cancel,
+            request.accept_missing
+        );
+        let call = operation
+            .on(&request.namespace)
+            .detail(detail)
+            .audited_if(!request.dry_run);
+        let (caller, changes) = self.run_as(context, call, work).await?;
+        Ok(self
+            .access
+            .guard(context, (operation, caller), changes)
+            .boxed())
     }
 }

@@ -40,13 +40,12 @@ impl Api {
             }
             Ok(self.describe(&row))
         };
-        self.run(
-            context,
-            Operation::CreateNamespace,
-            Some(&request.name),
-            work,
-        )
-        .await
+        let call = Operation::CreateNamespace.on(&request.name).detail(format!(
+            "mode={} {}",
+            convert::mode(request.mode).map_or("default", Mode::as_str),
+            show(request.policies.as_ref())
+        ));
+        self.run(context, call, work).await
     }
 
     /// Changes some or all policies of a namespace.
@@ -68,8 +67,49 @@ impl Api {
                 .await?;
             Ok(self.describe(&row))
         };
-        self.run(context, Operation::UpdateNamespace, Some(name), work)
-            .await
+        let call = Operation::UpdateNamespace.on(name).detail(format!(
+            "only={} {}",
+            only.join(","),
+            show(policies.as_ref())
+        ));
+        self.run(context, call, work).await
+    }
+
+    /// Changes the given limits of a namespace.
+    pub(crate) async fn set_quota(
+        &self,
+        context: &RequestContext,
+        request: raft::SetQuota,
+    ) -> ApiResult<raft::Namespace> {
+        let (name, request) = (&request.namespace, &request);
+        let limits = [
+            ("max_bytes", request.max_bytes),
+            ("max_keys", request.max_keys),
+            ("max_rate", request.max_rate),
+        ];
+        let limits = limits
+            .into_iter()
+            .filter_map(|(name, limit)| Some(format!("{name}={}", limit?)));
+        let work = |deadline| async move {
+            explicit_name(name)?;
+            let tables = self
+                .namespaces
+                .refresh_versions(deadline)
+                .await
+                .map_err(not_applied)?;
+            tables.all_know(rdb_proto::WIRE_MINOR_SECURITY, "set a quota")?;
+            let command = raft::command::Kind::SetQuota(request.clone());
+            super::backup::propose(&*self.router.peer(RegionId::META)?, command, deadline).await?;
+            Ok(self.describe(find_row(&self.namespaces.tables(), name)?))
+        };
+        self.run(
+            context,
+            Operation::SetQuota
+                .on(name)
+                .detail(limits.collect::<Vec<_>>().join(" ")),
+            work,
+        )
+        .await
     }
 
     /// Deletes a namespace and its data.
@@ -83,7 +123,7 @@ impl Api {
             self.namespaces.delete(name, deadline).await?;
             Ok(())
         };
-        self.run(context, Operation::DeleteNamespace, Some(name), work)
+        self.run(context, Operation::DeleteNamespace.on(name), work)
             .await
     }
 
@@ -97,7 +137,7 @@ impl Api {
             let tables = self.namespaces.refresh(deadline).await?;
             Ok(self.describe(find_row(&tables, name)?))
         };
-        self.run(context, Operation::DescribeNamespace, Some(name), work)
+        self.run(context, Operation::DescribeNamespace.on(name), work)
             .await
     }
 
@@ -109,10 +149,13 @@ impl Api {
         let work = |deadline| async move {
             let tables = self.namespaces.refresh(deadline).await?;
             let rows = tables.namespaces.values().filter(|row| !row.deleted);
-            Ok(rows.map(|row| self.describe(row)).collect())
+            Ok(rows.map(|row| self.describe(row)).collect::<Vec<_>>())
         };
-        self.run(context, Operation::ListNamespaces, None, work)
-            .await
+        let (caller, mut namespaces) = self
+            .run_as(context, Operation::ListNamespaces, work)
+            .await?;
+        namespaces.retain(|namespace| caller.sees(&namespace.name));
+        Ok(namespaces)
     }
 
     /// Reports every replica of a namespace. Needs no quorum, because it is used in outages.
@@ -129,12 +172,12 @@ impl Api {
             let age = |store| self.stores.contact_age(store);
             Ok(replication::of(&row, &cluster.regions, &statuses, age))
         };
-        self.run(context, Operation::ReplicationStatus, Some(name), work)
+        self.run(context, Operation::ReplicationStatus.on(name), work)
             .await
     }
 
-    /// A namespace as this store sees it. Counts are those of this replica.
-    pub(super) fn describe(&self, row: &NamespaceRow) -> raft::Namespace {
+    /// The keys, bytes and regions of a namespace on this store.
+    pub(super) fn count(&self, row: &NamespaceRow) -> (u64, u64, u32) {
         let (mut keys, mut bytes, mut regions) = (0, 0, 0);
         for peer in self.manager.data_peers() {
             let namespace = NamespaceId(row.id);
@@ -156,7 +199,14 @@ impl Api {
             bytes += its_bytes;
             regions += 1;
         }
+        (keys, bytes, regions)
+    }
+
+    /// A namespace as this store sees it.
+    pub(super) fn describe(&self, row: &NamespaceRow) -> raft::Namespace {
+        let (keys, bytes, regions) = self.count(row);
         raft::Namespace {
+            quota: row.quota,
             id: row.id,
             name: row.name.clone(),
             mode: row.mode,
@@ -232,6 +282,19 @@ fn policies_of(wire: Option<&raft::Policies>) -> Result<Policies, Error> {
         Error::invalid(&field, text).with("limit", error.limit)
     })?;
     Ok(policies)
+}
+
+/// Formats policies for the audit log.
+fn show(policies: Option<&raft::Policies>) -> String {
+    let raft::Policies {
+        durability,
+        max_lag_ms,
+        ttl_ms,
+        conflict_log_bytes,
+    } = policies.cloned().unwrap_or_default();
+    format!(
+        "durability={durability} max_lag_ms={max_lag_ms} ttl_ms={ttl_ms} conflict_log_bytes={conflict_log_bytes}"
+    )
 }
 
 fn not_applied(error: Error) -> Error {

@@ -1,82 +1,168 @@
-//! The list of operations, and the properties that admission and retries depend on.
+//! The list of operations, and the properties that authorization, admission and retries depend on.
 
-/// The kind of a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Operation {
-    Get,
-    Put,
-    Delete,
-    CompareAndSwap,
-    Scan,
-    Watch,
-    CreateNamespace,
-    UpdateNamespace,
-    DeleteNamespace,
-    DescribeNamespace,
-    ListNamespaces,
-    ReplicationStatus,
-    GetMode,
-    ListNamespaceModes,
-    UpdateNamespaceMode,
-    ListConflicts,
-    RestoreConflict,
-    DismissConflicts,
-    CreateBackup,
-    ConfirmBackup,
-    InspectRestore,
-    Restore,
-    Scrub,
-    ClusterStatus,
-    TransferLeader,
-    Reload,
-    SetLogLevel,
-    AdvanceClock,
-    Join,
-    ListMembers,
-    RemoveMember,
-    SetMemberRole,
-    Readiness,
-    Metrics,
+use rdb_types::Level::{Admin, Read, Write};
+use rdb_types::{Keys, Level, NamespaceName};
+
+/// What a caller needs for an operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Need {
+    Nothing,
+    /// With TLS, the certificate of [`Call::store_id`].
+    Store,
+    AnyToken,
+    /// `monitor`, or any grant on the namespace.
+    AnyGrant,
+    /// This level on all of [`Call::keys`].
+    Keys(Level),
+    /// `admin:*`, for what would let the admin of one namespace escape its quota.
+    AdminOfAll,
+    Monitor,
+    Root,
+}
+
+macro_rules! operations {
+    ($($name:ident: $need:expr $(, $audited:ident)?;)*) => {
+        /// The kind of a request.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub(super) enum Operation { $($name,)* }
+
+        impl Operation {
+            /// The name in logs and in the `method` label of request metrics.
+            pub(super) fn name(self) -> &'static str {
+                match self { $(Self::$name => stringify!($name),)* }
+            }
+
+            pub(super) fn need(self) -> Need {
+                match self { $(Self::$name => $need,)* }
+            }
+
+            fn is_audited(self) -> bool {
+                match self { $(Self::$name => !stringify!($($audited)?).is_empty(),)* }
+            }
+        }
+    };
+}
+
+operations! {
+    Get: Need::Keys(Read);
+    Put: Need::Keys(Write);
+    Delete: Need::Keys(Write);
+    CompareAndSwap: Need::Keys(Write);
+    Scan: Need::Keys(Read);
+    Watch: Need::Keys(Read);
+    Batch: Need::AnyToken;
+    CreateNamespace: Need::Keys(Admin), audited;
+    UpdateNamespace: Need::Keys(Admin), audited;
+    DeleteNamespace: Need::Keys(Admin), audited;
+    SetQuota: Need::AdminOfAll, audited;
+    DescribeNamespace: Need::AnyGrant;
+    ListNamespaces: Need::AnyToken;
+    ReplicationStatus: Need::AnyGrant;
+    GetMode: Need::AnyGrant;
+    ListNamespaceModes: Need::AnyToken;
+    UpdateNamespaceMode: Need::Keys(Admin), audited;
+    ListConflicts: Need::Keys(Read);
+    RestoreConflict: Need::Keys(Write), audited;
+    DismissConflicts: Need::Keys(Write), audited;
+    CreateBackup: Need::Root, audited;
+    BackUpNamespace: Need::Keys(Read), audited;
+    ConfirmBackup: Need::Root, audited;
+    ReadLimits: Need::AnyToken;
+    InspectRestore: Need::AdminOfAll;
+    Restore: Need::AdminOfAll, audited;
+    Scrub: Need::Keys(Admin);
+    Routing: Need::AnyToken;
+    ClusterStatus: Need::Monitor;
+    TransferLeader: Need::Root, audited;
+    Reload: Need::Root, audited;
+    SetLogLevel: Need::Root, audited;
+    AdvanceClock: Need::Root, audited;
+    Join: Need::Store, audited;
+    ListMembers: Need::Monitor;
+    RemoveMember: Need::Root, audited;
+    SetMemberRole: Need::Root, audited;
+    AuthStatus: Need::AnyToken;
+    EnableAuth: Need::Root, audited;
+    CreateToken: Need::Root, audited;
+    RotateToken: Need::Root, audited;
+    RevokeToken: Need::Root, audited;
+    RestoreToken: Need::Root, audited;
+    ListTokens: Need::Root;
+    Readiness: Need::Nothing;
+    ReadinessDetails: Need::Monitor;
+    Metrics: Need::Monitor;
+    HttpRequest: Need::Nothing;
+}
+
+/// An operation and what it applies to.
+pub(super) struct Call<'a> {
+    pub(super) operation: Operation,
+    /// The unvalidated name from the request, or `None` if the call is not about a single namespace.
+    pub(super) namespace: Option<&'a str>,
+    /// All of the namespace, unless narrowed.
+    pub(super) keys: Keys<'a>,
+    /// The store that asks to join.
+    pub(super) store_id: u32,
+    /// The arguments, for the audit log.
+    pub(super) detail: Option<String>,
+    pub(super) is_audited: bool,
+}
+
+impl From<Operation> for Call<'_> {
+    fn from(operation: Operation) -> Self {
+        Call {
+            operation,
+            namespace: None,
+            keys: Keys::Prefix(&[]),
+            store_id: 0,
+            detail: None,
+            is_audited: operation.is_audited(),
+        }
+    }
+}
+
+impl<'a> Call<'a> {
+    /// The namespace that the call means.
+    pub(super) fn name(&self) -> &'a str {
+        name_of(self.namespace.unwrap_or_default())
+    }
+
+    /// Narrows the call to a key, or to the keys with a prefix.
+    pub(super) fn prefix(self, prefix: &'a [u8]) -> Self {
+        Call {
+            keys: Keys::Prefix(prefix),
+            ..self
+        }
+    }
+
+    pub(super) fn detail(self, detail: String) -> Self {
+        Call {
+            detail: Some(detail),
+            ..self
+        }
+    }
+
+    /// Leaves a call that changes nothing, such as a dry run, out of the audit log.
+    pub(super) fn audited_if(self, is_audited: bool) -> Self {
+        Call { is_audited, ..self }
+    }
+}
+
+/// The empty name means `default`.
+pub(super) fn name_of(namespace: &str) -> &str {
+    if namespace.is_empty() {
+        NamespaceName::DEFAULT
+    } else {
+        namespace
+    }
 }
 
 impl Operation {
-    /// The name in logs and in the `method` label of request metrics.
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Self::Get => "Get",
-            Self::Put => "Put",
-            Self::Delete => "Delete",
-            Self::CompareAndSwap => "CompareAndSwap",
-            Self::Scan => "Scan",
-            Self::Watch => "Watch",
-            Self::CreateNamespace => "CreateNamespace",
-            Self::UpdateNamespace => "UpdateNamespace",
-            Self::DeleteNamespace => "DeleteNamespace",
-            Self::DescribeNamespace => "DescribeNamespace",
-            Self::ListNamespaces => "ListNamespaces",
-            Self::ReplicationStatus => "ReplicationStatus",
-            Self::GetMode => "GetMode",
-            Self::ListNamespaceModes => "ListNamespaceModes",
-            Self::UpdateNamespaceMode => "UpdateNamespaceMode",
-            Self::ListConflicts => "ListConflicts",
-            Self::RestoreConflict => "RestoreConflict",
-            Self::DismissConflicts => "DismissConflicts",
-            Self::CreateBackup => "CreateBackup",
-            Self::ConfirmBackup => "ConfirmBackup",
-            Self::InspectRestore => "InspectRestore",
-            Self::Restore => "Restore",
-            Self::Scrub => "Scrub",
-            Self::ClusterStatus => "ClusterStatus",
-            Self::TransferLeader => "TransferLeader",
-            Self::Reload => "Reload",
-            Self::SetLogLevel => "SetLogLevel",
-            Self::AdvanceClock => "AdvanceClock",
-            Self::Join => "Join",
-            Self::ListMembers => "ListMembers",
-            Self::RemoveMember => "RemoveMember",
-            Self::SetMemberRole => "SetMemberRole",
-            Self::Readiness => "Readiness",
-            Self::Metrics => "Metrics",
+    /// This operation on a whole namespace.
+    pub(super) fn on(self, namespace: &str) -> Call<'_> {
+        Call {
+            namespace: Some(namespace),
+            ..self.into()
         }
     }
 
@@ -93,7 +179,7 @@ impl Operation {
         self.accesses_keys()
             || matches!(
                 self,
-                Self::RestoreConflict | Self::CreateBackup | Self::Restore
+                Self::RestoreConflict | Self::CreateBackup | Self::BackUpNamespace | Self::Restore
             )
     }
 

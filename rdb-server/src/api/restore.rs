@@ -57,8 +57,12 @@ impl Api {
                 max_request_bytes: config.limits.max_request.as_bytes(),
             })
         };
-        self.run(context, Operation::InspectRestore, None, work)
-            .await
+        let operation = if names.is_empty() {
+            Operation::ReadLimits
+        } else {
+            Operation::InspectRestore
+        };
+        self.run(context, operation, work).await
     }
 
     fn target(&self, row: &NamespaceRow) -> backup::Target {
@@ -80,6 +84,11 @@ impl Api {
         request: backup::RestoreRequest,
     ) -> ApiResult<RestoreResponse> {
         let name = &request.namespace;
+        let call = match request.step {
+            Some(Step::Begin(_)) => Operation::Restore.on(name).detail("begin".to_owned()),
+            Some(Step::Finish(_)) => Operation::Restore.on(name).detail("finish".to_owned()),
+            _ => Operation::Restore.on(name).audited_if(false),
+        };
         let work = |deadline| async move {
             let Some(step) = request.step else {
                 return Err(invalid("step", "the request names no step"));
@@ -104,8 +113,7 @@ impl Api {
             }
             Ok(response)
         };
-        self.run(context, Operation::Restore, Some(name), work)
-            .await
+        self.run(context, call, work).await
     }
 }
 

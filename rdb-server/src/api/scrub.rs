@@ -33,7 +33,7 @@ impl Api {
                 stores: join_all(polls).await,
             })
         };
-        self.run(context, Operation::Scrub, Some(&request.namespace), work)
+        self.run(context, Operation::Scrub.on(&request.namespace), work)
             .await
     }
 

@@ -23,6 +23,7 @@ pub(crate) fn check(builder: &mut Builder) {
     sizes(builder);
     listening(builder);
     joining(builder);
+    security(builder);
     if !builder.errors.iter().any(|error| is_peer_path(&error.key)) {
         membership(builder);
     }
@@ -148,6 +149,32 @@ fn listening(builder: &mut Builder) {
 fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
     let same_ip = a.ip() == b.ip() || a.ip().is_unspecified() || b.ip().is_unspecified();
     a.port() != 0 && a.port() == b.port() && same_ip
+}
+
+fn security(builder: &mut Builder) {
+    let config = &builder.config;
+    let keys = ["tls.ca", "tls.cert", "tls.key", "auth.root_token_file"];
+    let given = [
+        &config.tls.ca,
+        &config.tls.cert,
+        &config.tls.key,
+        &config.auth.root_token_file,
+    ]
+    .map(Option::is_some);
+    let missing: Vec<_> = (0..3)
+        .filter(|at| !given[*at])
+        .map(|at| format!("{} (--{})", keys[at], keys[at].replace('.', "-")))
+        .collect();
+    if let Some(at) = given.iter().position(|is_given| *is_given)
+        && !missing.is_empty()
+        && sound(builder, &keys)
+    {
+        add(
+            builder,
+            keys[at],
+            format!("it requires {}", missing.join(" and ")),
+        );
+    }
 }
 
 fn joining(builder: &mut Builder) {

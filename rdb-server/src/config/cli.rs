@@ -166,6 +166,30 @@ pub struct Cli {
     #[arg(long, value_name = "CHANGES", help_heading = "Limits")]
     pub watch_history: Option<String>,
 
+    /// Trusted CA certificates (PEM). With --tls-cert and --tls-key, both ports require TLS
+    #[arg(long, value_name = "FILE", help_heading = "Security")]
+    pub tls_ca: Option<String>,
+    /// This store's certificate chain, from `flaredb cert store`. Changed files are reloaded
+    #[arg(long, value_name = "FILE", help_heading = "Security")]
+    pub tls_cert: Option<String>,
+    /// This store's private key
+    #[arg(long, value_name = "FILE", help_heading = "Security")]
+    pub tls_key: Option<String>,
+    /// Enable auth with the secret in this file as the root token. Each secret is applied once, so a
+    /// new one replaces a lost root token
+    #[arg(long, value_name = "FILE", help_heading = "Security")]
+    pub root_token_file: Option<String>,
+    /// Reject requests once the tokens have not been confirmed with a quorum for this long; 0 for no
+    /// limit [default: 0ms]
+    #[arg(long, value_name = "DURATION", help_heading = "Security")]
+    pub max_grant_age: Option<String>,
+    /// The audit log [default: audit.log in the data directory]
+    #[arg(long, value_name = "FILE", help_heading = "Security")]
+    pub audit_file: Option<String>,
+    /// Serve only HTTP requests whose Host is one of these
+    #[arg(long, value_name = "HOST,...", help_heading = "Security")]
+    pub allowed_hosts: Option<String>,
+
     /// off, error, warn, info, debug or trace, with optional comma-separated target=level filters
     /// [default: info]
     #[arg(long, value_name = "LEVEL", help_heading = "Log")]
@@ -211,7 +235,7 @@ Example:
 impl Cli {
     /// Each flag that stands for one key: flag, section, key, and what was given.
     #[rustfmt::skip]
-    pub(crate) fn single_flags(&self) -> [(&'static str, &'static str, &'static str, Option<&str>); 37] {
+    pub(crate) fn single_flags(&self) -> [(&'static str, &'static str, &'static str, Option<&str>); 44] {
         [
             ("--store-id", "store", "id", self.store_id.as_deref()),
             ("--addr", "store", "addr", self.addr.as_deref()),
@@ -224,6 +248,13 @@ impl Cli {
             ("--join", "cluster", "join", self.join.as_deref()),
             ("--replace", "cluster", "replace", self.replace.as_deref()),
             ("--non-voting", "cluster", "non_voting", self.non_voting.then_some("true")),
+            ("--tls-ca", "tls", "ca", self.tls_ca.as_deref()),
+            ("--tls-cert", "tls", "cert", self.tls_cert.as_deref()),
+            ("--tls-key", "tls", "key", self.tls_key.as_deref()),
+            ("--root-token-file", "auth", "root_token_file", self.root_token_file.as_deref()),
+            ("--max-grant-age", "auth", "max_grant_age", self.max_grant_age.as_deref()),
+            ("--audit-file", "audit", "file", self.audit_file.as_deref()),
+            ("--allowed-hosts", "http", "allowed_hosts", self.allowed_hosts.as_deref()),
             ("--default-mode", "consistency", "default_mode", self.default_mode.as_deref()),
             ("--quorum-timeout", "consistency", "quorum_timeout", self.quorum_timeout.as_deref()),
             ("--request-timeout", "consistency", "request_timeout", self.request_timeout.as_deref()),

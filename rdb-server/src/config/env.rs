@@ -18,7 +18,13 @@ pub(crate) const PREFIX: &str = "FLAREDB_";
 /// Names the configuration file, as `--config` does.
 pub(crate) const CONFIG_FILE: &str = "FLAREDB_CONFIG";
 /// What `flaredb` reads.
-const CLIENT_ENDPOINTS: &str = "FLAREDB_ENDPOINTS";
+const CLIENT_VARIABLES: [&str; 5] = [
+    "FLAREDB_ENDPOINTS",
+    "FLAREDB_CLUSTER_ID",
+    "FLAREDB_TLS_CA",
+    "FLAREDB_TOKEN",
+    "FLAREDB_TOKEN_FILE",
+];
 /// Between section and key.
 const SEPARATOR: &str = "__";
 
@@ -53,8 +59,7 @@ pub(crate) fn read(variables: &BTreeMap<String, String>) -> Layer {
         let Some(rest) = name.strip_prefix(PREFIX) else {
             continue;
         };
-        // The endpoints are for the clients that share this environment.
-        if name == CONFIG_FILE || name == CLIENT_ENDPOINTS {
+        if name == CONFIG_FILE || CLIENT_VARIABLES.contains(&name.as_str()) {
             continue;
         }
         let rest = rest.to_ascii_lowercase();

@@ -17,6 +17,19 @@ use super::value::bad;
 
 const DATA_DIR: &str = "store.data_dir";
 
+type Field = fn(&mut super::Config) -> &mut Option<PathBuf>;
+
+/// The keys that name files.
+const FILES: [(&str, Field); 5] = [
+    ("tls.ca", |config| &mut config.tls.ca),
+    ("tls.cert", |config| &mut config.tls.cert),
+    ("tls.key", |config| &mut config.tls.key),
+    ("auth.root_token_file", |config| {
+        &mut config.auth.root_token_file
+    }),
+    ("audit.file", |config| &mut config.audit.file),
+];
+
 /// The machine on which a configuration is loaded.
 pub trait Host {
     /// The addresses of `host:port`.
@@ -60,7 +73,7 @@ pub fn expand_home(path: PathBuf, host: &dyn Host) -> PathBuf {
     expanded.unwrap_or(path)
 }
 
-/// Resolves the listen addresses and the data directory in `builder`.
+/// Resolves the listen addresses and the paths in `builder`.
 pub(crate) fn resolve(builder: &mut Builder, host: &dyn Host) {
     if let Some((_, addr)) = listen_addr(builder, "store.http_addr", host) {
         builder.config.store.http_addr = addr;
@@ -73,6 +86,15 @@ pub(crate) fn resolve(builder: &mut Builder, host: &dyn Host) {
     match data_dir(builder, host) {
         Ok(path) => builder.config.store.data_dir = path,
         Err(problem) => builder.reject(DATA_DIR, problem),
+    }
+    for (key, file) in FILES {
+        let Some(written) = file(&mut builder.config).clone() else {
+            continue;
+        };
+        match meaning(&written, &builder.origin(key), host) {
+            Ok(path) => *file(&mut builder.config) = Some(path),
+            Err(problem) => builder.reject(key, problem),
+        }
     }
 }
 

@@ -7,7 +7,7 @@
 
 use std::fmt::Display;
 use std::ops::RangeInclusive;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::domain::{Mode, STORE_IDS, parse_durability, parse_mode};
@@ -51,7 +51,7 @@ pub(crate) const NAMESPACES: &str = "namespaces";
 /// The key of `[cluster]` that holds one entry per store.
 pub(crate) const PEERS: &str = "peers";
 /// All sections.
-pub(crate) const SECTIONS: [&str; 8] = [
+pub(crate) const SECTIONS: [&str; 12] = [
     "store",
     "cluster",
     "consistency",
@@ -59,6 +59,10 @@ pub(crate) const SECTIONS: [&str; 8] = [
     NAMESPACES,
     "storage",
     "limits",
+    "tls",
+    "auth",
+    "audit",
+    "http",
     "log",
 ];
 
@@ -284,6 +288,13 @@ pub(crate) static KEYS: &[Key<Config>] = &[
         |v: &Value| v.integer(1..=100_000_000),
         bare
     ),
+    key!(tls.ca, Restart, optional_file, file),
+    key!(tls.cert, Restart, optional_file, file),
+    key!(tls.key, Restart, optional_file, file),
+    key!(auth.root_token_file, Restart, optional_file, file),
+    key!(auth.max_grant_age, Live, max_grant_age, duration),
+    key!(audit.file, Restart, optional_file, file),
+    key!(http.allowed_hosts, Live, Value::hosts, list),
     key!(log.level, Live, Value::log_level, text),
     key!(
         log.format,
@@ -379,6 +390,20 @@ fn text(value: &impl Display) -> Option<String> {
 
 fn path(value: &Path) -> Option<String> {
     text(&value.display())
+}
+
+fn optional_file(value: &Value) -> Result<Option<PathBuf>, Problem> {
+    value.path().map(Some)
+}
+
+fn file(value: &Option<PathBuf>) -> Option<String> {
+    value.as_deref().and_then(path)
+}
+
+/// Tokens are confirmed four times a second, so a limit below a second could not be met.
+fn max_grant_age(value: &Value) -> Result<Duration, Problem> {
+    let off = value.duration(Duration::ZERO..=Duration::ZERO);
+    off.or_else(|_| value.duration(Duration::from_secs(1)..=CENTURY))
 }
 
 fn optional_text(value: &Option<impl Display>) -> Option<String> {

@@ -46,8 +46,9 @@ pub(crate) use keys::LARGEST_KEY;
 pub use print::Origins;
 pub use reload::KeyChange;
 pub use schema::{
-    ClusterConfig, Config, ConsistencyConfig, EngineKind, LimitsConfig, LogConfig, LogFormat,
-    NamespaceConfig, RaftConfig, SplitKey, StoreConfig,
+    AuditConfig, AuthConfig, ClusterConfig, Config, ConsistencyConfig, EngineKind, HttpConfig,
+    LimitsConfig, LogConfig, LogFormat, NamespaceConfig, RaftConfig, SplitKey, StoreConfig,
+    TlsConfig,
 };
 pub use units::{ByteSize, UnitError, parse_duration, show_duration, try_parse_duration};
 pub(crate) use value::parse_log_level;

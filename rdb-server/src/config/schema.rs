@@ -29,6 +29,14 @@ pub struct Config {
     pub storage: StorageConfig,
     /// Bounds on what clients may send and hold.
     pub limits: LimitsConfig,
+    /// Certificates.
+    pub tls: TlsConfig,
+    /// Tokens.
+    pub auth: AuthConfig,
+    /// The audit log.
+    pub audit: AuditConfig,
+    /// The HTTP port.
+    pub http: HttpConfig,
     /// What is logged, and how.
     pub log: LogConfig,
 }
@@ -172,6 +180,40 @@ pub struct LimitsConfig {
     pub origin_log: ByteSize,
     /// Past changes that a namespace keeps in a region for watches.
     pub watch_history: u64,
+}
+
+/// `[tls]`: PEM files. All three are set, or none.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct TlsConfig {
+    /// The trusted CA certificates.
+    pub ca: Option<PathBuf>,
+    /// This store's certificate chain.
+    pub cert: Option<PathBuf>,
+    /// Its private key.
+    pub key: Option<PathBuf>,
+}
+
+/// `[auth]`
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct AuthConfig {
+    /// A file whose secret enables auth and becomes the root token, once.
+    pub root_token_file: Option<PathBuf>,
+    /// How long the store serves by tokens that it cannot confirm with a quorum; zero for no limit.
+    pub max_grant_age: Duration,
+}
+
+/// `[audit]`
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct AuditConfig {
+    /// Replaces `audit.log` in the data directory.
+    pub file: Option<PathBuf>,
+}
+
+/// `[http]`
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct HttpConfig {
+    /// If not empty, the only names that a request's `Host` may have.
+    pub allowed_hosts: Vec<String>,
 }
 
 /// `[log]`

@@ -195,6 +195,30 @@ impl Value {
         }
     }
 
+    /// Host names or IP addresses without ports, or `*`: an array, or text that separates them by commas.
+    pub(crate) fn hosts(&self) -> Read<Vec<String>> {
+        const EXPECTED: &str = "a host name or an IP address, without a scheme or port";
+        if let Self::List(items) = self {
+            return items
+                .iter()
+                .map(Value::hosts)
+                .collect::<Read<Vec<_>>>()
+                .map(|lists| lists.concat());
+        }
+        let host = |text: &str| {
+            let name = text.trim().trim_matches(['[', ']']).trim_end_matches('.');
+            let is_name = !name.is_empty()
+                && name
+                    .bytes()
+                    .all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
+            let is_valid = is_name || name == "*" || name.parse::<std::net::IpAddr>().is_ok();
+            is_valid
+                .then(|| name.to_owned())
+                .ok_or_else(|| bad(text, EXPECTED))
+        };
+        self.as_text(EXPECTED)?.split(',').map(host).collect()
+    }
+
     /// Addresses: an array, or text that separates them by commas.
     pub(crate) fn host_ports(&self) -> Read<Vec<String>> {
         match self {

@@ -1,8 +1,9 @@
-//! The gRPC front end: the `Kv`, `Admin`, `Backup`, `Join`, `Scrub` and health services, and their middleware.
+//! The gRPC front end: the `Kv`, `Admin`, `Auth`, `Backup`, `Join`, `Scrub` and health services, and their middleware.
 //!
 //! The namespace and mode endpoints are in [`crate::raft_service`].
 
 mod admin;
+mod auth;
 mod backup;
 mod cluster_id;
 mod health;
@@ -13,6 +14,7 @@ mod receive_budget;
 mod scrub;
 
 pub(crate) use admin::AdminService;
+pub(crate) use auth::AuthService;
 pub(crate) use backup::BackupService;
 pub(crate) use cluster_id::ClusterIdLayer;
 pub(crate) use health::{health_service, report_health};

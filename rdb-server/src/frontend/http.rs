@@ -9,12 +9,13 @@
 //! | [`request`], [`query`], [`json`], [`encoding`] | request parsing |
 //! | [`preconditions`], [`etag`] | conditional requests |
 //! | [`types`], [`problem`] | JSON request, response and error bodies |
-//! | [`listener`] | connection limits |
+//! | [`listener`], [`callers`] | connection limits and TLS; credentials and browser checks |
 //!
 //! Invariants:
 //! - A stored value is never served with a content type that a browser would execute.
 //! - A write that is rejected before it reaches the API is `not_applied`.
 
+mod callers;
 mod cluster;
 mod conflicts;
 mod encoding;
@@ -34,15 +35,13 @@ mod request;
 mod scan;
 mod types;
 
-pub(crate) use listener::BoundedListener;
+pub(crate) use listener::serve;
 pub use listener::{IDLE_TIMEOUT, MAX_CONNECTIONS};
 
 use crate::api::Api;
 use axum::Router;
 use axum::extract::Request;
-use axum::http::{HeaderValue, header};
 use axum::middleware;
-use axum::response::Response;
 use axum::routing::get;
 use problem::Problem;
 use rdb_runtime::error::Error;
@@ -82,6 +81,10 @@ pub(crate) fn routes(api: Arc<Api>) -> Router {
             "/v1/namespaces/{ns}/conflicts/dismiss",
             axum::routing::post(conflicts::dismiss),
         )
+        .route(
+            "/v1/namespaces/{ns}/quota",
+            axum::routing::patch(namespaces::set_quota),
+        )
         .route("/v1/cluster", get(cluster::show))
         .route("/v1/members", get(members::list))
         .route("/v1/members/{id}", axum::routing::delete(members::remove))
@@ -101,12 +104,12 @@ pub(crate) fn routes(api: Arc<Api>) -> Router {
         .route("/v1/kv/{ns}/{*key}", key())
         // The empty key: refused as such, and not as an address that is not there.
         .route("/v1/kv/{ns}/", key())
-        .with_state(api)
+        .with_state(api.clone())
         .fallback(async |request: Request| Problem::no_route(request.uri().path()))
         .method_not_allowed_fallback(async |request: Request| {
             Problem::no_method(request.method().as_str(), request.uri().path())
         })
-        .layer(middleware::map_response(forbid_sniffing))
+        .layer(middleware::from_fn_with_state(api, callers::screen))
 }
 
 /// The routes during shutdown: the probes still respond, and everything else is rejected.
@@ -116,20 +119,12 @@ pub(crate) fn shutdown_routes(api: Arc<Api>) -> Router {
             api.clone(),
             preconditions::guard,
         ))
-        .with_state(api)
+        .with_state(api.clone())
         .fallback(async || {
             Problem::rejected(Error::new(
                 Reason::NotReady,
                 "this store is shutting down: use another store",
             ))
         })
-        .layer(middleware::map_response(forbid_sniffing))
-}
-
-/// Tells browsers to trust the Content-Type, because clients control the content.
-async fn forbid_sniffing(mut response: Response) -> Response {
-    let nosniff = HeaderValue::from_static("nosniff");
-    let headers = response.headers_mut();
-    headers.insert(header::X_CONTENT_TYPE_OPTIONS, nosniff);
-    response
+        .layer(middleware::from_fn_with_state(api, callers::screen))
 }

@@ -9,14 +9,15 @@
 use super::task_scope::TaskScopeLayer;
 use crate::api::{Api, Health};
 use crate::frontend::grpc::{
-    AdminService, BackupService, ClientLayer, ClusterIdLayer, JoinService, KvService, ScrubService,
-    health_service, join_client, report_health,
+    AdminService, AuthService, BackupService, ClientLayer, ClusterIdLayer, JoinService, KvService,
+    ScrubService, health_service, join_client, report_health,
 };
 use crate::frontend::http;
 use crate::raft_service::{self, ModeService};
 use crate::store::{StartError, StoreCore, StoreSetup};
 use futures::TryStreamExt;
 use rdb_proto::admin::admin_server::AdminServer;
+use rdb_proto::auth::auth_server::AuthServer;
 use rdb_proto::backup::backup_server::BackupServer;
 use rdb_proto::kv::kv_server::KvServer;
 use rdb_proto::raft::join_server::JoinServer;
@@ -24,7 +25,7 @@ use rdb_proto::raft::raft_service_server::RaftServiceServer;
 use rdb_proto::scrub::scrub_server::ScrubServer;
 use rdb_raft::transport::SharedTransport;
 use rdb_raft::transport::grpc::{
-    Dial, GrpcOptions, GrpcTransport, Incoming, Listen, PeerService, Permits,
+    Dial, GrpcOptions, GrpcTransport, Incoming, Listen, PeerService, Permits, TcpWithTls,
 };
 use rdb_types::StoreId;
 use std::sync::Arc;
@@ -45,7 +46,7 @@ pub struct FrontEnds {
 }
 
 impl FrontEnds {
-    /// Opens the store without dialling or serving anything. `wrap` wraps its peer transport.
+    /// Opens the store without dialling or serving anything. `wrap` wraps its peer transport. With TLS, `dial` is not used.
     ///
     /// # Errors
     /// The store cannot be opened.
@@ -55,6 +56,8 @@ impl FrontEnds {
         wrap: Option<WrapTransport>,
     ) -> Result<Arc<FrontEnds>, StartError> {
         let options = raft_service::peer_options(&setup.config);
+        let tls = crate::security::load(&setup.config).map_err(StartError::Disk)?;
+        let dial = tls.clone().map_or(dial, |tls| Arc::new(TcpWithTls(tls)));
         let mut dialler = None;
         let core = StoreCore::open(setup, join_client(dial.clone()), |me, cluster| {
             let grpc = GrpcTransport::with_dial(me, cluster.clone(), options.clone(), dial);
@@ -67,6 +70,7 @@ impl FrontEnds {
         let Some(grpc) = dialler else {
             return Err(StartError::Disk("the store was not given a network".into()));
         };
+        core.secure_with(tls)?;
         let peer_service = raft_service::peer_service(&core, &options);
         let places = Permits::new(core.config().load().limits.max_connections as usize);
         core.metrics().attach(core.manager(), places.clone());
@@ -84,6 +88,10 @@ impl FrontEnds {
     /// The store behind them.
     pub fn core(&self) -> &Arc<StoreCore> {
         &self.core
+    }
+
+    pub(super) fn tls(&self) -> Option<Arc<rdb_tls::Tls>> {
+        self.core.manager().security().tls.get().cloned()
     }
 
     pub(super) fn health(&self) -> &Health {
@@ -142,11 +150,13 @@ impl FrontEnds {
                 .register_encoded_file_descriptor_set(rdb_proto::DESCRIPTORS)
                 .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         };
-        let clients = ClientLayer::new(max_request as u64);
-        let incoming = Incoming::new(listener, self.places.clone()).map_ok({
-            let clients = clients.clone();
-            move |connection| clients.meter(connection)
-        });
+        let clients = ClientLayer::new(max_request as u64, self.tls().is_some());
+        let incoming = Incoming::new(listener, self.places.clone())
+            .with_tls(self.tls())
+            .map_ok({
+                let clients = clients.clone();
+                move |connection| clients.meter(connection)
+            });
         let server = self
             .options
             .server()
@@ -164,6 +174,9 @@ impl FrontEnds {
             .add_service(admin)
             .add_service(backup)
             .add_service(scrub)
+            .add_service(
+                AuthServer::new(AuthService { api: api() }).max_decoding_message_size(max_request),
+            )
             .serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
         tasks.spawn(async move {
             if let Err(error) = server.await {

@@ -26,9 +26,15 @@ pub struct Findings {
     pub warnings: Vec<String>,
 }
 
-/// Checks the data directory and the listen addresses.
+/// Checks the certificates, the data directory and the listen addresses.
 pub fn check(config: &Config) -> Findings {
     let mut findings = Findings::default();
+    match crate::security::load(config) {
+        Ok(tls) => findings.warnings.extend(
+            tls.and_then(|tls| crate::security::name_warning(&tls, &config.advertised_addr())),
+        ),
+        Err(error) => findings.errors.push(StartError::Disk(error)),
+    }
     let store = &config.store;
     // A store in memory takes no lock, so nothing tells whether it is the one that holds the ports.
     let mut may_be_running = store.engine == EngineKind::Memory;

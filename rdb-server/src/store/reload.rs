@@ -5,6 +5,7 @@
 //! set separately.
 
 use crate::config::{Config, KeyChange, LiveConfig};
+use crate::security::Security;
 use crate::telemetry::logging::LogLevel;
 use parking_lot::Mutex;
 use rdb_runtime::error::Error;
@@ -41,6 +42,7 @@ pub struct Reloader {
     read: Mutex<Option<ReadConfig>>,
     taken_up: Notify,
     log_level: OnceLock<Arc<LogLevel>>,
+    security: OnceLock<Arc<Security>>,
 }
 
 impl Reloader {
@@ -51,6 +53,7 @@ impl Reloader {
             read: Mutex::new(None),
             taken_up: Notify::new(),
             log_level: OnceLock::new(),
+            security: OnceLock::new(),
         })
     }
 
@@ -63,6 +66,11 @@ impl Reloader {
     pub fn logs_at(&self, level: Arc<LogLevel>) {
         // A second call would change nothing.
         let _ = self.log_level.set(level);
+    }
+
+    /// Makes a reload include the certificates.
+    pub(crate) fn also_reloads(&self, security: Arc<Security>) {
+        self.security.get_or_init(|| security);
     }
 
     /// Changes what is logged, until the next change or reload; of an empty text only says what is. Gives what was
@@ -109,6 +117,9 @@ impl Reloader {
         })?;
         let (mut changed, mut waiting) = self.take_up(&new.config);
         let mut warnings = new.warnings;
+        let error = self.security.get().and_then(|security| security.reload());
+        warnings
+            .extend(error.map(|error| format!("the previous certificates stay in use: {error}")));
         for changes in [&mut changed, &mut waiting] {
             for change in changes.extract_if(.., |change| change.only_for.is_some()) {
                 let only_for = change.only_for.unwrap_or_default();

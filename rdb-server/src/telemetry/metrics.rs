@@ -20,7 +20,7 @@ use prometheus_client::registry::{Registry, Unit};
 use rdb_proto::raft::ServedRequests;
 use rdb_raft::transport::grpc::Permits;
 use rdb_region::meta::MetaState;
-use rdb_runtime::error::{Error, code};
+use rdb_runtime::error::Error;
 use rdb_types::{Mode, NamespaceId, NamespaceName, Reason, StoreId};
 use regions::Regions;
 use series::Series;
@@ -366,7 +366,7 @@ impl Metrics {
                         };
                         counter.of(label).inc();
                     }
-                    self.count(method, &namespace, label_of(code(error.reason)), 1);
+                    self.count(method, &namespace, label_of(error.code()), 1);
                 }
             }
         }

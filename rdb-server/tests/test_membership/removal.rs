@@ -198,7 +198,7 @@ async fn members_are_managed_over_http() {
         )
     };
     assert_eq!(call("DELETE", "/v1/members/three", "").await.0, 400);
-    assert_eq!(call("DELETE", "/v1/members/9", "").await.0, 400);
+    assert_eq!(call("DELETE", "/v1/members/9", "").await.0, 404);
     assert_eq!(
         call("DELETE", "/v1/members/3?dry_run=true", "").await.0,
         200

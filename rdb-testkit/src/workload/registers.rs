@@ -5,6 +5,7 @@
 use super::WorkloadOptions;
 use super::worker::unique_value;
 use crate::Error;
+use crate::security;
 use bytes::Bytes;
 use futures::StreamExt;
 use rdb_client::{
@@ -80,7 +81,7 @@ impl FlareDb {
 
     /// A client that uses a single store.
     pub fn pinned(endpoint: &str, options: &WorkloadOptions) -> Result<FlareDb, Error> {
-        let client = Client::new(ClientOptions {
+        let client = security::client(ClientOptions {
             request_timeout: options.timeout,
             ..ClientOptions::new([endpoint])
         })?;
@@ -108,7 +109,7 @@ impl FlareDb {
             };
             clients.push(FlareDb {
                 no_request_id: number % 3 == 2,
-                ..FlareDb::new(Client::new(client)?, &options.namespace)
+                ..FlareDb::new(security::client(client)?, &options.namespace)
             });
         }
         for number in 0..options.pinned {

@@ -1,6 +1,7 @@
 //! Switches a namespace's mode, once or continuously.
 
 use crate::Error;
+use crate::security;
 use crate::wait::eventually;
 use rdb_client::{Client, ClientOptions};
 use rdb_proto::convert;
@@ -43,7 +44,7 @@ impl Drop for Switching {
 impl Switching {
     /// Starts switching a namespace that is currently eventual.
     pub fn start(endpoints: Vec<String>, namespace: &str) -> Result<Switching, Error> {
-        let client = Client::new(ClientOptions::new(endpoints))?;
+        let client = security::client(ClientOptions::new(endpoints))?;
         let (counts, stop) = (Arc::new(Counts::default()), CancellationToken::new());
         let task = tokio::spawn(alternate(
             client,

@@ -172,6 +172,7 @@ impl Contents {
             "backup_id": self.header.backup_id,
             "cluster_id": self.header.cluster_id,
             "created_at_ms": self.header.created_at_ms.to_string(),
+            "tokens": self.header.tokens.iter().map(|token| &token.name).collect::<Vec<_>>(),
             "missed_stores": self.header.missed_stores,
             "skipped_namespaces": self.header.skipped_namespaces,
             "namespaces": namespaces.collect::<Vec<_>>(),

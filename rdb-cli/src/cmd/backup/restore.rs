@@ -37,6 +37,9 @@ pub(crate) struct Restore {
     /// Restore the namespace given with -n under this name
     #[arg(long = "as", value_name = "NAME")]
     new_name: Option<String>,
+    /// Also restore the tokens of a full backup, except those whose names are in use or were revoked
+    #[arg(long)]
+    tokens: bool,
 }
 
 impl Restore {
@@ -58,6 +61,11 @@ impl Restore {
             job.target = *target;
         }
         check(&jobs, &cluster)?;
+        if self.tokens {
+            restore_tokens(&client, &contents.header).await?;
+        } else if shared.given_namespace().is_none() && !contents.header.tokens.is_empty() {
+            exit::note("flaredb: the backup also holds tokens, which only --tokens restores");
+        }
 
         file.rewind()
             .map_err(|error| Error::io("cannot read the backup again", &error))?;
@@ -129,6 +137,23 @@ impl Restore {
             _ => Ok(jobs),
         }
     }
+}
+
+async fn restore_tokens(client: &Client, header: &backup::Header) -> Result<(), Error> {
+    if header.tokens.is_empty() {
+        exit::note("flaredb: the backup holds no tokens");
+    }
+    for token in &header.tokens {
+        match client.restore_token(token.clone()).await {
+            Ok(_) => exit::note(&format!("flaredb: restored token {}", token.name)),
+            Err(error) if error.reason == Some(Reason::AlreadyExists) => {
+                exit::note(&format!("flaredb: skipped: {}", error.message))
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+    crate::cmd::token::warn_if_disabled(client).await;
+    Ok(())
 }
 
 /// Checks that every namespace can be restored, before any is changed.
@@ -253,6 +278,15 @@ impl Job<'_> {
             return Err(error.into());
         }
         client.update_namespace(&self.name, policies).await?;
+        if let Some(quota) = namespace.quota {
+            let request = rdb_proto::raft::SetQuota {
+                namespace: self.name.clone(),
+                max_bytes: Some(quota.max_bytes),
+                max_keys: Some(quota.max_keys),
+                max_rate: Some(quota.max_rate),
+            };
+            client.set_quota(request).await?;
+        }
         let loaded = stream::iter(steps)
             .map(async |step| Ok::<_, Error>(self.step(client, step?).await?.expired));
         let loaded = loaded.buffer_unordered(BATCHES_IN_FLIGHT);

@@ -49,7 +49,11 @@ pub(crate) async fn clusters(shared: &Shared) -> BTreeMap<String, String> {
         let mut options = ClientOptions::new([endpoint.clone()]);
         options.request_timeout = OTHERS.min(shared.timeout);
         options.retry.max_attempts = Some(1);
-        let status = Client::new(options).ok()?.cluster_status().await.ok()?;
+        let status = Client::with_credentials(options, &shared.credentials().ok()?)
+            .ok()?
+            .cluster_status()
+            .await
+            .ok()?;
         (!status.cluster_id.is_empty()).then(|| (endpoint.clone(), status.cluster_id))
     });
     futures::future::join_all(asked)

@@ -14,6 +14,7 @@
 
 mod members;
 mod namespaces;
+mod security;
 
 use super::bytes;
 use super::lag;
@@ -72,6 +73,7 @@ impl Verdict {
         verdict.of_spare_stores(answer);
         verdict.of_no_space(answer);
         verdict.of_restores(answer);
+        verdict.of_security(answer);
         let rows = answer.namespaces.iter().filter(|row| !row.deleted);
         let modes: Vec<Findings> = rows.map(|row| of_modes(answer, row)).collect();
         let switches: Vec<Findings> = switches(answer).iter().map(of_switch).collect();

@@ -17,6 +17,7 @@ use super::permits::{Kind, Permit, Permits};
 use bytes::{Buf, BytesMut};
 use futures::Stream;
 use parking_lot::Mutex;
+use rdb_tls::{Protocol, Tls};
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -37,7 +38,7 @@ const OTHER_PROTOCOL: &[u8] = b"HTTP/1.1 400 Bad Request\r\n\
 content-type: text/plain; charset=utf-8\r\n\
 connection: close\r\n\
 \r\n\
-This is FlareDB's gRPC port: it speaks HTTP/2 without TLS, and what arrived is something else.\n\
+This is FlareDB's gRPC port: it speaks HTTP/2, and what arrived is something else.\n\
 Use a gRPC client or `flaredb --endpoints HOST:PORT` here; probes and metrics are on the port of --http-addr.\n";
 
 /// How long accepting rests after an error. Most often there are no file descriptors left, and
@@ -80,6 +81,7 @@ impl Listen for TcpListener {
 /// The connections to a port, for tonic's `serve_with_incoming`.
 pub struct Incoming<L = TcpListener> {
     listener: L,
+    tls: Option<Arc<Tls>>,
     places: Arc<Permits>,
     rest: Option<Pin<Box<Sleep>>>,
     said: Option<Instant>,
@@ -100,11 +102,18 @@ impl<L: Listen> Incoming<L> {
     pub fn new(listener: L, places: Arc<Permits>) -> Incoming<L> {
         Incoming {
             listener,
+            tls: None,
             places,
             rest: None,
             said: None,
             said_strange: Arc::default(),
         }
+    }
+
+    /// Offers TLS. The server must reject calls whose [`Permit::origin`] is not encrypted.
+    #[must_use]
+    pub fn with_tls(self, tls: Option<Arc<Tls>>) -> Incoming<L> {
+        Incoming { tls, ..self }
     }
 
     /// Says, but not for each connection, that clients find no place.
@@ -149,6 +158,9 @@ impl<L: Listen> Stream for Incoming<L> {
             let Some(place) = place else {
                 continue;
             };
+            let (stream, origin) =
+                rdb_tls::Stream::accept(stream, from, self.tls.as_ref(), Protocol::Grpc);
+            place.origin.get_or_init(|| origin);
             return Poll::Ready(Some(Ok(Accepted {
                 stream,
                 from,
@@ -165,7 +177,7 @@ impl<L: Listen> Stream for Incoming<L> {
 /// An accepted connection. It closes if the caller stays silent, or is on probation and is not a
 /// store.
 pub struct Accepted<I = TcpStream> {
-    stream: I,
+    stream: rdb_tls::Stream<I>,
     from: SocketAddr,
     /// Bytes of the preface that have come.
     preface_bytes: usize,
@@ -188,7 +200,7 @@ impl<I> Accepted<I> {
     }
 }
 
-impl<I: AsyncWrite + Unpin> Accepted<I> {
+impl<I: AsyncRead + AsyncWrite + Unpin> Accepted<I> {
     /// Sends what was kept back.
     fn poll_release(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.kept_back.is_empty() {
@@ -222,7 +234,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Accepted<I> {
         }
         if is_due(&mut self.said_strange.lock()) {
             let looks_like = match bytes {
-                [0x16, 3, ..] => "TLS, which this port does not support",
+                [0x16, 3, ..] => "TLS, but this store was started without --tls-cert",
                 bytes if bytes.windows(8).any(|part| part == b" HTTP/1.") => {
                     "HTTP/1; probes and metrics are on the port of --http-addr"
                 }
@@ -284,7 +296,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin> AsyncRead for Accepted<I> {
     }
 }
 
-impl<I: AsyncWrite + Unpin> AsyncWrite for Accepted<I> {
+impl<I: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Accepted<I> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

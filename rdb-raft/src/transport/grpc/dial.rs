@@ -1,13 +1,25 @@
 //! Opens the transport's outgoing sockets.
 //!
-//! [`Tcp`] is the production [`Dial`]. The simulator supplies its own.
+//! [`Tcp`] and [`TcpWithTls`] are the production [`Dial`]s. The simulator supplies its own.
 
-use tonic::transport::{Channel, Endpoint};
+use super::HANDSHAKE_TIMEOUT;
+use hyper_util::rt::TokioIo;
+use rdb_tls::{Identity, Stream, Tls};
+use rdb_types::StoreId;
+use std::io;
+use std::sync::Arc;
+use tokio::net::TcpStream;
+use tonic::transport::{Channel, Endpoint, Uri};
 
 /// Makes connections to stores.
 pub trait Dial: Send + Sync + 'static {
     /// A channel that dials its endpoint when it is first used, and again whenever the connection is gone.
     fn channel(&self, endpoint: &Endpoint) -> Channel;
+
+    /// Like [`Dial::channel`], where only one store may be at the other end.
+    fn channel_to(&self, _store: StoreId, endpoint: &Endpoint) -> Channel {
+        self.channel(endpoint)
+    }
 }
 
 /// TCP, names resolved by the system.
@@ -17,5 +29,51 @@ pub struct Tcp;
 impl Dial for Tcp {
     fn channel(&self, endpoint: &Endpoint) -> Channel {
         endpoint.connect_lazy()
+    }
+}
+
+/// Mutual TLS over TCP. The other end needs a store's certificate.
+pub struct TcpWithTls(pub Arc<Tls>);
+
+impl Dial for TcpWithTls {
+    fn channel(&self, endpoint: &Endpoint) -> Channel {
+        self.connect(None, endpoint)
+    }
+
+    fn channel_to(&self, store: StoreId, endpoint: &Endpoint) -> Channel {
+        self.connect(Some(store), endpoint)
+    }
+}
+
+impl TcpWithTls {
+    fn connect(&self, store: Option<StoreId>, endpoint: &Endpoint) -> Channel {
+        let (tls, tcp_timeout) = (
+            self.0.clone(),
+            endpoint.get_connect_timeout().unwrap_or(HANDSHAKE_TIMEOUT),
+        );
+        let connector = tower::service_fn(move |uri: Uri| {
+            let tls = tls.clone();
+            async move {
+                let address = uri.authority().map_or("", |authority| authority.as_str());
+                let socket =
+                    tokio::time::timeout(tcp_timeout, TcpStream::connect(address)).await??;
+                socket.set_nodelay(true)?;
+                match Stream::connect(socket, address, &tls).await? {
+                    (stream, Some(Identity::Store(id)))
+                        if store.is_none_or(|store| store.get() == id) =>
+                    {
+                        Ok(TokioIo::new(stream))
+                    }
+                    (_, found) => Err(io::Error::other(format!(
+                        "TLS: its certificate is for {}, which is not the expected store",
+                        found.map_or("no FlareDB identity".to_owned(), |found| found.to_string())
+                    ))),
+                }
+            }
+        });
+        let endpoint = endpoint
+            .clone()
+            .connect_timeout(tcp_timeout + HANDSHAKE_TIMEOUT);
+        endpoint.connect_with_connector_lazy(connector)
     }
 }

@@ -180,7 +180,7 @@ impl Link {
             .http2_max_local_error_reset_streams(None)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
-        Ok(self.dial.channel(&endpoint))
+        Ok(self.dial.channel_to(self.to, &endpoint))
     }
 
     /// Lets the connection go; it ends with the last stream on it.

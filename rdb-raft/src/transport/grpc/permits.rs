@@ -12,8 +12,9 @@
 //! - Each connection is counted once, until it closes.
 
 use parking_lot::Mutex;
-use std::sync::Arc;
+use rdb_tls::Origin;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 /// Connections beyond those of clients that may show that they are a store's. Larger than any cluster that
 /// restarts at once, because clients who find no place stand here, too, until their time is over.
@@ -96,6 +97,7 @@ impl Permits {
         Some(Arc::new(Permit {
             places: Arc::clone(self),
             kind: Mutex::new(Some(kind)),
+            origin: OnceLock::new(),
         }))
     }
 }
@@ -106,9 +108,15 @@ pub struct Permit {
     places: Arc<Permits>,
     /// `None`: the connection is gone, whoever still looks at its place.
     kind: Mutex<Option<Kind>>,
+    pub(super) origin: OnceLock<Arc<Origin>>,
 }
 
 impl Permit {
+    /// The other end of the connection.
+    pub fn origin(&self) -> Option<&Arc<Origin>> {
+        self.origin.get()
+    }
+
     /// What the connection is now; one that is gone is nobody's.
     pub fn kind(&self) -> Kind {
         self.kind.lock().unwrap_or(Kind::Client)

@@ -2,6 +2,7 @@
 //!
 //! # Invariants
 //!
+//! - With TLS, nothing is read from a caller without a store's certificate, and `Hello` must name that store.
 //! - Nothing is served until `Hello` is accepted. A stream without one closes after
 //!   [`HANDSHAKE_TIMEOUT`]. If the handshake only discloses this store's identity, the stream
 //!   closes after that reply.
@@ -18,6 +19,7 @@ use prost::Message;
 use rdb_proto::raft::peer_server::{Peer, PeerServer};
 use rdb_proto::raft::{Hello, PeerRequest, PeerResponse, peer_request, peer_response};
 use rdb_runtime::error::{Error, Outcome};
+use rdb_tls::Identity;
 use rdb_types::{RegionId, StoreId};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -33,6 +35,7 @@ pub struct PeerService {
     handshake: Arc<dyn Handshake>,
     max_in_flight: usize,
     max_message_bytes: usize,
+    require_certificate: bool,
     closed: CancellationToken,
 }
 
@@ -48,6 +51,7 @@ impl PeerService {
             handshake,
             max_in_flight: options.max_in_flight.max(1),
             max_message_bytes: options.max_message_bytes,
+            require_certificate: options.require_certificate,
             closed: CancellationToken::new(),
         })
     }
@@ -67,7 +71,7 @@ impl PeerService {
     }
 
     /// Judges the caller by its Hello.
-    fn accept(&self, hello: &Hello) -> Result<(StoreId, Greeting), Error> {
+    fn accept(&self, hello: &Hello, certified: Option<u16>) -> Result<(StoreId, Greeting), Error> {
         let claimed = hello.from.as_ref().map_or(0, |member| member.store_id);
         let Some(from) = StoreId::new(u64::from(claimed)) else {
             return Err(Error::invalid(
@@ -75,6 +79,12 @@ impl PeerService {
                 format!("{claimed} is not a store id; ids are 1 to {}", StoreId::MAX),
             ));
         };
+        if let Some(certified) = certified.filter(|id| *id != from.get()) {
+            let text = format!(
+                "the caller claims to be store {from}, but has the certificate of store {certified}"
+            );
+            return Err(Error::permission_denied(text));
+        }
         Ok((from, self.handshake.accept(hello)?))
     }
 }
@@ -88,6 +98,16 @@ impl Peer for PeerService {
         request: Request<Streaming<PeerRequest>>,
     ) -> Result<Response<Self::ExchangeStream>, Status> {
         let place = request.extensions().get::<Arc<Permit>>().cloned();
+        let certified = match place.as_ref().and_then(|place| place.origin()?.identity()) {
+            Some(Identity::Store(id)) => Some(*id),
+            _ if self.require_certificate => {
+                return Err(Error::permission_denied(
+                    "the peer service requires a store's certificate",
+                )
+                .to_status(false));
+            }
+            _ => None,
+        };
         let mut requests = request.into_inner();
         let first = tokio::select! {
             biased;
@@ -110,7 +130,7 @@ impl Peer for PeerService {
                 "the first message of a stream between stores must be Hello",
             ));
         };
-        let (accepted, body) = match self.accept(&hello) {
+        let (accepted, body) = match self.accept(&hello, certified) {
             Ok((from, Greeting { reply, served })) => {
                 (served.then_some(from), peer_response::Body::Hello(reply))
             }

@@ -6,8 +6,8 @@
 //! - No message is read while [`BATCH_WINDOW`] groups of the stream are in flight.
 //! - A response is charged to the connection's [`Account`] until the front end takes it.
 
-use super::group::{Group, GroupKey, OpResult, namespace_of, operation_of};
-use crate::api::{Api, ApiError, MAX_TIMEOUT, Operation, RequestContext};
+use super::group::{Group, GroupKey, OpResult, call_of};
+use crate::api::{Api, ApiError, ApiResult, MAX_TIMEOUT, Operation, Principal, RequestContext};
 use crate::client_buffers::{Account, Charge};
 use crate::telemetry::metrics::Timed;
 use futures::future::BoxFuture;
@@ -38,12 +38,21 @@ impl Api {
     /// Executes a stream of batch messages. An error in `requests` ends the response stream after
     /// the results of all earlier messages.
     ///
-    /// Each operation carries its own timeout and session; only the context's caller applies.
+    /// Each operation carries its own timeout and session; only the context's caller applies, and is checked for each.
     pub(crate) fn batch<E: From<ApiError> + Send + 'static>(
         self: Arc<Self>,
         context: RequestContext,
-        mut requests: impl Stream<Item = Result<kv::BatchRequest, E>> + Send + Unpin + 'static,
-    ) -> BoxStream<'static, Result<kv::BatchResponse, E>> {
+        requests: impl Stream<Item = Result<kv::BatchRequest, E>> + Send + Unpin + 'static,
+    ) -> ApiResult<BoxStream<'static, Result<kv::BatchResponse, E>>> {
+        let caller = self
+            .access
+            .authorize(&context, &Operation::Batch.into())
+            .map_err(ApiError::idempotent)?;
+        // Ends the requests, not the responses: an operation that was accepted still gets its result.
+        let mut requests = self
+            .access
+            .guard(&context, (Operation::Batch, caller.clone()), requests)
+            .boxed();
         let (responses, reader) = mpsc::channel(BATCH_WINDOW);
         tokio::spawn(async move {
             let mut work = FuturesUnordered::new();
@@ -67,7 +76,7 @@ impl Api {
                         }
                         // Spawned, so that one message does not wait for another's disk I/O.
                         Some(Ok(message)) => {
-                            let groups = self.split(&context, message).into_iter();
+                            let groups = self.split(&context, &caller, message).into_iter();
                             work.extend(groups.map(|group| tokio::spawn(charged(group, context.account.clone()))));
                         }
                         Some(Err(error)) => {
@@ -82,15 +91,16 @@ impl Api {
                 let _ = responses.send((Err(error), None)).await; // the reader may be gone
             }
         });
-        ReceiverStream::new(reader)
+        Ok(ReceiverStream::new(reader)
             .map(|(response, _charge)| response)
-            .boxed()
+            .boxed())
     }
 
     /// Splits a message into groups. Each future produces the response message of one group.
     fn split(
         self: &Arc<Self>,
         context: &RequestContext,
+        caller: &Principal,
         mut message: kv::BatchRequest,
     ) -> Vec<BoxFuture<'static, kv::BatchResponse>> {
         let mut rejected = Vec::new();
@@ -101,10 +111,14 @@ impl Api {
             let labels = request
                 .op
                 .as_ref()
-                .map(|op| (operation_of(op).name(), namespace_of(op).to_owned()));
+                .map(call_of)
+                .map(|call| (call.operation.name(), call.name().to_owned()));
             let timeout_ms = request.timeout_ms.min(MAX_TIMEOUT.as_millis() as u64);
             let validated = match request.op {
-                Some(op) => self.validate(op),
+                Some(op) => self
+                    .access
+                    .check(context, caller, &call_of(&op))
+                    .and_then(|()| self.validate(op)),
                 None => {
                     let text = "the operation is empty or unknown to this store; upgrade the store";
                     Err(Error::invalid("op", text).outcome(Outcome::NotApplied))
@@ -125,9 +139,11 @@ impl Api {
             work.push(async move { response_of(rejected) }.boxed());
         }
         for (key, group) in groups {
-            let context = RequestContext::new(context.caller.clone(), None)
-                .with_account(context.account.clone());
-            work.push(self.clone().execute_group(context, key, group).boxed());
+            work.push(
+                self.clone()
+                    .execute_group(context.clone(), caller.clone(), key, group)
+                    .boxed(),
+            );
         }
         work
     }
@@ -135,6 +151,7 @@ impl Api {
     async fn execute_group(
         self: Arc<Self>,
         mut context: RequestContext,
+        caller: Principal,
         key: GroupKey,
         group: Group,
     ) -> kv::BatchResponse {
@@ -144,10 +161,12 @@ impl Api {
         let (operations, pending) = (group.operations(), group.pending());
         let kinds: BTreeSet<Operation> = operations.iter().copied().collect();
         // Admission runs once per kind of operation in the group, not once per operation.
-        let admit = |_, kind: &Operation| self.admit(&context, *kind, Some(&key.namespace));
+        let admit = |_, kind: &Operation| self.start(&context, *kind);
         let admitted = kinds.iter().try_fold(started, admit);
         let mut results = match admitted {
-            Ok(deadline) => catch_panic(pending, group.execute(&self.router, deadline)).await,
+            Ok(deadline) => {
+                catch_panic(pending, self.execute(&context, &caller, group, deadline)).await
+            }
             Err(error) => {
                 let reject = |(id, _)| (id, Err(ApiError::new(error.clone(), false)));
                 pending.into_iter().map(reject).collect()

@@ -1,6 +1,6 @@
 //! Groups single-key operations by namespace and kind, and executes a group in one router call.
 
-use crate::api::{ApiError, ApiResult, Operation};
+use crate::api::{ApiError, ApiResult, Call, Operation};
 use crate::router::{Found, Read, Router, Written};
 use rdb_proto::kv::{self, batch_request, batch_response};
 use rdb_proto::raft::{WriteOp, write_op::Kind};
@@ -115,16 +115,43 @@ impl Validated {
     }
 }
 
-pub(super) fn operation_of(op: &batch_request::Op) -> Operation {
+pub(super) fn call_of(op: &batch_request::Op) -> Call<'_> {
+    use batch_request::Op;
     match op {
-        batch_request::Op::Get(_) => Operation::Get,
-        batch_request::Op::Put(_) => Operation::Put,
-        batch_request::Op::Delete(_) => Operation::Delete,
-        batch_request::Op::CompareAndSwap(_) => Operation::CompareAndSwap,
+        Op::Get(get) => Operation::Get.on(&get.namespace).prefix(&get.key),
+        Op::Put(put) => Operation::Put.on(&put.namespace).prefix(&put.key),
+        Op::Delete(delete) => Operation::Delete.on(&delete.namespace).prefix(&delete.key),
+        Op::CompareAndSwap(cas) => Operation::CompareAndSwap
+            .on(&cas.namespace)
+            .prefix(&cas.key),
     }
 }
 
 impl Group {
+    pub(super) fn namespace(&self) -> &str {
+        let (Group::Reads { namespace, .. } | Group::Writes { namespace, .. }) = self;
+        namespace
+    }
+
+    pub(super) fn ids(&self) -> &[u64] {
+        let (Group::Reads { ids, .. } | Group::Writes { ids, .. }) = self;
+        ids
+    }
+
+    /// Keeps the operations at the positions that `keep` accepts.
+    pub(super) fn retain(&mut self, keep: impl Fn(usize) -> bool) {
+        fn retain<T>(items: &mut Vec<T>, keep: &impl Fn(usize) -> bool) {
+            let mut positions = 0..;
+            items.retain(|_| positions.next().is_some_and(keep));
+        }
+        match self {
+            Group::Reads { reads, .. } => retain(reads, &keep),
+            Group::Writes { ops, .. } => retain(ops, &keep),
+        }
+        let (Group::Reads { ids, .. } | Group::Writes { ids, .. }) = self;
+        retain(ids, &keep);
+    }
+
     /// Executes the operations and returns their results in the same order.
     pub(super) async fn execute(self, router: &Router, deadline: Instant) -> Vec<OpResult> {
         match self {
@@ -172,15 +199,6 @@ impl Group {
                 })
                 .collect(),
         }
-    }
-}
-
-pub(super) fn namespace_of(op: &batch_request::Op) -> &str {
-    match op {
-        batch_request::Op::Get(get) => &get.namespace,
-        batch_request::Op::Put(put) => &put.namespace,
-        batch_request::Op::Delete(delete) => &delete.namespace,
-        batch_request::Op::CompareAndSwap(cas) => &cas.namespace,
     }
 }
 

@@ -16,8 +16,12 @@ impl Admin for AdminService {
         &self,
         request: Request<admin::ClusterStatusRequest>,
     ) -> Reply<admin::ClusterStatusResponse> {
-        let (context, _) = accept(request);
-        reply(self.api.cluster_status(&context).await)
+        let (context, request) = accept(request);
+        reply(
+            self.api
+                .cluster_status(&context, request.routing_only)
+                .await,
+        )
     }
 
     async fn transfer_leader(
@@ -64,6 +68,14 @@ impl Admin for AdminService {
     ) -> Reply<admin::RemoveMemberResponse> {
         let (context, request) = accept(request);
         reply(self.api.remove_member(&context, request).await)
+    }
+
+    async fn set_quota(
+        &self,
+        request: Request<rdb_proto::raft::SetQuota>,
+    ) -> Reply<rdb_proto::raft::Namespace> {
+        let (context, request) = accept(request);
+        reply(self.api.set_quota(&context, request).await)
     }
 
     async fn set_member_role(

@@ -7,7 +7,7 @@ use futures::TryStreamExt;
 use futures::stream::BoxStream;
 use rdb_proto::kv::{self, kv_server::Kv};
 use std::sync::Arc;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Status, Streaming};
 
 pub(crate) struct KvService {
     pub(crate) api: Arc<Api>,
@@ -63,7 +63,7 @@ impl Kv for KvService {
         let (context, requests) = accept(request);
         let limit = self.max_request_bytes;
         let requests = requests.map_err(move |status| end_of_batch(status, limit));
-        Ok(Response::new(self.api.clone().batch(context, requests)))
+        reply(self.api.clone().batch(context, requests))
     }
 }
 

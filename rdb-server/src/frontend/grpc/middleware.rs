@@ -8,16 +8,19 @@
 //! Invariants:
 //! - A call rejected before a handler accepted it is `not_applied`.
 //! - A write that times out after a handler accepted it is `unknown`.
-//! - The peer stream passes through unchanged.
+//! - With TLS, every call on a plaintext connection is rejected.
+//! - Otherwise the peer stream passes through unchanged.
 
 mod metering;
 
 use super::receive_budget::{RECEIVE_BUDGET_BYTES, ReceiveBudget};
-use crate::api::{Caller, MAX_TIMEOUT, RequestContext};
+use crate::api::{Caller, Credentials, MAX_TIMEOUT, RequestContext, require_tls};
 use crate::client_buffers::{CLIENT_BUFFER_BYTES, ClientBuffers};
 use futures::future::BoxFuture;
 use metering::{Meter, Metered};
+use rdb_proto::PROBE_HEADER;
 use rdb_proto::admin::admin_server;
+use rdb_proto::auth::auth_server;
 use rdb_proto::backup::backup_server;
 use rdb_proto::kv::kv_server;
 use rdb_proto::raft::{peer_server, raft_service_server};
@@ -39,7 +42,8 @@ use tower::{Layer, Service};
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The client-facing services.
-const SERVICES: [&str; 5] = [
+const SERVICES: [&str; 6] = [
+    auth_server::SERVICE_NAME,
     backup_server::SERVICE_NAME,
     scrub_server::SERVICE_NAME,
     kv_server::SERVICE_NAME,
@@ -48,7 +52,10 @@ const SERVICES: [&str; 5] = [
 ];
 
 /// Calls that change nothing, so that one without an answer has no outcome to speak of.
-const READS: [&str; 13] = [
+const READS: [&str; 16] = [
+    "Status",
+    "ListTokens",
+    "ListMembers",
     "Poll",
     "Create",
     "Inspect",
@@ -87,13 +94,22 @@ pub(crate) fn accept<T>(request: tonic::Request<T>) -> (RequestContext, T) {
     });
     let meter = request.extensions().get::<Arc<Meter>>();
     let account = meter.map(|meter| meter.account.clone());
-    let context = RequestContext::new(Caller::Grpc, deadline).with_account(account);
+    let origin = meter.and_then(|meter| meter.permit.origin()).cloned();
+    let authorization = request
+        .metadata()
+        .get("authorization")
+        .map(|value| value.as_bytes());
+    let context = RequestContext::new(Caller::Grpc, deadline)
+        .with_account(account)
+        .with_credentials(Credentials::new(origin, authorization))
+        .with_probe(request.metadata().contains_key(PROBE_HEADER));
     (context, request.into_inner())
 }
 
 /// Puts the [`ClientMiddleware`] around tonic's services.
 #[derive(Clone, Debug)]
 pub(crate) struct ClientLayer {
+    has_tls: bool,
     max_request_bytes: u64,
     budget: ReceiveBudget,
     buffers: Arc<ClientBuffers>,
@@ -101,8 +117,9 @@ pub(crate) struct ClientLayer {
 
 impl ClientLayer {
     /// For services that decode messages of at most `max_request_bytes`.
-    pub(crate) fn new(max_request_bytes: u64) -> ClientLayer {
+    pub(crate) fn new(max_request_bytes: u64, has_tls: bool) -> ClientLayer {
         ClientLayer {
+            has_tls,
             max_request_bytes,
             budget: ReceiveBudget::new(RECEIVE_BUDGET_BYTES),
             buffers: ClientBuffers::new(CLIENT_BUFFER_BYTES),
@@ -121,6 +138,7 @@ impl<S> Layer<S> for ClientLayer {
     fn layer(&self, inner: S) -> ClientMiddleware<S> {
         ClientMiddleware {
             inner,
+            has_tls: self.has_tls,
             max_request_bytes: self.max_request_bytes,
             budget: self.budget.clone(),
         }
@@ -131,6 +149,7 @@ impl<S> Layer<S> for ClientLayer {
 #[derive(Clone, Debug)]
 pub(crate) struct ClientMiddleware<S> {
     inner: S,
+    has_tls: bool,
     max_request_bytes: u64,
     budget: ReceiveBudget,
 }
@@ -153,6 +172,10 @@ where
         let meter = request.extensions().get::<Arc<Meter>>().cloned();
         if let Some(meter) = &meter {
             request.extensions_mut().insert(meter.permit.clone());
+        }
+        let origin = meter.as_ref().and_then(|meter| meter.permit.origin());
+        if let Err(error) = require_tls(self.has_tls, origin.map(Arc::as_ref)) {
+            return Box::pin(std::future::ready(Ok(error.to_status(false).into_http())));
         }
         let path = request.uri().path();
         if service_of(path) == Some(peer_server::SERVICE_NAME) {
@@ -407,7 +430,7 @@ mod tests {
     /// Regression: a call without a deadline whose message never came to its end was held for ever, with up to 4 MiB.
     #[tokio::test(start_paused = true)]
     async fn a_message_that_does_not_arrive_ends_its_call_and_slow_work_does_not() {
-        let layer = ClientLayer::new(4 << 20);
+        let layer = ClientLayer::new(4 << 20, false);
         let put = || {
             let request = Request::builder().uri("/flaredb.kv.v1.Kv/Put");
             request.body(Body::empty()).unwrap()

@@ -25,6 +25,6 @@ pub(super) async fn show(
     request: Request,
 ) -> Result<Response, Problem> {
     let call = HttpRequest::plain_read(&api, request)?;
-    let found = api.cluster_status(&call.context()).await?;
+    let found = api.cluster_status(&call.context(), false).await?;
     Ok(Json(Cluster::from(found)).into_response())
 }

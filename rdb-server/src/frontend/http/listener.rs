@@ -11,8 +11,11 @@
 //!   longer.
 
 use crate::config::LiveConfig;
-use axum::serve::Listener;
+use axum::Router;
+use axum::extract::connect_info::Connected;
+use axum::serve::{IncomingStream, Listener};
 use parking_lot::Mutex;
+use rdb_tls::{Origin, Protocol, Stream, Tls};
 use socket2::SockRef;
 use std::collections::BTreeMap;
 use std::io;
@@ -52,8 +55,71 @@ struct Activity {
 /// All that are open, by number.
 type Registry = Arc<Mutex<BTreeMap<u64, Activity>>>;
 
+/// Serves `routes` until `stop` is cancelled.
+pub(crate) async fn serve(
+    port: TcpListener,
+    config: LiveConfig,
+    tls: Option<Arc<Tls>>,
+    routes: Router,
+    stop: CancellationToken,
+) {
+    let listener = TlsListener {
+        address: port.local_addr().unwrap_or(config.load().store.http_addr),
+        inner: BoundedListener::new(port, config),
+        tls,
+    };
+    let served = axum::serve(
+        listener,
+        routes.into_make_service_with_connect_info::<Remote>(),
+    );
+    if let Err(error) = served.with_graceful_shutdown(stop.cancelled_owned()).await {
+        tracing::error!(%error, "the HTTP port is closed");
+    }
+}
+
+/// The two ends of a request's connection.
+#[derive(Clone, Debug)]
+pub(super) struct Remote {
+    pub(super) origin: Arc<Origin>,
+    pub(super) listener: SocketAddr,
+}
+
+impl Connected<IncomingStream<'_, TlsListener>> for Remote {
+    fn connect_info(stream: IncomingStream<'_, TlsListener>) -> Remote {
+        stream.remote_addr().clone()
+    }
+}
+
+/// Adds TLS inside the bounds, so that they cover the handshake.
+struct TlsListener {
+    inner: BoundedListener,
+    address: SocketAddr,
+    tls: Option<Arc<Tls>>,
+}
+
+impl Listener for TlsListener {
+    type Io = Stream<Connection>;
+    type Addr = Remote;
+
+    async fn accept(&mut self) -> (Self::Io, Remote) {
+        let (connection, from) = self.inner.accept().await;
+        let (stream, origin) = Stream::accept(connection, from, self.tls.as_ref(), Protocol::Http);
+        (
+            stream,
+            Remote {
+                origin,
+                listener: self.address,
+            },
+        )
+    }
+
+    fn local_addr(&self) -> io::Result<Remote> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+}
+
 /// Accepts from a port within the bounds.
-pub(crate) struct BoundedListener {
+struct BoundedListener {
     listener: TcpListener,
     config: LiveConfig,
     permits: Arc<Semaphore>,
@@ -63,7 +129,7 @@ pub(crate) struct BoundedListener {
 
 impl BoundedListener {
     /// Over a bound port.
-    pub(crate) fn new(listener: TcpListener, config: LiveConfig) -> BoundedListener {
+    fn new(listener: TcpListener, config: LiveConfig) -> BoundedListener {
         BoundedListener {
             listener,
             config,
@@ -87,11 +153,6 @@ impl BoundedListener {
         let freed = timeout(EVICTION_TIMEOUT, self.permits.clone().acquire_owned()).await;
         freed.ok()?.ok()
     }
-}
-
-impl Listener for BoundedListener {
-    type Io = Connection;
-    type Addr = SocketAddr;
 
     async fn accept(&mut self) -> (Connection, SocketAddr) {
         loop {
@@ -104,6 +165,8 @@ impl Listener for BoundedListener {
             if let Err(error) = SockRef::from(&stream).set_send_buffer_size(SEND_BUFFER) {
                 tracing::debug!(%from, %error, "cannot set the send buffer size; a slow client may be disconnected");
             }
+            // TLS writes a response in several records, which must not wait for each other.
+            let _ = stream.set_nodelay(true);
             // Nothing moves while a request is worked on.
             let request = self.config.load().consistency.request_timeout;
             let idle_for = IDLE_TIMEOUT.max(request.saturating_add(RESPONSE_GRACE));
@@ -126,14 +189,10 @@ impl Listener for BoundedListener {
             return (connection, from);
         }
     }
-
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.listener.local_addr()
-    }
 }
 
 /// A connection and its permit.
-pub(crate) struct Connection {
+struct Connection {
     stream: TcpStream,
     idle: Pin<Box<Sleep>>,
     idle_for: Duration,
@@ -189,11 +248,20 @@ impl AsyncRead for Connection {
 
 impl AsyncWrite for Connection {
     fn poll_write(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write(context, bytes);
+        self.poll_write_vectored(context, &[io::IoSlice::new(bytes)])
+    }
+
+    /// A failed TLS handshake gets one write for all its remaining records, including the alert.
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.stream).poll_write_vectored(context, parts);
         if written.is_pending() {
             return self.poll_closed(context);
         }

@@ -50,6 +50,7 @@ pub(super) async fn list(
     responses(
         (status = 200, description = "The result of a dry run", body = Removal),
         (status = 202, description = "The removal is in progress", body = Removal),
+        (status = 404, description = "There is no such member", body = Document, content_type = "application/problem+json"),
         CommonErrors,
     )
 )]
@@ -88,6 +89,7 @@ pub(super) async fn remove(
     request_body(content = Role, content_type = "application/json"),
     responses(
         (status = 202, description = "The change is in progress", body = RoleChange),
+        (status = 404, description = "There is no such member", body = Document, content_type = "application/problem+json"),
         (status = 413, description = "The body is too large", body = Document, content_type = "application/problem+json"),
         (status = 415, description = "The Content-Type is not JSON", body = Document, content_type = "application/problem+json"),
         CommonErrors,

@@ -3,7 +3,9 @@
 use super::openapi::CommonErrors;
 use super::problem::{Document, Problem};
 use super::request::HttpRequest;
-use super::types::namespaces::{Namespace, NamespaceChange, NamespaceList, NewNamespace};
+use super::types::namespaces::{
+    Namespace, NamespaceChange, NamespaceList, NewNamespace, QuotaChange,
+};
 use super::types::replication::Replication;
 use crate::api::Api;
 use axum::Json;
@@ -165,6 +167,35 @@ async fn update(
         only,
     };
     let updated = api.update_namespace(&call.context(), &request).await?;
+    Ok(Json(Namespace::from(updated)).into_response())
+}
+
+/// Change a namespace's quota
+///
+/// Omitted limits keep their values.
+#[utoipa::path(
+    patch,
+    path = "/v1/namespaces/{ns}/quota",
+    tag = "namespaces",
+    operation_id = "set_quota",
+    params(super::openapi::NamespacePath),
+    request_body(content = QuotaChange, content_type = "application/json"),
+    responses(
+        (status = 200, description = "The updated namespace", body = Namespace),
+        (status = 404, description = "No such namespace", body = Document, content_type = "application/problem+json"),
+        (status = 413, description = "The body is too large", body = Document, content_type = "application/problem+json"),
+        CommonErrors,
+    )
+)]
+pub(super) async fn set_quota(
+    State(api): State<Arc<Api>>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let mut call = HttpRequest::plain_write(&api, request)?;
+    let change: QuotaChange = call.json().await?;
+    let updated = api
+        .set_quota(&call.context(), change.to_wire(call.namespace.clone()))
+        .await?;
     Ok(Json(Namespace::from(updated)).into_response())
 }
 

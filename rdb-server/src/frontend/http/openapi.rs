@@ -8,6 +8,7 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use std::collections::BTreeMap;
 use utoipa::openapi::schema::{SchemaType, Type};
+use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme};
 use utoipa::openapi::{self, ContentBuilder, Ref, RefOr, ResponseBuilder, Schema, response};
 use utoipa::{IntoParams, IntoResponses, Modify, OpenApi};
 
@@ -32,6 +33,7 @@ use utoipa::{IntoParams, IntoResponses, Modify, OpenApi};
         super::namespaces::replace,
         super::namespaces::change,
         super::namespaces::delete,
+ super::namespaces::set_quota,
         super::namespaces::replication,
         super::modes::show,
         super::modes::switch,
@@ -147,8 +149,16 @@ pub(super) struct SessionHeader {
 pub(super) struct CommonErrors;
 
 /// Status and what it means.
-const COMMON_ERRORS: [(u16, &str); 11] = [
+const COMMON_ERRORS: [(u16, &str); 13] = [
     (400, "INVALID_ARGUMENT: `field` names the invalid input"),
+    (
+        401,
+        "UNAUTHENTICATED: auth is enabled, and the token is missing, unknown, expired or revoked",
+    ),
+    (
+        403,
+        "PERMISSION_DENIED: the token lacks a grant, or the Host or Origin is not allowed",
+    ),
     (
         408,
         "The body did not arrive within `consistency.request_timeout`",
@@ -203,7 +213,14 @@ struct Common;
 
 impl Modify for Common {
     fn modify(&self, api: &mut openapi::OpenApi) {
+        // A token is needed only once auth is enabled.
+        let token = SecurityRequirement::new("token", [""; 0]);
+        api.security = Some(vec![SecurityRequirement::default(), token]);
         let components = api.components.get_or_insert_default();
+        components.add_security_scheme(
+            "token",
+            SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)),
+        );
         for (status, meaning) in COMMON_ERRORS {
             let response = match status {
                 // hyper sends these, without a body.

@@ -5,12 +5,12 @@
 
 use super::problem::Problem;
 use super::query::Query;
-use crate::api::{Api, Caller, RequestContext};
-use axum::Router;
+use crate::api::{Api, Caller, Credentials, RequestContext};
 use axum::extract::{RawQuery, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use axum::{Extension, Router};
 use std::sync::Arc;
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -24,12 +24,13 @@ pub(super) fn routes() -> Router<Arc<Api>> {
 
 async fn readyz(
     State(api): State<Arc<Api>>,
+    Extension(credentials): Extension<Credentials>,
     RawQuery(query): RawQuery,
 ) -> Result<Response, Problem> {
     // Unknown parameters are ignored, because load balancers may add their own.
     let verbose = Query::parse(query.as_deref()).and_then(|mut query| query.switch("verbose"));
     let verbose = verbose.map_err(|error| Problem::of(&error))?;
-    let context = RequestContext::new(Caller::Http, None);
+    let context = RequestContext::new(Caller::Http, None).with_credentials(credentials);
     let (checks, notes) = api.readiness(&context, verbose).await?;
     let mut text = String::new();
     for check in &checks {
@@ -53,8 +54,11 @@ async fn readyz(
     Ok((text + "ready\n").into_response())
 }
 
-async fn metrics(State(api): State<Arc<Api>>) -> Result<Response, Problem> {
-    let context = RequestContext::new(Caller::Http, None);
+async fn metrics(
+    State(api): State<Arc<Api>>,
+    Extension(credentials): Extension<Credentials>,
+) -> Result<Response, Problem> {
+    let context = RequestContext::new(Caller::Http, None).with_credentials(credentials);
     Ok(match api.metrics(&context).await? {
         Ok(text) => ([(header::CONTENT_TYPE, OPENMETRICS)], text).into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")).into_response(),

@@ -216,7 +216,8 @@ impl Problem {
             .status(StatusCode::REQUEST_TIMEOUT)
     }
 
-    fn status(mut self, status: StatusCode) -> Problem {
+    /// Replaces the status code.
+    pub(super) fn status(mut self, status: StatusCode) -> Problem {
         self.0.status = status;
         self
     }
@@ -248,19 +249,23 @@ impl Problem {
 impl From<ApiError> for Problem {
     fn from(failed: ApiError) -> Problem {
         let retry_after = failed.error.retry_after(failed.idempotent);
-        let Error {
-            reason,
-            message,
-            metadata,
-        } = failed.error;
-        let of_value = metadata.get("field").is_some_and(|field| field == "value");
-        let http = if of_value && metadata.contains_key("limit") {
-            StatusCode::PAYLOAD_TOO_LARGE
-        } else {
-            status_of(reason)
+        let error = failed.error;
+        let of_value = error
+            .metadata
+            .get("field")
+            .is_some_and(|field| field == "value");
+        let http = match error.code() {
+            Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+            Code::PermissionDenied => StatusCode::FORBIDDEN,
+            Code::NotFound => StatusCode::NOT_FOUND,
+            _ if of_value && error.metadata.contains_key("limit") => StatusCode::PAYLOAD_TOO_LARGE,
+            _ => status_of(error.reason),
         };
-        let mut problem = Problem::new(http, reason.as_str(), message);
-        problem.0.metadata = metadata;
+        let mut problem = Problem::new(http, error.reason_name(), &error.message);
+        if http == StatusCode::UNAUTHORIZED {
+            problem = problem.header(header::WWW_AUTHENTICATE, "Bearer realm=\"flaredb\"");
+        }
+        problem.0.metadata = error.metadata;
         problem.0.retry_after = retry_after;
         problem
     }

@@ -8,7 +8,7 @@ use super::json;
 use super::preconditions::Preconditions;
 use super::problem::Problem;
 use super::query::Query;
-use crate::api::{Api, Caller, RequestContext};
+use crate::api::{Api, Caller, Credentials, RequestContext};
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderName, header};
@@ -39,6 +39,7 @@ pub(super) struct HttpRequest {
     /// The query parameters.
     pub(super) query: Query,
     headers: HeaderMap,
+    credentials: Credentials,
     /// Never contended. `Body` is not `Sync`, and handlers borrow the request across awaits.
     body: Mutex<Body>,
     deadline: Instant,
@@ -57,6 +58,7 @@ impl HttpRequest {
             namespace: percent_decode_text("namespace", namespace, false)?,
             key: percent_decode("key", key, false)?,
             query: Query::parse(head.uri.query())?,
+            credentials: head.extensions.get().cloned().unwrap_or_default(),
             headers: head.headers,
             body: Mutex::new(body),
             deadline,
@@ -82,6 +84,7 @@ impl HttpRequest {
     /// The context for an operation that does not use sessions.
     pub(super) fn context(&self) -> RequestContext {
         RequestContext::new(Caller::Http, Some(self.deadline))
+            .with_credentials(self.credentials.clone())
     }
 
     /// A header that may be given once, as text.

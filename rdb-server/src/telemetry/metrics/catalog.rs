@@ -121,6 +121,11 @@ pub const CATALOG: &[Exported] = &[
     of("flaredb_watch_cuts_total", Counter, &[]),
     of("flaredb_storage_damaged_reads_total", Counter, &["region"]),
     of("flaredb_last_scrub_timestamp_seconds", Gauge, &[]),
+    of(
+        "flaredb_tls_expiry_timestamp_seconds",
+        Gauge,
+        &["certificate"],
+    ),
     of("flaredb_storage_disk_bytes", Gauge, &[]),
     of("flaredb_storage_free_bytes", Gauge, &[]),
     of("flaredb_storage_total_bytes", Gauge, &[]),

@@ -301,6 +301,19 @@ impl Collector for Regions {
             Some(&Unit::Seconds),
             last_scrub.metric_type(),
         )?)?;
+        let help = "Unix time at which this store's certificate or its CA expires";
+        let mut expiries = encoder.encode_descriptor(
+            "tls_expiry_timestamp",
+            help,
+            Some(&Unit::Seconds),
+            last_scrub.metric_type(),
+        )?;
+        if let Some(expiry) = manager.security().tls.get().map(|tls| tls.expiry()) {
+            for (certificate, at) in [("store", expiry.certificate), ("ca", expiry.ca)] {
+                ConstGauge::new(number(at))
+                    .encode(expiries.encode_family(&[("certificate", certificate)])?)?;
+            }
+        }
         encode_watches(&mut encoder, manager.watches())?;
         let tables = Namespaces::new(manager.clone()).tables();
         let last_backup_ms = tables.cluster.as_ref().map_or(0, |it| it.last_backup_ms);

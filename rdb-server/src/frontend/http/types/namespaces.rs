@@ -82,6 +82,39 @@ pub(crate) struct NamespaceChange {
     pub(crate) policies: Object<PoliciesChange>,
 }
 
+/// Limits to set. 0 removes a limit.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct QuotaChange {
+    /// Of keys and values.
+    #[schema(value_type = Option<u64>)]
+    max_bytes: Option<Number>,
+    #[schema(value_type = Option<u64>)]
+    max_keys: Option<Number>,
+    /// Key-value operations per second on each store.
+    #[schema(value_type = Option<u64>)]
+    max_rate: Option<Number>,
+}
+
+impl QuotaChange {
+    pub(crate) fn to_wire(&self, namespace: String) -> raft::SetQuota {
+        raft::SetQuota {
+            namespace,
+            max_bytes: self.max_bytes.map(|number| number.0),
+            max_keys: self.max_keys.map(|number| number.0),
+            max_rate: self.max_rate.map(|number| number.0),
+        }
+    }
+}
+
+/// Limits in force; 0 for none.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Quota {
+    max_bytes: Digits,
+    max_keys: Digits,
+    max_rate: Digits,
+}
+
 /// Policies in force.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Policies {
@@ -104,6 +137,7 @@ pub(crate) struct Namespace {
     #[schema(example = "stable")]
     state: &'static str,
     policies: Policies,
+    quota: Quota,
     keys: Digits,
     bytes: Digits,
     regions: u32,
@@ -113,7 +147,10 @@ pub(crate) struct Namespace {
 
 impl From<raft::Namespace> for Namespace {
     fn from(it: raft::Namespace) -> Namespace {
-        let policies = it.policies.unwrap_or_default();
+        let (policies, quota) = (
+            it.policies.unwrap_or_default(),
+            it.quota.unwrap_or_default(),
+        );
         Namespace {
             id: it.id,
             name: it.name,
@@ -124,6 +161,11 @@ impl From<raft::Namespace> for Namespace {
                 max_lag_ms: policies.max_lag_ms.into(),
                 ttl_ms: policies.ttl_ms.into(),
                 conflict_log_bytes: policies.conflict_log_bytes.into(),
+            },
+            quota: Quota {
+                max_bytes: quota.max_bytes.into(),
+                max_keys: quota.max_keys.into(),
+                max_rate: quota.max_rate.into(),
             },
             keys: it.keys.into(),
             bytes: it.bytes.into(),

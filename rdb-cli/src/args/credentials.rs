@@ -1,0 +1,113 @@
+//! The global flags for TLS and tokens.
+
+use super::path;
+use crate::exit::Error;
+use clap::Args;
+use clap::parser::{ArgMatches, ValueSource};
+use rdb_client::Credentials;
+use std::fmt;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+#[derive(Args, Clone)]
+pub(crate) struct CredentialArgs {
+    /// Connect with TLS, and trust the CA certificates in this PEM file
+    #[arg(long, global = true, value_name = "FILE", env = "FLAREDB_TLS_CA", value_parser = path(), help_heading = "Security")]
+    tls_ca: Option<PathBuf>,
+    /// A client certificate
+    #[arg(long, global = true, value_name = "FILE", env = "FLAREDB_TLS_CERT", value_parser = path(), help_heading = "Security")]
+    tls_cert: Option<PathBuf>,
+    /// Its private key
+    #[arg(long, global = true, value_name = "FILE", env = "FLAREDB_TLS_KEY", value_parser = path(), help_heading = "Security")]
+    tls_key: Option<PathBuf>,
+    /// A token's secret. Other users can see command lines, so prefer the variable or --token-file
+    #[arg(
+        long,
+        global = true,
+        value_name = "SECRET",
+        env = "FLAREDB_TOKEN",
+        hide_env_values = true,
+        help_heading = "Security"
+    )]
+    token: Option<String>,
+    /// A file that holds a token's secret
+    #[arg(long, global = true, value_name = "FILE", env = "FLAREDB_TOKEN_FILE", value_parser = path(), help_heading = "Security")]
+    token_file: Option<PathBuf>,
+}
+
+impl CredentialArgs {
+    /// Reads the token file once, since it may be a pipe. A flag overrides a variable.
+    pub(super) fn resolve(&self, matches: &ArgMatches) -> Result<Credentials, String> {
+        let mut credentials = self
+            .tls_ca
+            .as_ref()
+            .map(Credentials::tls)
+            .unwrap_or_default();
+        match (&self.tls_cert, &self.tls_key) {
+            (Some(cert), Some(key)) => credentials = credentials.with_certificate(cert, key),
+            (None, None) => {}
+            _ => return Err("give both --tls-cert and --tls-key, or neither".to_owned()),
+        }
+        let is_flag = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
+        let token = self
+            .token
+            .clone()
+            .filter(|token| !token.is_empty() || is_flag("token"));
+        let token = match (token, &self.token_file) {
+            (Some(_), Some(_)) if is_flag("token") == is_flag("token_file") => {
+                return Err("give a token or a token file, not both; check FLAREDB_TOKEN and FLAREDB_TOKEN_FILE".to_owned());
+            }
+            (None, Some(file)) => Some(read_token(file)?),
+            (_, Some(file)) if is_flag("token_file") => Some(read_token(file)?),
+            (token, _) => token.filter(|token| !token.is_empty()),
+        };
+        Ok(match token {
+            Some(token) => credentials.with_token(token),
+            None => credentials,
+        })
+    }
+}
+
+fn read_token(file: &Path) -> Result<String, String> {
+    let mut text = String::new();
+    let read = std::fs::File::open(file).and_then(|file| file.take(4096).read_to_string(&mut text));
+    // The path may be a secret that was given to the wrong flag.
+    let name = Some(file.display().to_string()).filter(|name| !name.starts_with("fdb_"));
+    let unusable = |why: &str| {
+        format!(
+            "cannot use the token file {}: {why}",
+            name.as_deref().unwrap_or_default()
+        )
+    };
+    read.map_err(|error| unusable(&error.to_string()))?;
+    match text.trim_start_matches('\u{feff}').trim() {
+        "" => Err(unusable("it is empty")),
+        text if text.starts_with('{') || text.contains(char::is_whitespace) => Err(unusable(
+            "it must hold only the secret, as --save or `-o raw` writes it",
+        )),
+        secret => Ok(secret.to_owned()),
+    }
+}
+
+impl fmt::Debug for CredentialArgs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CredentialArgs").finish_non_exhaustive()
+    }
+}
+
+impl super::Shared {
+    /// What the flags say, or why they cannot be used. Commands that need no cluster never ask.
+    pub(crate) fn credentials(&self) -> Result<Credentials, Error> {
+        let credentials = self.credentials.clone().transpose().map_err(Error::Usage)?;
+        Ok(credentials.unwrap_or_default())
+    }
+
+    /// The same flags with another token.
+    pub(crate) fn with_token(&self, secret: &str) -> Result<super::Shared, Error> {
+        let credentials = Some(Ok(self.credentials()?.with_token(secret)));
+        Ok(super::Shared {
+            credentials,
+            ..self.clone()
+        })
+    }
+}

@@ -1,0 +1,257 @@
+//! The token table, and the commands that change it.
+//!
+//! # Invariants
+//!
+//! - Only SHA-256 hashes of secrets are stored. A hash belongs to one token.
+//! - Auth is never turned off, and a revocation leaves a valid root token.
+//! - Every command is idempotent.
+
+use super::members::refused;
+use super::{MetaState, Rows, not_initialised};
+use bytes::Bytes;
+use prost::Message;
+use rdb_proto::raft::change_auth::{Change, Rotate};
+use rdb_proto::raft::{AuthRow, ChangeAuth, TokenRow};
+use rdb_runtime::error::{Error, Outcome};
+use rdb_types::{Grant, NamespaceName, Reason};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+pub(super) const AUTH: &[u8] = b"auth";
+pub(super) const TOKEN: &[u8] = b"token/";
+
+/// The name of the token that enabling auth creates.
+pub const ROOT: &str = "root";
+const MAX_TOKENS: usize = 10_000;
+const MAX_GRANTS: usize = 64;
+const MAX_GRANT_BYTES: usize = 4 << 10;
+
+/// A token with its grants parsed.
+#[derive(Debug, PartialEq)]
+pub struct Token {
+    /// As stored.
+    pub row: TokenRow,
+    /// Without any that this release does not know.
+    pub grants: Vec<Grant>,
+}
+
+impl Token {
+    /// Whether its time to live is over.
+    pub fn has_expired(&self, now_ms: u64) -> bool {
+        (1..=now_ms).contains(&self.row.expires_at_ms)
+    }
+}
+
+/// Whether auth is on, and the tokens.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct AuthState {
+    /// The cluster-wide settings.
+    pub row: AuthRow,
+    /// Including revoked tokens, which have no hashes or grants.
+    by_name: BTreeMap<String, Arc<Token>>,
+    by_hash: BTreeMap<Bytes, Arc<Token>>,
+}
+
+impl AuthState {
+    /// The tokens that are not revoked, by name.
+    pub fn tokens(&self) -> impl Iterator<Item = &Arc<Token>> {
+        self.by_name.values().filter(|token| !token.row.revoked)
+    }
+
+    /// A token that is not revoked.
+    pub fn named(&self, name: &str) -> Option<&Arc<Token>> {
+        self.by_name.get(name).filter(|token| !token.row.revoked)
+    }
+
+    /// The token whose current secret has this hash, or whose old one does during the overlap.
+    pub fn with_hash(&self, hash: &[u8], now_ms: u64) -> Option<&Arc<Token>> {
+        let token = self.by_hash.get(hash);
+        token.filter(|token| token.row.hash == hash || now_ms < token.row.old_until_ms)
+    }
+
+    pub(super) fn insert(&mut self, row: TokenRow) {
+        let grants = row
+            .grants
+            .iter()
+            .filter_map(|grant| grant.parse().ok())
+            .collect();
+        let token = Arc::new(Token { row, grants });
+        if let Some(old) = self.by_name.insert(token.row.name.clone(), token.clone()) {
+            self.by_hash.remove(&old.row.hash);
+            self.by_hash.remove(&old.row.old_hash);
+        }
+        for hash in [&token.row.hash, &token.row.old_hash] {
+            self.by_hash
+                .extend((!hash.is_empty()).then(|| (hash.clone(), token.clone())));
+        }
+    }
+
+    /// The token's row after a change, or `None` if it stays as it is.
+    fn changed(&self, change: &Change, now_ms: u64) -> Result<Option<TokenRow>, Error> {
+        let root = |hash: &Bytes| TokenRow {
+            name: ROOT.to_owned(),
+            grants: vec![Grant::Root.to_string()],
+            hash: hash.clone(),
+            created_at_ms: now_ms,
+            ..TokenRow::default()
+        };
+        match change {
+            Change::Enable(hash) => Ok((!self.row.enabled).then(|| root(hash))),
+            Change::RootFile(hash) => Ok((!self.row.root_files.contains(hash)).then(|| root(hash))),
+            Change::Create(row) | Change::Restore(row) => match self.by_name.get(&row.name) {
+                Some(known) if known.row.hash == row.hash && known.row.grants == row.grants => {
+                    Ok(None)
+                }
+                Some(known) if !known.row.revoked || matches!(change, Change::Restore(_)) => {
+                    let state = if known.row.revoked {
+                        "was revoked"
+                    } else {
+                        "already exists"
+                    };
+                    Err(Error::new(
+                        Reason::AlreadyExists,
+                        format!("token {} {state}", row.name),
+                    ))
+                }
+                _ if self.tokens().count() >= MAX_TOKENS => Err(refused(format!(
+                    "a cluster has at most {MAX_TOKENS} tokens: revoke some first"
+                ))),
+                _ => Ok(Some(row.clone())),
+            },
+            Change::Rotate(Rotate {
+                name,
+                hash,
+                overlap_ms,
+            }) => {
+                let row = &self.named(name).ok_or_else(|| unknown(name))?.row;
+                let overlap_ends = now_ms.saturating_add(*overlap_ms);
+                let expires = |ttl_ms| {
+                    if ttl_ms == 0 {
+                        0
+                    } else {
+                        now_ms.saturating_add(ttl_ms)
+                    }
+                };
+                Ok((row.hash != *hash).then(|| TokenRow {
+                    hash: hash.clone(),
+                    expires_at_ms: expires(row.ttl_ms),
+                    // Without an overlap, no store's clock can keep the old secret valid.
+                    old_hash: if *overlap_ms == 0 {
+                        Bytes::new()
+                    } else {
+                        row.hash.clone()
+                    },
+                    old_until_ms: if row.expires_at_ms == 0 {
+                        overlap_ends
+                    } else {
+                        overlap_ends.min(row.expires_at_ms)
+                    },
+                    ..row.clone()
+                }))
+            }
+            Change::Revoke(name) => {
+                let token = self.by_name.get(name).ok_or_else(|| unknown(name))?;
+                let is_root = |token: &Token| {
+                    token.grants.contains(&Grant::Root) && !token.has_expired(now_ms)
+                };
+                let end = |token: &Token| token.row.expires_at_ms.wrapping_sub(1);
+                if self.row.enabled
+                    && is_root(token)
+                    && !self.tokens().any(|other| {
+                        other.row.name != *name && is_root(other) && end(other) >= end(token)
+                    })
+                {
+                    return Err(refused(format!(
+                        "token {name} is the last one with the root grant, or the last to expire: create another without a TTL first, or rotate it with --overlap 0"
+                    )));
+                }
+                Ok((!token.row.revoked).then(|| TokenRow {
+                    name: name.clone(),
+                    revoked: true,
+                    ..TokenRow::default()
+                }))
+            }
+        }
+    }
+
+    fn validate(&self, row: &TokenRow) -> Result<(), Error> {
+        if NamespaceName::parse(&row.name).is_err() {
+            return Err(Error::invalid(
+                "name",
+                "a token name has 1 to 64 of a-z 0-9 _ . -, and starts with a letter",
+            ));
+        }
+        if row.revoked {
+            return Ok(());
+        }
+        let grant_bytes: usize = row.grants.iter().map(String::len).sum();
+        if !(1..=MAX_GRANTS).contains(&row.grants.len()) || grant_bytes > MAX_GRANT_BYTES {
+            return Err(Error::invalid(
+                "grants",
+                format!("a token has 1 to {MAX_GRANTS} grants, of {MAX_GRANT_BYTES} bytes in all"),
+            ));
+        }
+        let is_taken = |hash| {
+            self.by_hash
+                .get(hash)
+                .is_some_and(|owner| owner.row.name != row.name)
+        };
+        if row.hash.len() != 32
+            || ![0, 32].contains(&row.old_hash.len())
+            || is_taken(&row.hash)
+            || is_taken(&row.old_hash)
+        {
+            return Err(Error::invalid(
+                "secret",
+                "the secret belongs to another token, or its hash is malformed",
+            ));
+        }
+        Ok(())
+    }
+}
+
+fn unknown(name: &str) -> Error {
+    let name: String = name.chars().take(100).collect();
+    Error::invalid(
+        "name",
+        format!("there is no token {name:?}; see `flaredb token list`"),
+    )
+}
+
+impl MetaState {
+    /// Applies a change of the auth state.
+    pub fn change_auth(&mut self, command: &ChangeAuth) -> Result<Rows, Error> {
+        self.cluster.as_ref().ok_or_else(not_initialised)?;
+        let change = command
+            .change
+            .as_ref()
+            .ok_or_else(|| Error::invalid("change", "it is empty"))?;
+        let not_applied = |error: Error| error.outcome(Outcome::NotApplied);
+        let Some(row) = self
+            .auth
+            .changed(change, command.now_ms)
+            .map_err(not_applied)?
+        else {
+            return Ok(Rows::new());
+        };
+        self.auth.validate(&row).map_err(not_applied)?;
+        let auth = Arc::make_mut(&mut self.auth);
+        auth.row.revision += 1;
+        auth.row.enabled |= matches!(change, Change::Enable(_) | Change::RootFile(_));
+        if let Change::RootFile(hash) = change {
+            auth.row.root_files.push(hash.clone());
+        }
+        let rows = vec![
+            (Bytes::from_static(AUTH), auth.row.encode_to_vec().into()),
+            (
+                [TOKEN, row.name.as_bytes()].concat().into(),
+                row.encode_to_vec().into(),
+            ),
+        ];
+        auth.insert(row);
+        Ok(rows)
+    }
+}
+
+#[cfg(test)]
+mod tests;

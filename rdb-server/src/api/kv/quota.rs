@@ -1,0 +1,220 @@
+//! Enforces namespace quotas on the store that receives a request.
+//!
+//! A put is checked against this replica's counts plus the puts that this store has in flight. Replication never checks
+//! a quota, so puts through different stores can overshoot it.
+//!
+//! Invariant: a size quota rejects only a put that would make the namespace larger.
+
+use super::group::{Group, OpResult};
+use crate::api::rate::Bucket;
+use crate::api::{Api, ApiError};
+use crate::router::Read;
+use parking_lot::Mutex;
+use rdb_proto::raft::{NamespaceRow, Quota, WriteOp, write_op::Kind};
+use rdb_runtime::error::{Error, Outcome};
+use rdb_types::Reason;
+use std::collections::BTreeMap;
+use tokio::time::Instant;
+
+/// A put is checked exactly once fewer than this many like it would fit. That covers a follower's usual lag.
+const MARGIN: u64 = 32;
+
+/// A number of keys, and of bytes.
+type Size = [u64; 2];
+
+/// By namespace id.
+#[derive(Default)]
+pub(in crate::api) struct Quotas(Mutex<BTreeMap<u32, Usage>>);
+
+#[derive(Default)]
+struct Usage {
+    rate: Bucket,
+    in_flight: Size,
+}
+
+/// Counts admitted puts as in flight until it is dropped.
+struct Reservation<'a> {
+    quotas: &'a Quotas,
+    namespace: u32,
+    size: Size,
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        let mut usages = self.quotas.0.lock();
+        let in_flight = &mut usages.entry(self.namespace).or_default().in_flight;
+        *in_flight = [0, 1].map(|at| in_flight[at] - self.size[at]);
+    }
+}
+
+impl Api {
+    /// Counts one operation against the rate of a namespace.
+    pub(super) fn check_rate(&self, namespace: &str) -> Result<(), Error> {
+        match self
+            .namespaces
+            .tables()
+            .namespace(crate::api::operation::name_of(namespace))
+        {
+            Some(row) if self.take_rate(row, 1) == 0 => Err(too_fast(row)),
+            _ => Ok(()),
+        }
+    }
+
+    fn take_rate(&self, row: &NamespaceRow, wanted: usize) -> usize {
+        match row.quota.unwrap_or_default().max_rate {
+            0 => wanted,
+            rate => self.quotas.0.lock().entry(row.id).or_default().rate.take(
+                wanted,
+                rate,
+                Instant::now(),
+            ),
+        }
+    }
+
+    /// Executes the operations that the quota admits, and returns the results of all in order.
+    pub(super) async fn execute_within_quota(
+        &self,
+        row: &NamespaceRow,
+        mut group: Group,
+        deadline: Instant,
+    ) -> Vec<OpResult> {
+        let ids = group.ids().to_vec();
+        let admitted = self.take_rate(row, ids.len());
+        let mut errors: Vec<_> = (0..ids.len())
+            .map(|at| (at >= admitted).then(|| too_fast(row)))
+            .collect();
+        let _reservation = match &group {
+            Group::Writes { ops, .. } => {
+                self.reserve(row, &ops[..admitted], &mut errors, deadline)
+                    .await
+            }
+            Group::Reads { .. } => None,
+        };
+        group.retain(|at| errors[at].is_none());
+        let mut results = match group.ids() {
+            [] => Vec::new().into_iter(),
+            _ => group.execute(&self.router, deadline).await.into_iter(),
+        };
+        let merged = ids
+            .into_iter()
+            .zip(errors)
+            .filter_map(|(id, error)| match error {
+                Some(error) => Some((id, Err(ApiError::new(error, false)))),
+                None => results.next(),
+            });
+        merged.collect()
+    }
+
+    /// Sets an error for each put that does not fit.
+    async fn reserve(
+        &self,
+        row: &NamespaceRow,
+        ops: &[(WriteOp, u64)],
+        errors: &mut [Option<Error>],
+        deadline: Instant,
+    ) -> Option<Reservation<'_>> {
+        let Quota {
+            max_keys,
+            max_bytes,
+            ..
+        } = row.quota?;
+        let limit = [max_keys, max_bytes].map(|limit| if limit == 0 { u64::MAX } else { limit });
+        let is_put = |op: &WriteOp| matches!(op.kind(), Kind::Put | Kind::CasPut);
+        let puts: Vec<_> = ops
+            .iter()
+            .map(|(op, _)| op)
+            .enumerate()
+            .filter(|(_, op)| is_put(op))
+            .collect();
+        if puts.is_empty() || limit == [u64::MAX; 2] {
+            return None;
+        }
+        let mut growth: Vec<Size> = puts
+            .iter()
+            .map(|(_, op)| [1, (op.key.len() + op.value.len()) as u64])
+            .collect();
+        let stored = || {
+            let (keys, bytes, _) = self.count(row);
+            [keys, bytes]
+        };
+        let (mut used, in_flight) = (
+            stored(),
+            self.quotas.0.lock().entry(row.id).or_default().in_flight,
+        );
+        let is_near = |at: usize| {
+            used[at] + in_flight[at] + MARGIN * growth.iter().map(|size| size[at]).sum::<u64>()
+                > limit[at]
+        };
+        if is_near(0) || is_near(1) {
+            // In a strong namespace, these reads also bring the counts up to date.
+            let reads = puts.iter().map(|(_, op)| Read {
+                key: op.key.clone(),
+                options: Default::default(),
+            });
+            let found = self.router.read(&row.name, reads.collect(), deadline).await;
+            for (((at, op), size), found) in puts.iter().zip(&mut growth).zip(found) {
+                match found.map(|found| found.record) {
+                    Ok(Some(old)) => {
+                        *size = [0, op.value.len().saturating_sub(old.value.len()) as u64]
+                    }
+                    Ok(None) => {}
+                    Err(error) => errors[*at] = Some(error.outcome(Outcome::NotApplied)),
+                }
+            }
+        }
+        let mut usages = self.quotas.0.lock();
+        // Under the lock, so that a finished put is in one count or the other.
+        used = stored();
+        let in_flight = &mut usages.entry(row.id).or_default().in_flight;
+        let mut size = [0; 2];
+        for ((at, _), growth) in puts.iter().zip(growth) {
+            match (0..2)
+                .find(|it| growth[*it] > 0 && used[*it] + in_flight[*it] + growth[*it] > limit[*it])
+            {
+                _ if errors[*at].is_some() => {}
+                Some(over) => {
+                    errors[*at] = Some(too_large(
+                        row,
+                        ["max_keys", "max_bytes"][over],
+                        used[over],
+                        limit[over],
+                    ))
+                }
+                None => {
+                    *in_flight = [0, 1].map(|it| in_flight[it] + growth[it]);
+                    size = [0, 1].map(|it| size[it] + growth[it]);
+                }
+            }
+        }
+        Some(Reservation {
+            quotas: &self.quotas,
+            namespace: row.id,
+            size,
+        })
+    }
+}
+
+fn exceeded(row: &NamespaceRow, quota: &str, limit: u64, text: String) -> Error {
+    let error = Error::new(Reason::QuotaExceeded, text).with("namespace", &row.name);
+    error
+        .with("quota", quota)
+        .with("limit", limit)
+        .outcome(Outcome::NotApplied)
+}
+
+fn too_large(row: &NamespaceRow, quota: &str, used: u64, limit: u64) -> Error {
+    let text = format!(
+        "this write would exceed {quota} of namespace {} ({used} of {limit} used): delete keys, or raise the quota with `flaredb ns update`",
+        row.name
+    );
+    exceeded(row, quota, limit, text)
+}
+
+fn too_fast(row: &NamespaceRow) -> Error {
+    let rate = row.quota.unwrap_or_default().max_rate;
+    let text = format!(
+        "namespace {} allows {rate} operations per second on each store (max_rate): slow down",
+        row.name
+    );
+    exceeded(row, "max_rate", rate, text).with("retry_after_ms", 1000_u64.div_ceil(rate.max(1)))
+}

@@ -1,0 +1,36 @@
+//! A token bucket.
+
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Starts full, and holds one second's worth.
+#[derive(Default)]
+pub(super) struct Bucket {
+    used: f64,
+    at: Option<Instant>,
+}
+
+impl Bucket {
+    /// Takes up to `wanted` tokens, and returns how many.
+    pub(super) fn take(&mut self, wanted: usize, per_second: u64, now: Instant) -> usize {
+        let elapsed = self.at.replace(now).map_or(Duration::ZERO, |at| now - at);
+        let rate = per_second as f64;
+        self.used = (self.used.min(rate) - elapsed.as_secs_f64() * rate).max(0.0);
+        let taken = wanted.min((rate - self.used) as usize);
+        self.used += taken as f64;
+        taken
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn it_refills_at_its_rate_and_saves_up_one_second() {
+        let (mut bucket, start) = (Bucket::default(), Instant::now());
+        let taken = [0, 0, 250, 350, 60_000]
+            .map(|ms| bucket.take(100, 10, start + Duration::from_millis(ms)));
+        assert_eq!(taken, [10, 0, 2, 1, 10]);
+    }
+}

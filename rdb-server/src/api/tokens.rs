@@ -1,0 +1,385 @@
+//! Enables auth, and manages tokens.
+//!
+//! Invariant: a secret is hashed before it reaches the Raft log, and appears only in the response.
+
+use super::backup::propose;
+use super::operation::Call;
+use super::{Api, ApiResult, Caller, Operation, RequestContext};
+use crate::security::{hash_chosen, read_root_token};
+use bytes::Bytes;
+use rdb_proto::WIRE_MINOR_SECURITY;
+use rdb_proto::auth::{self, TokenChange};
+use rdb_proto::raft::change_auth::{Change, Rotate};
+use rdb_proto::raft::{ChangeAuth, SecurityStatus, TokenRow, command};
+use rdb_region::meta::auth::ROOT;
+use rdb_region::meta::members::refused;
+use rdb_runtime::error::{Error, Outcome};
+use rdb_types::{Grant, Reason, RegionId};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// 100 years.
+const MAX_TTL_MS: u64 = 36_500 * 86_400_000;
+/// How long a change of a token waits for stores that respond but have not applied it.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+impl Api {
+    /// Reports whether auth is on, and the caller's token.
+    pub(crate) async fn auth_status(
+        &self,
+        context: &RequestContext,
+    ) -> ApiResult<auth::StatusResponse> {
+        let (caller, ()) = self
+            .run_as(context, Operation::AuthStatus, async |_| Ok(()))
+            .await?;
+        Ok(auth::StatusResponse {
+            enabled: self.namespaces.tables().auth.row.enabled,
+            caller: caller.token().map(|token| public(&token.row)),
+        })
+    }
+
+    /// Turns auth on, and waits until every member has synced that.
+    pub(crate) async fn enable_auth(
+        &self,
+        context: &RequestContext,
+        request: auth::EnableRequest,
+    ) -> ApiResult<TokenChange> {
+        let work = |deadline| async move {
+            let (secret, hash) = secret_of(request.secret)?;
+            if !self.access.has_tls() {
+                let text = "auth needs TLS, or anyone could pose as a store: restart all stores with --tls-ca, --tls-cert and --tls-key";
+                return Err(refused(text.to_owned()));
+            }
+            let tables = self
+                .namespaces
+                .refresh_versions(deadline)
+                .await
+                .map_err(not_applied)?;
+            let mut unsecured = self.security_statuses().await;
+            unsecured.retain(|_, status| !status.as_ref().is_some_and(|status| status.tls));
+            if !tables.auth.row.enabled && !unsecured.is_empty() {
+                let stores: Vec<_> = unsecured.keys().collect();
+                return Err(refused(format!(
+                    "auth must reach every member, but stores {stores:?} do not respond over TLS: start or remove them first"
+                )));
+            }
+            self.commit_auth(Change::Enable(hash.clone()), deadline)
+                .await?;
+            let change = self
+                .confirmed(ROOT, Some((secret, hash)), deadline, true)
+                .await;
+            if change.pending_stores.is_empty() {
+                return Ok(change);
+            }
+            let text = format!(
+                "auth is enabled, but stores {:?} have not confirmed it and may still serve anyone: reconnect or stop them, then repeat the call with the root token",
+                change.pending_stores
+            );
+            Err(Error::new(Reason::OutcomeUnknown, text).outcome(Outcome::Unknown))
+        };
+        self.run(context, Operation::EnableAuth, work).await
+    }
+
+    /// Creates a token.
+    pub(crate) async fn create_token(
+        &self,
+        context: &RequestContext,
+        request: auth::CreateTokenRequest,
+    ) -> ApiResult<TokenChange> {
+        let auth::CreateTokenRequest {
+            name,
+            grants,
+            ttl_ms,
+            client_certificate,
+            secret,
+        } = request;
+        let detail = format!(
+            "name={name} grants={grants:?} ttl_ms={ttl_ms} client_certificate={client_certificate}"
+        );
+        let work = |deadline| async move {
+            let ((secret, hash), now_ms) = (secret_of(secret)?, self.router.unix_ms());
+            let grants = grants
+                .iter()
+                .map(|grant| grant.parse().map(|grant: Grant| grant.to_string()));
+            let row = TokenRow {
+                name: name.clone(),
+                grants: grants
+                    .collect::<Result<_, _>>()
+                    .map_err(|why| not_applied(Error::invalid("grants", why)))?,
+                hash: hash.clone(),
+                created_at_ms: now_ms,
+                ttl_ms: bounded("ttl_ms", ttl_ms)?,
+                expires_at_ms: if ttl_ms == 0 { 0 } else { now_ms + ttl_ms },
+                client_certificate,
+                ..TokenRow::default()
+            };
+            self.commit_auth(Change::Create(row), deadline).await?;
+            Ok(self
+                .confirmed(&name, Some((secret, hash)), deadline, false)
+                .await)
+        };
+        self.run(
+            context,
+            Call::from(Operation::CreateToken).detail(detail),
+            work,
+        )
+        .await
+    }
+
+    /// Gives a token a new secret.
+    pub(crate) async fn rotate_token(
+        &self,
+        context: &RequestContext,
+        request: auth::RotateTokenRequest,
+    ) -> ApiResult<TokenChange> {
+        let auth::RotateTokenRequest {
+            name,
+            overlap_ms,
+            secret,
+        } = request;
+        let call = Call::from(Operation::RotateToken)
+            .detail(format!("name={name} overlap_ms={overlap_ms}"));
+        let work = |deadline| async move {
+            let (secret, hash) = secret_of(secret)?;
+            let rotate = Rotate {
+                name: name.clone(),
+                hash: hash.clone(),
+                overlap_ms: bounded("overlap_ms", overlap_ms)?,
+            };
+            self.commit_auth(Change::Rotate(rotate), deadline).await?;
+            Ok(self
+                .confirmed(&name, Some((secret, hash)), deadline, false)
+                .await)
+        };
+        self.run(context, call, work).await
+    }
+
+    /// Revokes a token.
+    pub(crate) async fn revoke_token(
+        &self,
+        context: &RequestContext,
+        name: &str,
+    ) -> ApiResult<TokenChange> {
+        let work = |deadline| async move {
+            self.commit_auth(Change::Revoke(name.to_owned()), deadline)
+                .await?;
+            Ok(self.confirmed(name, None, deadline, false).await)
+        };
+        self.run(
+            context,
+            Call::from(Operation::RevokeToken).detail(format!("name={name}")),
+            work,
+        )
+        .await
+    }
+
+    /// Adds a token from a backup.
+    pub(crate) async fn restore_token(
+        &self,
+        context: &RequestContext,
+        row: TokenRow,
+    ) -> ApiResult<TokenChange> {
+        let call = Call::from(Operation::RestoreToken)
+            .detail(format!("name={} grants={:?}", row.name, row.grants));
+        let work = |deadline| async move {
+            let name = row.name.clone();
+            self.commit_auth(
+                Change::Restore(TokenRow {
+                    revoked: false,
+                    ..row
+                }),
+                deadline,
+            )
+            .await?;
+            Ok(self.confirmed(&name, None, deadline, false).await)
+        };
+        self.run(context, call, work).await
+    }
+
+    /// Lists the tokens that are not revoked.
+    pub(crate) async fn list_tokens(
+        &self,
+        context: &RequestContext,
+    ) -> ApiResult<auth::ListTokensResponse> {
+        let work = |deadline| async move {
+            let tables = self.namespaces.refresh(deadline).await?;
+            let tokens = tables
+                .auth
+                .tokens()
+                .map(|token| public(&token.row))
+                .collect();
+            Ok(auth::ListTokensResponse { tokens })
+        };
+        self.run(context, Operation::ListTokens, work).await
+    }
+
+    /// Makes the secret in the root token file the root token, unless the cluster has applied that secret before.
+    pub(super) async fn apply_root_token_file(self: Arc<Self>, path: PathBuf) {
+        let hash = match read_root_token(&path) {
+            Ok(hash) => Bytes::copy_from_slice(&hash),
+            Err(error) => return tracing::error!(error, "cannot apply the root token file"),
+        };
+        while !self.namespaces.tables().auth.row.root_files.contains(&hash) {
+            match self
+                .commit_auth(Change::RootFile(hash.clone()), self.default_deadline())
+                .await
+            {
+                Ok(()) => {
+                    let call = Call::from(Operation::EnableAuth)
+                        .detail(format!("root_token_file={}", path.display()));
+                    self.access
+                        .audit
+                        .begin(&RequestContext::new(Caller::Local, None), None, &call)
+                        .finish(None);
+                }
+                Err(error) if error.reason == Reason::InvalidArgument => {
+                    return tracing::error!(%error, "cannot apply the root token file");
+                }
+                Err(error) => {
+                    tracing::debug!(%error, "could not apply the root token file yet");
+                    sleep(10 * POLL_INTERVAL).await;
+                }
+            }
+        }
+        match self
+            .namespaces
+            .tables()
+            .auth
+            .named(ROOT)
+            .is_some_and(|root| root.row.hash == hash)
+        {
+            true => {
+                tracing::info!(file = %path.display(), "auth is enabled with the root token from a file")
+            }
+            false => {
+                tracing::warn!(file = %path.display(), "the root token file is ignored: its secret was applied before and has been replaced; only a new secret resets the root token")
+            }
+        }
+    }
+
+    async fn commit_auth(&self, change: Change, deadline: Instant) -> Result<(), Error> {
+        let tables = self
+            .namespaces
+            .refresh_versions(deadline)
+            .await
+            .map_err(not_applied)?;
+        tables.all_know(WIRE_MINOR_SECURITY, "use tokens")?;
+        let change = ChangeAuth {
+            now_ms: self.router.unix_ms(),
+            change: Some(change),
+        };
+        // Keeps an invalid or oversized change out of the log.
+        (*tables).clone().change_auth(&change)?;
+        propose(
+            &*self.router.peer(RegionId::META)?,
+            command::Kind::ChangeAuth(change),
+            deadline,
+        )
+        .await
+    }
+
+    /// Waits until the stores have synced this store's auth state: all of them, or those that respond.
+    async fn confirmed(
+        &self,
+        name: &str,
+        secret: Option<(String, Bytes)>,
+        deadline: Instant,
+        needs_all: bool,
+    ) -> TokenChange {
+        let tables = self.namespaces.tables();
+        let deadline = if needs_all {
+            deadline
+        } else {
+            deadline.min(Instant::now() + APPLY_TIMEOUT)
+        };
+        let mut pending: Vec<u32> = tables.stores.keys().map(|id| u32::from(id.get())).collect();
+        let wait = async {
+            loop {
+                let statuses = self.security_statuses().await;
+                let has_synced =
+                    |status: &SecurityStatus| status.auth_revision >= tables.auth.row.revision;
+                pending.retain(|store| {
+                    statuses
+                        .get(store)
+                        .is_some_and(|status| !status.as_ref().is_some_and(has_synced))
+                });
+                if !pending
+                    .iter()
+                    .any(|store| needs_all || statuses[store].is_some())
+                {
+                    return;
+                }
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        let _ = timeout_at(deadline, wait).await;
+        let row = tables.auth.named(name).map(|token| &token.row);
+        let secret = secret.filter(|(_, hash)| row.is_some_and(|row| row.hash == *hash));
+        TokenChange {
+            token: row.map(public),
+            secret: secret.map(|(secret, _)| secret).unwrap_or_default(),
+            pending_stores: pending,
+        }
+    }
+
+    /// By store id; `None` for a store that does not respond.
+    async fn security_statuses(&self) -> BTreeMap<u32, Option<SecurityStatus>> {
+        let statuses = self
+            .stores
+            .statuses(&self.namespaces.tables())
+            .await
+            .into_iter();
+        statuses
+            .map(|(id, status)| {
+                (
+                    u32::from(id.get()),
+                    status.ok().map(|it| it.security.unwrap_or_default()),
+                )
+            })
+            .collect()
+    }
+}
+
+/// The chosen secret, or a new one, with its hash.
+fn secret_of(chosen: String) -> Result<(String, Bytes), Error> {
+    let secret = if chosen.is_empty() {
+        rdb_types::grant::secret(rand::random())
+    } else {
+        chosen
+    };
+    let hash = hash_chosen(&secret).map_err(|why| not_applied(Error::invalid("secret", why)))?;
+    Ok((secret, Bytes::copy_from_slice(&hash)))
+}
+
+fn bounded(field: &str, ms: u64) -> Result<u64, Error> {
+    match ms {
+        ..=MAX_TTL_MS => Ok(ms),
+        _ => Err(not_applied(Error::invalid(
+            field,
+            format!("{field} is at most 100 years"),
+        ))),
+    }
+}
+
+fn public(row: &TokenRow) -> auth::Token {
+    auth::Token {
+        name: row.name.clone(),
+        grants: row.grants.clone(),
+        created_at_ms: row.created_at_ms,
+        expires_at_ms: row.expires_at_ms,
+        old_secret_until_ms: if row.old_hash.is_empty() {
+            0
+        } else {
+            row.old_until_ms
+        },
+        client_certificate: row.client_certificate,
+    }
+}
+
+fn not_applied(error: Error) -> Error {
+    error.outcome(Outcome::NotApplied)
+}

@@ -1,0 +1,127 @@
+//! A store's certificates, and how secrets are hashed.
+//!
+//! Who may do what is decided in `api::access`.
+
+use crate::config::Config;
+use parking_lot::Mutex;
+use rdb_proto::raft::SecurityStatus;
+use rdb_tls::{Files, Tls};
+use ring::digest::{SHA256, digest};
+use std::io::Read;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+/// Secrets have too much entropy to be guessed from a fast hash.
+pub(crate) fn hash(secret: &[u8]) -> [u8; 32] {
+    let mut hash = [0; 32];
+    hash.copy_from_slice(digest(&SHA256, secret).as_ref());
+    hash
+}
+
+/// Hashes a secret that a user chose.
+pub(crate) fn hash_chosen(secret: &str) -> Result<[u8; 32], &'static str> {
+    match (32..=512).contains(&secret.len()) && secret.bytes().all(|byte| byte.is_ascii_graphic()) {
+        true => Ok(hash(secret.as_bytes())),
+        false => Err("a secret has 32 to 512 visible ASCII characters, and should be random"),
+    }
+}
+
+/// The hash of the secret in `auth.root_token_file`.
+pub(crate) fn read_root_token(path: &Path) -> Result<[u8; 32], String> {
+    let mut text = String::new();
+    let read = std::fs::File::open(path).and_then(|file| file.take(4096).read_to_string(&mut text));
+    let failed = |why: &str| format!("cannot use the root token file {}: {why}", path.display());
+    read.map_err(|error| failed(&error.to_string()))?;
+    hash_chosen(text.trim_start_matches('\u{feff}').trim()).map_err(failed)
+}
+
+/// Loads the configured certificates, and checks the root token file.
+pub(crate) fn load(config: &Config) -> Result<Option<Arc<Tls>>, String> {
+    let files = match (
+        config.tls.ca.clone(),
+        config.tls.cert.clone(),
+        config.tls.key.clone(),
+    ) {
+        (Some(ca), Some(cert), Some(key)) => Files {
+            ca,
+            identity: Some((cert, key)),
+        },
+        (None, None, None) if config.auth.root_token_file.is_none() => return Ok(None),
+        _ => {
+            return Err(
+                "TLS needs all of tls.ca, tls.cert and tls.key, and auth needs TLS".to_owned(),
+            );
+        }
+    };
+    config
+        .auth
+        .root_token_file
+        .as_deref()
+        .map(read_root_token)
+        .transpose()?;
+    let tls = Tls::for_store(files, config.store.id);
+    tls.map(Some)
+        .map_err(|error| format!("cannot use TLS: {error}"))
+}
+
+/// Warns of a certificate that clients and other stores would reject at the advertised address.
+pub(crate) fn name_warning(tls: &Tls, address: &str) -> Option<String> {
+    (!tls.covers(address)).then(|| {
+        format!("the certificate does not cover this store's address {address}, so connections to it will fail: reissue it with that --host, or set --advertise-addr")
+    })
+}
+
+/// Whether other machines may be able to reach a port.
+pub(crate) fn is_exposed(config: &Config) -> bool {
+    [config.store.addr, config.store.http_addr]
+        .iter()
+        .any(|addr| !addr.ip().to_canonical().is_loopback())
+}
+
+/// The security state of a running store.
+#[derive(Default)]
+pub(crate) struct Security {
+    pub(crate) tls: OnceLock<Arc<Tls>>,
+    /// The advertised address, which a renewed certificate must still cover.
+    pub(crate) address: OnceLock<String>,
+    /// The revision of the auth state that would survive a crash.
+    pub(crate) synced_revision: AtomicU64,
+    reload_error: Mutex<Option<String>>,
+}
+
+impl Security {
+    /// Reloads the certificate files, and logs any change. Returns why they cannot be used.
+    pub(crate) fn reload(&self) -> Option<String> {
+        let tls = self.tls.get()?;
+        let mut last_error = self.reload_error.lock();
+        let reloaded = tls.reload(self.address.get().map(String::as_str));
+        if reloaded == Ok(true) {
+            tracing::info!("reloaded the TLS certificates");
+        }
+        let error = reloaded.err().map(|error| error.to_string());
+        if let Some(error) = error.as_ref().filter(|_| error != *last_error) {
+            tracing::warn!(
+                error,
+                "cannot reload the TLS certificates; the previous ones stay in use"
+            );
+        }
+        last_error.clone_from(&error);
+        error
+    }
+
+    pub(crate) fn status(&self, config: &Config, auth_enabled: bool) -> SecurityStatus {
+        let expiry = self.tls.get().map(|tls| tls.expiry());
+        // The lock is held while files are read.
+        let reload_error = self.reload_error.try_lock().and_then(|error| error.clone());
+        SecurityStatus {
+            tls: expiry.is_some(),
+            exposed: is_exposed(config),
+            auth_enabled,
+            auth_revision: self.synced_revision.load(Ordering::Acquire),
+            certificate_expires_at_ms: expiry.map_or(0, |it| it.certificate * 1000),
+            ca_expires_at_ms: expiry.map_or(0, |it| it.ca * 1000),
+            reload_error: reload_error.unwrap_or_default(),
+        }
+    }
+}

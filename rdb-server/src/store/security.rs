@@ -1,0 +1,72 @@
+//! The background tasks of a store with TLS: reloading certificates and syncing token changes.
+
+use super::{StartError, StoreCore};
+use crate::security::{is_exposed, name_warning};
+use rdb_region::meta::MetaState;
+use rdb_runtime::tasks;
+use rdb_storage::{Durability, WriteBatch};
+use rdb_tls::Tls;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::time::sleep;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+
+impl StoreCore {
+    /// Sets the certificates. Call it before serving.
+    ///
+    /// # Errors
+    /// There are none, but the cluster has auth: anyone could pose as a store.
+    pub(crate) fn secure_with(&self, tls: Option<Arc<Tls>>) -> Result<(), StartError> {
+        let Some(tls) = tls else {
+            if MetaState::load(self.engine.as_ref())?.auth.row.enabled {
+                let text = "this cluster has auth enabled, which needs TLS: start the store with --tls-ca, --tls-cert and --tls-key";
+                return Err(StartError::Disk(text.to_owned()));
+            }
+            if is_exposed(&self.config.load()) {
+                tracing::warn!(
+                    "this store listens beyond loopback without TLS or auth: anyone who can reach it can read and change all data; see `flaredb cert --help`"
+                );
+            }
+            return Ok(());
+        };
+        let security = self.manager.security().clone();
+        let address = security
+            .address
+            .get_or_init(|| self.manager.facts().member.address.clone());
+        if let Some(warning) = name_warning(&tls, address) {
+            tracing::warn!("{warning}");
+        }
+        security.tls.get_or_init(|| tls);
+        self.reloader.also_reloads(security.clone());
+        self.tasks.spawn(async move {
+            loop {
+                sleep(INTERVAL).await;
+                let security = security.clone();
+                let _ = tasks::blocking(move || security.reload()).await;
+            }
+        });
+        Ok(())
+    }
+
+    /// Syncs each change of the auth state. Applied entries are otherwise not synced, so a store that crashed and came
+    /// back partitioned could serve by the state before.
+    pub(super) async fn sync_auth(&self) {
+        let synced = &self.manager.security().synced_revision;
+        loop {
+            let seen = self.namespaces.applied_index();
+            let revision = self.namespaces.tables().auth.row.revision;
+            if revision > synced.load(Ordering::Acquire)
+                && self
+                    .committer
+                    .commit(WriteBatch::new(), Durability::Synced)
+                    .await
+                    .is_ok()
+            {
+                synced.store(revision, Ordering::Release);
+            }
+            self.namespaces.changed(seen, INTERVAL).await;
+        }
+    }
+}

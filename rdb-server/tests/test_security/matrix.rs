@@ -1,0 +1,377 @@
+//! Every RPC and route against every kind of caller. The endpoints come from the descriptors and the OpenAPI document,
+//! so a new one fails here until it has a row.
+
+use super::*;
+use http_body_util::{BodyExt, Full};
+use prost::Message;
+use rdb_proto::{admin, auth, backup, kv, raft, scrub};
+use rdb_testkit::security::channel;
+use std::collections::{BTreeMap, BTreeSet};
+use tower::ServiceExt;
+
+/// Tokens by name. Requests use the key `k1` of `shop`, or the missing namespace `gone`.
+const TOKENS: [(&str, &str); 10] = [
+    ("read", "read:shop read:gone"),
+    ("write", "write:shop write:gone"),
+    ("admin", "admin:shop admin:gone"),
+    ("prefix", "admin:shop/k admin:gone/k"),
+    ("other-prefix", "admin:shop/k2 admin:gone/k2"),
+    ("other-namespace", "admin:sho admin:shop2"),
+    ("read-all", "read:*"),
+    ("admin-all", "admin:*"),
+    ("monitor", "monitor"),
+    ("operator", "root"),
+];
+
+// Who is let through. Any other token gets PERMISSION_DENIED, and any other caller UNAUTHENTICATED.
+const ANYONE: &str = "*";
+const ANY_TOKEN: &str =
+    "read write admin prefix other-prefix other-namespace read-all admin-all monitor operator";
+const VISIBLE: &str = "read write admin prefix other-prefix read-all admin-all monitor operator";
+const READ_KEY: &str = "read write admin prefix read-all admin-all operator";
+const READ_ALL: &str = "read write admin read-all admin-all operator";
+const WRITE_KEY: &str = "write admin prefix admin-all operator";
+const WRITE_ALL: &str = "write admin admin-all operator";
+const ADMIN: &str = "admin admin-all operator";
+const ADMIN_ALL: &str = "admin-all operator";
+const MONITOR: &str = "monitor operator";
+const ROOT: &str = "operator";
+/// Everyone else gets PERMISSION_DENIED.
+const STORE: &str = "store-certificate";
+
+struct Caller {
+    name: &'static str,
+    secret: Option<String>,
+    files: Files,
+}
+
+impl Caller {
+    fn expects(&self, allowed: &str) -> Code {
+        match allowed {
+            _ if allowed == ANYONE || allowed.split(' ').any(|name| name == self.name) => Code::Ok,
+            _ if allowed == STORE || TOKENS.iter().any(|(name, _)| *name == self.name) => {
+                Code::PermissionDenied
+            }
+            _ => Code::Unauthenticated,
+        }
+    }
+}
+
+async fn callers(secure: &Secure) -> Vec<Caller> {
+    let root = secure.root();
+    let expired = CreateTokenRequest {
+        ttl_ms: 1,
+        ..new_token("expired", "root")
+    };
+    let mut secrets = vec![
+        ("none", None),
+        ("unknown", Some("x".repeat(40))),
+        (
+            "expired",
+            Some(root.create_token(expired).await.unwrap().secret),
+        ),
+        ("revoked", Some(secure.token("revoked", "root").await)),
+    ];
+    root.revoke_token("revoked").await.unwrap();
+    for (name, grants) in TOKENS {
+        secrets.push((name, Some(secure.token(name, grants).await)));
+    }
+    let callers = secrets.into_iter().map(|(name, secret)| Caller {
+        name,
+        secret,
+        files: secure.ca.files(),
+    });
+    // The token `operator` has not opted in to login by certificate.
+    let certificates = [
+        (STORE, Identity::Store(9)),
+        (
+            "client-certificate",
+            Identity::Client("operator".to_owned()),
+        ),
+    ];
+    let certificates = certificates.map(|(name, identity)| Caller {
+        name,
+        secret: None,
+        files: secure.certificate(identity),
+    });
+    callers.chain(certificates).collect()
+}
+
+macro_rules! message {
+    ($kind:path { $($field:ident: $value:expr),* }) => {{
+        #[allow(unused_mut, reason = "some messages stay empty")]
+        let mut message = <$kind>::default();
+        $(message.$field = $value.into();)*
+        message.encode_to_vec()
+    }};
+}
+
+#[rustfmt::skip]
+fn rpc_rows() -> Vec<(&'static str, Vec<u8>, &'static str)> {
+    let member = raft::Member { store_id: 9, ..Default::default() };
+    let store = raft::RegisterStore { member: Some(member.clone()), ..Default::default() };
+    let hello = raft::peer_request::Body::Hello(raft::Hello { from: Some(member), ..Default::default() });
+    let names = |names: &[&str]| Vec::from_iter(names.iter().map(|name| (*name).to_owned()));
+    vec![
+        ("Kv/Get", message!(kv::GetRequest { namespace: "shop", key: "k1" }), READ_KEY),
+        ("Kv/Get", message!(kv::GetRequest { key: "k1" }), "read-all admin-all operator"),
+        ("Kv/Put", message!(kv::PutRequest { namespace: "shop", key: "k1" }), WRITE_KEY),
+        ("Kv/Delete", message!(kv::DeleteRequest { namespace: "shop", key: "k1" }), WRITE_KEY),
+        ("Kv/CompareAndSwap", message!(kv::CompareAndSwapRequest { namespace: "shop", key: "k1" }), WRITE_KEY),
+        ("Kv/Scan", message!(kv::ScanRequest { namespace: "shop" }), READ_ALL),
+        ("Kv/Scan", message!(kv::ScanRequest { namespace: "shop", prefix: "k" }), READ_KEY),
+        ("Kv/Scan", message!(kv::ScanRequest { namespace: "shop", start: "k1", end: "l" }), READ_KEY),
+        ("Kv/Scan", message!(kv::ScanRequest { namespace: "shop", start: "k1" }), READ_ALL),
+        ("Kv/Scan", message!(kv::ScanRequest { namespace: "shop", end: "k1" }), READ_ALL),
+        ("Kv/Watch", message!(kv::WatchRequest { namespace: "shop" }), READ_ALL),
+        ("Kv/Watch", message!(kv::WatchRequest { namespace: "shop", key: "k1" }), READ_KEY),
+        ("Kv/Watch", message!(kv::WatchRequest { namespace: "shop", prefix: "k" }), READ_KEY),
+        ("Kv/Batch", vec![], ANY_TOKEN),
+        ("RaftService/GetMode", message!(raft::GetModeRequest { namespace: "shop" }), VISIBLE),
+        ("RaftService/ListNamespaceModes", vec![], ANY_TOKEN),
+        ("RaftService/UpdateNamespaceMode", message!(raft::UpdateNamespaceModeRequest { namespace: "gone" }), ADMIN),
+        ("RaftService/CreateNamespace", message!(raft::CreateNamespaceRequest { name: "shop" }), ADMIN),
+        ("RaftService/UpdateNamespace", message!(raft::UpdateNamespaceRequest { name: "gone" }), ADMIN),
+        ("RaftService/DeleteNamespace", message!(raft::DeleteNamespaceRequest { name: "gone" }), ADMIN),
+        ("RaftService/DescribeNamespace", message!(raft::DescribeNamespaceRequest { name: "shop" }), VISIBLE),
+        ("RaftService/ListNamespaces", vec![], ANY_TOKEN),
+        ("RaftService/ReplicationStatus", message!(raft::ReplicationStatusRequest { namespace: "shop" }), VISIBLE),
+        ("RaftService/ListConflicts", message!(raft::ListConflictsRequest { namespace: "shop" }), READ_ALL),
+        ("RaftService/ListConflicts", message!(raft::ListConflictsRequest { namespace: "shop", prefix: "k" }), READ_KEY),
+        ("RaftService/RestoreConflict", message!(raft::RestoreConflictRequest { namespace: "shop", all: true }), WRITE_ALL),
+        ("RaftService/RestoreConflict", message!(raft::RestoreConflictRequest { namespace: "shop", prefix: "k" }), WRITE_KEY),
+        ("RaftService/DismissConflicts", message!(raft::DismissConflictsRequest { namespace: "shop", all: true }), WRITE_ALL),
+        ("RaftService/DismissConflicts", message!(raft::DismissConflictsRequest { namespace: "shop", prefix: "k" }), WRITE_KEY),
+        ("Peer/Exchange", message!(raft::PeerRequest { body: hello }), STORE),
+        ("Join/Join", message!(raft::JoinRequest { store: store }), STORE),
+        ("Admin/ClusterStatus", vec![], MONITOR),
+        ("Admin/ClusterStatus", message!(admin::ClusterStatusRequest { routing_only: true }), ANY_TOKEN),
+        ("Admin/TransferLeader", vec![], ROOT),
+        ("Admin/Reload", vec![], ROOT),
+        ("Admin/SetLogLevel", vec![], ROOT),
+        ("Admin/AdvanceClock", vec![], ROOT),
+        ("Admin/ListMembers", vec![], MONITOR),
+        ("Admin/ListMembers", message!(admin::ListMembersRequest { local: true }), ANY_TOKEN),
+        ("Admin/RemoveMember", vec![], ROOT),
+        ("Admin/SetMemberRole", vec![], ROOT),
+        ("Admin/SetQuota", message!(raft::SetQuota { namespace: "shop" }), ADMIN_ALL),
+        ("Backup/Create", vec![], ROOT),
+        ("Backup/Create", message!(backup::CreateRequest { namespaces: names(&["shop"]) }), READ_ALL),
+        ("Backup/Create", message!(backup::CreateRequest { namespaces: names(&["cart", "shop"]) }), "read-all admin-all operator"),
+        ("Backup/Confirm", vec![], ROOT),
+        ("Backup/Inspect", vec![], ANY_TOKEN),
+        ("Backup/Inspect", message!(backup::InspectRequest { namespaces: names(&["shop"]) }), ADMIN_ALL),
+        ("Backup/Restore", message!(backup::RestoreRequest { namespace: "shop" }), ADMIN_ALL),
+        ("Scrub/Poll", message!(scrub::PollRequest { namespace: "gone" }), ADMIN),
+        ("Auth/Status", vec![], ANY_TOKEN),
+        ("Auth/Enable", vec![], ROOT),
+        ("Auth/CreateToken", vec![], ROOT),
+        ("Auth/RotateToken", vec![], ROOT),
+        ("Auth/RevokeToken", message!(auth::RevokeTokenRequest { name: "revoked" }), ROOT),
+        ("Auth/ListTokens", vec![], ROOT),
+        ("Auth/RestoreToken", vec![], ROOT),
+        ("Health/Check", vec![], ANYONE),
+        ("Health/Watch", vec![], ANYONE),
+    ]
+}
+
+/// Sends one message. Errors other than denials count as `Ok`: the call got past the check.
+pub(super) async fn call(
+    secure: &Secure,
+    files: &Files,
+    secret: Option<&str>,
+    path: &str,
+    message: &[u8],
+) -> Code {
+    let frame = [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat();
+    let mut request =
+        tonic::codegen::http::Request::post(path).header("content-type", "application/grpc");
+    if let Some(secret) = secret {
+        request = request.header("authorization", format!("Bearer {secret}"));
+    }
+    let request = request
+        .body(tonic::body::Body::new(Full::new(bytes::Bytes::from(frame))))
+        .unwrap();
+    let channel = channel(secure.cluster.addr(0), files.clone()).unwrap();
+    let response = channel.oneshot(request).await.unwrap();
+    match tonic::Status::from_header_map(response.headers()).map(|status| status.code()) {
+        Some(
+            denial @ (Code::Unauthenticated
+            | Code::PermissionDenied
+            | Code::Unavailable
+            | Code::Unimplemented),
+        ) => denial,
+        // These two put errors in their reply.
+        None if path.ends_with("/Join") || path.ends_with("/Exchange") => {
+            let reply = response
+                .into_body()
+                .frame()
+                .await
+                .unwrap()
+                .unwrap()
+                .into_data()
+                .unwrap();
+            let is_denied = String::from_utf8_lossy(&reply).contains("PERMISSION_DENIED");
+            if is_denied {
+                Code::PermissionDenied
+            } else {
+                Code::Ok
+            }
+        }
+        _ => Code::Ok,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_rpc_admits_exactly_the_callers_of_its_row() {
+    let mut paths = BTreeMap::new();
+    for descriptors in [
+        rdb_proto::DESCRIPTORS,
+        tonic_health::pb::FILE_DESCRIPTOR_SET,
+    ] {
+        for file in prost_types::FileDescriptorSet::decode(descriptors)
+            .unwrap()
+            .file
+        {
+            for (service, method) in file
+                .service
+                .iter()
+                .flat_map(|it| it.method.iter().map(move |method| (it, method)))
+            {
+                let name = format!("{}/{}", service.name(), method.name());
+                paths.insert(name.clone(), format!("/{}.{name}", file.package()));
+            }
+        }
+    }
+    let rows = rpc_rows();
+    assert_eq!(
+        BTreeSet::from_iter(rows.iter().map(|row| row.0)),
+        paths.keys().map(String::as_str).collect()
+    );
+
+    let secure = Secure::with_auth(1, &[]).await;
+    for caller in callers(&secure).await {
+        for (number, (name, message, allowed)) in rows.iter().enumerate() {
+            let got = call(
+                &secure,
+                &caller.files,
+                caller.secret.as_deref(),
+                &paths[*name],
+                message,
+            )
+            .await;
+            assert_eq!(
+                got,
+                caller.expects(allowed),
+                "{} calls {name} (row {number})",
+                caller.name
+            );
+        }
+    }
+}
+
+/// The route, what follows it in the request, the JSON body, and who is let through.
+#[rustfmt::skip]
+const ROUTE_ROWS: &[(&str, &str, &str, &str)] = &[
+    ("GET /v1/kv/{ns}/{key}", "", "", READ_KEY),
+    ("PUT /v1/kv/{ns}/{key}", "", "", WRITE_KEY),
+    ("DELETE /v1/kv/{ns}/{key}", "", "", WRITE_KEY),
+    ("GET /v1/kv/{ns}", "", "", READ_ALL),
+    ("GET /v1/kv/{ns}", "?prefix=k", "", READ_KEY),
+    ("GET /v1/namespaces", "", "", ANY_TOKEN),
+    ("POST /v1/namespaces", "", r#"{"name":"shop"}"#, ADMIN),
+    ("GET /v1/namespaces/{ns}", "", "", VISIBLE),
+    ("PUT /v1/namespaces/{ns}", "", r#"{"policies":{}}"#, ADMIN),
+    ("PATCH /v1/namespaces/{ns}", "", r#"{"policies":{"ttl_ms":0}}"#, ADMIN),
+    ("DELETE /v1/namespaces/{ns}", "", "", ADMIN),
+    ("PATCH /v1/namespaces/{ns}/quota", "", "{}", ADMIN_ALL),
+    ("GET /v1/namespaces/{ns}/replication", "", "", VISIBLE),
+    ("GET /v1/namespaces/{ns}/mode", "", "", VISIBLE),
+    ("PUT /v1/namespaces/{ns}/mode", "", r#"{"mode":"strong"}"#, ADMIN),
+    ("DELETE /v1/namespaces/{ns}/mode", "", "", ADMIN),
+    ("GET /v1/namespaces/{ns}/conflicts", "", "", READ_ALL),
+    ("POST /v1/namespaces/{ns}/conflicts/restore", "", r#"{"all":true}"#, WRITE_ALL),
+    ("POST /v1/namespaces/{ns}/conflicts/dismiss", "", r#"{"all":true}"#, WRITE_ALL),
+    ("GET /v1/cluster", "", "", MONITOR),
+    ("GET /v1/members", "", "", MONITOR),
+    ("DELETE /v1/members/{id}", "", "", ROOT),
+    ("PUT /v1/members/{id}/role", "", r#"{"non_voting":true}"#, ROOT),
+    ("GET /metrics", "", "", MONITOR),
+    ("GET /readyz", "?verbose", "", MONITOR),
+    ("GET /readyz", "", "", ANYONE),
+    ("GET /livez", "", "", ANYONE),
+    ("GET /docs", "", "", ANYONE),
+    ("GET /openapi.json", "", "", ANYONE),
+];
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_route_admits_exactly_the_callers_of_its_row() {
+    let secure = Secure::with_auth(1, &[]).await;
+    let document: Value =
+        serde_json::from_str(&secure.curl(0, "/openapi.json", &[]).await.body).unwrap();
+    for (path, methods) in document["paths"].as_object().unwrap() {
+        for method in methods.as_object().unwrap().keys() {
+            let route = format!("{} {path}", method.to_uppercase());
+            assert!(
+                ROUTE_ROWS.iter().any(|row| row.0 == route),
+                "{route} has no row"
+            );
+        }
+    }
+    for caller in callers(&secure).await {
+        let identity = caller
+            .files
+            .identity
+            .as_ref()
+            .map(|(cert, key)| [cert, key].map(|path| path.to_str().unwrap()));
+        let mut login = Vec::from_iter(
+            caller
+                .secret
+                .iter()
+                .flat_map(|secret| ["--oauth2-bearer", secret]),
+        );
+        login.extend(
+            identity
+                .into_iter()
+                .flat_map(|[cert, key]| ["--cert", cert, "--key", key]),
+        );
+        for (route, query, body, allowed) in ROUTE_ROWS {
+            let (method, path) = route.split_once(' ').unwrap();
+            let namespace = if *route == "DELETE /v1/namespaces/{ns}" {
+                "gone"
+            } else {
+                "shop"
+            };
+            let path = path
+                .replace("{ns}", namespace)
+                .replace("{key}", "k1")
+                .replace("{id}", "9")
+                + query;
+            let mut args = [&login[..], &["-X", method]].concat();
+            args.extend(
+                (!body.is_empty())
+                    .then_some(["-H", "Content-Type: application/json", "-d", body])
+                    .into_iter()
+                    .flatten(),
+            );
+            let response = secure.curl(0, &path, &args).await;
+            let got = match response.status {
+                401 if response.body.contains("UNAUTHENTICATED")
+                    && response.header("www-authenticate").starts_with("Bearer") =>
+                {
+                    Code::Unauthenticated
+                }
+                403 if response.body.contains("PERMISSION_DENIED") => Code::PermissionDenied,
+                401 | 403 | 500.. => Code::Unknown,
+                _ => Code::Ok,
+            };
+            assert_eq!(
+                got,
+                caller.expects(allowed),
+                "{} requests {route}{query}: {}",
+                caller.name,
+                response.body
+            );
+        }
+    }
+}

@@ -1,0 +1,169 @@
+//! Quotas on keys, bytes and rate.
+
+use super::*;
+use rdb_proto::raft::SetQuota;
+use rdb_types::Reason;
+
+fn quota(namespace: &str) -> SetQuota {
+    SetQuota {
+        namespace: namespace.to_owned(),
+        ..SetQuota::default()
+    }
+}
+
+fn is_over<T>(result: &Result<T, ClientError>) -> bool {
+    result.as_ref().is_err_and(|error| {
+        error.reason == Some(Reason::QuotaExceeded) && error.outcome != rdb_client::Outcome::Unknown
+    })
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_namespace_rejects_only_growth() {
+    let cluster = Cluster::start(3, &["--namespace-mode", "cart=eventual"]).await;
+    let follower = cluster.other_than(&[cluster.leader_of(support::cluster::DATA).await]);
+    let client = cluster.client().on_endpoint(follower);
+    for name in ["default", "cart"] {
+        client
+            .set_quota(SetQuota {
+                max_keys: Some(10),
+                ..quota(name)
+            })
+            .await
+            .unwrap();
+        for number in 0..5 {
+            put(&client, name, &format!("k{number}")).await.unwrap();
+        }
+        let keys = Vec::from_iter((10..60).map(|number| number.to_string()));
+        let burst = futures::future::join_all(keys.iter().map(|key| put(&client, name, key))).await;
+        assert_eq!(
+            burst.iter().filter(|result| result.is_ok()).count(),
+            5,
+            "{name}"
+        );
+        assert_eq!(
+            burst.iter().filter(|result| is_over(result)).count(),
+            45,
+            "{name}"
+        );
+        put(&client, name, "k0").await.unwrap();
+        assert!(get_stale(&client, name, "k0").await.unwrap());
+        client.delete(name, "k1", Default::default()).await.unwrap();
+        put(&client, name, "k9").await.unwrap();
+        assert!(is_over(&put(&client, name, "k1").await));
+
+        // Ten keys of 2 bytes with values of 5.
+        let described = client
+            .set_quota(SetQuota {
+                max_bytes: Some(72),
+                ..quota(name)
+            })
+            .await
+            .unwrap();
+        assert_eq!(
+            (described.bytes, described.quota.unwrap().max_keys),
+            (70, 10)
+        );
+        let resize = |bytes| client.put(name, "k0", vec![0; bytes], PutOptions::default());
+        assert!(is_over(&resize(8).await));
+        resize(7).await.unwrap();
+        client
+            .set_quota(SetQuota {
+                max_bytes: Some(1),
+                ..quota(name)
+            })
+            .await
+            .unwrap();
+        resize(6).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replication_keeps_acknowledged_writes_beyond_the_quota() {
+    let cluster = Cluster::start_meshed(2, &["--namespace-mode", "cart=eventual"]).await;
+    let clients = [0, 1].map(|store| cluster.client().on_endpoint(store));
+    for client in &clients {
+        client
+            .set_quota(SetQuota {
+                max_keys: Some(1),
+                ..quota("cart")
+            })
+            .await
+            .unwrap();
+    }
+    cluster.mesh().partition(0, 1);
+    put(&clients[0], "cart", "a").await.unwrap();
+    put(&clients[1], "cart", "b").await.unwrap();
+    cluster.mesh().heal();
+    for (client, key) in clients.iter().zip(["b", "a"]) {
+        eventually(START, "the write arrives", async || {
+            ensure(get_stale(client, "cart", key).await.unwrap(), key)
+        })
+        .await;
+        assert!(is_over(&put(client, "cart", "c").await));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_rate_is_limited_per_namespace_and_recovers() {
+    let cluster = Cluster::start(1, &["--namespace-mode", "cart=eventual"]).await;
+    let (client, json) = (
+        cluster.client(),
+        [("content-type".to_owned(), "application/json".to_owned())],
+    );
+    let set = http::send(
+        cluster.http_addr(0),
+        "PATCH",
+        "/v1/namespaces/cart/quota",
+        &json,
+        br#"{"max_rate":1}"#,
+    );
+    assert!(set.await.unwrap().body.contains(r#""max_rate":"1""#));
+    let burst = |name| {
+        futures::future::join_all(
+            (0..100)
+                .map(|_| put(&client, name, "k"))
+                .collect::<Vec<_>>(),
+        )
+    };
+    let limited = burst("cart").await;
+    assert!(
+        limited.iter().any(Result::is_ok)
+            && limited.iter().filter(|result| is_over(result)).count() > 50
+    );
+    assert!(burst("default").await.iter().all(Result::is_ok));
+    for status in [429, 200] {
+        eventually(START, "HTTP shares the limit", async || {
+            let response = http::get(cluster.http_addr(0), "/v1/kv/cart/k").await?;
+            ensure(
+                response.status == status
+                    && (status == 200 || response.header("retry-after") == "1"),
+                response.body,
+            )
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recreating_a_namespace_keeps_its_quota() {
+    let cluster = Cluster::start(1, &["--namespace-mode", "cart=eventual"]).await;
+    let client = cluster.client();
+    client
+        .set_quota(SetQuota {
+            max_keys: Some(1),
+            ..quota("cart")
+        })
+        .await
+        .unwrap();
+    client.delete_namespace("cart").await.unwrap();
+    assert_eq!(
+        client
+            .create_namespace("cart", None, None)
+            .await
+            .unwrap()
+            .quota
+            .unwrap()
+            .max_keys,
+        1
+    );
+}

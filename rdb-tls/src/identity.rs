@@ -1,0 +1,47 @@
+//! The role and name in a certificate.
+
+use std::fmt;
+use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
+
+const STORE: &str = "flaredb://store/";
+const CLIENT: &str = "flaredb://client/";
+
+/// Who a certificate was issued to. It displays as its URI.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Identity {
+    /// `flaredb://store/ID`
+    Store(u16),
+    /// `flaredb://client/NAME`
+    Client(String),
+}
+
+impl Identity {
+    /// Reads the URI SANs, and ignores the subject. A certificate with several FlareDB URIs has no identity.
+    pub(crate) fn of(der: &[u8]) -> Option<Identity> {
+        let (_, certificate) = X509Certificate::from_der(der).ok()?;
+        let names = &certificate
+            .subject_alternative_name()
+            .ok()??
+            .value
+            .general_names;
+        let mut uris = names.iter().filter_map(|name| match name {
+            GeneralName::URI(uri) if uri.starts_with("flaredb:") => Some(*uri),
+            _ => None,
+        });
+        let uri = uris.next().filter(|_| uris.next().is_none())?;
+        let identity = match uri.strip_prefix(STORE) {
+            Some(id) => Identity::Store(id.parse().ok()?),
+            None => Identity::Client(uri.strip_prefix(CLIENT)?.to_owned()),
+        };
+        (identity.to_string() == uri).then_some(identity)
+    }
+}
+
+impl fmt::Display for Identity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Identity::Store(id) => write!(f, "{STORE}{id}"),
+            Identity::Client(name) => write!(f, "{CLIENT}{name}"),
+        }
+    }
+}

@@ -1,0 +1,294 @@
+//! Connections that may be encrypted.
+//!
+//! An accepted connection shakes hands inside its first read, so the caller's limits and timeouts cover the handshake.
+//! A caller that speaks plaintext to a TLS port is passed through, so that its own protocol can tell it why it is
+//! rejected. **The server must reject its requests** ([`Origin::is_encrypted`]).
+
+use crate::material::{Material, host_of};
+use crate::{Identity, Tls, explain};
+use futures::future::BoxFuture;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
+use tokio::io::{
+    AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, ReadBuf,
+};
+use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
+
+/// The first byte of a TLS handshake record.
+const HANDSHAKE_RECORD: u8 = 0x16;
+/// What an HTTP/2 client sends first (RFC 9113, section 3.4).
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+/// How long a rejected caller has to read the alert. Closing a socket with unread data would discard it.
+const LINGER: Duration = Duration::from_millis(500);
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// What a port serves.
+#[derive(Clone, Copy, Debug)]
+pub enum Protocol {
+    /// HTTP/2.
+    Grpc,
+    /// HTTP/1.
+    Http,
+}
+
+/// The other end of an accepted connection.
+#[derive(Debug)]
+pub struct Origin {
+    /// Its address.
+    pub address: SocketAddr,
+    /// Set by a complete handshake.
+    identity: OnceLock<Option<Identity>>,
+}
+
+impl Origin {
+    /// Whether the connection uses TLS.
+    pub fn is_encrypted(&self) -> bool {
+        self.identity.get().is_some()
+    }
+
+    /// The identity in its verified certificate.
+    pub fn identity(&self) -> Option<&Identity> {
+        self.identity.get()?.as_ref()
+    }
+}
+
+/// A connection, with or without TLS.
+pub struct Stream<I>(State<I>);
+
+enum State<I> {
+    Plain(BufReader<I>),
+    Handshake(BoxFuture<'static, io::Result<State<I>>>),
+    Encrypted(Box<Session<I>>),
+    Failed,
+}
+
+struct Session<I> {
+    stream: TlsStream<BufReader<I>>,
+    /// On the accepting side, the certificates against which the caller was last verified.
+    verified: Option<(Arc<Tls>, Arc<Material>)>,
+    /// How many more written bytes belong to the preface, which was sent already.
+    skip_bytes: usize,
+}
+
+/// A buffer for the first byte. Larger reads bypass it.
+fn peekable<I: AsyncRead>(io: I) -> BufReader<I> {
+    BufReader::with_capacity(1, io)
+}
+
+impl<I: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream<I> {
+    /// Wraps an accepted connection.
+    pub fn accept(
+        io: I,
+        address: SocketAddr,
+        tls: Option<&Arc<Tls>>,
+        protocol: Protocol,
+    ) -> (Stream<I>, Arc<Origin>) {
+        let identity = OnceLock::new();
+        let origin = Arc::new(Origin { address, identity });
+        let state = match tls {
+            Some(tls) => State::Handshake(Box::pin(handshake(
+                peekable(io),
+                tls.clone(),
+                protocol,
+                origin.clone(),
+            ))),
+            None => State::Plain(peekable(io)),
+        };
+        (Stream(state), origin)
+    }
+
+    /// Starts TLS on a connection to the gRPC port at `host:port`, and returns the server's identity.
+    ///
+    /// A TLS 1.3 server rejects a client's certificate only after the client's handshake is over. To report that here,
+    /// this sends the HTTP/2 preface and waits for the response.
+    pub async fn connect(
+        io: I,
+        address: &str,
+        tls: &Tls,
+    ) -> io::Result<(Stream<I>, Option<Identity>)> {
+        let name = host_of(address).map_err(io::Error::other)?;
+        let connector = TlsConnector::from(tls.current.load().client.clone());
+        let connected = async {
+            let mut stream = connector.connect(name, peekable(io)).await?;
+            stream.write_all(PREFACE).await?;
+            stream.flush().await?;
+            stream.fill_buf().await?;
+            Ok(TlsStream::Client(stream))
+        };
+        let stream = connected.await.map_err(explain::io_error)?;
+        let identity = identity_of(&stream);
+        let session = Session {
+            stream,
+            verified: None,
+            skip_bytes: PREFACE.len(),
+        };
+        Ok((Stream(State::Encrypted(Box::new(session))), identity))
+    }
+}
+
+fn identity_of<I>(stream: &TlsStream<I>) -> Option<Identity> {
+    Identity::of(stream.get_ref().1.peer_certificates()?.first()?)
+}
+
+async fn handshake<I: AsyncRead + AsyncWrite + Unpin>(
+    mut io: BufReader<I>,
+    tls: Arc<Tls>,
+    protocol: Protocol,
+    origin: Arc<Origin>,
+) -> io::Result<State<I>> {
+    if io.fill_buf().await?.first() != Some(&HANDSHAKE_RECORD) {
+        return Ok(State::Plain(io));
+    }
+    let material = tls.current.load_full();
+    let servers = material
+        .servers
+        .as_ref()
+        .ok_or(io::ErrorKind::Unsupported)?;
+    let acceptor = TlsAcceptor::from(servers[protocol as usize].clone());
+    let (error, mut io) = match acceptor.accept(io).into_fallible().await {
+        Err(failed) => failed,
+        Ok(stream) => {
+            let stream = TlsStream::Server(stream);
+            origin.identity.get_or_init(|| identity_of(&stream));
+            return Ok(State::Encrypted(Box::new(Session {
+                stream,
+                verified: Some((tls, material)),
+                skip_bytes: 0,
+            })));
+        }
+    };
+    let error = explain::io_error(error);
+    if tls.is_warning_due() {
+        tracing::warn!(from = %origin.address, %error, "a TLS handshake failed");
+    }
+    let drained =
+        async { tokio::io::copy(&mut (&mut io).take(1 << 16), &mut tokio::io::sink()).await };
+    let _ = tokio::time::timeout(LINGER, drained).await;
+    Err(error)
+}
+
+impl Tls {
+    fn is_warning_due(&self) -> bool {
+        let mut warned_at = self.warned_at.lock();
+        let is_due = warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL);
+        if is_due {
+            *warned_at = Some(Instant::now());
+        }
+        is_due
+    }
+}
+
+impl<I> Session<I> {
+    /// Verifies the caller again after a reload, so that removing a CA also ends the connections that relied on it.
+    fn verify(&mut self) -> io::Result<()> {
+        let Some((tls, verified)) = &mut self.verified else {
+            return Ok(());
+        };
+        let current = tls.current.load();
+        if !Arc::ptr_eq(&current, verified) {
+            let chain = self.stream.get_ref().1.peer_certificates();
+            current
+                .verify_caller(chain.unwrap_or_default())
+                .map_err(io::Error::other)?;
+            *verified = Arc::clone(&current);
+        }
+        Ok(())
+    }
+}
+
+trait Io: AsyncRead + AsyncWrite + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin> Io for T {}
+
+impl<I: AsyncRead + AsyncWrite + Unpin> Stream<I> {
+    /// Completes the handshake, and returns the stream to use.
+    fn poll_io(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Io>>> {
+        if let State::Handshake(handshake) = &mut self.0 {
+            let done = ready!(handshake.as_mut().poll(context));
+            self.0 = State::Failed;
+            self.0 = done?;
+        }
+        Poll::Ready(match &mut self.0 {
+            State::Plain(io) => Ok(Pin::new(io)),
+            State::Encrypted(session) => {
+                session.verify()?;
+                Ok(Pin::new(&mut session.stream))
+            }
+            State::Handshake(_) | State::Failed => Err(io::ErrorKind::NotConnected.into()),
+        })
+    }
+
+    /// Discards the start of `bytes` if that is part of the preface, and returns how much.
+    fn skip(&mut self, bytes: &[u8]) -> usize {
+        let State::Encrypted(session) = &mut self.0 else {
+            return 0;
+        };
+        let skipped = session.skip_bytes.min(bytes.len());
+        session.skip_bytes -= skipped;
+        skipped
+    }
+}
+
+impl<I: AsyncRead + AsyncWrite + Unpin> AsyncRead for Stream<I> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        ready!(self.poll_io(context))?.poll_read(context, buffer)
+    }
+}
+
+impl<I: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Stream<I> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        match self.skip(bytes) {
+            0 => ready!(self.poll_io(context))?.poll_write(context, bytes),
+            skipped => Poll::Ready(Ok(skipped)),
+        }
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        match parts
+            .iter()
+            .find(|part| !part.is_empty())
+            .map_or(0, |part| self.skip(part))
+        {
+            0 => ready!(self.poll_io(context))?.poll_write_vectored(context, parts),
+            skipped => Poll::Ready(Ok(skipped)),
+        }
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        match &self.0 {
+            State::Plain(io) => io.is_write_vectored(),
+            _ => true,
+        }
+    }
+
+    /// Does not wait for the handshake: a server that flushes before its first read would never start its read timeout.
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.0 {
+            State::Handshake(_) => Poll::Ready(Ok(())),
+            _ => ready!(self.poll_io(context))?.poll_flush(context),
+        }
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.0 {
+            State::Handshake(_) => Poll::Ready(Ok(())),
+            _ => ready!(self.poll_io(context))?.poll_shutdown(context),
+        }
+    }
+}
