@@ -21,6 +21,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Values and keys stay slices of the message that brought them: no copy on the way through.
     let generator = || tonic_prost_build::configure().bytes(".").btree_map(".");
     generator().compile_fds(descriptors.clone())?;
+    give_txn_a_default(&out.join("flaredb.kv.v1.rs"))?;
     // With default methods, an implementation of `Admin` keeps compiling when the service grows. The option would change
     // the signatures of streaming methods, so the other services do not use it.
     let with_defaults = out.join("defaults");
@@ -30,4 +31,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .out_dir(with_defaults)
         .compile_fds(descriptors)?;
     Ok(())
+}
+
+/// Gives `Kv::txn` a default body, so that an implementation written for release 0.1.0 still compiles.
+fn give_txn_a_default(path: &std::path::Path) -> Result<(), Box<dyn std::error::Error>> {
+    let mut code = std::fs::read_to_string(path)?;
+    let method = code.rfind("async fn txn(").ok_or("no Kv::txn")?;
+    let end = method + code[method..].find(';').ok_or("no end of Kv::txn")?;
+    let body = r#"{ drop(request); Err(tonic::Status::unimplemented("Txn")) }"#;
+    code.replace_range(end..=end, body);
+    Ok(std::fs::write(path, code)?)
 }

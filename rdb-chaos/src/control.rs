@@ -1,18 +1,19 @@
 //! Validates the harness with the workload and checkers of a normal run.
 //!
 //! A healthy three-node etcd must pass. FlareDB clients that treat stale reads as linearizable must
-//! fail while a follower is partitioned.
+//! fail while a follower is partitioned. So must bank transfers that are not atomic, not isolated or applied twice.
 
 use crate::etcd::EtcdRegisters;
 use crate::run::load_options;
 use crate::testbed::{STORES, Testbed, TestbedOptions};
 use rdb_bench::etcd::Etcd;
 use rdb_check::{Verdict, check_linearizable};
-use rdb_client::Consistency;
+use rdb_client::{Consistency, TxnRequest};
 use rdb_testkit::Error;
 use rdb_testkit::cluster::DATA;
 use rdb_testkit::process::find_on_path;
 use rdb_testkit::workload::registers::FlareDb;
+use rdb_testkit::workload::transfers::{Rewrite, Transfers};
 use rdb_testkit::workload::{Workload, WorkloadOptions};
 use std::time::Duration;
 
@@ -92,4 +93,36 @@ pub async fn stale_reads(seed: u64, cluster: &TestbedOptions) -> Result<String, 
              {verdict}; the harness proves nothing"
         ))),
     }
+}
+
+/// Each bug in the bank's transfers is caught.
+///
+/// # Errors
+///
+/// When one is not.
+pub async fn broken_transfers(seed: u64, cluster: &TestbedOptions) -> Result<String, Error> {
+    let bugs: [(&str, Rewrite); 3] = [
+        ("split", |mut transfer| {
+            let credit = TxnRequest::of(transfer.success.pop());
+            vec![transfer, credit]
+        }),
+        ("uncompared", |transfer| {
+            vec![TxnRequest::of(transfer.success)]
+        }),
+        ("repeated", |transfer| vec![transfer.clone(), transfer]),
+    ];
+    let (cluster, mut caught) = (Testbed::start(cluster).await?, Vec::new());
+    for (bug, rewrite) in bugs {
+        let bank = Transfers::with_bug(&cluster.endpoints(), bug, seed, rewrite)?;
+        bank.more(WRITES).await?;
+        match bank.stop().await {
+            Err(violation) => caught.push(format!("{bug}: {violation}")),
+            Ok(summary) => {
+                return Err(Error::Broken(format!(
+                    "{bug} transfers were not caught: {summary}"
+                )));
+            }
+        }
+    }
+    Ok(caught.join("; "))
 }

@@ -249,12 +249,15 @@ async fn controls(seed: u64, etcd_if_installed: bool, on: On) -> Result<bool, Er
         }
     }
     println!("FlareDB through clients that treat stale reads as linearizable must be caught");
-    match control::stale_reads(seed, &options).await {
+    let mut report = |outcome: Result<String, Error>| match outcome {
         Ok(told) => println!("caught: {told}"),
         Err(error) => {
             held = false;
             eprintln!("rdb-chaos: control FAILED: {error}");
         }
-    }
+    };
+    report(control::stale_reads(seed, &options).await);
+    println!("bank transfers with planted bugs must be caught");
+    report(control::broken_transfers(seed, &options).await);
     Ok(held)
 }

@@ -1,6 +1,6 @@
 //! Injects and heals one fault after another, measures recovery, and runs the final checks.
 //!
-//! Workloads run on a strong namespace, an eventual one, and one that switches modes continuously.
+//! Bank transfers run in transactions. Other workloads run on a strong namespace, an eventual one, and one that switches modes continuously.
 //! Faults that this machine does not support are reported as skipped.
 
 use crate::faults::{Context, Fault, Kind};
@@ -11,6 +11,7 @@ use rdb_testkit::Error;
 use rdb_testkit::wait::eventually;
 use rdb_testkit::workload::registers::FlareDb;
 use rdb_testkit::workload::switching::Switching;
+use rdb_testkit::workload::transfers::Transfers;
 use rdb_testkit::workload::{History, WorkloadOptions};
 use rdb_types::Mode;
 use std::collections::BTreeMap;
@@ -78,6 +79,7 @@ struct Loads {
     eventual: Load,
     switched: Load,
     switching: Switching,
+    bank: Transfers,
 }
 
 /// What came of a run.
@@ -182,7 +184,16 @@ async fn on_cluster(
     let held = rounds(options, &mut cluster, &loads, summary, progress).await;
     // No mode changes while what was seen is checked.
     let switches = match held {
-        Ok(()) => loads.switching.stop().await,
+        Ok(()) => {
+            async {
+                Ok(format!(
+                    "{}\n{}",
+                    loads.switching.stop().await?,
+                    loads.bank.stop().await?
+                ))
+            }
+            .await
+        }
         Err(error) => Err(error),
     };
     let (strong, eventual, switched) = futures::join!(
@@ -221,6 +232,7 @@ impl Loads {
             strong: Load::on(&endpoints, load_options(seed))?,
             eventual,
             switched,
+            bank: Transfers::start(&endpoints, "default", seed)?,
             switching: Switching::start(endpoints, SWITCHED)?,
         })
     }
@@ -364,6 +376,7 @@ async fn one_round(
         }
     }
     converged(ctx.cluster, ctx.eventual).await?;
+    loads.bank.more(5).await?;
     // What the fault interrupted, and one to the other mode.
     loads.switching.more(2).await?;
     converged(ctx.cluster, &loads.switched).await?;

@@ -88,7 +88,7 @@ pub(crate) struct Shared {
     #[arg(skip)]
     has_namespace: bool,
 
-    /// Output format [default: raw for get, table for status; otherwise table on a terminal and jsonl elsewhere]
+    /// Output format [default: raw for get and incr, table for status; otherwise table on a terminal and jsonl elsewhere]
     #[arg(
         short,
         long,
@@ -107,7 +107,7 @@ pub(crate) struct Shared {
      \nraw does not escape anything. Use another format if keys or values can contain tabs or \
      newlines.\n\n\
      In JSON, 64-bit integers are strings, and a key or value that is not UTF-8 appears as \
-     key_base64 or value_base64. Default: raw for get, table for status; otherwise table on a terminal and jsonl \
+     key_base64 or value_base64. Default: raw for get and incr, table for status; otherwise table on a terminal and jsonl \
      elsewhere")]
     pub(crate) output: Option<Format>,
 
@@ -142,15 +142,32 @@ pub(crate) enum Command {
     ///
     /// Prints the key's new version.
     Put(cmd::put::Put),
-    /// Delete a key
+    /// Delete a key, or the keys with a prefix
     ///
-    /// Prints whether the key existed. Deleting a missing key is not an error.
+    /// Prints whether the key existed, or how many did. Deleting a missing key is not an error.
     Del(cmd::del::Del),
     /// Change a key only if it has the expected version (compare-and-swap)
     ///
     /// Requires a strong namespace. If the version differs, changes nothing, prints the current
     /// version and exits with code 5.
     Cas(cmd::cas::Cas),
+    /// Add to a counter
+    ///
+    /// Requires a strong namespace. The value is a decimal 64-bit integer, and a missing key counts
+    /// as 0. Prints the new value.
+    Incr(cmd::incr::Incr),
+    /// Run a transaction from a JSON file or standard input
+    ///
+    /// Requires a strong namespace. If a compare does not hold, runs the failure list and exits
+    /// with code 5.
+    #[command(after_help = cmd::txn::EXAMPLE)]
+    Txn(cmd::txn::Txn),
+    /// Run a command while holding a lock
+    ///
+    /// Requires a strong namespace. The command gets FLAREDB_FENCING_TOKEN, which increases with
+    /// each holder, and is terminated if the lock is lost. Exits with the command's code, with 4 if
+    /// the lock was lost, and with 5 if --wait ran out.
+    Lock(cmd::lock::Lock),
     /// Read a range of keys in order
     ///
     /// Prints entries as they arrive. --timeout applies to each page.

@@ -16,7 +16,7 @@ pub(crate) const USAGE: u8 = 2;
 pub(crate) const NOT_FOUND: u8 = 3;
 /// 4: no store answers, or the stores have no quorum.
 pub(crate) const UNAVAILABLE: u8 = 4;
-/// 5: a compare-and-swap failed.
+/// 5: a compare-and-swap or a transaction's compare failed, or a lock is held.
 pub(crate) const LOST: u8 = 5;
 
 /// For `--help`.

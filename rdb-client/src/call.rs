@@ -466,7 +466,7 @@ fn follow_leader(
 }
 
 /// Evenly from [0, 1]. Uuid is what brings randomness into this crate anyway.
-fn draw() -> f64 {
+pub(crate) fn draw() -> f64 {
     let bits = Uuid::new_v4().as_u128() & u128::from(u32::MAX);
     u32::try_from(bits).map_or(0.5, |bits| f64::from(bits) / f64::from(u32::MAX))
 }

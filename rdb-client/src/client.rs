@@ -281,7 +281,7 @@ impl Client {
     }
 
     /// Takes note of how a write was served. Nobody has looked for what the session saw before.
-    fn note(&self, namespace: &str, receipt: Option<&kv::Receipt>) {
+    pub(crate) fn note(&self, namespace: &str, receipt: Option<&kv::Receipt>) {
         self.note_read(namespace, receipt, &kv::ReadOptions::default());
     }
 
@@ -329,7 +329,6 @@ impl Client {
             key: key.into(),
             value: value.into(),
             ttl_ms: ttl_ms("put", options.ttl)?,
-            request_id: call.request_id.clone().unwrap_or_default(),
             after_version: self.newest(namespace),
             // Each attempt tells the epoch that is known by then.
             ..Default::default()
@@ -355,7 +354,6 @@ impl Client {
         let request = kv::DeleteRequest {
             namespace: namespace.to_owned(),
             key: key.into(),
-            request_id: call.request_id.clone().unwrap_or_default(),
             after_version: self.newest(namespace),
             // Each attempt tells the epoch that is known by then.
             ..Default::default()
@@ -390,7 +388,6 @@ impl Client {
                 Change::Delete => kv::compare_and_swap_request::Change::Delete(true),
             }),
             ttl_ms: ttl_ms("compare-and-swap", options.ttl)?,
-            request_id: call.request_id.clone().unwrap_or_default(),
             // Each attempt tells the epoch that is known by then.
             ..Default::default()
         };
@@ -404,7 +401,7 @@ impl Client {
     }
 
     /// A write, named by the caller, by a fresh id, or (on request) not at all.
-    fn identified<'a>(
+    pub(crate) fn identified<'a>(
         &self,
         operation: &'static str,
         namespace: &'a str,
@@ -430,15 +427,29 @@ impl Client {
     async fn operation<T: Send>(
         &self,
         call: Call<'_>,
-        mut op: Op,
+        op: Op,
         read: fn(Answer) -> Option<T>,
     ) -> Result<T, ClientError> {
-        let mut call = Call {
+        let call = Call {
             short: true,
             ..call
         };
+        self.with_usable_id(call, |call| {
+            let mut op = op.clone();
+            name(&mut op, &call.request_id.clone().unwrap_or_default());
+            async move { self.operate(call, &op, read).await }
+        })
+        .await
+    }
+
+    /// Makes a call, and repeats it under an id without a timestamp if the cluster takes its new id for an old one.
+    pub(crate) async fn with_usable_id<'a, T, F: Future<Output = Result<T, ClientError>>>(
+        &self,
+        mut call: Call<'a>,
+        make: impl Fn(Call<'a>) -> F,
+    ) -> Result<T, ClientError> {
         let began = Instant::now();
-        let answer = self.operate(call.clone(), &op, read).await;
+        let answer = make(call.clone()).await;
         let (Err(error), Some(id)) = (&answer, &call.request_id) else {
             return answer;
         };
@@ -450,12 +461,10 @@ impl Client {
             return answer;
         }
         self.inner.ageless_ids.store(true, Ordering::Relaxed);
-        let id = fresh_id(false, id.len() != 16);
-        name(&mut op, &id);
-        call.request_id = Some(id);
+        call.request_id = Some(fresh_id(false, id.len() != 16));
         let timeout = call.timeout.unwrap_or(self.inner.options.request_timeout);
         call.timeout = Some(timeout.saturating_sub(began.elapsed()));
-        self.operate(call, &op, read).await
+        make(call).await
     }
 
     /// Has an operation answered, by whichever store.

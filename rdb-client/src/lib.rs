@@ -37,6 +37,7 @@ mod discovery;
 mod endpoints;
 mod error;
 mod failure;
+mod lock;
 mod members;
 mod namespaces;
 mod node;
@@ -46,6 +47,7 @@ mod scan;
 mod scrub;
 mod switching;
 mod tokens;
+mod txn;
 mod watch;
 
 pub use backup::BackupBlocks;
@@ -54,6 +56,7 @@ pub use conflicts::Conflicts;
 pub use credentials::Credentials;
 pub use dial::{Dial, Io, Tcp};
 pub use error::{ClientError, ErrorKind, Outcome};
+pub use lock::{Lock, LockOptions};
 pub use namespaces::PolicyChange;
 pub use options::{
     Change, ClientOptions, Consistency, PutOptions, ReadOptions, RetryPolicy, ScanOptions,
@@ -62,7 +65,7 @@ pub use options::{
 /// The protobuf request and response types.
 pub use rdb_proto as proto;
 pub use rdb_proto::kv::{
-    CompareAndSwapResponse, DeleteResponse, GetResponse, KeyValue, PutResponse, Receipt,
-    WatchResponse, watch_response::Event as WatchEvent,
+    Compare, CompareAndSwapResponse, DeleteResponse, GetResponse, KeyValue, PutResponse, Receipt,
+    TxnOp, TxnRequest, TxnResponse, TxnResult, WatchResponse, watch_response::Event as WatchEvent,
 };
 pub use switching::ModeChanges;

@@ -59,6 +59,7 @@ pub use flaredb::raft::v1 as raft;
 pub use flaredb::scrub::v1 as scrub;
 
 pub mod convert;
+mod txn;
 
 /// The encoded file descriptors of all proto files, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
@@ -77,7 +78,8 @@ pub const WIRE_MAJOR: u32 = 1;
 /// | 3 | restores, and the time of the last backup |
 /// | 4 | membership changes |
 /// | 5 | tokens and quotas |
-pub const WIRE_MINOR: u32 = 5;
+/// | 6 | transactions |
+pub const WIRE_MINOR: u32 = 6;
 /// The first minor version whose stores know what to do with a deleted namespace.
 pub const WIRE_MINOR_DELETES: u32 = 1;
 /// The first minor version whose stores apply `UpdateNamespaceCommand.only`.
@@ -88,6 +90,8 @@ pub const WIRE_MINOR_BACKUPS: u32 = 3;
 pub const WIRE_MINOR_MEMBERSHIP: u32 = 4;
 /// The first minor version whose stores apply tokens and quotas.
 pub const WIRE_MINOR_SECURITY: u32 = 5;
+/// The first minor version whose stores apply transactions.
+pub const WIRE_MINOR_TRANSACTIONS: u32 = 6;
 
 /// The gRPC header that carries a cluster id. In a response it names the store's cluster. In a
 /// request it names the only cluster that may serve the call, or any cluster if it is empty.

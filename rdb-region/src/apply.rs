@@ -61,6 +61,8 @@ pub struct Applier<'a> {
     /// What readers see change, in order, and how much of it the present entry did.
     changes: Vec<(NamespaceId, Change)>,
     nth: u32,
+    /// The size of the current entry's transaction results.
+    result_bytes: usize,
 }
 
 impl<'a> Applier<'a> {
@@ -80,6 +82,7 @@ impl<'a> Applier<'a> {
             entries: 0,
             changes: Vec::new(),
             nth: 0,
+            result_bytes: 0,
         }
     }
 
@@ -87,6 +90,7 @@ impl<'a> Applier<'a> {
     pub fn applied(&mut self, log_id: LogId, membership: Option<Membership>) {
         self.entries += 1;
         self.nth = 0;
+        self.result_bytes = 0;
         self.state.applied = Some(log_id);
         if let Some(membership) = membership {
             self.state.membership = StoredMembership::new(Some(log_id), membership);
@@ -299,21 +303,42 @@ impl<'a> Applier<'a> {
                 .look_up(self.view, &self.fresh_ids, asked, retention_ms)?
             {
                 Ok(Known::New) => {}
-                Ok(Known::Answered(applied)) => return Ok(Ok(applied)),
+                Ok(Known::Answered(applied)) => {
+                    let reserved = self.reserve_result(applied.txn.len());
+                    return Ok(reserved
+                        .map(|()| applied)
+                        .map_err(|error| error.outcome(Outcome::Unknown)));
+                }
                 Err(error) => return Ok(Err(error)),
             }
         }
         // After that: what was applied and is asked for again was not refused, whatever the namespace is by now.
-        let epoch = match self.admit(op, &global) {
-            Ok(epoch) => epoch,
-            Err(error) => return Ok(Err(error.outcome(Outcome::NotApplied))),
+        if let Err(error) = self.admit(op, &global) {
+            return Ok(Err(error.outcome(Outcome::NotApplied)));
+        }
+        let applied = match Kind::try_from(op.kind).map_err(|_| newer("write"))? {
+            Kind::Txn => self.txn(op, (stamp, time))?,
+            _ => Ok(self.write_key(op, global, (stamp, time))?),
         };
+        if let (Some(asked), Ok(applied)) = (asked, &applied) {
+            let ids = &mut self.state.ids;
+            ids.remember(&mut self.batch, &mut self.fresh_ids, asked, applied.clone());
+        }
+        Ok(applied)
+    }
+
+    fn write_key(
+        &mut self,
+        op: &WriteOp,
+        global: GlobalKey,
+        (stamp, time): (Timestamp, Timestamp),
+    ) -> Result<Applied, StorageError> {
+        let (kind, epoch) = (op.kind(), op.epoch);
         let stored = self.record(&global)?;
         let current = stored.as_ref().filter(|record| !record.is_expired(time));
         let existed = current.is_some();
         let current_version = current.map_or(0, |record| record.stamp.0);
         let create_revision = current.map(|record| record.create_revision);
-        let kind = Kind::try_from(op.kind).map_err(|_| newer("write"))?;
         let compares = matches!(kind, Kind::CasPut | Kind::CasDelete);
         let mut applied = Applied {
             epoch,
@@ -372,16 +397,11 @@ impl<'a> Applier<'a> {
                 ..applied
             };
         }
-        if let Some(asked) = asked {
-            self.state
-                .ids
-                .remember(&mut self.batch, &mut self.fresh_ids, asked, applied);
-        }
-        Ok(Ok(applied))
+        Ok(applied)
     }
 
-    /// Whether the write may be applied here at all; the epoch that it is applied under.
-    fn admit(&self, op: &WriteOp, global: &GlobalKey) -> Result<u64, Error> {
+    /// Checks that the write belongs to this region, mode and epoch.
+    fn admit(&self, op: &WriteOp, global: &GlobalKey) -> Result<(), Error> {
         let namespace = NamespaceId(op.namespace_id);
         let region = self.state.id();
         if !layout::covers(&self.state.descriptor, global.as_bytes())
@@ -407,7 +427,7 @@ impl<'a> Applier<'a> {
             .with("epoch", state.epoch)
             .with("state", state.mode));
         }
-        Ok(state.epoch.0)
+        Ok(())
     }
 
     /// Why nothing can be done to a namespace that the region does not hold.
@@ -435,10 +455,12 @@ impl<'a> Applier<'a> {
         if vacant.is_some_and(|range| range.contains(global.as_bytes())) {
             return Ok(None);
         }
-        let Some(stored) = self.view.get(Family::Data, global.as_bytes())? else {
-            return Ok(None);
-        };
-        Record::decode(stored).map(Some).map_err(|error| {
+        let stored = self.view.get(Family::Data, global.as_bytes())?;
+        stored.map(|stored| self.decode(stored)).transpose()
+    }
+
+    fn decode(&self, stored: Bytes) -> Result<Record, StorageError> {
+        Record::decode(stored).map_err(|error| {
             StorageError::corruption(
                 format!("record in region {}", self.state.id()),
                 error.to_string(),
@@ -661,6 +683,8 @@ mod switch;
 mod quarantine;
 
 pub mod restore;
+
+mod txn;
 
 #[cfg(test)]
 mod tests;

@@ -143,6 +143,12 @@ impl Change {
         }
     }
 
+    /// Whether one transaction made both changes.
+    pub fn shares_txn(&self, other: &Change) -> bool {
+        let is_logged_write = |it: &Change| it.kind != Kind::Expire && !it.time().eventual;
+        self.revision == other.revision && is_logged_write(self) && is_logged_write(other)
+    }
+
     /// What it costs to keep.
     pub fn bytes(&self) -> usize {
         self.pair.joined.len() + size_of::<Change>()

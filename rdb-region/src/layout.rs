@@ -268,6 +268,19 @@ pub fn covers(descriptor: &RegionDescriptor, global: &[u8]) -> bool {
     global >= &descriptor.start[..] && (descriptor.end.is_empty() || global < &descriptor.end[..])
 }
 
+/// The global keys of a range of user keys.
+pub fn global_range(namespace: NamespaceId, keys: &KeyRange) -> KeyRange {
+    let global = |key: &Bytes| GlobalKey::new(namespace, key).into_bytes();
+    KeyRange {
+        start: global(&keys.start),
+        end: keys
+            .end
+            .as_ref()
+            .map(global)
+            .or_else(|| GlobalKey::namespace_end(namespace)),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -40,6 +40,7 @@ pub mod scrub;
 pub mod session;
 pub mod state;
 pub mod switching;
+pub mod txn;
 
 pub use machine::RegionMachine;
 pub use state::{NamespaceState, RegionState, Summary};

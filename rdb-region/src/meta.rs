@@ -360,6 +360,13 @@ impl MetaState {
         Ok((row, rows))
     }
 
+    /// The mode that a namespace would get from its first write.
+    pub fn mode_of_new(&self, name: &str) -> rdb_types::Mode {
+        let declared = self.declared_by_all(name).map(|(mode, _)| mode);
+        let mode = declared.or(self.cluster.as_ref().map(|cluster| cluster.default_mode));
+        mode.and_then(convert::mode).unwrap_or_default()
+    }
+
     /// Refuses what a store of this cluster would find in a log and not know. For whoever proposes it: once it
     /// stands in the log it is too late.
     pub fn all_know(&self, wire_minor: u32, what: &str) -> Result<(), Error> {

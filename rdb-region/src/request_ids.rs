@@ -146,7 +146,7 @@ impl IdTable {
         for generation in self.remembered() {
             let key = asked.key(generation);
             let row = match fresh.get(&key) {
-                Some(row) => *row,
+                Some(row) => row.clone(),
                 None => match view.get(Family::RequestIds, &key)? {
                     Some(stored) => row(region, stored)?,
                     None => continue,

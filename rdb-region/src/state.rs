@@ -296,16 +296,20 @@ pub struct RegionState {
 /// Checkpoints of a region's strong namespaces, by the epochs in which they were taken.
 pub type StrongCheckpoints = Arc<BTreeMap<(NamespaceId, Epoch), Checkpoint>>;
 
-/// The largest stamp that was applied to a region as of a view: what it calls the present.
+/// A region's time (the largest timestamp applied) and its revision, as of a view.
 ///
 /// # Errors
-/// Reading failed, or the region's row is damaged.
-pub fn last_stamp(region: RegionId, view: &dyn View) -> Result<Timestamp, StorageError> {
+/// Reading failed, or the region's row is corrupt.
+pub fn time_and_revision(
+    region: RegionId,
+    view: &dyn View,
+) -> Result<(Timestamp, u64), StorageError> {
     let stored = view.get(Family::Region, &layout::region(region))?;
     let row = raft::RegionRow::decode(stored.unwrap_or_default());
-    row.map(|row| Timestamp(row.last_stamp)).map_err(|error| {
-        StorageError::corruption(format!("state of region {region}"), error.to_string())
-    })
+    row.map(|row| (Timestamp(row.last_stamp), row.revision))
+        .map_err(|error| {
+            StorageError::corruption(format!("state of region {region}"), error.to_string())
+        })
 }
 
 impl RegionState {

@@ -286,10 +286,11 @@ impl NoSpace {
 
 /// Whether a write makes what is stored larger. A delete that is logged does, too, by little and for a while.
 fn grows(op: &WriteOp) -> bool {
-    !matches!(
-        op.kind(),
-        write_op::Kind::Delete | write_op::Kind::CasDelete
-    )
+    match op.kind() {
+        write_op::Kind::Put | write_op::Kind::CasPut => true,
+        write_op::Kind::Delete | write_op::Kind::CasDelete => false,
+        write_op::Kind::Txn => op.txn().is_some_and(|txn| txn.ops().any(|op| op.stores())),
+    }
 }
 
 /// Tracks which writes of a request were rejected for lack of disk space. Each gets its own result,

@@ -7,7 +7,7 @@
 //!
 //! | Module | Operations |
 //! |---|---|
-//! | [`kv`] | get, put, delete, compare-and-swap, scan, watch, batch |
+//! | [`kv`] | get, put, delete, compare-and-swap, scan, watch, batch, transactions |
 //! | [`namespaces`] | create, update, delete, describe, list, replication status |
 //! | [`modes`] | show and switch consistency modes |
 //! | [`conflicts`] | list, restore and dismiss writes that lost a conflict |
@@ -39,10 +39,12 @@ mod restore;
 mod scrub;
 mod tokens;
 
+pub(crate) use crate::router::KeyMark;
 pub use context::{Caller, RequestContext};
 pub(crate) use context::{Credentials, MAX_TIMEOUT, require_tls};
 pub use error::{ApiError, ApiResult, ApiStream};
 pub(crate) use health::Health;
+pub(crate) use kv::{Expiry, Snapshot, Write};
 
 use crate::config::{Config, LiveConfig};
 use crate::namespace::Namespaces;
@@ -57,6 +59,7 @@ use operation::{Call, Operation};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, StoreId};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use tokio::time::Instant;
 
 /// The operations of one store.
@@ -72,6 +75,8 @@ pub struct Api {
     health: Health,
     access: Arc<Access>,
     quotas: kv::Quotas,
+    /// The counter in the request ids that this store makes. It starts at a random number.
+    next_request: AtomicU64,
 }
 
 impl Api {
@@ -85,6 +90,7 @@ impl Api {
         let api = Arc::new(Api {
             access,
             quotas: kv::Quotas::default(),
+            next_request: AtomicU64::new(rand::random()),
             store_id: core.me(),
             config: core.config().clone(),
             router: core.router(),

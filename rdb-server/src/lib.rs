@@ -9,7 +9,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | [`server`], [`service_manager`] | listeners, start-up and shutdown; systemd notifications |
-//! | `raft_service`, `frontend` | gRPC and HTTP: decode, call the API, encode |
+//! | `raft_service`, `frontend` | gRPC, HTTP and Redis: decode, call the API, encode |
 //! | `api` | every operation once, with validation, admission and request metrics |
 //! | `store` | assembles a store without its listeners and runs its background tasks |
 //! | `telemetry` | metrics and logs |
@@ -45,6 +45,12 @@ pub mod cluster;
 pub mod peer;
 #[doc(hidden)]
 pub mod store;
+
+/// The JSON form of transactions, for `flaredb txn`.
+#[doc(hidden)]
+pub mod txn_json {
+    pub use crate::frontend::http::types::txn::{parse, render};
+}
 
 // The embedding interface names types from these modules.
 pub use rdb_raft::transport;

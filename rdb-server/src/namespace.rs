@@ -238,7 +238,7 @@ impl Namespaces {
         }
         if !(stores(Mode::Strong) && stores(Mode::Eventual)) {
             let tables = self.refresh(deadline).await?;
-            let cluster = tables.cluster.as_ref().ok_or_else(meta::not_initialised)?;
+            tables.cluster.as_ref().ok_or_else(meta::not_initialised)?;
             if let Some(row) = tables.namespace(name) {
                 return Ok(Lookup::Found(row.clone()));
             }
@@ -246,8 +246,7 @@ impl Namespaces {
             if was_deleted {
                 return Err(meta::not_found(name));
             }
-            let declared = tables.declared_by_all(name).map(|(mode, _)| mode);
-            let mode = convert::mode(declared.unwrap_or(cluster.default_mode)).unwrap_or_default();
+            let mode = tables.mode_of_new(name);
             if !stores(mode) {
                 return Ok(Lookup::Absent(mode));
             }

@@ -76,6 +76,7 @@ pub(crate) fn name_warning(tls: &Tls, address: &str) -> Option<String> {
 pub(crate) fn is_exposed(config: &Config) -> bool {
     [config.store.addr, config.store.http_addr]
         .iter()
+        .chain(&config.resp.addr)
         .any(|addr| !addr.ip().to_canonical().is_loopback())
 }
 

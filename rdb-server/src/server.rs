@@ -99,6 +99,7 @@ impl StoreOptions {
 pub struct Store {
     addr: SocketAddr,
     http_addr: SocketAddr,
+    resp_addr: Option<SocketAddr>,
     front_ends: Arc<FrontEnds>,
     life: JoinHandle<()>,
     tasks: JoinSet<()>,
@@ -142,6 +143,12 @@ impl Store {
         let (http_listener, probe_listener) =
             duplicate(http_listener).map_err(|error| StartError::Disk(error.to_string()))?;
 
+        let resp_listener = match config.resp.addr {
+            Some(addr) => Some(listen(addr, "resp.addr", "resp-addr").await?),
+            None => None,
+        };
+        let resp_addr = resp_listener.as_ref().and_then(|it| it.local_addr().ok());
+
         // Before the data directory is created.
         crate::security::load(&config).map_err(StartError::Disk)?;
         let disk = open_disk(&config, on_fatal)?;
@@ -176,12 +183,16 @@ impl Store {
             stop.clone(),
         );
         tasks.spawn(served);
+        if let Some(listener) = resp_listener {
+            tasks.spawn(front_ends.serve_resp(listener, stop.clone()));
+        }
         let (fatal, life) = (front_ends.core().failure(), front_ends.core().start());
         let cluster = front_ends.core().config().load().cluster.name.clone();
-        tracing::info!(store = front_ends.core().me().get(), %addr, %http_addr, cluster, "listening");
+        tracing::info!(store = front_ends.core().me().get(), %addr, %http_addr, resp_addr = resp_addr.map(tracing::field::display), cluster, "listening");
         Ok(Store {
             addr,
             http_addr,
+            resp_addr,
             front_ends,
             life,
             tasks,
@@ -199,6 +210,11 @@ impl Store {
     /// The HTTP address.
     pub fn http_addr(&self) -> SocketAddr {
         self.http_addr
+    }
+
+    /// The address of the Redis protocol, if it is on.
+    pub fn resp_addr(&self) -> Option<SocketAddr> {
+        self.resp_addr
     }
 
     /// Whether requests can be served.

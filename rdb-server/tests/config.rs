@@ -115,6 +115,9 @@ const ALL_KEYS: &[&str] = &[
     "auth.max_grant_age",
     "audit.file",
     "http.allowed_hosts",
+    "resp.addr",
+    "resp.databases",
+    "resp.script_timeout",
     "log.level",
     "log.format",
 ];
@@ -252,6 +255,11 @@ file = "/logs/audit.log"
 
 [http]
 allowed_hosts = ["db2.example", "::1"]
+
+[resp]
+addr = "127.0.0.1:6380"
+databases = ["1=cart"]
+script_timeout = "2s"
 
 [log]
 level = "warn,rdb_server::raft=debug"

@@ -15,6 +15,8 @@ mod fuzz;
 mod matrix;
 #[path = "test_security/quotas.rs"]
 mod quotas;
+#[path = "test_security/redis.rs"]
+mod redis;
 mod support;
 #[path = "test_security/tls.rs"]
 mod tls;

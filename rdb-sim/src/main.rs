@@ -157,6 +157,9 @@ struct Size {
     /// Add, remove and replace stores during the run.
     #[arg(long)]
     members: bool,
+    /// Also make bank transfers in transactions.
+    #[arg(long)]
+    bank: bool,
 }
 
 impl Size {
@@ -169,6 +172,7 @@ impl Size {
             bug: self.bug,
             stores: self.stores,
             members: self.members || self.bug.is_some_and(Bug::is_about_members),
+            bank: self.bank || self.bug.is_some_and(Bug::is_about_transactions),
             fault_s: self.seconds,
             rate: self.rate,
             ..usual
@@ -498,6 +502,7 @@ fn name(bug: Bug) -> String {
 fn one_bug(seeds: u64, bug: Bug, first: Option<u64>, size: &Size) -> std::io::Result<ExitCode> {
     let size = &Size {
         members: bug.is_about_members(),
+        bank: bug.is_about_transactions(),
         ..*size
     };
     let base = RunOptions {
@@ -539,7 +544,13 @@ fn one_bug(seeds: u64, bug: Bug, first: Option<u64>, size: &Size) -> std::io::Re
                 "none",
                 report.seed,
                 size.seconds,
-                if size.members { " --members" } else { "" }
+                if size.members {
+                    " --members"
+                } else if size.bank {
+                    " --bank"
+                } else {
+                    ""
+                }
             );
         }
         Some(report) => {
@@ -581,6 +592,9 @@ fn again(seed: u64, without: &BTreeSet<usize>, size: &Size) -> String {
     }
     if size.members {
         command.push_str(" --members");
+    }
+    if size.bank {
+        command.push_str(" --bank");
     }
     if size.strong {
         command.push_str(" --strong");

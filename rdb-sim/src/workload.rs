@@ -6,6 +6,8 @@
 //! Every written value is a unique number. A version therefore identifies one value, and a version mismatch means
 //! that the register held a different value.
 
+mod bank;
+
 use crate::client_network::{CallError, ClientNetwork, Operation};
 use crate::invariants::{
     Findings, answered_once, freshness, honest_refusals, in_time, nothing_lost,
@@ -69,6 +71,8 @@ pub struct Tally {
     pub acknowledged: u64,
     /// Writes whose outcome is not known.
     pub unknown: u64,
+    /// Bank transfers that were acknowledged.
+    pub transfers: u64,
     /// Reads that were answered.
     pub read: u64,
     /// Refusals, by reason.

@@ -44,6 +44,8 @@ use tokio::time::{Instant, sleep_until};
 const OBSERVE_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a store stays down that ended by itself.
 const RESTART: Duration = Duration::from_millis(500);
+/// Clients that make bank transfers.
+const TELLERS: u64 = 4;
 /// Faults begin when the cluster has had time to form.
 const FIRST_FAULT_MS: u64 = 2_000;
 
@@ -62,6 +64,8 @@ pub struct RunOptions {
     pub stores: u64,
     /// Whether stores join and leave.
     pub members: bool,
+    /// Whether clients also make bank transfers in transactions.
+    pub bank: bool,
     /// Clients.
     pub clients: u64,
     /// Operations a second, of all clients together, if answers took no time.
@@ -88,6 +92,7 @@ impl RunOptions {
             without: BTreeSet::new(),
             stores: 3,
             members: false,
+            bank: false,
             clients: 8,
             rate: 200,
             only_writes: false,
@@ -315,6 +320,15 @@ impl World {
                 true => clients.spawn(client.only_write(until, pace)),
                 false => clients.spawn(client.run(until, pace)),
             };
+        }
+        for number in (0..TELLERS).filter(|_| self.options.bank) {
+            let client = Client::new(
+                self.options.clients + number,
+                self.options.seed,
+                self.door.clone(),
+                self.ledger.clone(),
+            );
+            clients.spawn(client.transfer(until));
         }
         let (count, rate) = self.options.eventual;
         let pace = Duration::from_secs(count) / (rate.max(1) as u32);

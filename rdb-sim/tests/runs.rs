@@ -71,6 +71,17 @@ fn invariants_hold_with_three_stores_and_with_five() {
 }
 
 #[test]
+fn the_bank_balances_under_faults() {
+    let report = run(&RunOptions {
+        bank: true,
+        ..short(21)
+    })
+    .unwrap();
+    held(&report);
+    assert!(report.tally.transfers > 100, "{:?}", report.tally);
+}
+
+#[test]
 fn speed_is_measured_at_the_rate_that_it_names() {
     let options = RunOptions {
         fault_s: 8,

@@ -13,6 +13,8 @@ pub mod bank;
 mod history;
 pub mod registers;
 pub mod switching;
+pub mod teller;
+pub mod transfers;
 mod worker;
 
 use crate::Error;

@@ -60,7 +60,7 @@ pub(crate) struct Material {
     pub(crate) pem: Pem,
     pub(crate) client: Arc<ClientConfig>,
     /// For gRPC and for HTTP. A client has none.
-    pub(crate) servers: Option<[Arc<ServerConfig>; 2]>,
+    pub(crate) servers: Option<[Arc<ServerConfig>; 3]>,
     verifier: Arc<dyn ClientCertVerifier>,
     leaf: Option<CertificateDer<'static>>,
     pub(crate) expiry: Expiry,
@@ -147,14 +147,16 @@ impl Material {
             .map_err(unsupported)?
             .with_client_cert_verifier(material.verifier.clone());
         let server = server.with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
-        material.servers = Some([&["h2"][..], &["http/1.1", "http/1.0"]].map(|protocols| {
-            let mut server = server.clone();
-            server.alpn_protocols = protocols
-                .iter()
-                .map(|name| name.as_bytes().to_vec())
-                .collect();
-            Arc::new(server)
-        }));
+        material.servers = Some(
+            [&["h2"][..], &["http/1.1", "http/1.0"], &[]].map(|protocols| {
+                let mut server = server.clone();
+                server.alpn_protocols = protocols
+                    .iter()
+                    .map(|name| name.as_bytes().to_vec())
+                    .collect();
+                Arc::new(server)
+            }),
+        );
         Ok(material)
     }
 

@@ -33,6 +33,8 @@ pub enum Protocol {
     Grpc,
     /// HTTP/1.
     Http,
+    /// The Redis protocol.
+    Resp,
 }
 
 /// The other end of an accepted connection.

@@ -1,39 +1,70 @@
-//! `flaredb del KEY`
+//! `flaredb del KEY` and `flaredb del --prefix PREFIX`
 
-use super::put::request_id;
+use super::put::RequestId;
 use super::receipt;
 use crate::args::Shared;
 use crate::exit::Error;
 use crate::output::{Item, Output};
-use crate::text::Key;
+use crate::text;
 use clap::Args;
-use clap::builder::NonEmptyStringValueParser;
-use rdb_client::WriteOptions;
 use serde_json::json;
 use std::process::ExitCode;
 
 /// Arguments of `del`.
 #[derive(Args, Debug)]
 pub(crate) struct Del {
+    /// The key
+    #[arg(required_unless_present = "prefix")]
+    key: Option<String>,
+    /// Delete all keys with this prefix. A strong namespace deletes up to 5,000 atomically; an
+    /// eventual one deletes those that the store sees
+    #[arg(long, conflicts_with_all = ["key", "request_id"])]
+    prefix: Option<String>,
+    /// Decode KEY or PREFIX from base64
+    #[arg(long)]
+    base64_key: bool,
     #[command(flatten)]
-    key: Key,
-    /// Idempotency key of at most 64 bytes; retries within request_id_retention (15m) apply the
-    /// write once
-    #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
-    request_id: Option<String>,
+    id: RequestId,
 }
 
 impl Del {
     pub(crate) async fn run(&self, shared: &Shared) -> Result<ExitCode, Error> {
-        let request_id = Some(request_id(self.request_id.as_deref()));
-        let options = WriteOptions {
-            request_id,
-            request_id_is_new: self.request_id.is_none(),
-            ..WriteOptions::default()
+        let Some(prefix) = &self.prefix else {
+            return self.delete_key(shared).await;
         };
-        let answer = shared
-            .client()?
-            .delete(&shared.namespace, self.key.bytes()?, options)
+        let prefix = text::argument("PREFIX", prefix, self.base64_key)?;
+        let deleted = shared
+            .bulk_client()?
+            .delete_prefix(&shared.namespace, prefix)
+            .await;
+        let deleted = deleted.map_err(|mut error| {
+            // One request's id does not repeat the command.
+            error.request_id = None;
+            error.message = format!(
+                "{} (keys deleted before this error stay deleted)",
+                error.message
+            );
+            error
+        })?;
+        let mut out = Output::one(shared.output, &["DELETED"]);
+        out.add(Item {
+            row: vec![deleted.to_string()],
+            json: json!({ "deleted": deleted.to_string() }),
+            raw: deleted.to_string().into_bytes(),
+        })?;
+        out.end()?;
+        Ok(ExitCode::SUCCESS)
+    }
+
+    async fn delete_key(&self, shared: &Shared) -> Result<ExitCode, Error> {
+        let client = shared.client()?;
+        let key = text::argument(
+            "KEY",
+            self.key.as_deref().unwrap_or_default(),
+            self.base64_key,
+        )?;
+        let answer = client
+            .delete(&shared.namespace, key, self.id.options())
             .await?;
         let version = answer.version.to_string();
         let mut out = Output::one(shared.output, &["EXISTED", "VERSION"]);

@@ -10,6 +10,8 @@ pub(crate) mod del;
 pub(crate) mod export;
 pub(crate) mod get;
 pub(crate) mod import;
+pub(crate) mod incr;
+pub(crate) mod lock;
 pub(crate) mod log_level;
 pub(crate) mod man;
 pub(crate) mod member;
@@ -21,6 +23,7 @@ pub(crate) mod scan;
 pub(crate) mod status;
 pub(crate) mod token;
 pub(crate) mod top;
+pub(crate) mod txn;
 mod value;
 pub(crate) mod verify;
 pub(crate) mod watch;
@@ -36,6 +39,9 @@ pub(crate) async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::Put(put) => put.run(&shared).await,
         Command::Del(del) => del.run(&shared).await,
         Command::Cas(cas) => cas.run(&shared).await,
+        Command::Incr(incr) => incr.run(&shared).await,
+        Command::Txn(txn) => txn.run(&shared).await,
+        Command::Lock(lock) => lock.run(&shared).await,
         Command::Scan(scan) => scan.run(&shared).await,
         Command::Watch(watch) => watch.run(&shared).await,
         Command::Ns(ns) => ns.run(&shared).await,

@@ -6,10 +6,9 @@ use crate::args::{Shared, duration};
 use crate::exit::Error;
 use crate::output::{Item, Output};
 use crate::text::Key;
-use bytes::Bytes;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use rdb_client::PutOptions;
+use rdb_client::{PutOptions, WriteOptions};
 use serde_json::json;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -32,6 +31,13 @@ pub(crate) struct WriteArgs {
     /// Time to live of the key: 30s, 15m, 7d
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
     ttl: Option<Duration>,
+    #[command(flatten)]
+    id: RequestId,
+}
+
+/// The request id of a write.
+#[derive(Args, Debug)]
+pub(crate) struct RequestId {
     /// Idempotency key of at most 64 bytes; retries within request_id_retention (15m) apply the
     /// write once
     #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
@@ -40,22 +46,32 @@ pub(crate) struct WriteArgs {
 
 impl WriteArgs {
     pub(super) fn options(&self) -> PutOptions {
-        let request_id = Some(request_id(self.request_id.as_deref()));
+        let WriteOptions {
+            request_id,
+            request_id_is_new,
+            ..
+        } = self.id.options();
         PutOptions {
             ttl: self.ttl,
             request_id,
-            request_id_is_new: self.request_id.is_none(),
+            request_id_is_new,
             ..PutOptions::default()
         }
     }
 }
 
-/// The caller's id, or a fresh one that can be typed: where the outcome is unknown the command says how
-/// to run it again (see `exit.rs`).
-pub(super) fn request_id(given: Option<&str>) -> Bytes {
-    match given {
-        Some(id) => Bytes::copy_from_slice(id.as_bytes()),
-        None => Uuid::now_v7().to_string().into(),
+impl RequestId {
+    /// Uses the caller's id, or a fresh one that can be typed: after an unknown outcome, `exit.rs` prints it.
+    pub(super) fn options(&self) -> WriteOptions {
+        let id = self
+            .request_id
+            .clone()
+            .unwrap_or_else(|| Uuid::now_v7().to_string());
+        WriteOptions {
+            request_id: Some(id.into()),
+            request_id_is_new: self.request_id.is_none(),
+            ..WriteOptions::default()
+        }
     }
 }
 

@@ -20,6 +20,20 @@ pub(crate) struct ValueArg {
 }
 
 impl ValueArg {
+    /// The contents of a file, or of standard input for `-`.
+    pub(crate) fn of_path(path: &Path) -> ValueArg {
+        match path == Path::new("-") {
+            true => ValueArg {
+                value: Some("-".to_owned()),
+                file: None,
+            },
+            false => ValueArg {
+                value: None,
+                file: Some(path.to_owned()),
+            },
+        }
+    }
+
     pub(crate) async fn read(&self) -> Result<Bytes, Error> {
         match (&self.file, self.value.as_deref()) {
             (Some(path), _) => {

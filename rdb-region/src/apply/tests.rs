@@ -532,3 +532,4 @@ proptest! {
 
 mod restore;
 mod switch;
+mod txn;

@@ -278,7 +278,7 @@ impl<'a> EventualApplier<'a> {
         let deletion = match Kind::try_from(op.kind) {
             Ok(Kind::Put) => false,
             Ok(Kind::Delete) => true,
-            Ok(Kind::CasPut | Kind::CasDelete) | Err(_) => {
+            Ok(Kind::CasPut | Kind::CasDelete | Kind::Txn) | Err(_) => {
                 return Ok(Err(Error::new(
                     Reason::WrongMode,
                     "compare-and-swap needs a strong namespace",
@@ -303,13 +303,13 @@ impl<'a> EventualApplier<'a> {
         let existed = current
             .as_ref()
             .is_some_and(|record| state.is_live(record) && !record.is_expired(stamp));
-        let expires_at_ms = match u64::try_from(op.ttl_ms) {
-            Ok(ttl_ms) if ttl_ms > 0 && !deletion => {
-                // What expires by then is dead here already, if this store's clock was ahead once.
-                let from_ms = stamp.unix_ms().max(now_ms).max(state.expired_through_ms);
-                from_ms.saturating_add(ttl_ms)
-            }
-            _ => 0,
+        // What expires by then is dead here already, if this store's clock was ahead once.
+        let from_ms = stamp.unix_ms().max(now_ms).max(state.expired_through_ms);
+        let expires_at_ms = match (op.ttl_ms, op.expires_at_ms) {
+            _ if deletion => 0,
+            (1.., _) => from_ms.saturating_add(op.ttl_ms.unsigned_abs()),
+            (_, 0) => 0,
+            (_, at_ms) => at_ms.max(from_ms + 1),
         };
         // It replaces what stands here, also what came ahead of its number, by a copy.
         let mut seen = state.vector.clone();
@@ -359,7 +359,7 @@ impl<'a> EventualApplier<'a> {
         let applied = answer(&entry);
         if let Some(asked) = asked {
             self.ids
-                .remember(&mut self.batch, &mut self.fresh_ids, asked, applied);
+                .remember(&mut self.batch, &mut self.fresh_ids, asked, applied.clone());
         }
         Ok(Ok(applied))
     }
@@ -712,7 +712,6 @@ fn answer(entry: &OriginEntry) -> Applied {
         revision: 0,
         epoch: entry.epoch,
         existed: entry.existed,
-        swapped: false,
-        replayed: false,
+        ..Applied::default()
     }
 }

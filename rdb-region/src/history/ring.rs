@@ -6,6 +6,7 @@
 //!
 //! - Retained changes are contiguous up to the newest. [`Evicted`] covers all others.
 //! - A cursor never silently passes a mode switch or a snapshot install.
+//! - A cursor never stops within a revision.
 //! - A cursor never passes a batch that is held for its sync.
 
 use super::position::{Evicted, Position};
@@ -343,10 +344,14 @@ impl Ring {
         let skipped = usize::try_from(cursor.next - self.first).unwrap_or(usize::MAX);
         let mut piece = ChangeBatch::default();
         let mut bytes = 0;
-        for change in self.changes.iter().skip(skipped).take(SCAN_LIMIT) {
-            if cursor.next >= end || bytes >= PIECE_BYTES {
+        let mut previous = None;
+        for (scanned, change) in self.changes.iter().skip(skipped).enumerate() {
+            let is_full = scanned >= SCAN_LIMIT || bytes >= PIECE_BYTES;
+            let is_same_txn = previous.is_some_and(|previous| change.shares_txn(previous));
+            if cursor.next >= end || (is_full && !is_same_txn) {
                 break;
             }
+            previous = Some(change);
             let number = cursor.next;
             cursor.next += 1;
             // In an eventual time what is applied from now on is told, also where the client heard of it from

@@ -21,6 +21,8 @@ pub enum Caller {
     Grpc,
     /// A client of the HTTP port.
     Http,
+    /// A client of the Redis port.
+    Resp,
     /// Code in the same process, such as the simulator. It needs no token.
     Local,
 }
@@ -41,6 +43,14 @@ impl Credentials {
         Credentials {
             origin,
             secret_hash,
+        }
+    }
+
+    /// The same connection with this token.
+    pub(crate) fn with_secret(&self, secret: &[u8]) -> Credentials {
+        Credentials {
+            origin: self.origin.clone(),
+            secret_hash: Some(crate::security::hash(secret)),
         }
     }
 

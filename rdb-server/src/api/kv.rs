@@ -2,23 +2,28 @@
 //!
 //! Each operation is admitted, validated ([`validate`]), passed to the router and counted in the
 //! request metrics. A single-key operation runs as a [`group`] of one, so it shares its code with
-//! the [`batch`] stream.
+//! the [`batch`] stream and with [`txn`]. [`retrying`] and [`snapshot`] serve clients that cannot retry safely.
 
 mod batch;
 mod group;
 mod quota;
+mod retrying;
+mod snapshot;
+mod txn;
 mod validate;
 
 pub(super) use quota::Quotas;
+pub(crate) use retrying::{Expiry, Write};
+pub(crate) use snapshot::Snapshot;
 
 use super::operation::name_of;
-use super::{Api, ApiError, ApiResult, ApiStream, Call, Operation, Principal, RequestContext};
+use super::{Api, ApiError, ApiResult, ApiStream, Operation, Principal, RequestContext};
 use crate::telemetry::metrics::{Streamed, Timed};
 use futures::stream::{self, StreamExt};
-use group::{Group, OpResult, call_of};
+use group::{Done, Group, OpResult, call_of};
 use rdb_proto::kv::{self, batch_request::Op, batch_response::Result as Response};
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::{Keys, Level, Reason};
+use rdb_types::{Level, Reason};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -173,13 +178,7 @@ impl Api {
             request.end.clone(),
             request.prefix.clone(),
         );
-        let call = match (&*prefix, &*start, &*end) {
-            ([], [_, ..], _) | ([], _, [_, ..]) => Call {
-                keys: Keys::Range(&start, &end),
-                ..Operation::Scan.on(name)
-            },
-            _ => Operation::Scan.on(name).prefix(&prefix),
-        };
+        let call = Operation::Scan.on(name).range(&prefix, &start, &end);
         let open = |deadline| async move {
             let spec = self.validate_scan(request, page_timeout)?;
             self.check_rate(name)?;
@@ -274,7 +273,7 @@ impl Api {
                 .await
                 .pop()
             {
-                Some((_, result)) => result,
+                Some((_, result)) => result.map(Done::into_response),
                 None => Err(ApiError::idempotent(Error::new(
                     Reason::NotReady,
                     "no response",

@@ -51,6 +51,9 @@ operations! {
     Scan: Need::Keys(Read);
     Watch: Need::Keys(Read);
     Batch: Need::AnyToken;
+    Txn: Need::AnyGrant;
+    Connect: Need::AnyToken;
+    UseNamespace: Need::AnyGrant;
     CreateNamespace: Need::Keys(Admin), audited;
     UpdateNamespace: Need::Keys(Admin), audited;
     DeleteNamespace: Need::Keys(Admin), audited;
@@ -135,6 +138,17 @@ impl<'a> Call<'a> {
         }
     }
 
+    /// Narrows the call to the keys with a prefix, or else to those from `start` to `end`.
+    pub(super) fn range(self, prefix: &'a [u8], start: &'a [u8], end: &'a [u8]) -> Self {
+        match (prefix, start, end) {
+            ([], [_, ..], _) | ([], _, [_, ..]) => Call {
+                keys: Keys::Range(start, end),
+                ..self
+            },
+            _ => self.prefix(prefix),
+        }
+    }
+
     pub(super) fn detail(self, detail: String) -> Self {
         Call {
             detail: Some(detail),
@@ -170,7 +184,14 @@ impl Operation {
     pub(super) fn accesses_keys(self) -> bool {
         matches!(
             self,
-            Self::Get | Self::Put | Self::Delete | Self::CompareAndSwap | Self::Scan | Self::Watch
+            Self::Get
+                | Self::Put
+                | Self::Delete
+                | Self::CompareAndSwap
+                | Self::Scan
+                | Self::Watch
+                | Self::Txn
+                | Self::UseNamespace
         )
     }
 
@@ -194,6 +215,7 @@ impl Operation {
             Self::Put
                 | Self::Delete
                 | Self::CompareAndSwap
+                | Self::Txn
                 | Self::DeleteNamespace
                 | Self::RestoreConflict
                 | Self::DismissConflicts

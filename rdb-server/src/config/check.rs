@@ -130,6 +130,21 @@ fn sizes(builder: &mut Builder) {
 
 fn listening(builder: &mut Builder) {
     let (addr, http) = (builder.config.store.addr, builder.config.store.http_addr);
+    for (key, taken) in [("store.addr", addr), ("store.http_addr", http)] {
+        if let Some(resp) = builder
+            .config
+            .resp
+            .addr
+            .filter(|resp| overlap(*resp, taken))
+            && sound(builder, &["resp.addr", key])
+        {
+            add(
+                builder,
+                "resp.addr",
+                format!("{resp} is taken by {key} ({taken}): give each its own port"),
+            );
+        }
+    }
     let (place, other) = blame(builder, "store.http_addr", "store.addr");
     if overlap(addr, http) && sound(builder, &[place, other]) {
         let (mine, theirs) = if place == "store.addr" {

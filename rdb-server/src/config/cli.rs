@@ -190,6 +190,16 @@ pub struct Cli {
     #[arg(long, value_name = "HOST,...", help_heading = "Security")]
     pub allowed_hosts: Option<String>,
 
+    /// Serve the Redis protocol on this address, such as 127.0.0.1:6379 [default: off]
+    #[arg(long, value_name = "ADDR", help_heading = "Redis protocol")]
+    pub resp_addr: Option<String>,
+    /// Map a database number to a namespace, such as 1=cart; repeatable. 0 is `default` unless mapped
+    #[arg(long, value_name = "NUMBER=NAMESPACE", help_heading = "Redis protocol")]
+    pub resp_db: Vec<String>,
+    /// How long a Lua script may run [default: 1s]
+    #[arg(long, value_name = "DURATION", help_heading = "Redis protocol")]
+    pub script_timeout: Option<String>,
+
     /// off, error, warn, info, debug or trace, with optional comma-separated target=level filters
     /// [default: info]
     #[arg(long, value_name = "LEVEL", help_heading = "Log")]
@@ -235,7 +245,7 @@ Example:
 impl Cli {
     /// Each flag that stands for one key: flag, section, key, and what was given.
     #[rustfmt::skip]
-    pub(crate) fn single_flags(&self) -> [(&'static str, &'static str, &'static str, Option<&str>); 44] {
+    pub(crate) fn single_flags(&self) -> [(&'static str, &'static str, &'static str, Option<&str>); 46] {
         [
             ("--store-id", "store", "id", self.store_id.as_deref()),
             ("--addr", "store", "addr", self.addr.as_deref()),
@@ -255,6 +265,8 @@ impl Cli {
             ("--max-grant-age", "auth", "max_grant_age", self.max_grant_age.as_deref()),
             ("--audit-file", "audit", "file", self.audit_file.as_deref()),
             ("--allowed-hosts", "http", "allowed_hosts", self.allowed_hosts.as_deref()),
+            ("--resp-addr", "resp", "addr", self.resp_addr.as_deref()),
+            ("--script-timeout", "resp", "script_timeout", self.script_timeout.as_deref()),
             ("--default-mode", "consistency", "default_mode", self.default_mode.as_deref()),
             ("--quorum-timeout", "consistency", "quorum_timeout", self.quorum_timeout.as_deref()),
             ("--request-timeout", "consistency", "request_timeout", self.request_timeout.as_deref()),
@@ -313,6 +325,13 @@ impl Cli {
                 Target::Key(row),
                 Value::List(splits),
                 Origin::Flag("--bootstrap-split".to_owned()),
+            );
+        }
+        if let (false, Some(row)) = (self.resp_db.is_empty(), keys::find("resp", "databases")) {
+            layer.set(
+                Target::Key(row),
+                Value::Bare(self.resp_db.join(",")),
+                Origin::Flag("--resp-db".to_owned()),
             );
         }
         for entry in &self.namespace_mode {

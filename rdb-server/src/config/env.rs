@@ -18,7 +18,8 @@ pub(crate) const PREFIX: &str = "FLAREDB_";
 /// Names the configuration file, as `--config` does.
 pub(crate) const CONFIG_FILE: &str = "FLAREDB_CONFIG";
 /// What `flaredb` reads.
-const CLIENT_VARIABLES: [&str; 5] = [
+const CLIENT_VARIABLES: [&str; 6] = [
+    "FLAREDB_FENCING_TOKEN",
     "FLAREDB_ENDPOINTS",
     "FLAREDB_CLUSTER_ID",
     "FLAREDB_TLS_CA",

@@ -78,6 +78,9 @@ pub(crate) fn resolve(builder: &mut Builder, host: &dyn Host) {
     if let Some((_, addr)) = listen_addr(builder, "store.http_addr", host) {
         builder.config.store.http_addr = addr;
     }
+    if let Some((_, addr)) = listen_addr(builder, "resp.addr", host) {
+        builder.config.resp.addr = Some(addr);
+    }
     let named = listen_addr(builder, "store.addr", host);
     if let Some((_, addr)) = named {
         builder.config.store.addr = addr;

@@ -5,6 +5,7 @@
 //!
 //! Mark a row [`Reload::Live`] only if the server reads the value again on each use.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -51,7 +52,7 @@ pub(crate) const NAMESPACES: &str = "namespaces";
 /// The key of `[cluster]` that holds one entry per store.
 pub(crate) const PEERS: &str = "peers";
 /// All sections.
-pub(crate) const SECTIONS: [&str; 12] = [
+pub(crate) const SECTIONS: [&str; 13] = [
     "store",
     "cluster",
     "consistency",
@@ -63,6 +64,7 @@ pub(crate) const SECTIONS: [&str; 12] = [
     "auth",
     "audit",
     "http",
+    "resp",
     "log",
 ];
 
@@ -295,6 +297,19 @@ pub(crate) static KEYS: &[Key<Config>] = &[
     key!(auth.max_grant_age, Live, max_grant_age, duration),
     key!(audit.file, Restart, optional_file, file),
     key!(http.allowed_hosts, Live, Value::hosts, list),
+    key!(
+        resp.addr,
+        Restart,
+        |v: &Value| v.socket_addr().map(Some),
+        optional_text
+    ),
+    key!(resp.databases, Live, Value::databases, databases),
+    key!(
+        resp.script_timeout,
+        Live,
+        |v: &Value| v.duration(MS..=MINUTE),
+        duration
+    ),
     key!(log.level, Live, Value::log_level, text),
     key!(
         log.format,
@@ -390,6 +405,14 @@ fn text(value: &impl Display) -> Option<String> {
 
 fn path(value: &Path) -> Option<String> {
     text(&value.display())
+}
+
+fn databases(value: &BTreeMap<u32, String>) -> Option<String> {
+    list(&Vec::from_iter(
+        value
+            .iter()
+            .map(|(number, name)| format!("{number}={name}")),
+    ))
 }
 
 fn optional_file(value: &Value) -> Result<Option<PathBuf>, Problem> {

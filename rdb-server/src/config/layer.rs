@@ -12,7 +12,7 @@ use super::schema::{Config, NamespaceConfig};
 use super::value::Value;
 
 /// The keys that accept a host name in place of an IP address.
-const LISTEN_KEYS: [&str; 2] = ["store.addr", "store.http_addr"];
+const LISTEN_KEYS: [&str; 3] = ["store.addr", "store.http_addr", "resp.addr"];
 
 /// What a setting is aimed at.
 pub(crate) enum Target {

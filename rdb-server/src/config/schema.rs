@@ -37,6 +37,8 @@ pub struct Config {
     pub audit: AuditConfig,
     /// The HTTP port.
     pub http: HttpConfig,
+    /// The Redis port.
+    pub resp: RespConfig,
     /// What is logged, and how.
     pub log: LogConfig,
 }
@@ -214,6 +216,27 @@ pub struct AuditConfig {
 pub struct HttpConfig {
     /// If not empty, the only names that a request's `Host` may have.
     pub allowed_hosts: Vec<String>,
+}
+
+/// `[resp]`
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RespConfig {
+    /// Where to serve the Redis protocol; `None` for nowhere.
+    pub addr: Option<SocketAddr>,
+    /// The namespaces of database numbers. 0 is `default` unless it is listed.
+    pub databases: BTreeMap<u32, String>,
+    /// How long a Lua script may run.
+    pub script_timeout: Duration,
+}
+
+impl Default for RespConfig {
+    fn default() -> RespConfig {
+        RespConfig {
+            addr: None,
+            databases: BTreeMap::new(),
+            script_timeout: Duration::from_secs(1),
+        }
+    }
 }
 
 /// `[log]`

@@ -219,6 +219,29 @@ impl Value {
         self.as_text(EXPECTED)?.split(',').map(host).collect()
     }
 
+    /// Pairs such as `1=cart`: an array, or text that separates them by commas.
+    pub(crate) fn databases(&self) -> Read<std::collections::BTreeMap<u32, String>> {
+        const EXPECTED: &str = "a new database number and a namespace, such as 1=cart";
+        let items = match self {
+            Self::List(items) => items.as_slice(),
+            one => std::slice::from_ref(one),
+        };
+        let mut databases = std::collections::BTreeMap::new();
+        for item in items {
+            for text in item.as_text(EXPECTED)?.split(',') {
+                let pair = text.split_once('=').and_then(|(number, name)| {
+                    let name = rdb_types::NamespaceName::parse(name.trim()).ok()?;
+                    Some((number.trim().parse().ok()?, name.to_string()))
+                });
+                let (number, name) = pair.ok_or_else(|| bad(text, EXPECTED))?;
+                if databases.insert(number, name).is_some() {
+                    return Err(bad(text, EXPECTED));
+                }
+            }
+        }
+        Ok(databases)
+    }
+
     /// Addresses: an array, or text that separates them by commas.
     pub(crate) fn host_ports(&self) -> Read<Vec<String>> {
         match self {

@@ -4,7 +4,7 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | [`kv`], [`scan`], [`namespaces`], [`modes`], [`conflicts`], [`cluster`], [`members`] | the `/v1` handlers |
+//! | [`kv`], [`scan`], [`txn`], [`namespaces`], [`modes`], [`conflicts`], [`cluster`], [`members`] | the `/v1` handlers |
 //! | [`probes`], [`openapi`] | health, metrics and API documentation |
 //! | [`request`], [`query`], [`json`], [`encoding`] | request parsing |
 //! | [`preconditions`], [`etag`] | conditional requests |
@@ -33,7 +33,8 @@ mod problem;
 mod query;
 mod request;
 mod scan;
-mod types;
+mod txn;
+pub(crate) mod types;
 
 pub(crate) use listener::serve;
 pub use listener::{IDLE_TIMEOUT, MAX_CONNECTIONS};
@@ -53,6 +54,7 @@ pub(crate) fn routes(api: Arc<Api>) -> Router {
     let key = || get(kv::get).put(kv::put).delete(kv::delete);
     Router::new()
         .route("/v1/kv/{ns}", get(scan::list))
+        .route("/v1/txn/{ns}", axum::routing::post(txn::run))
         .route(
             "/v1/namespaces",
             get(namespaces::list).post(namespaces::create),

@@ -6,12 +6,14 @@
 
 use super::Peer;
 use super::corruption::ReadKind;
+use rdb_proto::raft::{WriteOp, write_result::Applied};
 use rdb_region::eventual::state::load_ids;
 use rdb_region::layout::eventual as eventual_layout;
 use rdb_region::removals;
+use rdb_region::request_ids::{FreshIds, IdentifiedWrite, Known, fingerprint};
 use rdb_runtime::error::Error;
 use rdb_storage::Family;
-use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason, Record, Timestamp};
+use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason, Record, RequestId, Timestamp};
 
 impl Peer {
     /// What this store holds under a global key of an eventual namespace, which it goes on with while a
@@ -91,6 +93,28 @@ impl Peer {
         }
         let own = load_ids(region, view)?;
         Ok(own.applied_at(view, eventual_layout::beside(region), namespace, id)?)
+    }
+
+    /// The response that the log gave to an earlier attempt of this write.
+    pub(crate) fn logged_response(&self, op: &WriteOp) -> Result<Option<Applied>, Error> {
+        let Some(id) = RequestId::new(op.request_id.clone()) else {
+            return Ok(None);
+        };
+        let asked = IdentifiedWrite {
+            region: self.id(),
+            namespace: NamespaceId(op.namespace_id),
+            fingerprint: fingerprint(op),
+            id: &id,
+            now: Timestamp::ZERO,
+        };
+        let installs = self.settled()?;
+        let ids = self.cell.with(|summary| summary.ids);
+        let known = ids.look_up(self.engine.as_ref(), &FreshIds::default(), asked, u64::MAX)??;
+        self.still(installs)?;
+        Ok(match known {
+            Known::Answered(applied) => Some(applied),
+            Known::New => None,
+        })
     }
 
     fn read(&self, global: &[u8]) -> Result<Option<Record>, Error> {

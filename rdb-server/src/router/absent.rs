@@ -4,8 +4,11 @@
 //! write, so its receipt names only the store.
 
 use super::Written;
-use rdb_proto::kv::Receipt;
+use super::route::strong_only;
+use prost::Message;
+use rdb_proto::kv::{Receipt, TxnResponse};
 use rdb_proto::raft::{WriteOp, write_op::Kind, write_result::Applied};
+use rdb_region::txn::{self, Commit, NoRecords, Writes};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Mode, Reason, StoreId};
 
@@ -15,7 +18,19 @@ pub(super) fn stores(op: &WriteOp, mode: Mode) -> bool {
         Kind::Put => true,
         Kind::CasPut => mode == Mode::Strong && op.expected_version == 0,
         Kind::Delete | Kind::CasDelete => false,
+        Kind::Txn => {
+            mode == Mode::Strong
+                && evaluate(op).is_ok_and(|(_, writes)| writes.values().any(Option::is_some))
+        }
     }
+}
+
+fn evaluate(op: &WriteOp) -> Result<(TxnResponse, Writes), Error> {
+    let commit = Commit {
+        max_value_bytes: op.max_value_bytes,
+        ..Commit::default()
+    };
+    txn::evaluate(&NoRecords, &op.txn().unwrap_or_default(), commit)
 }
 
 /// The result of an operation that stores nothing. `mode` is the one that the namespace would get.
@@ -26,10 +41,10 @@ pub(super) fn answer(
     op: &WriteOp,
 ) -> Result<Written, Error> {
     let compares = matches!(op.kind(), Kind::CasPut | Kind::CasDelete);
-    if compares && mode == Mode::Eventual {
+    if let (Some(what), Mode::Eventual) = (strong_only(op), mode) {
         let hint = format!("create it with `flaredb ns create {namespace} --mode strong`");
         let text = format!(
-            "compare-and-swap needs a strong namespace, and {namespace:?} would be created as eventual: {hint}"
+            "{what} needs a strong namespace, and {namespace:?} would be created as eventual: {hint}"
         );
         return Err(Error::new(Reason::WrongMode, text)
             .with("namespace", namespace)
@@ -40,6 +55,10 @@ pub(super) fn answer(
     Ok(Written {
         applied: Applied {
             swapped: compares && op.expected_version == 0,
+            txn: match op.kind() {
+                Kind::Txn => evaluate(op)?.0.encode_to_vec().into(),
+                _ => Default::default(),
+            },
             ..Applied::default()
         },
         receipt: Receipt {

@@ -159,20 +159,22 @@ pub(super) fn fits(place: &Route, row: &NamespaceRow, op: &WriteOp) -> Result<()
         .with("state", place.state())
         .outcome(Outcome::NotApplied));
     }
-    let compares = matches!(
-        write_op::Kind::try_from(op.kind),
-        Ok(write_op::Kind::CasPut | write_op::Kind::CasDelete)
-    );
-    if place.mode == Mode::Eventual && compares {
-        return Err(not_strong(
-            place,
-            row,
-            "compare-and-swap",
-            "use a strong namespace, or switch this one",
-        )
-        .outcome(Outcome::NotApplied));
+    match strong_only(op) {
+        Some(what) if place.mode == Mode::Eventual => {
+            let hint = "use a strong namespace, or switch this one";
+            Err(not_strong(place, row, what, hint).outcome(Outcome::NotApplied))
+        }
+        _ => Ok(()),
     }
-    Ok(())
+}
+
+/// The name of a write that needs a strong namespace.
+pub(super) fn strong_only(op: &WriteOp) -> Option<&'static str> {
+    match op.kind() {
+        write_op::Kind::CasPut | write_op::Kind::CasDelete => Some("compare-and-swap"),
+        write_op::Kind::Txn => Some("a transaction"),
+        write_op::Kind::Put | write_op::Kind::Delete => None,
+    }
 }
 
 /// The refusal of what only a strong namespace does: one that is being sealed will be, in moments.

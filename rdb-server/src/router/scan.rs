@@ -18,7 +18,7 @@ use rdb_proto::convert;
 use rdb_proto::kv::{self, KeyValue, Receipt};
 use rdb_proto::raft::NamespaceRow;
 use rdb_region::session::SessionToken;
-use rdb_region::state::last_stamp;
+use rdb_region::state::time_and_revision;
 use rdb_runtime::error::Error;
 use rdb_storage::{Family, KeyRange, View};
 use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason, Record, Timestamp, VersionVector};
@@ -88,19 +88,18 @@ impl Router {
     }
 
     /// Waits until each region that holds the range may be read. Returns them in scan order.
-    async fn parts(
+    pub(super) async fn parts(
         &self,
         row: &NamespaceRow,
         spec: &ScanSpec,
         waits: &mut Waits,
     ) -> Result<Vec<Part>, Error> {
         let namespace = NamespaceId(row.id);
-        let start = GlobalKey::new(namespace, &spec.start).as_bytes().clone();
-        let end = match &spec.end {
-            Some(end) => Some(GlobalKey::new(namespace, end).as_bytes().clone()),
-            None => GlobalKey::namespace_end(namespace),
+        let keys = KeyRange {
+            start: spec.start.clone(),
+            end: spec.end.clone(),
         };
-        let mut range = KeyRange { start, end };
+        let mut range = rdb_region::layout::global_range(namespace, &keys);
         let empty = range.is_empty();
         if empty {
             range.end = Some(range.start.clone());
@@ -130,6 +129,7 @@ impl Router {
             parts.push(Part {
                 range: part,
                 installs,
+                revision: 0,
                 now: time_of(&place, namespace),
                 receipt: self.receipt(&place, &look.token, settled.staleness_ms),
                 token: look.token,
@@ -154,33 +154,37 @@ impl Router {
 }
 
 /// Takes the snapshot that all of `parts` are read from.
-fn freeze<'p>(parts: impl Iterator<Item = &'p mut Part>) -> Result<Arc<dyn View>, Error> {
+pub(super) fn freeze<'p>(
+    parts: impl Iterator<Item = &'p mut Part>,
+) -> Result<Arc<dyn View>, Error> {
     let mut parts = parts.peekable();
     let view = parts.peek().ok_or_else(Error::joining)?.peer.snapshot();
     for part in parts {
         part.peer.still(part.installs)?;
         // What had expired at the moment that is read, not before or after it.
         if part.receipt.mode == convert::mode_to_wire(Mode::Strong) {
-            part.now = last_stamp(part.peer.id(), view.as_ref())?;
+            (part.now, part.revision) = time_and_revision(part.peer.id(), view.as_ref())?;
         }
     }
     Ok(view)
 }
 
 /// The piece of a scan that lies in one region.
-struct Part {
+pub(super) struct Part {
     /// The region.
-    peer: Arc<Peer>,
+    pub(super) peer: Arc<Peer>,
     /// Global keys that are still to be read.
-    range: KeyRange,
+    pub(super) range: KeyRange,
     /// See [`Peer::settled`] and [`Peer::own_settled`].
     installs: u64,
     /// The region's time: what has expired by then is not there.
-    now: Timestamp,
+    pub(super) now: Timestamp,
+    /// The region's revision in the snapshot; 0 in an eventual namespace.
+    pub(super) revision: u64,
     /// How the region serves it.
-    receipt: Receipt,
+    pub(super) receipt: Receipt,
     /// What whoever reads it has seen.
-    token: SessionToken,
+    pub(super) token: SessionToken,
     /// See [`super::route::Visibility`].
     since: Option<Epoch>,
     /// See there.

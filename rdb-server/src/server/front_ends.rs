@@ -12,7 +12,7 @@ use crate::frontend::grpc::{
     AdminService, AuthService, BackupService, ClientLayer, ClusterIdLayer, JoinService, KvService,
     ScrubService, health_service, join_client, report_health,
 };
-use crate::frontend::http;
+use crate::frontend::{http, resp};
 use crate::raft_service::{self, ModeService};
 use crate::store::{StartError, StoreCore, StoreSetup};
 use futures::TryStreamExt;
@@ -108,6 +108,24 @@ impl FrontEnds {
     pub fn last_http(&self) -> axum::Router {
         let scope = TaskScopeLayer::new(self.core.tasks().clone());
         http::shutdown_routes(self.api.clone()).layer(scope)
+    }
+
+    /// Serves the Redis protocol until `stop` is cancelled.
+    pub(super) fn serve_resp(
+        &self,
+        listener: tokio::net::TcpListener,
+        stop: CancellationToken,
+    ) -> impl Future<Output = ()> + use<> {
+        let served = resp::serve(
+            listener,
+            self.api.clone(),
+            self.places.clone(),
+            self.tls(),
+            stop,
+        );
+        self.core
+            .tasks()
+            .within(|| rdb_runtime::tasks::inherit(served))
     }
 
     /// Ends the streams of other stores, and watches, which never end by themselves.

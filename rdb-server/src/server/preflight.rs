@@ -61,7 +61,14 @@ pub fn check(config: &Config) -> Findings {
     for (addr, key, flag) in [
         (store.addr, "store.addr", "addr"),
         (store.http_addr, "store.http_addr", "http-addr"),
-    ] {
+    ]
+    .into_iter()
+    .chain(
+        config
+            .resp
+            .addr
+            .map(|addr| (addr, "resp.addr", "resp-addr")),
+    ) {
         match bind(addr) {
             Ok(()) => {}
             Err(source) if may_be_running && source.kind() == io::ErrorKind::AddrInUse => {

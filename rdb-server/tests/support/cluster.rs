@@ -52,10 +52,14 @@ impl Cluster {
     /// Like [`Cluster::start_meshed`], with a one-way delay.
     pub(crate) async fn start_delayed(count: usize, args: &[&str], delay: Duration) -> Cluster {
         let mut cluster = Cluster::prepare(count, args);
-        let mesh = Mesh::between(&mut cluster.nodes, delay).await;
-        cluster.mesh = Some(mesh.unwrap());
+        cluster.add_mesh(delay).await;
         cluster.start_all().await.unwrap();
         cluster
+    }
+
+    /// Puts proxies between stores that have not started yet.
+    pub(crate) async fn add_mesh(&mut self, delay: Duration) {
+        self.mesh = Some(Mesh::between(&mut self.nodes, delay).await.unwrap());
     }
 
     pub(crate) fn prepare(count: usize, args: &[&str]) -> Cluster {

@@ -22,6 +22,7 @@ pub(crate) mod calls;
 pub(crate) mod cluster;
 pub(crate) mod load;
 pub(crate) mod process;
+pub(crate) mod resp;
 pub(crate) mod small_disk;
 pub(crate) mod wait;
 

@@ -99,6 +99,12 @@ pub enum Bug {
     IdsForgottenAtSeal,
     /// A switch excludes a store without permission.
     LeftOutUnasked,
+    /// A forwarded transaction loses its compares.
+    TxnComparesDropped,
+    /// A forwarded transaction occasionally loses its last write.
+    TxnTorn,
+    /// A forwarded transaction loses its request id, so a retry applies it again.
+    TxnAppliedTwice,
     /// A store that is still fetching its first snapshot counts as caught up.
     PromotedEarly,
     /// A new store's snapshot lacks the records of eventual namespaces.
@@ -114,6 +120,11 @@ pub enum Bug {
 }
 
 impl Bug {
+    /// Whether only a run with bank transfers can trigger it.
+    pub fn is_about_transactions(self) -> bool {
+        (Bug::TxnComparesDropped..=Bug::TxnAppliedTwice).contains(&self)
+    }
+
     /// Whether only a run with membership changes can trigger it.
     pub fn is_about_members(self) -> bool {
         self >= Bug::PromotedEarly

@@ -37,6 +37,19 @@ impl Forger {
         }
     }
 
+    fn forge_transfer(&self, op: &mut raft::WriteOp) {
+        let Some(mut txn) = op.txn().filter(|txn| txn.failure.is_empty()) else {
+            return;
+        };
+        match self.bug {
+            Bug::TxnAppliedTwice => op.request_id.clear(),
+            Bug::TxnComparesDropped => txn.compare.clear(),
+            _ if self.now_and_then() => drop(txn.success.pop()),
+            _ => {}
+        }
+        op.value = prost::Message::encode_to_vec(&txn).into();
+    }
+
     fn now_and_then(&self) -> bool {
         (self.seen.fetch_add(1, Ordering::Relaxed) + 1).is_multiple_of(FORGED)
     }
@@ -83,6 +96,10 @@ impl Tap for Forger {
                 for op in &mut write.ops {
                     op.request_id.clear();
                 }
+                None
+            }
+            (bug, peer_request::Body::Write(write)) if bug.is_about_transactions() => {
+                write.ops.iter_mut().for_each(|op| self.forge_transfer(op));
                 None
             }
             (Bug::RestampOnRelay | Bug::GapAccepted, peer_request::Body::PushOrigins(push)) => {

@@ -48,7 +48,7 @@
 //! | [`done_or_undone`] | every switch terminates after healing |
 //! | [`voted_by_all`] | all config files declare the target of an unrequested switch |
 //!
-//! [`members`] covers membership changes.
+//! [`members`] covers membership changes. The bank's audits (`workload/bank.rs`) cover transactions.
 
 pub mod accepted;
 pub mod answered_once;

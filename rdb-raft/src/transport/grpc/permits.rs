@@ -82,6 +82,19 @@ impl Permits {
         self.refused.load(Ordering::Relaxed)
     }
 
+    /// Admits a client of another port, until the result is dropped. `None` if there are too many clients.
+    pub fn admit_client(self: &Arc<Permits>) -> Option<impl Send + use<>> {
+        struct Admitted(Arc<Permit>);
+        impl Drop for Admitted {
+            fn drop(&mut self) {
+                self.0.give_back();
+            }
+        }
+        self.take()
+            .map(Admitted)
+            .filter(|it| it.0.kind() == Kind::Client)
+    }
+
     /// A place for a connection that was just accepted; `None`: not even on probation.
     pub(super) fn take(self: &Arc<Permits>) -> Option<Arc<Permit>> {
         let mut counts = self.counts.lock();

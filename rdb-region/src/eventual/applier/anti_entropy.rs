@@ -70,7 +70,8 @@ impl EventualApplier<'_> {
         };
         let region = layout::beside(self.region);
         for row in rows {
-            let (Some(id), Some(response)) = (RequestId::new(row.id.clone()), row.response) else {
+            let (Some(id), Some(response)) = (RequestId::new(row.id.clone()), row.response.clone())
+            else {
                 continue;
             };
             if self

@@ -6,7 +6,7 @@
 //! - No message is read while [`BATCH_WINDOW`] groups of the stream are in flight.
 //! - A response is charged to the connection's [`Account`] until the front end takes it.
 
-use super::group::{Group, GroupKey, OpResult, call_of};
+use super::group::{Done, Group, GroupKey, OpResult, call_of};
 use crate::api::{Api, ApiError, ApiResult, MAX_TIMEOUT, Operation, Principal, RequestContext};
 use crate::client_buffers::{Account, Charge};
 use crate::telemetry::metrics::Timed;
@@ -202,7 +202,7 @@ async fn charged(
 /// Replaces large values with `OVERLOADED` if the store cannot buffer them.
 fn reject_unless_admitted(results: &mut [OpResult], account: &Account) {
     let value_bytes = |result: &OpResult| match &result.1 {
-        Ok(batch_response::Result::Get(found)) => found.value.len(),
+        Ok(Done::Read(found)) => found.record.as_ref().map_or(0, |record| record.value.len()),
         _ => 0,
     };
     let Err(error) = account.admit(results.iter().map(value_bytes).sum()) else {
@@ -268,7 +268,7 @@ async fn catch_panic(
 
 fn response_of(results: Vec<OpResult>) -> kv::BatchResponse {
     let mut responses = results.into_iter().map(|(id, result)| {
-        let result = result.unwrap_or_else(|failed| {
+        let result = result.map(Done::into_response).unwrap_or_else(|failed| {
             batch_response::Result::Failure(failed.error.to_failure(failed.idempotent))
         });
         kv::BatchResponse {

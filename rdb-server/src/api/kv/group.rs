@@ -8,7 +8,21 @@ use std::collections::BTreeMap;
 use tokio::time::Instant;
 
 /// The id of an operation and its result.
-pub(super) type OpResult = (u64, ApiResult<batch_response::Result>);
+pub(super) type OpResult = (u64, ApiResult<Done>);
+
+pub(super) enum Done {
+    Read(Found),
+    Written(Kind, Written),
+}
+
+impl Done {
+    pub(super) fn into_response(self) -> batch_response::Result {
+        match self {
+            Done::Read(found) => read_response(found),
+            Done::Written(kind, written) => write_response(kind, written),
+        }
+    }
+}
 
 /// What the operations of a group have in common. Their results are sent together, so the key
 /// separates operations that may wait for different things.
@@ -24,6 +38,7 @@ pub(super) struct GroupKey {
     session: bool,
 }
 
+#[derive(Clone)]
 pub(super) enum Validated {
     Read {
         namespace: String,
@@ -128,6 +143,30 @@ pub(super) fn call_of(op: &batch_request::Op) -> Call<'_> {
 }
 
 impl Group {
+    /// Groups operations that are all reads or all writes.
+    pub(super) fn of(namespace: &str, operations: impl Iterator<Item = Validated>) -> Group {
+        let (namespace, mut reads, mut ops) = (namespace.to_owned(), Vec::new(), Vec::new());
+        for operation in operations {
+            match operation {
+                Validated::Read { read, .. } => reads.push(read),
+                Validated::Write { op, seen_epoch, .. } => ops.push((op, seen_epoch)),
+            }
+        }
+        let ids = vec![0; reads.len() + ops.len()];
+        match ops.is_empty() {
+            true => Group::Reads {
+                namespace,
+                ids,
+                reads,
+            },
+            false => Group::Writes {
+                namespace,
+                ids,
+                ops,
+            },
+        }
+    }
+
     pub(super) fn namespace(&self) -> &str {
         let (Group::Reads { namespace, .. } | Group::Writes { namespace, .. }) = self;
         namespace
@@ -162,7 +201,7 @@ impl Group {
             } => {
                 let found = router.read(&namespace, reads, deadline).await.into_iter();
                 let results =
-                    found.map(|found| found.map(read_response).map_err(ApiError::idempotent));
+                    found.map(|found| found.map(Done::Read).map_err(ApiError::idempotent));
                 ids.into_iter().zip(results).collect()
             }
             Group::Writes {
@@ -178,7 +217,7 @@ impl Group {
                 let results = written
                     .zip(kinds)
                     .map(|(written, (kind, has_id))| match written {
-                        Ok(written) => Ok(write_response(kind, &written)),
+                        Ok(written) => Ok(Done::Written(kind, written)),
                         Err(error) => Err(ApiError::new(error, has_id)),
                     });
                 ids.into_iter().zip(results).collect()
@@ -195,6 +234,7 @@ impl Group {
                 .map(|(op, _)| match Kind::try_from(op.kind) {
                     Ok(Kind::Delete) => Operation::Delete,
                     Ok(Kind::CasPut | Kind::CasDelete) => Operation::CompareAndSwap,
+                    Ok(Kind::Txn) => Operation::Txn,
                     Ok(Kind::Put) | Err(_) => Operation::Put,
                 })
                 .collect(),
@@ -219,8 +259,8 @@ fn read_response(found: Found) -> batch_response::Result {
     })
 }
 
-fn write_response(kind: Kind, written: &Written) -> batch_response::Result {
-    let (applied, receipt) = (written.applied, Some(written.receipt.clone()));
+fn write_response(kind: Kind, written: Written) -> batch_response::Result {
+    let (applied, receipt) = (written.applied, Some(written.receipt));
     match kind {
         Kind::Put => batch_response::Result::Put(kv::PutResponse {
             version: applied.version,
@@ -231,6 +271,7 @@ fn write_response(kind: Kind, written: &Written) -> batch_response::Result {
             version: applied.version,
             receipt,
         }),
+        Kind::Txn => unreachable!("a batch carries no transactions"),
         Kind::CasPut | Kind::CasDelete => {
             let new_version = if applied.swapped && kind == Kind::CasPut {
                 applied.version

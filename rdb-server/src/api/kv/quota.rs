@@ -9,7 +9,9 @@ use super::group::{Group, OpResult};
 use crate::api::rate::Bucket;
 use crate::api::{Api, ApiError};
 use crate::router::Read;
+use bytes::Bytes;
 use parking_lot::Mutex;
+use rdb_proto::kv::txn_op::Op;
 use rdb_proto::raft::{NamespaceRow, Quota, WriteOp, write_op::Kind};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::Reason;
@@ -119,19 +121,20 @@ impl Api {
             ..
         } = row.quota?;
         let limit = [max_keys, max_bytes].map(|limit| if limit == 0 { u64::MAX } else { limit });
-        let is_put = |op: &WriteOp| matches!(op.kind(), Kind::Put | Kind::CasPut);
-        let puts: Vec<_> = ops
+        if limit == [u64::MAX; 2] {
+            return None;
+        }
+        let puts = ops
             .iter()
-            .map(|(op, _)| op)
             .enumerate()
-            .filter(|(_, op)| is_put(op))
-            .collect();
-        if puts.is_empty() || limit == [u64::MAX; 2] {
+            .flat_map(|(at, (op, _))| stored_by(op).into_iter().map(move |put| (at, put)));
+        let puts: Vec<_> = puts.collect();
+        if puts.is_empty() {
             return None;
         }
         let mut growth: Vec<Size> = puts
             .iter()
-            .map(|(_, op)| [1, (op.key.len() + op.value.len()) as u64])
+            .map(|(_, op)| [1, (op.key.len() + op.value_bytes) as u64])
             .collect();
         let stored = || {
             let (keys, bytes, _) = self.count(row);
@@ -155,7 +158,8 @@ impl Api {
             for (((at, op), size), found) in puts.iter().zip(&mut growth).zip(found) {
                 match found.map(|found| found.record) {
                     Ok(Some(old)) => {
-                        *size = [0, op.value.len().saturating_sub(old.value.len()) as u64]
+                        let freed = if op.appends { 0 } else { old.value.len() };
+                        *size = [0, op.value_bytes.saturating_sub(freed) as u64];
                     }
                     Ok(None) => {}
                     Err(error) => errors[*at] = Some(error.outcome(Outcome::NotApplied)),
@@ -191,6 +195,42 @@ impl Api {
             namespace: row.id,
             size,
         })
+    }
+}
+
+/// A value that a write may store.
+struct Stored {
+    key: Bytes,
+    value_bytes: usize,
+    appends: bool,
+}
+
+/// For a transaction, counts both lists and ignores its deletes.
+fn stored_by(write: &WriteOp) -> Vec<Stored> {
+    let stored = |key: &Bytes, value_bytes, appends| Stored {
+        key: key.clone(),
+        value_bytes,
+        appends,
+    };
+    let of_txn = |op: &Op| match op {
+        Op::Put(put) => Some(stored(&put.key, put.value.len(), false)),
+        Op::Append(append) => Some(stored(&append.key, append.value.len(), true)),
+        Op::Increment(increment) => Some(stored(
+            &increment.key,
+            increment.by.to_string().len(),
+            false,
+        )),
+        _ => None,
+    };
+    match write.kind() {
+        Kind::Put | Kind::CasPut => vec![stored(&write.key, write.value.len(), false)],
+        Kind::Delete | Kind::CasDelete => Vec::new(),
+        Kind::Txn => write
+            .txn()
+            .unwrap_or_default()
+            .ops()
+            .filter_map(of_txn)
+            .collect(),
     }
 }
 

@@ -19,14 +19,14 @@ use rdb_types::namespace::MAX_TTL_MS;
 use rdb_types::request_id;
 use std::time::Duration;
 
-fn check_len(field: &str, bytes: &[u8], limit: u64) -> Result<(), Error> {
+pub(super) fn check_len(field: &str, bytes: &[u8], limit: u64) -> Result<(), Error> {
     if bytes.len() as u64 > limit {
         return Err(Error::over_limit(field, limit, bytes.len() as u64));
     }
     Ok(())
 }
 
-fn check_key(key: &[u8], limit: u64) -> Result<(), Error> {
+pub(super) fn check_key(key: &[u8], limit: u64) -> Result<(), Error> {
     if key.is_empty() {
         return Err(Error::invalid(
             "key",
@@ -34,6 +34,33 @@ fn check_key(key: &[u8], limit: u64) -> Result<(), Error> {
         ));
     }
     check_len("key", key, limit)
+}
+
+pub(super) fn check_ttl(ttl_ms: i64) -> Result<(), Error> {
+    if ttl_ms < 0 {
+        let text =
+            format!("ttl_ms is {ttl_ms}; it must be the milliseconds until the key expires, or 0");
+        return Err(Error::invalid("ttl_ms", text));
+    }
+    if ttl_ms > MAX_TTL_MS {
+        let text = format!("ttl_ms is {ttl_ms}; the limit is {MAX_TTL_MS} (100 years)");
+        return Err(Error::invalid("ttl_ms", text).with("limit", MAX_TTL_MS));
+    }
+    Ok(())
+}
+
+pub(super) fn check_range(prefix: &[u8], start: &[u8], end: &[u8]) -> Result<(), Error> {
+    if !(prefix.is_empty() || start.is_empty() && end.is_empty()) {
+        return Err(Error::invalid(
+            "prefix",
+            "give a prefix, or start and end, not both",
+        ));
+    }
+    // The successor of the longest key is one byte longer than that key.
+    let limit = LARGEST_KEY.as_bytes() + 1;
+    check_len("start", start, limit)?;
+    check_len("end", end, limit)?;
+    check_len("prefix", prefix, limit)
 }
 
 impl Api {
@@ -65,7 +92,7 @@ impl Api {
         Ok(())
     }
 
-    fn write_op(
+    pub(super) fn write_op(
         &self,
         kind: Kind,
         key: Bytes,
@@ -75,25 +102,11 @@ impl Api {
     ) -> Result<WriteOp, Error> {
         let max_key = match kind {
             Kind::Put | Kind::CasPut => self.config.load().limits.max_key,
-            Kind::Delete | Kind::CasDelete => LARGEST_KEY,
+            Kind::Delete | Kind::CasDelete | Kind::Txn => LARGEST_KEY,
         };
         let checked = check_key(&key, max_key.as_bytes()).and_then(|()| {
             check_len("value", &value, self.max_value_bytes())?;
-            if ttl_ms < 0 {
-                return Err(Error::invalid(
-                    "ttl_ms",
-                    format!(
-                        "ttl_ms is {ttl_ms}; it must be the milliseconds until the key expires, or 0"
-                    ),
-                ));
-            }
-            if ttl_ms > MAX_TTL_MS {
-                return Err(Error::invalid(
-                    "ttl_ms",
-                    format!("ttl_ms is {ttl_ms}; the limit is {MAX_TTL_MS} (100 years)"),
-                )
-                .with("limit", MAX_TTL_MS));
-            }
+            check_ttl(ttl_ms)?;
             check_len("request_id", &request_id, request_id::MAX_BYTES as u64)
         });
         checked.map_err(|error| error.outcome(Outcome::NotApplied))?;
@@ -175,19 +188,8 @@ impl Api {
     ) -> Result<ScanSpec, Error> {
         let options = scan.read.unwrap_or_default();
         Self::check_read(&options)?;
-        let by_prefix = !scan.prefix.is_empty();
-        if by_prefix && !(scan.start.is_empty() && scan.end.is_empty()) {
-            return Err(Error::invalid(
-                "prefix",
-                "give a prefix, or start and end, not both",
-            ));
-        }
-        // The successor of the longest key is one byte longer than that key.
-        let limit = LARGEST_KEY.as_bytes() + 1;
-        check_len("start", &scan.start, limit)?;
-        check_len("end", &scan.end, limit)?;
-        check_len("prefix", &scan.prefix, limit)?;
-        let (start, end) = if by_prefix {
+        check_range(&scan.prefix, &scan.start, &scan.end)?;
+        let (start, end) = if !scan.prefix.is_empty() {
             let end = prefix_end(&scan.prefix);
             (scan.prefix, end)
         } else {

@@ -40,6 +40,11 @@ impl Kv for KvService {
         reply(self.api.compare_and_swap(&context, request).await)
     }
 
+    async fn txn(&self, request: Request<kv::TxnRequest>) -> Reply<kv::TxnResponse> {
+        let (context, request) = accept(request);
+        reply(self.api.txn(&context, request).await)
+    }
+
     type ScanStream = ReplyStream<kv::ScanResponse>;
 
     async fn scan(&self, request: Request<kv::ScanRequest>) -> Reply<Self::ScanStream> {

@@ -30,10 +30,11 @@ fn normalize(field: &str, value: &mut Value) {
                 .iter_mut()
                 .for_each(|(name, value)| normalize(name, value));
         }
+        Value::Array(items) => return items.iter_mut().for_each(|item| normalize("", item)),
         Value::String(word) if matches!(field, "mode" | "durability") => {
             return word.make_ascii_lowercase();
         }
-        Value::String(text) if field.ends_with("_ms") => {
+        Value::String(text) if field.ends_with("_ms") && !field.ends_with("_at_ms") => {
             parse_duration(text).map(|duration| duration.as_millis().to_string())
         }
         Value::String(text) if field.ends_with("_bytes") => {

@@ -36,7 +36,7 @@ const STALENESS: HeaderName = HeaderName::from_static("flaredb-staleness-ms");
 const EXPIRES: HeaderName = HeaderName::from_static("flaredb-expires-at-ms");
 
 /// Encodes a receipt as headers.
-fn receipt_headers(receipt: &kv::Receipt) -> HeaderMap {
+pub(super) fn receipt_headers(receipt: &kv::Receipt) -> HeaderMap {
     let mut headers = HeaderMap::new();
     let session = BASE64_STANDARD.encode(&receipt.session);
     let numbers = [
@@ -58,7 +58,11 @@ fn receipt_headers(receipt: &kv::Receipt) -> HeaderMap {
 
 /// Merges the request's session token `before` into the receipt. Only a read has checked that
 /// token.
-fn receipt_of(receipt: Option<kv::Receipt>, before: &Bytes, is_read: bool) -> kv::Receipt {
+pub(super) fn receipt_of(
+    receipt: Option<kv::Receipt>,
+    before: &Bytes,
+    is_read: bool,
+) -> kv::Receipt {
     let mut receipt = receipt.unwrap_or_default();
     let asked: &[u8] = if is_read { before } else { &[] };
     receipt.session = joined(before, asked, &receipt.session);

@@ -148,6 +148,15 @@ impl HttpRequest {
 
     /// The body, JSON.
     pub(super) async fn json<T: DeserializeOwned>(&mut self) -> Result<T, Problem> {
+        self.json_within("this call", MAX_JSON_BYTES as u64).await
+    }
+
+    /// Like [`HttpRequest::json`], up to the limit that `key` sets.
+    pub(super) async fn json_within<T: DeserializeOwned>(
+        &mut self,
+        key: &str,
+        limit: u64,
+    ) -> Result<T, Problem> {
         let kind = self
             .header(&header::CONTENT_TYPE)
             .map_err(Problem::rejected)?;
@@ -159,9 +168,7 @@ impl HttpRequest {
         if !is_json {
             return Err(Problem::not_json(kind));
         }
-        let text = self
-            .body("body", "this call", MAX_JSON_BYTES as u64)
-            .await?;
+        let text = self.body("body", key, limit).await?;
         json::parse(&text).map_err(|error| {
             let text = format!("invalid request body: {error}; see /docs");
             Problem::rejected(Error::invalid("body", text))

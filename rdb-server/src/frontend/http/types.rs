@@ -10,6 +10,7 @@ pub(super) mod members;
 pub(super) mod modes;
 pub(super) mod namespaces;
 pub(super) mod replication;
+pub(crate) mod txn;
 
 use rdb_proto::kv::Mode as WireMode;
 use rdb_proto::{convert, raft};

@@ -1,0 +1,202 @@
+//! Transactions, and the helpers built on them.
+
+use crate::batch::MAX_ANSWER_BYTES;
+use crate::call::{Call, LONGEST_TIMEOUT, draw};
+use crate::client::Client;
+use crate::error::{ClientError, ErrorKind};
+use crate::options::{ScanOptions, WriteOptions};
+use bytes::Bytes;
+use futures::TryStreamExt;
+use rdb_proto::kv::kv_client::KvClient;
+use rdb_proto::kv::{Compare, KeyValue, TxnOp, TxnRequest, TxnResponse};
+use rdb_types::Reason;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+use tonic::Code;
+
+/// The pause after a conflict is random, up to this much for each conflict so far.
+const BACKOFF_STEP: Duration = Duration::from_millis(2);
+const DELETES_PER_TXN: u32 = 5000;
+const CONCURRENT_DELETES: usize = 256;
+
+impl Client {
+    /// Runs a transaction in a strong namespace. A compare that does not hold is not an error: `succeeded` is false.
+    /// The arguments replace the request's namespace and request id.
+    ///
+    /// ```no_run
+    /// # async fn example(client: rdb_client::Client) -> Result<(), rdb_client::ClientError> {
+    /// use rdb_client::{Compare, TxnOp, TxnRequest};
+    /// let claim = TxnRequest::when([Compare::exists("seat/7", false)], [TxnOp::put("seat/7", "ada", None), TxnOp::increment("sold", 1)]);
+    /// let response = client.txn("default", claim.or_else([TxnOp::get("seat/7")]), Default::default()).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn txn(
+        &self,
+        namespace: &str,
+        request: TxnRequest,
+        options: WriteOptions,
+    ) -> Result<TxnResponse, ClientError> {
+        let call = match request.ops().any(|op| op.writes()) {
+            true => self.identified("transaction", namespace, options),
+            false => Call::read("transaction", namespace, options.timeout),
+        };
+        let response = self.with_usable_id(
+            Call {
+                short: true,
+                ..call
+            },
+            |call| {
+                let request = TxnRequest {
+                    namespace: namespace.to_owned(),
+                    request_id: call.request_id.clone().unwrap_or_default(),
+                    ..request.clone()
+                };
+                let connect =
+                    |channel| KvClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES);
+                self.call_service(
+                    call,
+                    connect,
+                    request,
+                    |mut client, mut request: tonic::Request<TxnRequest>| {
+                        request.get_mut().seen_epoch = self.cache().seen_epoch(namespace);
+                        async move { client.txn(request).await }
+                    },
+                )
+            },
+        );
+        let response = response.await?;
+        self.note(namespace, response.receipt.as_ref());
+        self.saw(namespace, response.version);
+        Ok(response)
+    }
+
+    /// Adds to a decimal integer in a strong namespace and returns the sum. A missing key counts as 0.
+    pub async fn increment(
+        &self,
+        namespace: &str,
+        key: impl Into<Bytes>,
+        by: i64,
+        options: WriteOptions,
+    ) -> Result<i64, ClientError> {
+        let response = self
+            .txn(
+                namespace,
+                TxnRequest::of([TxnOp::increment(key, by)]),
+                options,
+            )
+            .await?;
+        Ok(response.results.first().map_or(0, |result| result.value))
+    }
+
+    /// Reads `keys`, passes their entries to `modify`, and runs the operations that it returns if no key has changed
+    /// meanwhile. Otherwise it starts over, so `modify` may be called several times. It gets `None` for a missing key.
+    ///
+    /// ```no_run
+    /// # async fn example(client: rdb_client::Client) -> Result<(), rdb_client::ClientError> {
+    /// use rdb_client::TxnOp;
+    /// let rename = client.read_modify_write("default", ["draft"], |found| match &found[0] {
+    ///     Some(draft) => vec![TxnOp::put("published", draft.value.clone(), None), TxnOp::delete("draft")],
+    ///     None => Vec::new(),
+    /// });
+    /// rename.await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// Those of [`Client::txn`]. If conflicts last for the client's request timeout, the kind is [`ErrorKind::Deadline`].
+    pub async fn read_modify_write(
+        &self,
+        namespace: &str,
+        keys: impl IntoIterator<Item = impl Into<Bytes>>,
+        mut modify: impl FnMut(&[Option<KeyValue>]) -> Vec<TxnOp>,
+    ) -> Result<TxnResponse, ClientError> {
+        let keys: Vec<Bytes> = keys.into_iter().map(Into::into).collect();
+        let deadline = Instant::now() + self.options().request_timeout.min(LONGEST_TIMEOUT);
+        let mut conflicts = 0;
+        while Instant::now() < deadline {
+            let read = TxnRequest::of(keys.iter().cloned().map(TxnOp::get));
+            let found: Vec<_> = match self.txn(namespace, read, WriteOptions::default()).await {
+                Ok(read) => read
+                    .results
+                    .into_iter()
+                    .map(|mut result| result.entries.pop())
+                    .collect(),
+                Err(error) if error.reason == Some(Reason::NamespaceNotFound) => {
+                    vec![None; keys.len()]
+                }
+                Err(error) => return Err(error),
+            };
+            let unchanged = keys.iter().zip(&found).map(|(key, entry)| {
+                Compare::version(key.clone(), entry.as_ref().map_or(0, |it| it.version))
+            });
+            let write = TxnRequest::when(unchanged, modify(&found));
+            let response = self.txn(namespace, write, WriteOptions::default()).await?;
+            if response.succeeded {
+                return Ok(response);
+            }
+            conflicts += 1;
+            sleep((BACKOFF_STEP * conflicts.min(50)).mul_f64(draw())).await;
+        }
+        let text = format!(
+            "other clients changed the keys {conflicts} times until the timeout; nothing was applied"
+        );
+        Err(ClientError {
+            kind: ErrorKind::Deadline,
+            code: Code::DeadlineExceeded,
+            attempts: conflicts,
+            ..ClientError::usage("read-modify-write", text)
+        })
+    }
+
+    /// Deletes the keys with a prefix, which must not be empty, and returns their number.
+    ///
+    /// In a strong namespace, up to 5,000 keys are deleted atomically. In an eventual one, this deletes the keys that one
+    /// store sees. After an error, some may be gone.
+    pub async fn delete_prefix(
+        &self,
+        namespace: &str,
+        prefix: impl Into<Bytes>,
+    ) -> Result<u64, ClientError> {
+        let (prefix, mut deleted) = (prefix.into(), 0);
+        if prefix.is_empty() {
+            return Err(ClientError::usage(
+                "delete",
+                "the prefix is empty; to delete all keys, delete the namespace",
+            ));
+        }
+        loop {
+            let request = TxnRequest::of([TxnOp::delete_prefix(prefix.clone(), DELETES_PER_TXN)]);
+            let result = match self.txn(namespace, request, WriteOptions::default()).await {
+                Ok(mut response) => response.results.pop().unwrap_or_default(),
+                // The prefix may also span regions, or a store may be too old for transactions.
+                Err(error)
+                    if error.reason == Some(Reason::WrongMode)
+                        || matches!(error.code, Code::Unimplemented | Code::InvalidArgument) =>
+                {
+                    break;
+                }
+                Err(error) => return Err(error),
+            };
+            deleted += result.deleted;
+            if !result.more {
+                return Ok(deleted);
+            }
+        }
+        // The session orders each delete after the write that the scan saw.
+        let session = self.session();
+        let keys = session.scan(
+            namespace,
+            ScanOptions {
+                prefix,
+                keys_only: true,
+                ..ScanOptions::default()
+            },
+        );
+        let deletes =
+            keys.map_ok(|entry| session.delete(namespace, entry.key, WriteOptions::default()));
+        deletes
+            .try_buffer_unordered(CONCURRENT_DELETES)
+            .try_fold(deleted, async |deleted, _| Ok(deleted + 1))
+            .await
+    }
+}

@@ -1,0 +1,225 @@
+//! Constructors of transactions, and the keys that they touch.
+
+use crate::kv::compare::{Relation, Target};
+use crate::kv::txn_op::{self, Op};
+use crate::kv::{Compare, TxnOp, TxnRequest};
+use prost::bytes::Bytes;
+use rdb_types::key::prefix_end;
+use std::time::Duration;
+
+/// The first key of a range, and the first key after it if there is one.
+type Bounds = (Bytes, Option<Bytes>);
+
+fn bounds_of_key(key: &Bytes) -> Bounds {
+    (key.clone(), Some([key, &b"\0"[..]].concat().into()))
+}
+
+fn millis(ttl: Duration) -> i64 {
+    i64::try_from(ttl.as_millis().max(1)).unwrap_or(i64::MAX)
+}
+
+impl Compare {
+    fn equal(key: impl Into<Bytes>, target: Target) -> Compare {
+        Compare {
+            key: key.into(),
+            relation: Relation::Equal.into(),
+            target: Some(target),
+        }
+    }
+
+    /// The key has this version, or does not exist if that is 0.
+    pub fn version(key: impl Into<Bytes>, version: u64) -> Compare {
+        Compare::equal(key, Target::Version(version))
+    }
+
+    /// The key has this value.
+    pub fn value(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Compare {
+        Compare::equal(key, Target::Value(value.into()))
+    }
+
+    /// The key exists, or does not.
+    pub fn exists(key: impl Into<Bytes>, exists: bool) -> Compare {
+        Compare::equal(key, Target::Exists(exists))
+    }
+
+    /// This many keys start with the prefix.
+    pub fn count(prefix: impl Into<Bytes>, count: u64) -> Compare {
+        Compare::equal(prefix, Target::Count(count))
+    }
+
+    /// The keys that it reads.
+    pub fn bounds(&self) -> Bounds {
+        match self.target {
+            Some(Target::Count(_)) => (self.key.clone(), prefix_end(&self.key)),
+            _ => bounds_of_key(&self.key),
+        }
+    }
+}
+
+impl From<Op> for TxnOp {
+    fn from(op: Op) -> TxnOp {
+        TxnOp { op: Some(op) }
+    }
+}
+
+impl TxnOp {
+    /// Reads a key.
+    pub fn get(key: impl Into<Bytes>) -> TxnOp {
+        Op::Get(txn_op::Get { key: key.into() }).into()
+    }
+
+    /// Reads up to `limit` keys with a prefix, or all if that is 0.
+    pub fn get_prefix(prefix: impl Into<Bytes>, limit: u32) -> TxnOp {
+        Op::Range(txn_op::Range::of_prefix(prefix.into(), limit)).into()
+    }
+
+    /// Writes a key. Without `ttl`, the namespace's default applies.
+    pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>, ttl: Option<Duration>) -> TxnOp {
+        Op::Put(txn_op::Put {
+            key: key.into(),
+            value: value.into(),
+            ttl_ms: ttl.map_or(0, millis),
+        })
+        .into()
+    }
+
+    /// Deletes a key.
+    pub fn delete(key: impl Into<Bytes>) -> TxnOp {
+        Op::Delete(txn_op::Delete { key: key.into() }).into()
+    }
+
+    /// Deletes up to `limit` keys with a prefix, or all if that is 0.
+    pub fn delete_prefix(prefix: impl Into<Bytes>, limit: u32) -> TxnOp {
+        Op::DeleteRange(txn_op::Range::of_prefix(prefix.into(), limit)).into()
+    }
+
+    /// Adds to a decimal integer.
+    pub fn increment(key: impl Into<Bytes>, by: i64) -> TxnOp {
+        Op::Increment(txn_op::Increment {
+            key: key.into(),
+            by,
+        })
+        .into()
+    }
+
+    /// Appends to a value.
+    pub fn append(key: impl Into<Bytes>, value: impl Into<Bytes>) -> TxnOp {
+        Op::Append(txn_op::Append {
+            key: key.into(),
+            value: value.into(),
+        })
+        .into()
+    }
+
+    /// Makes a key expire after `ttl`, or never.
+    pub fn set_expiry(key: impl Into<Bytes>, ttl: Option<Duration>) -> TxnOp {
+        Op::SetExpiry(txn_op::SetExpiry {
+            key: key.into(),
+            ttl_ms: ttl.map_or(0, millis),
+            expires_at_ms: 0,
+        })
+        .into()
+    }
+}
+
+impl txn_op::Range {
+    fn of_prefix(prefix: Bytes, limit: u32) -> txn_op::Range {
+        txn_op::Range {
+            prefix,
+            limit,
+            ..Default::default()
+        }
+    }
+
+    /// The keys that it selects.
+    pub fn bounds(&self) -> Bounds {
+        match self.prefix.is_empty() {
+            true => (
+                self.start.clone(),
+                Some(self.end.clone()).filter(|end| !end.is_empty()),
+            ),
+            false => (self.prefix.clone(), prefix_end(&self.prefix)),
+        }
+    }
+}
+
+impl Op {
+    /// The keys that it reads or writes.
+    pub fn bounds(&self) -> Bounds {
+        match self {
+            Op::Range(range) | Op::DeleteRange(range) => range.bounds(),
+            Op::Get(txn_op::Get { key })
+            | Op::Put(txn_op::Put { key, .. })
+            | Op::Delete(txn_op::Delete { key })
+            | Op::Increment(txn_op::Increment { key, .. })
+            | Op::Append(txn_op::Append { key, .. })
+            | Op::SetExpiry(txn_op::SetExpiry { key, .. }) => bounds_of_key(key),
+        }
+    }
+
+    /// Whether it may change a key.
+    pub fn writes(&self) -> bool {
+        !matches!(self, Op::Get(_) | Op::Range(_))
+    }
+
+    /// Whether it may store a new value.
+    pub fn stores(&self) -> bool {
+        matches!(self, Op::Put(_) | Op::Increment(_) | Op::Append(_))
+    }
+}
+
+impl TxnRequest {
+    /// A transaction without compares.
+    pub fn of(ops: impl IntoIterator<Item = TxnOp>) -> TxnRequest {
+        TxnRequest::when([], ops)
+    }
+
+    /// A transaction that runs `success` if every compare holds.
+    pub fn when(
+        compare: impl IntoIterator<Item = Compare>,
+        success: impl IntoIterator<Item = TxnOp>,
+    ) -> TxnRequest {
+        TxnRequest {
+            compare: compare.into_iter().collect(),
+            success: success.into_iter().collect(),
+            ..Default::default()
+        }
+    }
+
+    /// Sets what runs if a compare does not hold.
+    #[must_use]
+    pub fn or_else(self, failure: impl IntoIterator<Item = TxnOp>) -> TxnRequest {
+        TxnRequest {
+            failure: failure.into_iter().collect(),
+            ..self
+        }
+    }
+
+    /// The operations of both lists.
+    pub fn ops(&self) -> impl Iterator<Item = &Op> {
+        self.success
+            .iter()
+            .chain(&self.failure)
+            .flat_map(|op| &op.op)
+    }
+
+    /// The smallest range that contains all its keys.
+    pub fn bounds(&self) -> Bounds {
+        let all = self
+            .compare
+            .iter()
+            .map(Compare::bounds)
+            .chain(self.ops().map(Op::bounds));
+        let join = |a: Bounds, b: Bounds| (a.0.min(b.0), a.1.zip(b.1).map(|(a, b)| a.max(b)));
+        all.reduce(join)
+            .unwrap_or_else(|| bounds_of_key(&Bytes::new()))
+    }
+}
+
+impl crate::raft::WriteOp {
+    /// The transaction in a write of that kind.
+    pub fn txn(&self) -> Option<TxnRequest> {
+        let is_txn = self.kind() == crate::raft::write_op::Kind::Txn;
+        is_txn.then(|| prost::Message::decode(self.value.clone()).ok())?
+    }
+}

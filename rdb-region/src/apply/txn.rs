@@ -1,0 +1,171 @@
+//! Applies a transaction that [`crate::txn`] has evaluated.
+//!
+//! Invariant: its changes are adjacent in the history and share one revision and one version.
+
+use super::{Applier, Happened, newer};
+use crate::layout;
+use crate::txn::{self, Commit, Entries, Records};
+use bytes::Bytes;
+use prost::Message;
+use rdb_proto::raft::{WriteOp, write_result::Applied};
+use rdb_runtime::error::{Error, Outcome};
+use rdb_storage::{Family, KeyRange, StorageError};
+use rdb_types::{Epoch, GlobalKey, NamespaceId, Reason, Record, Timestamp};
+use std::collections::BTreeMap;
+
+/// The results of a log entry travel in one message between stores, so its large ones share this budget.
+const ENTRY_RESULT_BYTES: usize = 8 << 20;
+const SMALL_RESULT_BYTES: usize = 64;
+
+enum Stop {
+    Storage(StorageError),
+    Rejected(Error),
+}
+
+impl From<Error> for Stop {
+    fn from(error: Error) -> Stop {
+        Stop::Rejected(error)
+    }
+}
+
+/// A namespace as the entries so far have left it.
+struct Current<'a> {
+    applier: &'a Applier<'a>,
+    namespace: NamespaceId,
+    time: Timestamp,
+}
+
+impl Current<'_> {
+    fn is_live(&self, record: &Record) -> bool {
+        let state = self.applier.state.namespaces.get(&self.namespace);
+        state.is_none_or(|state| state.counts(record)) && !record.is_expired(self.time)
+    }
+}
+
+impl Records for Current<'_> {
+    type Error = Stop;
+
+    fn get(&self, key: &[u8]) -> Result<Option<Record>, Stop> {
+        let stored = self.applier.standing(&GlobalKey::new(self.namespace, key));
+        Ok(stored
+            .map_err(Stop::Storage)?
+            .filter(|record| self.is_live(record)))
+    }
+
+    fn scan(&self, range: &KeyRange) -> Entries<'_, Stop> {
+        let range = layout::global_range(self.namespace, range);
+        let fresh = self
+            .applier
+            .fresh
+            .iter()
+            .filter(|(key, _)| range.contains(key.as_bytes()));
+        let fresh: BTreeMap<_, _> = fresh
+            .map(|(key, record)| (key.user_key(), record.clone()))
+            .collect();
+        let stored = self
+            .applier
+            .view
+            .scan(Family::Data, &range, false)
+            .map(|row| {
+                let (key, value) = row?;
+                let key = GlobalKey::from_bytes(key).map_or_else(Bytes::new, |key| key.user_key());
+                Ok((key, self.applier.decode(value)?))
+            });
+        let all = txn::overlay(
+            Box::new(stored.map(|row| row.map_err(Stop::Storage))),
+            fresh.into_iter(),
+        );
+        Box::new(all.filter(|row| {
+            row.as_ref()
+                .map_or(true, |(_, record)| self.is_live(record))
+        }))
+    }
+}
+
+impl Applier<'_> {
+    pub(super) fn txn(
+        &mut self,
+        op: &WriteOp,
+        (stamp, time): (Timestamp, Timestamp),
+    ) -> Result<Result<Applied, Error>, StorageError> {
+        let request = op.txn().ok_or_else(|| newer("transaction"))?;
+        let namespace = NamespaceId(op.namespace_id);
+        let region_end = &self.state.descriptor.end;
+        if !region_end.is_empty() {
+            let (start, end) = request.bounds();
+            let keys = layout::global_range(namespace, &KeyRange { start, end });
+            if keys.end.is_none_or(|end| end > region_end) {
+                return Ok(Err(txn::spans_regions()));
+            }
+        }
+        let commit = Commit {
+            stamp,
+            revision: self.state.revision + 1,
+            epoch: Epoch(op.epoch),
+            default_ttl_ms: op.ttl_ms,
+            max_value_bytes: op.max_value_bytes,
+        };
+        let current = Current {
+            applier: self,
+            namespace,
+            time,
+        };
+        let (mut response, writes) = match txn::evaluate(&current, &request, commit) {
+            Ok(evaluated) => evaluated,
+            Err(Stop::Rejected(error)) => return Ok(Err(error)),
+            Err(Stop::Storage(error)) => return Err(error),
+        };
+        if let Err(error) = self.reserve_result(response.encoded_len()) {
+            return Ok(Err(error.outcome(Outcome::NotApplied)));
+        }
+        let mut rows = Vec::with_capacity(writes.len());
+        for (key, new) in writes {
+            let global = GlobalKey::new(namespace, &key);
+            let old = self.record(&global)?;
+            let expired = old.as_ref().filter(|old| old.is_expired(time));
+            let is_visible = new.is_some() || (old.is_some() && expired.is_none());
+            if let Some(expired) = expired.filter(|_| new.is_none()) {
+                self.changed(Happened::Expire, &global, expired);
+            }
+            rows.push((global, old, new, is_visible));
+        }
+        if rows.iter().any(|(.., is_visible)| *is_visible) {
+            self.state.revision = commit.revision;
+            self.state.last_stamp = stamp;
+            response.version = stamp.0;
+        }
+        let deletion = Record {
+            tombstone: true,
+            stamp,
+            ..Record::default()
+        };
+        for (global, old, new, is_visible) in rows {
+            match &new {
+                Some(record) => self.changed(Happened::Put, &global, record),
+                None if is_visible => self.changed(Happened::Delete, &global, &deletion),
+                None => {}
+            }
+            self.replace(&global, old, new);
+        }
+        Ok(Ok(Applied {
+            version: response.version,
+            revision: self.state.revision,
+            epoch: op.epoch,
+            txn: response.encode_to_vec().into(),
+            ..Applied::default()
+        }))
+    }
+
+    /// Counts a result against the budget of the current entry.
+    pub(super) fn reserve_result(&mut self, bytes: usize) -> Result<(), Error> {
+        if bytes <= SMALL_RESULT_BYTES {
+            return Ok(());
+        }
+        if self.result_bytes + bytes > ENTRY_RESULT_BYTES {
+            let text = "too many transactions with large results arrived at once; try again";
+            return Err(Error::new(Reason::Overloaded, text).with("limit", ENTRY_RESULT_BYTES));
+        }
+        self.result_bytes += bytes;
+        Ok(())
+    }
+}

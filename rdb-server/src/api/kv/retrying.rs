@@ -1,0 +1,421 @@
+//! Reads and writes that the store retries itself, for protocols without request ids.
+//!
+//! A mode switch or a leader change thus shows only as a pause. A namespace that does not exist reads as empty.
+//!
+//! # Invariants
+//!
+//! - Every attempt of a write has the same request id, so it is applied at most once.
+//! - A write is reported as not applied only if no attempt was.
+
+use super::group::{Done, Group, Validated};
+use super::txn::response_of;
+use crate::api::{Api, Operation, Principal, RequestContext};
+use crate::telemetry::metrics::Timed;
+use bytes::Bytes;
+use futures::TryStreamExt;
+use rdb_proto::kv::{self, batch_request::Op};
+use rdb_proto::raft::{WriteOp, write_op::Kind};
+use rdb_runtime::error::{Error, Outcome};
+use rdb_types::{Reason, Record};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+const FIRST_PAUSE: Duration = Duration::from_millis(2);
+const LONGEST_PAUSE: Duration = Duration::from_millis(100);
+/// The most bytes in a list of keys.
+const MAX_LISTED_BYTES: usize = 64 << 20;
+
+/// When a value expires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Expiry {
+    /// By the namespace's default time to live, if it has one.
+    Default,
+    Never,
+    /// This many milliseconds after the write.
+    After(i64),
+    /// At this Unix time in milliseconds.
+    At(i64),
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum Write {
+    Put(Bytes, Bytes, Expiry),
+    Delete(Bytes),
+    Txn(kv::TxnRequest),
+}
+
+/// Paces the attempts of one request.
+pub(super) struct Backoff {
+    pause: Duration,
+    deadline: Instant,
+}
+
+impl Backoff {
+    pub(super) fn until(deadline: Instant) -> Backoff {
+        Backoff {
+            pause: FIRST_PAUSE,
+            deadline,
+        }
+    }
+
+    /// `NO_QUORUM` comes after a wait of its own, so it is retried only to resolve an unknown outcome.
+    pub(super) fn may_retry(&self, error: &Error) -> bool {
+        let is_final = error.reason == Reason::NoQuorum && !error.is_unknown();
+        error.is_passing() && !is_final && Instant::now() + 2 * self.pause < self.deadline
+    }
+
+    pub(super) async fn wait(&mut self) {
+        sleep(self.pause).await;
+        self.pause = LONGEST_PAUSE.min(2 * self.pause);
+    }
+}
+
+/// An operation in a group, or its final result.
+type Slot<T> = Result<T, Error>;
+
+impl Api {
+    /// Checks that the caller has a valid token, if one is needed.
+    pub(crate) fn connect(&self, context: &RequestContext) -> Result<(), Error> {
+        self.access
+            .authorize(context, &Operation::Connect.into())
+            .map(drop)
+    }
+
+    /// Like [`Api::connect`], but a denial is not audited.
+    pub(crate) fn is_known(&self, context: &RequestContext) -> bool {
+        self.access
+            .authenticate(context, Operation::Connect)
+            .is_ok()
+    }
+
+    /// Checks that the caller can use a namespace.
+    pub(crate) async fn check_namespace(
+        &self,
+        context: &RequestContext,
+        namespace: &str,
+    ) -> Result<(), Error> {
+        let (_, deadline) = self.admit(context, &Operation::DescribeNamespace.on(namespace))?;
+        self.namespaces.find(namespace, deadline).await.map(drop)
+    }
+
+    /// This store's clock, in Unix milliseconds.
+    pub(crate) fn unix_ms(&self) -> i64 {
+        i64::try_from(self.router.unix_ms()).unwrap_or(i64::MAX)
+    }
+
+    /// Reads keys with one barrier.
+    pub(crate) async fn get_all(
+        &self,
+        context: &RequestContext,
+        namespace: &str,
+        keys: &[Bytes],
+    ) -> Vec<Result<Option<Record>, Error>> {
+        let check = |caller: &Principal, key: &Bytes| {
+            self.access
+                .check(context, caller, &Operation::Get.on(namespace).prefix(key))?;
+            self.validate(Op::Get(kv::GetRequest {
+                key: key.clone(),
+                ..Default::default()
+            }))
+        };
+        let operations = vec![Operation::Get; keys.len()];
+        let results = self.execute_retrying(context, namespace, operations, |caller| {
+            keys.iter().map(|key| check(caller, key)).collect()
+        });
+        let record = |result| match result {
+            Ok(Done::Read(found)) => Ok(found.record),
+            Ok(Done::Written(..)) => unreachable!("a read has a read's result"),
+            Err(Error {
+                reason: Reason::NamespaceNotFound,
+                ..
+            }) => Ok(None),
+            Err(error) => Err(error),
+        };
+        results.await.into_iter().map(record).collect()
+    }
+
+    /// Applies writes in order, but not atomically. A put or delete reports `existed` as its only result.
+    pub(crate) async fn write_all(
+        &self,
+        context: &RequestContext,
+        namespace: &str,
+        writes: Vec<Write>,
+    ) -> Vec<Result<kv::TxnResponse, Error>> {
+        self.write_in_epochs(
+            context,
+            namespace,
+            writes.into_iter().map(|write| (write, 0)).collect(),
+        )
+        .await
+    }
+
+    /// Like [`Api::write_all`]. A write with an epoch other than 0 gets `MODE_CHANGED` in any other.
+    pub(super) async fn write_in_epochs(
+        &self,
+        context: &RequestContext,
+        namespace: &str,
+        writes: Vec<(Write, u64)>,
+    ) -> Vec<Result<kv::TxnResponse, Error>> {
+        let operations: Vec<_> = writes
+            .iter()
+            .map(|(write, _)| match write {
+                Write::Put(..) => Operation::Put,
+                Write::Delete(_) => Operation::Delete,
+                Write::Txn(_) => Operation::Txn,
+            })
+            .collect();
+        let mut support = Ok(());
+        if operations.contains(&Operation::Txn) {
+            support = self
+                .await_txn_support(context.deadline.unwrap_or_else(|| self.default_deadline()))
+                .await;
+        }
+        let check = |caller: &Principal, (write, epoch)| {
+            if let Write::Txn(_) = write {
+                support.clone()?;
+            }
+            let op = WriteOp {
+                epoch,
+                request_id: self.new_request_id(),
+                ..self.checked_write(context, caller, namespace, write)?
+            };
+            Ok(Validated::Write {
+                namespace: String::new(),
+                op,
+                seen_epoch: 0,
+            })
+        };
+        let results = self.execute_retrying(context, namespace, operations, |caller| {
+            writes
+                .into_iter()
+                .map(|write| check(caller, write))
+                .collect()
+        });
+        let response = |done| match done {
+            Done::Written(Kind::Txn, written) => response_of(written),
+            Done::Written(_, written) => Ok(kv::TxnResponse {
+                succeeded: true,
+                results: vec![kv::TxnResult {
+                    existed: written.applied.existed,
+                    ..Default::default()
+                }],
+                ..Default::default()
+            }),
+            Done::Read(_) => unreachable!("a write has a write's result"),
+        };
+        results
+            .await
+            .into_iter()
+            .map(|result| result.and_then(response))
+            .collect()
+    }
+
+    pub(super) fn checked_write(
+        &self,
+        context: &RequestContext,
+        caller: &Principal,
+        namespace: &str,
+        write: Write,
+    ) -> Result<WriteOp, Error> {
+        let (operation, kind, key, value, expiry) = match write {
+            Write::Txn(request) => {
+                return self
+                    .check_txn(context, caller, namespace, &request)
+                    .map(|()| self.txn_op(request));
+            }
+            Write::Put(key, value, expiry) => (Operation::Put, Kind::Put, key, value, expiry),
+            Write::Delete(key) => (
+                Operation::Delete,
+                Kind::Delete,
+                key,
+                Bytes::new(),
+                Expiry::Default,
+            ),
+        };
+        self.access
+            .check(context, caller, &operation.on(namespace).prefix(&key))?;
+        let op = |ttl_ms| self.write_op(kind, key, value, ttl_ms, Bytes::new());
+        // A negative time to live keeps the router from filling in the default.
+        Ok(match expiry {
+            Expiry::Default => op(0)?,
+            Expiry::After(ttl_ms) => op(ttl_ms)?,
+            Expiry::Never => WriteOp {
+                ttl_ms: -1,
+                ..op(0)?
+            },
+            Expiry::At(at_ms) => WriteOp {
+                ttl_ms: -1,
+                expires_at_ms: at_ms.unsigned_abs(),
+                ..op(0)?
+            },
+        })
+    }
+
+    /// A UUIDv7 that holds this store's id and a counter.
+    fn new_request_id(&self) -> Bytes {
+        let mut unique = [0; 10];
+        unique[..2].copy_from_slice(&self.store_id.get().to_be_bytes());
+        unique[2..].copy_from_slice(
+            &self
+                .next_request
+                .fetch_add(1, Ordering::Relaxed)
+                .to_be_bytes(),
+        );
+        let id = uuid::Builder::from_unix_timestamp_millis(self.router.unix_ms(), &unique);
+        Bytes::copy_from_slice(id.as_uuid().as_bytes())
+    }
+
+    /// Executes the reads or the writes that `check` authorizes and validates, and counts them as `operations`.
+    async fn execute_retrying(
+        &self,
+        context: &RequestContext,
+        namespace: &str,
+        operations: Vec<Operation>,
+        check: impl FnOnce(&Principal) -> Vec<Slot<Validated>>,
+    ) -> Vec<Slot<Done>> {
+        let started = Instant::now();
+        let results = match self.admit_retrying(context, namespace).await {
+            Ok((caller, deadline)) => {
+                self.attempt_all(context, &caller, namespace, check(&caller), deadline)
+                    .await
+            }
+            Err(error) => operations.iter().map(|_| Err(error.clone())).collect(),
+        };
+        for kind in [
+            Operation::Get,
+            Operation::Put,
+            Operation::Delete,
+            Operation::Txn,
+        ] {
+            if operations.contains(&kind) {
+                let of_kind = results
+                    .iter()
+                    .zip(&operations)
+                    .filter(|(_, it)| **it == kind);
+                Timed::since(&self.metrics, kind.name(), namespace, started)
+                    .done_all(of_kind.map(|(result, _)| result.as_ref().err()));
+            }
+        }
+        results
+    }
+
+    /// Admits a caller with any grant on the namespace. Each key needs its own check.
+    pub(super) async fn admit_retrying(
+        &self,
+        context: &RequestContext,
+        namespace: &str,
+    ) -> Result<(Principal, Instant), Error> {
+        let mut backoff =
+            Backoff::until(context.deadline.unwrap_or_else(|| self.default_deadline()));
+        loop {
+            match self.admit(context, &Operation::UseNamespace.on(namespace)) {
+                // A store that is leaving will not serve again.
+                Err(error) if backoff.may_retry(&error) && !self.namespaces.is_store_leaving() => {
+                    backoff.wait().await
+                }
+                admitted => return admitted,
+            }
+        }
+    }
+
+    async fn attempt_all(
+        &self,
+        context: &RequestContext,
+        caller: &Principal,
+        namespace: &str,
+        checked: Vec<Slot<Validated>>,
+        deadline: Instant,
+    ) -> Vec<Slot<Done>> {
+        let (mut results, mut pending) = (Vec::with_capacity(checked.len()), Vec::new());
+        for (at, op) in checked.into_iter().enumerate() {
+            match op {
+                Ok(op) => pending.push((at, op, false)),
+                Err(error) => results.push((at, Err(error))),
+            }
+        }
+        let mut backoff = Backoff::until(deadline);
+        while !pending.is_empty() {
+            let group = Group::of(namespace, pending.iter().map(|(_, op, _)| op.clone()));
+            let done = self.execute(context, caller, group, deadline).await;
+            let mut again = Vec::new();
+            for ((at, mut op, mut is_unknown), (_, result)) in pending.into_iter().zip(done) {
+                let error = match result {
+                    Ok(done) => {
+                        results.push((at, Ok(done)));
+                        continue;
+                    }
+                    Err(failed) => failed.error,
+                };
+                let mut is_pinned = false;
+                if let Validated::Write { op, .. } = &mut op {
+                    is_unknown |= error.is_unknown();
+                    // An earlier attempt must be looked up in whatever epoch there is now.
+                    if is_unknown {
+                        op.epoch = 0;
+                    }
+                    is_pinned = op.epoch != 0;
+                }
+                // The router gives `WRONG_MODE` only after it has looked for an earlier attempt.
+                let error = match is_unknown && error.reason != Reason::WrongMode {
+                    true => error.outcome(Outcome::Unknown),
+                    false => error,
+                };
+                match backoff.may_retry(&error)
+                    && !(is_pinned && error.reason == Reason::ModeChanged)
+                {
+                    true => again.push((at, op, is_unknown)),
+                    false => results.push((at, Err(error))),
+                }
+            }
+            pending = again;
+            if !pending.is_empty() {
+                backoff.wait().await;
+            }
+        }
+        results.sort_unstable_by_key(|(at, _)| *at);
+        results.into_iter().map(|(_, result)| result).collect()
+    }
+
+    /// Lists the keys of a scan that `keep` accepts.
+    pub(crate) async fn list_keys(
+        &self,
+        context: &RequestContext,
+        request: kv::ScanRequest,
+        keep: impl Fn(&[u8]) -> bool,
+    ) -> Result<Vec<Bytes>, Error> {
+        let request = kv::ScanRequest {
+            keys_only: true,
+            ..request
+        };
+        let mut backoff =
+            Backoff::until(context.deadline.unwrap_or_else(|| self.default_deadline()));
+        let mut pages = loop {
+            match self
+                .scan(context, request.clone(), None)
+                .await
+                .map_err(|failed| failed.error)
+            {
+                Ok(pages) => break pages,
+                Err(error) if error.reason == Reason::NamespaceNotFound => return Ok(Vec::new()),
+                Err(error) if backoff.may_retry(&error) => backoff.wait().await,
+                Err(error) => return Err(error),
+            }
+        };
+        let (mut keys, mut bytes) = (Vec::new(), 0);
+        while let Some(page) = pages.try_next().await.map_err(|failed| failed.error)? {
+            for entry in page.entries.into_iter().filter(|entry| keep(&entry.key)) {
+                bytes += entry.key.len() + size_of::<Bytes>();
+                keys.push(entry.key);
+            }
+            if bytes > MAX_LISTED_BYTES {
+                let text = format!(
+                    "the keys exceed {} MiB: list them in pages",
+                    MAX_LISTED_BYTES >> 20
+                );
+                return Err(Error::invalid("prefix", text).with("limit", MAX_LISTED_BYTES));
+            }
+        }
+        Ok(keys)
+    }
+}

@@ -1,0 +1,150 @@
+//! A snapshot of a namespace that checks the caller's grants on every access.
+
+use super::retrying::{Backoff, Write};
+use super::validate::check_key;
+use crate::api::{Api, Operation, Principal, RequestContext};
+use crate::config::LARGEST_KEY;
+use crate::router::{self, KeyMark};
+use crate::telemetry::metrics::Timed;
+use bytes::Bytes;
+use rdb_proto::kv::TxnResponse;
+use rdb_region::txn::{Entries, Records};
+use rdb_runtime::error::Error;
+use rdb_storage::KeyRange;
+use rdb_types::{Mode, Reason, Record};
+use std::sync::Arc;
+
+pub(crate) struct Snapshot {
+    api: Arc<Api>,
+    context: RequestContext,
+    caller: Principal,
+    namespace: String,
+    /// `None` if the namespace does not exist.
+    records: Option<router::Snapshot>,
+}
+
+impl Api {
+    /// Takes a snapshot, waiting out transient errors. With `needs_strong`, an eventual namespace is `WRONG_MODE`.
+    pub(crate) async fn snapshot(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        namespace: &str,
+        needs_strong: bool,
+    ) -> Result<Snapshot, Error> {
+        let timed = Timed::start(&self.metrics, Operation::Get.name(), namespace);
+        let taken = async {
+            let (caller, deadline) = self.admit_retrying(context, namespace).await?;
+            self.check_rate(namespace)?;
+            let mut backoff = Backoff::until(deadline);
+            let records = loop {
+                match self
+                    .router
+                    .snapshot(namespace, KeyRange::all(), needs_strong, deadline)
+                    .await
+                {
+                    Ok(records) => break Some(records),
+                    Err(error) if error.reason == Reason::NamespaceNotFound => break None,
+                    Err(error) if backoff.may_retry(&error) => backoff.wait().await,
+                    Err(error) => return Err(error),
+                }
+            };
+            Ok(Snapshot {
+                api: self.clone(),
+                context: context.clone(),
+                caller,
+                namespace: namespace.to_owned(),
+                records,
+            })
+        };
+        let taken = taken.await;
+        timed.done(taken.as_ref().err());
+        taken
+    }
+}
+
+impl Snapshot {
+    /// For a namespace that does not exist, whether a first write would create it as strong.
+    pub(crate) fn is_strong(&self) -> bool {
+        match &self.records {
+            Some(records) => records.is_strong(),
+            None => self.api.namespaces.tables().mode_of_new(&self.namespace) == Mode::Strong,
+        }
+    }
+
+    /// The namespace's default time to live.
+    pub(crate) fn default_ttl_ms(&self) -> Option<i64> {
+        let tables = self.api.namespaces.tables();
+        let ttl_ms = tables.namespace(&self.namespace)?.policies.as_ref()?.ttl_ms;
+        (ttl_ms > 0).then_some(ttl_ms)
+    }
+
+    fn check(
+        &self,
+        operation: Operation,
+        prefix: &[u8],
+    ) -> Result<Option<&router::Snapshot>, Error> {
+        let call = operation.on(&self.namespace).prefix(prefix);
+        self.api.access.check(&self.context, &self.caller, &call)?;
+        Ok(self.records.as_ref())
+    }
+
+    pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Record>, Error> {
+        check_key(key, LARGEST_KEY.as_bytes())?;
+        self.check(Operation::Get, key)?
+            .map_or(Ok(None), |records| records.get(key))
+    }
+
+    /// The records whose keys start with `prefix`.
+    pub(crate) fn scan(&self, prefix: &[u8]) -> Result<Entries<'_, Error>, Error> {
+        Ok(match self.check(Operation::Scan, prefix)? {
+            Some(records) => records.scan(&KeyRange::prefix(prefix)),
+            None => Box::new(std::iter::empty()),
+        })
+    }
+
+    /// The number of keys now, including expired ones that are about to be removed.
+    pub(crate) fn count(&self) -> Result<u64, Error> {
+        self.check(Operation::Scan, &[])?;
+        let tables = self.api.namespaces.tables();
+        Ok(tables
+            .namespace(&self.namespace)
+            .map_or(0, |row| self.api.count(row).0))
+    }
+
+    /// Records the state of a key for [`Snapshot::has_changed`]. `None` if the namespace does not exist.
+    pub(crate) fn mark(&self, key: &[u8]) -> Result<Option<KeyMark>, Error> {
+        check_key(key, LARGEST_KEY.as_bytes())?;
+        self.check(Operation::Get, key)?
+            .map(|records| records.mark(key))
+            .transpose()
+    }
+
+    pub(crate) fn has_changed(&self, key: &Bytes, before: Option<KeyMark>) -> Result<bool, Error> {
+        match (self.check(Operation::Get, key)?, before) {
+            (Some(records), Some(before)) => records.has_changed(key, before),
+            (Some(records), None) => Ok(records.get(key)?.is_some()),
+            (None, before) => Ok(before.is_some()),
+        }
+    }
+
+    /// Checks the grant and the sizes of a write without making it.
+    pub(crate) fn check_write(&self, write: Write) -> Result<(), Error> {
+        self.api
+            .checked_write(&self.context, &self.caller, &self.namespace, write)
+            .map(drop)
+    }
+
+    /// Applies writes that were computed from this snapshot. A put or delete gets `MODE_CHANGED` after a mode switch.
+    pub(crate) async fn commit(self, writes: Vec<Write>) -> Vec<Result<TxnResponse, Error>> {
+        let epoch = |write: &Write| match (write, &self.records) {
+            (Write::Put(key, ..) | Write::Delete(key), Some(records)) => records.epoch(key),
+            _ => 0,
+        };
+        let writes = writes.into_iter().map(|write| (epoch(&write), write));
+        let writes = writes.map(|(epoch, write)| (write, epoch)).collect();
+        drop(self.records);
+        self.api
+            .write_in_epochs(&self.context, &self.namespace, writes)
+            .await
+    }
+}

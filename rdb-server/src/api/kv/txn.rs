@@ -1,0 +1,229 @@
+//! Authorizes and validates transactions. [`rdb_region::txn`] defines what they do.
+//!
+//! Invariant: the caller needs a grant for every compare and for both lists, whichever runs.
+
+use super::group::{Done, Group};
+use super::validate::{check_key, check_len, check_range, check_ttl};
+use crate::api::{Api, ApiError, ApiResult, Call, Operation, Principal, RequestContext};
+use crate::config::LARGEST_KEY;
+use crate::router::Written;
+use crate::telemetry::metrics::Timed;
+use prost::Message;
+use rdb_proto::WIRE_MINOR_TRANSACTIONS;
+use rdb_proto::kv::compare::{Relation, Target};
+use rdb_proto::kv::txn_op::{self, Op};
+use rdb_proto::kv::{Compare, TxnRequest, TxnResponse};
+use rdb_proto::raft::{WriteOp, write_op::Kind};
+use rdb_region::txn::MAX_ITEMS;
+use rdb_runtime::error::{Error, Outcome};
+use rdb_types::{Reason, request_id};
+use tokio::time::Instant;
+
+impl Api {
+    /// Runs a transaction. A compare that does not hold is not an error.
+    pub async fn txn(
+        &self,
+        context: &RequestContext,
+        request: TxnRequest,
+    ) -> ApiResult<TxnResponse> {
+        let call = Operation::Txn.on(&request.namespace);
+        let timed = Timed::start(&self.metrics, call.operation.name(), call.name());
+        let is_idempotent = !request.request_id.is_empty() || !request.ops().any(Op::writes);
+        let result = match self.admit(context, &call) {
+            Ok((caller, deadline)) => self.run_txn(context, &caller, request, deadline).await,
+            Err(error) => Err(error),
+        };
+        timed.done(result.as_ref().err());
+        result.map_err(|error| ApiError::new(error, is_idempotent))
+    }
+
+    async fn run_txn(
+        &self,
+        context: &RequestContext,
+        caller: &Principal,
+        request: TxnRequest,
+        deadline: Instant,
+    ) -> Result<TxnResponse, Error> {
+        self.check_txn(context, caller, &request.namespace, &request)?;
+        if !request.ops().any(Op::writes) {
+            self.check_rate(&request.namespace)?;
+            return self.router.read_txn(&request, deadline).await;
+        }
+        self.await_txn_support(deadline).await?;
+        let (namespace, seen_epoch) = (request.namespace.clone(), request.seen_epoch);
+        let group = Group::Writes {
+            namespace,
+            ids: vec![0],
+            ops: vec![(self.txn_op(request), seen_epoch)],
+        };
+        match self.execute(context, caller, group, deadline).await.pop() {
+            Some((_, Ok(Done::Written(_, written)))) => response_of(written),
+            Some((_, Err(failed))) => Err(failed.error),
+            _ => unreachable!("a write has a write's result"),
+        }
+    }
+
+    /// Fails if a store of the cluster could not apply a transaction.
+    pub(super) async fn await_txn_support(&self, deadline: Instant) -> Result<(), Error> {
+        let check = |tables: &rdb_region::meta::MetaState| {
+            tables.all_know(WIRE_MINOR_TRANSACTIONS, "run a transaction")
+        };
+        let tables = self.namespaces.tables();
+        if tables.cluster.is_some() && check(&tables).is_ok() {
+            return Ok(());
+        }
+        let tables = self.namespaces.refresh_versions(deadline).await;
+        check(&*tables.map_err(|error| error.outcome(Outcome::NotApplied))?)
+    }
+
+    /// The log entry's form of a checked transaction.
+    pub(super) fn txn_op(&self, request: TxnRequest) -> WriteOp {
+        let key = request.bounds().0;
+        let TxnRequest {
+            compare,
+            success,
+            failure,
+            request_id,
+            ..
+        } = request;
+        let logged = TxnRequest {
+            compare,
+            success,
+            failure,
+            ..TxnRequest::default()
+        };
+        WriteOp {
+            kind: Kind::Txn.into(),
+            key,
+            value: logged.encode_to_vec().into(),
+            request_id: request_id::of_client(request_id),
+            max_value_bytes: self.max_value_bytes(),
+            ..WriteOp::default()
+        }
+    }
+
+    pub(super) fn check_txn(
+        &self,
+        context: &RequestContext,
+        caller: &Principal,
+        namespace: &str,
+        request: &TxnRequest,
+    ) -> Result<(), Error> {
+        self.validate_txn(request)
+            .map_err(|error| error.outcome(Outcome::NotApplied))?;
+        let compares = request
+            .compare
+            .iter()
+            .map(|it| Operation::Get.on(namespace).prefix(&it.key));
+        let mut calls = compares.chain(request.ops().map(|op| call_of(namespace, op)));
+        calls.try_for_each(|call| self.access.check(context, caller, &call))
+    }
+
+    fn validate_txn(&self, request: &TxnRequest) -> Result<(), Error> {
+        check_len(
+            "request_id",
+            &request.request_id,
+            request_id::MAX_BYTES as u64,
+        )?;
+        for (field, count) in [
+            ("compare", request.compare.len()),
+            ("success", request.success.len()),
+            ("failure", request.failure.len()),
+        ] {
+            if count > MAX_ITEMS {
+                let text = format!("{field} has {count} items; the limit is {MAX_ITEMS}");
+                return Err(Error::invalid(field, text).with("limit", MAX_ITEMS));
+            }
+        }
+        request.compare.iter().try_for_each(validate_compare)?;
+        request
+            .success
+            .iter()
+            .chain(&request.failure)
+            .try_for_each(|op| self.validate_txn_op(op.op.as_ref()))
+    }
+
+    fn validate_txn_op(&self, op: Option<&Op>) -> Result<(), Error> {
+        let any_key = |key| check_key(key, LARGEST_KEY.as_bytes());
+        match op
+            .ok_or_else(|| Error::invalid("op", "an operation is empty or unknown to this store"))?
+        {
+            Op::Get(txn_op::Get { key }) | Op::Delete(txn_op::Delete { key }) => any_key(key),
+            Op::DeleteRange(range) if range.bounds() == Default::default() => Err(Error::invalid(
+                "delete_range",
+                "delete_range needs a prefix, a start or an end",
+            )),
+            Op::Range(range) | Op::DeleteRange(range) => {
+                check_range(&range.prefix, &range.start, &range.end)
+            }
+            Op::Put(put) => self
+                .check_new_record(&put.key, &put.value)
+                .and(check_ttl(put.ttl_ms)),
+            Op::Increment(increment) => self.check_new_record(&increment.key, &[]),
+            Op::Append(append) => self.check_new_record(&append.key, &append.value),
+            Op::SetExpiry(set)
+                if set.expires_at_ms < 0 || (set.expires_at_ms > 0 && set.ttl_ms != 0) =>
+            {
+                Err(Error::invalid(
+                    "expires_at_ms",
+                    "give ttl_ms or a positive expires_at_ms, not both",
+                ))
+            }
+            Op::SetExpiry(set) => any_key(&set.key).and(check_ttl(set.ttl_ms)),
+        }
+    }
+}
+
+fn validate_compare(compare: &Compare) -> Result<(), Error> {
+    if Relation::try_from(compare.relation).is_err() {
+        return Err(Error::invalid(
+            "relation",
+            format!("unknown relation {}", compare.relation),
+        ));
+    }
+    match compare.target {
+        None => Err(Error::invalid(
+            "compare",
+            "a compare needs a version, a value, exists or a count",
+        )),
+        Some(Target::Count(_)) => check_range(&compare.key, &[], &[]),
+        Some(_) => check_key(&compare.key, LARGEST_KEY.as_bytes()),
+    }
+}
+
+/// The call that needs the same grant as `op`.
+fn call_of<'a>(namespace: &'a str, op: &'a Op) -> Call<'a> {
+    let (operation, key) = match op {
+        Op::Range(it) => {
+            return Operation::Scan
+                .on(namespace)
+                .range(&it.prefix, &it.start, &it.end);
+        }
+        Op::DeleteRange(it) => {
+            return Operation::Delete
+                .on(namespace)
+                .range(&it.prefix, &it.start, &it.end);
+        }
+        Op::Get(get) => (Operation::Get, &get.key),
+        Op::Delete(delete) => (Operation::Delete, &delete.key),
+        Op::Put(txn_op::Put { key, .. })
+        | Op::Increment(txn_op::Increment { key, .. })
+        | Op::Append(txn_op::Append { key, .. })
+        | Op::SetExpiry(txn_op::SetExpiry { key, .. }) => (Operation::Put, key),
+    };
+    operation.on(namespace).prefix(key)
+}
+
+pub(super) fn response_of(written: Written) -> Result<TxnResponse, Error> {
+    let response = TxnResponse::decode(written.applied.txn).map_err(|error| {
+        Error::new(
+            Reason::Corruption,
+            format!("the transaction's result is unreadable: {error}"),
+        )
+        .outcome(Outcome::Unknown)
+    })?;
+    Ok(TxnResponse {
+        receipt: Some(written.receipt),
+        ..response
+    })
+}

@@ -1,0 +1,54 @@
+//! The handler of transactions.
+
+use super::kv::{receipt_headers, receipt_of};
+use super::openapi::CommonErrors;
+use super::problem::{Document, Problem};
+use super::request::HttpRequest;
+use super::types::txn::{Txn, TxnOutcome};
+use crate::api::Api;
+use axum::Json;
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse, Response};
+use rdb_proto::kv::TxnRequest;
+use std::sync::Arc;
+
+/// Run a transaction
+///
+/// If every compare holds, `success` runs, and otherwise `failure`. It is atomic and needs a strong namespace.
+/// `FlareDB-Request-Id` makes retries idempotent.
+#[utoipa::path(
+    post,
+    path = "/v1/txn/{ns}",
+    tag = "kv",
+    operation_id = "run_txn",
+    params(super::openapi::NamespacePath, super::openapi::RequestIdHeader, super::openapi::SessionHeader),
+    request_body(content = Txn, content_type = "application/json"),
+    responses(
+        (status = 200, description = "Which list ran, and its results", body = TxnOutcome),
+        (status = 404, description = "No such namespace", body = Document, content_type = "application/problem+json"),
+        (status = 413, description = "The body or a value is too large", body = Document, content_type = "application/problem+json"),
+        (status = 415, description = "The Content-Type is not JSON", body = Document, content_type = "application/problem+json"),
+        CommonErrors,
+    )
+)]
+pub(super) async fn run(
+    State(api): State<Arc<Api>>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let mut call = HttpRequest::plain_write(&api, request)?;
+    let context = call.session_context().map_err(Problem::rejected)?;
+    let request_id = call.request_id().map_err(Problem::rejected)?;
+    let limit = api.config().limits.max_request.as_bytes();
+    let txn: Txn = call.json_within("limits.max_request", limit).await?;
+    let request = txn.into_request().map_err(Problem::rejected)?;
+    let request = TxnRequest {
+        namespace: call.namespace,
+        request_id,
+        ..request
+    };
+    let mut response = api.txn(&context, request.clone()).await?;
+    let receipt = receipt_of(response.receipt.take(), context.session(), false);
+    let headers = receipt_headers(&receipt);
+    response.receipt = Some(receipt);
+    Ok((headers, Json(TxnOutcome::of(&request, &response))).into_response())
+}

@@ -1,0 +1,399 @@
+//! The JSON form of transactions, which `flaredb txn` shares.
+
+use super::kv::{Entry, Receipt};
+use super::{Digits, Number, Object};
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use rdb_proto::kv::compare::{Relation as WireRelation, Target};
+use rdb_proto::kv::{self, txn_op, txn_op::Op};
+use rdb_runtime::error::Error;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// Parses a transaction.
+///
+/// # Errors
+/// The text is not one.
+pub fn parse(text: &[u8]) -> Result<kv::TxnRequest, Error> {
+    let txn: Txn = crate::frontend::http::json::parse(text)
+        .map_err(|error| Error::invalid("txn", error.to_string()))?;
+    txn.into_request()
+}
+
+/// The JSON form of the response to `request`.
+pub fn render(request: &kv::TxnRequest, response: &kv::TxnResponse) -> serde_json::Value {
+    serde_json::json!(TxnOutcome::of(request, response))
+}
+
+/// A transaction. Give bytes that are not UTF-8 in the field whose name ends in `_base64`.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(example = json!({"compare": [{"key": "stock", "exists": true}], "success": [{"increment": {"key": "stock", "by": -1}}]}))]
+pub(crate) struct Txn {
+    #[serde(default)]
+    #[schema(value_type = Vec<Compare>)]
+    compare: Vec<Object<Compare>>,
+    #[serde(default)]
+    success: Vec<TxnOp>,
+    #[serde(default)]
+    failure: Vec<TxnOp>,
+}
+
+/// A condition on a key. Give one of `version`, `value`, `exists` and `count`.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Compare {
+    key: Option<String>,
+    key_base64: Option<String>,
+    /// How what is stored relates to the target; `equal` by default.
+    relation: Option<Relation>,
+    /// A missing key has version 0.
+    #[schema(value_type = Option<Unsigned>)]
+    version: Option<Number>,
+    value: Option<String>,
+    value_base64: Option<String>,
+    exists: Option<bool>,
+    /// The number of keys that start with `key`.
+    #[schema(value_type = Option<Unsigned>)]
+    count: Option<Number>,
+}
+
+/// A non-negative integer, as a number or a decimal string.
+#[derive(ToSchema, Serialize)]
+#[serde(untagged)]
+#[expect(dead_code, reason = "it describes what `Number` reads")]
+pub(crate) enum Unsigned {
+    Number(u64),
+    Text(String),
+}
+
+/// A 64-bit integer, as a number or a decimal string.
+#[derive(Deserialize, ToSchema)]
+#[serde(untagged, expecting = "expected a 64-bit integer")]
+pub(crate) enum Signed {
+    Number(i64),
+    Text(String),
+}
+
+#[derive(Clone, Copy, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Relation {
+    Equal,
+    NotEqual,
+    Less,
+    Greater,
+}
+
+/// An operation.
+#[derive(Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum TxnOp {
+    #[schema(value_type = TxnKey)]
+    Get(Object<TxnKey>),
+    #[schema(value_type = TxnRange)]
+    Range(Object<TxnRange>),
+    #[schema(value_type = TxnPut)]
+    Put(Object<TxnPut>),
+    #[schema(value_type = TxnKey)]
+    Delete(Object<TxnKey>),
+    #[schema(value_type = TxnRange)]
+    DeleteRange(Object<TxnRange>),
+    #[schema(value_type = TxnIncrement)]
+    Increment(Object<TxnIncrement>),
+    #[schema(value_type = TxnAppend)]
+    Append(Object<TxnAppend>),
+    #[schema(value_type = TxnSetExpiry)]
+    SetExpiry(Object<TxnSetExpiry>),
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct TxnKey {
+    key: Option<String>,
+    key_base64: Option<String>,
+}
+
+/// The keys with `prefix`, or those from `start` up to but excluding `end`.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct TxnRange {
+    start: Option<String>,
+    start_base64: Option<String>,
+    end: Option<String>,
+    end_base64: Option<String>,
+    prefix: Option<String>,
+    prefix_base64: Option<String>,
+    /// At most this many keys; 0 for all.
+    #[serde(default)]
+    limit: u32,
+    #[serde(default)]
+    keys_only: bool,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct TxnPut {
+    key: Option<String>,
+    key_base64: Option<String>,
+    value: Option<String>,
+    value_base64: Option<String>,
+    /// Milliseconds, or a duration such as `1h`. Without it, the namespace's default applies.
+    #[schema(value_type = Option<Unsigned>)]
+    ttl_ms: Option<Number>,
+}
+
+/// Adds to a decimal integer. A missing key counts as 0.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct TxnIncrement {
+    key: Option<String>,
+    key_base64: Option<String>,
+    /// 1 by default.
+    by: Option<Signed>,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct TxnAppend {
+    key: Option<String>,
+    key_base64: Option<String>,
+    value: Option<String>,
+    value_base64: Option<String>,
+}
+
+/// Without `ttl_ms` or `expires_at_ms`, the key never expires.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct TxnSetExpiry {
+    key: Option<String>,
+    key_base64: Option<String>,
+    #[schema(value_type = Option<Unsigned>)]
+    ttl_ms: Option<Number>,
+    /// Unix time.
+    #[schema(value_type = Option<Unsigned>)]
+    expires_at_ms: Option<Number>,
+}
+
+fn optional(
+    field: &str,
+    text: Option<String>,
+    base64: Option<String>,
+) -> Result<Option<Bytes>, Error> {
+    match (text, base64) {
+        (text, None) => Ok(text.map(Bytes::from)),
+        (None, Some(encoded)) => match BASE64_STANDARD.decode(encoded) {
+            Ok(bytes) => Ok(Some(bytes.into())),
+            Err(error) => Err(Error::invalid(
+                field,
+                format!("{field}_base64 is not base64: {error}"),
+            )),
+        },
+        (Some(_), Some(_)) => Err(Error::invalid(
+            field,
+            format!("give {field} or {field}_base64, not both"),
+        )),
+    }
+}
+
+fn required(field: &str, text: Option<String>, base64: Option<String>) -> Result<Bytes, Error> {
+    optional(field, text, base64)?
+        .ok_or_else(|| Error::invalid(field, format!("{field} is missing")))
+}
+
+fn milliseconds(number: Option<Number>) -> i64 {
+    number.map_or(0, |Number(ms)| i64::try_from(ms).unwrap_or(i64::MAX))
+}
+
+impl Txn {
+    pub(crate) fn into_request(self) -> Result<kv::TxnRequest, Error> {
+        let ops = |ops: Vec<TxnOp>| {
+            ops.into_iter()
+                .map(TxnOp::into_wire)
+                .collect::<Result<Vec<_>, _>>()
+        };
+        let compares = self
+            .compare
+            .into_iter()
+            .map(|Object(compare)| compare.into_wire());
+        let request =
+            kv::TxnRequest::when(compares.collect::<Result<Vec<_>, _>>()?, ops(self.success)?);
+        Ok(request.or_else(ops(self.failure)?))
+    }
+}
+
+impl Compare {
+    fn into_wire(self) -> Result<kv::Compare, Error> {
+        let targets = [
+            self.version.map(|Number(version)| Target::Version(version)),
+            optional("value", self.value, self.value_base64)?.map(Target::Value),
+            self.exists.map(Target::Exists),
+            self.count.map(|Number(count)| Target::Count(count)),
+        ];
+        let mut targets = targets.into_iter().flatten();
+        let (target @ Some(_), None) = (targets.next(), targets.next()) else {
+            return Err(Error::invalid(
+                "compare",
+                "a compare needs exactly one of version, value, exists and count",
+            ));
+        };
+        let relation = match self.relation.unwrap_or(Relation::Equal) {
+            Relation::Equal => WireRelation::Equal,
+            Relation::NotEqual => WireRelation::NotEqual,
+            Relation::Less => WireRelation::Less,
+            Relation::Greater => WireRelation::Greater,
+        };
+        Ok(kv::Compare {
+            key: required("key", self.key, self.key_base64)?,
+            relation: relation.into(),
+            target,
+        })
+    }
+}
+
+impl TxnRange {
+    fn into_wire(self) -> Result<txn_op::Range, Error> {
+        Ok(txn_op::Range {
+            start: optional("start", self.start, self.start_base64)?.unwrap_or_default(),
+            end: optional("end", self.end, self.end_base64)?.unwrap_or_default(),
+            prefix: optional("prefix", self.prefix, self.prefix_base64)?.unwrap_or_default(),
+            limit: self.limit,
+            keys_only: self.keys_only,
+        })
+    }
+}
+
+impl TxnOp {
+    fn into_wire(self) -> Result<kv::TxnOp, Error> {
+        let key = |text, base64| required("key", text, base64);
+        let value = |text, base64| required("value", text, base64);
+        Ok(match self {
+            TxnOp::Get(Object(it)) => kv::TxnOp::get(key(it.key, it.key_base64)?),
+            TxnOp::Delete(Object(it)) => kv::TxnOp::delete(key(it.key, it.key_base64)?),
+            TxnOp::Range(Object(range)) => Op::Range(range.into_wire()?).into(),
+            TxnOp::DeleteRange(Object(range)) => Op::DeleteRange(range.into_wire()?).into(),
+            TxnOp::Put(Object(it)) => Op::Put(txn_op::Put {
+                key: key(it.key, it.key_base64)?,
+                value: value(it.value, it.value_base64)?,
+                ttl_ms: milliseconds(it.ttl_ms),
+            })
+            .into(),
+            TxnOp::Append(Object(it)) => kv::TxnOp::append(
+                key(it.key, it.key_base64)?,
+                value(it.value, it.value_base64)?,
+            ),
+            TxnOp::Increment(Object(it)) => {
+                let by = match it.by.unwrap_or(Signed::Number(1)) {
+                    Signed::Number(by) => by,
+                    Signed::Text(by) => by
+                        .parse()
+                        .map_err(|_| Error::invalid("by", "by is not a 64-bit integer"))?,
+                };
+                kv::TxnOp::increment(key(it.key, it.key_base64)?, by)
+            }
+            TxnOp::SetExpiry(Object(it)) => Op::SetExpiry(txn_op::SetExpiry {
+                key: key(it.key, it.key_base64)?,
+                ttl_ms: milliseconds(it.ttl_ms),
+                expires_at_ms: milliseconds(it.expires_at_ms),
+            })
+            .into(),
+        })
+    }
+}
+
+/// What a transaction did.
+#[derive(Serialize, ToSchema)]
+pub(crate) struct TxnOutcome {
+    /// Whether every compare held.
+    succeeded: bool,
+    /// One for each operation that ran.
+    results: Vec<TxnResult>,
+    /// The version of every key written; 0 if nothing changed.
+    version: Digits,
+    receipt: Receipt,
+}
+
+/// The result of an operation, with the fields that apply to it.
+#[derive(Default, Serialize, ToSchema)]
+pub(crate) struct TxnResult {
+    /// Whether the key existed before.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    existed: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    entries: Option<Vec<Entry>>,
+    /// Whether the limit of a range left keys out.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    more: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    deleted: Option<Digits>,
+    /// The value after an increment.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<Digits>,
+    /// The length after an append.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    length: Option<Digits>,
+}
+
+impl TxnOutcome {
+    pub(crate) fn of(request: &kv::TxnRequest, response: &kv::TxnResponse) -> TxnOutcome {
+        let ops = if response.succeeded {
+            &request.success
+        } else {
+            &request.failure
+        };
+        let results = ops.iter().flat_map(|op| &op.op).zip(&response.results);
+        TxnOutcome {
+            succeeded: response.succeeded,
+            results: results
+                .map(|(op, result)| TxnResult::of(op, result))
+                .collect(),
+            version: response.version.into(),
+            receipt: Receipt::from(&response.receipt.clone().unwrap_or_default()),
+        }
+    }
+}
+
+impl TxnResult {
+    fn of(op: &Op, result: &kv::TxnResult) -> TxnResult {
+        let entries = |keys_only| {
+            Some(
+                result
+                    .entries
+                    .iter()
+                    .map(|entry| Entry::of(entry, keys_only))
+                    .collect(),
+            )
+        };
+        let of_key = TxnResult {
+            existed: Some(result.existed),
+            ..TxnResult::default()
+        };
+        let of_range = TxnResult {
+            more: Some(result.more),
+            ..TxnResult::default()
+        };
+        match op {
+            Op::Get(_) => TxnResult {
+                entries: entries(false),
+                ..of_key
+            },
+            Op::Range(range) => TxnResult {
+                entries: entries(range.keys_only),
+                ..of_range
+            },
+            Op::DeleteRange(_) => TxnResult {
+                deleted: Some(result.deleted.into()),
+                ..of_range
+            },
+            Op::Increment(_) => TxnResult {
+                value: Some(result.value.into()),
+                ..of_key
+            },
+            Op::Append(_) => TxnResult {
+                length: Some(result.length.into()),
+                ..of_key
+            },
+            Op::Put(_) | Op::Delete(_) | Op::SetExpiry(_) => of_key,
+        }
+    }
+}

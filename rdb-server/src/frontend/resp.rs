@@ -1,0 +1,107 @@
+//! The Redis front end: RESP2 and RESP3 over [`Api`]. `docs/redis.md` lists the commands.
+//!
+//! A data command is a function on a [`db::Db`], which is a snapshot plus the writes made so far. [`atomic`] runs one
+//! command, a `MULTI` or a script on it, commits the writes in a transaction that compares everything read, and starts
+//! over on a conflict. The commonest commands need no snapshot, and [`direct`] batches them.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | [`connection`], [`parse`], [`reply`] | socket I/O, requests and replies |
+//! | [`session`], [`server_commands`] | per-connection state and the commands about it |
+//! | [`commands`] | the command table |
+//! | [`strings`], [`keys`], [`expiry`], [`scan`] | data commands |
+//! | [`script`] | Lua |
+//!
+//! Invariant: a connection's commands take effect in the order in which they were sent.
+
+mod atomic;
+mod commands;
+mod connection;
+mod db;
+mod direct;
+mod expiry;
+mod glob;
+mod keys;
+mod parse;
+mod reply;
+mod scan;
+mod script;
+mod server_commands;
+mod session;
+mod strings;
+
+use crate::api::Api;
+use crate::client_buffers::{CLIENT_BUFFER_BYTES, ClientBuffers};
+use rdb_raft::transport::grpc::Permits;
+use rdb_runtime::tasks;
+use rdb_tls::{Protocol, Stream, Tls};
+use socket2::{SockRef, TcpKeepalive};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+/// After this long without traffic, the kernel checks that the client still exists.
+const KEEPALIVE: Duration = Duration::from_secs(300);
+
+/// What all connections share.
+struct Shared {
+    api: Arc<Api>,
+    permits: Arc<Permits>,
+    buffers: Arc<ClientBuffers>,
+    locks: atomic::KeyLocks,
+    cursors: scan::Cursors,
+    scripts: script::Scripts,
+    started: Instant,
+}
+
+/// Serves connections until `stop` is cancelled, then lets each finish its current commands.
+pub(crate) async fn serve(
+    mut listener: TcpListener,
+    api: Arc<Api>,
+    permits: Arc<Permits>,
+    tls: Option<Arc<Tls>>,
+    stop: CancellationToken,
+) {
+    let shared = Arc::new(Shared {
+        api,
+        permits,
+        buffers: ClientBuffers::new(CLIENT_BUFFER_BYTES),
+        locks: Default::default(),
+        cursors: Default::default(),
+        scripts: Default::default(),
+        started: Instant::now(),
+    });
+    let mut connections = JoinSet::new();
+    for id in 1.. {
+        // This logs and waits out accept errors.
+        let accepted = stop.run_until_cancelled(axum::serve::Listener::accept(&mut listener));
+        let Some((socket, from)) = accepted.await else {
+            break;
+        };
+        while connections.try_join_next().is_some() {}
+        let options = SockRef::from(&socket);
+        let Some(permit) = shared.permits.admit_client() else {
+            let _ = options.send(b"-ERR max number of clients reached\r\n"); // it is closed anyway
+            continue;
+        };
+        // The connection works without these.
+        let _ = options.set_tcp_nodelay(true);
+        let _ = options.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE));
+        let (stream, origin) = Stream::accept(socket, from, tls.as_ref(), Protocol::Resp);
+        let (session, stop) = (
+            session::Session::new(shared.clone(), id, origin),
+            stop.clone(),
+        );
+        connections.spawn(tasks::inherit(async move {
+            if let Err(error) = connection::serve(stream, session, stop).await {
+                tracing::debug!(%from, %error, "a Redis connection failed");
+            }
+            drop(permit);
+        }));
+    }
+    drop(listener);
+    while connections.join_next().await.is_some() {}
+}

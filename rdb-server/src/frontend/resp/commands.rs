@@ -1,0 +1,237 @@
+//! The command table: each command's arity, keys and handler.
+
+use super::db::Db;
+use super::reply::{Outcome, Reply, err, quoted, wrong_arity};
+use super::session::Session;
+use super::{Shared, expiry, keys, scan, script, server_commands as server, strings};
+use bytes::Bytes;
+use rdb_region::txn::parse_integer;
+use std::collections::HashMap;
+use std::sync::LazyLock;
+
+type DataFn = fn(&mut Db, &[Bytes]) -> Outcome;
+
+/// How a command runs. Each function gets the arguments with the command's name first.
+#[derive(Clone, Copy)]
+pub(super) enum Handler {
+    /// On some keys.
+    Data(DataFn),
+    /// On all keys. The function serves transactions; otherwise the session works in pages.
+    Whole(DataFn),
+    /// Without keys or session.
+    Plain(fn(&Shared, &[Bytes]) -> Outcome),
+    /// On the session, and never in a transaction.
+    Server(fn(&mut Session, &[Bytes]) -> Outcome),
+    Select,
+    /// Starts or ends a transaction, and is never queued.
+    Control,
+}
+
+pub(super) struct Command {
+    pub(super) name: &'static str,
+    /// The number of arguments including the name. A negative number is a minimum.
+    pub(super) arity: i64,
+    /// The first key, the last (-1 for the last argument) and the step between them.
+    pub(super) keys: [i64; 3],
+    pub(super) writes: bool,
+    pub(super) handler: Handler,
+}
+
+const NONE: [i64; 3] = [0, 0, 0];
+const ONE: [i64; 3] = [1, 1, 1];
+const TWO: [i64; 3] = [1, 2, 1];
+const ALL: [i64; 3] = [1, -1, 1];
+const PAIRS: [i64; 3] = [1, -1, 2];
+
+const fn read(name: &'static str, arity: i64, keys: [i64; 3], run: DataFn) -> Command {
+    Command {
+        name,
+        arity,
+        keys,
+        writes: false,
+        handler: Handler::Data(run),
+    }
+}
+
+const fn write(name: &'static str, arity: i64, keys: [i64; 3], run: DataFn) -> Command {
+    Command {
+        writes: true,
+        ..read(name, arity, keys, run)
+    }
+}
+
+const fn other(name: &'static str, arity: i64, handler: Handler) -> Command {
+    Command {
+        name,
+        arity,
+        keys: NONE,
+        writes: false,
+        handler,
+    }
+}
+
+pub(super) static COMMANDS: &[Command] = &[
+    read("get", 2, ONE, strings::get),
+    read("mget", -2, ALL, strings::mget),
+    read("strlen", 2, ONE, strings::strlen),
+    read("getrange", 4, ONE, strings::getrange),
+    write("set", -3, ONE, strings::set),
+    write("setex", 4, ONE, strings::set),
+    write("psetex", 4, ONE, strings::set),
+    write("getset", 3, ONE, strings::set),
+    write("setnx", 3, ONE, strings::msetnx),
+    write("mset", -3, PAIRS, strings::mset),
+    write("msetnx", -3, PAIRS, strings::msetnx),
+    write("getdel", 2, ONE, strings::getdel),
+    write("getex", -2, ONE, strings::getex),
+    write("incr", 2, ONE, strings::incr),
+    write("decr", 2, ONE, strings::incr),
+    write("incrby", 3, ONE, strings::incr),
+    write("decrby", 3, ONE, strings::incr),
+    write("incrbyfloat", 3, ONE, strings::incrbyfloat),
+    write("append", 3, ONE, strings::append),
+    write("setrange", 4, ONE, strings::setrange),
+    write("del", -2, ALL, keys::del),
+    write("unlink", -2, ALL, keys::del),
+    read("exists", -2, ALL, keys::exists),
+    read("touch", -2, ALL, keys::exists),
+    read("type", 2, ONE, keys::key_type),
+    write("rename", 3, TWO, keys::rename),
+    write("renamenx", 3, TWO, keys::renamenx),
+    write("expire", -3, ONE, expiry::expire),
+    write("pexpire", -3, ONE, expiry::expire),
+    write("expireat", -3, ONE, expiry::expire),
+    write("pexpireat", -3, ONE, expiry::expire),
+    write("persist", 2, ONE, expiry::persist),
+    read("ttl", 2, ONE, expiry::ttl),
+    read("pttl", 2, ONE, expiry::ttl),
+    read("expiretime", 2, ONE, expiry::ttl),
+    read("pexpiretime", 2, ONE, expiry::ttl),
+    other("scan", -2, Handler::Whole(scan::scan)),
+    other("keys", 2, Handler::Whole(scan::keys)),
+    other("dbsize", 1, Handler::Whole(scan::dbsize)),
+    Command {
+        writes: true,
+        ..other("flushdb", -1, Handler::Whole(scan::flushdb))
+    },
+    write("eval", -3, NONE, script::eval),
+    write("evalsha", -3, NONE, script::eval),
+    other("script", -2, Handler::Server(script::manage)),
+    other("multi", 1, Handler::Control),
+    other("exec", 1, Handler::Control),
+    other("discard", 1, Handler::Control),
+    Command {
+        keys: ALL,
+        ..other("watch", -2, Handler::Control)
+    },
+    other("unwatch", 1, Handler::Plain(|_, _| Ok(Reply::ok()))),
+    other("quit", -1, Handler::Control),
+    other("reset", 1, Handler::Control),
+    other("select", 2, Handler::Select),
+    other("hello", -1, Handler::Server(server::hello)),
+    other("auth", -2, Handler::Server(server::auth)),
+    other("client", -2, Handler::Server(server::client)),
+    other("command", -1, Handler::Server(server::command)),
+    other("config", -2, Handler::Server(server::config)),
+    other("info", -1, Handler::Plain(server::info)),
+    other("ping", -1, Handler::Plain(server::ping)),
+    other(
+        "echo",
+        2,
+        Handler::Plain(|_, args| Ok(Reply::Bulk(args[1].clone()))),
+    ),
+    other("time", 1, Handler::Plain(server::time)),
+];
+
+/// Redis commands for what FlareDB does not have.
+const OUT_OF_SCOPE: [(&str, &str); 6] = [
+    (
+        "hashes",
+        "hdel hexists hexpire hget hgetall hgetdel hgetex hincrby hincrbyfloat hkeys hlen hmget hmset hpersist hpexpire hpttl hrandfield hscan hset hsetex hsetnx hstrlen httl hvals",
+    ),
+    (
+        "lists",
+        "blmove blmpop blpop brpop brpoplpush lindex linsert llen lmove lmpop lpop lpos lpush lpushx lrange lrem lset ltrim rpop rpoplpush rpush rpushx",
+    ),
+    (
+        "sets",
+        "sadd scard sdiff sdiffstore sinter sintercard sinterstore sismember smembers smismember smove spop srandmember srem sscan sunion sunionstore",
+    ),
+    (
+        "sorted sets",
+        "bzmpop bzpopmax bzpopmin zadd zcard zcount zdiff zdiffstore zincrby zinter zintercard zinterstore zlexcount zmpop zmscore zpopmax zpopmin zrandmember zrange zrangebylex zrangebyscore zrangestore zrank zrem zremrangebylex zremrangebyrank zremrangebyscore zrevrange zrevrangebylex zrevrangebyscore zrevrank zscan zscore zunion zunionstore",
+    ),
+    (
+        "streams",
+        "xack xadd xautoclaim xclaim xdel xgroup xinfo xlen xpending xrange xread xreadgroup xrevrange xsetid xtrim",
+    ),
+    (
+        "pub/sub",
+        "psubscribe publish pubsub punsubscribe spublish ssubscribe subscribe sunsubscribe unsubscribe",
+    ),
+];
+
+/// An argument as a keyword: in lower case, or empty if it is too long to be one.
+pub(super) fn word(arg: &[u8]) -> String {
+    String::from_utf8_lossy(if arg.len() <= 32 { arg } else { &[] }).to_ascii_lowercase()
+}
+
+pub(super) fn integer(arg: &[u8]) -> Outcome<i64> {
+    parse_integer(arg).map_or_else(|| err("value is not an integer or out of range"), Ok)
+}
+
+pub(super) fn named(name: &[u8]) -> Option<&'static Command> {
+    static BY_NAME: LazyLock<HashMap<&str, &Command>> =
+        LazyLock::new(|| COMMANDS.iter().map(|it| (it.name, it)).collect());
+    BY_NAME.get(&*word(name)).copied()
+}
+
+/// Finds a command and checks the number of its arguments.
+pub(super) fn find(args: &[Bytes]) -> Outcome<&'static Command> {
+    let count = args.len() as i64;
+    match named(&args[0]) {
+        Some(it) if count == it.arity || (it.arity < 0 && count >= -it.arity) => Ok(it),
+        Some(it) => wrong_arity(it.name),
+        None => {
+            let (name, shown) = (word(&args[0]), quoted(&args[0]));
+            match OUT_OF_SCOPE
+                .iter()
+                .find(|(_, names)| names.split(' ').any(|it| it == name))
+            {
+                Some((kind, _)) => err(format_args!(
+                    "unsupported command {shown}: FlareDB stores strings and does not support {kind}"
+                )),
+                None => err(format_args!("unknown command {shown}")),
+            }
+        }
+    }
+}
+
+impl Command {
+    pub(super) fn is_script(&self) -> bool {
+        self.name.starts_with("eval")
+    }
+
+    /// The keys that the arguments name.
+    pub(super) fn keys_of<'a>(
+        &self,
+        args: &'a [Bytes],
+    ) -> impl Iterator<Item = &'a Bytes> + use<'a> {
+        let [first, last, step] = match self.is_script() {
+            true => [
+                3,
+                parse_integer(&args[2])
+                    .unwrap_or(0)
+                    .max(0)
+                    .saturating_add(2),
+                1,
+            ],
+            false => self.keys,
+        };
+        let end = usize::try_from(last).map_or(args.len(), |last| last.saturating_add(1));
+        args.iter()
+            .take(end)
+            .skip(first.max(1) as usize)
+            .step_by(step.max(1) as usize)
+    }
+}

@@ -1,0 +1,213 @@
+//! Replies and errors, and their encoding in RESP2 and RESP3.
+
+use bytes::{Bytes, BytesMut};
+use rdb_runtime::error::Error;
+use rdb_types::Reason;
+use redis_protocol::resp2::types::BytesFrame as Resp2;
+use redis_protocol::resp3::types::{BytesFrame as Resp3, VerbatimStringFormat};
+use redis_protocol::{resp2, resp3};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Reply {
+    Status(String),
+    /// Starts with a code such as `ERR`.
+    Error(String),
+    Integer(i64),
+    Bulk(Bytes),
+    /// Text for people.
+    Verbatim(String),
+    Nil,
+    /// The reply of an `EXEC` whose watched keys changed.
+    Aborted,
+    Array(Vec<Reply>),
+    Map(Vec<(&'static str, Reply)>),
+}
+
+/// Why a command failed.
+#[derive(Clone, Debug)]
+pub(super) enum Failure {
+    /// Redis would give this error too. The other commands of a transaction still run.
+    Command(String),
+    /// Nothing of the transaction is applied, unless this comes from its commit.
+    Api(Error),
+}
+
+pub(super) type Outcome<T = Reply> = Result<T, Failure>;
+
+/// An `ERR` failure.
+pub(super) fn err<T>(text: impl std::fmt::Display) -> Outcome<T> {
+    Err(Failure::Command(format!("ERR {text}")))
+}
+
+pub(super) fn syntax_error<T>() -> Outcome<T> {
+    err("syntax error")
+}
+
+pub(super) fn wrong_arity<T>(name: &str) -> Outcome<T> {
+    err(format_args!(
+        "wrong number of arguments for '{name}' command"
+    ))
+}
+
+/// The start of an argument, for an error message.
+pub(super) fn quoted(arg: &[u8]) -> String {
+    format!("'{}'", String::from_utf8_lossy(&arg[..arg.len().min(128)]))
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        Failure::Api(error)
+    }
+}
+
+impl From<Outcome> for Reply {
+    fn from(outcome: Outcome) -> Reply {
+        match outcome {
+            Ok(reply) => reply,
+            Err(Failure::Command(text)) => Reply::Error(text),
+            Err(Failure::Api(error)) => Reply::Error(describe(&error)),
+        }
+    }
+}
+
+/// The code is the reason without its underscores, unless Redis has one that clients know.
+fn describe(error: &Error) -> String {
+    let text = &error.message;
+    match (error.code(), error.reason) {
+        _ if error.is_unknown() => {
+            format!("OUTCOMEUNKNOWN the write may have been applied: {error}")
+        }
+        (tonic::Code::Unauthenticated, _) if text.contains("Bearer") => {
+            "NOAUTH Authentication required. Send AUTH with a token's secret.".to_owned()
+        }
+        (tonic::Code::Unauthenticated, _) => format!("NOAUTH {text}"),
+        (tonic::Code::PermissionDenied, _) => format!("NOPERM {text}"),
+        (_, Reason::InvalidArgument | Reason::Refused) => format!("ERR {text}"),
+        (_, Reason::WrongMode) => {
+            let name = error
+                .metadata
+                .get("namespace")
+                .map_or("NAME", String::as_str);
+            format!(
+                "WRONGMODE conditional and read-modify-write commands need a strong namespace, and {name} is eventual: SELECT a strong one, or run `flaredb ns set-mode {name} strong`"
+            )
+        }
+        (_, reason) => format!("{} {text}", reason.as_str().replace('_', "")),
+    }
+}
+
+impl From<bool> for Reply {
+    fn from(is_true: bool) -> Reply {
+        Reply::Integer(is_true.into())
+    }
+}
+
+impl From<usize> for Reply {
+    fn from(count: usize) -> Reply {
+        Reply::Integer(count as i64)
+    }
+}
+
+impl From<Option<Bytes>> for Reply {
+    fn from(value: Option<Bytes>) -> Reply {
+        value.map_or(Reply::Nil, Reply::Bulk)
+    }
+}
+
+impl Reply {
+    pub(super) fn ok() -> Reply {
+        Reply::Status("OK".to_owned())
+    }
+
+    pub(super) fn text(text: impl ToString) -> Reply {
+        Reply::Bulk(text.to_string().into())
+    }
+
+    pub(super) fn bulks(values: impl IntoIterator<Item = Bytes>) -> Reply {
+        Reply::Array(values.into_iter().map(Reply::Bulk).collect())
+    }
+
+    /// Roughly the memory that it takes.
+    pub(super) fn size(&self) -> usize {
+        size_of::<Reply>()
+            + match self {
+                Reply::Status(text) | Reply::Error(text) | Reply::Verbatim(text) => text.len(),
+                Reply::Bulk(value) => value.len(),
+                Reply::Array(items) => items.iter().map(Reply::size).sum(),
+                Reply::Integer(_) | Reply::Nil | Reply::Aborted | Reply::Map(_) => 0,
+            }
+    }
+
+    pub(super) fn encode(self, is_resp3: bool, output: &mut BytesMut) {
+        let encoded = match self {
+            // The library has no null array.
+            Reply::Aborted if !is_resp3 => return output.extend_from_slice(b"*-1\r\n"),
+            _ if is_resp3 => {
+                resp3::encode::complete::extend_encode(output, &self.into_resp3(), false)
+            }
+            _ => resp2::encode::extend_encode(output, &self.into_resp2(), false),
+        };
+        assert!(
+            encoded.is_ok(),
+            "the output grows to fit a reply: {encoded:?}"
+        );
+    }
+
+    fn into_resp2(self) -> Resp2 {
+        match self {
+            Reply::Status(text) => Resp2::SimpleString(one_line(text).into()),
+            Reply::Error(text) => Resp2::Error(one_line(text).into()),
+            Reply::Integer(number) => Resp2::Integer(number),
+            Reply::Bulk(value) => Resp2::BulkString(value),
+            Reply::Verbatim(text) => Resp2::BulkString(text.into()),
+            Reply::Nil | Reply::Aborted => Resp2::Null,
+            Reply::Array(items) => Resp2::Array(items.into_iter().map(Reply::into_resp2).collect()),
+            Reply::Map(pairs) => {
+                let items = pairs
+                    .into_iter()
+                    .flat_map(|(name, value)| [Reply::text(name), value]);
+                Resp2::Array(items.map(Reply::into_resp2).collect())
+            }
+        }
+    }
+
+    fn into_resp3(self) -> Resp3 {
+        let attributes = None;
+        match self {
+            Reply::Status(text) => Resp3::SimpleString {
+                data: one_line(text).into(),
+                attributes,
+            },
+            Reply::Error(text) => Resp3::SimpleError {
+                data: one_line(text).into(),
+                attributes,
+            },
+            Reply::Integer(data) => Resp3::Number { data, attributes },
+            Reply::Bulk(data) => Resp3::BlobString { data, attributes },
+            Reply::Verbatim(text) => Resp3::VerbatimString {
+                data: text.into(),
+                format: VerbatimStringFormat::Text,
+                attributes,
+            },
+            Reply::Nil | Reply::Aborted => Resp3::Null,
+            Reply::Array(items) => Resp3::Array {
+                data: items.into_iter().map(Reply::into_resp3).collect(),
+                attributes,
+            },
+            Reply::Map(pairs) => {
+                let pairs = pairs
+                    .into_iter()
+                    .map(|(name, value)| (Reply::text(name).into_resp3(), value.into_resp3()));
+                Resp3::Map {
+                    data: pairs.collect(),
+                    attributes,
+                }
+            }
+        }
+    }
+}
+
+/// A line break in a caller's text would start a reply of its own.
+fn one_line(text: String) -> String {
+    text.replace(['\r', '\n'], " ")
+}

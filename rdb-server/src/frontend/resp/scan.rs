@@ -1,0 +1,311 @@
+//! Commands on all keys of a database: `SCAN`, `KEYS`, `DBSIZE` and `FLUSHDB`.
+//!
+//! Each has two forms. In a transaction it lists the keys through [`Db`], within that one's limits. On its own it works
+//! at any size.
+
+use super::commands::{integer, word};
+use super::db::Db;
+use super::glob::Glob;
+use super::reply::{Outcome, Reply, err, syntax_error};
+use super::session::Session;
+use crate::api::Write;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use rdb_proto::kv::ScanRequest;
+use rdb_types::key::prefix_end;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::Instant;
+
+const MAX_COUNT: i64 = 10_000;
+const FLUSH_BATCH: u32 = 500;
+const CURSOR_TTL: Duration = Duration::from_secs(15 * 60);
+const MAX_CURSOR_BYTES: usize = 16 << 20;
+
+/// Scan positions by cursor. Clients parse a cursor as a number, so it cannot hold the key itself.
+pub(super) struct Cursors(Mutex<CursorTable>);
+
+struct CursorTable {
+    /// Cursors increase, so the first is the oldest.
+    positions: BTreeMap<u64, Position>,
+    bytes: usize,
+    last: u64,
+}
+
+struct Position {
+    namespace: String,
+    key: Bytes,
+    /// The cursor that led here. It stays valid until this one is used, so that a call can be repeated.
+    previous: u64,
+    created: Instant,
+}
+
+impl Position {
+    fn size(&self) -> usize {
+        2 * size_of::<Position>() + self.namespace.len() + self.key.len()
+    }
+}
+
+impl Default for Cursors {
+    /// Cursors start at a random number, so that those of another store or process are unknown here. They stay below
+    /// 2^53 for JavaScript.
+    fn default() -> Cursors {
+        Cursors(Mutex::new(CursorTable {
+            positions: BTreeMap::new(),
+            bytes: 0,
+            last: rand::random::<u64>() >> 12,
+        }))
+    }
+}
+
+impl CursorTable {
+    fn remove(&mut self, cursor: u64) {
+        self.bytes -= self
+            .positions
+            .remove(&cursor)
+            .map_or(0, |position| position.size());
+    }
+
+    fn evict(&mut self) {
+        while let Some((oldest, position)) = self.positions.first_key_value()
+            && (self.bytes > MAX_CURSOR_BYTES || position.created.elapsed() > CURSOR_TTL)
+        {
+            self.remove(*oldest);
+        }
+    }
+}
+
+impl Cursors {
+    fn resume(&self, cursor: u64, namespace: &str) -> Option<Bytes> {
+        let mut table = self.0.lock();
+        table.evict();
+        let position = table
+            .positions
+            .get(&cursor)
+            .filter(|it| it.namespace == namespace)?;
+        let (key, previous) = (position.key.clone(), position.previous);
+        table.remove(previous);
+        Some(key)
+    }
+
+    fn save(&self, previous: u64, namespace: &str, key: &[u8]) -> u64 {
+        let position = Position {
+            namespace: namespace.to_owned(),
+            key: Bytes::copy_from_slice(key),
+            previous,
+            created: Instant::now(),
+        };
+        let table = &mut *self.0.lock();
+        table.last += 1;
+        table.bytes += position.size();
+        table.positions.insert(table.last, position);
+        table.evict();
+        table.last
+    }
+}
+
+struct Scan {
+    cursor: u64,
+    pattern: Glob,
+    count: u32,
+    wants_strings: bool,
+}
+
+impl Scan {
+    fn parse(args: &[Bytes]) -> Outcome<Scan> {
+        let Ok(cursor) = String::from_utf8_lossy(&args[1]).parse() else {
+            return err("invalid cursor");
+        };
+        let mut scan = Scan {
+            cursor,
+            pattern: Glob::new(&"*".into())?,
+            count: 10,
+            wants_strings: true,
+        };
+        for option in args[2..].chunks(2) {
+            match (&*word(&option[0]), &option[1..]) {
+                ("match", [pattern]) => scan.pattern = Glob::new(pattern)?,
+                ("count", [count]) if integer(count)? > 0 => {
+                    scan.count = integer(count)?.min(MAX_COUNT) as u32
+                }
+                ("type", [name]) => scan.wants_strings = word(name) == "string",
+                _ => return syntax_error(),
+            }
+        }
+        Ok(scan)
+    }
+
+    fn reply(&self, cursor: u64, keys: impl IntoIterator<Item = Bytes>) -> Reply {
+        let keys = keys
+            .into_iter()
+            .filter(|key| self.wants_strings && self.pattern.matches(key));
+        Reply::Array(vec![Reply::text(cursor), Reply::bulks(keys)])
+    }
+}
+
+fn unknown_cursor<T>() -> Outcome<T> {
+    err(
+        "invalid cursor: it has expired, or belongs to another store or database; start again from 0",
+    )
+}
+
+fn check_flush_options(args: &[Bytes]) -> Outcome<()> {
+    match &args[1..] {
+        [] => Ok(()),
+        [option] if matches!(&*word(option), "sync" | "async") => Ok(()),
+        _ => syntax_error(),
+    }
+}
+
+/// In a transaction, the first page holds all keys.
+pub(super) fn scan(db: &mut Db, args: &[Bytes]) -> Outcome {
+    let scan = Scan::parse(args)?;
+    match scan.cursor {
+        0 => Ok(scan.reply(0, db.keys(scan.pattern.prefix())?)),
+        _ => unknown_cursor(),
+    }
+}
+
+pub(super) fn keys(db: &mut Db, args: &[Bytes]) -> Outcome {
+    let pattern = Glob::new(&args[1])?;
+    Ok(Reply::bulks(
+        db.keys(pattern.prefix())?
+            .into_iter()
+            .filter(|key| pattern.matches(key)),
+    ))
+}
+
+pub(super) fn dbsize(db: &mut Db, _: &[Bytes]) -> Outcome {
+    Ok(db.keys(Bytes::new())?.len().into())
+}
+
+pub(super) fn flushdb(db: &mut Db, args: &[Bytes]) -> Outcome {
+    check_flush_options(args)?;
+    for key in db.keys(Bytes::new())? {
+        db.delete(&key)?;
+    }
+    Ok(Reply::ok())
+}
+
+impl Session {
+    pub(super) async fn run_on_all_keys(&self, name: &str, args: &[Bytes]) -> Outcome {
+        match name {
+            "scan" => self.scan(Scan::parse(args)?).await,
+            "keys" => {
+                let pattern = Glob::new(&args[1])?;
+                let request = self.range(&pattern.prefix(), Bytes::new(), 0);
+                Ok(Reply::bulks(
+                    self.shared
+                        .api
+                        .list_keys(&self.context(), request, |key| pattern.matches(key))
+                        .await?,
+                ))
+            }
+            "dbsize" => {
+                let snapshot = self
+                    .shared
+                    .api
+                    .snapshot(&self.context(), &self.namespace, false)
+                    .await?;
+                Ok((snapshot.count()? as usize).into())
+            }
+            _ => {
+                check_flush_options(args)?;
+                self.flush().await.map(|()| Reply::ok())
+            }
+        }
+    }
+
+    fn range(&self, prefix: &Bytes, from: Bytes, limit: u32) -> ScanRequest {
+        let (start, end) = (
+            from.max(prefix.clone()),
+            prefix_end(prefix).unwrap_or_default(),
+        );
+        ScanRequest {
+            namespace: self.namespace.clone(),
+            start,
+            end,
+            limit,
+            ..ScanRequest::default()
+        }
+    }
+
+    /// Up to `count` keys, and the one after them.
+    async fn page(
+        &self,
+        prefix: &Bytes,
+        from: Bytes,
+        count: u32,
+    ) -> Outcome<(Vec<Bytes>, Option<Bytes>)> {
+        let request = self.range(prefix, from, count + 1);
+        let mut keys = self
+            .shared
+            .api
+            .list_keys(&self.context(), request, |_| true)
+            .await?;
+        let next = if keys.len() > count as usize {
+            keys.pop()
+        } else {
+            None
+        };
+        Ok((keys, next))
+    }
+
+    async fn scan(&self, scan: Scan) -> Outcome {
+        let cursors = &self.shared.cursors;
+        let from = match scan.cursor {
+            0 => Bytes::new(),
+            cursor => cursors
+                .resume(cursor, &self.namespace)
+                .map_or_else(unknown_cursor, Ok)?,
+        };
+        let (keys, next) = self.page(&scan.pattern.prefix(), from, scan.count).await?;
+        Ok(scan.reply(
+            next.map_or(0, |key| cursors.save(scan.cursor, &self.namespace, &key)),
+            keys,
+        ))
+    }
+
+    async fn flush(&self) -> Outcome<()> {
+        let mut next = Some(Bytes::new());
+        while let Some(from) = next {
+            let keys;
+            (keys, next) = self.page(&Bytes::new(), from, FLUSH_BATCH).await?;
+            let deletes = keys.into_iter().map(Write::Delete).collect();
+            for result in self
+                .shared
+                .api
+                .write_all(&self.context(), &self.namespace, deletes)
+                .await
+            {
+                result?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn cursors_are_bounded_expire_and_survive_a_long_scan() {
+        let cursors = Cursors::default();
+        let idle = cursors.save(0, "n", b"idle");
+        let mut cursor = cursors.save(0, "n", b"k");
+        for _ in 0..MAX_CURSOR_BYTES / 4096 {
+            assert!(cursors.resume(cursor, "n").is_some());
+            cursor = cursors.save(cursor, "n", &[0; 8192]);
+        }
+        assert_eq!(cursors.resume(idle, "n").unwrap(), "idle");
+        assert_eq!(cursors.resume(idle, "other"), None);
+        for _ in 0..MAX_CURSOR_BYTES / 4096 {
+            cursor = cursors.save(0, "n", &[0; 8192]);
+        }
+        assert!(cursors.0.lock().bytes <= MAX_CURSOR_BYTES);
+        assert_eq!(cursors.resume(idle, "n"), None);
+        tokio::time::advance(2 * CURSOR_TTL).await;
+        assert_eq!(cursors.resume(cursor, "n"), None);
+    }
+}

@@ -1,0 +1,86 @@
+//! Converts between replies and Lua values, by the rules of Redis for RESP2.
+
+use super::sandbox::MAX_MEMORY_BYTES;
+use crate::frontend::resp::reply::Reply;
+use bytes::Bytes;
+use mlua::{Lua, Value};
+
+const MAX_DEPTH: usize = 64;
+
+/// Bounds a walk over Lua tables, which may contain each other many times, or themselves.
+pub(super) struct Budget(usize);
+
+impl Budget {
+    pub(super) fn new() -> Budget {
+        Budget(MAX_MEMORY_BYTES)
+    }
+
+    pub(super) fn visit(&mut self, value: &Value, depth: usize) -> mlua::Result<()> {
+        let bytes = size_of::<Reply>() + value.as_string().map_or(0, |text| text.as_bytes().len());
+        let left = self.0.checked_sub(bytes).filter(|_| depth <= MAX_DEPTH);
+        self.0 =
+            left.ok_or_else(|| mlua::Error::runtime("a value is too large or too deeply nested"))?;
+        Ok(())
+    }
+}
+
+/// A string or a number as a command's argument.
+pub(super) fn argument(value: &Value) -> Option<Bytes> {
+    match value {
+        Value::String(text) => Some(Bytes::copy_from_slice(&text.as_bytes())),
+        Value::Integer(number) => Some(number.to_string().into()),
+        Value::Number(number) => Some(number.to_string().into()),
+        _ => None,
+    }
+}
+
+pub(super) fn to_lua(lua: &Lua, reply: Reply) -> mlua::Result<Value> {
+    Ok(match reply {
+        Reply::Status(text) => Value::Table(lua.create_table_from([("ok", text)])?),
+        Reply::Error(text) => Value::Table(lua.create_table_from([("err", text)])?),
+        Reply::Integer(number) => Value::Number(number as f64),
+        Reply::Bulk(bytes) => Value::String(lua.create_string(bytes)?),
+        Reply::Verbatim(text) => Value::String(lua.create_string(text)?),
+        Reply::Nil | Reply::Aborted => Value::Boolean(false),
+        Reply::Array(items) => {
+            let table = lua.create_table()?;
+            for item in items {
+                table.raw_push(to_lua(lua, item)?)?;
+            }
+            Value::Table(table)
+        }
+        Reply::Map(_) => unreachable!("no command that a script may call replies with a map"),
+    })
+}
+
+pub(super) fn to_reply(value: &Value) -> mlua::Result<Reply> {
+    convert(value, 0, &mut Budget::new())
+}
+
+fn convert(value: &Value, depth: usize, budget: &mut Budget) -> mlua::Result<Reply> {
+    budget.visit(value, depth)?;
+    Ok(match value {
+        Value::Boolean(true) => Reply::Integer(1),
+        Value::Integer(number) => Reply::Integer(*number),
+        Value::Number(number) => Reply::Integer(*number as i64),
+        Value::String(_) => argument(value).into(),
+        Value::Table(table) => {
+            for (field, reply) in [
+                ("err", Reply::Error as fn(String) -> Reply),
+                ("ok", Reply::Status),
+            ] {
+                let found = table.raw_get(field)?;
+                if let Value::String(text) = &found {
+                    return budget
+                        .visit(&found, depth)
+                        .map(|()| reply(text.to_string_lossy()));
+                }
+            }
+            let items = table
+                .sequence_values()
+                .map(|item| convert(&item?, depth + 1, budget));
+            Reply::Array(items.collect::<mlua::Result<_>>()?)
+        }
+        _ => Reply::Nil,
+    })
+}

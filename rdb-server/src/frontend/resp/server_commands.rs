@@ -1,0 +1,263 @@
+//! The commands that clients use to connect and to learn about the server.
+
+use super::Shared;
+use super::commands::{self, COMMANDS, Command, word};
+use super::glob::Glob;
+use super::reply::{Failure, Outcome, Reply, err, quoted, syntax_error, wrong_arity};
+use super::session::Session;
+use bytes::Bytes;
+use rdb_raft::transport::grpc::Kind;
+use rdb_region::txn::parse_integer;
+
+/// The Redis release whose commands these are. Clients choose features by it.
+const REDIS_VERSION: &str = "7.2.4";
+const MAX_NAME_BYTES: usize = 1024;
+
+pub(super) fn unknown_subcommand<T>(args: &[Bytes]) -> Outcome<T> {
+    err(format_args!(
+        "unknown subcommand or wrong number of arguments for {}",
+        quoted(&args[1])
+    ))
+}
+
+/// The user name is ignored: a secret identifies its token.
+fn log_in(session: &mut Session, secret: &[u8]) -> Outcome<()> {
+    let credentials = session.credentials.with_secret(secret);
+    match session
+        .shared
+        .api
+        .connect(&session.context().with_credentials(credentials.clone()))
+    {
+        Ok(()) => session.credentials = credentials,
+        Err(error) if error.is_denial() => {
+            return Err(Failure::Command(format!(
+                "WRONGPASS invalid username-password pair: {}",
+                error.message
+            )));
+        }
+        Err(error) => return Err(error.into()),
+    }
+    Ok(())
+}
+
+pub(super) fn auth(session: &mut Session, args: &[Bytes]) -> Outcome {
+    match args {
+        [_, secret] | [_, _, secret] => log_in(session, secret).map(|()| Reply::ok()),
+        _ => syntax_error(),
+    }
+}
+
+fn client_name(name: &Bytes) -> Outcome<Option<Bytes>> {
+    if name.len() > MAX_NAME_BYTES || !name.iter().all(u8::is_ascii_graphic) {
+        return err("Client names cannot contain spaces, newlines or special characters.");
+    }
+    Ok(Some(name.clone()).filter(|name| !name.is_empty()))
+}
+
+pub(super) fn hello(session: &mut Session, args: &[Bytes]) -> Outcome {
+    let is_resp3 = match args.get(1).map(|version| parse_integer(version)) {
+        None => session.is_resp3,
+        Some(Some(version @ 2..=3)) => version == 3,
+        Some(Some(_)) => {
+            return Err(Failure::Command(
+                "NOPROTO unsupported protocol version".to_owned(),
+            ));
+        }
+        Some(None) => return err("Protocol version is not an integer or out of range"),
+    };
+    let (mut options, mut name) = (args.get(2..).unwrap_or_default(), session.name.clone());
+    while let [option, rest @ ..] = options {
+        options = match (&*word(option), rest) {
+            ("auth", [_, secret, rest @ ..]) => log_in(session, secret).map(|()| rest)?,
+            ("setname", [given, rest @ ..]) => {
+                name = client_name(given)?;
+                rest
+            }
+            _ => {
+                return err(format_args!(
+                    "Syntax error in HELLO option {}",
+                    quoted(option)
+                ));
+            }
+        };
+    }
+    session.shared.api.connect(&session.context())?;
+    (session.is_resp3, session.name) = (is_resp3, name);
+    Ok(Reply::Map(vec![
+        ("server", Reply::text("redis")),
+        ("version", Reply::text(REDIS_VERSION)),
+        ("proto", Reply::Integer(2 + i64::from(is_resp3))),
+        ("id", Reply::Integer(session.id)),
+        ("mode", Reply::text("standalone")),
+        ("role", Reply::text("master")),
+        ("modules", Reply::Array(Vec::new())),
+    ]))
+}
+
+pub(super) fn client(session: &mut Session, args: &[Bytes]) -> Outcome {
+    match (&*word(&args[1]), &args[2..]) {
+        ("id", []) => Ok(Reply::Integer(session.id)),
+        ("getname", []) => Ok(session.name.clone().into()),
+        ("setname", [name]) => {
+            session.name = client_name(name)?;
+            Ok(Reply::ok())
+        }
+        // Nothing here is evicted or has an access time, and library names are not shown.
+        ("setinfo", [_, _]) | ("no-evict" | "no-touch", [_]) => Ok(Reply::ok()),
+        ("info", []) => {
+            let name = String::from_utf8_lossy(session.name.as_deref().unwrap_or_default());
+            let databases = &session.shared.api.config().resp.databases;
+            let database = databases
+                .iter()
+                .find(|(_, name)| **name == session.namespace)
+                .map_or(0, |(number, _)| *number);
+            let (id, address, namespace, protocol) = (
+                session.id,
+                session.origin.address,
+                &session.namespace,
+                2 + u8::from(session.is_resp3),
+            );
+            Ok(Reply::Verbatim(format!(
+                "id={id} addr={address} name={name} db={database} namespace={namespace} resp={protocol}\n"
+            )))
+        }
+        _ => unknown_subcommand(args),
+    }
+}
+
+pub(super) fn command(_: &mut Session, args: &[Bytes]) -> Outcome {
+    let describe = |command: &Command| {
+        let flag = Reply::Status(if command.writes { "write" } else { "readonly" }.to_owned());
+        let head = [
+            Reply::text(command.name),
+            Reply::Integer(command.arity),
+            Reply::Array(vec![flag]),
+        ];
+        // ACL categories, tips, key specifications and subcommands.
+        let lists = vec![Reply::Array(Vec::new()); 4];
+        Reply::Array(
+            head.into_iter()
+                .chain(command.keys.map(Reply::Integer))
+                .chain(lists)
+                .collect(),
+        )
+    };
+    match (
+        args.get(1).map(|it| word(it)).as_deref(),
+        args.get(2..).unwrap_or_default(),
+    ) {
+        (None | Some("info"), []) => Ok(Reply::Array(COMMANDS.iter().map(describe).collect())),
+        (Some("info"), names) => Ok(Reply::Array(
+            names
+                .iter()
+                .map(|name| commands::named(name).map_or(Reply::Nil, describe))
+                .collect(),
+        )),
+        (Some("count"), []) => Ok(COMMANDS.len().into()),
+        (Some("list"), []) => Ok(Reply::bulks(
+            COMMANDS.iter().map(|command| command.name.into()),
+        )),
+        (Some("getkeys"), call @ [_, ..]) => {
+            Ok(Reply::bulks(commands::find(call)?.keys_of(call).cloned()))
+        }
+        // Without `COMMAND DOCS`, redis-cli uses its built-in help.
+        _ => unknown_subcommand(args),
+    }
+}
+
+pub(super) fn config(session: &mut Session, args: &[Bytes]) -> Outcome {
+    if word(&args[1]) != "get" || args.len() < 3 {
+        return err("only CONFIG GET is supported; configure FlareDB with its flags or file");
+    }
+    let config = session.shared.api.config();
+    let databases = config
+        .resp
+        .databases
+        .last_key_value()
+        .map_or(1, |(last, _)| u64::from(*last) + 1);
+    let settings = [
+        ("appendonly", "yes".to_owned()),
+        ("databases", databases.to_string()),
+        ("maxclients", config.limits.max_connections.to_string()),
+        ("maxmemory", "0".to_owned()),
+        ("maxmemory-policy", "noeviction".to_owned()),
+        ("notify-keyspace-events", String::new()),
+        (
+            "proto-max-bulk-len",
+            config.limits.max_value.as_bytes().to_string(),
+        ),
+        ("save", String::new()),
+        ("timeout", "0".to_owned()),
+    ];
+    let patterns = args[2..]
+        .iter()
+        .map(|pattern| Glob::new(&pattern.to_ascii_lowercase().into()));
+    let patterns = patterns.collect::<Outcome<Vec<_>>>()?;
+    let wanted = settings
+        .into_iter()
+        .filter(|(name, _)| patterns.iter().any(|it| it.matches(name.as_bytes())));
+    Ok(Reply::Map(
+        wanted
+            .map(|(name, value)| (name, Reply::text(value)))
+            .collect(),
+    ))
+}
+
+pub(super) fn info(shared: &Shared, args: &[Bytes]) -> Outcome {
+    let (version, uptime) = (
+        env!("CARGO_PKG_VERSION"),
+        shared.started.elapsed().as_secs(),
+    );
+    let sections = [
+        (
+            "Server",
+            format!(
+                "redis_version:{REDIS_VERSION}\nredis_mode:standalone\nserver_name:flaredb\nflaredb_version:{version}\nuptime_in_seconds:{uptime}"
+            ),
+        ),
+        (
+            "Clients",
+            format!(
+                "connected_clients:{}\nmaxclients:{}",
+                shared.permits.open(Kind::Client),
+                shared.permits.max_clients()
+            ),
+        ),
+        (
+            "Memory",
+            "maxmemory:0\nmaxmemory_policy:noeviction".to_owned(),
+        ),
+        ("Persistence", "loading:0".to_owned()),
+        ("Replication", "role:master\nconnected_slaves:0".to_owned()),
+        ("Cluster", "cluster_enabled:0".to_owned()),
+    ];
+    let asked: Vec<String> = args[1..].iter().map(|name| word(name)).collect();
+    let is_wanted = |title: &str| {
+        asked.is_empty()
+            || asked.iter().any(|name| {
+                matches!(&**name, "all" | "default" | "everything")
+                    || name.eq_ignore_ascii_case(title)
+            })
+    };
+    let sections = sections.iter().filter(|(title, _)| is_wanted(title));
+    let texts: Vec<String> = sections
+        .map(|(title, lines)| format!("# {title}\n{lines}\n"))
+        .collect();
+    Ok(Reply::Verbatim(texts.join("\n").replace('\n', "\r\n")))
+}
+
+pub(super) fn ping(_: &Shared, args: &[Bytes]) -> Outcome {
+    match args {
+        [_] => Ok(Reply::Status("PONG".to_owned())),
+        [_, text] => Ok(Reply::Bulk(text.clone())),
+        _ => wrong_arity("ping"),
+    }
+}
+
+pub(super) fn time(shared: &Shared, _: &[Bytes]) -> Outcome {
+    let now_ms = shared.api.unix_ms();
+    Ok(Reply::Array(vec![
+        Reply::text(now_ms / 1000),
+        Reply::text(now_ms % 1000 * 1000),
+    ]))
+}

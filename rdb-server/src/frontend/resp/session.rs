@@ -1,0 +1,269 @@
+//! The state of one connection: its token, database, protocol version and open transaction.
+
+use super::atomic::{self, Job, Watched};
+use super::commands::{self, Command, Handler};
+use super::parse::{self, Args, Invalid};
+use super::reply::{Failure, Outcome, Reply, err};
+use super::{Shared, direct};
+use crate::api::{Caller, Credentials, RequestContext};
+use bytes::{Bytes, BytesMut};
+use rdb_region::txn::MAX_ITEMS;
+use rdb_tls::Origin;
+use rdb_types::NamespaceName;
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+/// The most bytes of queued commands and watched keys.
+const MAX_QUEUED_BYTES: usize = 16 << 20;
+const MAX_ANONYMOUS_COMMAND_BYTES: usize = 16 << 10;
+
+pub(super) struct Session {
+    pub(super) shared: Arc<Shared>,
+    pub(super) id: i64,
+    pub(super) origin: Arc<Origin>,
+    pub(super) credentials: Credentials,
+    pub(super) namespace: String,
+    pub(super) name: Option<Bytes>,
+    pub(super) is_resp3: bool,
+    /// Encoded replies that have not been sent.
+    pub(super) output: BytesMut,
+    pub(super) is_closing: bool,
+    /// Whether the caller has had a valid token, or needed none. Every command is checked again.
+    has_logged_in: bool,
+    multi: Option<Multi>,
+    watched: Watched,
+    queued_bytes: usize,
+}
+
+#[derive(Default)]
+struct Multi {
+    queue: Vec<(&'static Command, Args)>,
+    has_error: bool,
+}
+
+impl Session {
+    pub(super) fn new(shared: Arc<Shared>, id: i64, origin: Arc<Origin>) -> Session {
+        let first = shared.api.config().resp.databases.get(&0).cloned();
+        Session {
+            id,
+            credentials: Credentials::new(Some(origin.clone()), None),
+            origin,
+            namespace: first.unwrap_or_else(|| NamespaceName::DEFAULT.to_owned()),
+            name: None,
+            is_resp3: false,
+            output: BytesMut::new(),
+            is_closing: false,
+            has_logged_in: false,
+            multi: None,
+            watched: Watched::new(),
+            queued_bytes: 0,
+            shared,
+        }
+    }
+
+    /// The context of a command that starts now.
+    pub(super) fn context(&self) -> RequestContext {
+        RequestContext::new(Caller::Resp, Some(self.shared.api.default_deadline()))
+            .with_credentials(self.credentials.clone())
+    }
+
+    pub(super) fn is_logged_in(&mut self) -> bool {
+        self.has_logged_in = self.has_logged_in || self.shared.api.is_known(&self.context());
+        self.has_logged_in
+    }
+
+    pub(super) fn max_command_bytes(&mut self) -> usize {
+        match self.is_logged_in() {
+            true => self.shared.api.config().limits.max_request.as_bytes() as usize,
+            false => MAX_ANONYMOUS_COMMAND_BYTES,
+        }
+    }
+
+    pub(super) fn buffered_bytes(&self) -> usize {
+        self.output.len() + self.queued_bytes
+    }
+
+    fn send(&mut self, reply: Reply) {
+        reply.encode(self.is_resp3, &mut self.output);
+    }
+
+    /// Ends the connection after invalid input.
+    pub(super) fn reject(&mut self, invalid: Invalid) {
+        match invalid {
+            Invalid::Protocol(text) => {
+                self.send(Reply::Error(format!("ERR Protocol error: {text}")))
+            }
+            Invalid::Http => {
+                tracing::debug!(from = %self.origin.address, "closing a Redis connection that sent an HTTP request")
+            }
+        }
+        self.is_closing = true;
+    }
+
+    /// Runs the first of `commands`, together with those that can share its batch.
+    pub(super) async fn run(&mut self, commands: &mut VecDeque<Args>) {
+        if self.shared.api.check_encrypted(Some(&self.origin)).is_err() {
+            self.is_closing = true;
+            return self.send(
+                err("this port requires TLS: use rediss://, or give redis-cli --tls").into(),
+            );
+        }
+        if self.multi.is_none() {
+            let replies = direct::run(self, commands).await;
+            if !replies.is_empty() {
+                return replies.into_iter().for_each(|reply| self.send(reply));
+            }
+        }
+        if let Some(args) = commands.pop_front() {
+            let outcome = Box::pin(self.dispatch(args)).await;
+            self.send(outcome.into());
+        }
+    }
+
+    async fn dispatch(&mut self, args: Args) -> Outcome {
+        let command = self.check(&args).inspect_err(|_| {
+            if let Some(multi) = &mut self.multi {
+                multi.has_error = true;
+            }
+        })?;
+        match (command.handler, &mut self.multi) {
+            (Handler::Control, _) => self.control(command.name, &args).await,
+            (_, Some(multi)) => {
+                self.queued_bytes += parse::size(&args);
+                multi.queue.push((command, args));
+                Ok(Reply::Status("QUEUED".to_owned()))
+            }
+            (Handler::Server(run), None) => run(self, &args),
+            (Handler::Select, None) => self.select(&args[1]).await,
+            (Handler::Plain(_), None) if command.name == "unwatch" => {
+                self.end_transaction();
+                Ok(Reply::ok())
+            }
+            (Handler::Plain(run), None) => run(&self.shared, &args),
+            (Handler::Whole(_), None) => self.run_on_all_keys(command.name, &args).await,
+            (Handler::Data(_), None) => {
+                let job = Job {
+                    commands: vec![(command, args)],
+                    watched: Watched::new(),
+                };
+                let replies = atomic::run(self, job).await?;
+                Ok(replies
+                    .and_then(|mut replies| replies.pop())
+                    .unwrap_or(Reply::Nil))
+            }
+        }
+    }
+
+    /// Finds the command, and checks that it may run or be queued.
+    fn check(&self, args: &Args) -> Outcome<&'static Command> {
+        let command = commands::find(args)?;
+        if !matches!(command.name, "auth" | "hello" | "quit" | "reset") {
+            self.shared.api.connect(&self.context())?;
+        }
+        match command.handler {
+            _ if self.multi.is_none() => {}
+            Handler::Control => {}
+            Handler::Server(_) | Handler::Select => {
+                return err("Command not allowed inside a transaction");
+            }
+            _ => self.check_queue(args)?,
+        }
+        Ok(command)
+    }
+
+    fn check_queue(&self, args: &[Bytes]) -> Outcome<()> {
+        if self.queued_bytes + parse::size(args) > MAX_QUEUED_BYTES
+            || self.watched.len() + args.len() > MAX_ITEMS
+        {
+            return err(format_args!(
+                "a transaction may queue {} MiB and watch {MAX_ITEMS} keys: split it",
+                MAX_QUEUED_BYTES >> 20
+            ));
+        }
+        Ok(())
+    }
+
+    fn end_transaction(&mut self) -> (Option<Multi>, Watched) {
+        self.queued_bytes = 0;
+        (self.multi.take(), std::mem::take(&mut self.watched))
+    }
+
+    async fn control(&mut self, name: &str, args: &[Bytes]) -> Outcome {
+        match (name, self.multi.is_some()) {
+            ("quit", _) => self.is_closing = true,
+            ("reset", _) => {
+                let fresh = Session::new(self.shared.clone(), self.id, self.origin.clone());
+                *self = Session {
+                    output: std::mem::take(&mut self.output),
+                    has_logged_in: self.has_logged_in,
+                    ..fresh
+                };
+                return Ok(Reply::Status("RESET".to_owned()));
+            }
+            ("multi", false) => self.multi = Some(Multi::default()),
+            ("multi", true) => return err("MULTI calls can not be nested"),
+            ("watch", false) => self.watch(&args[1..]).await?,
+            ("watch", true) => return err("WATCH inside MULTI is not allowed"),
+            ("exec", true) => return self.exec().await,
+            (_, true) => drop(self.end_transaction()),
+            (_, false) => return err(format_args!("{} without MULTI", name.to_uppercase())),
+        }
+        Ok(Reply::ok())
+    }
+
+    async fn watch(&mut self, keys: &[Bytes]) -> Outcome<()> {
+        self.check_queue(keys)?;
+        let marks = atomic::mark(self, keys).await?;
+        for (key, mark) in keys.iter().zip(marks) {
+            self.watched.entry(key.clone()).or_insert(mark);
+        }
+        self.queued_bytes += parse::size(keys);
+        Ok(())
+    }
+
+    async fn exec(&mut self) -> Outcome {
+        let (multi, watched) = self.end_transaction();
+        let Some(Multi {
+            queue: commands,
+            has_error: false,
+        }) = multi
+        else {
+            return Err(Failure::Command(
+                "EXECABORT Transaction discarded because of previous errors.".to_owned(),
+            ));
+        };
+        let replies = atomic::run(self, Job { commands, watched }).await?;
+        Ok(replies.map_or(Reply::Aborted, Reply::Array))
+    }
+
+    async fn select(&mut self, database: &[u8]) -> Outcome {
+        let api = &self.shared.api;
+        let namespace = match rdb_region::txn::parse_integer(database) {
+            Some(number) => {
+                let mapped = u32::try_from(number)
+                    .ok()
+                    .and_then(|number| api.config().resp.databases.get(&number).cloned());
+                match mapped {
+                    Some(name) => name,
+                    None if number == 0 => NamespaceName::DEFAULT.to_owned(),
+                    None => {
+                        return err(
+                            "DB index is out of range: map it to a namespace with --resp-db, or SELECT a namespace by name",
+                        );
+                    }
+                }
+            }
+            None if database.is_empty() => return err("value is not an integer or out of range"),
+            None => {
+                let name = String::from_utf8_lossy(database).into_owned();
+                api.check_namespace(&self.context(), &name).await?;
+                name
+            }
+        };
+        if namespace != self.namespace && !self.watched.is_empty() {
+            return err("a transaction uses one database: UNWATCH before SELECT");
+        }
+        self.namespace = namespace;
+        Ok(Reply::ok())
+    }
+}

@@ -1,0 +1,281 @@
+//! Commands that read and write values.
+
+use super::commands::{integer, word};
+use super::db::Db;
+use super::expiry::Unit;
+use super::reply::{Outcome, Reply, err, syntax_error, wrong_arity};
+use crate::api::Expiry;
+use bytes::Bytes;
+use rdb_runtime::error::Error;
+
+pub(super) fn get(db: &mut Db, args: &[Bytes]) -> Outcome {
+    Ok(db.bytes(&args[1])?.into())
+}
+
+pub(super) fn mget(db: &mut Db, args: &[Bytes]) -> Outcome {
+    let (mut values, mut bytes) = (Vec::new(), 0);
+    for key in &args[1..] {
+        let value = Reply::from(db.bytes(key)?);
+        bytes += value.size();
+        db.check_size(bytes)?;
+        values.push(value);
+    }
+    Ok(Reply::Array(values))
+}
+
+pub(super) fn strlen(db: &mut Db, args: &[Bytes]) -> Outcome {
+    Ok(db.bytes(&args[1])?.unwrap_or_default().len().into())
+}
+
+pub(super) fn getrange(db: &mut Db, args: &[Bytes]) -> Outcome {
+    let (start, end) = (integer(&args[2])?, integer(&args[3])?);
+    let value = db.bytes(&args[1])?.unwrap_or_default();
+    let position = |at: i64| if at < 0 { (at + value.len() as i64).max(0) } else { at } as usize;
+    let range = position(start)..value.len().min(position(end) + 1);
+    let is_empty = range.is_empty() || (start < 0 && end < 0 && start > end);
+    Ok(Reply::Bulk(if is_empty {
+        Bytes::new()
+    } else {
+        value.slice(range)
+    }))
+}
+
+#[derive(Clone, PartialEq, Eq)]
+enum Condition {
+    Missing,
+    Exists,
+    Equals(Bytes),
+}
+
+/// The arguments of `SET`, `SETEX`, `PSETEX` or `GETSET`.
+pub(super) struct Set {
+    pub(super) value: Bytes,
+    /// `None` keeps the current expiry.
+    pub(super) expiry: Option<Expiry>,
+    condition: Option<Condition>,
+    returns_old: bool,
+}
+
+/// Sets an option that may be repeated, but excludes its alternatives.
+fn choose<T: PartialEq>(chosen: &mut Option<T>, option: T) -> Outcome<()> {
+    match chosen.replace(option) {
+        Some(before) if Some(&before) != chosen.as_ref() => syntax_error(),
+        _ => Ok(()),
+    }
+}
+
+impl Set {
+    pub(super) fn parse(args: &[Bytes], now_ms: i64) -> Outcome<Set> {
+        let name = word(&args[0]);
+        let mut set = Set {
+            value: args[2].clone(),
+            expiry: Some(Expiry::Default),
+            condition: None,
+            returns_old: name == "getset",
+        };
+        if let Some(unit) = Unit::named(&name) {
+            return Ok(Set {
+                value: args[3].clone(),
+                expiry: Some(unit.positive(&args[2], &name, now_ms)?),
+                ..set
+            });
+        }
+        let (mut options, mut expiry_option, mut amount) = (args[3..].iter(), None, None);
+        while let Some(option) = options.next().map(|option| word(option)) {
+            let mut argument = || options.next().map_or_else(syntax_error, Ok);
+            match &*option {
+                "nx" => choose(&mut set.condition, Condition::Missing)?,
+                "xx" => choose(&mut set.condition, Condition::Exists)?,
+                "ifeq" => choose(&mut set.condition, Condition::Equals(argument()?.clone()))?,
+                "get" => set.returns_old = true,
+                "keepttl" => choose(&mut expiry_option, option)?,
+                "ex" | "px" | "exat" | "pxat" => {
+                    amount = Some(argument()?);
+                    choose(&mut expiry_option, option)?;
+                }
+                _ => return syntax_error(),
+            }
+        }
+        if let Some(option) = expiry_option {
+            let given = Unit::named(&option).zip(amount);
+            set.expiry = given
+                .map(|(unit, amount)| unit.positive(amount, &name, now_ms))
+                .transpose()?;
+        }
+        Ok(set)
+    }
+
+    pub(super) fn is_unconditional(&self) -> bool {
+        self.condition.is_none() && !self.returns_old && self.expiry.is_some()
+    }
+}
+
+pub(super) fn set(db: &mut Db, args: &[Bytes]) -> Outcome {
+    let (set, key) = (Set::parse(args, db.now_ms)?, &args[1]);
+    if !set.is_unconditional() {
+        db.require_strong()?;
+    }
+    let old = if set.returns_old {
+        db.bytes(key)?
+    } else {
+        None
+    };
+    let is_allowed = match &set.condition {
+        None => true,
+        Some(Condition::Missing) => !db.exists(key)?,
+        Some(Condition::Exists) => db.exists(key)?,
+        Some(Condition::Equals(expected)) => db.bytes(key)?.as_ref() == Some(expected),
+    };
+    match set.expiry {
+        _ if !is_allowed => return Ok(old.into()),
+        Some(expiry) => db.put(key, set.value, expiry)?,
+        None => {
+            let old = db.get(key)?;
+            db.update(key, old.as_ref(), set.value)?;
+        }
+    }
+    Ok(if set.returns_old {
+        old.into()
+    } else {
+        Reply::ok()
+    })
+}
+
+fn pairs(args: &[Bytes]) -> Outcome<&[[Bytes; 2]]> {
+    match args[1..].as_chunks() {
+        (pairs, []) => Ok(pairs),
+        _ => wrong_arity(&word(&args[0])),
+    }
+}
+
+pub(super) fn mset(db: &mut Db, args: &[Bytes]) -> Outcome {
+    for [key, value] in pairs(args)? {
+        db.put(key, value.clone(), Expiry::Default)?;
+    }
+    Ok(Reply::ok())
+}
+
+pub(super) fn msetnx(db: &mut Db, args: &[Bytes]) -> Outcome {
+    db.require_strong()?;
+    for [key, _] in pairs(args)? {
+        if db.exists(key)? {
+            return Ok(false.into());
+        }
+    }
+    mset(db, args).map(|_| true.into())
+}
+
+pub(super) fn getdel(db: &mut Db, args: &[Bytes]) -> Outcome {
+    db.require_strong()?;
+    let old = db.bytes(&args[1])?;
+    if old.is_some() {
+        db.delete(&args[1])?;
+    }
+    Ok(old.into())
+}
+
+pub(super) fn getex(db: &mut Db, args: &[Bytes]) -> Outcome {
+    let given = match (
+        args.get(2).map(|option| word(option)).as_deref(),
+        &args[2..],
+    ) {
+        (None, _) => return get(db, args),
+        (Some("persist"), [_]) => None,
+        (Some(unit @ ("ex" | "px" | "exat" | "pxat")), [_, amount]) => {
+            Unit::named(unit).zip(Some(amount))
+        }
+        _ => return syntax_error(),
+    };
+    let expiry = given.map_or(Ok(Expiry::Never), |(unit, amount)| {
+        unit.positive(amount, "getex", db.now_ms)
+    })?;
+    let Some(old) = db.get(&args[1])? else {
+        return Ok(Reply::Nil);
+    };
+    if old.expiry != Expiry::Never || expiry != Expiry::Never {
+        db.put(&args[1], old.bytes.clone(), expiry)?;
+    }
+    Ok(Reply::Bulk(old.bytes))
+}
+
+/// What `INCR`, `DECR`, `INCRBY` or `DECRBY` adds.
+pub(super) fn increment_of(args: &[Bytes]) -> Outcome<i64> {
+    let amount = args.get(2).map_or(Ok(1), |amount| integer(amount))?;
+    match word(&args[0]).starts_with("decr") {
+        true => amount
+            .checked_neg()
+            .map_or_else(|| err("decrement would overflow"), Ok),
+        false => Ok(amount),
+    }
+}
+
+pub(super) fn incr(db: &mut Db, args: &[Bytes]) -> Outcome {
+    let by = increment_of(args)?;
+    db.require_strong()?;
+    let old = db.get(&args[1])?;
+    let sum = rdb_region::txn::add(old.as_ref().map(|old| &*old.bytes), by)
+        .or_else(|error| err(error.message))?;
+    db.update(&args[1], old.as_ref(), sum.to_string())?;
+    Ok(Reply::Integer(sum))
+}
+
+pub(super) fn incrbyfloat(db: &mut Db, args: &[Bytes]) -> Outcome {
+    let float = |text: &[u8]| {
+        let number = std::str::from_utf8(text)
+            .ok()
+            .and_then(|text| text.parse::<f64>().ok());
+        number
+            .filter(|number| !number.is_nan())
+            .map_or_else(|| err("value is not a valid float"), Ok)
+    };
+    db.require_strong()?;
+    let old = db.get(&args[1])?;
+    let terms = [
+        old.as_ref().map_or(Ok(0.0), |old| float(&old.bytes))?,
+        float(&args[2])?,
+    ];
+    let sum = terms[0] + terms[1];
+    if !sum.is_finite() {
+        return err("increment would produce NaN or Infinity");
+    }
+    // A sum has no more decimals than its terms. Rounding to them makes 0.1 + 0.2 give 0.3, as in Redis.
+    let decimals = |term: f64| {
+        term.to_string()
+            .split_once('.')
+            .map_or(0, |(_, fraction)| fraction.len())
+    };
+    let decimals = decimals(terms[0]).max(decimals(terms[1])).min(17);
+    let text = (float(format!("{sum:.decimals$}").as_bytes())? + 0.0).to_string();
+    db.update(&args[1], old.as_ref(), text.clone())?;
+    Ok(Reply::text(text))
+}
+
+pub(super) fn append(db: &mut Db, args: &[Bytes]) -> Outcome {
+    db.require_strong()?;
+    let old = db.get(&args[1])?;
+    let value = [old.as_ref().map_or(&[][..], |old| &old.bytes), &args[2]].concat();
+    let length = value.len();
+    db.update(&args[1], old.as_ref(), value)?;
+    Ok(length.into())
+}
+
+pub(super) fn setrange(db: &mut Db, args: &[Bytes]) -> Outcome {
+    let Ok(offset) = usize::try_from(integer(&args[2])?) else {
+        return err("offset is out of range");
+    };
+    db.require_strong()?;
+    let (old, part) = (db.get(&args[1])?, &args[3]);
+    let mut value = old.as_ref().map_or(Vec::new(), |old| old.bytes.to_vec());
+    if part.is_empty() {
+        return Ok(value.len().into());
+    }
+    let (end, limit) = (offset + part.len(), db.shared.api.max_value_bytes());
+    if end as u64 > limit {
+        return Err(Error::over_limit("value", limit, end as u64).into());
+    }
+    let length = value.len().max(end);
+    value.resize(length, 0);
+    value[offset..end].copy_from_slice(part);
+    db.update(&args[1], old.as_ref(), value)?;
+    Ok(length.into())
+}

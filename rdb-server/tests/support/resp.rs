@@ -1,0 +1,98 @@
+//! A minimal Redis client that shows replies as text, and clusters that serve it.
+
+use super::cluster::{Cluster, START};
+use rdb_testkit::ports::Port;
+use std::net::SocketAddr;
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+
+/// Gives every store a Redis port. Keep the result for as long as they run.
+pub(crate) fn add_ports(cluster: &mut Cluster) -> Vec<Port> {
+    let ports = cluster.nodes.iter_mut().map(|node| {
+        let port = Port::take().unwrap();
+        node.set_flag("--resp-addr", &port.addr().to_string());
+        port
+    });
+    ports.collect()
+}
+
+pub(crate) fn encode(args: &[impl AsRef<[u8]>]) -> Vec<u8> {
+    let mut bytes = format!("*{}\r\n", args.len()).into_bytes();
+    for arg in args.iter().map(AsRef::as_ref) {
+        bytes.extend([format!("${}\r\n", arg.len()).as_bytes(), arg, b"\r\n"].concat());
+    }
+    bytes
+}
+
+pub(crate) struct Resp<S = TcpStream>(BufReader<S>);
+
+impl Resp {
+    pub(crate) async fn connect(addr: SocketAddr) -> Resp {
+        let stream = TcpStream::connect(addr).await.unwrap();
+        stream.set_nodelay(true).unwrap();
+        Resp::over(stream)
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Resp<S> {
+    pub(crate) fn over(stream: S) -> Resp<S> {
+        Resp(BufReader::new(stream))
+    }
+
+    pub(crate) async fn write(&mut self, bytes: &[u8]) {
+        self.0.write_all(bytes).await.unwrap();
+        self.0.flush().await.unwrap();
+    }
+
+    /// Runs a command whose arguments are separated by spaces.
+    pub(crate) async fn run(&mut self, command: &str) -> String {
+        self.call(&Vec::from_iter(command.split(' '))).await
+    }
+
+    pub(crate) async fn call(&mut self, args: &[impl AsRef<[u8]>]) -> String {
+        self.write(&encode(args)).await;
+        self.reply().await
+    }
+
+    /// Checks the start of each command's reply.
+    pub(crate) async fn expect(&mut self, steps: &[(&str, &str)]) {
+        for (command, start) in steps {
+            let reply = self.run(command).await;
+            assert!(reply.starts_with(start), "{command}: {reply}, not {start}");
+        }
+    }
+
+    /// The next reply: `+OK`, `-ERR text`, `:1`, `"bulk"`, `$-1`, `[a, b]` and so on, or `closed`.
+    pub(crate) async fn reply(&mut self) -> String {
+        tokio::time::timeout(START, self.read())
+            .await
+            .expect("a reply")
+    }
+
+    async fn read(&mut self) -> String {
+        let mut line = Vec::new();
+        if self.0.read_until(b'\n', &mut line).await.unwrap_or(0) == 0 {
+            return "closed".to_owned();
+        }
+        let line = String::from_utf8_lossy(line.strip_suffix(b"\r\n").unwrap()).into_owned();
+        match (line.as_bytes()[0], line[1..].parse::<usize>()) {
+            (b'$' | b'=', Ok(length)) => {
+                let mut bytes = vec![0; length + 2];
+                self.0.read_exact(&mut bytes).await.unwrap();
+                format!("\"{}\"", bytes[..length].escape_ascii())
+            }
+            (kind @ (b'*' | b'%'), Ok(count)) => {
+                let mut items = Vec::new();
+                for _ in 0..count * if kind == b'%' { 2 } else { 1 } {
+                    items.push(Box::pin(self.read()).await);
+                }
+                format!(
+                    "{}[{}]",
+                    if kind == b'%' { "%" } else { "" },
+                    items.join(", ")
+                )
+            }
+            _ => line,
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! Tests the script cache, the sandbox and its limits.
+
+use super::Redis;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scripts_are_cached_by_digest() {
+    let redis = Redis::start(1, &[]).await;
+    let mut connection = redis.connect(0).await;
+    let digest = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
+    let (run, exists) = (
+        format!("EVALSHA {} 0", digest.to_uppercase()),
+        format!("SCRIPT EXISTS {digest} x"),
+    );
+    connection.expect(&[(&run, "-NOSCRIPT")]).await;
+    assert_eq!(
+        connection.call(&["SCRIPT", "LOAD", "return 1"]).await,
+        format!("{digest:?}")
+    );
+    connection
+        .expect(&[
+            (&run, ":1"),
+            (&exists, "[:1, :0]"),
+            ("MULTI", "+OK"),
+            (&run, "+QUEUED"),
+            ("EXEC", "[:1]"),
+            ("SCRIPT FLUSH", "+OK"),
+            (&run, "-NOSCRIPT"),
+        ])
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_script_stays_in_its_sandbox_and_within_its_limits() {
+    let redis = Redis::start(1, &["--script-timeout", "500ms"]).await;
+    let mut connection = redis.connect(0).await;
+    for name in [
+        "os",
+        "io",
+        "require",
+        "dofile",
+        "loadfile",
+        "loadstring",
+        "load",
+        "debug",
+        "coroutine",
+        "newproxy",
+        "getfenv",
+    ] {
+        let reply = connection
+            .call(&["EVAL", &format!("return type({name})"), "0"])
+            .await;
+        assert!(reply.contains("nonexistent global"), "{name}: {reply}");
+    }
+    assert!(
+        connection
+            .call(&["EVAL", "\x1bLuaQ", "0"])
+            .await
+            .starts_with("-ERR Error compiling")
+    );
+    for (script, part) in [
+        ("while true do end", "time limit"),
+        (
+            "while true do pcall(function() while true do end end) end",
+            "time limit",
+        ),
+        (
+            "xpcall(function() while true do end end, function() while true do end end)",
+            "time limit",
+        ),
+        (
+            "return string.find(string.rep('a', 1e4), 'a-a-a-a-a-b')",
+            "time limit",
+        ),
+        (
+            "return string.rep('a', 5e6):find(string.rep('a', 1e5) .. 'b', 1, true)",
+            "limit",
+        ),
+        ("return string.rep('x', 1e9)", "memory limit"),
+        ("pcall(string.rep, 'x', 1e9) return 1", "memory limit"),
+        (
+            "local t = {} t[1] = t return t",
+            "too large or too deeply nested",
+        ),
+        (
+            "local t = {} for i = 1, 40 do t = {t, t} end return t",
+            "too large or too deeply nested",
+        ),
+        ("pcall(redis.call, 'set', '', 'v')", "the key is empty"),
+    ] {
+        let reply = connection
+            .call(&[
+                "EVAL",
+                &format!("redis.call('set', 'before', 1) {script}"),
+                "0",
+            ])
+            .await;
+        assert!(
+            reply.starts_with("-ERR") && reply.contains(part),
+            "{script}: {reply}"
+        );
+        connection.expect(&[("EXISTS before", ":0")]).await;
+    }
+    for (script, part) in [
+        (
+            "return string.match(string.rep('a', 1e5), string.rep('a?', 1e5))",
+            "pattern too complex",
+        ),
+        ("return unpack({}, -2^31, 2^31 - 1)", "out of range"),
+        ("table.insert({}, -2^31, 1)", "out of range"),
+        (
+            "local function f() return 1 + f() end return f()",
+            "stack overflow",
+        ),
+        (
+            "return redis.call('eval', 'return 1', 0)",
+            "not allowed from script",
+        ),
+        ("return redis.call('select', 1)", "not allowed from script"),
+        ("return string.rep('', 2^31 - 1)", "\"\""),
+    ] {
+        let reply = connection.call(&["EVAL", script, "0"]).await;
+        assert!(reply.contains(part), "{script}: {reply}");
+    }
+    connection
+        .call(&["EVAL", "string.len = nil rawset(_G, 'left', 1)", "0"])
+        .await;
+    assert_eq!(
+        connection
+            .call(&["EVAL", "return {string.len('ab'), rawget(_G, 'left')}", "0"])
+            .await,
+        "[:2]"
+    );
+}

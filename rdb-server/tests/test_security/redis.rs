@@ -1,0 +1,124 @@
+//! Tests that the Redis port has the TLS, grants and quotas of the others.
+
+use super::Secure;
+use crate::support::resp::{self, Resp};
+use rdb_proto::raft::SetQuota;
+use rdb_testkit::security::ROOT_TOKEN;
+use std::process::Stdio;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::process::Command;
+
+/// A TLS connection through `openssl s_client`, which ends when its input is closed.
+fn connect(
+    secure: &Secure,
+    addr: std::net::SocketAddr,
+) -> Resp<impl AsyncRead + AsyncWrite + Unpin + Send + use<>> {
+    let mut openssl = Command::new("openssl");
+    openssl.args([
+        "s_client",
+        "-quiet",
+        "-no_ign_eof",
+        "-nocommands",
+        "-verify_return_error",
+        "-connect",
+        &addr.to_string(),
+        "-CAfile",
+    ]);
+    openssl
+        .arg(secure.ca.files().ca)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null());
+    let mut child = openssl.spawn().unwrap();
+    Resp::over(tokio::io::join(
+        child.stdout.take().unwrap(),
+        child.stdin.take().unwrap(),
+    ))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_command_checks_the_token_and_its_grants() {
+    let mut secure = Secure::prepare(1, &["--resp-db", "0=shop"]);
+    secure.ca.require_token(&mut secure.cluster.nodes[0]);
+    let ports = resp::add_ports(&mut secure.cluster);
+    secure.start(0..1).await;
+    let addr = ports[0].addr();
+    let log_in_as_root = format!("AUTH {ROOT_TOKEN}");
+    Resp::connect(addr)
+        .await
+        .expect(&[(&log_in_as_root, "-ERR this port requires TLS")])
+        .await;
+
+    let (mut root, mut app) = (connect(&secure, addr), connect(&secure, addr));
+    root.expect(&[
+        (&log_in_as_root, "+OK"),
+        ("MSET secret 1 readable 2", "+OK"),
+    ])
+    .await;
+    // No command but these four works without a token.
+    let names = root.run("COMMAND INFO").await;
+    for (name, rest) in names
+        .split("[\"")
+        .skip(1)
+        .map(|entry| entry.split_once("\", :").unwrap())
+    {
+        let arity = rest
+            .split(',')
+            .next()
+            .unwrap()
+            .parse::<i64>()
+            .unwrap()
+            .unsigned_abs() as usize;
+        if !["auth", "hello", "quit", "reset"].contains(&name) {
+            let reply = app.run(&(name.to_owned() + &" 1".repeat(arity - 1))).await;
+            assert!(reply.starts_with("-NOAUTH"), "{name}: {reply}");
+        }
+    }
+    let secret = secure
+        .token("app", "write:shop/app: read:shop/readable")
+        .await;
+    let steps = [
+        ("HELLO 3", "-NOAUTH"),
+        ("AUTH wrong", "-WRONGPASS"),
+        (&format!("HELLO 2 AUTH default {secret}"), "[\"server"),
+        ("SET app:1 v", "+OK"),
+        ("GET readable", r#""2""#),
+        ("KEYS app:*", r#"["app:1"]"#),
+        ("SCAN 0 MATCH app:*", r#"["0", ["app:1"]]"#),
+    ];
+    app.expect(&steps).await;
+    let denied = "GET secret|MGET app:1 secret|EXISTS secret|TTL secret|WATCH secret|SET readable 3|INCR readable|EXPIRE readable 1|DEL readable|\
+        MSET app:2 v secret v|RENAME secret app:2|RENAME readable app:2|KEYS *|SCAN 0|DBSIZE|FLUSHDB|SELECT cart|\
+        EVAL return(redis.pcall('get','secret')) 0|EVAL return(redis.pcall('keys','*')) 0|\
+        EVAL redis.call('set','app:2',1);pcall(redis.call,'del','readable') 0";
+    for command in denied.split('|') {
+        app.expect(&[(command, "-NOPERM")]).await;
+    }
+    root.expect(&[("MGET secret readable app:2", r#"["1", "2", $-1]"#)])
+        .await;
+
+    let quota = SetQuota {
+        namespace: "shop".to_owned(),
+        max_keys: Some(3),
+        ..SetQuota::default()
+    };
+    secure.root().set_quota(quota).await.unwrap();
+    for command in ["SET app:2 v", "INCR app:2", "MSET app:1 w app:2 v"] {
+        app.expect(&[(command, "-QUOTAEXCEEDED")]).await;
+    }
+    app.expect(&[
+        ("DEL app:1", ":1"),
+        ("RESET", "+RESET"),
+        ("GET readable", "-NOAUTH"),
+        (&format!("AUTH {secret}"), "+OK"),
+    ])
+    .await;
+    secure.root().revoke_token("app").await.unwrap();
+    app.expect(&[("GET readable", "-NOAUTH")]).await;
+    assert!(
+        secure
+            .audit(0)
+            .iter()
+            .any(|record| record.to_string().contains(r#""resp""#))
+    );
+}
