@@ -142,10 +142,6 @@ fn refused(errors: &str) -> Vec<&str> {
 fn every_command_of_the_quickstart_does_what_it_says() {
     let text = repository().join("specs/003-kvs-consistency/quickstart.md");
     let text = std::fs::read_to_string(text).unwrap();
-    let (stores, probes) = free_ports();
-    let text = text
-        .replace("127.0.0.1:5005", &format!("127.0.0.1:{stores}"))
-        .replace("127.0.0.1:5006", &format!("127.0.0.1:{probes}"));
     let mut script = "trap 'echo \"failed: $BASH_COMMAND\" >&2' ERR\n".to_owned();
     let mut run = 0;
     for block in blocks(&text) {
@@ -153,14 +149,7 @@ fn every_command_of_the_quickstart_does_what_it_says() {
         run += 1;
     }
     assert!(run >= 7, "{run} blocks");
-    let home = tempfile::tempdir().unwrap();
-    let mut bash = Command::new("timeout");
-    bash.args([TIMEOUT_SECONDS, "bash", "-c", &script]);
-    bash.current_dir(&home)
-        .env("PATH", search_path())
-        .env("HOME", home.path());
-    let (output, told) = Script::start(&mut bash).end();
-    assert!(output.status.success(), "{told}");
+    let (output, told) = run_script(&script);
     let errors = String::from_utf8_lossy(&output.stderr);
     let failed = refused(&errors);
     // These are there to be refused.
@@ -252,8 +241,9 @@ fn every_command_of_the_manual_does_what_it_says() {
             "{command:?} is no longer in {PAGES:?} ({why})"
         );
     }
-    let (stores, probes) = free_ports();
     let mut script = "trap 'echo \"failed: $BASH_COMMAND\" >&2' ERR\n".to_owned();
+    // The default ports may be in use on this machine.
+    script += "export FLAREDB_STORE__ADDR=127.0.0.1:50051 FLAREDB_STORE__HTTP_ADDR=127.0.0.1:50061 FLAREDB_ENDPOINTS=127.0.0.1:50051\n";
     script += WATCHED;
     let blocks = blocks(&text);
     assert!(blocks.len() >= 11, "{} blocks", blocks.len());
@@ -293,22 +283,7 @@ fn every_command_of_the_manual_does_what_it_says() {
     }
     // Whoever is left.
     script += "kill $(jobs -p)\nwait\ntrue\n";
-    let script = script
-        .replace("127.0.0.1:5005", &format!("127.0.0.1:{stores}"))
-        .replace("127.0.0.1:5006", &format!("127.0.0.1:{probes}"));
-    let home = tempfile::tempdir().unwrap();
-    let mut bash = Command::new("timeout");
-    bash.args([TIMEOUT_SECONDS, "bash", "-c", &script]);
-    // The ports that are everybody's defaults may be somebody's here.
-    bash.current_dir(&home)
-        .env("PATH", search_path())
-        .env("HOME", home.path())
-        .env("RDB_SERVER", programs().join("rdb-server"))
-        .env("FLAREDB_STORE__ADDR", format!("127.0.0.1:{stores}1"))
-        .env("FLAREDB_STORE__HTTP_ADDR", format!("127.0.0.1:{probes}1"))
-        .env("FLAREDB_ENDPOINTS", format!("127.0.0.1:{stores}1"));
-    let (output, told) = Script::start(&mut bash).end();
-    assert!(output.status.success(), "{told}");
+    let (output, told) = run_script(&script);
     let errors = String::from_utf8_lossy(&output.stderr);
     let failed = refused(&errors);
     // These are there to be refused.
@@ -332,8 +307,8 @@ fn every_command_of_the_manual_does_what_it_says() {
     assert!(errors.contains("NO_QUORUM"), "{told}");
 }
 
-/// Runs a script with its own ports and directory, and returns both its outputs.
-fn run_script(script: &str) -> String {
+/// Runs a script with its own ports and directory, and returns its output, also as one text.
+fn run_script(script: &str) -> (Output, String) {
     let (stores, probes) = free_ports();
     let script = script
         .replace("127.0.0.1:5005", &format!("127.0.0.1:{stores}"))
@@ -341,10 +316,13 @@ fn run_script(script: &str) -> String {
     let home = tempfile::tempdir().unwrap();
     let mut bash = Command::new("timeout");
     bash.args([TIMEOUT_SECONDS, "bash", "-c", &script]);
-    bash.current_dir(&home).env("PATH", search_path());
+    bash.current_dir(&home)
+        .env("PATH", search_path())
+        .env("HOME", home.path())
+        .env("RDB_SERVER", programs().join("rdb-server"));
     let (output, told) = Script::start(&mut bash).end();
     assert!(output.status.success(), "{told}");
-    told
+    (output, told)
 }
 
 /// Runs the examples of a page on the CLI page's cluster. `steps` adds commands before the sections that it names,
@@ -366,7 +344,7 @@ fn rehearse(page: &str, steps: &[(&str, &str)]) -> String {
         script += "echo \"kept $(flaredb get balance) $(flaredb -n cart get item)\"\n";
     }
     script += &format!("{}\nkill $(jobs -pr)\nwait\n", step(""));
-    let told = run_script(&script);
+    let (_, told) = run_script(&script);
     assert_eq!(refused(&told), [""; 0], "{told}");
     assert_eq!(
         told.matches("kept 100 1\n").count(),
@@ -442,7 +420,7 @@ echo "restored $(flaredb --token-file app.token -n shop get greeting)"
 flaredb ns describe shop
 kill $(jobs -pr); wait
 "#;
-    let output = run_script(&script);
+    let (_, output) = run_script(&script);
     let denied = [
         "flaredb cert init --dir certs",
         "flaredb token create app --grant root --save app.token",

@@ -44,6 +44,27 @@ fn a_seed_is_one_run() {
     assert_ne!(first.trace, run(&short(12)).unwrap().trace);
 }
 
+/// Seed 284 promoted a store before all its regions were open. In seed 751 a seal never retried a store that its quorum needed.
+#[test]
+fn membership_changes_that_once_got_stuck_finish() {
+    for seed in [284, 751] {
+        let report = run(&RunOptions {
+            members: true,
+            ..short(seed)
+        })
+        .unwrap();
+        assert!(
+            report.violations.is_empty(),
+            "seed {seed}: {:#?}",
+            report.violations
+        );
+        assert!(
+            report.members.0 + report.members.1 > 0,
+            "seed {seed} changes no member"
+        );
+    }
+}
+
 #[test]
 fn a_seed_is_one_run_in_every_process() {
     let trace = || {

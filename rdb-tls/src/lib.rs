@@ -10,7 +10,6 @@
 
 mod explain;
 mod identity;
-#[cfg(feature = "issue")]
 pub mod issue;
 mod material;
 mod stream;

@@ -90,7 +90,10 @@ async fn another_protocol_on_the_grpc_port_is_told_which_port_that_is() {
             &b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n"[..],
             "HTTP/1; probes and metrics",
         ),
-        (&[0x16, 3, 1, 0, 5, 1, 0, 1, 0, 1], "TLS, which this port"),
+        (
+            &[0x16, 3, 1, 0, 5, 1, 0, 1, 0, 1],
+            "TLS, but this store was started without",
+        ),
         (b"PRI * HTTP/3", "an unknown protocol"),
     ] {
         let (cluster, _) = one().await;
