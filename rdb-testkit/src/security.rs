@@ -152,6 +152,7 @@ impl Authority {
 }
 
 /// The usual expiry.
+#[expect(clippy::disallowed_methods, reason = "TLS checks the real time")]
 pub fn in_a_year() -> SystemTime {
     SystemTime::now() + Duration::from_secs(365 * 86_400)
 }

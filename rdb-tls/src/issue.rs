@@ -85,6 +85,7 @@ pub fn certificate(
     })
 }
 
+#[expect(clippy::disallowed_methods, reason = "TLS checks the real time")]
 fn params(name: &str, expires: SystemTime) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();

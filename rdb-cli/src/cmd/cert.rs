@@ -109,6 +109,10 @@ impl Signing {
     }
 }
 
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a command reads this machine's clock"
+)]
 fn expiry(ttl: Duration) -> Result<SystemTime, Error> {
     match ttl <= MAX_TTL {
         true => Ok(SystemTime::now() + ttl),

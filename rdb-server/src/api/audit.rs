@@ -56,6 +56,10 @@ impl AuditLog {
     }
 
     /// Starts a record whose result is unknown until [`Record::finish`].
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the time must match the log's, and decides nothing"
+    )]
     pub(super) fn begin(
         &self,
         context: &RequestContext,

@@ -29,6 +29,7 @@ fn replace(path: &Path, text: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[expect(clippy::disallowed_methods, reason = "TLS checks the real time")]
 async fn errors_name_their_cause() {
     let mut secure = Secure::without_auth(1, &[]).await;
     let stranger = Authority::create(secure.cluster.dir().join("stranger")).unwrap();
