@@ -21,7 +21,7 @@ pub(crate) const LOST: u8 = 5;
 
 /// For `--help`.
 pub(crate) const TABLE: &str = "Exit codes: 0 done, 1 error, 2 usage, 3 not found, 4 unavailable or no quorum, \
-                                5 compare-and-swap failed.";
+                                5 compare-and-swap failed, compare did not hold, or lock is held.";
 
 /// Why a command did not do what it was asked to.
 #[derive(Debug)]

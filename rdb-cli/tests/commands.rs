@@ -16,6 +16,8 @@ mod s3;
 mod scrub;
 #[path = "commands/transfer.rs"]
 mod transfer;
+#[path = "commands/txn.rs"]
+mod txn;
 
 use fixtures::{CONFLICT, Store, no_quorum};
 use rdb_proto::kv::batch_request::Op;

@@ -370,6 +370,12 @@ fn the_membership_examples_add_change_and_remove_a_store() {
 }
 
 #[test]
+fn the_transaction_examples_run() {
+    let output = rehearse("docs/transactions.md", &[]);
+    assert!(output.contains(r#""succeeded":true"#), "{output}");
+}
+
+#[test]
 fn the_runbooks_recover_from_a_lost_disk_quorum_and_cluster() {
     let destroy = |ids: &str| {
         format!(

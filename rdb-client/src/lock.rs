@@ -82,29 +82,30 @@ impl Client {
             ttl: options.ttl,
         };
         let started = Instant::now();
-        loop {
-            if let Some(lock) = lease.acquire().await? {
-                return Ok(Some(lock));
-            }
-            loop {
-                if options.wait.is_some_and(|wait| started.elapsed() >= wait) {
-                    return Ok(None);
-                }
-                sleep(POLL_INTERVAL.mul_f64(draw())).await;
-                match self
-                    .get(namespace, lease.key.clone(), ReadOptions::default())
-                    .await
-                {
-                    Ok(holder) if !holder.found => break,
-                    Err(error) if !error.is_unavailable() => return Err(error),
-                    _ => {}
-                }
-            }
+        let mut lock = lease.acquire().await?;
+        while lock.is_none() && options.wait.is_none_or(|wait| started.elapsed() < wait) {
+            sleep(POLL_INTERVAL.mul_f64(draw())).await;
+            lock = match lease.acquire_if_free().await {
+                Err(error) if error.is_unavailable() => None,
+                acquired => acquired?,
+            };
         }
+        Ok(lock)
     }
 }
 
 impl Lease {
+    /// Reads first, so that waiters add nothing to the log.
+    async fn acquire_if_free(&self) -> Result<Option<Lock>, ClientError> {
+        let holder = self
+            .client
+            .get(&self.namespace, self.key.clone(), ReadOptions::default());
+        match holder.await?.found {
+            true => Ok(None),
+            false => self.acquire().await,
+        }
+    }
+
     async fn acquire(&self) -> Result<Option<Lock>, ClientError> {
         let put = TxnOp::put(self.key.clone(), self.owner.clone(), Some(self.ttl));
         let request = TxnRequest::when([Compare::exists(self.key.clone(), false)], [put]);

@@ -150,7 +150,7 @@ impl Client {
 
     /// Deletes the keys with a prefix, which must not be empty, and returns their number.
     ///
-    /// In a strong namespace, up to 5,000 keys are deleted atomically. In an eventual one, this deletes the keys that one
+    /// In a strong namespace, each transaction deletes up to 5,000 keys or 64 MiB. In an eventual one, this deletes the keys that one
     /// store sees. After an error, some may be gone.
     pub async fn delete_prefix(
         &self,

@@ -289,7 +289,10 @@ fn grows(op: &WriteOp) -> bool {
     match op.kind() {
         write_op::Kind::Put | write_op::Kind::CasPut => true,
         write_op::Kind::Delete | write_op::Kind::CasDelete => false,
-        write_op::Kind::Txn => op.txn().is_some_and(|txn| txn.ops().any(|op| op.stores())),
+        // What a transaction reads is stored with its request id.
+        write_op::Kind::Txn => op
+            .txn()
+            .is_some_and(|txn| txn.ops().any(|op| op.stores() || !op.writes())),
     }
 }
 

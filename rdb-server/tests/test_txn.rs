@@ -46,7 +46,7 @@ async fn value(client: &Client, namespace: &str, key: &'static str) -> Option<St
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_transactions_and_eventual_namespaces_apply_nothing() {
-    let cluster = Cluster::start(1, &[CART[0], CART[1], "--bootstrap-split", "1:m"]).await;
+    let cluster = Cluster::start(1, &[CART[0], CART[1], "--bootstrap-split", "1/m"]).await;
     let (client, first) = (cluster.client(), TxnOp::put("a", "1", None));
     for op in [first.clone(), TxnOp::get("a")] {
         let error = txn(&client, "cart", [op]).await.unwrap_err();

@@ -59,7 +59,7 @@ impl Pem {
 pub(crate) struct Material {
     pub(crate) pem: Pem,
     pub(crate) client: Arc<ClientConfig>,
-    /// For gRPC and for HTTP. A client has none.
+    /// One for each protocol. A client has none.
     pub(crate) servers: Option<[Arc<ServerConfig>; 3]>,
     verifier: Arc<dyn ClientCertVerifier>,
     leaf: Option<CertificateDer<'static>>,

@@ -16,7 +16,7 @@ pub(crate) struct Del {
     /// The key
     #[arg(required_unless_present = "prefix")]
     key: Option<String>,
-    /// Delete all keys with this prefix. A strong namespace deletes up to 5,000 atomically; an
+    /// Delete all keys with this prefix. A strong namespace deletes up to 5,000 keys or 64 MiB atomically; an
     /// eventual one deletes those that the store sees
     #[arg(long, conflicts_with_all = ["key", "request_id"])]
     prefix: Option<String>,

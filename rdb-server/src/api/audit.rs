@@ -68,22 +68,22 @@ impl AuditLog {
     ) -> Record<'_> {
         let origin = context.credentials.origin.as_deref();
         let fields = json!({
-                    "time": humantime::format_rfc3339_millis(SystemTime::now()).to_string(),
-                    "store": self.store_id,
-                    "token": token.map(|token| &token.row.name),
-                    "certificate": origin.and_then(|origin| origin.identity()).map(|it| clip(&it.to_string())),
-                    "from": origin.map(|origin| origin.address.to_string()),
-                    "protocol": match context.caller {
-                        Caller::Grpc => "grpc",
-                        Caller::Http => "http",
-                        Caller::Resp => "resp",
-        Caller::Local => "local",
-                    },
-                    "operation": call.operation.name(),
-                    "namespace": call.namespace.map(clip),
-                    "detail": call.detail.as_deref().map(clip),
-                    "result": "UNKNOWN",
-                });
+            "time": humantime::format_rfc3339_millis(SystemTime::now()).to_string(),
+            "store": self.store_id,
+            "token": token.map(|token| &token.row.name),
+            "certificate": origin.and_then(|origin| origin.identity()).map(|it| clip(&it.to_string())),
+            "from": origin.map(|origin| origin.address.to_string()),
+            "protocol": match context.caller {
+                Caller::Grpc => "grpc",
+                Caller::Http => "http",
+                Caller::Resp => "resp",
+                Caller::Local => "local",
+            },
+            "operation": call.operation.name(),
+            "namespace": call.namespace.map(clip),
+            "detail": call.detail.as_deref().map(clip),
+            "result": "UNKNOWN",
+        });
         Record { log: self, fields }
     }
 

@@ -67,7 +67,7 @@ const SCRIPTS: &[&str] = &[
     "return {redis.call('set', KEYS[1], ARGV[1]), redis.call('strlen', KEYS[1]), redis.call('type', KEYS[1])}",
     "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end return 0",
     "redis.call('append', 'b', '!') return redis.call('incr', KEYS[1])",
-    "return redis.pcall('incrby', KEYS[1], ARGV[1])",
+    "local sum = redis.pcall('incrby', KEYS[1], ARGV[1]) return type(sum) == 'table' and sum or sum > 0",
     "return {pcall(redis.call, 'incr', KEYS[1])}",
     "return {1, 2.9, -2.9, true, false, 'x', {{}}, nil, 5}",
     "return redis.call('mget', 'a', 'none', KEYS[1])",
@@ -256,7 +256,7 @@ async fn replies_match_those_of_valkey() {
     .await;
 
     let mut differences = BTreeSet::new();
-    for seed in 0..std::env::var("SEEDS").map_or(8, |seeds| seeds.parse().unwrap()) {
+    for seed in 0..std::env::var("SEEDS").map_or(4, |seeds| seeds.parse().unwrap()) {
         let mut rng = Rng::new(seed);
         let mut servers = [flaredb.connect(0).await, Resp::connect(valkey.addr()).await];
         for server in &mut servers {

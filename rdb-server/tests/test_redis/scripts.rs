@@ -131,3 +131,19 @@ async fn a_script_stays_in_its_sandbox_and_within_its_limits() {
         "[:2]"
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transaction_of_many_scripts_stops_at_the_request_timeout() {
+    let redis = Redis::start(1, &["--request-timeout", "4s", "--script-timeout", "1m"]).await;
+    let mut connection = redis.connect(0).await;
+    connection
+        .expect(&[("MULTI", "+OK"), ("SET k v", "+QUEUED")])
+        .await;
+    let second = "local start = redis.call('time')[1] while redis.call('time')[1] == start do end";
+    for _ in 0..100 {
+        connection.call(&["EVAL", second, "0"]).await;
+    }
+    connection
+        .expect(&[("EXEC", "-DEADLINEEXCEEDED"), ("EXISTS k", ":0")])
+        .await;
+}

@@ -5,6 +5,7 @@
 //! # Invariants
 //!
 //! - Every attempt of a write has the same request id, so it is applied at most once.
+//! - A write is not retried once a later one of its key has been applied.
 //! - A write is reported as not applied only if no attempt was.
 
 use super::group::{Done, Group, Validated};
@@ -17,6 +18,7 @@ use rdb_proto::kv::{self, batch_request::Op};
 use rdb_proto::raft::{WriteOp, write_op::Kind};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, Record};
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -338,37 +340,36 @@ impl Api {
         while !pending.is_empty() {
             let group = Group::of(namespace, pending.iter().map(|(_, op, _)| op.clone()));
             let done = self.execute(context, caller, group, deadline).await;
-            let mut again = Vec::new();
-            for ((at, mut op, mut is_unknown), (_, result)) in pending.into_iter().zip(done) {
+            let (mut again, mut written) = (Vec::new(), BTreeSet::new());
+            for ((at, op, was_unknown), (_, result)) in pending.into_iter().zip(done).rev() {
+                let write = match &op {
+                    Validated::Write { op, .. } => Some(op),
+                    Validated::Read { .. } => None,
+                };
                 let error = match result {
                     Ok(done) => {
+                        written.extend(write.map(|write| write.key.clone()));
                         results.push((at, Ok(done)));
                         continue;
                     }
                     Err(failed) => failed.error,
                 };
-                let mut is_pinned = false;
-                if let Validated::Write { op, .. } = &mut op {
-                    is_unknown |= error.is_unknown();
-                    // An earlier attempt must be looked up in whatever epoch there is now.
-                    if is_unknown {
-                        op.epoch = 0;
-                    }
-                    is_pinned = op.epoch != 0;
-                }
+                let is_unknown = write.is_some() && (was_unknown || error.is_unknown());
+                let is_final = write.is_some_and(|write| {
+                    written.contains(&write.key)
+                        || (write.epoch != 0 && error.reason == Reason::ModeChanged)
+                });
                 // The router gives `WRONG_MODE` only after it has looked for an earlier attempt.
                 let error = match is_unknown && error.reason != Reason::WrongMode {
                     true => error.outcome(Outcome::Unknown),
                     false => error,
                 };
-                match backoff.may_retry(&error)
-                    && !(is_pinned && error.reason == Reason::ModeChanged)
-                {
+                match backoff.may_retry(&error) && !is_final {
                     true => again.push((at, op, is_unknown)),
                     false => results.push((at, Err(error))),
                 }
             }
-            pending = again;
+            pending = again.into_iter().rev().collect();
             if !pending.is_empty() {
                 backoff.wait().await;
             }

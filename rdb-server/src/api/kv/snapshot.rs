@@ -122,8 +122,7 @@ impl Snapshot {
     pub(crate) fn has_changed(&self, key: &Bytes, before: Option<KeyMark>) -> Result<bool, Error> {
         match (self.check(Operation::Get, key)?, before) {
             (Some(records), Some(before)) => records.has_changed(key, before),
-            (Some(records), None) => Ok(records.get(key)?.is_some()),
-            (None, before) => Ok(before.is_some()),
+            (records, before) => Ok(records.is_some() || before.is_some()),
         }
     }
 

@@ -72,7 +72,7 @@ impl KeyLocks {
 
 impl Job {
     /// Returns `None` if a watched key has changed.
-    fn evaluate(&self, db: &mut Db) -> Result<Option<Vec<Reply>>, Error> {
+    fn evaluate(&self, db: &mut Db, deadline: Instant) -> Result<Option<Vec<Reply>>, Error> {
         for (key, mark) in &self.watched {
             db.read(key)?;
             if !db.snapshot.is_strong() || db.snapshot.has_changed(key, *mark)? {
@@ -80,6 +80,10 @@ impl Job {
             }
         }
         let replies = self.commands.iter().map(|(command, args)| {
+            if Instant::now() >= deadline {
+                let text = "the transaction ran past the request timeout; nothing was applied";
+                return Err(Error::new(Reason::DeadlineExceeded, text));
+            }
             let reply = db.run(command, args)?;
             db.hold(reply.size()).map(|()| reply)
         });
@@ -128,7 +132,7 @@ pub(super) async fn run(session: &Session, job: Job) -> Outcome<Option<Vec<Reply
                     .await
                     .map_err(|_| too_contended())?;
                 let work = move || {
-                    let replies = job.evaluate(&mut db);
+                    let replies = job.evaluate(&mut db, deadline);
                     (db, replies)
                 };
                 tasks::blocking(work).await.map_err(|error| {
@@ -136,7 +140,7 @@ pub(super) async fn run(session: &Session, job: Job) -> Outcome<Option<Vec<Reply
                 })?
             }
             (false, job) => {
-                let replies = job.evaluate(&mut db);
+                let replies = job.evaluate(&mut db, deadline);
                 (db, replies)
             }
         };

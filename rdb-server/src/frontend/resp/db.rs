@@ -86,7 +86,7 @@ impl Db {
             || self.writes.len() > MAX_ITEMS
         {
             let text = format!(
-                "a command or transaction may use {MAX_ITEMS} keys and {} MiB: split it",
+                "the command or transaction uses more than {MAX_ITEMS} keys or {} MiB: split it",
                 MAX_BYTES >> 20
             );
             return Err(Error::invalid("command", text));

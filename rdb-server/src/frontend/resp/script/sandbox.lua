@@ -79,7 +79,7 @@ for name, is_global in next, { find = false, match = false, gmatch = true, gsub 
     local start, is_plain = ...
     local tried = pattern
     if name == "find" and is_plain then
-      tried = string.gsub(pattern, "%p", "%%%0")
+      tried = string.gsub(string.gsub(pattern, "%p", "%%%0"), "%z", "%%z")
     elseif name == "gmatch" and string.sub(pattern, 1, 1) == "^" then
       tried = "%" .. pattern
     end
@@ -89,6 +89,10 @@ for name, is_global in next, { find = false, match = false, gmatch = true, gsub 
 end
 
 local function ignore() end
+
+-- The generator is shared by the whole process.
+math.randomseed(host.seed)
+math.randomseed = ignore
 
 redis = {
   LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,

@@ -177,6 +177,7 @@ fn execute(
             scope.create_function(|lua, text: LuaString| json::decode(lua, &text.as_bytes()))?,
         )?;
         host.set("null", Value::NULL)?;
+        host.set("seed", rand::random::<i32>())?;
         to_reply(&prelude.call((host, script))?)
     })
 }
