@@ -1,9 +1,11 @@
 #!/usr/bin/env bash
 # Installs the tools of `make test`: curl, jq and kill for the documented examples, libfaketime for clock skew,
-# SeaweedFS for S3, and openssl, grpcurl and Python's grpcio for TLS.
+# SeaweedFS for S3, openssl, grpcurl and Python's grpcio for TLS, and Valkey, redis-py, Django and ioredis for the Redis
+# protocol.
 #
-# Needs root on Debian or Ubuntu. Otherwise it lists what is missing and succeeds. SeaweedFS, grpcurl and grpcio come
-# from conda-forge, if micromamba is installed. Only the tests that need those or libfaketime can be skipped.
+# Needs root on Debian or Ubuntu. Otherwise it lists what is missing and succeeds. SeaweedFS, grpcurl, grpcio and
+# Valkey come from conda-forge, if micromamba is installed. The Redis client libraries come from PyPI and npm. Only the
+# tests that need those or libfaketime can be skipped.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -23,16 +25,25 @@ install "${missing[@]}"
 has_faketime || skipped "clock skew is not tested on real stores" \
   "libfaketime is not installed"
 
-# from_conda PACKAGE PROGRAM NAME: installs a package and links its program into the tools directory.
-from_conda() {
-  if have "$3" || ! have micromamba; then return; fi
-  local prefix=${tools%/bin}/$1
-  timeout 300s micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge "$1" </dev/null \
-    && mkdir -p "$tools" && ln -sf "$prefix/bin/$2" "$tools/$3" || true
+from_conda seaweedfs weed || skipped "backups to S3 are not tested" "SeaweedFS (weed) is not installed"
+from_conda grpcurl grpcurl || skipped "grpcurl is not tested" "it is not installed"
+from_conda grpcio python=python-grpcio || skipped "Python's grpcio is not tested" "it is not installed"
+from_conda valkey-server valkey-server valkey-cli valkey-benchmark redis-cli redis-benchmark \
+  || skipped "replies are not compared with Valkey's, and redis-cli and redis-benchmark are not tested" "Valkey is not installed"
+
+# python-redis is a Python that can import redis-py and Django.
+python_clients() {
+  local dir packages
+  mapfile -t packages < <(cat examples/python/requirements.txt rdb-server/tests/test_redis_clients/requirements.txt)
+  dir=$(once python-clients from_pypi "${packages[@]}") && launcher python-redis "$dir/bin/python"
 }
-from_conda seaweedfs weed weed
-from_conda grpcurl grpcurl grpcurl
-from_conda grpcio python python-grpcio
-have weed || skipped "backups to S3 are not tested" "SeaweedFS (weed) is not installed"
-have grpcurl || skipped "grpcurl is not tested" "it is not installed"
-have python-grpcio || skipped "Python's grpcio is not tested" "it is not installed"
+python_clients || skipped "redis-py, Django, the Python example and failover through redis-py are not tested" \
+  "redis-py and Django could not be installed (they need Python 3.10 with venv)"
+
+# node-ioredis is a Node.js that can require ioredis.
+node_clients() {
+  local dir packages
+  need_node && mapfile -t packages < <(node_example_packages) && dir=$(once node-clients from_npm "${packages[@]}") \
+    && launcher node-ioredis env "NODE_PATH=$dir/node_modules" node
+}
+node_clients || skipped "ioredis and the Node example are not tested" "ioredis could not be installed (it needs Node.js 20 and npm)"

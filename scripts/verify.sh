@@ -21,6 +21,34 @@ else
   skipped "the shell scripts were not checked" "shellcheck is not installed"
 fi
 
+step "Python (ruff, mypy)"
+if have python-lint; then
+  python=(--no-cache --config .config/ruff.toml examples rdb-server/tests/test_redis_clients)
+  python-lint -m ruff check "${python[@]}"
+  python-lint -m ruff format --check "${python[@]}"
+  python-lint -m mypy --strict --cache-dir "${tools%/bin}/mypy-cache" examples/python
+else
+  skipped "the Python programs were not checked" "Ruff and mypy are not installed (scripts/verify-setup.sh)"
+fi
+
+step "JavaScript (eslint, tsc)"
+modules=${tools%/bin}/node-lint
+if have node && [[ -d $modules ]]; then
+  NODE_PATH=$modules "$modules/.bin/eslint" --config .config/eslint.config.cjs --max-warnings 0 \
+    examples/node/*.js rdb-server/tests/test_redis_clients/*.js
+  # tsc ignores NODE_PATH, so it checks a copy that has node_modules beside it.
+  (
+    copy=$(mktemp -d)
+    trap 'rm -rf "$copy"' EXIT
+    cp examples/node/*.js examples/node/package.json "$copy/"
+    ln -s "$modules" "$copy/node_modules"
+    cd "$copy"
+    node_modules/.bin/tsc --noEmit --allowJs --checkJs --strict --skipLibCheck --module node16 --target es2022 --types node ./*.js
+  )
+else
+  skipped "the JavaScript programs were not checked" "ESLint and TypeScript are not installed (scripts/verify-setup.sh)"
+fi
+
 step clippy
 cargo clippy --workspace --all-targets --locked -- -D warnings
 

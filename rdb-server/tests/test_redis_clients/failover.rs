@@ -1,0 +1,132 @@
+//! Kills and isolates the leader under the redis-py workload of `failover.py`.
+//!
+//! Invariant: `acknowledged <= counter <= acknowledged + unknown`, for both of its counters.
+
+use super::{PYTHON, Stores, TIMEOUT, Tool};
+use crate::support::cluster::{DATA, START};
+use crate::support::resp::Resp;
+use crate::support::wait::eventually;
+use rdb_testkit::wait::ensure;
+use serde::Deserialize;
+use std::collections::BTreeMap;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
+use tokio::process::{Child, ChildStdout};
+
+const ALL: [usize; 3] = [0, 1, 2];
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn counters_and_locks_survive_a_leader_kill_and_a_partition() {
+    let Some(python) = Tool::find(PYTHON) else {
+        return;
+    };
+    // Shorter than the client's timeout, so that the client gets the isolated store's errors.
+    let mut stores = Stores::start(&["--request-timeout", "3s"]).await;
+    let mut workload = Workload::start(&python, &stores);
+    let others = |store| Vec::from_iter(ALL.into_iter().filter(|it| *it != store));
+    workload.progresses("at the start", &ALL).await;
+
+    let leader = stores.cluster.leader_of(DATA).await;
+    stores.cluster.kill(leader);
+    workload.progresses("after the kill", &others(leader)).await;
+    stores.cluster.restart(leader).await;
+    workload.progresses("after the restart", &ALL).await;
+
+    let leader = stores.cluster.leader_of(DATA).await;
+    let rejected = workload.report().await["counter"][leader].rejected;
+    stores.cluster.mesh().isolate(leader);
+    workload
+        .progresses("in the partition", &others(leader))
+        .await;
+    eventually(START, "the isolated store rejects INCR", async || {
+        let now = workload.report().await["counter"][leader];
+        ensure(now.rejected > rejected, format!("{now:?}"))
+    })
+    .await;
+    stores.cluster.mesh().heal();
+    workload.progresses("after the partition", &ALL).await;
+
+    for (key, outcomes) in workload.stop().await {
+        let acknowledged: u64 = outcomes.iter().map(|it| it.acknowledged).sum();
+        let unknown: u64 = outcomes.iter().map(|it| it.unknown).sum();
+        let rejected: u64 = outcomes.iter().map(|it| it.rejected).sum();
+        let summary =
+            format!("{acknowledged} acknowledged, {unknown} unknown, {rejected} rejected");
+        for port in &stores.ports {
+            let reply = Resp::connect(port.addr()).await.call(&["GET", &key]).await;
+            let value: u64 = reply.trim_matches('"').parse().expect(&reply);
+            assert!(
+                (acknowledged..=acknowledged + unknown).contains(&value),
+                "{key} is {value}: {summary}"
+            );
+        }
+        println!("{key}: {summary}");
+    }
+}
+
+/// The increments that were sent to one store.
+#[derive(Clone, Copy, Debug, Deserialize)]
+struct Outcomes {
+    acknowledged: u64,
+    /// A connection error, a timeout or `-OUTCOMEUNKNOWN`.
+    unknown: u64,
+    /// Any other error, which promises that nothing was applied.
+    rejected: u64,
+}
+
+/// The outcomes by counter and store.
+type Report = BTreeMap<String, [Outcomes; 3]>;
+
+struct Workload {
+    child: Child,
+    lines: Lines<BufReader<ChildStdout>>,
+}
+
+impl Workload {
+    fn start(python: &Tool, stores: &Stores) -> Workload {
+        let mut command = python.command(&["rdb-server/tests/test_redis_clients/failover.py"]);
+        let mut child = command
+            .args(ALL.map(|store| stores.url(store)))
+            .spawn()
+            .unwrap();
+        let lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        Workload { child, lines }
+    }
+
+    /// Waits until each of these stores has acknowledged more increments of both counters.
+    async fn progresses(&mut self, when: &str, stores: &[usize]) {
+        let before = self.report().await;
+        eventually(START, &format!("progress {when}"), async || {
+            let now = self.report().await;
+            // Up to two replies per store and counter were already in flight.
+            let has_grown = |key: &String| {
+                stores
+                    .iter()
+                    .all(|it| now[key][*it].acknowledged > before[key][*it].acknowledged + 2)
+            };
+            ensure(
+                now.keys().all(has_grown),
+                format!("{before:?}, then {now:?}"),
+            )
+        })
+        .await;
+    }
+
+    async fn report(&mut self) -> Report {
+        let stdin = self.child.stdin.as_mut().unwrap();
+        stdin.write_all(b"\n").await.unwrap();
+        self.read().await
+    }
+
+    async fn stop(mut self) -> Report {
+        drop(self.child.stdin.take());
+        let report = self.read().await;
+        assert!(self.child.wait().await.unwrap().success());
+        report
+    }
+
+    async fn read(&mut self) -> Report {
+        let line = tokio::time::timeout(TIMEOUT, self.lines.next_line()).await;
+        let line = line.expect("failover.py answers").unwrap();
+        serde_json::from_str(&line.expect("failover.py failed: see its stderr")).unwrap()
+    }
+}

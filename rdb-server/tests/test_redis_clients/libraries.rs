@@ -1,0 +1,73 @@
+//! Runs the programs in `examples/`, and the test suites for client libraries in this directory.
+
+use super::{NODE, PYTHON, Stores, Tool, shop};
+
+/// What each example prints. A second run shows that the first one released its lock.
+fn receipt(order: usize) -> String {
+    format!(
+        "order number: {order}\nsecond lock attempt: rejected\ncart: alice:apples = 3\ncart: alice:pears = 2\n"
+    )
+}
+
+async fn run_example(interpreter: &str, path: &str) {
+    let Some(tool) = Tool::find(interpreter) else {
+        return;
+    };
+    let stores = Stores::start(&[]).await;
+    for store in 0..2 {
+        assert_eq!(
+            tool.run(&[path, &stores.url(store)], b"").await,
+            receipt(store + 1)
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_python_example_runs() {
+    run_example(PYTHON, "examples/python/shop.py").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_node_example_runs() {
+    run_example(NODE, "examples/node/shop.js").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_rust_example_runs() {
+    let stores = Stores::start(&[]).await;
+    for store in 0..2 {
+        let mut output = Vec::new();
+        tokio::task::block_in_place(|| shop::run(&stores.url(store), &mut output)).unwrap();
+        assert_eq!(String::from_utf8(output).unwrap(), receipt(store + 1));
+    }
+}
+
+async fn run_suite(interpreter: &str, file: &str, args: &[&str]) {
+    let Some(tool) = Tool::find(interpreter) else {
+        return;
+    };
+    let stores = Stores::start(&[]).await;
+    let path = format!("rdb-server/tests/test_redis_clients/{file}");
+    tool.run(&[&[path.as_str(), &stores.url(0)], args].concat(), b"")
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn redis_py_works_with_resp2() {
+    run_suite(PYTHON, "redis_py.py", &["2"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn redis_py_works_with_resp3() {
+    run_suite(PYTHON, "redis_py.py", &["3"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn djangos_cache_backend_works() {
+    run_suite(PYTHON, "django_cache.py", &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ioredis_works() {
+    run_suite(NODE, "ioredis.js", &[]).await;
+}
