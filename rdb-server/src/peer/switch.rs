@@ -389,7 +389,7 @@ impl SwitchMachine {
         if !self.waiting_for.is_empty() {
             return Vec::new();
         }
-        // A store that failed in an earlier seal gets another chance if there is no quorum without it.
+        // A store that failed in an earlier seal is tried again if there is no quorum without it.
         if !self.unfit.is_empty() && !facts.members.is_quorum(&(&facts.members.all - &left_out)) {
             self.unfit.clear();
             return Vec::new();

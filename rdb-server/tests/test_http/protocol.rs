@@ -67,7 +67,7 @@ async fn the_document_says_every_route_and_method_that_there_is() {
             assert!(operation["responses"]["503"].is_object(), "{method} {path}");
         }
     }
-    assert_eq!(paths.len(), 14);
+    assert_eq!(paths.len(), 15);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -151,7 +151,24 @@ async fn a_pipeline_keeps_its_order_is_batched_and_may_be_sent_before_reading() 
     for expected in ["+OK", ":6", ":2", ":62"].into_iter().cycle().take(1000) {
         assert_eq!(connection.reply().await, expected);
     }
+    connection
+        .write(
+            "MSET a 1 b 2\r\nGETDEL a\r\nSET b 3 NX\r\n"
+                .repeat(100)
+                .as_bytes(),
+        )
+        .await;
+    for expected in ["+OK", r#""1""#, "$-1"].into_iter().cycle().take(300) {
+        assert_eq!(connection.reply().await, expected);
+    }
     assert!(applied().await - before < 50);
+    // A rejected command does not affect its neighbours.
+    connection
+        .write(b"SETNX c 1\r\nMSET d 1 \"\" 2\r\nEXISTS c d\r\n")
+        .await;
+    for start in [":1", "-ERR the key is empty", ":1"] {
+        assert!(connection.reply().await.starts_with(start));
+    }
     // Requests and replies both exceed the socket buffers.
     let text = "x".repeat(100_000);
     connection

@@ -34,6 +34,8 @@ pub(super) type Watched = BTreeMap<Bytes, Option<KeyMark>>;
 pub(super) struct Job {
     pub(super) commands: Vec<(&'static Command, Args)>,
     pub(super) watched: Watched,
+    /// Whether a conflict is an error, because the caller can run the commands one by one.
+    pub(super) is_optional: bool,
 }
 
 /// Locks by key hash. They only avoid conflicts; correctness does not depend on them.
@@ -71,6 +73,14 @@ impl KeyLocks {
 }
 
 impl Job {
+    pub(super) fn of(commands: Vec<(&'static Command, Args)>) -> Job {
+        Job {
+            commands,
+            watched: Watched::new(),
+            is_optional: false,
+        }
+    }
+
     /// Returns `None` if a watched key has changed.
     fn evaluate(&self, db: &mut Db, deadline: Instant) -> Result<Option<Vec<Reply>>, Error> {
         for (key, mark) in &self.watched {
@@ -168,7 +178,9 @@ pub(super) async fn run(session: &Session, job: Job) -> Outcome<Option<Vec<Reply
         conflicts += 1;
         let pause = (BACKOFF_STEP * conflicts.min(10)).mul_f64(tasks::random().random());
         // Another attempt needs time to finish, or its outcome would be unknown.
-        if Instant::now() + pause + shared.api.config().consistency.request_timeout / 10 >= deadline
+        if job.is_optional
+            || Instant::now() + pause + shared.api.config().consistency.request_timeout / 10
+                >= deadline
         {
             return Err(too_contended());
         }

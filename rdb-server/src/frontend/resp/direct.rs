@@ -4,7 +4,7 @@
 //!
 //! Invariant: a batch holds only reads or only writes, and its replies equal those of [`super::atomic`].
 
-use super::atomic::{self, Job, Watched};
+use super::atomic::{self, Job};
 use super::commands;
 use super::parse::Args;
 use super::reply::{Failure, Outcome, Reply};
@@ -73,15 +73,7 @@ async fn get_all(session: &Session, gets: Vec<Args>) -> Vec<Reply> {
             .into_iter()
             .filter_map(|args| Some((commands::named(&args[0])?, args)))
             .collect();
-        if let Ok(Some(replies)) = Box::pin(atomic::run(
-            session,
-            Job {
-                commands,
-                watched: Watched::new(),
-            },
-        ))
-        .await
-        {
+        if let Ok(Some(replies)) = Box::pin(atomic::run(session, Job::of(commands))).await {
             return replies;
         }
     }
@@ -89,6 +81,11 @@ async fn get_all(session: &Session, gets: Vec<Args>) -> Vec<Reply> {
         .into_iter()
         .map(|record| Ok(record?.map(|record| record.value).into()));
     values.map(|outcome: Outcome| outcome.into()).collect()
+}
+
+/// Whether [`run`] takes this command.
+pub(super) fn takes(args: &Args, now_ms: i64) -> bool {
+    args[0].eq_ignore_ascii_case(b"get") || write_of(args, now_ms).is_some()
 }
 
 fn write_of(args: &Args, now_ms: i64) -> Option<(Write, ToReply)> {

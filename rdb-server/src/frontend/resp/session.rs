@@ -15,6 +15,8 @@ use std::sync::Arc;
 
 /// The most bytes of queued commands and watched keys.
 const MAX_QUEUED_BYTES: usize = 16 << 20;
+/// The most commands of a pipeline that share a transaction.
+const MAX_MERGED: usize = 64;
 const MAX_ANONYMOUS_COMMAND_BYTES: usize = 16 << 10;
 
 pub(super) struct Session {
@@ -33,6 +35,8 @@ pub(super) struct Session {
     multi: Option<Multi>,
     watched: Watched,
     queued_bytes: usize,
+    /// How many of the next commands failed as one transaction.
+    unmerged: usize,
 }
 
 #[derive(Default)]
@@ -57,6 +61,7 @@ impl Session {
             multi: None,
             watched: Watched::new(),
             queued_bytes: 0,
+            unmerged: 0,
             shared,
         }
     }
@@ -109,15 +114,47 @@ impl Session {
             );
         }
         if self.multi.is_none() {
-            let replies = direct::run(self, commands).await;
+            let mut replies = direct::run(self, commands).await;
+            if replies.is_empty() && commands.len() > 1 && self.unmerged == 0 {
+                replies = Box::pin(self.run_merged(commands)).await;
+            }
             if !replies.is_empty() {
                 return replies.into_iter().for_each(|reply| self.send(reply));
             }
         }
         if let Some(args) = commands.pop_front() {
+            self.unmerged = self.unmerged.saturating_sub(1);
             let outcome = Box::pin(self.dispatch(args)).await;
             self.send(outcome.into());
         }
+    }
+
+    /// Tries neighbouring data commands as one transaction. Returns no replies if they must run one by one.
+    async fn run_merged(&mut self, commands: &mut VecDeque<Args>) -> Vec<Reply> {
+        let now_ms = self.shared.api.unix_ms();
+        let merged = commands.iter().take(MAX_MERGED).map_while(|args| {
+            let command = commands::find(args).ok()?;
+            let is_data = matches!(command.handler, Handler::Data(_)) && !command.is_script();
+            (is_data && !direct::takes(args, now_ms)).then(|| (command, args.clone()))
+        });
+        let job = Job {
+            is_optional: true,
+            ..Job::of(merged.collect())
+        };
+        let count = job.commands.len();
+        if count < 2 {
+            return Vec::new();
+        }
+        let replies = match atomic::run(self, job).await {
+            Ok(Some(replies)) => replies,
+            Err(Failure::Api(error)) if error.is_unknown() => vec![Err(error.into()).into(); count],
+            _ => {
+                self.unmerged = count;
+                return Vec::new();
+            }
+        };
+        commands.drain(..count);
+        replies
     }
 
     async fn dispatch(&mut self, args: Args) -> Outcome {
@@ -142,10 +179,7 @@ impl Session {
             (Handler::Plain(run), None) => run(&self.shared, &args),
             (Handler::Whole(_), None) => self.run_on_all_keys(command.name, &args).await,
             (Handler::Data(_), None) => {
-                let job = Job {
-                    commands: vec![(command, args)],
-                    watched: Watched::new(),
-                };
+                let job = Job::of(vec![(command, args)]);
                 let replies = atomic::run(self, job).await?;
                 Ok(replies
                     .and_then(|mut replies| replies.pop())
@@ -232,7 +266,14 @@ impl Session {
                 "EXECABORT Transaction discarded because of previous errors.".to_owned(),
             ));
         };
-        let replies = atomic::run(self, Job { commands, watched }).await?;
+        let replies = atomic::run(
+            self,
+            Job {
+                watched,
+                ..Job::of(commands)
+            },
+        )
+        .await?;
         Ok(replies.map_or(Reply::Aborted, Reply::Array))
     }
 
