@@ -356,7 +356,8 @@ fn rehearse(page: &str, steps: &[(&str, &str)]) -> String {
 
 #[test]
 fn the_membership_examples_add_change_and_remove_a_store() {
-    let last = "wait $(cat cluster/4/LOCK); flaredb member list --all -o table; flaredb member demote 3; flaredb status";
+    let last =
+        "wait $!; flaredb member list --all -o table; flaredb member demote 3; flaredb status";
     let output = rehearse("docs/membership.md", &[("", last)]);
     for part in [
         r#""non_voting":true"#,
@@ -407,8 +408,12 @@ fn the_security_page_sets_up_a_cluster_whose_tokens_and_quotas_survive_a_restore
     script += r#"
 flaredb cert init --dir certs
 flaredb token create app --grant root --save app.token
+flaredb token create other --grant monitor --save root.token
 flaredb ns create slow --max-rate 20
 (echo key,value; seq 50 | sed 's/$/,v/') | flaredb -n slow import -
+flaredb ns create paced --mode eventual --max-rate 20
+(echo key,value; seq 50 | sed 's/.*/k&,v/') | flaredb -n paced import -
+flaredb -n paced del --prefix k
 flaredb --token-file app.token status
 flaredb --token-file prometheus.token status
 flaredb backup create all.backup
@@ -430,6 +435,7 @@ kill $(jobs -pr); wait
     let denied = [
         "flaredb cert init --dir certs",
         "flaredb token create app --grant root --save app.token",
+        "flaredb token create other --grant monitor --save root.token",
         "flaredb --token-file app.token status",
         "flaredb --token-file prometheus.token status",
         "flaredb --token-file app.token auth status",
@@ -442,6 +448,7 @@ kill $(jobs -pr); wait
         "skipped: token root already exists",
         "restored hello",
         r#""records":"50""#,
+        r#""deleted":"50""#,
         r#""max_bytes":"1073741824""#,
     ] {
         assert!(output.contains(part), "{part}: {output}");

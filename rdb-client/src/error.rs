@@ -97,6 +97,13 @@ impl ClientError {
         matches!(self.code, Code::Unauthenticated | Code::PermissionDenied)
     }
 
+    /// Whether the namespace's `max_rate` was exceeded. It refills within a second.
+    pub fn is_rate_limited(&self) -> bool {
+        self.metadata
+            .get("quota")
+            .is_some_and(|quota| quota == "max_rate")
+    }
+
     /// Whether TLS failed, which retrying will not change.
     pub fn is_tls_failure(&self) -> bool {
         self.kind == ErrorKind::Connect && self.message.contains(": TLS: ")
@@ -133,7 +140,7 @@ impl ClientError {
 
     /// What to say of an endpoint that may be a store's other port. A store of ours gives a reason with
     /// every refusal; an HTTP server knows no such page, or breaks the connection.
-    const OTHER_PORT: &str = "if every call to this endpoint fails, it may be the --http-addr port: clients need the \
+    const OTHER_PORT: &str = "if every call to this endpoint fails, it may be the --http-addr or --resp-addr port: clients need the \
      --addr port (50051 by default)";
 
     fn next_step(&self) -> Option<&'static str> {

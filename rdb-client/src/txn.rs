@@ -6,7 +6,7 @@ use crate::client::Client;
 use crate::error::{ClientError, ErrorKind};
 use crate::options::{ScanOptions, WriteOptions};
 use bytes::Bytes;
-use futures::TryStreamExt;
+use futures::{StreamExt, TryStreamExt};
 use rdb_proto::kv::kv_client::KvClient;
 use rdb_proto::kv::{Compare, KeyValue, TxnOp, TxnRequest, TxnResponse};
 use rdb_types::Reason;
@@ -16,6 +16,7 @@ use tonic::Code;
 
 /// The pause after a conflict is random, up to this much for each conflict so far.
 const BACKOFF_STEP: Duration = Duration::from_millis(2);
+const RATE_PAUSE: Duration = Duration::from_secs(1);
 const DELETES_PER_TXN: u32 = 5000;
 const CONCURRENT_DELETES: usize = 256;
 
@@ -151,7 +152,7 @@ impl Client {
     /// Deletes the keys with a prefix, which must not be empty, and returns their number.
     ///
     /// In a strong namespace, each transaction deletes up to 5,000 keys or 64 MiB. In an eventual one, this deletes the keys that one
-    /// store sees. After an error, some may be gone.
+    /// store sees. It waits out a rate quota. After an error, some keys may be gone.
     pub async fn delete_prefix(
         &self,
         namespace: &str,
@@ -168,6 +169,10 @@ impl Client {
             let request = TxnRequest::of([TxnOp::delete_prefix(prefix.clone(), DELETES_PER_TXN)]);
             let result = match self.txn(namespace, request, WriteOptions::default()).await {
                 Ok(mut response) => response.results.pop().unwrap_or_default(),
+                Err(error) if error.is_rate_limited() => {
+                    sleep(RATE_PAUSE).await;
+                    continue;
+                }
                 // The prefix may also span regions, or a store may be too old for transactions.
                 Err(error)
                     if error.reason == Some(Reason::WrongMode)
@@ -184,16 +189,31 @@ impl Client {
         }
         // The session orders each delete after the write that the scan saw.
         let session = self.session();
-        let keys = session.scan(
-            namespace,
-            ScanOptions {
-                prefix,
-                keys_only: true,
-                ..ScanOptions::default()
-            },
-        );
-        let deletes =
-            keys.map_ok(|entry| session.delete(namespace, entry.key, WriteOptions::default()));
+        let range = ScanOptions {
+            prefix,
+            keys_only: true,
+            ..ScanOptions::default()
+        };
+        let mut keys = session.scan(namespace, range.clone());
+        let first = loop {
+            match keys.try_next().await {
+                Err(error) if error.is_rate_limited() => sleep(RATE_PAUSE).await,
+                Ok(None) => return Ok(deleted),
+                first => break first?,
+            }
+            keys = session.scan(namespace, range.clone());
+        };
+        let keys = futures::stream::iter(first.map(Ok)).chain(keys);
+        let delete = async |key: Bytes| loop {
+            match session
+                .delete(namespace, key.clone(), WriteOptions::default())
+                .await
+            {
+                Err(error) if error.is_rate_limited() => sleep(RATE_PAUSE).await,
+                deleted => return deleted,
+            }
+        };
+        let deletes = keys.map_ok(|entry| delete(entry.key));
         deletes
             .try_buffer_unordered(CONCURRENT_DELETES)
             .try_fold(deleted, async |deleted, _| Ok(deleted + 1))

@@ -311,6 +311,7 @@ async fn http_runs_transactions_within_the_quota() {
         json!({"compare": [{"key": "k"}]}),
         json!({"success": [{"put": {"key": "k"}}]}),
         json!({"sucess": []}),
+        json!({"success": [{"set_expiry": {"key": "seat", "ttl_ms": 0}}]}),
         json!([]),
     ] {
         assert_eq!(send("POST", "/v1/txn/default", invalid).await.0, 400);

@@ -40,6 +40,7 @@ impl Del {
         let deleted = deleted.map_err(|mut error| {
             // One request's id does not repeat the command.
             error.request_id = None;
+            error.metadata.remove("outcome");
             error.message = format!(
                 "{} (keys deleted before this error stay deleted)",
                 error.message

@@ -142,13 +142,7 @@ impl Import {
                         .put(namespace, record.key.clone(), record.value.clone(), options)
                         .await
                     {
-                        // The rate quota refills within a second.
-                        Err(error)
-                            if error
-                                .metadata
-                                .get("quota")
-                                .is_some_and(|quota| quota == "max_rate") =>
-                        {
+                        Err(error) if error.is_rate_limited() => {
                             tokio::time::sleep(Duration::from_secs(1)).await;
                         }
                         put => return put.map_err(|error| (line, error)),

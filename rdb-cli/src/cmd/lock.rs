@@ -33,16 +33,27 @@ pub(crate) struct Lock {
 
 impl Lock {
     pub(crate) async fn run(&self, shared: &Shared) -> Result<ExitCode, Error> {
-        let options = LockOptions {
-            ttl: self.ttl,
-            wait: self.wait,
+        let client = shared.client()?;
+        let acquire = |wait| {
+            client.lock(
+                &shared.namespace,
+                self.name.clone(),
+                LockOptions {
+                    ttl: self.ttl,
+                    wait,
+                },
+            )
         };
-        let lock = shared
-            .client()?
-            .lock(&shared.namespace, self.name.clone(), options)
-            .await;
+        let mut lock = acquire(Some(Duration::ZERO)).await;
+        if matches!(lock, Ok(None)) && self.wait != Some(Duration::ZERO) {
+            exit::note(&format!(
+                "flaredb: waiting until the key {:?} is released or expires",
+                self.name
+            ));
+            lock = acquire(self.wait).await;
+        }
         let lock = lock.map_err(|mut error| {
-            error.request_id = None;
+            (error.operation, error.request_id) = ("lock", None);
             error
         });
         let Some(lock) = lock? else {
@@ -107,13 +118,11 @@ impl Lock {
             "flaredb: the lock {:?} was lost or could not be renewed; terminating the command",
             self.name
         ));
+        job.find_descendants().await;
         job.signal(Signal::TERM);
-        let has_ended = tokio::time::timeout(self.ttl / 4, job.child.wait())
-            .await
-            .is_ok();
-        if job.has_own_group || !has_ended {
-            job.signal(Signal::KILL);
-        }
+        // What is left once the command has ended, or its time is up, is killed.
+        let _ = tokio::time::timeout(self.ttl / 4, job.child.wait()).await;
+        job.signal(Signal::KILL);
         job.child.wait().await.map(|_| None)
     }
 }
@@ -123,6 +132,8 @@ struct Job {
     pid: Option<Pid>,
     /// Signals then reach its children too. A command that may read the terminal must stay in our group.
     has_own_group: bool,
+    /// Without a group, the other processes to signal.
+    descendants: Vec<Pid>,
 }
 
 impl Job {
@@ -141,16 +152,47 @@ impl Job {
             child,
             pid,
             has_own_group,
+            descendants: Vec::new(),
         })
     }
 
-    fn signal(&self, signal: Signal) {
-        let send = if self.has_own_group {
-            kill_process_group
-        } else {
-            kill_process
+    /// Without `ps`, only the command itself is signalled.
+    async fn find_descendants(&mut self) {
+        if self.has_own_group {
+            return;
+        }
+        let Ok(listing) = Command::new("ps")
+            .args(["-A", "-o", "pid=", "-o", "ppid="])
+            .output()
+            .await
+        else {
+            return;
         };
-        // It may have ended already.
-        let _ = self.pid.map(|pid| send(pid, signal));
+        let listing = String::from_utf8_lossy(&listing.stdout);
+        let numbers: Vec<i32> = listing.split_whitespace().flat_map(str::parse).collect();
+        let mut parents = Vec::from_iter(self.pid);
+        while let Some(parent) = parents.pop() {
+            let children = numbers
+                .as_chunks()
+                .0
+                .iter()
+                .filter(|[_, of]| *of == parent.as_raw_nonzero().get());
+            for child in children.filter_map(|[child, _]| Pid::from_raw(*child)) {
+                parents.push(child);
+                self.descendants.push(child);
+            }
+        }
+    }
+
+    /// Errors are ignored, because a process may have ended already.
+    fn signal(&self, signal: Signal) {
+        if let Some(group) = self.pid.filter(|_| self.has_own_group) {
+            let _ = kill_process_group(group, signal);
+            return;
+        }
+        let running = self.pid.filter(|_| self.child.id().is_some());
+        for pid in running.iter().chain(&self.descendants) {
+            let _ = kill_process(*pid, signal);
+        }
     }
 }

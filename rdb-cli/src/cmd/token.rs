@@ -111,7 +111,7 @@ impl Auth {
             })?;
             return out.end().map(|()| ExitCode::SUCCESS);
         };
-        let secret = Secret::new(save)?;
+        let secret = Secret::new(save, is_enabled)?;
         // A retry comes after auth may have taken effect. Without TLS, the store says what is missing.
         let client = match !is_enabled && shared.credentials()?.has_tls() {
             true => shared.with_token(&secret.text)?.client()?,
@@ -153,7 +153,7 @@ impl Token {
                 client_cert,
                 save,
             } => {
-                let secret = Secret::new(save)?;
+                let secret = Secret::new(save, false)?;
                 let request = CreateTokenRequest {
                     name: name.clone(),
                     grants: grant.iter().map(Grant::to_string).collect(),
@@ -170,7 +170,7 @@ impl Token {
                 overlap,
                 save,
             } => {
-                let secret = Secret::new(save)?;
+                let secret = Secret::new(save, true)?;
                 let request = RotateTokenRequest {
                     name: name.clone(),
                     overlap_ms: millis(overlap),

@@ -39,7 +39,7 @@ impl Txn {
         let request = txn_json::parse(text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text))
             .map_err(|error| {
                 Error::Usage(format!(
-                    "invalid transaction: {}; it must be JSON in UTF-8, as in `flaredb txn --help`",
+                    "invalid transaction: {}; the end of `flaredb txn --help` shows the format (JSON in UTF-8)",
                     error.message
                 ))
             })?;

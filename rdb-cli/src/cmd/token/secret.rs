@@ -18,7 +18,7 @@ const WITH_SECRET: &[&str] = &["NAME", "SECRET", "GRANTS", "EXPIRES", "NOTES"];
 
 #[derive(Args, Debug)]
 pub(crate) struct Save {
-    /// Write the secret to this private file instead of printing it. Unlike with `>`, a failure leaves the file unchanged
+    /// Write the secret to this private file instead of printing it. Only `token rotate` replaces a file, and only if it succeeds
     #[arg(long, value_name = "FILE", value_parser = path())]
     save: Option<PathBuf>,
 }
@@ -30,12 +30,17 @@ pub(super) struct Secret {
 }
 
 impl Secret {
-    pub(super) fn new(Save { save }: Save) -> Result<Secret, Error> {
+    pub(super) fn new(Save { save }: Save, may_replace: bool) -> Result<Secret, Error> {
         let text = rdb_types::grant::secret(rand::random());
         let write = |path: &Path| -> io::Result<_> {
             let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
             if path.exists() && !path.is_file() {
                 return Err(io::Error::other("it is not a regular file"));
+            }
+            if path.exists() && !may_replace {
+                return Err(io::Error::other(
+                    "it exists and may hold another secret; remove it or choose another file",
+                ));
             }
             let mut file =
                 NamedTempFile::with_prefix_in("flaredb-secret-", path.parent().unwrap_or(&path))?;

@@ -109,8 +109,12 @@ impl<'de> Deserialize<'de> for Number {
                 f.write_str("a non-negative integer, as a number or a string")
             }
 
+            /// The schema's format is `int64`.
             fn visit_u64<E: serde::de::Error>(self, number: u64) -> Result<Number, E> {
-                Ok(Number(number))
+                match i64::try_from(number) {
+                    Ok(_) => Ok(Number(number)),
+                    Err(_) => Err(E::custom(format_args!("{number} is too large"))),
+                }
             }
 
             /// To JSON, 5.0 is the number 5.

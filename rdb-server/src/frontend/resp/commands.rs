@@ -125,6 +125,7 @@ pub(super) static COMMANDS: &[Command] = &[
         ..other("watch", -2, Handler::Control)
     },
     other("unwatch", 1, Handler::Plain(|_, _| Ok(Reply::ok()))),
+    other("readonly", 1, Handler::Plain(|_, _| Ok(Reply::ok()))),
     other("quit", -1, Handler::Control),
     other("reset", 1, Handler::Control),
     other("select", 2, Handler::Select),
@@ -200,6 +201,9 @@ pub(super) fn find(args: &[Bytes]) -> Outcome<&'static Command> {
             {
                 Some((kind, _)) => err(format_args!(
                     "unsupported command {shown}: FlareDB stores strings and does not support {kind}"
+                )),
+                None if name == "flushall" => err(format_args!(
+                    "unknown command {shown}: use FLUSHDB, which empties one namespace"
                 )),
                 None => err(format_args!("unknown command {shown}")),
             }

@@ -126,6 +126,7 @@ pub(crate) struct TxnRange {
     prefix_base64: Option<String>,
     /// At most this many keys; 0 for all.
     #[serde(default)]
+    #[schema(value_type = u64, maximum = 4_294_967_295u64)]
     limit: u32,
     #[serde(default)]
     keys_only: bool,
@@ -207,19 +208,28 @@ fn milliseconds(number: Option<Number>) -> i64 {
 
 impl Txn {
     pub(crate) fn into_request(self) -> Result<kv::TxnRequest, Error> {
-        let ops = |ops: Vec<TxnOp>| {
-            ops.into_iter()
-                .map(TxnOp::into_wire)
-                .collect::<Result<Vec<_>, _>>()
-        };
-        let compares = self
-            .compare
-            .into_iter()
-            .map(|Object(compare)| compare.into_wire());
-        let request =
-            kv::TxnRequest::when(compares.collect::<Result<Vec<_>, _>>()?, ops(self.success)?);
-        Ok(request.or_else(ops(self.failure)?))
+        let compare = convert("compare", self.compare, |Object(compare)| {
+            compare.into_wire()
+        })?;
+        let success = convert("success", self.success, TxnOp::into_wire)?;
+        let failure = convert("failure", self.failure, TxnOp::into_wire)?;
+        Ok(kv::TxnRequest::when(compare, success).or_else(failure))
     }
+}
+
+/// Converts a list, and names the item in an error.
+fn convert<T, W>(
+    list: &str,
+    items: Vec<T>,
+    into_wire: fn(T) -> Result<W, Error>,
+) -> Result<Vec<W>, Error> {
+    let converted = items.into_iter().enumerate().map(|(at, item)| {
+        into_wire(item).map_err(|error| Error {
+            message: format!("{list}[{at}]: {}", error.message),
+            ..error
+        })
+    });
+    converted.collect()
 }
 
 impl Compare {
@@ -290,6 +300,13 @@ impl TxnOp {
                         .map_err(|_| Error::invalid("by", "by is not a 64-bit integer"))?,
                 };
                 kv::TxnOp::increment(key(it.key, it.key_base64)?, by)
+            }
+            TxnOp::SetExpiry(Object(it))
+                if [it.ttl_ms, it.expires_at_ms].contains(&Some(Number(0))) =>
+            {
+                let text =
+                    "a time of 0 is ambiguous: omit it to remove the expiry, or delete the key";
+                return Err(Error::invalid("ttl_ms", text));
             }
             TxnOp::SetExpiry(Object(it)) => Op::SetExpiry(txn_op::SetExpiry {
                 key: key(it.key, it.key_base64)?,
