@@ -186,11 +186,12 @@ fn a_store_that_filled_its_disk_reads_deletes_and_goes_on_once_there_is_room() {
         delete(&store, 0).await;
         let cas = store.cas("key/000001", 0, "larger", "").await.unwrap_err();
         assert_no_space(&Refusal::of(&cas));
-        let line = disk_line(&cluster, 0).await;
-        assert!(
-            line.starts_with("[!]") && line.contains("NO_SPACE"),
-            "{line}"
-        );
+        // The compaction that the delete starts can use up the rest of the disk for a moment.
+        eventually(PATIENCE, "only puts are rejected", async || {
+            let line = disk_line(&cluster, 0).await;
+            rdb_testkit::wait::ensure(line.starts_with("[!]") && line.contains("NO_SPACE"), line)
+        })
+        .await;
         assert!(metric(&cluster, 0, "flaredb_storage_room_level").await >= 1.0);
         assert!(
             metric(
