@@ -196,7 +196,7 @@ pub struct Cli {
     /// Map a database number to a namespace, such as 1=cart; repeatable. 0 is `default` unless mapped
     #[arg(long, value_name = "NUMBER=NAMESPACE", help_heading = "Redis protocol")]
     pub resp_db: Vec<String>,
-    /// How long a Lua script may run [default: 1s]
+    /// How long a Lua script may run [default: 5s]
     #[arg(long, value_name = "DURATION", help_heading = "Redis protocol")]
     pub script_timeout: Option<String>,
 

@@ -234,7 +234,7 @@ impl Default for RespConfig {
         RespConfig {
             addr: None,
             databases: BTreeMap::new(),
-            script_timeout: Duration::from_secs(1),
+            script_timeout: Duration::from_secs(5),
         }
     }
 }

@@ -88,6 +88,7 @@ fn every_key_has_a_flag_or_is_named_in_the_help() {
             "namespaces.logs" if name == "mode" => help.contains("--namespace-mode "),
             "namespaces.logs" => help.contains(&format!("namespaces.NAME.{name} ")),
             "cluster" if name == "peers" => help.contains("--peer "),
+            "resp" if name == "databases" => help.contains("--resp-db "),
             _ => help.contains(&plain) || help.contains(&prefixed),
         };
         assert!(named, "{key} is not in --help:\n{help}");

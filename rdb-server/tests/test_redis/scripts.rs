@@ -31,7 +31,7 @@ async fn scripts_are_cached_by_digest() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_script_stays_in_its_sandbox_and_within_its_limits() {
-    let redis = Redis::start(1, &["--script-timeout", "500ms"]).await;
+    let redis = Redis::start(1, &["--script-timeout", "1m"]).await;
     let mut connection = redis.connect(0).await;
     for name in [
         "os",
@@ -58,23 +58,6 @@ async fn a_script_stays_in_its_sandbox_and_within_its_limits() {
             .starts_with("-ERR Error compiling")
     );
     for (script, part) in [
-        ("while true do end", "time limit"),
-        (
-            "while true do pcall(function() while true do end end) end",
-            "time limit",
-        ),
-        (
-            "xpcall(function() while true do end end, function() while true do end end)",
-            "time limit",
-        ),
-        (
-            "return string.find(string.rep('a', 1e4), 'a-a-a-a-a-b')",
-            "time limit",
-        ),
-        (
-            "return string.rep('a', 5e6):find(string.rep('a', 1e5) .. 'b', 1, true)",
-            "limit",
-        ),
         ("return string.rep('x', 1e9)", "memory limit"),
         ("pcall(string.rep, 'x', 1e9) return 1", "memory limit"),
         (
@@ -146,4 +129,22 @@ async fn a_transaction_of_many_scripts_stops_at_the_request_timeout() {
     connection
         .expect(&[("EXEC", "-DEADLINEEXCEEDED"), ("EXISTS k", ":0")])
         .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_script_escapes_the_time_limit() {
+    let redis = Redis::start(1, &["--script-timeout", "300ms"]).await;
+    let mut connection = redis.connect(0).await;
+    for script in [
+        "while true do end",
+        "while true do pcall(function() while true do end end) end",
+        "xpcall(function() while true do end end, function() while true do end end)",
+        "return string.find(string.rep('a', 1e4), 'a-a-a-a-a-b')",
+        "return string.rep('aaaaa', 1e6):find(string.rep('a', 1e5) .. 'b', 1, true)",
+    ] {
+        let script = format!("redis.call('set', 'before', 1) {script}");
+        let reply = connection.call(&["EVAL", &script, "0"]).await;
+        assert!(reply.contains("time limit"), "{script}: {reply}");
+        connection.expect(&[("EXISTS before", ":0")]).await;
+    }
 }
