@@ -130,6 +130,17 @@ async fn a_rolling_upgrade_under_load_loses_nothing() {
             upgraded.delete_namespace(&name).await.unwrap();
             let error = upgraded.describe_namespace(&name).await.unwrap_err();
             assert_eq!(error.reason, Some(Reason::NamespaceNotFound));
+
+            // A transaction would stop a store of the release, so it waits for the last one.
+            let counted = upgraded
+                .increment("default", "counter", 1, Default::default())
+                .await;
+            let expected = if store == 2 {
+                Ok(1)
+            } else {
+                Err(Some(Reason::Unimplemented))
+            };
+            assert_eq!(counted.map_err(|error| error.reason), expected);
         }
         done.set(true);
     };
