@@ -42,6 +42,10 @@ licences() {
       \( -iname 'licen[cs]e*' -o -iname 'copying*' -o -iname 'notice*' -o -iname 'copyright*' \) | LC_ALL=C sort)
   done < <(cargo tree --locked -p rdb-server -p rdb-cli -e normal --prefix none -f '{p}|{l}' \
     | sed '/^$/d; s/ (\*)$//; s/ (proc-macro)//' | LC_ALL=C sort -u)
+  # Lua is compiled from a build dependency, and its notice is in its header.
+  read -r name version < <(cargo tree --locked --workspace --invert lua-src --prefix none)
+  printf '\n==== Lua 5.1: MIT\n\n'
+  sed -n '/^\* Copyright/,/^\*\*\*/p' "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/"$name-${version#v}"/lua-5.1*/lua.h
 }
 
 make --no-print-directory release BUILT=

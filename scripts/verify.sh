@@ -49,6 +49,14 @@ else
   skipped "the JavaScript programs were not checked" "ESLint and TypeScript are not installed (scripts/verify-setup.sh)"
 fi
 
+step "Lua (luacheck)"
+if have luacheck; then
+  # The sandbox exists to set globals and replace library functions.
+  luacheck --std lua51 --no-max-line-length --globals redis server cjson math string table -- rdb-server/src/frontend/resp/script
+else
+  skipped "the Lua sandbox was not linted" "luacheck is not installed"
+fi
+
 step clippy
 cargo clippy --workspace --all-targets --locked -- -D warnings
 
