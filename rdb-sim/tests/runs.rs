@@ -45,9 +45,10 @@ fn a_seed_is_one_run() {
 }
 
 /// Seed 284 promoted a store before all its regions were open. In seed 751 a seal never retried a store that its quorum needed.
+/// In seed 217 a store was refused although its earlier request had made it a member.
 #[test]
 fn membership_changes_that_once_got_stuck_finish() {
-    for seed in [284, 751] {
+    for seed in [217, 284, 751] {
         let report = run(&RunOptions {
             members: true,
             ..short(seed)

@@ -44,7 +44,9 @@ impl Api {
                     "the stores speak different wire versions: upgrade the older one".to_owned(),
                 ));
             }
-            let view = self.members(self.current_tables(deadline).await?).await;
+            let mut view = self.members(self.current_tables(deadline).await?).await;
+            // Polling the stores is slow. An earlier request of the same store may have been applied meanwhile.
+            view.tables = self.namespaces.tables();
             if !view.tables.has_joined(&member)? {
                 view.check_address(&member.address)?;
                 let replaced = match request.replace {

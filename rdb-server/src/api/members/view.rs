@@ -168,7 +168,9 @@ impl View {
     }
 
     pub(super) fn replacement(&self, store: StoreId) -> Result<Leave, Error> {
-        if self.tables.member(store)?.state() == MemberState::Removed {
+        let row = self.tables.member(store)?;
+        // A store that was given up may still respond until it learns of that.
+        if row.state() == MemberState::Removed || is_abandoned(store, row) {
             return Ok(Leave::default());
         }
         if self.responds(store) {
