@@ -1,7 +1,8 @@
 //! Adapts turmoil's sockets for gRPC: stores listen on a [`Port`], and stores and clients connect with a [`Dialer`].
 //!
-//! The trace records every write. It includes the length only on the dialing side, because hyper puts the real date
-//! in response headers. It omits payloads, because maps (in error details) have no fixed encoding order.
+//! The trace records every write. It includes the length only where a store has dialed: responses have the real date in
+//! a header, and clients' requests the random cluster id, and both compress to varying lengths.
+//! It omits payloads, because maps (in error details) have no fixed encoding order.
 //!
 //! Invariant: a broken connection never recovers. After a partition its bytes are lost, and its user must detect
 //! that and close it, as with a dead TCP peer.
@@ -25,18 +26,18 @@ pub struct TracedStream {
     stream: TcpStream,
     /// Who holds this end, and who the other.
     ends: String,
-    dialled: bool,
+    notes_lengths: bool,
     trace: Trace,
 }
 
 impl TracedStream {
-    fn new(stream: TcpStream, dialled: bool, trace: &Trace) -> io::Result<TracedStream> {
+    fn new(stream: TcpStream, notes_lengths: bool, trace: &Trace) -> io::Result<TracedStream> {
         let ends = format!("{} > {}", stream.local_addr()?, stream.peer_addr()?);
         trace.note(format_args!("tcp {ends} open"));
         Ok(TracedStream {
             stream,
             ends,
-            dialled,
+            notes_lengths,
             trace: trace.clone(),
         })
     }
@@ -59,7 +60,7 @@ impl AsyncWrite for TracedStream {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = ready!(Pin::new(&mut self.stream).poll_write(context, bytes))?;
-        let noted_bytes = if self.dialled { written } else { 0 };
+        let noted_bytes = if self.notes_lengths { written } else { 0 };
         self.trace
             .note(format_args!("tcp {} {noted_bytes} B", self.ends));
         Poll::Ready(Ok(written))
@@ -129,9 +130,9 @@ pub struct Dialer {
 }
 
 impl Dialer {
-    async fn connect(self, address: String) -> io::Result<TracedStream> {
+    async fn connect(self, address: String, is_store: bool) -> io::Result<TracedStream> {
         let stream = TcpStream::connect(address.as_str()).await?;
-        TracedStream::new(stream, true, &self.trace)
+        TracedStream::new(stream, is_store, &self.trace)
     }
 }
 
@@ -140,7 +141,7 @@ impl server::Dial for Dialer {
         let cable = self.clone();
         endpoint.connect_with_connector_lazy(tower::service_fn(move |uri: Uri| {
             let address = uri.authority().map(ToString::to_string).unwrap_or_default();
-            let connecting = cable.clone().connect(address);
+            let connecting = cable.clone().connect(address, true);
             async move { connecting.await.map(TokioIo::new) }
         }))
     }
@@ -148,7 +149,7 @@ impl server::Dial for Dialer {
 
 impl rdb_client::Dial for Dialer {
     fn dial(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn rdb_client::Io>>> {
-        let connecting = self.clone().connect(address.to_owned());
+        let connecting = self.clone().connect(address.to_owned(), false);
         async move { Ok(Box::new(connecting.await?) as Box<dyn rdb_client::Io>) }.boxed()
     }
 }
