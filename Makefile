@@ -2,13 +2,13 @@
 #
 #   dev         our crates unoptimized, for fast edits: build, demo, up, most tests
 #   optimized   dev with our crates optimized and assertions on (.cargo/optimized.toml): sim, chaos, long tests
-#   release     what users run: install, deb, bench, bench-redis
+#   release     what users run: install, deb, bench
 #
 # Dev and optimized builds share their dependencies. They select --workspace, because -p would change the dependencies'
 # features and recompile them. Release builds all select the same three packages, to leave out test-only features.
 
 .DEFAULT_GOAL := help
-.PHONY: help setup build release install up down demo test verify fix bench bench-redis openapi api-check upgrade-check
+.PHONY: help setup build release install up down demo test verify fix bench openapi api-check upgrade-check
 .PHONY: sim sim-build sim-three sim-others sim-bugs sim-search chaos chaos-build chaos-short fuzz deb deb-test clean
 
 PREFIX ?= $(HOME)/.local
@@ -26,7 +26,7 @@ help: ## list the targets
 	@awk -F '## ' '/^[a-z-]+:.*## / { sub(/:.*/, "", $$1); printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 	@echo
 	@echo '  ARGS="..."  passes arguments to demo, bench, api-check and chaos'
-	@echo '  BUILT=DIR   uses prebuilt binaries for install, demo, bench, bench-redis, api-check, sim and chaos'
+	@echo '  BUILT=DIR   uses prebuilt binaries for install, demo, bench, api-check, sim and chaos'
 
 setup: ## find or install the build prerequisites (other targets run this first)
 	@scripts/setup.sh
@@ -63,12 +63,9 @@ fix: setup ## format the code and apply clippy's fixes
 	cargo fmt --all
 	cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 
-bench: release ## benchmark the release build against etcd
+bench: release ## benchmark the release build against etcd, Kvrocks and Valkey
 	$(call build,$(release_flags) --bin rdb-bench)
-	"$(release_bin)/rdb-bench" $(ARGS)
-
-bench-redis: release ## benchmark the Redis protocol against Valkey (ROUNDS=5, REQUESTS=100000)
-	RDB_SERVER="$(release_bin)/rdb-server" scripts/bench-redis.sh
+	scripts/bench.sh "$(release_bin)/rdb-bench" $(ARGS)
 
 openapi: setup ## regenerate specs/003-kvs-consistency/contracts/openapi.json
 	WRITE_OPENAPI=1 cargo test --workspace --lib -q -- http::openapi

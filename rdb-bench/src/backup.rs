@@ -1,14 +1,13 @@
 //! Measures `flaredb backup create` and `restore`, and the join of a new store, beside the put rate of the same cluster.
 
-use crate::flaredb::FlareDb;
-use crate::plan::{Op, Plan, Workload};
-use crate::run;
-use crate::target::Target;
+use crate::flaredb::{FlareDb, Server};
+use crate::target::LOADERS;
+use rdb_load::{Generator, Load, Workload};
 use rdb_testkit::Error;
 use rdb_testkit::cluster::{Cluster, DATA, START};
 use rdb_testkit::node::Node;
-use rdb_testkit::process::{clean, find_server, resident_bytes};
-use std::path::{Path, PathBuf};
+use rdb_testkit::process::{clean, resident_bytes};
+use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -16,10 +15,8 @@ use tokio::time::Instant;
 /// The interval at which memory is sampled.
 const SAMPLE: Duration = Duration::from_millis(100);
 
-const FOREGROUND: Workload = Workload {
-    op: Op::Put,
-    callers: 16,
-};
+/// The number of callers whose latency is measured.
+const FOREGROUND: usize = 16;
 
 /// The parameters of a run.
 #[derive(clap::Args, Debug)]
@@ -30,9 +27,8 @@ pub struct Args {
     /// Seconds over which foreground latency is measured
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=3600))]
     seconds: u32,
-    /// The rdb-server to measure, with flaredb next to it [default: next to this program]
-    #[arg(long, value_name = "FILE")]
-    rdb_server: Option<PathBuf>,
+    #[command(flatten)]
+    server: Server,
 }
 
 /// Runs the benchmark and passes each line of its report to `print`.
@@ -40,21 +36,22 @@ pub struct Args {
 /// # Errors
 /// A cluster does not start, a command fails, or the new store or the restored cluster lacks keys.
 pub async fn measure(args: &Args, print: impl Fn(String)) -> Result<(), Error> {
-    let server = find_server(args.rdb_server.as_deref())?;
-    let cli = server.with_file_name("flaredb");
+    let cli = args.server.program()?.with_file_name("flaredb");
     let dir =
         tempfile::tempdir().map_err(|error| Error::because("no temporary directory", error))?;
     let file = dir.path().join("bench.backup");
     for keys in args.keys.iter().copied() {
-        let plan = Plan {
-            workloads: Vec::new(),
-            rounds: 1,
-            seconds: f64::from(args.seconds),
-            keys,
-            value_bytes: 256,
+        let mut source = FlareDb::start(&args.server).await?;
+        let (generator, namespace) = (Generator::new(keys, 256), source.strong(false)?);
+        let began = Instant::now();
+        generator.preload(vec![namespace.clone(); LOADERS]).await?;
+        let loaded = began.elapsed();
+        let load = Load {
+            workload: Workload::Put,
+            duration: Duration::from_secs(args.seconds.into()),
+            rate: None,
         };
-        let mut source = FlareDb::start(&server, true).await?;
-        let loaded = run::load(&source, &plan).await?;
+        let foreground = || generator.measure(vec![namespace.clone(); FOREGROUND], load);
         let report = |what: &str, cost: Cost| {
             let (seconds, ratio) = (cost.took.as_secs_f64(), loaded.div_duration_f64(cost.took));
             let (store, command) = (cost.store_bytes >> 20, cost.command_bytes >> 20);
@@ -65,7 +62,7 @@ pub async fn measure(args: &Args, print: impl Fn(String)) -> Result<(), Error> {
         print(format!("{keys} keys: put {:.1} s", loaded.as_secs_f64()));
         report("backup", backup(&cli, &source, "create", &file).await?);
 
-        let before = run::measure(&source, &plan, FOREGROUND, 0).await?;
+        let before = foreground().await;
         let repeated = async {
             loop {
                 if let Err(error) = backup(&cli, &source, "create", Path::new("/dev/null")).await {
@@ -74,10 +71,10 @@ pub async fn measure(args: &Args, print: impl Fn(String)) -> Result<(), Error> {
             }
         };
         let during = tokio::select! {
-            sample = run::measure(&source, &plan, FOREGROUND, 1) => sample?,
+            sample = foreground() => sample,
             error = repeated => return Err(error),
         };
-        let after = run::measure(&source, &plan, FOREGROUND, 2).await?;
+        let after = foreground().await;
         let [before, during, after] =
             [before, during, after].map(|sample| sample.p99_us as f64 / 1e3);
         print(format!(
@@ -85,7 +82,13 @@ pub async fn measure(args: &Args, print: impl Fn(String)) -> Result<(), Error> {
         ));
         let expected = source.client.describe_namespace("default").await?.keys;
         // Last, so that the other measurements see three stores.
-        let cost = join(&mut source.cluster, expected, START + 10 * loaded).await?;
+        let cost = join(
+            &mut source.cluster,
+            &args.server,
+            expected,
+            START + 10 * loaded,
+        )
+        .await?;
         let (put_rate, rate) = (
             keys as f64 / loaded.as_secs_f64(),
             expected as f64 / cost.took.as_secs_f64(),
@@ -99,7 +102,7 @@ pub async fn measure(args: &Args, print: impl Fn(String)) -> Result<(), Error> {
         ));
         drop(source);
 
-        let target = FlareDb::start(&server, true).await?;
+        let target = FlareDb::start(&args.server).await?;
         target
             .client
             .delete("default", "ready", Default::default())
@@ -126,10 +129,15 @@ struct Cost {
 }
 
 /// Adds a store, waits up to `limit` until it is ready, and checks that it holds `keys` keys.
-async fn join(cluster: &mut Cluster, keys: u64, limit: Duration) -> Result<Cost, Error> {
+async fn join(
+    cluster: &mut Cluster,
+    server: &Server,
+    keys: u64,
+    limit: Duration,
+) -> Result<Cost, Error> {
     let others = Vec::from_iter(cluster.nodes.iter().filter_map(Node::pid));
     let (began, mut cost) = (Instant::now(), Cost::default());
-    let joiner = cluster.join(0, &["--log-level", "warn"])?;
+    let joiner = cluster.join(0, &server.args())?;
     let pid = cluster.node(joiner).pid();
     cluster.timeout = limit;
     let mut ready = Box::pin(cluster.wait_ready(joiner));
@@ -177,7 +185,7 @@ async fn backup(cli: &Path, cluster: &FlareDb, action: &str, file: &Path) -> Res
         .spawn()
         .map_err(failed)?;
     let status = loop {
-        let stores = cluster.resident_bytes().into_iter();
+        let stores = cluster.cluster.resident_bytes().into_iter();
         cost.store_bytes = stores.fold(cost.store_bytes, u64::max);
         cost.command_bytes = cost
             .command_bytes

@@ -6,14 +6,13 @@
 //! Writes carry no request ids, because those are retained by design.
 
 use crate::NODES;
-use crate::flaredb::FlareDb;
+use crate::flaredb::{FlareDb, Server};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use rand::Rng;
 use rdb_client::{Client, ClientError, PutOptions, ReadOptions, ScanOptions, WriteOptions};
 use rdb_testkit::Error;
 use rdb_types::Mode;
-use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -52,9 +51,8 @@ pub struct Plan {
     /// Seconds to wait for recovery before measuring anyway
     #[arg(long, value_name = "N", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=3600))]
     recovery_seconds: u64,
-    /// The rdb-server to measure [default: next to this program]
-    #[arg(long, value_name = "FILE")]
-    rdb_server: Option<PathBuf>,
+    #[command(flatten)]
+    server: Server,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -70,9 +68,8 @@ enum Churn {
 /// # Errors
 /// A cluster does not start, or a request fails.
 pub async fn measure(plan: &Plan, print: impl Fn(String)) -> Result<(), Error> {
-    let program = rdb_testkit::process::find_server(plan.rdb_server.as_deref())?;
-    let churned = FlareDb::start(&program, true).await?;
-    let fresh = FlareDb::start(&program, true).await?;
+    let churned = FlareDb::start(&plan.server).await?;
+    let fresh = FlareDb::start(&plan.server).await?;
     for client in [&churned.client, &fresh.client] {
         for (name, mode) in NAMESPACES {
             client.create_namespace(name, Some(mode), None).await?;

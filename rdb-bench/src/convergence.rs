@@ -6,11 +6,11 @@ use std::fmt;
 
 /// Counts of a histogram, by the upper bound of their bucket, in seconds.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Buckets(BTreeMap<u64, u64>);
+pub(crate) struct Buckets(BTreeMap<u64, u64>);
 
 impl Buckets {
     /// Those of `flaredb_convergence_seconds` of a namespace, of all stores together.
-    pub fn of(samples: &[Sample], namespace: &str) -> Buckets {
+    pub(crate) fn of(samples: &[Sample], namespace: &str) -> Buckets {
         let mut all: BTreeMap<u64, u64> = BTreeMap::new();
         for sample in samples {
             if sample.name == "flaredb_convergence_seconds_bucket"
@@ -26,7 +26,7 @@ impl Buckets {
 
     /// What was counted since `before`.
     #[must_use]
-    pub fn since(&self, before: &Buckets) -> Buckets {
+    pub(crate) fn since(&self, before: &Buckets) -> Buckets {
         let earlier = |bound| before.0.get(bound).copied().unwrap_or(0);
         Buckets(
             self.0
@@ -37,19 +37,19 @@ impl Buckets {
     }
 
     /// Counts those of `more` in.
-    pub fn add(&mut self, more: &Buckets) {
+    pub(crate) fn add(&mut self, more: &Buckets) {
         for (bound, count) in &more.0 {
             *self.0.entry(*bound).or_default() += count;
         }
     }
 
     /// How many writes were counted.
-    pub fn count(&self) -> u64 {
+    pub(crate) fn count(&self) -> u64 {
         self.0.values().next_back().copied().unwrap_or(0)
     }
 
     /// The upper bound, in seconds, of the bucket that holds this part of them; `None`: none were.
-    pub fn quantile(&self, part: f64) -> Option<f64> {
+    pub(crate) fn quantile(&self, part: f64) -> Option<f64> {
         let wanted = (self.count() as f64 * part).ceil() as u64;
         let found = self.0.iter().find(|(_, count)| **count >= wanted);
         (wanted > 0)

@@ -3,10 +3,11 @@
 //! Benchmarks call the leader. Correctness checks call every node.
 
 use crate::NODES;
-use crate::target::{Caller, Kind, Target};
+use crate::record::Servers;
 use bytes::Bytes;
 use proto::kv_client::KvClient;
 use proto::maintenance_client::MaintenanceClient;
+use rdb_load::Caller;
 use rdb_testkit::Error;
 use rdb_testkit::cluster::Cluster;
 use std::path::Path;
@@ -33,9 +34,10 @@ const CALLERS_PER_CONNECTION: usize = 16;
 
 /// The cluster.
 pub struct Etcd {
-    cluster: Cluster,
-    endpoints: Vec<String>,
-    leader: String,
+    pub(crate) cluster: Cluster,
+    pub(crate) endpoints: Vec<String>,
+    /// The endpoint of the first leader.
+    pub(crate) leader: String,
     version: String,
 }
 
@@ -78,20 +80,22 @@ impl Etcd {
         })
     }
 
+    pub(crate) fn servers(&self) -> Servers {
+        let durability = "3 members; writes are synced on a quorum";
+        Servers::of(&self.cluster, "etcd", &self.version, durability)
+    }
+
     /// A caller at each node, in the order of their numbers.
     pub async fn caller_at_each_node(&self) -> Result<Vec<EtcdCaller>, Error> {
-        let mut callers = Vec::new();
+        let mut each = Vec::new();
         for endpoint in &self.endpoints {
-            let channel = connect(endpoint)
-                .await
-                .map_err(|error| Error::because("cannot connect to etcd", error))?;
-            callers.push(EtcdCaller(KvClient::new(channel)));
+            each.extend(callers(endpoint, 1).await?);
         }
-        Ok(callers)
+        Ok(each)
     }
 
     /// Returns the leader's endpoint and version, once it accepts a write.
-    async fn find_leader(endpoints: &[String]) -> Result<(String, String), String> {
+    pub(crate) async fn find_leader(endpoints: &[String]) -> Result<(String, String), String> {
         for endpoint in endpoints {
             let channel = connect(endpoint).await?;
             let status = MaintenanceClient::new(channel.clone())
@@ -121,45 +125,22 @@ async fn connect(endpoint: &str) -> Result<Channel, String> {
     endpoint.connect().await.map_err(|error| error.to_string())
 }
 
-impl Target for Etcd {
-    type Caller = EtcdCaller;
-
-    fn kind(&self) -> Kind {
-        Kind::Etcd
+/// Connects `count` callers to one endpoint.
+pub(crate) async fn callers(endpoint: &str, count: usize) -> Result<Vec<EtcdCaller>, Error> {
+    let mut shared = Vec::new();
+    for _ in 0..count.div_ceil(CALLERS_PER_CONNECTION) {
+        let channel = connect(endpoint)
+            .await
+            .map_err(|error| Error::because("cannot connect to etcd", error))?;
+        shared.push(EtcdCaller(KvClient::new(channel)));
     }
-
-    fn version(&self) -> String {
-        self.version.clone()
-    }
-
-    async fn callers(&self, count: usize) -> Result<Vec<EtcdCaller>, Error> {
-        let mut clients = Vec::new();
-        for _ in 0..count.div_ceil(CALLERS_PER_CONNECTION) {
-            let channel = connect(&self.leader)
-                .await
-                .map_err(|error| Error::because("cannot connect to etcd", error))?;
-            clients.push(KvClient::new(channel));
-        }
-        Ok((0..count)
-            .map(|caller| EtcdCaller(clients[caller % clients.len()].clone()))
-            .collect())
-    }
-
-    fn resident_bytes(&self) -> Vec<u64> {
-        self.cluster.resident_bytes()
-    }
+    Ok(shared.into_iter().cycle().take(count).collect())
 }
 
 impl EtcdCaller {
     /// Reads linearizably: the revision of the last change, and the value; `None`: the key is absent.
     pub async fn read(&self, key: Bytes) -> Result<Option<(i64, Bytes)>, String> {
-        let request = proto::RangeRequest {
-            key,
-            ..Default::default()
-        };
-        let answer = self.0.clone().range(request).await;
-        let answer = answer.map_err(|status| status.to_string())?.into_inner();
-        let first = answer.kvs.into_iter().next();
+        let first = self.range(key, Bytes::new(), false).await?.pop();
         Ok(first.map(|pair| (pair.mod_revision, pair.value)))
     }
 
@@ -193,27 +174,42 @@ impl EtcdCaller {
 
     /// All keys from `key` to before `range_end`, linearizably.
     pub async fn keys(&self, key: Bytes, range_end: Bytes) -> Result<Vec<Bytes>, String> {
+        let pairs = self.range(key, range_end, true).await?;
+        Ok(pairs.into_iter().map(|pair| pair.key).collect())
+    }
+
+    async fn range(
+        &self,
+        key: Bytes,
+        range_end: Bytes,
+        keys_only: bool,
+    ) -> Result<Vec<proto::KeyValue>, String> {
         let request = proto::RangeRequest {
             key,
             range_end,
-            keys_only: true,
+            keys_only,
         };
         let answer = self.0.clone().range(request).await;
-        let answer = answer.map_err(|status| status.to_string())?.into_inner();
-        Ok(answer.kvs.into_iter().map(|pair| pair.key).collect())
+        Ok(answer
+            .map_err(|status| status.to_string())?
+            .into_inner()
+            .kvs)
     }
 }
 
 impl Caller for EtcdCaller {
+    type Error = String;
+
     async fn put(&self, key: Bytes, value: Bytes) -> Result<(), String> {
         let answer = self.0.clone().put(proto::PutRequest { key, value }).await;
         answer.map(drop).map_err(|status| status.to_string())
     }
 
-    async fn get(&self, key: Bytes) -> Result<usize, String> {
-        let found = self.read(key).await?;
-        found
-            .map(|(_, value)| value.len())
-            .ok_or_else(|| "a preloaded key is missing".to_owned())
+    async fn get(&self, key: Bytes) -> Result<bool, String> {
+        Ok(self.read(key).await?.is_some())
+    }
+
+    async fn scan(&self, start: Bytes, end: Bytes) -> Result<bool, String> {
+        Ok(!self.range(start, end, false).await?.is_empty())
     }
 }

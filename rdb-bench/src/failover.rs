@@ -2,10 +2,16 @@
 //!
 //! The timed write starts with the kill, so it cannot be answered by the old leader. Other callers
 //! write through the same client throughout. The run fails if any of their writes fails or is lost.
+//!
+//! etcd gets the same background load, unchecked. It drops a write that was forwarded to a dead leader,
+//! so its timed write is sent again at short intervals until one is acknowledged.
 
-use crate::NODES;
-use crate::flaredb::{FlareDb, NAMESPACE};
+use crate::etcd::{Etcd, EtcdCaller};
+use crate::flaredb::{FlareDb, NAMESPACE, Server};
+use crate::suite::Systems;
+use crate::{NODES, host};
 use rdb_client::{ClientOptions, PutOptions, ReadOptions};
+use rdb_load::Caller;
 use rdb_testkit::Error;
 use rdb_testkit::cluster::DATA;
 use rdb_testkit::security;
@@ -13,7 +19,8 @@ use rdb_testkit::wait::ensure;
 use rdb_testkit::workload::{Workload, WorkloadOptions, registers};
 use std::path::Path;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
 
 /// Callers that write while leaders die.
 const WRITERS: usize = 4;
@@ -25,17 +32,39 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 const CATCH_UP: Duration = Duration::from_secs(60);
 /// Between a store's return and the next kill; drawn, so that kills meet every phase of a heartbeat.
 const CALM_MS: std::ops::Range<u64> = 1000..1500;
+/// Between two attempts of etcd's timed write.
+const RESEND: Duration = Duration::from_millis(10);
 
-/// What a run found.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failovers {
-    /// From each kill to the acknowledgement of the write that began with it; sorted.
+/// The parameters of a run.
+#[derive(clap::Args, Debug)]
+pub struct Args {
+    /// Number of repetitions
+    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    times: u32,
+    /// Systems to measure [default: FlareDB, and etcd if it is installed]
+    #[arg(long, value_enum, value_name = "SYSTEM")]
+    target: Option<Systems>,
+    #[command(flatten)]
+    server: Server,
+}
+
+/// The time from each kill to the next acknowledged write, sorted.
+#[derive(Default)]
+struct Failovers {
     times: Vec<Duration>,
-    /// Writes of the other callers that were acknowledged. All are there.
-    pub acknowledged: usize,
 }
 
 impl Failovers {
+    fn add(&mut self, system: &str, killed: usize, took: Duration) {
+        self.times.push(took);
+        self.times.sort();
+        let (count, ms) = (self.times.len(), took.as_millis());
+        println!(
+            "{count:>3}  {system} server {} killed, next write acknowledged after {ms} ms",
+            killed + 1
+        );
+    }
+
     /// The time that `share` of all (0 to 1) did not exceed: the nearest rank.
     fn quantile(&self, share: f64) -> Duration {
         let rank = (share * self.times.len() as f64).ceil() as usize;
@@ -47,25 +76,35 @@ impl std::fmt::Display for Failovers {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             f,
-            "failover over {} kills: median {} ms, p90 {} ms, worst {} ms; {} other writes acknowledged \
-             meanwhile, none failed, none lost",
+            "failover over {} kills: median {} ms, p90 {} ms, worst {} ms",
             self.times.len(),
             self.quantile(0.5).as_millis(),
             self.quantile(0.9).as_millis(),
             self.quantile(1.0).as_millis(),
-            self.acknowledged
         )
     }
 }
 
-/// Starts three stores and kills whoever leads, `times` times (at least once). `progress` gets a line for
-/// each. An error: it could not be measured, or a write failed or was lost.
-pub async fn measure(
-    program: &Path,
-    times: u32,
-    progress: impl Fn(String),
-) -> Result<Failovers, Error> {
-    let mut stores = FlareDb::start(program, true).await?;
+/// Runs the benchmark and prints its results.
+///
+/// # Errors
+/// A cluster does not start or recover, or a FlareDB write failed or was lost.
+pub async fn measure(args: &Args) -> Result<(), Error> {
+    let (ours, peers) = Systems::included(args.target)?;
+    let mut lines = Vec::new();
+    if ours {
+        lines.push(flaredb(&args.server, args.times).await?);
+    }
+    if peers && let Some(program) = host::find_or_report("etcd") {
+        lines.push(etcd(&program, args.times).await?);
+    }
+    println!("\n{}\nMachine: {}.", lines.join("\n"), host::describe());
+    Ok(())
+}
+
+async fn flaredb(server: &Server, times: u32) -> Result<String, Error> {
+    let mut stores = FlareDb::start(server).await?;
+    let version = stores.servers("FlareDB").version;
     let cluster = &mut stores.cluster;
     cluster.timeout = CATCH_UP;
     let client = security::client(ClientOptions {
@@ -79,7 +118,7 @@ pub async fn measure(
         ..WorkloadOptions::default()
     };
     let load = Workload::start(vec![writer.clone(); WRITERS], options);
-    let mut took = Vec::new();
+    let mut failovers = Failovers::default();
     for round in 1..=times {
         sleep(Duration::from_millis(rand::random_range(CALM_MS))).await;
         let (leader, key) = (cluster.leader_of(DATA).await?, format!("probe/{round}"));
@@ -88,12 +127,7 @@ pub async fn measure(
         client
             .put(NAMESPACE, key.clone(), "x", PutOptions::default())
             .await?;
-        took.push(began.elapsed());
-        progress(format!(
-            "{round:>3}/{times}  store {} killed, next write acknowledged after {} ms",
-            leader + 1,
-            began.elapsed().as_millis()
-        ));
+        failovers.add("FlareDB", leader, began.elapsed());
         cluster.restart(leader).await?;
         let restarted = client.on_endpoint(leader);
         let probe = async || {
@@ -112,11 +146,72 @@ pub async fn measure(
     let errors = history.errors();
     ensure(errors.is_empty(), format!("writes failed: {errors:?}")).map_err(Error::Broken)?;
     history.check_unique(&[writer]).await?;
-    took.sort();
-    Ok(Failovers {
-        times: took,
-        acknowledged: history.observed().acks.count(),
-    })
+    let acknowledged = history.observed().acks.count();
+    Ok(format!(
+        "FlareDB {version}: {failovers}; {acknowledged} other writes acknowledged, none failed, none lost"
+    ))
+}
+
+async fn etcd(program: &Path, times: u32) -> Result<String, Error> {
+    let mut etcd = Etcd::start(program).await?;
+    etcd.cluster.timeout = CATCH_UP;
+    let callers = etcd.caller_at_each_node().await?;
+    let mut writers = JoinSet::new();
+    for (writer, caller) in callers.iter().cloned().cycle().take(WRITERS).enumerate() {
+        writers.spawn(async move {
+            for number in 0u64.. {
+                // Failures are expected while its node is down.
+                let _ = caller
+                    .put(format!("{writer}/{number}").into(), "x".into())
+                    .await;
+                sleep(PAUSE).await;
+            }
+        });
+    }
+    let mut failovers = Failovers::default();
+    for _ in 0..times {
+        sleep(Duration::from_millis(rand::random_range(CALM_MS))).await;
+        let probe = async || Etcd::find_leader(&etcd.endpoints).await;
+        let (endpoint, _) = etcd
+            .cluster
+            .wait_for(&NODES, "etcd has a leader", probe)
+            .await?;
+        let leader = etcd
+            .endpoints
+            .iter()
+            .take_while(|it| **it != endpoint)
+            .count();
+        let began = Instant::now();
+        etcd.cluster.kill(leader);
+        timeout(
+            WRITE_TIMEOUT,
+            first_write(&callers[(leader + 1) % NODES.len()]),
+        )
+        .await
+        .map_err(|error| Error::because("etcd accepts no write", error))?;
+        failovers.add("etcd", leader, began.elapsed());
+        etcd.cluster.launch(leader)?;
+        // A node answers a linearizable read only when it has caught up.
+        let probe = async || callers[leader].get("probe".into()).await;
+        etcd.cluster
+            .wait_for(&NODES, "the restarted node catches up", probe)
+            .await?;
+    }
+    Ok(format!("etcd {}: {failovers}", etcd.servers().version))
+}
+
+/// Returns when one of its overlapping writes is acknowledged.
+async fn first_write(caller: &EtcdCaller) {
+    let (mut attempts, mut resend) = (JoinSet::new(), tokio::time::interval(RESEND));
+    loop {
+        tokio::select! {
+            _ = resend.tick() => {
+                let caller = caller.clone();
+                attempts.spawn(async move { caller.put("probe".into(), "x".into()).await });
+            }
+            Some(Ok(Ok(()))) = attempts.join_next() => return,
+        }
+    }
 }
 
 #[cfg(test)]
@@ -129,7 +224,6 @@ mod tests {
             times: (1..=count)
                 .map(|n| Duration::from_millis(n * 100))
                 .collect(),
-            acknowledged: 7,
         };
         let text = failovers(20).to_string();
         assert!(

@@ -1,118 +1,95 @@
-//! A three-store FlareDB cluster on loopback, called through `rdb-client`.
+//! A three-store FlareDB cluster on loopback.
 
 use crate::NODES;
-use crate::target::{Caller, Kind, Target};
-use bytes::Bytes;
-use rdb_client::{Client, ClientOptions, PutOptions, ReadOptions};
+use crate::record::Servers;
+use rdb_client::{Client, ClientOptions, PutOptions};
+use rdb_load::Namespace;
 use rdb_testkit::Error;
-use rdb_testkit::cluster::Cluster;
+use rdb_testkit::cluster::{Cluster, DATA};
 use rdb_testkit::mesh::Mesh;
 use rdb_testkit::metrics::{Sample, scrape};
 use rdb_testkit::node::Node;
+use rdb_testkit::ports::Port;
+use rdb_testkit::process::find_server;
 use rdb_testkit::security;
 use rdb_types::{Durability, Mode, Policies};
-use std::path::Path;
+use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
-/// The namespace of everything; it is strong, and exists from the start.
+/// The strong namespace that every cluster has.
 pub(crate) const NAMESPACE: &str = "default";
+/// The namespace that database 1 of the Redis protocol maps to.
+pub(crate) const RELAXED: &str = "relaxed";
 
-/// A running cluster. As a [`Target`], it uses the strong default namespace.
-pub struct FlareDb {
+/// How to run a store.
+#[derive(clap::Args, Debug)]
+pub(crate) struct Server {
+    /// The rdb-server to measure [default: next to this program]
+    #[arg(long, value_name = "FILE")]
+    rdb_server: Option<PathBuf>,
+    /// An argument for every store, such as --server-arg=--engine=memory (repeatable)
+    #[arg(long, value_name = "ARG", allow_hyphen_values = true)]
+    server_arg: Vec<String>,
+}
+
+impl Server {
+    pub(crate) fn program(&self) -> Result<PathBuf, Error> {
+        find_server(self.rdb_server.as_deref())
+    }
+
+    pub(crate) fn args(&self) -> Vec<&str> {
+        let mut args = Vec::from_iter(self.server_arg.iter().map(String::as_str));
+        if !args.iter().any(|arg| arg.starts_with("--log-level")) {
+            args.extend(["--log-level", "warn"]);
+        }
+        args
+    }
+}
+
+/// What a cluster has beyond the defaults.
+#[derive(Default)]
+pub(crate) struct Setup {
+    /// The round trip between stores. Clients are not delayed.
+    pub(crate) apart: Duration,
+    /// Whether the stores serve the Redis protocol.
+    pub(crate) resp: bool,
+}
+
+/// A running cluster.
+pub(crate) struct FlareDb {
     pub(crate) cluster: Cluster,
     pub(crate) client: Client,
+    /// The version, with any extra arguments.
     version: String,
+    resp_ports: Vec<Port>,
     _mesh: Option<Mesh>,
 }
 
-/// A namespace of it.
-pub struct FlareNamespace<'a> {
-    whole: &'a FlareDb,
-    kind: Kind,
-}
-
-/// A caller.
-#[derive(Clone)]
-pub struct FlareCaller {
-    client: Client,
-    namespace: &'static str,
-    read: fn() -> ReadOptions,
-}
-
-/// What a kind of target is called in the cluster.
-fn namespace_of(kind: Kind) -> &'static str {
-    match kind {
-        Kind::Eventual => "eventual",
-        Kind::Relaxed => "relaxed",
-        Kind::FlareDb | Kind::Etcd | Kind::Redis => NAMESPACE,
-    }
-}
-
 impl FlareDb {
-    /// Creates the namespace of a kind, and waits until it takes writes.
-    ///
-    /// # Errors
-    /// It does not.
-    pub async fn namespace(&self, kind: Kind) -> Result<FlareNamespace<'_>, Error> {
-        let namespace = namespace_of(kind);
-        if namespace != NAMESPACE {
-            let policies = Policies {
-                durability: if kind == Kind::Relaxed {
-                    Durability::Relaxed
-                } else {
-                    Durability::Sync
-                },
-                ..Policies::default()
-            };
-            self.client
-                .create_namespace(namespace, Some(Mode::Eventual), Some(policies))
-                .await
-                .map_err(|error| Error::because("no eventual namespace", error))?;
-        }
-        let put = self
-            .client
-            .put(namespace, "ready", "yes", PutOptions::default());
-        put.await
-            .map_err(|error| Error::because(format!("{kind} rejects writes"), error))?;
-        Ok(FlareNamespace { whole: self, kind })
+    /// Starts a cluster and waits until it accepts writes.
+    pub(crate) async fn start(server: &Server) -> Result<FlareDb, Error> {
+        FlareDb::start_with(server, Setup::default()).await
     }
 
-    /// The metrics of all stores.
-    pub async fn metrics(&self) -> Result<Vec<Sample>, Error> {
-        let mut samples = Vec::new();
-        for store in NODES {
-            let page = scrape(self.cluster.http_addr(store)).await;
-            samples.extend(page.map_err(|error| Error::because("cannot read metrics", error))?);
-        }
-        Ok(samples)
-    }
-
-    /// Starts it, and waits until it takes writes. `batch`: callers share the batch stream (the
-    /// client's default), or each call is a plain gRPC call.
-    pub async fn start(program: &Path, batch: bool) -> Result<FlareDb, Error> {
-        Self::start_apart(program, batch, Duration::ZERO).await
-    }
-
-    /// As [`FlareDb::start`], with stores that are a round trip apart from each other, as between data centres.
-    /// Clients are beside every store.
-    pub async fn start_apart(
-        program: &Path,
-        batch: bool,
-        round_trip: Duration,
-    ) -> Result<FlareDb, Error> {
-        let mut cluster = Cluster::prepare(program, NODES.len(), &["--log-level", "warn"])?;
-        let mesh = match round_trip {
+    pub(crate) async fn start_with(server: &Server, setup: Setup) -> Result<FlareDb, Error> {
+        let mut cluster = Cluster::prepare(&server.program()?, NODES.len(), &server.args())?;
+        let mesh = match setup.apart {
             Duration::ZERO => None,
-            _ => Some(Mesh::between(&mut cluster.nodes, round_trip / 2).await?),
+            apart => Some(Mesh::between(&mut cluster.nodes, apart / 2).await?),
         };
+        let mut resp_ports = Vec::new();
+        for node in cluster.nodes.iter_mut().filter(|_| setup.resp) {
+            let port = Port::take()?;
+            node.set_flag("--resp-addr", &port.addr().to_string());
+            node.add_args(&[format!("--resp-db=1={RELAXED}")]);
+            resp_ports.push(port);
+        }
         cluster.nodes.iter_mut().try_for_each(Node::launch)?;
-        let client = security::client(ClientOptions {
-            batch,
-            ..ClientOptions::new(cluster.endpoints())
-        })?;
+        let client = security::client(ClientOptions::new(cluster.endpoints()))?;
         let probe = async || {
             let options = PutOptions {
-                timeout: Some(Duration::from_secs(1) + 4 * round_trip),
+                timeout: Some(Duration::from_secs(1) + 4 * setup.apart),
                 ..PutOptions::default()
             };
             let put = client.put(NAMESPACE, "ready", "yes", options).await;
@@ -124,85 +101,65 @@ impl FlareDb {
         Ok(FlareDb {
             cluster,
             client,
-            version,
+            version: [&[version], &server.server_arg[..]].concat().join(" "),
+            resp_ports,
             _mesh: mesh,
         })
     }
-}
 
-impl Target for FlareDb {
-    type Caller = FlareCaller;
-
-    fn kind(&self) -> Kind {
-        Kind::FlareDb
+    pub(crate) fn servers(&self, name: &str) -> Servers {
+        let durability = "3 stores; strong writes are synced on a quorum, eventual writes on one \
+                          store, and relaxed writes are acknowledged before the sync";
+        Servers::of(&self.cluster, name, &self.version, durability)
     }
 
-    fn version(&self) -> String {
-        self.version.clone()
+    /// The default namespace. With `unary`, each operation is its own gRPC call.
+    pub(crate) fn strong(&self, unary: bool) -> Result<Namespace, Error> {
+        let client = security::client(ClientOptions {
+            batch: !unary,
+            ..ClientOptions::new(self.cluster.endpoints())
+        })?;
+        Ok(Namespace {
+            client,
+            name: NAMESPACE.into(),
+            is_eventual: false,
+        })
     }
 
-    async fn callers(&self, count: usize) -> Result<Vec<FlareCaller>, Error> {
-        Ok(self.callers_of(Kind::FlareDb, count))
-    }
-
-    fn resident_bytes(&self) -> Vec<u64> {
-        self.cluster.resident_bytes()
-    }
-}
-
-impl FlareDb {
-    fn callers_of(&self, kind: Kind, count: usize) -> Vec<FlareCaller> {
-        let caller = FlareCaller {
-            client: self.client.clone(),
-            namespace: namespace_of(kind),
-            read: if kind == Kind::FlareDb {
-                ReadOptions::linearizable
-            } else {
-                ReadOptions::default
-            },
+    /// Creates an eventual namespace and waits until it accepts writes.
+    pub(crate) async fn eventual(
+        &self,
+        name: &str,
+        durability: Durability,
+    ) -> Result<Namespace, Error> {
+        let client = self.client.clone();
+        let policies = Policies {
+            durability,
+            ..Policies::default()
         };
-        vec![caller; count]
-    }
-}
-
-impl Target for FlareNamespace<'_> {
-    type Caller = FlareCaller;
-
-    fn kind(&self) -> Kind {
-        self.kind
-    }
-
-    fn version(&self) -> String {
-        self.whole.version.clone()
+        let created = client.create_namespace(name, Some(Mode::Eventual), Some(policies));
+        created.await?;
+        let options = PutOptions::default();
+        client.put(name, "ready", "yes", options).await?;
+        Ok(Namespace {
+            client,
+            name: name.into(),
+            is_eventual: true,
+        })
     }
 
-    async fn callers(&self, count: usize) -> Result<Vec<FlareCaller>, Error> {
-        Ok(self.whole.callers_of(self.kind, count))
+    /// The Redis protocol address of the leader. Needs [`Setup::resp`].
+    pub(crate) async fn resp_addr(&self) -> Result<SocketAddr, Error> {
+        Ok(self.resp_ports[self.cluster.leader_of(DATA).await?].addr())
     }
 
-    fn resident_bytes(&self) -> Vec<u64> {
-        self.whole.cluster.resident_bytes()
-    }
-}
-
-impl Caller for FlareCaller {
-    async fn put(&self, key: Bytes, value: Bytes) -> Result<(), String> {
-        let put = self
-            .client
-            .put(self.namespace, key, value, PutOptions::default());
-        put.await.map(drop).map_err(|error| error.to_string())
-    }
-
-    async fn get(&self, key: Bytes) -> Result<usize, String> {
-        let answer = self
-            .client
-            .get(self.namespace, key, (self.read)())
-            .await
-            .map_err(|error| error.to_string())?;
-        if answer.found {
-            Ok(answer.value.len())
-        } else {
-            Err("a preloaded key is missing".to_owned())
+    /// The metrics of all stores.
+    pub(crate) async fn metrics(&self) -> Result<Vec<Sample>, Error> {
+        let mut samples = Vec::new();
+        for store in NODES {
+            let page = scrape(self.cluster.http_addr(store)).await;
+            samples.extend(page.map_err(|error| Error::because("cannot read metrics", error))?);
         }
+        Ok(samples)
     }
 }

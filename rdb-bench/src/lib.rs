@@ -1,35 +1,37 @@
-//! Benchmarks FlareDB against etcd and Redis, and reports ratios measured within one run.
+//! Benchmarks FlareDB against etcd, Kvrocks and Valkey, and reports ratios measured within one run.
 //!
 //! | Module | Provides |
 //! |---|---|
-//! | [`plan`] | the parameters of a run |
-//! | [`target`] | the interface to a database, implemented by [`flaredb`], [`etcd`] and [`redis`] |
-//! | [`run`] | the load generator |
-//! | [`convergence`], [`failover`], [`switching`] | replication delay, failover time, mode switch pauses |
+//! | [`suite`] | the default run and its sections |
+//! | [`eventual`], [`failover`], [`switching`] | eventual writes and their delay, failover time, mode switch pauses |
 //! | [`churn`] | disk use, idle CPU and read latency after data is removed |
 //! | [`backup`] | the cost of a backup and a restore |
-//! | [`summary`], [`report`] | statistics, the table and the JSON file |
+//! | `flaredb`, [`etcd`], `valkey` | the servers and their clients |
+//! | `target`, `resp` | load from `rdb-load`, and from `valkey-benchmark` |
+//! | `record`, `host` | samples, with the CPU time and disk writes of the servers |
+//! | `summary`, `report`, `plot` | medians and ratios, the table and the JSON file, the SVG plots |
 //!
 //! A slow result is not a failure. Absolute numbers vary between runs, especially on shared machines,
-//! so targets are measured alternately and compared within each round.
-//!
-//! The load is a closed loop: each caller waits for a response before it sends the next request. This
-//! finds the peak throughput for a number of callers. Latencies omit the queueing that an open loop
-//! would see during a stall.
+//! so systems are measured alternately and compared within each round.
+#![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 
 pub mod backup;
 pub mod churn;
-pub mod convergence;
+mod convergence;
 pub mod etcd;
+pub mod eventual;
 pub mod failover;
-pub mod flaredb;
-pub mod plan;
-pub mod redis;
-pub mod report;
-pub mod run;
-pub mod summary;
+mod flaredb;
+mod host;
+mod plot;
+mod record;
+mod report;
+mod resp;
+pub mod suite;
+mod summary;
 pub mod switching;
-pub mod target;
+mod target;
+mod valkey;
 
-/// The node indexes of every benchmarked cluster.
+/// The node indexes of every replicated cluster.
 const NODES: [usize; 3] = [0, 1, 2];

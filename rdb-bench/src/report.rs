@@ -1,248 +1,152 @@
-//! Formats results as a table and saves them as JSON.
+//! Prints the results as a table, and saves them as JSON and plots.
 
-use crate::plan::Plan;
-use crate::run::Sample;
-use crate::summary::{Line, Ratio, Spread};
-use crate::target::Kind;
+use crate::record::{Record, Rounds, Servers};
+use crate::summary::{self, Line};
+use crate::{host, plot};
 use comfy_table::{CellAlignment, Table, presets};
 use rdb_testkit::Error;
-use serde::Serialize;
-use std::fs;
+use serde_json::json;
+use std::fs::{self, File};
+use std::io;
 use std::path::{Path, PathBuf};
 
-/// Everything that a run found.
-#[derive(Debug, Serialize)]
-pub struct Results {
-    /// What was measured.
-    pub plan: Plan,
-    /// What it was measured on.
-    pub targets: Vec<Measured>,
-    /// Over all rounds.
-    pub lines: Vec<Line>,
-    /// One over another.
-    pub ratios: Vec<Ratio>,
-    /// Every single measurement.
-    pub samples: Vec<Sample>,
-    /// Processors that clients and stores shared.
-    pub processors: usize,
+const LEGEND: &str = "Ratios divide the workload's first row by this row, within each round. CPU and disk writes \
+                      are those of all servers.";
+
+/// Reports a run. `data` describes its keys and settings, and `name` starts the names of its files.
+pub(crate) fn publish(
+    name: &str,
+    record: &Record,
+    rounds: &Rounds,
+    data: &str,
+) -> Result<(), Error> {
+    let (lines, machine) = (summary::lines(&record.samples), host::describe());
+    let method = format!(
+        "Medians of {} rounds of {} s, {data}",
+        rounds.rounds, rounds.seconds
+    );
+    println!(
+        "\n{}\n\n{method}.\n{LEGEND}\nMachine: {machine}.",
+        table(&lines)
+    );
+    record
+        .servers
+        .iter()
+        .for_each(|it| println!("{}", describe(it)));
+    let json = json!({
+        "method": method,
+        "machine": machine,
+        "servers": record.servers,
+        "lines": lines,
+        "samples": record.samples,
+    });
+    let write = || {
+        let stem = reserve(&rounds.results, name)?;
+        let plots = plot::all(&lines, &method).into_iter();
+        let plots = plots.map(|(name, svg)| (format!("-{name}.svg"), svg));
+        for (suffix, text) in plots.chain([(".json".to_owned(), format!("{json:#}\n"))]) {
+            let mut path = stem.clone();
+            path.as_mut_os_string().push(suffix);
+            fs::write(&path, text)?;
+            println!("written to {}", path.display());
+        }
+        Ok(())
+    };
+    write().map_err(|error: io::Error| {
+        Error::because(
+            format!("cannot write results to {}", rounds.results.display()),
+            error,
+        )
+    })
 }
 
-/// A target of the run.
-#[derive(Debug, Serialize)]
-pub struct Measured {
-    /// Which.
-    pub kind: Kind,
-    /// Its version.
-    pub version: String,
-    /// How long loading all keys took, in seconds.
-    pub load_seconds: f64,
-    /// Resident memory of each process once the keys were loaded.
-    pub resident_loaded_bytes: Vec<u64>,
-    /// And at the end.
-    pub resident_end_bytes: Vec<u64>,
+/// Creates `NAME-NUMBER.json` with the first unused number, and returns its path without the extension.
+fn reserve(dir: &Path, name: &str) -> io::Result<PathBuf> {
+    fs::create_dir_all(dir)?;
+    let mut number = 1;
+    loop {
+        let stem = dir.join(format!("{name}-{number:03}"));
+        match File::create_new(stem.with_extension("json")) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => number += 1,
+            created => return created.map(|_| stem),
+        }
+    }
 }
 
-/// The results as a table for people.
-pub fn table(results: &Results) -> String {
+fn table(lines: &[Line]) -> String {
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING);
-    table.set_header([
+    table.load_preset(presets::NOTHING).set_header([
         "WORKLOAD",
-        "STORE",
+        "SYSTEM",
         "OPS/S",
-        "(MIN - MAX)",
-        "P50",
-        "P99",
+        "RATIO (MIN - MAX)",
+        "P50 MS",
+        "P99 MS",
+        "P99 RATIO",
+        "CPU US/OP",
+        "DISK B/OP",
         "ERRORS",
     ]);
-    for line in &results.lines {
-        table.add_row([
-            line.workload.to_string(),
-            line.kind.to_string(),
-            format!("{:.0}", line.per_second.median),
-            format!("({:.0} - {:.0})", line.per_second.min, line.per_second.max),
-            millis(line.p50_us),
-            millis(line.p99_us),
-            line.errors.to_string(),
-        ]);
-    }
-    let mut text = trimmed(&mut table, 2..);
-    for ratios in results.ratios.chunk_by(|a, b| (a.of, a.to) == (b.of, b.to)) {
-        let mut table = Table::new();
-        table.load_preset(presets::NOTHING);
-        let what = ratios
-            .first()
-            .map(|ratio| format!("{} / {}", ratio.of, ratio.to).to_uppercase());
-        table.set_header([what.unwrap_or_default().as_str(), "OPS/S", "P50", "P99"]);
-        for ratio in ratios {
-            table.add_row([
-                ratio.workload.to_string(),
-                times(ratio.per_second),
-                times(ratio.p50),
-                times(ratio.p99),
-            ]);
-        }
-        text += &format!("\n\n{}", trimmed(&mut table, 1..));
-    }
-    for target in &results.targets {
-        let loaded = match &target.resident_loaded_bytes[..] {
-            [] => "resident memory of each process".to_owned(),
-            resident => format!(
-                "{} keys of {} bytes loaded in {:.1} s; resident memory of each process then {},",
-                results.plan.keys,
-                results.plan.value_bytes,
-                target.load_seconds,
-                mebibytes(resident)
-            ),
-        };
-        let (kind, version) = (target.kind, &target.version);
-        let at_end = mebibytes(&target.resident_end_bytes);
-        text += &format!("\n\n{kind} {version}: {loaded} at the end {at_end}");
-    }
-    text
-}
-
-/// Writes the results beside those of earlier runs under this name; where to.
-pub fn write(results: &Results, dir: &Path, name: &str) -> Result<PathBuf, Error> {
-    let failed = |error: &dyn std::fmt::Display| {
-        Error::because(format!("cannot write results to {}", dir.display()), error)
-    };
-    fs::create_dir_all(dir).map_err(|error| failed(&error))?;
-    let mut json = serde_json::to_string_pretty(results).map_err(|error| failed(&error))?;
-    json.push('\n');
-    // Numbered, so that a run never overwrites another.
-    for number in 1.. {
-        let path = dir.join(format!("{name}-{number:03}.json"));
-        match fs::OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .open(&path)
-        {
-            Ok(_) => {
-                return fs::write(&path, json)
-                    .map(|()| path)
-                    .map_err(|error| failed(&error));
-            }
-            Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
-            Err(error) => return Err(failed(&error)),
+    let whole = |number: Option<f64>| number.map(|it| format!("{it:.0}"));
+    let ms = |us: Option<f64>| us.map(|it| format!("{:.2}", it / 1e3));
+    for workload in lines.chunk_by(|a, b| a.workload == b.workload) {
+        for (row, line) in workload.iter().enumerate() {
+            let ratio = line.ratio;
+            let cells = [
+                (row == 0).then(|| line.workload.clone()),
+                Some(line.system.clone()),
+                whole(line.per_second),
+                ratio.map(|it| format!("{:.2}x ({:.2} - {:.2})", it.median, it.min, it.max)),
+                ms(line.p50_us),
+                ms(line.p99_us),
+                line.p99_ratio.map(|it| format!("{:.2}x", it.median)),
+                whole(line.cpu_us_per_op),
+                whole(line.disk_bytes_per_op),
+                Some(line.errors.to_string()),
+            ];
+            table.add_row(cells.map(Option::unwrap_or_default));
         }
     }
-    Err(failed(&"every number is taken"))
-}
-
-fn trimmed(table: &mut Table, right: std::ops::RangeFrom<usize>) -> String {
     for (number, column) in table.column_iter_mut().enumerate() {
         column.set_padding((0, 2));
-        if number >= right.start {
+        if number >= 2 {
             column.set_cell_alignment(CellAlignment::Right);
         }
     }
-    table
-        .lines()
-        .map(|line| line.trim_end().to_owned())
-        .collect::<Vec<_>>()
-        .join("\n")
+    table.trim_fmt()
 }
 
-fn millis(micros: f64) -> String {
-    format!("{:.2} ms", micros / 1e3)
-}
-
-fn times(spread: Spread) -> String {
-    format!(
-        "{:.2}x ({:.2} - {:.2})",
-        spread.median, spread.min, spread.max
-    )
-}
-
-fn mebibytes(bytes: &[u64]) -> String {
-    let each: Vec<String> = bytes
-        .iter()
-        .map(|bytes| format!("{:.0}", *bytes as f64 / f64::from(1 << 20)))
-        .collect();
-    format!("{} MiB", each.join(" / "))
+fn describe(servers: &Servers) -> String {
+    let peaks = servers.peak_resident_bytes.iter();
+    let peaks = Vec::from_iter(peaks.map(|bytes| (bytes >> 20).to_string())).join(" / ");
+    let (name, version, durability) = (&servers.name, &servers.version, servers.durability);
+    format!("{name} ({version}): peak resident memory {peaks} MiB; {durability}.")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan::{Op, Workload};
-
-    fn results() -> Results {
-        let workload = Workload {
-            op: Op::Put,
-            callers: 64,
-        };
-        let spread = Spread {
-            min: 1.5,
-            median: 2.0,
-            max: 3.0,
-        };
-        let line = Line {
-            workload,
-            kind: Kind::FlareDb,
-            per_second: spread,
-            p50_us: 1234.0,
-            p99_us: 5000.0,
-            errors: 7,
-        };
-        Results {
-            plan: Plan {
-                workloads: vec![workload],
-                rounds: 1,
-                seconds: 1.0,
-                keys: 10,
-                value_bytes: 256,
-            },
-            targets: vec![Measured {
-                kind: Kind::FlareDb,
-                version: "0.1".into(),
-                load_seconds: 1.0,
-                resident_loaded_bytes: vec![1 << 20, 3 << 20],
-                resident_end_bytes: vec![],
-            }],
-            lines: vec![line],
-            ratios: vec![Ratio {
-                of: Kind::FlareDb,
-                to: Kind::Etcd,
-                workload,
-                per_second: spread,
-                p50: spread,
-                p99: spread,
-            }],
-            samples: Vec::new(),
-            processors: 2,
-        }
-    }
 
     #[test]
-    fn the_table_tells_workloads_ratios_and_memory() {
-        let text = table(&results());
-        for part in [
-            "put, 64 callers",
-            "FlareDB",
-            "1.23 ms",
-            "5.00 ms",
-            "2.00x (1.50 - 3.00)",
-            "1 / 3 MiB",
-            "7",
-        ] {
-            assert!(text.contains(part), "{part} in\n{text}");
-        }
+    fn a_peers_row_has_the_ratios() {
+        let text = table(&summary::tests::example());
+        let rows = text
+            .lines()
+            .map(|row| Vec::from_iter(row.split_whitespace()).join(" "));
+        let expected = [
+            "put FlareDB 20000 0.00 1.23 55 0",
+            "etcd 4000 3.00x (2.00 - 5.00) 0.00 1.23 1.00x 55 0",
+            "YCSB A FlareDB 7 0.00 1.23 55 0",
+        ];
+        assert_eq!(Vec::from_iter(rows.skip(1)), expected);
     }
 
     #[test]
     fn no_run_overwrites_another() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path().join("results");
-        let paths = [
-            write(&results(), &dir, "put-get").unwrap(),
-            write(&results(), &dir, "put-get").unwrap(),
-        ];
-        assert_ne!(paths[0], paths[1]);
-        let json: serde_json::Value =
-            serde_json::from_str(&fs::read_to_string(&paths[1]).unwrap()).unwrap();
-        assert_eq!(json["ratios"][0]["callers"], 64);
-        assert_eq!(json["plan"]["workloads"][0]["op"], "put");
+        for expected in ["bench-001", "bench-002"] {
+            assert_eq!(reserve(&dir, "bench").unwrap(), dir.join(expected));
+        }
     }
 }

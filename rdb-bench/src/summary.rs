@@ -3,235 +3,138 @@
 //! Ratios are computed within a round. The summary gives their median, minimum and maximum, which
 //! shows how noisy the machine was.
 
-use crate::plan::Workload;
-use crate::run::Sample;
-use crate::target::Kind;
+use crate::record::Sample;
 use serde::Serialize;
 
-/// The middle of some numbers, and their ends.
+/// The median and range of some numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-pub struct Spread {
-    /// The smallest.
-    pub min: f64,
-    /// The median.
-    pub median: f64,
-    /// The largest.
-    pub max: f64,
+pub(crate) struct Spread {
+    pub(crate) min: f64,
+    pub(crate) median: f64,
+    pub(crate) max: f64,
 }
 
-/// One workload on one target, over all rounds.
-#[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Line {
-    /// Which workload.
-    #[serde(flatten)]
-    pub workload: Workload,
-    /// On which target.
-    pub kind: Kind,
-    /// Operations a second.
-    pub per_second: Spread,
-    /// Median of the rounds' median latencies, in microseconds.
-    pub p50_us: f64,
-    /// Median of the rounds' 99th percentiles, in microseconds.
-    pub p99_us: f64,
-    /// Calls that failed, in all rounds.
-    pub errors: u64,
-}
-
-/// One target over another, round by round.
-#[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Ratio {
-    /// What is compared.
-    pub of: Kind,
-    /// With what.
-    pub to: Kind,
-    /// Which workload.
-    #[serde(flatten)]
-    pub workload: Workload,
-    /// Operations a second: more is better.
-    pub per_second: Spread,
-    /// Median latency: less is better.
-    pub p50: Spread,
-    /// 99th percentile: less is better.
-    pub p99: Spread,
+/// One workload on one system: the medians over all rounds.
+#[derive(Debug, Serialize)]
+pub(crate) struct Line {
+    pub(crate) workload: String,
+    pub(crate) system: String,
+    pub(crate) per_second: Option<f64>,
+    pub(crate) p50_us: Option<f64>,
+    pub(crate) p99_us: Option<f64>,
+    pub(crate) cpu_us_per_op: Option<f64>,
+    pub(crate) disk_bytes_per_op: Option<f64>,
+    /// The total of all rounds.
+    pub(crate) errors: u64,
+    /// The throughput of the workload's first system over this one's. `None` for the first.
+    pub(crate) ratio: Option<Spread>,
+    /// The same for the 99th percentile.
+    pub(crate) p99_ratio: Option<Spread>,
 }
 
 impl Spread {
-    /// Of at least one number; `None` of none.
-    pub fn of(numbers: impl IntoIterator<Item = f64>) -> Option<Spread> {
-        let mut numbers: Vec<f64> = numbers
-            .into_iter()
-            .filter(|number| number.is_finite())
-            .collect();
+    /// Ignores numbers that are not finite. Returns `None` if none is left.
+    pub(crate) fn of(numbers: impl IntoIterator<Item = f64>) -> Option<Spread> {
+        let mut numbers = Vec::from_iter(numbers.into_iter().filter(|it| it.is_finite()));
         numbers.sort_by(f64::total_cmp);
-        let (first, last) = (*numbers.first()?, *numbers.last()?);
-        let middle = numbers.len() / 2;
-        let median = if numbers.len().is_multiple_of(2) {
-            (numbers[middle - 1] + numbers[middle]) / 2.0
-        } else {
-            numbers[middle]
-        };
-        Some(Spread {
-            min: first,
-            median,
-            max: last,
-        })
+        let (min, max, count) = (*numbers.first()?, *numbers.last()?, numbers.len());
+        let median = f64::midpoint(numbers[(count - 1) / 2], numbers[count / 2]);
+        Some(Spread { min, median, max })
     }
 }
 
-/// A line for each workload and target, in the order in which they were first measured.
-pub fn lines(samples: &[Sample]) -> Vec<Line> {
-    let mut order: Vec<(Workload, Kind)> = Vec::new();
+/// A line for each workload and system, in the order of their first samples.
+pub(crate) fn lines(samples: &[Sample]) -> Vec<Line> {
+    let mut lines = Vec::new();
+    for workload in groups(samples, |it| &it.workload) {
+        let systems = groups(workload, |it| &it.system);
+        lines.push(line(&systems[0], &[]));
+        lines.extend(systems[1..].iter().map(|it| line(it, &systems[0])));
+    }
+    lines
+}
+
+fn groups<'a>(
+    samples: impl IntoIterator<Item = &'a Sample>,
+    key: fn(&Sample) -> &String,
+) -> Vec<Vec<&'a Sample>> {
+    let mut groups: Vec<Vec<&Sample>> = Vec::new();
     for sample in samples {
-        if !order.contains(&(sample.workload, sample.kind)) {
-            order.push((sample.workload, sample.kind));
+        match groups.iter_mut().find(|group| key(group[0]) == key(sample)) {
+            Some(group) => group.push(sample),
+            None => groups.push(vec![sample]),
         }
     }
-    let line = |(workload, kind)| {
-        let of: Vec<&Sample> = samples
-            .iter()
-            .filter(|sample| (sample.workload, sample.kind) == (workload, kind))
-            .collect();
-        Some(Line {
-            workload,
-            kind,
-            per_second: Spread::of(of.iter().map(|sample| sample.per_second))?,
-            p50_us: Spread::of(of.iter().map(|sample| sample.p50_us as f64))?.median,
-            p99_us: Spread::of(of.iter().map(|sample| sample.p99_us as f64))?.median,
-            errors: of.iter().map(|sample| sample.errors).sum(),
-        })
-    };
-    order.into_iter().filter_map(line).collect()
+    groups
 }
 
-/// A ratio for each workload that was measured on both targets.
-pub fn ratios(samples: &[Sample], ours: Kind, theirs: Kind) -> Vec<Ratio> {
-    let of = |kind| {
-        samples
-            .iter()
-            .filter(move |sample: &&Sample| sample.kind == kind)
+fn line(samples: &[&Sample], first: &[&Sample]) -> Line {
+    let median = |number: fn(&Sample) -> Option<f64>| {
+        Some(Spread::of(samples.iter().filter_map(|it| number(it)))?.median)
     };
-    let mut ratios: Vec<Ratio> = Vec::new();
-    for workload in of(ours).map(|sample| sample.workload) {
-        if ratios.iter().any(|ratio| ratio.workload == workload) {
-            continue;
-        }
-        let pairs: Vec<(&Sample, &Sample)> = of(ours)
-            .filter(|ours| ours.workload == workload)
-            .filter_map(|ours| {
-                Some((
-                    ours,
-                    of(theirs)
-                        .find(|theirs| (theirs.workload, theirs.round) == (workload, ours.round))?,
-                ))
-            })
-            .collect();
-        let spread = |number: fn(&Sample) -> f64| {
-            Spread::of(
-                pairs
-                    .iter()
-                    .map(|(ours, theirs)| number(ours) / number(theirs)),
-            )
-        };
-        let (per_second, p50, p99) = (
-            spread(|sample| sample.per_second),
-            spread(|sample| sample.p50_us as f64),
-            spread(|sample| sample.p99_us as f64),
-        );
-        if let (Some(per_second), Some(p50), Some(p99)) = (per_second, p50, p99) {
-            ratios.push(Ratio {
-                of: ours,
-                to: theirs,
-                workload,
-                per_second,
-                p50,
-                p99,
-            });
-        }
+    let ratio = |number: fn(&Sample) -> f64| {
+        Spread::of(samples.iter().filter_map(|this| {
+            let first = first.iter().find(|it| it.round == this.round)?;
+            Some(number(first) / number(this))
+        }))
+    };
+    Line {
+        workload: samples[0].workload.clone(),
+        system: samples[0].system.clone(),
+        per_second: median(|it| Some(it.measured.per_second)),
+        p50_us: median(|it| Some(it.measured.p50_us as f64)),
+        p99_us: median(|it| Some(it.measured.p99_us as f64)),
+        cpu_us_per_op: median(|it| it.cpu_us_per_op),
+        disk_bytes_per_op: median(|it| it.disk_bytes_per_op),
+        errors: samples.iter().map(|it| it.measured.errors).sum(),
+        ratio: ratio(|it| it.measured.per_second),
+        p99_ratio: ratio(|it| it.measured.p99_us as f64),
     }
-    ratios
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
-    use crate::plan::Op;
 
-    fn sample(round: usize, kind: Kind, callers: usize, per_second: f64, p50_us: u64) -> Sample {
-        let workload = Workload {
-            op: Op::Put,
-            callers,
-        };
-        Sample {
-            round,
-            kind,
-            workload,
-            operations: 1,
-            errors: 0,
-            error: None,
-            per_second,
-            p50_us,
-            p99_us: p50_us * 3,
-            max_us: 0,
-        }
+    /// Three rounds in which the machine's speed varies, and one workload without a peer.
+    pub(crate) fn example() -> Vec<Line> {
+        let samples = [
+            (1, "put", "FlareDB", 30_000.0),
+            (1, "put", "etcd", 10_000.0),
+            (1, "YCSB A", "FlareDB", 7.0),
+            (2, "put", "FlareDB", 2_000.0),
+            (2, "put", "etcd", 1_000.0),
+            (3, "put", "FlareDB", 20_000.0),
+            (3, "put", "etcd", 4_000.0),
+        ];
+        lines(&samples.map(|(round, workload, system, per_second)| {
+            let mut sample = Sample {
+                round,
+                workload: workload.to_owned(),
+                system: system.to_owned(),
+                cpu_us_per_op: Some(55.0),
+                ..Sample::default()
+            };
+            sample.measured.per_second = per_second;
+            sample.measured.p99_us = 1234;
+            sample
+        }))
     }
 
     #[test]
-    fn spreads() {
-        assert_eq!(Spread::of([]), None);
-        assert_eq!(Spread::of([f64::NAN, f64::INFINITY]), None);
-        assert_eq!(
-            Spread::of([3.0]),
-            Some(Spread {
-                min: 3.0,
-                median: 3.0,
-                max: 3.0
-            })
-        );
-        assert_eq!(
-            Spread::of([9.0, 1.0, 2.0]),
-            Some(Spread {
-                min: 1.0,
-                median: 2.0,
-                max: 9.0
-            })
-        );
+    fn the_median_of_an_even_count_is_the_mean_of_the_middle_two() {
         assert_eq!(Spread::of([4.0, 1.0, 2.0, 9.0]).unwrap().median, 3.0);
+        assert_eq!(Spread::of([f64::NAN, f64::INFINITY]), None);
     }
 
     #[test]
     fn ratios_are_taken_within_a_round() {
-        // The machine was ten times slower in round 2, for both: the ratio does not notice.
-        let samples = [
-            sample(1, Kind::FlareDb, 64, 30_000.0, 100),
-            sample(1, Kind::Etcd, 64, 10_000.0, 400),
-            sample(2, Kind::FlareDb, 64, 2_000.0, 1_000),
-            sample(2, Kind::Etcd, 64, 1_000.0, 2_000),
-            sample(1, Kind::FlareDb, 1, 1.0, 1),
-        ];
-        let ratios = ratios(&samples, Kind::FlareDb, Kind::Etcd);
-        assert_eq!(ratios.len(), 1, "etcd was not measured with one caller");
-        assert_eq!(
-            ratios[0].per_second,
-            Spread {
-                min: 2.0,
-                median: 2.5,
-                max: 3.0
-            }
-        );
-        assert_eq!(
-            ratios[0].p50,
-            Spread {
-                min: 0.25,
-                median: 0.375,
-                max: 0.5
-            }
-        );
-        let lines = lines(&samples);
-        assert_eq!(lines.len(), 3);
-        assert_eq!(
-            (lines[0].kind, lines[0].per_second.median),
-            (Kind::FlareDb, 16_000.0)
-        );
-        assert_eq!(lines[2].workload.callers, 1);
+        let lines = example();
+        let rates = Vec::from_iter(lines.iter().map(|it| it.per_second.unwrap()));
+        assert_eq!(rates, [20_000.0, 4_000.0, 7.0]);
+        // The ratio of the medians would be 5.
+        let Spread { min, median, max } = lines[1].ratio.unwrap();
+        assert_eq!([min, median, max], [2.0, 3.0, 5.0]);
+        assert_eq!([lines[0].ratio, lines[2].ratio], [None, None]);
     }
 }

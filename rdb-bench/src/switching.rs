@@ -4,14 +4,13 @@
 //! never below the latency of a write. The run fails if a call fails or a key lacks its last
 //! acknowledged value.
 
-use crate::flaredb::FlareDb;
+use crate::flaredb::{FlareDb, Server};
 use bytes::Bytes;
 use rdb_client::{Client, ClientError, PutOptions, ReadOptions};
 use rdb_testkit::Error;
 use rdb_testkit::workload::switching::switch;
 use rdb_types::Mode;
 use std::fmt;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -81,24 +80,36 @@ fn ms(time: Duration) -> f64 {
     time.as_secs_f64() * 1e3
 }
 
-/// Starts three stores and switches a namespace there and back `times` times at each number of keys. `progress`
-/// gets a line for each switch. Who writes meanwhile writes values of `value_bytes`. An error: it could not be measured,
-/// or a write failed or was lost.
-pub async fn measure(
-    program: &Path,
+/// The parameters of a run.
+#[derive(clap::Args, Debug)]
+pub struct Args {
+    /// Number of repetitions
+    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     times: u32,
-    keys: &[u64],
-    value_bytes: usize,
-    progress: impl Fn(String),
-) -> Result<Vec<Switches>, Error> {
-    let stores = FlareDb::start(program, true).await?;
+    /// Namespace sizes to measure, in increasing order
+    #[arg(long, value_name = "N,...", value_delimiter = ',', default_value = "1000,100000,1000000", value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
+    keys: Vec<u64>,
+    /// Size of each value that is written meanwhile
+    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    value_bytes: u32,
+    #[command(flatten)]
+    server: Server,
+}
+
+/// Runs the benchmark and passes a line for each switch to `progress`, then one for each size.
+///
+/// # Errors
+/// The cluster does not start, or a write failed or was lost.
+pub async fn measure(args: &Args, progress: impl Fn(String)) -> Result<(), Error> {
+    let (times, value_bytes) = (args.times, args.value_bytes as usize);
+    let stores = FlareDb::start(&args.server).await?;
     let client = stores.client.clone();
     client
         .create_namespace(NAMESPACE, Some(Mode::Eventual), None)
         .await
         .map_err(|error| Error::because("no namespace to switch", error))?;
     let (mut loaded, mut found) = (0, Vec::new());
-    for &keys in keys {
+    for &keys in &args.keys {
         load(&client, loaded, keys).await?;
         loaded = loaded.max(keys);
         let there = client
@@ -107,7 +118,9 @@ pub async fn measure(
             .map_err(|error| Error::because("the namespace cannot be described", error))?;
         found.push(switches(&client, times, there.keys, value_bytes, &progress).await?);
     }
-    Ok(found)
+    progress(String::new());
+    found.iter().for_each(|it| progress(it.to_string()));
+    Ok(())
 }
 
 async fn load(client: &Client, first: u64, last: u64) -> Result<(), Error> {

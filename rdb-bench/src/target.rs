@@ -1,59 +1,98 @@
-//! The interface between the load generator and a database.
+//! Runs the load generator of `rdb-load` on any of the systems.
 
-use bytes::Bytes;
+use crate::record::{Record, SETTLE_AFTER_PRELOAD, Servers};
+use crate::{etcd, host, valkey};
+use rdb_load::{Generator, Load, Namespace, Workload};
 use rdb_testkit::Error;
-use serde::Serialize;
-use std::fmt;
+use std::sync::Arc;
+use std::time::Instant;
 
-/// A store that can be measured.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Kind {
-    /// Three `rdb-server` processes, through `rdb-client`.
-    FlareDb,
-    /// The same, in an eventual namespace.
-    Eventual,
-    /// The same, acknowledged before the sync.
-    Relaxed,
-    /// Three `etcd` processes, through its gRPC interface.
-    Etcd,
-    /// A `redis-server` with two replicas, whose file is synced every second.
-    Redis,
+/// The number of callers that write the keys.
+pub(crate) const LOADERS: usize = 256;
+
+/// How callers reach a system.
+#[derive(Clone)]
+pub(crate) enum Access {
+    FlareDb(Namespace),
+    /// The leader's endpoint.
+    Etcd(String),
+    Valkey(valkey::Connection),
 }
 
-impl fmt::Display for Kind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Kind::FlareDb => "FlareDB",
-            Kind::Eventual => "FlareDB eventual",
-            Kind::Relaxed => "FlareDB relaxed",
-            Kind::Etcd => "etcd",
-            Kind::Redis => "Redis",
+/// A system with its keys.
+#[derive(Clone)]
+pub(crate) struct Target {
+    /// Its name in the table.
+    pub(crate) system: String,
+    pub(crate) servers: Servers,
+    pub(crate) access: Access,
+    pub(crate) generator: Arc<Generator>,
+}
+
+impl Target {
+    /// Writes the keys, and waits for the servers to become idle.
+    pub(crate) async fn preloaded(
+        servers: Servers,
+        access: Access,
+        keys: u64,
+        value_bytes: usize,
+    ) -> Result<Target, Error> {
+        let (system, generator) = (servers.name.clone(), Generator::new(keys, value_bytes));
+        println!("{system}: writing {keys} keys");
+        let began = Instant::now();
+        let failed =
+            |error: &dyn std::fmt::Display| Error::because(format!("loading {system}"), error);
+        match &access {
+            Access::FlareDb(it) => {
+                (generator.preload(vec![it.clone(); LOADERS]).await).map_err(|it| failed(&it))
+            }
+            Access::Etcd(it) => (generator.preload(etcd::callers(it, LOADERS).await?).await)
+                .map_err(|it| failed(&it)),
+            Access::Valkey(it) => {
+                (generator.preload(vec![it.clone(); LOADERS]).await).map_err(|it| failed(&it))
+            }
+        }?;
+        println!(
+            "{system}: written in {:.1} s",
+            began.elapsed().as_secs_f64()
+        );
+        host::wait_idle(&servers.pids, SETTLE_AFTER_PRELOAD).await;
+        Ok(Target {
+            system,
+            servers,
+            access,
+            generator,
         })
+    }
+
+    /// Adds a sample of `load` to `record`, under the name `workload`.
+    pub(crate) async fn sample(
+        &self,
+        record: &mut Record,
+        round: u32,
+        workload: &str,
+        load: Load,
+        callers: usize,
+    ) -> Result<(), Error> {
+        let generator = &self.generator;
+        let measuring = async {
+            Ok(match &self.access {
+                Access::FlareDb(it) => generator.measure(vec![it.clone(); callers], load).await,
+                Access::Etcd(it) => {
+                    generator
+                        .measure(etcd::callers(it, callers).await?, load)
+                        .await
+                }
+                Access::Valkey(it) => generator.measure(vec![it.clone(); callers], load).await,
+            })
+        };
+        let sample = record.sample(round, workload, &self.system, &self.servers, measuring);
+        sample.await
     }
 }
 
-/// One caller's way to a store. Clones may share connections.
-pub trait Caller: Clone + Send + Sync + 'static {
-    /// Writes; returns once it is acknowledged: what that means is the target's.
-    fn put(&self, key: Bytes, value: Bytes) -> impl Future<Output = Result<(), String>> + Send;
-    /// Reads, linearizably where the target can; the length of the value. An absent key is an error: all were loaded.
-    fn get(&self, key: Bytes) -> impl Future<Output = Result<usize, String>> + Send;
-}
-
-/// A running cluster of three.
-pub trait Target: Send + Sync {
-    /// How its callers reach it.
-    type Caller: Caller;
-    /// What it is.
-    fn kind(&self) -> Kind;
-    /// The version that it says it has.
-    fn version(&self) -> String;
-    /// Ways in for so many callers, one each.
-    fn callers(
-        &self,
-        count: usize,
-    ) -> impl Future<Output = Result<Vec<Self::Caller>, Error>> + Send;
-    /// Resident memory of each of its processes now.
-    fn resident_bytes(&self) -> Vec<u64>;
+/// The name of a closed-loop workload in the table.
+pub(crate) fn label(workload: Workload, callers: usize) -> String {
+    let plural = if callers == 1 { "" } else { "s" };
+    format!("{workload}, {callers} caller{plural}")
 }

@@ -6,6 +6,9 @@
     reason = "a test may stop at what it did not expect"
 )]
 
+use rdb_testkit::process::find_on_path;
+use serde_json::Value;
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
@@ -31,44 +34,140 @@ fn rdb_server() -> PathBuf {
     program
 }
 
-#[test]
-fn a_short_run_measures_prints_and_writes() {
+/// Runs one short round with `flags`. Returns the output, the JSON results and the names of the files.
+fn short_run(flags: &str, path: &OsStr) -> (String, Value, Vec<String>) {
     let dir = tempfile::tempdir().unwrap();
-    let (server, results) = (rdb_server(), dir.path().join("results"));
-    let run = bench(&[
-        "--target=flaredb",
-        "--rounds=1",
-        "--seconds=1",
-        "--keys=200",
-        "--callers=1,8",
-        "--rdb-server",
-        server.to_str().unwrap(),
-        "--results",
-        results.to_str().unwrap(),
-    ]);
-    let (out, err) = (
-        String::from_utf8_lossy(&run.stdout),
-        String::from_utf8_lossy(&run.stderr),
-    );
+    let run = Command::new(env!("CARGO_BIN_EXE_rdb-bench"))
+        .args(format!("--rounds=1 --seconds=0.2 --keys=200 {flags}").split(' '))
+        .arg("--rdb-server")
+        .arg(rdb_server())
+        .arg("--results")
+        .arg(dir.path())
+        .env("PATH", path)
+        .output()
+        .unwrap();
+    let [out, err] = [run.stdout, run.stderr].map(|it| String::from_utf8(it).unwrap());
     assert!(run.status.success(), "{out}\n{err}");
-    for part in ["put, 1 caller", "get, 8 callers", "resident memory"] {
-        assert!(out.contains(part), "{part} is missing in\n{out}");
-    }
-    let json = std::fs::read_to_string(results.join("put-get-001.json")).unwrap();
-    let json: serde_json::Value = serde_json::from_str(&json).unwrap();
-    let samples = json["samples"].as_array().unwrap();
-    assert_eq!(samples.len(), 4);
-    for sample in samples {
+    let json = std::fs::read_to_string(dir.path().join("bench-001.json")).unwrap();
+    let json: Value = serde_json::from_str(&json).unwrap();
+    for sample in json["samples"].as_array().unwrap() {
         assert!(sample["operations"].as_u64().unwrap() > 0, "{sample}");
         assert_eq!(sample["errors"], 0, "{sample}");
+        assert!(
+            sample["cpu_us_per_op"].is_f64() || !cfg!(target_os = "linux"),
+            "{sample}"
+        );
     }
-    assert_eq!(
-        json["targets"][0]["resident_end_bytes"]
-            .as_array()
-            .unwrap()
-            .len(),
-        3
+    let files = dir.path().read_dir().unwrap();
+    let mut files = Vec::from_iter(files.map(|it| it.unwrap().file_name().into_string().unwrap()));
+    files.sort();
+    (out, json, files)
+}
+
+/// `WORKLOAD: SYSTEM` of each row, followed by `*` if it has a ratio.
+fn rows(json: &Value) -> Vec<String> {
+    let row = |line: &Value| {
+        let [workload, system] = ["workload", "system"].map(|it| line[it].as_str().unwrap());
+        let mark = if line["ratio"].is_null() { "" } else { "*" };
+        format!("{workload}: {system}{mark}")
+    };
+    json["lines"].as_array().unwrap().iter().map(row).collect()
+}
+
+#[test]
+fn the_flags_of_an_experiment_select_only_puts_and_gets() {
+    let flags = "--target=flaredb --callers=1,8 --server-arg=--engine=memory";
+    let (out, json, _) = short_run(flags, OsStr::new(""));
+    let expected = [
+        "put, 1 caller",
+        "put, 8 callers",
+        "get, 1 caller",
+        "get, 8 callers",
+    ];
+    assert_eq!(rows(&json), expected.map(|it| format!("{it}: FlareDB")));
+    assert!(
+        out.contains("--engine=memory): peak resident memory"),
+        "{out}"
     );
+    assert!(!out.contains("skipped"), "{out}");
+    if cfg!(target_os = "linux") {
+        let peaks = json["servers"][0]["peak_resident_bytes"]
+            .as_array()
+            .unwrap();
+        assert_eq!(
+            peaks
+                .iter()
+                .filter(|it| it.as_u64() > Some(1 << 20))
+                .count(),
+            3
+        );
+    }
+}
+
+#[test]
+fn missing_peers_are_named_and_the_other_sections_run() {
+    let flags =
+        "--sections=unary,ycsb,latency,eventual,scale --callers=4 --ops=get --scale-keys=400";
+    let (out, json, files) = short_run(flags, OsStr::new(""));
+    for part in [
+        "etcd is not on the PATH (apt-get",
+        "valkey-benchmark is not on the PATH",
+    ] {
+        assert!(out.contains(part), "{part} is missing in\n{out}");
+    }
+    let mut expected = vec!["unary put, 4 callers: FlareDB".to_owned()];
+    expected.extend(('A'..='F').map(|it| format!("YCSB {it}, 4 callers: FlareDB")));
+    expected.extend(
+        [
+            "get, 4 callers: FlareDB",
+            "get at 70% load: FlareDB",
+            "scale: get, 4 callers: FlareDB, 400 keys",
+            "scale: get, 4 callers: FlareDB, 200 keys*",
+        ]
+        .map(str::to_owned),
+    );
+    assert_eq!(rows(&json), expected);
+    let [peak, open] = [7, 8].map(|at| &json["samples"][at]);
+    let number = |sample: &Value, name: &str| sample[name].as_f64().unwrap();
+    let due = number(open, "operations") + number(open, "unsent");
+    assert!(
+        (due - 0.7 * 0.2 * number(peak, "per_second")).abs() <= 1.0,
+        "{peak} {open}"
+    );
+    assert_eq!(
+        files,
+        [
+            "bench-001-throughput.svg",
+            "bench-001-ycsb.svg",
+            "bench-001.json"
+        ]
+    );
+}
+
+#[test]
+fn every_installed_peer_gets_a_ratio() {
+    let flags = "--sections=strong,eventual --callers=4 --ops=e";
+    let (_, json, _) = short_run(flags, &std::env::var_os("PATH").unwrap());
+    let (rows, has) = (rows(&json), |program| find_on_path(program).is_some());
+    for (row, programs) in [
+        ("YCSB E, 4 callers: etcd*", &["etcd"][..]),
+        ("relaxed SET, 4 connections: FlareDB", &["valkey-benchmark"]),
+        (
+            "relaxed SET, 4 connections: Kvrocks*",
+            &["valkey-benchmark", "kvrocks"],
+        ),
+        (
+            "eventual GET, 4 connections: Valkey*",
+            &["valkey-benchmark", "valkey-server"],
+        ),
+    ] {
+        let is_installed = programs.iter().copied().all(has);
+        assert_eq!(
+            rows.contains(&row.to_owned()),
+            is_installed,
+            "{row} in {rows:?}"
+        );
+    }
 }
 
 #[test]
@@ -85,6 +184,12 @@ fn what_cannot_be_run_is_said_and_ends_with_1() {
     let err = String::from_utf8_lossy(&dies.stderr);
     assert_eq!(dies.status.code(), Some(1), "{err}");
     assert!(err.contains("exited unexpectedly"), "{err}");
+
+    let server = format!("--rdb-server={}", rdb_server().display());
+    let rejected = bench(&["--target=flaredb", &server, "--server-arg=--no-such-flag"]);
+    let err = String::from_utf8_lossy(&rejected.stderr);
+    assert_eq!(rejected.status.code(), Some(1), "{err}");
+    assert!(err.contains("--no-such-flag"), "{err}");
 }
 
 #[test]
@@ -95,6 +200,7 @@ fn a_wrong_command_line_ends_with_2() {
         &["--target=redis"],
         &["--value-bytes=0"],
         &["--keys=0"],
+        &["--sections=none"],
     ] {
         assert_eq!(bench(args).status.code(), Some(2), "{args:?}");
     }

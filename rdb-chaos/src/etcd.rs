@@ -3,7 +3,7 @@
 use rdb_testkit::workload::registers::{CallError, Registers, number};
 
 use rdb_bench::etcd::EtcdCaller;
-use rdb_bench::target::Caller;
+use rdb_load::Caller;
 use std::collections::BTreeSet;
 
 /// A client of one node.

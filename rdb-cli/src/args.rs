@@ -235,6 +235,12 @@ pub(crate) enum Command {
     /// Use this when the clocks of a majority are behind. Without --yes, only shows each store's
     /// timestamp. Exits with code 4 if a store has not advanced within --timeout.
     AdvanceClock(cmd::advance_clock::AdvanceClock),
+    /// Measure the cluster's throughput and latency in a scratch namespace
+    ///
+    /// Creates a namespace with a random name, writes keys to it, runs a workload and deletes the
+    /// namespace, also after an error or Ctrl-C. The load competes with the cluster's other clients.
+    /// Exits with code 1 if an operation failed.
+    Bench(cmd::bench::Bench),
     /// Run three local stores, inject faults and check the results
     Demo(crate::demo::Demo),
     /// Print a shell completion script
@@ -260,22 +266,34 @@ impl Shared {
 
     /// As [`Shared::client`], of these stores.
     pub(crate) fn client_of(&self, endpoints: Vec<String>) -> Result<Client, Error> {
-        self.connect(endpoints, false)
+        self.connect(self.options(endpoints))
     }
 
     /// Like [`Shared::client`], but batches concurrent requests.
     pub(crate) fn bulk_client(&self) -> Result<Client, Error> {
-        self.connect(self.endpoints.clone(), true)
+        self.connect(ClientOptions {
+            batch: true,
+            ..self.options(self.endpoints.clone())
+        })
     }
 
-    fn connect(&self, endpoints: Vec<String>, batch: bool) -> Result<Client, Error> {
+    /// Like [`Shared::bulk_client`], but finds leaders and nearby replicas as an application's client does.
+    pub(crate) fn routing_client(&self) -> Result<Client, Error> {
+        self.connect(ClientOptions {
+            batch: true,
+            discover: true,
+            ..self.options(self.endpoints.clone())
+        })
+    }
+
+    fn options(&self, endpoints: Vec<String>) -> ClientOptions {
         let attempts = u32::try_from(endpoints.len() * 2)
             .unwrap_or(u32::MAX)
             .max(5);
-        let options = ClientOptions {
+        ClientOptions {
             endpoints,
             request_timeout: self.timeout,
-            batch,
+            batch: false,
             wait_for_ready: false,
             discover: false,
             retry: RetryPolicy {
@@ -284,7 +302,10 @@ impl Shared {
                 ..RetryPolicy::default()
             },
             ..ClientOptions::default()
-        };
+        }
+    }
+
+    fn connect(&self, options: ClientOptions) -> Result<Client, Error> {
         let client = Client::with_credentials(options, &self.credentials()?)?;
         if let Some(id) = self.cluster_id.as_ref().filter(|id| !id.is_empty()) {
             client.pin_cluster(id)?;

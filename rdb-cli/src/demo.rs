@@ -29,6 +29,7 @@ mod view;
 
 use crate::exit::Error;
 use crate::output;
+use crate::signals::Signals;
 use checks::Finding;
 use clap::Args;
 use cluster::Cluster;
@@ -40,7 +41,6 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 use tempfile::TempDir;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::sleep;
 use tracing_subscriber::EnvFilter;
 
@@ -273,34 +273,6 @@ fn start_log(path: &Path) -> Result<(), Error> {
         .with_writer(Arc::new(file));
     log.try_init()
         .map_err(|error| failed(format!("cannot start the log: {error}")))
-}
-
-/// Ctrl-C, the polite request to end, and a terminal that is closed.
-struct Signals {
-    hangup: Signal,
-    interrupt: Signal,
-    terminate: Signal,
-}
-
-impl Signals {
-    fn listen() -> Result<Signals, Error> {
-        let listen =
-            |kind| signal(kind).map_err(|error| Error::io("cannot listen for signals", &error));
-        Ok(Signals {
-            hangup: listen(SignalKind::hangup())?,
-            interrupt: listen(SignalKind::interrupt())?,
-            terminate: listen(SignalKind::terminate())?,
-        })
-    }
-
-    /// Waits for one; the exit code that shells expect of it.
-    async fn next(&mut self) -> u8 {
-        tokio::select! {
-            _ = self.hangup.recv() => 129,
-            _ = self.interrupt.recv() => 130,
-            _ = self.terminate.recv() => 143,
-        }
-    }
 }
 
 impl From<rdb_testkit::Error> for Error {

@@ -14,6 +14,7 @@ mod exit;
 mod location;
 mod output;
 mod records;
+mod signals;
 mod text;
 
 use std::process::ExitCode;

@@ -7,6 +7,8 @@
 
 #[path = "commands/backup.rs"]
 mod backup;
+#[path = "commands/bench.rs"]
+mod bench;
 mod fixtures;
 #[path = "commands/real_stores.rs"]
 mod real_stores;

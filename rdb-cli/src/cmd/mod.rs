@@ -2,6 +2,7 @@
 
 pub(crate) mod advance_clock;
 pub(crate) mod backup;
+pub(crate) mod bench;
 pub(crate) mod cas;
 pub(crate) mod cert;
 pub(crate) mod completion;
@@ -59,6 +60,7 @@ pub(crate) async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::Reload => reload::run(&shared).await,
         Command::LogLevel(level) => level.run(&shared).await,
         Command::AdvanceClock(advance) => advance.run(&shared).await,
+        Command::Bench(bench) => bench.run(&shared).await,
         Command::Demo(demo) => demo.run().await,
         Command::Completion(completion) => completion.run(),
         Command::Man(man) => man.run(),

@@ -18,7 +18,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 /// A mode: one of a few words, which shells complete.
-fn mode_parser() -> impl TypedValueParser<Value = Mode> {
+pub(super) fn mode_parser() -> impl TypedValueParser<Value = Mode> {
     let words = [Mode::Strong, Mode::Eventual].map(|mode| mode.as_str());
     PossibleValuesParser::new(words).try_map(|word| word.to_ascii_lowercase().parse())
 }
@@ -69,7 +69,7 @@ fn log_size(text: &str) -> Result<ByteSize, String> {
 }
 
 /// As [`mode_parser`].
-fn durability_parser() -> impl TypedValueParser<Value = Durability> {
+pub(super) fn durability_parser() -> impl TypedValueParser<Value = Durability> {
     let words = [Durability::Sync, Durability::Relaxed].map(|durability| durability.as_str());
     PossibleValuesParser::new(words).try_map(|word| word.to_ascii_lowercase().parse())
 }
