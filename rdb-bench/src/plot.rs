@@ -6,10 +6,10 @@
 use crate::summary::Line;
 
 const TEXT: &str = "#737d89";
-const WIDTH: usize = 720;
+const WIDTH: usize = 760;
 /// Where the bars start, and the length of a workload's longest.
 const LEFT: usize = 210;
-const LONGEST: f64 = 300.0;
+const LONGEST: f64 = 250.0;
 /// The height of a bar with its gap.
 const ROW: usize = 16;
 
@@ -131,9 +131,9 @@ mod tests {
         let lines = crate::summary::tests::example();
         let plots = all(&lines, "caption");
         for part in [
-            r#"width="300""#,
+            r#"width="250""#,
             ">FlareDB: 20,000<",
-            r#"width="60""#,
+            r#"width="50""#,
             ">etcd: 4,000 (3.00x)<",
         ] {
             assert!(plots[0].1.contains(part), "{part} in {}", plots[0].1);

@@ -8,12 +8,12 @@ use rdb_testkit::node::Node;
 use serde::Serialize;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-/// How long a sample waits for the replication and compaction that it caused. Their cost counts for
-/// this sample, and they do not slow the next.
+/// The longest that a sample waits for the replication and compaction that it caused, so that their
+/// cost counts for it and does not slow the next. A short sample waits at most half its own time.
 const SETTLE: Duration = Duration::from_secs(1);
-/// The same after writing the keys.
+/// The longest wait after writing the keys.
 pub(crate) const SETTLE_AFTER_PRELOAD: Duration = Duration::from_secs(5);
 
 /// The flags of every run that has rounds.
@@ -111,8 +111,9 @@ impl Record {
     ) -> Result<(), Error> {
         let pids = &servers.pids;
         let (cpu, disk) = (host::cpu_time(pids), host::disk_bytes(pids));
+        let began = Instant::now();
         let measured = measuring.await.map_err(|error| error.within(system))?;
-        host::wait_idle(pids, SETTLE).await;
+        host::wait_idle(pids, SETTLE.min(began.elapsed() / 2)).await;
         let cpu = cpu.and_then(|before| host::cpu_time(pids)?.checked_sub(before));
         let disk = disk.and_then(|before| host::disk_bytes(pids)?.checked_sub(before));
         let each =

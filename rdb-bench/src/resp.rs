@@ -30,7 +30,7 @@ pub(crate) struct Database<'a> {
 impl Driver {
     /// Writes every key once.
     pub(crate) async fn preload(&self, database: Database<'_>) -> Result<(), Error> {
-        let flags = format!("-t set --sequential -r {0} -n {0}", self.keys);
+        let flags = format!("-t set --sequential -P 16 -r {0} -n {0}", self.keys);
         self.run(database, &flags).await.map(drop)
     }
 

@@ -2,7 +2,7 @@
 
 use crate::record::{Record, SETTLE_AFTER_PRELOAD, Servers};
 use crate::{etcd, host, valkey};
-use rdb_load::{Generator, Load, Namespace, Workload};
+use rdb_load::{Caller, Generator, Load, Namespace, Workload};
 use rdb_testkit::Error;
 use std::sync::Arc;
 use std::time::Instant;
@@ -40,23 +40,17 @@ impl Target {
         let (system, generator) = (servers.name.clone(), Generator::new(keys, value_bytes));
         println!("{system}: writing {keys} keys");
         let began = Instant::now();
-        let failed =
-            |error: &dyn std::fmt::Display| Error::because(format!("loading {system}"), error);
-        match &access {
-            Access::FlareDb(it) => {
-                (generator.preload(vec![it.clone(); LOADERS]).await).map_err(|it| failed(&it))
-            }
-            Access::Etcd(it) => (generator.preload(etcd::callers(it, LOADERS).await?).await)
-                .map_err(|it| failed(&it)),
-            Access::Valkey(it) => {
-                (generator.preload(vec![it.clone(); LOADERS]).await).map_err(|it| failed(&it))
-            }
-        }?;
+        let loaded = match &access {
+            Access::FlareDb(it) => preload(&generator, vec![it.clone(); LOADERS]).await,
+            Access::Etcd(it) => preload(&generator, etcd::callers(it, LOADERS).await?).await,
+            Access::Valkey(it) => preload(&generator, vec![it.clone(); LOADERS]).await,
+        };
+        loaded.map_err(|error| error.within(&system))?;
         println!(
             "{system}: written in {:.1} s",
             began.elapsed().as_secs_f64()
         );
-        host::wait_idle(&servers.pids, SETTLE_AFTER_PRELOAD).await;
+        host::wait_idle(&servers.pids, SETTLE_AFTER_PRELOAD.min(began.elapsed())).await;
         Ok(Target {
             system,
             servers,
@@ -89,6 +83,11 @@ impl Target {
         let sample = record.sample(round, workload, &self.system, &self.servers, measuring);
         sample.await
     }
+}
+
+async fn preload(generator: &Arc<Generator>, callers: Vec<impl Caller>) -> Result<(), Error> {
+    let loaded = generator.preload(callers).await;
+    loaded.map_err(|error| Error::because("cannot write the keys", error))
 }
 
 /// The name of a closed-loop workload in the table.

@@ -9,6 +9,7 @@ use crate::valkey::{Flavor, KVROCKS, SYNCED_VALKEY, VALKEY};
 use rdb_testkit::Error;
 use rdb_types::Durability;
 use std::path::Path;
+use std::time::Instant;
 
 /// The eventual and redis sections. `ca` is set if the stores require TLS and auth.
 pub(super) async fn measure(
@@ -62,8 +63,9 @@ pub(super) async fn measure(
         }
         for (_, servers, database) in &targets {
             println!("{}: writing {} keys", servers.name, suite.keys);
+            let began = Instant::now();
             driver.preload(*database).await?;
-            host::wait_idle(&servers.pids, SETTLE_AFTER_PRELOAD).await;
+            host::wait_idle(&servers.pids, SETTLE_AFTER_PRELOAD.min(began.elapsed())).await;
         }
         for round in suite.rounds.each() {
             for &(kind, command) in commands {

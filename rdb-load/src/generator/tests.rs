@@ -57,10 +57,8 @@ fn load(workload: Workload, seconds: u64, rate: Option<f64>) -> Load {
 }
 
 async fn puts(map: Map, callers: usize, seconds: u64, rate: Option<f64>) -> Measurement {
-    let (callers, load) = (
-        vec![Arc::new(map); callers],
-        load(Workload::Put, seconds, rate),
-    );
+    let (map, load) = (Arc::new(map), load(Workload::Put, seconds, rate));
+    let callers = vec![map; callers];
     Generator::new(10, 16).measure(callers, load).await
 }
 
