@@ -1,7 +1,7 @@
 //! Sends a replica's Raft messages over the [transport](crate::transport).
 //!
 //! This module selects each message's lane and deadline and converts failures to openraft errors.
-//! [`append_stream`] and [`heartbeats`] pipeline their messages, and [`snapshot_sender`] sends snapshots.
+//! [`append_stream`] and [`heartbeats`] pipeline their messages, [`piggyback`] saves commit notifications, and [`snapshot_sender`] sends snapshots.
 //!
 //! # Invariants
 //!
@@ -12,6 +12,7 @@
 
 mod append_stream;
 mod heartbeats;
+mod piggyback;
 mod snapshot_sender;
 
 use crate::settings::ElectionTimers;
@@ -30,6 +31,7 @@ use openraft::raft::{
     VoteRequest, VoteResponse,
 };
 use parking_lot::Mutex;
+use piggyback::Piggyback;
 use rdb_proto::raft::{peer_request, peer_response};
 use rdb_types::{RegionId, StoreId};
 use std::future::Future;
@@ -310,7 +312,13 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             );
             let longest = timeout * window as u32;
             let send = move |request| outbound.append(to, Lane::Append, &request, longest);
-            AppendStream::new(input, window, Some(Timeouts::new(to, timeout)), send).boxed()
+            AppendStream::new(
+                Piggyback::new(input),
+                window,
+                Some(Timeouts::new(to, timeout)),
+                send,
+            )
+            .boxed()
         });
         futures::future::ready(opened).boxed()
     }

@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use rdb_proto::raft::DiskStatus;
 use rdb_storage::Engine;
 use std::fs;
+use std::path::Path;
 
 /// The kernel's clock ticks a second, as it shows them to programs: 100 on every Linux.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -70,6 +71,42 @@ impl Process {
     }
 }
 
+/// The memory that this process may use: the host's, or the lowest limit of its cgroups.
+pub fn memory_limit_bytes() -> Option<u64> {
+    memory_limit_in(|path| fs::read_to_string(path).ok())
+}
+
+fn memory_limit_in(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
+    let host = read("/proc/meminfo".as_ref()).and_then(|text| {
+        let total = text
+            .lines()
+            .find_map(|line| line.strip_prefix("MemTotal:"))?;
+        total
+            .split_whitespace()
+            .next()?
+            .parse::<u64>()
+            .ok()?
+            .checked_mul(1024)
+    });
+    let mut limits = Vec::from_iter(host);
+    for line in read("/proc/self/cgroup".as_ref())
+        .unwrap_or_default()
+        .lines()
+    {
+        let (root, file, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+            [_, "", group] => ("/sys/fs/cgroup", "memory.max", group),
+            [_, "memory", group] => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes", group),
+            _ => continue,
+        };
+        // A parent's limit applies too, and a container may see its own group as the root.
+        for group in Path::new(group.trim_start_matches('/')).ancestors() {
+            let limit = read(&Path::new(root).join(group).join(file));
+            limits.extend(limit.and_then(|limit| limit.trim().parse::<u64>().ok()));
+        }
+    }
+    limits.into_iter().min()
+}
+
 /// The latest measurement of the store's file system.
 #[derive(Debug, Default)]
 pub struct DiskWatch {
@@ -99,6 +136,43 @@ impl DiskWatch {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_memory_limit_is_the_lowest_of_the_host_and_its_cgroups() {
+        let limit = |files: &[(&str, &str)]| {
+            memory_limit_in(|path| {
+                files
+                    .iter()
+                    .find(|(name, _)| path == Path::new(name))
+                    .map(|(_, text)| text.to_string())
+            })
+        };
+        let host = ("/proc/meminfo", "MemTotal:    8000 kB\nMemFree: 1 kB\n");
+        let v2 = ("/proc/self/cgroup", "0::/system.slice/flaredb.service\n");
+        let own = (
+            "/sys/fs/cgroup/system.slice/flaredb.service/memory.max",
+            "max\n",
+        );
+        assert_eq!(limit(&[]), None);
+        assert_eq!(limit(&[host, v2, own]), Some(8000 << 10));
+        assert_eq!(limit(&[host, v2, (own.0, "5000\n")]), Some(5000));
+        assert_eq!(
+            limit(&[
+                host,
+                v2,
+                own,
+                ("/sys/fs/cgroup/system.slice/memory.max", "4000\n")
+            ]),
+            Some(4000)
+        );
+        let v1 = ("/proc/self/cgroup", "5:cpu:/docker/a\n4:memory:/docker/a\n");
+        let root = "/sys/fs/cgroup/memory/memory.limit_in_bytes";
+        assert_eq!(limit(&[host, v1, (root, "3000\n")]), Some(3000));
+        assert_eq!(
+            limit(&[host, v1, (root, "9223372036854771712\n")]),
+            Some(8000 << 10)
+        );
+    }
 
     #[test]
     fn what_the_system_writes_is_read_and_what_it_does_not_is_absent() {

@@ -550,8 +550,8 @@ impl Peer {
         for row in &remove.rows {
             let lists = [eventual_layout::set_aside, eventual_layout::untold];
             let places = lists.map(|list| list(region, namespace, Timestamp(row.stamp), &row.key));
-            let found = self.engine.multi_get(Family::Conflicts, &places)?;
-            if is_strong || found.iter().any(Option::is_some) {
+            let [listed, unreported] = places.map(|key| self.engine.get(Family::Conflicts, &key));
+            if listed?.is_some() || unreported?.is_some() || is_strong {
                 rows.push(row.clone());
             }
         }

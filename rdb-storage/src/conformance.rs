@@ -108,17 +108,6 @@ fn puts_gets_deletes(subject: &mut dyn Subject) {
     write(&*engine, &batch);
     assert_eq!(get(&*engine, Family::Data, b"a"), None);
 
-    let keys = ["b", "a", "b", "c"].map(Bytes::from);
-    for view in [&*engine as &dyn View, &*engine.snapshot()] {
-        let found = view
-            .multi_get(Family::Data, &keys)
-            .expect("reading does not fail");
-        assert_eq!(found, [Some("2".into()), None, Some("2".into()), None]);
-        let none = view
-            .multi_get(Family::Data, &[])
-            .expect("reading nothing does not fail");
-        assert!(none.is_empty());
-    }
     write(&*engine, &WriteBatch::new());
     assert_eq!(scan_all(&*engine), "b=2");
 }

@@ -78,19 +78,6 @@ pub trait View: Send + Sync {
     /// Reading failed, or what was read is damaged.
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
-    /// The values of `keys`, each at the place of its key. On the engine itself the keys may
-    /// be read at different moments; take a snapshot where that matters.
-    ///
-    /// # Errors
-    /// As [`View::get`]; one bad key fails the whole call.
-    fn multi_get(
-        &self,
-        family: Family,
-        keys: &[Bytes],
-    ) -> Result<Vec<Option<Bytes>>, StorageError> {
-        keys.iter().map(|key| self.get(family, key)).collect()
-    }
-
     /// Keys in `range` with their values, ascending, or descending if `reverse`. The whole
     /// scan sees the moment of this call; reading happens while the caller iterates.
     fn scan(&self, family: Family, range: &KeyRange, reverse: bool) -> Scan<'_>;
@@ -121,7 +108,7 @@ pub trait Engine: View + 'static {
     /// The state of this moment, frozen. It keeps the engine open as long as it lives.
     fn snapshot(&self) -> Arc<dyn View>;
 
-    /// Evicts the cached blocks that are not in use. Checksums are verified only when a block is read
+    /// Evicts the cached records, and the cached blocks that are not in use. Checksums are verified only when a block is read
     /// from its file, so a cached block hides corruption even from [`View::scan_uncached`].
     fn clear_cache(&self) {}
 
@@ -166,6 +153,10 @@ pub struct EngineStats {
     pub memtable_bytes: u64,
     /// Bytes of the block cache in use.
     pub cache_bytes: u64,
+    /// Bytes of the record cache in use.
+    pub record_cache_bytes: u64,
+    /// Reads since open that missed the caches and left the runtime's threads to read files.
+    pub blocking_reads: u64,
     /// Bytes of indexes and filters that are held outside the block cache.
     pub table_reader_bytes: u64,
     /// Keys, by family, in the order of [`Family::ALL`]; an estimate.

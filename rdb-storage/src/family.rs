@@ -23,7 +23,8 @@ pub enum Family {
     Conflicts,
     /// Index of records by the time they expire.
     Expiry,
-    /// Request ids that were answered, so that a repeated request is recognised.
+    /// Request ids that were answered, so that a repeated request is recognised. The first 16 bytes of a key name
+    /// its generation: a set of ids that expire together.
     RequestIds,
 }
 

@@ -300,14 +300,6 @@ impl View for MemoryEngine {
         self.state.read().current.get(family, key)
     }
 
-    fn multi_get(
-        &self,
-        family: Family,
-        keys: &[Bytes],
-    ) -> Result<Vec<Option<Bytes>>, StorageError> {
-        self.state.read().current.multi_get(family, keys)
-    }
-
     fn scan(&self, family: Family, range: &KeyRange, reverse: bool) -> Scan<'_> {
         let map = Arc::clone(self.state.read().current.map(family));
         Box::new(Cursor::new(family, map, range.clone(), reverse))

@@ -3,6 +3,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `view` | reads, scans and snapshots |
+//! | `record_cache`, `id_filter` | answer most point reads without RocksDB |
 //! | `garbage`, `maintenance` | compact deleted and overwritten data without waiting for new writes |
 //! | [`options`] | settings and their rationale |
 //! | [`wal_check`] | detects write-ahead log (WAL) corruption that RocksDB misses |
@@ -18,9 +19,11 @@
 //! - A database directory without its `CURRENT` file is treated as corrupt, not as new.
 
 mod garbage;
+mod id_filter;
 mod maintenance;
 pub mod options;
 mod process_exit;
+mod record_cache;
 mod view;
 pub mod wal_check;
 mod wal_format;
@@ -37,14 +40,16 @@ use std::{
 };
 
 use bytes::Bytes;
-use rocksdb::{ColumnFamily, ColumnFamilyDescriptor, DB, ReadOptions, properties};
+use rocksdb::{ColumnFamily, ColumnFamilyDescriptor, DB, properties};
 
 pub use self::options::{MAX_OPEN_FILES, RocksOptions};
 pub use self::process_exit::end_at_once;
 use self::{
+    id_filter::IdFilters,
     maintenance::Maintenance,
     process_exit::{DropBeforeExit, before_exit},
-    view::RocksSnapshot,
+    record_cache::RecordCache,
+    view::{PointReads, RocksSnapshot},
 };
 use crate::{
     Engine, EngineStats, Family, KeyRange, Op, Space, StorageError, View, WriteBatch, engine::Scan,
@@ -53,6 +58,11 @@ use crate::{
 /// RocksDB behind the [`Engine`] contract.
 pub struct RocksEngine {
     database: Arc<Database>,
+    reads: PointReads,
+    records: RecordCache,
+    ids: IdFilters,
+    /// Keeps `records` and `ids` in step with the database.
+    writer: parking_lot::Mutex<()>,
     writes: AtomicU64,
     syncs: AtomicU64,
 }
@@ -68,6 +78,7 @@ struct Database {
     cache_bytes: usize,
     written_bytes: AtomicU64,
     skipped_tombstones: AtomicU64,
+    blocking_reads: AtomicU64,
     maintenance: Maintenance,
 }
 
@@ -93,6 +104,7 @@ impl RocksEngine {
         let spare_disk_bytes = options.spare_disk_bytes;
         let write_buffer_bytes = options.write_buffer_bytes;
         let cache_bytes = options.block_cache_bytes;
+        let records = RecordCache::new(options.record_cache_bytes);
         let settings = options::Settings::new(options).map_err(|error| opening(&error))?;
         let open = || {
             let families = Family::ALL
@@ -126,11 +138,16 @@ impl RocksEngine {
             cache_bytes,
             written_bytes: AtomicU64::new(0),
             skipped_tombstones: AtomicU64::new(0),
+            blocking_reads: AtomicU64::new(0),
             maintenance: Maintenance::default(),
         };
         database.inherit_garbage()?;
         Ok(Self {
             database: Arc::new(database),
+            reads: PointReads::new(None),
+            records,
+            ids: IdFilters::default(),
+            writer: parking_lot::Mutex::new(()),
             writes: AtomicU64::new(0),
             syncs: AtomicU64::new(0),
         })
@@ -226,26 +243,16 @@ impl Database {
 
 impl View for RocksEngine {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        let handle = self.database.handle(family)?;
-        match self.database.db.get_pinned_cf(handle, key) {
-            // One copy, out of the block cache that a value must not keep alive.
-            Ok(found) => Ok(found.map(|value| Bytes::copy_from_slice(&value))),
-            Err(error) => Err(self.database.error("reading a key", &error)),
+        let read = || self.database.get(family, key, &self.reads);
+        match family {
+            Family::Data => self.records.get_or_read(key, read),
+            Family::RequestIds if self.ids.excludes(key) => Ok(None),
+            _ => read(),
         }
     }
 
-    fn multi_get(
-        &self,
-        family: Family,
-        keys: &[Bytes],
-    ) -> Result<Vec<Option<Bytes>>, StorageError> {
-        self.database
-            .multi_get(family, keys, &ReadOptions::default())
-    }
-
     fn scan(&self, family: Family, range: &KeyRange, reverse: bool) -> Scan<'_> {
-        self.database
-            .scan(family, range, reverse, ReadOptions::default())
+        self.database.scan(family, range, reverse, None, true)
     }
 }
 
@@ -267,11 +274,20 @@ impl Engine for RocksEngine {
                 }
             }
         }
+        let ops_of = |family: Family| {
+            let start = ops.partition_point(|op| op.family() < family);
+            &ops[start..ops.partition_point(|op| op.family() <= family)]
+        };
+        let writer = self.writer.lock();
+        let is_empty =
+            |range: &KeyRange| self.scan(Family::RequestIds, range, false).next().is_none();
+        self.ids.add(ops_of(Family::RequestIds), is_empty);
         // `DB::write` uses the default options: into the log, without a sync.
-        self.database
-            .db
-            .write(rocks)
-            .map_err(|error| self.database.error("writing a batch", &error))?;
+        let written = self
+            .records
+            .write(ops_of(Family::Data), || self.database.db.write(rocks));
+        drop(writer);
+        written.map_err(|error| self.database.error("writing a batch", &error))?;
         let maintenance = &self.database.maintenance;
         for of_family in ops.chunk_by(|one, next| one.family() == next.family()) {
             let mut garbage = maintenance.garbage(of_family[0].family());
@@ -304,6 +320,7 @@ impl Engine for RocksEngine {
     }
 
     fn clear_cache(&self) {
+        self.records.clear();
         let mut cache = self.database.cache.clone();
         cache.set_capacity(0);
         cache.set_capacity(self.database.cache_bytes);
@@ -347,6 +364,8 @@ impl Engine for RocksEngine {
             total_disk_bytes: space.map(|space| space.total_bytes),
             memtable_bytes: sum(properties::SIZE_ALL_MEM_TABLES),
             cache_bytes: database.cache.get_usage() as u64,
+            record_cache_bytes: self.records.used_bytes(),
+            blocking_reads: database.blocking_reads.load(Ordering::Relaxed),
             table_reader_bytes: sum(properties::ESTIMATE_TABLE_READERS_MEM),
             estimated_keys: Family::ALL
                 .map(|family| property(family, properties::ESTIMATE_NUM_KEYS)),

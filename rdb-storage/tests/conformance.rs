@@ -268,15 +268,6 @@ fn play<S: Subject + Flush>(subject: &mut S, steps: &[Step]) {
                 model_scan(model, &all, reverse)
             );
         }
-        let keys: Vec<Bytes> = model.keys().map(|key| Bytes::from(key.clone())).collect();
-        let values = view
-            .multi_get(Family::Data, &keys)
-            .expect("reading does not fail");
-        let expected: Vec<_> = model
-            .values()
-            .map(|value| Some(Bytes::from(value.clone())))
-            .collect();
-        assert_eq!(values, expected);
         for (key, value) in model {
             let found = view.get(Family::Data, key).expect("reading does not fail");
             assert_eq!(found.as_deref(), Some(&value[..]));

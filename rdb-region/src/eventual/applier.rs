@@ -43,9 +43,6 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Own numbers that are reserved at a time: readers, and clients of relaxed namespaces, know them before the sync.
 pub const RESERVED_NUMBERS: u64 = 1 << 16;
 
-/// Records that are read at once, before they are changed one by one.
-pub const READ_TOGETHER: usize = 128;
-
 /// Writes that room is made for beforehand, at most: the count comes from the wire, where millions of empty entries fit a message.
 const EXPECTED_WRITES: usize = 4096;
 
@@ -83,8 +80,6 @@ pub struct EventualApplier<'a> {
     batch: WriteBatch,
     /// Records that the batch changes.
     fresh: HashMap<GlobalKey, Option<Record>>,
-    /// Those that were read together for what comes next.
-    read: HashMap<Bytes, Option<Record>>,
     fresh_ids: FreshIds,
     fresh_entries: HashMap<(NamespaceId, Dot), Bytes>,
     conflicts: ConflictChanges,
@@ -136,7 +131,6 @@ impl<'a> EventualApplier<'a> {
             log_ids: None,
             batch: WriteBatch::new(),
             fresh: HashMap::default(),
-            read: HashMap::default(),
             fresh_ids: FreshIds::default(),
             fresh_entries: HashMap::default(),
             conflicts: ConflictChanges::default(),
@@ -177,25 +171,6 @@ impl<'a> EventualApplier<'a> {
         self.changes.reserve(writes);
     }
 
-    /// Reads the records of these keys at once, so that each need not be read by itself. They are held until the next ones
-    /// are: at most [`READ_TOGETHER`], however little what replaces them weighs.
-    ///
-    /// # Errors
-    /// Reading failed, or a record is damaged.
-    pub fn prefetch(&mut self, keys: impl Iterator<Item = GlobalKey>) -> Result<(), StorageError> {
-        self.read.clear();
-        let wanted = keys.filter(|key| !self.fresh.contains_key(key));
-        let mut wanted: Vec<Bytes> = wanted.map(GlobalKey::into_bytes).collect();
-        wanted.sort_unstable();
-        wanted.dedup();
-        let found = self.view.multi_get(Family::Data, &wanted)?;
-        for (key, stored) in wanted.into_iter().zip(found) {
-            let record = stored.map(|stored| self.decode(stored)).transpose()?;
-            self.read.insert(key, record);
-        }
-        Ok(())
-    }
-
     /// The largest stamp that the batch has applied so far.
     pub fn largest(&self) -> Timestamp {
         self.largest
@@ -211,11 +186,7 @@ impl<'a> EventualApplier<'a> {
     }
 
     fn record(&self, global: &GlobalKey) -> Result<Option<Record>, StorageError> {
-        if let Some(record) = self
-            .fresh
-            .get(global)
-            .or_else(|| self.read.get(global.as_bytes()))
-        {
+        if let Some(record) = self.fresh.get(global) {
             return Ok(record.clone());
         }
         let stored = self.view.get(Family::Data, global.as_bytes())?;

@@ -131,6 +131,10 @@ pub struct Cli {
     #[arg(long, value_name = "WRITES", help_heading = "Raft")]
     pub max_batch: Option<String>,
 
+    /// Memory for caches and write buffers, at least 32MiB; 0 selects a quarter of the host's memory
+    /// or of the cgroup limit [default: 0]
+    #[arg(long, value_name = "SIZE", help_heading = "Storage")]
+    pub memory: Option<String>,
     /// Disk space reserved for deletes and compaction; with less free, new data is rejected. Capped
     /// at a tenth of the file system; 0 disables it [default: 256MiB]
     #[arg(long, value_name = "SIZE", help_heading = "Storage")]
@@ -245,7 +249,7 @@ Example:
 impl Cli {
     /// Each flag that stands for one key: flag, section, key, and what was given.
     #[rustfmt::skip]
-    pub(crate) fn single_flags(&self) -> [(&'static str, &'static str, &'static str, Option<&str>); 46] {
+    pub(crate) fn single_flags(&self) -> [(&'static str, &'static str, &'static str, Option<&str>); 47] {
         [
             ("--store-id", "store", "id", self.store_id.as_deref()),
             ("--addr", "store", "addr", self.addr.as_deref()),
@@ -281,7 +285,8 @@ impl Cli {
             ("--election-max", "raft", "election_max", self.election_max.as_deref()),
             ("--snapshot-after", "raft", "snapshot_after", self.snapshot_after.as_deref()),
             ("--max-batch", "raft", "max_batch", self.max_batch.as_deref()),
-            ("--reserve", "storage", "reserve", self.reserve.as_deref()),
+            ("--memory", "storage", "memory", self.memory.as_deref()),
+("--reserve", "storage", "reserve", self.reserve.as_deref()),
             ("--scrub-interval", "storage", "scrub_interval", self.scrub_interval.as_deref()),
             ("--scrub-rate", "storage", "scrub_rate", self.scrub_rate.as_deref()),
             ("--max-key", "limits", "max_key", self.max_key.as_deref()),

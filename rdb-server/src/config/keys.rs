@@ -236,6 +236,14 @@ pub(crate) static KEYS: &[Key<Config>] = &[
         bare
     ),
     key!(
+        storage.memory,
+        Restart,
+        |v: &Value| v
+            .size(NOTHING..=NOTHING)
+            .or_else(|_| v.size(super::MIN_MEMORY..=TIB)),
+        text
+    ),
+    key!(
         storage.reserve,
         Restart,
         |v: &Value| v.size(NOTHING..=TIB),

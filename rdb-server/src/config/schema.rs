@@ -153,9 +153,14 @@ pub struct NamespaceConfig {
     pub conflict_log: ByteSize,
 }
 
+/// The smallest `storage.memory`.
+pub const MIN_MEMORY: ByteSize = ByteSize::from_mib(32);
+
 /// `[storage]`
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StorageConfig {
+    /// Memory for caches and write buffers. 0 selects a quarter of the host's memory or of the cgroup limit.
+    pub memory: ByteSize,
     /// Disk space reserved for deletes and compaction. With less free, the store rejects new data.
     /// Capped at a tenth of the file system; 0 disables it.
     pub reserve: ByteSize,
@@ -364,6 +369,7 @@ impl Default for StorageConfig {
     fn default() -> Self {
         Self {
             // A compaction rewrites a file of 16 MiB and the ten below it: that has to fit in.
+            memory: ByteSize::from_bytes(0),
             reserve: ByteSize::from_mib(256),
             scrub_interval: Duration::from_secs(24 * 3600),
             scrub_rate: ByteSize::from_mib(16),

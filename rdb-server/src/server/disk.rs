@@ -1,11 +1,12 @@
 //! Opens the data directory, disk reserve and storage engine at startup.
 
 use super::StartError;
-use crate::config::{Config, EngineKind};
+use crate::config::{Config, EngineKind, MIN_MEMORY};
 use crate::store::Disk;
 use crate::store::disk_monitor::free_space_to_start;
 use rdb_raft::{FileSpool, MemorySpool};
 use rdb_runtime::disk_space::kept_bytes;
+use rdb_runtime::host;
 use rdb_storage::{
     Committer, DataDir, Engine, MemoryEngine, OnFatal, Reserve, ReserveFile, RocksEngine,
     RocksOptions, Unlimited,
@@ -37,7 +38,10 @@ pub(super) fn open_disk(config: &Config, on_fatal: OnFatal) -> Result<Disk, Star
                     "the disk is full, and its reserve cannot be released: {error}"
                 ))
             })?;
-            let options = options_for_reserve(&reserve, reserve_bytes);
+            let options = RocksOptions::within(
+                memory_bytes(config),
+                max_buffer_bytes(&reserve, reserve_bytes),
+            );
             let engine: Arc<dyn Engine> =
                 Arc::new(RocksEngine::open(&data_dir.db_path(), options)?);
             data_dir.mark_initialised()?;
@@ -66,16 +70,29 @@ const PART_OF_RESERVE: u64 = 8;
 /// The least that writes in memory are given: with less, files would be many and small.
 const SMALLEST_BUFFERS_BYTES: u64 = 4 << 20;
 
-/// Memory budgets with which everything that is in memory can be written out within the reserve, and a compaction (a
-/// file is as large as half of the buffers, and rewritten with the ten below it) fits in beside it.
-fn options_for_reserve(reserve: &dyn Reserve, reserve_bytes: u64) -> RocksOptions {
-    let mut options = RocksOptions::default();
+/// The default `storage.memory` is this part of the memory that the process may use.
+const PART_OF_MEMORY: u64 = 4;
+/// The default `storage.memory` where the system reports no limit.
+const FALLBACK_MEMORY_BYTES: u64 = 256 << 20;
+
+fn memory_bytes(config: &Config) -> usize {
+    let of_host =
+        || host::memory_limit_bytes().map_or(FALLBACK_MEMORY_BYTES, |limit| limit / PART_OF_MEMORY);
+    let bytes = match config.storage.memory.as_bytes() {
+        0 => of_host().max(MIN_MEMORY.as_bytes()),
+        bytes => bytes,
+    };
+    tracing::info!(bytes, "memory budget for caches and write buffers");
+    usize::try_from(bytes).unwrap_or(usize::MAX)
+}
+
+/// The largest write buffers that can be flushed within the reserve, with a compaction beside them. A file is half as large
+/// as the buffers, and is rewritten with the ten below it.
+fn max_buffer_bytes(reserve: &dyn Reserve, reserve_bytes: u64) -> usize {
     let kept = reserve
         .space()
         .map(|space| kept_bytes(reserve_bytes, space.total_bytes));
-    if let Some(kept) = kept.filter(|kept| *kept > 0) {
-        let fits = (kept / PART_OF_RESERVE).max(SMALLEST_BUFFERS_BYTES);
-        options.write_buffer_bytes = options.write_buffer_bytes.min(fits as usize);
-    }
-    options
+    kept.filter(|kept| *kept > 0).map_or(usize::MAX, |kept| {
+        (kept / PART_OF_RESERVE).max(SMALLEST_BUFFERS_BYTES) as usize
+    })
 }

@@ -1,7 +1,6 @@
 //! RocksDB settings and their rationale.
 //!
-//! The goal is a small footprint. An idle store uses on the order of ten MiB, and the two budgets
-//! in [`RocksOptions`] limit how much data adds to that.
+//! An idle store uses on the order of ten MiB. The budgets in [`RocksOptions`] limit how much data adds to that.
 
 use rocksdb::{
     BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, LogLevel, LruCacheOptions,
@@ -16,6 +15,8 @@ pub struct RocksOptions {
     /// Blocks of sorted files that are kept in memory, with their indexes and filters, of all
     /// families together.
     pub block_cache_bytes: usize,
+    /// The latest versions of recently used records.
+    pub record_cache_bytes: usize,
     /// What is written but not yet in sorted files, of all families together.
     pub write_buffer_bytes: usize,
     /// With less than this left on the disk, beside what is to be written, a write is refused before RocksDB sees
@@ -26,9 +27,25 @@ pub struct RocksOptions {
 
 impl Default for RocksOptions {
     fn default() -> Self {
+        Self::within(128 << 20, usize::MAX)
+    }
+}
+
+/// Larger write buffers would lengthen the replay after a crash.
+const MAX_WRITE_BUFFER_BYTES: usize = 32 << 20;
+
+impl RocksOptions {
+    /// Divides `memory_bytes` among the write buffers and the two caches.
+    pub fn within(memory_bytes: usize, max_write_buffer_bytes: usize) -> Self {
+        let write_buffer_bytes = (memory_bytes / 4)
+            .min(max_write_buffer_bytes)
+            .min(MAX_WRITE_BUFFER_BYTES);
+        // Memtables can take half as much again while they are being flushed.
+        let cache_bytes = memory_bytes - write_buffer_bytes * 3 / 2;
         Self {
-            block_cache_bytes: 32 << 20,
-            write_buffer_bytes: 32 << 20,
+            block_cache_bytes: cache_bytes / 2,
+            record_cache_bytes: cache_bytes / 2,
+            write_buffer_bytes,
             spare_disk_bytes: 1 << 20,
         }
     }

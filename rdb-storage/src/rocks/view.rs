@@ -1,17 +1,27 @@
 //! RocksDB point reads, scans and snapshots.
 //!
+//! On an async runtime, a read first tries the memtables and the block cache alone. If it needs a file, the thread hands its
+//! other tasks to another thread and only then reads. A hit thus costs no thread switch, and callers need not know which it is.
+//!
 //! # Invariants
 //!
+//! - No read waits for a file while it is a worker of a multi-threaded runtime.
 //! - Results are copies, so a value never pins a cache block.
 //! - A snapshot keeps its database open and is released before the database closes.
 
+use std::collections::VecDeque;
 use std::sync::{Arc, atomic::Ordering};
 
 use bytes::Bytes;
-use rocksdb::{DBRawIterator, PerfContext, PerfMetric, ReadOptions, Snapshot};
+use rocksdb::{DBRawIterator, ErrorKind, PerfContext, PerfMetric, ReadOptions, ReadTier, Snapshot};
+use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::Database;
 use crate::{Family, KeyRange, StorageError, View, engine::Scan};
+
+/// After a cache miss, a scan reads ahead by as many rows as it has returned, within these bounds.
+const READ_AHEAD_ROWS: (usize, usize) = (1, 1024);
+const READ_AHEAD_BYTES: usize = 256 << 10;
 
 /// A scan that skips this many tombstones in a row reports them for compaction.
 const TOMBSTONE_RUN: u64 = 32;
@@ -25,84 +35,198 @@ fn skipped_on_thread() -> u64 {
     CONTEXT.try_with(count).unwrap_or(0)
 }
 
+/// Whether this thread may have tasks that another thread could run.
+fn is_on_runtime() -> bool {
+    Handle::try_current()
+        .is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread)
+}
+
+fn is_cache_miss(error: &rocksdb::Error) -> bool {
+    error.kind() == ErrorKind::Incomplete
+}
+
+/// Options for point reads of the latest state or of a snapshot.
+pub(super) struct PointReads {
+    cached: ReadOptions,
+    full: ReadOptions,
+}
+
+impl PointReads {
+    pub(super) fn new(snapshot: Option<&Snapshot<'_>>) -> PointReads {
+        let [cached, full] = [ReadTier::BlockCache, ReadTier::All].map(|tier| {
+            let mut options = ReadOptions::default();
+            options.set_read_tier(tier);
+            snapshot.inspect(|snapshot| options.set_snapshot(snapshot));
+            options
+        });
+        PointReads { cached, full }
+    }
+}
+
 impl Database {
-    pub(super) fn multi_get(
-        &self,
-        family: Family,
-        keys: &[Bytes],
-        options: &ReadOptions,
-    ) -> Result<Vec<Option<Bytes>>, StorageError> {
-        let handle = self.handle(family)?;
-        self.db
-            .batched_multi_get_cf_opt(handle, keys, false, options)
-            .into_iter()
-            .map(|result| match result {
-                Ok(found) => Ok(found.map(|value| Bytes::copy_from_slice(&value))),
-                Err(error) => Err(self.error("reading keys", &error)),
-            })
-            .collect()
+    /// Runs `read`, which may wait for files, without holding up the runtime.
+    fn blocking<T>(&self, read: impl FnOnce() -> T) -> T {
+        self.blocking_reads.fetch_add(1, Ordering::Relaxed);
+        tokio::task::block_in_place(read)
     }
 
-    pub(super) fn scan(
+    /// There is no multi-get, because RocksDB's reports a cache miss as an empty value.
+    pub(super) fn get(
         &self,
+        family: Family,
+        key: &[u8],
+        options: &PointReads,
+    ) -> Result<Option<Bytes>, StorageError> {
+        let handle = self.handle(family)?;
+        let get = |options| self.db.get_pinned_cf_opt(handle, key, options);
+        let found = match is_on_runtime().then(|| get(&options.cached)) {
+            None => get(&options.full),
+            Some(Err(error)) if is_cache_miss(&error) => self.blocking(|| get(&options.full)),
+            Some(found) => found,
+        };
+        match found {
+            Ok(found) => Ok(found.map(|value| Bytes::copy_from_slice(&value))),
+            Err(error) => Err(self.error("reading a key", &error)),
+        }
+    }
+
+    /// Scans `snapshot`, or else the present state.
+    pub(super) fn scan<'a>(
+        &'a self,
         family: Family,
         range: &KeyRange,
         reverse: bool,
-        mut options: ReadOptions,
-    ) -> Scan<'_> {
+        snapshot: Option<&'a Snapshot<'a>>,
+        fills_cache: bool,
+    ) -> Scan<'a> {
         if range.is_empty() {
             return Box::new(std::iter::empty());
         }
-        let handle = match self.handle(family) {
-            Ok(handle) => handle,
-            Err(error) => return Box::new(std::iter::once(Err(error))),
-        };
-        options.set_iterate_lower_bound(&range.start[..]);
-        if let Some(end) = &range.end {
-            options.set_iterate_upper_bound(&end[..]);
-        }
         Box::new(RocksScan {
             database: self,
-            iterator: self.db.raw_iterator_cf_opt(handle, options),
+            iterator: None,
+            moment: snapshot.map_or_else(|| Moment::Own(self.db.snapshot()), Moment::Of),
             family,
             range: range.clone(),
             reverse,
-            started: false,
-            done: false,
+            fills_cache,
+            phase: if is_on_runtime() {
+                Phase::Cached
+            } else {
+                Phase::Direct
+            },
+            last: None,
+            ahead: VecDeque::new(),
+            returned: 0,
         })
     }
+}
+
+type Row = Result<(Bytes, Bytes), StorageError>;
+
+/// What a scan sees, also after it has replaced its iterator.
+enum Moment<'a> {
+    Own(Snapshot<'a>),
+    Of(&'a Snapshot<'a>),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// Reads only what is in memory.
+    Cached,
+    /// After a cache miss: reads ahead off the runtime.
+    Blocking,
+    /// There is no runtime to hold up.
+    Direct,
+    Done,
 }
 
 /// A RocksDB iterator as a [`Scan`].
 struct RocksScan<'a> {
     database: &'a Database,
-    iterator: DBRawIterator<'a>,
+    /// Declared before `moment`, so that it is dropped first.
+    iterator: Option<DBRawIterator<'a>>,
+    moment: Moment<'a>,
     family: Family,
     range: KeyRange,
     reverse: bool,
-    started: bool,
-    done: bool,
+    fills_cache: bool,
+    phase: Phase,
+    /// The last key that was read in [`Phase::Cached`].
+    last: Option<Bytes>,
+    ahead: VecDeque<Row>,
+    returned: usize,
 }
 
-impl RocksScan<'_> {
-    /// Moves to the next row, and accounts for the tombstones before it.
-    fn advance(&mut self) {
+impl<'a> RocksScan<'a> {
+    /// An iterator at the first row after `last`.
+    fn seek(&mut self) -> Result<DBRawIterator<'a>, StorageError> {
+        match self.last.take() {
+            Some(last) if self.reverse => self.range.end = Some(last),
+            Some(last) => self.range.start = [&last[..], &[0]].concat().into(),
+            None => {}
+        }
+        let mut options = ReadOptions::default();
+        options.set_snapshot(match &self.moment {
+            Moment::Own(snapshot) => snapshot,
+            Moment::Of(snapshot) => snapshot,
+        });
+        options.fill_cache(self.fills_cache);
+        if self.phase == Phase::Cached {
+            options.set_read_tier(ReadTier::BlockCache);
+        }
+        options.set_iterate_lower_bound(&self.range.start[..]);
+        if let Some(end) = &self.range.end {
+            options.set_iterate_upper_bound(&end[..]);
+        }
+        let handle = self.database.handle(self.family)?;
+        let mut iterator = self.database.db.raw_iterator_cf_opt(handle, options);
+        match self.reverse {
+            true => iterator.seek_to_last(),
+            false => iterator.seek_to_first(),
+        }
+        Ok(iterator)
+    }
+
+    /// Reads the next row. Without one, the phase changes.
+    fn advance(&mut self) -> Result<Option<(Bytes, Bytes)>, StorageError> {
         let before = skipped_on_thread();
-        match (std::mem::replace(&mut self.started, true), self.reverse) {
-            (false, false) => self.iterator.seek_to_first(),
-            (false, true) => self.iterator.seek_to_last(),
-            (true, false) => self.iterator.next(),
-            (true, true) => self.iterator.prev(),
+        match &mut self.iterator {
+            Some(iterator) if self.reverse => iterator.prev(),
+            Some(iterator) => iterator.next(),
+            None => self.iterator = Some(self.seek().inspect_err(|_| self.phase = Phase::Done)?),
         }
         let skipped = skipped_on_thread().saturating_sub(before);
-        if skipped == 0 {
-            return;
+        let item = self.iterator.as_ref().and_then(DBRawIterator::item);
+        let row =
+            item.map(|(key, value)| (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+        if row.is_none() {
+            // An iterator also becomes invalid by an error, which must not pass for the end.
+            match self.iterator.take().map(|iterator| iterator.status()) {
+                Some(Err(error)) if self.phase == Phase::Cached && is_cache_miss(&error) => {
+                    self.phase = Phase::Blocking;
+                    return Ok(None);
+                }
+                status => {
+                    self.phase = Phase::Done;
+                    status
+                        .transpose()
+                        .map_err(|error| self.database.error("scanning", &error))?;
+                }
+            }
         }
+        if skipped > 0 {
+            self.report_tombstones(skipped, row.as_ref().map(|(key, _)| key));
+        }
+        Ok(row)
+    }
+
+    fn report_tombstones(&self, skipped: u64, before: Option<&Bytes>) {
         let total = &self.database.skipped_tombstones;
         total.fetch_add(skipped, Ordering::Relaxed);
         if skipped >= TOMBSTONE_RUN {
             let mut visited = self.range.clone();
-            match self.iterator.key().map(Bytes::copy_from_slice) {
+            match before.cloned() {
                 Some(key) if self.reverse => visited.start = key,
                 Some(key) => visited.end = Some(key),
                 None => {}
@@ -111,29 +235,36 @@ impl RocksScan<'_> {
             maintenance.garbage(self.family).skipped(skipped, visited);
         }
     }
+
+    fn read_ahead(&mut self) {
+        let (rows, mut bytes) = (self.returned.clamp(READ_AHEAD_ROWS.0, READ_AHEAD_ROWS.1), 0);
+        while self.phase != Phase::Done && self.ahead.len() < rows && bytes < READ_AHEAD_BYTES {
+            let row = self.advance().transpose();
+            bytes += row
+                .iter()
+                .flatten()
+                .map(|(key, value)| key.len() + value.len())
+                .sum::<usize>();
+            self.ahead.extend(row);
+        }
+    }
 }
 
 impl Iterator for RocksScan<'_> {
-    type Item = Result<(Bytes, Bytes), StorageError>;
+    type Item = Row;
 
-    fn next(&mut self) -> Option<Self::Item> {
-        if self.done {
-            return None;
+    fn next(&mut self) -> Option<Row> {
+        self.returned += 1;
+        if matches!(self.phase, Phase::Cached | Phase::Direct)
+            && let Some(row) = self.advance().transpose()
+        {
+            self.last = row.as_ref().ok().map(|(key, _)| key.clone());
+            return Some(row);
         }
-        self.advance();
-        if let Some((key, value)) = self.iterator.item() {
-            return Some(Ok((
-                Bytes::copy_from_slice(key),
-                Bytes::copy_from_slice(value),
-            )));
+        if self.phase == Phase::Blocking && self.ahead.is_empty() {
+            self.database.blocking(|| self.read_ahead());
         }
-        self.done = true;
-        // An iterator also becomes invalid by an error; without this look it would pass for
-        // the end.
-        match self.iterator.status() {
-            Ok(()) => None,
-            Err(error) => Some(Err(self.database.error("scanning", &error))),
-        }
+        self.ahead.pop_front()
     }
 }
 
@@ -141,7 +272,7 @@ impl Iterator for RocksScan<'_> {
 pub(super) struct RocksSnapshot {
     /// Reads at the snapshot. It holds the snapshot's raw pointer, so it goes first: fields are
     /// dropped in the order of their declaration.
-    options: ReadOptions,
+    options: PointReads,
     /// Releases itself in the database below, so it goes before it.
     snapshot: Snapshot<'static>,
     database: Arc<Database>,
@@ -159,8 +290,7 @@ impl RocksSnapshot {
         // (there is neither `Arc::get_mut` nor `Arc::into_inner` here), and it is dropped after
         // the snapshot because it is declared after it. The `'static` never leaves this struct.
         let snapshot = unsafe { std::mem::transmute::<Snapshot<'_>, Snapshot<'static>>(borrowed) };
-        let mut options = ReadOptions::default();
-        options.set_snapshot(&snapshot);
+        let options = PointReads::new(Some(&snapshot));
         Self {
             options,
             snapshot,
@@ -171,35 +301,16 @@ impl RocksSnapshot {
 
 impl View for RocksSnapshot {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        let handle = self.database.handle(family)?;
-        match self
-            .database
-            .db
-            .get_pinned_cf_opt(handle, key, &self.options)
-        {
-            Ok(found) => Ok(found.map(|value| Bytes::copy_from_slice(&value))),
-            Err(error) => Err(self.database.error("reading a key", &error)),
-        }
-    }
-
-    fn multi_get(
-        &self,
-        family: Family,
-        keys: &[Bytes],
-    ) -> Result<Vec<Option<Bytes>>, StorageError> {
-        self.database.multi_get(family, keys, &self.options)
+        self.database.get(family, key, &self.options)
     }
 
     fn scan(&self, family: Family, range: &KeyRange, reverse: bool) -> Scan<'_> {
-        let mut options = ReadOptions::default();
-        options.set_snapshot(&self.snapshot);
-        self.database.scan(family, range, reverse, options)
+        self.database
+            .scan(family, range, reverse, Some(&self.snapshot), true)
     }
 
     fn scan_uncached(&self, family: Family, range: &KeyRange, reverse: bool) -> Scan<'_> {
-        let mut options = ReadOptions::default();
-        options.set_snapshot(&self.snapshot);
-        options.fill_cache(false);
-        self.database.scan(family, range, reverse, options)
+        self.database
+            .scan(family, range, reverse, Some(&self.snapshot), false)
     }
 }

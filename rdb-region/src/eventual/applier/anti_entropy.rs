@@ -3,7 +3,7 @@
 //! Invariant: while the replica holds records that its vector does not cover, the state's `partial` field bounds
 //! them.
 
-use super::{EventualApplier, READ_TOGETHER, Source};
+use super::{EventualApplier, Source};
 use crate::layout::eventual as layout;
 use crate::request_ids::IdentifiedWrite;
 use bytes::Bytes;
@@ -30,25 +30,17 @@ impl EventualApplier<'_> {
             return Ok(false);
         }
         self.checkpoints.close();
-        let mut records: Vec<_> = records.into_iter().collect();
-        while !records.is_empty() {
-            let rest = records.split_off(records.len().min(READ_TOGETHER));
-            let keys = records
-                .iter()
-                .map(|(key, _)| GlobalKey::new(namespace, key));
-            self.prefetch(keys)?;
-            for (key, record) in std::mem::replace(&mut records, rest) {
-                self.largest = self.largest.max(record.stamp);
-                if let Some(state) = self.change(namespace) {
-                    state.last_stamp = state.last_stamp.max(record.stamp);
-                    state.partial.join(of);
-                    state.partial.join(beyond);
-                    state.settle_partial();
-                }
-                let global = GlobalKey::new(namespace, &key);
-                let current = self.record(&global)?;
-                self.merge_record((global, current), &key, record, Source::Copy { of })?;
+        for (key, record) in records {
+            self.largest = self.largest.max(record.stamp);
+            if let Some(state) = self.change(namespace) {
+                state.last_stamp = state.last_stamp.max(record.stamp);
+                state.partial.join(of);
+                state.partial.join(beyond);
+                state.settle_partial();
             }
+            let global = GlobalKey::new(namespace, &key);
+            let current = self.record(&global)?;
+            self.merge_record((global, current), &key, record, Source::Copy { of })?;
         }
         Ok(true)
     }

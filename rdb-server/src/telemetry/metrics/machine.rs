@@ -121,7 +121,7 @@ fn of_sizes(
 ) -> fmt::Result {
     let committer = manager.context().committer.stats();
     let (context, total) = (manager.context(), engine.total_disk_bytes);
-    let rows: [Row; 17] = [
+    let rows: [Row; 18] = [
         (
             "storage_disk_bytes",
             "Bytes of the database on disk",
@@ -161,6 +161,11 @@ fn of_sizes(
             "storage_cache_bytes",
             "Bytes of the block cache in use",
             Some(engine.cache_bytes),
+        ),
+        (
+            "storage_record_cache_bytes",
+            "Bytes of the record cache in use",
+            Some(engine.record_cache_bytes),
         ),
         (
             "storage_table_reader_bytes",
@@ -219,7 +224,7 @@ fn of_counters(
     process: &Process,
 ) -> fmt::Result {
     let committer = manager.context().committer.stats();
-    let rows: [(&str, &str, u64); 8] = [
+    let rows: [(&str, &str, u64); 9] = [
         (
             "log_dropped_lines",
             "Log lines dropped because standard error was not read",
@@ -239,6 +244,11 @@ fn of_counters(
             "storage_skipped_tombstones",
             "Deleted rows that scans have stepped over",
             engine.skipped_tombstones,
+        ),
+        (
+            "storage_blocking_reads",
+            "Reads that missed the caches and went to a file",
+            engine.blocking_reads,
         ),
         (
             "storage_written_bytes",

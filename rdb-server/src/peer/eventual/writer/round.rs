@@ -13,7 +13,6 @@ use super::job::{Job, JobOutcome, Piece, SealWork};
 use bytes::Bytes;
 use prost::Message;
 use rdb_proto::raft::{OriginEntry, OriginRun, StoredRecord, WriteOp, WriteResult, write_result};
-use rdb_region::eventual::applier::READ_TOGETHER;
 use rdb_region::eventual::{EventualApplier, Merged, conflicts};
 use rdb_region::layout::covers;
 use rdb_runtime::error::{Error, Outcome};
@@ -192,12 +191,7 @@ impl Round<'_, '_> {
         let retention_ms = self.retention_ms();
         let lives_from_ms = self.shared.core.clock.lives_from_ms();
         let mut results = Vec::with_capacity(ops.len());
-        for (nth, op) in ops.iter().enumerate() {
-            if nth.is_multiple_of(READ_TOGETHER) {
-                let next = ops[nth..].iter().take(READ_TOGETHER);
-                let keys = next.map(|op| GlobalKey::new(namespace, &op.key));
-                self.fold.prefetch(keys)?;
-            }
+        for op in ops {
             let outcome = match self.admit(op, namespace, served) {
                 Err(error) => Err(error),
                 Ok(_) if op.after_version >= stamp.0 => Err(self.out_of_reach(op)),
@@ -352,13 +346,7 @@ impl Round<'_, '_> {
             }
         }
         let retention_ms = self.retention_ms();
-        for (nth, (entry, encoded)) in entries.iter().enumerate() {
-            if nth.is_multiple_of(READ_TOGETHER) {
-                let next = entries[nth..].iter().take(READ_TOGETHER);
-                let written = next.filter(|(entry, _)| entry.filler_from == 0);
-                let keys = written.map(|(entry, _)| GlobalKey::new(namespace, &entry.key));
-                self.fold.prefetch(keys)?;
-            }
+        for (entry, encoded) in &entries {
             if origin == self.shared.core.me {
                 self.forgotten(from, namespace, entry.sequence, have);
                 break;

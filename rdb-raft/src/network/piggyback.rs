@@ -1,0 +1,163 @@
+//! Lets the commit index travel with the next entries while writes arrive back to back.
+//!
+//! openraft reports each advance of the commit index to a follower at once, in an append without entries. For sequential
+//! writes, that doubles the messages. This adapter holds such a notification briefly, and drops it if another request follows.
+//! That is safe because every request carries the latest commit index, and openraft treats responses as cumulative.
+//!
+//! Reads and watches on the follower wait for the notification. It is therefore held only after a streak of notifications that
+//! entries followed closely, and one that was held in vain ends the streak.
+
+use crate::TypeConfig;
+use futures::{Stream, StreamExt};
+use openraft::raft::AppendEntriesRequest;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use tokio::time::{Instant, Sleep, sleep};
+
+type Request = AppendEntriesRequest<TypeConfig>;
+
+const HOLD: Duration = Duration::from_millis(2);
+const STREAK: u32 = 16;
+
+/// See the [module](self).
+pub(super) struct Piggyback<S> {
+    requests: futures::stream::Fuse<S>,
+    held: Option<Request>,
+    timer: Pin<Box<Sleep>>,
+    /// When the first notification since the last entries arrived.
+    notified_at: Option<Instant>,
+    streak: u32,
+}
+
+impl<S: Stream> Piggyback<S> {
+    pub(super) fn new(requests: S) -> Piggyback<S> {
+        Piggyback {
+            requests: requests.fuse(),
+            held: None,
+            timer: Box::pin(sleep(HOLD)),
+            notified_at: None,
+            streak: 0,
+        }
+    }
+}
+
+impl<S: Stream<Item = Request> + Unpin> Stream for Piggyback<S> {
+    type Item = Request;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Request>> {
+        while let Poll::Ready(request) = self.requests.poll_next_unpin(context) {
+            let Some(request) = request else {
+                return Poll::Ready(self.held.take());
+            };
+            let now = Instant::now();
+            if !request.entries.is_empty() {
+                if let Some(at) = self.notified_at.take() {
+                    let is_close = self.held.take().is_some() || now - at <= HOLD;
+                    self.streak = if is_close {
+                        STREAK.min(self.streak + 1)
+                    } else {
+                        0
+                    };
+                }
+                return Poll::Ready(Some(request));
+            }
+            let due = *self.notified_at.get_or_insert(now) + HOLD;
+            if self.streak < STREAK {
+                return Poll::Ready(Some(request));
+            }
+            self.timer.as_mut().reset(due);
+            self.held = Some(request);
+        }
+        if self.held.is_none() {
+            return Poll::Pending;
+        }
+        ready!(self.timer.as_mut().poll(context));
+        self.streak = 0;
+        Poll::Ready(self.held.take())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Entry, EntryPayload, Vote, log_id};
+    use futures::FutureExt;
+    use futures::channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
+
+    struct Leader(
+        UnboundedSender<Request>,
+        Piggyback<UnboundedReceiver<Request>>,
+    );
+
+    impl Leader {
+        fn new() -> Leader {
+            let (sender, requests) = unbounded();
+            Leader(sender, Piggyback::new(requests))
+        }
+
+        /// Whether the request went out at once.
+        fn sends(&mut self, entries: u64, committed: u64) -> bool {
+            let entry = |index| Entry {
+                log_id: log_id(1, index),
+                payload: EntryPayload::Blank,
+            };
+            let request = Request {
+                vote: Vote::new_committed(1, 1),
+                prev_log_id: None,
+                entries: (0..entries).map(entry).collect(),
+                leader_commit: Some(log_id(1, committed)),
+            };
+            self.0.unbounded_send(request).unwrap();
+            let sent = self.1.next().now_or_never().flatten();
+            sent.inspect(|sent| assert_eq!(sent.leader_commit, Some(log_id(1, committed))))
+                .is_some()
+        }
+
+        fn after_a_streak() -> Leader {
+            let mut leader = Leader::new();
+            for index in 0..u64::from(STREAK) {
+                assert!(leader.sends(0, index) && leader.sends(1, index));
+            }
+            leader
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn occasional_writes_are_reported_at_once() {
+        let mut leader = Leader::new();
+        for index in 0..100 {
+            assert!(leader.sends(1, index) && leader.sends(0, index + 1));
+            tokio::time::advance(2 * HOLD).await;
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn entries_replace_a_held_notification_and_the_last_one_is_sent_in_time() {
+        let mut leader = Leader::after_a_streak();
+        for index in 100..200 {
+            assert!(!leader.sends(0, index) && leader.sends(1, index));
+        }
+        let began = Instant::now();
+        assert!(!leader.sends(0, 200));
+        tokio::time::advance(HOLD / 2).await;
+        assert!(!leader.sends(0, 201));
+        assert_eq!(
+            leader.1.next().await.unwrap().leader_commit,
+            Some(log_id(1, 201))
+        );
+        assert_eq!(began.elapsed(), HOLD);
+        assert!(
+            leader.sends(1, 201) && leader.sends(0, 202),
+            "the streak has ended"
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_held_notification_is_sent_before_the_stream_ends() {
+        let mut leader = Leader::after_a_streak();
+        assert!(!leader.sends(0, 100));
+        leader.0.close_channel();
+        assert_eq!(leader.1.count().now_or_never(), Some(1));
+    }
+}

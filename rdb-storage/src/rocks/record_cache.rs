@@ -1,0 +1,277 @@
+//! A bounded write-through cache of the latest rows of [`Family::Data`](crate::Family::Data).
+//!
+//! It serves gets, and the read that precedes each write, with one hash lookup. Scans and snapshots do not use it.
+//!
+//! A version counter orders the cache and the database. It is odd while a batch is being written.
+//!
+//! ```text
+//! version 4      5: rows tagged 6 are cached, then the database is written      6
+//!         hit    a row tagged 6 is a miss; nothing read now is cached           hit
+//! ```
+//!
+//! # Invariants
+//!
+//! - A hit returns what the database holds at that moment, so a batch still becomes visible atomically.
+//! - A row is valid if `valid_from <= row.version <= version`.
+
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+
+use bytes::Bytes;
+use foldhash::fast::FixedState;
+use parking_lot::{Mutex, MutexGuard};
+use quick_cache::{
+    Weighter,
+    unsync::{Cache, DefaultLifecycle},
+};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::Op;
+
+const SHARDS: usize = 16;
+/// A larger row would displace many small ones, and costs more to copy than to find.
+const MAX_ROW_BYTES: usize = 16 << 10;
+/// The index entry, its share of the eviction history, and their spare capacity.
+const ROW_OVERHEAD_BYTES: usize = 128;
+/// Sizes the eviction history.
+const TYPICAL_ROW_BYTES: usize = 512;
+
+/// Rows by the hash of their key. Of two keys with one hash, only one is cached.
+type Shard = Cache<u64, Row, RowWeight, FixedState>;
+
+struct Row {
+    version: u64,
+    key_bytes: usize,
+    key_and_value: Box<[u8]>,
+}
+
+#[derive(Clone)]
+struct RowWeight;
+
+impl Weighter<u64, Row> for RowWeight {
+    fn weight(&self, _: &u64, row: &Row) -> u64 {
+        // The allocator rounds sizes up by an eighth on average.
+        let bytes = row.key_and_value.len();
+        (bytes + bytes / 8 + ROW_OVERHEAD_BYTES) as u64
+    }
+}
+
+pub(super) struct RecordCache {
+    shards: [Mutex<Shard>; SHARDS],
+    version: AtomicU64,
+    valid_from: AtomicU64,
+}
+
+impl RecordCache {
+    pub(super) fn new(capacity_bytes: usize) -> RecordCache {
+        let bytes = capacity_bytes / SHARDS;
+        let shard = |_| {
+            let (rows, hasher) = (bytes / TYPICAL_ROW_BYTES, FixedState::default());
+            Mutex::new(Cache::with(
+                rows,
+                bytes as u64,
+                RowWeight,
+                hasher,
+                DefaultLifecycle::default(),
+            ))
+        };
+        RecordCache {
+            shards: std::array::from_fn(shard),
+            version: AtomicU64::new(0),
+            valid_from: AtomicU64::new(0),
+        }
+    }
+
+    fn shard(&self, key: &[u8]) -> (u64, MutexGuard<'_, Shard>) {
+        let hash = xxh3_64(key);
+        (hash, self.shards[hash as usize % SHARDS].lock())
+    }
+
+    /// `None` is a miss: the key may exist.
+    fn get(&self, key: &[u8]) -> Option<Bytes> {
+        let (hash, shard) = self.shard(key);
+        let row = shard.get(&hash)?;
+        let (cached_key, value) = row.key_and_value.split_at(row.key_bytes);
+        let is_valid =
+            row.version <= self.version.load(SeqCst) && row.version >= self.valid_from.load(SeqCst);
+        (is_valid && cached_key == key).then(|| Bytes::copy_from_slice(value))
+    }
+
+    /// Calls `read` on a miss, and caches its result unless a write overlapped it.
+    pub(super) fn get_or_read<E>(
+        &self,
+        key: &[u8],
+        read: impl FnOnce() -> Result<Option<Bytes>, E>,
+    ) -> Result<Option<Bytes>, E> {
+        if let Some(value) = self.get(key) {
+            return Ok(Some(value));
+        }
+        let before = self.version.load(SeqCst);
+        let found = read()?;
+        if let Some(value) = &found {
+            let (hash, mut shard) = self.shard(key);
+            if before.is_multiple_of(2) && self.version.load(SeqCst) == before {
+                store(&mut shard, hash, before, key, value);
+            }
+        }
+        Ok(found)
+    }
+
+    /// Caches `ops` around `write`, which applies them to the database. Calls must not overlap.
+    pub(super) fn write<E>(
+        &self,
+        ops: &[Op<'_>],
+        write: impl FnOnce() -> Result<(), E>,
+    ) -> Result<(), E> {
+        if ops.is_empty() {
+            return write();
+        }
+        let written = self.version.fetch_add(1, SeqCst) + 2;
+        // Takes constant time, and includes the rows of this batch.
+        let invalidate_all = || self.valid_from.store(written + 2, SeqCst);
+        for op in ops {
+            match *op {
+                Op::Put { key, value, .. } => {
+                    let (hash, mut shard) = self.shard(key);
+                    store(&mut shard, hash, written, key, value);
+                }
+                Op::Delete { key, .. } => {
+                    let (hash, mut shard) = self.shard(key);
+                    shard.remove(&hash);
+                }
+                Op::DeleteRange { .. } => invalidate_all(),
+            }
+        }
+        let result = write().inspect_err(|_| invalidate_all());
+        self.version
+            .store(written.max(self.valid_from.load(SeqCst)), SeqCst);
+        result
+    }
+
+    pub(super) fn clear(&self) {
+        self.shards.iter().for_each(|shard| shard.lock().clear());
+    }
+
+    pub(super) fn used_bytes(&self) -> u64 {
+        self.shards.iter().map(|shard| shard.lock().weight()).sum()
+    }
+}
+
+fn store(shard: &mut Shard, hash: u64, version: u64, key: &[u8], value: &[u8]) {
+    let bytes = key.len() + value.len();
+    if let Some(mut row) = shard.get_mut(&hash)
+        && row.key_and_value.len() == bytes
+    {
+        (row.version, row.key_bytes) = (version, key.len());
+        row.key_and_value[..key.len()].copy_from_slice(key);
+        row.key_and_value[key.len()..].copy_from_slice(value);
+        return;
+    }
+    if bytes > MAX_ROW_BYTES {
+        shard.remove(&hash);
+        return;
+    }
+    let row = Row {
+        version,
+        key_bytes: key.len(),
+        key_and_value: [key, value].concat().into(),
+    };
+    // A row that is too heavy for the cache still removes the old one.
+    shard.insert(hash, row);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Family::Data;
+
+    fn put<'a>(key: &'a str, value: &'a str) -> Op<'a> {
+        Op::Put {
+            family: Data,
+            key: key.as_bytes(),
+            value: value.as_bytes(),
+        }
+    }
+
+    fn write(cache: &RecordCache, ops: &[Op<'_>]) {
+        cache.write(ops, || Ok::<_, ()>(())).unwrap();
+    }
+
+    fn cache_of_a_and_b() -> RecordCache {
+        let cache = RecordCache::new(1 << 20);
+        write(&cache, &[put("a", "1"), put("b", "1")]);
+        cache
+    }
+
+    #[test]
+    fn the_rows_of_a_batch_miss_until_the_database_has_them() {
+        let cache = cache_of_a_and_b();
+        let during = || {
+            assert_eq!(cache.get(b"a"), None);
+            assert_eq!(cache.get(b"b").unwrap(), "1");
+            Ok::<_, ()>(())
+        };
+        cache.write(&[put("a", "2")], during).unwrap();
+        assert_eq!(cache.get(b"a").unwrap(), "2");
+    }
+
+    #[test]
+    fn a_read_that_overlaps_a_write_is_not_cached() {
+        let cache = cache_of_a_and_b();
+        let delete = [Op::Delete {
+            family: Data,
+            key: b"a",
+        }];
+        let old = || Ok::<_, ()>(Some(Bytes::from("1")));
+        cache
+            .write(&delete, || cache.get_or_read(b"a", old).map(drop))
+            .unwrap();
+        assert_eq!(cache.get(b"a"), None);
+        cache
+            .get_or_read(b"a", || old().inspect(|_| write(&cache, &delete)))
+            .unwrap();
+        assert_eq!(cache.get(b"a"), None);
+    }
+
+    #[test]
+    fn a_failed_write_or_a_range_delete_invalidates_everything() {
+        let range = Op::DeleteRange {
+            family: Data,
+            start: b"a",
+            end: b"z",
+        };
+        for (ops, result) in [
+            (vec![put("a", "2")], Err(())),
+            (vec![put("a", "2"), range], Ok(())),
+        ] {
+            let cache = cache_of_a_and_b();
+            assert_eq!(cache.write(&ops, || result), result);
+            write(&cache, &[put("c", "3")]);
+            assert_eq!((cache.get(b"a"), cache.get(b"b")), (None, None));
+            assert_eq!(cache.get(b"c").unwrap(), "3");
+            cache
+                .get_or_read(b"b", || Ok::<_, ()>(Some("1".into())))
+                .unwrap();
+            assert_eq!(cache.get(b"b").unwrap(), "1");
+        }
+    }
+
+    #[test]
+    fn a_value_that_does_not_fit_removes_the_old_one() {
+        for (capacity, bytes) in [(1 << 20, MAX_ROW_BYTES), (SHARDS << 10, 2000)] {
+            let cache = RecordCache::new(capacity);
+            write(&cache, &[put("a", "1")]);
+            assert_eq!(cache.get(b"a").unwrap(), "1");
+            write(&cache, &[put("a", &"x".repeat(bytes))]);
+            assert_eq!(cache.get(b"a"), None);
+        }
+    }
+
+    #[test]
+    fn it_stays_within_its_capacity() {
+        let cache = RecordCache::new(1 << 20);
+        for number in 0..20_000 {
+            write(&cache, &[put(&number.to_string(), &"x".repeat(200))]);
+        }
+        assert!((900 << 10..=1 << 20).contains(&cache.used_bytes()));
+    }
+}
