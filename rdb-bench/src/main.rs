@@ -11,6 +11,10 @@ use rdb_testkit::Error;
 use rdb_testkit::process::run_until_signal;
 use std::process::ExitCode;
 
+/// The callers share the cores with the servers, so their cost should be low. It serves the callers of every system.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Benchmarks local clusters of FlareDB, etcd, Kvrocks and Valkey, and reports the ratios.
 #[derive(Parser, Debug)]
 #[command(name = "rdb-bench", version, args_conflicts_with_subcommands = true)]

@@ -45,6 +45,8 @@ pub struct Submission {
     /// Called once the batch is durable. If it is none and no other submission of the group
     /// has one, there is no sync.
     pub synced: Option<Done>,
+    /// No client waits for `synced`, so the sync may be put off briefly and shared with later batches.
+    pub defers_sync: bool,
 }
 
 impl Submission {
@@ -55,11 +57,13 @@ impl Submission {
                 batch,
                 written: Some(done),
                 synced: None,
+                defers_sync: false,
             },
             Durability::Synced => Self {
                 batch,
                 written: None,
                 synced: Some(done),
+                defers_sync: false,
             },
         }
     }
@@ -128,6 +132,7 @@ impl CommitQueue {
             self.wants_written -= usize::from(next.written.is_some());
             group.submissions += 1;
             group.batch.append(&mut next.batch);
+            group.is_urgent |= next.synced.is_some() && !next.defers_sync;
             group.written.extend(next.written);
             group.synced.extend(next.synced);
         }
@@ -208,6 +213,7 @@ pub struct Group {
     batch: WriteBatch,
     written: Vec<Done>,
     synced: Vec<Done>,
+    is_urgent: bool,
 }
 
 impl Group {
@@ -256,6 +262,7 @@ impl Group {
                 }
                 Ok(WrittenGroup {
                     synced: self.synced,
+                    is_urgent: self.is_urgent,
                 })
             }
         }
@@ -292,6 +299,8 @@ impl Group {
 /// A group that is visible; some of its submitters may still wait for it to be durable.
 #[must_use = "the callbacks that wait for durability must be run"]
 pub struct WrittenGroup {
+    /// Whether its sync must start as soon as possible. See [`Submission::defers_sync`].
+    pub(crate) is_urgent: bool,
     synced: Vec<Done>,
 }
 
@@ -398,6 +407,7 @@ mod tests {
         .expect("open");
         queue
             .push(Submission {
+                defers_sync: false,
                 batch: put("c", 1),
                 written: Some(note(&journal, "c written")),
                 synced: Some(note(&journal, "c synced")),

@@ -20,7 +20,7 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,
     thread::{self, JoinHandle},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use parking_lot::MutexGuard;
@@ -33,6 +33,9 @@ use crate::{
 
 /// The pause between two maintenance passes.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The least time from one sync to the next, if no client waits for it.
+const DEFERRED_SYNC_INTERVAL: Duration = Duration::from_millis(5);
 
 /// What waits, and who is at work.
 #[derive(Default)]
@@ -47,6 +50,8 @@ pub(crate) struct WorkState {
     pub(crate) fatal_told: bool,
     writing: bool,
     syncing: bool,
+    /// When a deferred sync may start.
+    next_sync: Option<Instant>,
     /// A thread was woken, and has not looked yet.
     woken: bool,
 }
@@ -55,7 +60,8 @@ pub(crate) struct WorkState {
 enum Task {
     Write(Group),
     Sync(WrittenGroup),
-    Wait,
+    /// For work, or until a deferred sync is due.
+    Wait(Option<Instant>),
     End,
 }
 
@@ -77,8 +83,14 @@ impl WorkState {
         self.fatal.get_or_insert_with(|| error.clone());
     }
 
-    fn next(&mut self) -> Task {
-        if self.fatal.is_none() && !self.syncing && !self.written.is_empty() {
+    fn next(&mut self, now: Instant) -> Task {
+        let may_sync = self.fatal.is_none() && !self.syncing && !self.written.is_empty();
+        let is_urgent = self.queue.is_closed() || self.written.iter().any(|group| group.is_urgent);
+        let deferred_until = self
+            .next_sync
+            .filter(|at| may_sync && !is_urgent && now < *at);
+        if may_sync && deferred_until.is_none() {
+            self.next_sync = Some(now + DEFERRED_SYNC_INTERVAL);
             let mut groups = self.written.drain(..);
             if let Some(mut first) = groups.next() {
                 groups.for_each(|later| first.join(later));
@@ -98,7 +110,7 @@ impl WorkState {
         if idle && self.queue.is_closed() && self.queue.is_empty() {
             Task::End
         } else {
-            Task::Wait
+            Task::Wait(deferred_until)
         }
     }
 }
@@ -173,7 +185,7 @@ fn guarded(shared: &Shared, engine: &dyn Engine, on_fatal: &OnFatal) {
 fn run(shared: &Shared, engine: &dyn Engine, on_fatal: &OnFatal) {
     let mut work_state = shared.work_state.lock();
     loop {
-        match work_state.next() {
+        match work_state.next(Instant::now()) {
             Task::Write(group) => {
                 let result = MutexGuard::unlocked(&mut work_state, || shared.write(group, engine));
                 work_state.writing = false;
@@ -210,8 +222,11 @@ fn run(shared: &Shared, engine: &dyn Engine, on_fatal: &OnFatal) {
                     MutexGuard::unlocked(&mut work_state, || shared.fail(&error, on_fatal));
                 }
             }
-            Task::Wait => {
-                shared.waiting.wait(&mut work_state);
+            Task::Wait(until) => {
+                match until {
+                    Some(until) => _ = shared.waiting.wait_until(&mut work_state, until),
+                    None => shared.waiting.wait(&mut work_state),
+                }
                 work_state.woken = false;
             }
             Task::End => {
@@ -235,13 +250,53 @@ mod tests {
         assert!(work_state.queue.push(submission).is_ok());
     }
 
+    #[test]
+    fn a_deferred_sync_waits_for_its_interval_unless_a_client_or_a_shutdown_needs_it() {
+        let now = Instant::now();
+        let due = now + DEFERRED_SYNC_INTERVAL;
+        let write = |state: &mut WorkState, defers_sync| {
+            let submission = Submission::new(WriteBatch::new(), Durability::Synced, Box::new(drop));
+            assert!(
+                state
+                    .queue
+                    .push(Submission {
+                        defers_sync,
+                        ..submission
+                    })
+                    .is_ok()
+            );
+            let group = state.queue.take_group(1).unwrap();
+            state
+                .written
+                .push(group.write(&MemoryEngine::new()).unwrap());
+        };
+        let deferring = || {
+            let mut state = WorkState::default();
+            write(&mut state, true);
+            assert!(
+                matches!(state.next(now), Task::Sync(_)),
+                "the first one starts at once"
+            );
+            state.syncing = false;
+            write(&mut state, true);
+            assert!(matches!(state.next(now), Task::Wait(Some(until)) if until == due));
+            state
+        };
+        assert!(matches!(deferring().next(due), Task::Sync(_)));
+        let (mut urgent, mut closed) = (deferring(), deferring());
+        write(&mut urgent, false);
+        closed.queue.close();
+        assert!(matches!(urgent.next(now), Task::Sync(_)) && urgent.written.is_empty());
+        assert!(matches!(closed.next(now), Task::Sync(_)));
+    }
+
     /// The next sync would pass, and prove nothing of what the failed one was for.
     #[test]
     fn nothing_is_begun_once_the_disk_is_lost_whoever_looks_first() {
         let engine = MemoryEngine::new();
         let mut work_state = WorkState::default();
         submit(&mut work_state, Durability::Synced);
-        let Task::Write(group) = work_state.next() else {
+        let Task::Write(group) = work_state.next(Instant::now()) else {
             panic!("there is something to write");
         };
         work_state
@@ -251,7 +306,7 @@ mod tests {
         submit(&mut work_state, Durability::Written);
 
         work_state.lose(&StorageError::Closed);
-        assert!(matches!(work_state.next(), Task::Wait));
+        assert!(matches!(work_state.next(Instant::now()), Task::Wait(None)));
         assert!(!work_state.wakes());
     }
 }

@@ -234,16 +234,6 @@ impl Committer {
         self.submit_submission(Submission::new(batch, durability, done));
     }
 
-    /// As [`Committer::submit`], with a callback at each stage: for a log whose entries have
-    /// to be readable at once and whose acknowledgement has to wait for the disk.
-    pub fn submit_staged(&self, batch: WriteBatch, written: Done, synced: Done) {
-        self.submit_submission(Submission {
-            batch,
-            written: Some(written),
-            synced: Some(synced),
-        });
-    }
-
     /// [`Committer::submit`] and wait for the outcome. Submitted when this returns. Needs no runtime. Dropping the
     /// future does not take the batch back.
     ///
@@ -315,7 +305,8 @@ impl Committer {
         }
     }
 
-    fn submit_submission(&self, submission: Submission) {
+    /// The general form of [`Committer::submit`].
+    pub fn submit_submission(&self, submission: Submission) {
         let shared = &self.handle.shared;
         let bytes = submission.batch.size_bytes();
         let mut work_state = shared.work_state.lock();

@@ -202,7 +202,11 @@ fn written_is_called_back_while_the_sync_is_under_way() {
     let committer = Committer::start(Arc::clone(&engine) as _, Fatal::default().hook());
     let (to, from) = mpsc::sync_channel(OUTCOMES);
 
-    committer.submit_staged(put("log"), report(&to, "written"), report(&to, "synced"));
+    committer.submit_submission(staged(
+        put("log"),
+        report(&to, "written"),
+        report(&to, "synced"),
+    ));
     assert_eq!(next_ok(&from), "written");
     assert!(engine.get(Family::Data, b"log").expect("memory").is_some());
     engine.wait_for_sync(1);
@@ -321,7 +325,11 @@ fn a_failed_sync_is_final() {
     let committer = Committer::start(Arc::clone(&engine) as _, fatal.hook());
     let (to, from) = mpsc::sync_channel(OUTCOMES);
 
-    committer.submit_staged(put("a"), report(&to, "a written"), report(&to, "a synced"));
+    committer.submit_submission(staged(
+        put("a"),
+        report(&to, "a written"),
+        report(&to, "a synced"),
+    ));
     assert_eq!(next_ok(&from), "a written");
     engine.wait_for_sync(1);
     committer.submit(put("b"), Durability::Synced, report(&to, "b"));
@@ -539,7 +547,11 @@ fn a_driver_can_be_run_by_hand() {
     let (to, from) = mpsc::sync_channel(OUTCOMES);
     assert!(driver.try_group().is_none());
 
-    committer.submit_staged(put("a"), report(&to, "written"), report(&to, "synced"));
+    committer.submit_submission(staged(
+        put("a"),
+        report(&to, "written"),
+        report(&to, "synced"),
+    ));
     let group = block_on(driver.next_group()).expect("one waits");
     assert!(from.try_recv().is_err());
     let written = driver.write(group).expect("no fault ordered");
@@ -601,4 +613,39 @@ fn a_driver_that_failed_does_nothing_more() {
     assert_eq!(fatal.calls(), 1);
     assert_eq!((engine.stats().writes, engine.stats().syncs), (2, 1));
     assert_eq!(committer.queued_bytes(), 0);
+}
+
+fn staged(
+    batch: WriteBatch,
+    written: rdb_storage::Done,
+    synced: rdb_storage::Done,
+) -> rdb_storage::Submission {
+    rdb_storage::Submission {
+        batch,
+        written: Some(written),
+        synced: Some(synced),
+        defers_sync: false,
+    }
+}
+
+#[test]
+fn a_deferred_sync_happens_without_further_writes() {
+    let engine = Arc::new(MemoryEngine::new());
+    let committer = Committer::start(engine.clone(), Box::new(|_| {}));
+    for key in ["a", "b", "c"] {
+        let (synced, was_synced) = std::sync::mpsc::sync_channel(1);
+        let synced = Box::new(move |result| synced.send(result).unwrap());
+        committer.submit_submission(rdb_storage::Submission {
+            defers_sync: true,
+            ..staged(put(key), Box::new(drop), synced)
+        });
+        was_synced.recv().unwrap().unwrap();
+        assert!(
+            engine
+                .durable()
+                .get(Family::Data, key.as_bytes())
+                .unwrap()
+                .is_some()
+        );
+    }
 }

@@ -32,7 +32,7 @@ impl Default for RocksOptions {
 }
 
 /// Larger write buffers would lengthen the replay after a crash.
-const MAX_WRITE_BUFFER_BYTES: usize = 32 << 20;
+const MAX_WRITE_BUFFER_BYTES: usize = 128 << 20;
 
 impl RocksOptions {
     /// Divides `memory_bytes` among the write buffers and the two caches.

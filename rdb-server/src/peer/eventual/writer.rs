@@ -24,7 +24,7 @@ use rdb_region::eventual::state::load_ids;
 use rdb_region::eventual::{EventualApplier, EventualState};
 use rdb_region::request_ids::IdTable;
 use rdb_runtime::error::{Error, Outcome};
-use rdb_storage::{Durability, StorageError, WriteBatch};
+use rdb_storage::{Durability, StorageError, Submission, WriteBatch};
 use rdb_types::{Epoch, NamespaceId, Timestamp};
 use round::Round;
 use std::collections::{BTreeMap, BTreeSet};
@@ -311,10 +311,11 @@ async fn do_batch(
     let history = shared.core.cell.history();
     let hold = history.hold(states.keys().copied().filter(is_sync).collect());
     let until_synced = hold.clone();
-    shared.core.committer.submit_staged(
-        folded.batch,
-        Box::new(move |result| drop(written.send(result))),
-        Box::new(move |result| {
+    shared.core.committer.submit_submission(Submission {
+        batch: folded.batch,
+        defers_sync: answers.iter().all(|answer| answer.is_early(shared)),
+        written: Some(Box::new(move |result| drop(written.send(result)))),
+        synced: Some(Box::new(move |result| {
             if result.is_ok() {
                 let mut known = committed.durable.write();
                 let me = committed.core.me;
@@ -334,8 +335,8 @@ async fn do_batch(
                 }
             }
             waiting.synced(&committed, result);
-        }),
-    );
+        })),
+    });
     match was_written.await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => {
