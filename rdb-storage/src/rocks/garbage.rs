@@ -18,6 +18,8 @@ const MIN_GARBAGE_BYTES: u64 = 256 << 10;
 const GARBAGE_DIVISOR: u64 = 5;
 /// A family that receives this much between two passes is left to RocksDB's own compactions.
 const BUSY_BYTES: u64 = 1 << 20;
+/// A busy family stays so for this many more passes, so that a short pause in the load starts no compaction.
+const COOL_DOWN_PASSES: u32 = 4;
 /// The least that a deleted row and its tombstone are assumed to occupy.
 const MIN_ROW_BYTES: u64 = 64;
 /// Skipping a tombstone takes about as long as compacting this many bytes.
@@ -49,6 +51,8 @@ impl Table {
 pub(super) struct Garbage {
     /// Written since the previous pass.
     recent_bytes: u64,
+    /// The passes for which the family still counts as busy.
+    busy_passes: u32,
     /// Written since the last flush by maintenance. An upper bound of the memtable's contents.
     unflushed_bytes: u64,
     /// Garbage of known size.
@@ -135,8 +139,11 @@ impl Garbage {
     /// Starts a pass. Returns the deleted ranges to measure and [`Garbage::add`], or `None` if the
     /// family is busy.
     pub(super) fn begin_pass(&mut self) -> Option<Vec<(Bytes, Bytes)>> {
-        let is_quiet = std::mem::take(&mut self.recent_bytes) < BUSY_BYTES;
-        is_quiet.then(|| {
+        self.busy_passes = match std::mem::take(&mut self.recent_bytes) {
+            BUSY_BYTES.. => COOL_DOWN_PASSES + 1,
+            _ => self.busy_passes.saturating_sub(1),
+        };
+        (self.busy_passes == 0).then(|| {
             let ranges = std::mem::take(&mut self.ranges).into_iter();
             ranges.map(|(end, start)| (start, end)).collect()
         })
