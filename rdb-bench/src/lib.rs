@@ -6,6 +6,7 @@
 //! | [`eventual`], [`failover`], [`switching`] | eventual writes and their delay, failover time, mode switch pauses |
 //! | [`churn`] | disk use, idle CPU and read latency after data is removed |
 //! | [`backup`] | the cost of a backup and a restore |
+//! | [`memory`] | peak memory under a budget, and the time to restart |
 //! | `flaredb`, [`etcd`], `valkey` | the servers and their clients |
 //! | `target`, `resp` | load from `rdb-load`, and from `valkey-benchmark` |
 //! | `record`, `host` | samples, with the CPU time and disk writes of the servers |
@@ -23,6 +24,7 @@ pub mod eventual;
 pub mod failover;
 mod flaredb;
 mod host;
+pub mod memory;
 mod plot;
 mod record;
 mod report;

@@ -6,7 +6,7 @@
 )]
 
 use clap::Parser;
-use rdb_bench::{backup, churn, eventual, failover, suite, switching};
+use rdb_bench::{backup, churn, eventual, failover, memory, suite, switching};
 use rdb_testkit::Error;
 use rdb_testkit::process::run_until_signal;
 use std::process::ExitCode;
@@ -41,6 +41,8 @@ enum Command {
     /// Both use their default timers. The killed server restarts and catches up before the next kill.
     /// Exits with 1 if a FlareDB write fails or an acknowledged one is lost.
     Failover(failover::Args),
+    /// Measure the peak memory of one store under a budget, and its restart after kill -9
+    Memory(memory::Args),
     /// Measure write pauses while a namespace switches to strong and back under load
     ///
     /// FlareDB only. Exits with 1 if a write fails or an acknowledged write is lost.
@@ -69,6 +71,7 @@ async fn bench(args: &Args) -> Result<(), Error> {
         Some(Command::Backup(args)) => backup::measure(args, print).await,
         Some(Command::Churn(plan)) => churn::measure(plan, print).await,
         Some(Command::Failover(args)) => failover::measure(args).await,
+        Some(Command::Memory(args)) => memory::measure(args, print).await,
         Some(Command::Switch(args)) => switching::measure(args, print).await,
         Some(Command::Eventual(args)) => eventual::measure(args).await,
     }

@@ -205,3 +205,25 @@ fn a_wrong_command_line_ends_with_2() {
         assert_eq!(bench(args).status.code(), Some(2), "{args:?}");
     }
 }
+
+#[test]
+fn the_memory_run_restarts_its_store_and_passes_on_the_budget() {
+    let server = rdb_server();
+    let run = |memory| {
+        bench(&[
+            "memory",
+            "--keys=300",
+            "--seconds=1",
+            memory,
+            "--rdb-server",
+            server.to_str().unwrap(),
+        ])
+    };
+    let out = String::from_utf8(run("--memory=32MiB").stdout).unwrap();
+    assert!(
+        out.starts_with("300 keys in 32MiB: ") && out.contains("after kill -9"),
+        "{out}"
+    );
+    let error = String::from_utf8(run("--memory=1MiB").stderr).unwrap();
+    assert!(error.contains("--memory"), "{error}");
+}

@@ -24,8 +24,9 @@ use rdb_raft::{
     EntryPayload, EntryResponder, LogId, Outcome, Snapshot, SnapshotMeta, SnapshotSpool,
     StateMachine, StoredMembership,
 };
+use rdb_runtime::prefetch::{self, prefetch};
 use rdb_storage::{Committer, Durability, Engine, StorageError, WriteBatch};
-use rdb_types::{Mode, NamespaceId, RegionId, StoreId};
+use rdb_types::{GlobalKey, Mode, NamespaceId, RegionId, StoreId};
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
@@ -252,6 +253,18 @@ impl Decoded {
         dropped || self.switch_step().is_some()
     }
 
+    /// The keys that its single-key writes read. A restore mostly reads none.
+    fn keys(&self) -> impl Iterator<Item = GlobalKey> {
+        let ops = match self {
+            Decoded::Command(raft::Command {
+                kind: Some(command::Kind::Writes(writes)),
+            }) => &writes.ops[..],
+            _ => &[],
+        };
+        let ops = ops.iter().filter(|op| op.restore_id == 0);
+        ops.map(|op| GlobalKey::new(NamespaceId(op.namespace_id), &op.key))
+    }
+
     fn switch_step(&self) -> Option<&SwitchStep> {
         match self {
             Decoded::Command(raft::Command {
@@ -306,6 +319,8 @@ impl StateMachine for RegionMachine {
                 }
                 continue;
             }
+            let loaded = prefetch(&self.engine, &mut first.1.keys());
+            loaded.await;
             // A change of mode takes the namespace from one owner to the other.
             let cell = self.cell.clone();
             let mut owner = None;
@@ -343,6 +358,9 @@ impl StateMachine for RegionMachine {
                         let decoded = decode(&item.0.payload)?;
                         match &decoded {
                             Decoded::Command(command) if Applier::starts_batch(command) => {
+                                held = Some((item, decoded))
+                            }
+                            _ if prefetch::is_needed(self.engine.as_ref(), decoded.keys()) => {
                                 held = Some((item, decoded))
                             }
                             _ => next = Some((item, decoded)),

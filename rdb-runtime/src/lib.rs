@@ -3,6 +3,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | [`tasks`] | per-store task registry, seeded RNG and blocking pool |
+//! | [`prefetch`] | loads uncached records on that pool |
 //! | [`watch`] | a watch channel with a deterministic wake-up order |
 //! | [`clock`] | wall time, HLC timestamps and skew detection |
 //! | [`disk_space`] | which writes to reject when disk space is low |
@@ -14,6 +15,7 @@ pub mod clock;
 pub mod disk_space;
 pub mod error;
 pub mod host;
+pub mod prefetch;
 pub mod store_keys;
 pub mod tasks;
 pub mod watch;

@@ -98,6 +98,7 @@ const ALL_KEYS: &[&str] = &[
     "namespaces.logs.max_lag",
     "namespaces.logs.ttl",
     "namespaces.logs.conflict_log",
+    "storage.memory",
     "storage.reserve",
     "storage.scrub_interval",
     "storage.scrub_rate",
@@ -228,6 +229,7 @@ mode = "strong"
 [namespaces.plain]
 
 [storage]
+memory = "2GiB"
 reserve = "1GiB"
 scrub_interval = "7d"
 scrub_rate = "1MiB"
@@ -330,6 +332,7 @@ fn every_key_can_be_set_in_a_file() {
         Mode::Eventual,
         "the default mode of this file"
     );
+    assert_eq!(config.storage.memory, ByteSize::from_mib(2048));
     assert_eq!(config.storage.reserve, ByteSize::from_mib(1024));
     assert_eq!(config.limits.max_key, ByteSize::from_kib(1));
     assert_eq!(config.limits.max_value, ByteSize::from_kib(64));

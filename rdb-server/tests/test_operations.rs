@@ -19,6 +19,8 @@ mod leaving;
 mod log_level;
 #[path = "test_operations/log_reader.rs"]
 mod log_reader;
+#[path = "test_operations/memory.rs"]
+mod memory;
 #[path = "test_operations/scrape.rs"]
 mod scrape;
 #[path = "test_operations/service_manager.rs"]

@@ -108,6 +108,17 @@ pub trait Engine: View + 'static {
     /// The state of this moment, frozen. It keeps the engine open as long as it lives.
     fn snapshot(&self) -> Arc<dyn View>;
 
+    /// Those of `keys` in [`Family::Data`] whose read would have to wait for a file. It is a hint, and may leave some out.
+    fn uncached(&self, keys: &mut dyn Iterator<Item = Bytes>) -> Vec<Bytes> {
+        let _ = keys;
+        Vec::new()
+    }
+
+    /// Reads `keys` of [`Family::Data`] into the caches. Blocks. An error is left for the read that follows to report.
+    fn load(&self, keys: &[Bytes]) {
+        let _ = keys;
+    }
+
     /// Evicts the cached records, and the cached blocks that are not in use. Checksums are verified only when a block is read
     /// from its file, so a cached block hides corruption even from [`View::scan_uncached`].
     fn clear_cache(&self) {}

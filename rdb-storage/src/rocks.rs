@@ -55,6 +55,9 @@ use crate::{
     Engine, EngineStats, Family, KeyRange, Op, Space, StorageError, View, WriteBatch, engine::Scan,
 };
 
+/// One [`Engine::load`] stops after this much, which fits in the smallest cache.
+const MAX_LOAD_BYTES: usize = 4 << 20;
+
 /// RocksDB behind the [`Engine`] contract.
 pub struct RocksEngine {
     database: Arc<Database>,
@@ -79,6 +82,8 @@ struct Database {
     written_bytes: AtomicU64,
     skipped_tombstones: AtomicU64,
     blocking_reads: AtomicU64,
+    /// Counts down from each cache miss.
+    miss_memory: AtomicU64,
     maintenance: Maintenance,
 }
 
@@ -139,6 +144,7 @@ impl RocksEngine {
             written_bytes: AtomicU64::new(0),
             skipped_tombstones: AtomicU64::new(0),
             blocking_reads: AtomicU64::new(0),
+            miss_memory: AtomicU64::new(0),
             maintenance: Maintenance::default(),
         };
         database.inherit_garbage()?;
@@ -317,6 +323,38 @@ impl Engine for RocksEngine {
 
     fn snapshot(&self) -> Arc<dyn View> {
         Arc::new(RocksSnapshot::new(Arc::clone(&self.database)))
+    }
+
+    fn uncached(&self, keys: &mut dyn Iterator<Item = Bytes>) -> Vec<Bytes> {
+        // Looking first means a second lookup for each key, which pays only while there are misses.
+        let (database, reads) = (&self.database, &self.reads);
+        if !database.has_missed_lately() {
+            return Vec::new();
+        }
+        let is_missing = |key: &Bytes| {
+            let found = self
+                .records
+                .get_or_read(key, || database.get_with(Family::Data, key, &reads.cached));
+            found.is_err()
+        };
+        keys.filter(is_missing).collect()
+    }
+
+    fn load(&self, keys: &[Bytes]) {
+        self.database.note_miss();
+        let mut bytes = 0;
+        for key in keys {
+            let read = || self.database.get_with(Family::Data, key, &self.reads.full);
+            bytes += self
+                .records
+                .get_or_read(key, read)
+                .ok()
+                .flatten()
+                .map_or(0, |value| value.len());
+            if bytes > MAX_LOAD_BYTES {
+                return;
+            }
+        }
     }
 
     fn clear_cache(&self) {

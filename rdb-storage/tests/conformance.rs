@@ -212,6 +212,7 @@ fn view_scan(view: &dyn View, range: &KeyRange, reverse: bool) -> Vec<(Vec<u8>, 
 
 fn play<S: Subject + Flush>(subject: &mut S, steps: &[Step]) {
     let mut model = Model::new();
+    let mut written = Vec::new();
     let mut frozen: Vec<(Model, Arc<dyn View>)> = Vec::new();
     for step in steps {
         let engine = subject.engine();
@@ -222,6 +223,7 @@ fn play<S: Subject + Flush>(subject: &mut S, steps: &[Step]) {
                     match change.clone() {
                         Change::Put(key, value) => {
                             batch.put(Family::Data, key.clone(), value.clone());
+                            written.push(key.clone());
                             model.insert(key, value);
                         }
                         Change::Delete(key) => {
@@ -235,6 +237,12 @@ fn play<S: Subject + Flush>(subject: &mut S, steps: &[Step]) {
                     }
                 }
                 engine.write(&batch).expect("writing does not fail");
+                for key in &written {
+                    let found = engine
+                        .get(Family::Data, key)
+                        .expect("reading does not fail");
+                    assert_eq!(found.as_deref(), model.get(key).map(Vec::as_slice));
+                }
             }
             Step::Sync => engine.sync().expect("syncing does not fail"),
             Step::Reopen => {
@@ -345,6 +353,8 @@ proptest! {
 
     #[test]
     fn rocks_matches_a_map(steps in proptest::collection::vec(step(), 1..60)) {
-        play(&mut Rocks::new(), &steps);
+        // Reads take another path on a runtime.
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
+        runtime.block_on(async { play(&mut Rocks::new(), &steps) });
     }
 }

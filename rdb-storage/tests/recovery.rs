@@ -9,6 +9,8 @@
 
 #[path = "recovery/maintenance.rs"]
 mod maintenance;
+#[path = "recovery/reads.rs"]
+mod reads;
 
 use std::{
     fs,

@@ -122,6 +122,7 @@ impl Node {
         config.store.addr = self.ports[0].addr();
         config.store.http_addr = self.ports[1].addr();
         config.store.data_dir.clone_from(&self.data_dir);
+        config.storage.memory = rdb_server::config::MIN_MEMORY;
         config.cluster.name = "demo".to_owned();
         match self.replaces.map(StoreId::get) {
             Some(dead) => {

@@ -346,6 +346,11 @@ impl StrongCore {
                         return;
                     }
                     queue.extend(taken.drain(..));
+                    if attempts.len() < IN_FLIGHT {
+                        // An entry costs as much as many writes. Let the requests that have already arrived join this one.
+                        tokio::task::yield_now().await;
+                        queue.extend(std::iter::from_fn(|| receiver.try_recv().ok()));
+                    }
                 }
                 () = tokio::time::sleep(RECHECK_INTERVAL), if !idle => {}
             }

@@ -263,7 +263,7 @@ mod tests {
         (0..5_000).for_each(|start| delete(&mut garbage, start, start + 1));
         let (key, value) = (&b"k"[..], &vec![0; 1 << 20][..]);
         garbage.wrote(&Op::Put { family, key, value });
-        assert_eq!(garbage.begin_pass(), None);
+        (0..=COOL_DOWN_PASSES).for_each(|_| assert_eq!(garbage.begin_pass(), None));
         let key = |number: u32| Bytes::copy_from_slice(&number.to_be_bytes());
         assert_eq!(garbage.begin_pass(), Some(vec![(key(0), key(5_000))]));
 

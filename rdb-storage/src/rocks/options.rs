@@ -31,8 +31,8 @@ impl Default for RocksOptions {
     }
 }
 
-/// Larger write buffers would lengthen the replay after a crash.
-const MAX_WRITE_BUFFER_BYTES: usize = 128 << 20;
+/// Larger write buffers make puts no faster, and lengthen the replay after a crash.
+const MAX_WRITE_BUFFER_BYTES: usize = 64 << 20;
 
 impl RocksOptions {
     /// Divides `memory_bytes` among the write buffers and the two caches.
@@ -213,6 +213,18 @@ impl Settings {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_parts_grow_with_the_budget_and_stay_within_it() {
+        for (mib, limit_mib, buffer_mib) in
+            [(32, 99, 8), (256, 99, 64), (256, 32, 32), (8192, 999, 64)]
+        {
+            let options = RocksOptions::within(mib << 20, limit_mib << 20);
+            assert_eq!(options.write_buffer_bytes, buffer_mib << 20);
+            let caches = options.block_cache_bytes + options.record_cache_bytes;
+            assert_eq!(caches + options.write_buffer_bytes * 3 / 2, mib << 20);
+        }
+    }
 
     #[test]
     fn each_part_of_the_cache_has_room_for_filters_of_several_files() {

@@ -3,6 +3,9 @@
 //! On an async runtime, a read first tries the memtables and the block cache alone. If it needs a file, the thread hands its
 //! other tasks to another thread and only then reads. A hit thus costs no thread switch, and callers need not know which it is.
 //!
+//! Frequent handoffs start many threads, each with a heap of its own. Gets and writes therefore load their records beforehand,
+//! with [`Engine::uncached`](crate::Engine::uncached) and [`Engine::load`](crate::Engine::load).
+//!
 //! # Invariants
 //!
 //! - No read waits for a file while it is a worker of a multi-threaded runtime.
@@ -15,10 +18,13 @@ use std::sync::{Arc, atomic::Ordering};
 use bytes::Bytes;
 use rocksdb::{DBRawIterator, ErrorKind, PerfContext, PerfMetric, ReadOptions, ReadTier, Snapshot};
 use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::task::block_in_place;
 
 use super::Database;
 use crate::{Family, KeyRange, StorageError, View, engine::Scan};
 
+/// For how many calls [`Database::has_missed_lately`] remembers a cache miss.
+const MISS_MEMORY: u64 = 256;
 /// After a cache miss, a scan reads ahead by as many rows as it has returned, within these bounds.
 const READ_AHEAD_ROWS: (usize, usize) = (1, 1024);
 const READ_AHEAD_BYTES: usize = 256 << 10;
@@ -41,14 +47,11 @@ fn is_on_runtime() -> bool {
         .is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread)
 }
 
-fn is_cache_miss(error: &rocksdb::Error) -> bool {
-    error.kind() == ErrorKind::Incomplete
-}
-
 /// Options for point reads of the latest state or of a snapshot.
 pub(super) struct PointReads {
-    cached: ReadOptions,
-    full: ReadOptions,
+    /// A cache miss is an error.
+    pub(super) cached: ReadOptions,
+    pub(super) full: ReadOptions,
 }
 
 impl PointReads {
@@ -64,10 +67,16 @@ impl PointReads {
 }
 
 impl Database {
-    /// Runs `read`, which may wait for files, without holding up the runtime.
-    fn blocking<T>(&self, read: impl FnOnce() -> T) -> T {
+    pub(super) fn note_miss(&self) {
         self.blocking_reads.fetch_add(1, Ordering::Relaxed);
-        tokio::task::block_in_place(read)
+        self.miss_memory.store(MISS_MEMORY, Ordering::Relaxed);
+    }
+
+    pub(super) fn has_missed_lately(&self) -> bool {
+        let count_down = |calls: u64| calls.checked_sub(1);
+        self.miss_memory
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, count_down)
+            .is_ok()
     }
 
     /// There is no multi-get, because RocksDB's reports a cache miss as an empty value.
@@ -77,14 +86,27 @@ impl Database {
         key: &[u8],
         options: &PointReads,
     ) -> Result<Option<Bytes>, StorageError> {
-        let handle = self.handle(family)?;
-        let get = |options| self.db.get_pinned_cf_opt(handle, key, options);
-        let found = match is_on_runtime().then(|| get(&options.cached)) {
-            None => get(&options.full),
-            Some(Err(error)) if is_cache_miss(&error) => self.blocking(|| get(&options.full)),
-            Some(found) => found,
-        };
-        match found {
+        let read = || self.get_with(family, key, &options.full);
+        if !is_on_runtime() {
+            return read();
+        }
+        // Any other error than a miss recurs.
+        self.get_with(family, key, &options.cached).or_else(|_| {
+            self.note_miss();
+            block_in_place(read)
+        })
+    }
+
+    pub(super) fn get_with(
+        &self,
+        family: Family,
+        key: &[u8],
+        options: &ReadOptions,
+    ) -> Result<Option<Bytes>, StorageError> {
+        match self
+            .db
+            .get_pinned_cf_opt(self.handle(family)?, key, options)
+        {
             Ok(found) => Ok(found.map(|value| Bytes::copy_from_slice(&value))),
             Err(error) => Err(self.error("reading a key", &error)),
         }
@@ -203,7 +225,9 @@ impl<'a> RocksScan<'a> {
         if row.is_none() {
             // An iterator also becomes invalid by an error, which must not pass for the end.
             match self.iterator.take().map(|iterator| iterator.status()) {
-                Some(Err(error)) if self.phase == Phase::Cached && is_cache_miss(&error) => {
+                Some(Err(error))
+                    if self.phase == Phase::Cached && error.kind() == ErrorKind::Incomplete =>
+                {
                     self.phase = Phase::Blocking;
                     return Ok(None);
                 }
@@ -262,7 +286,8 @@ impl Iterator for RocksScan<'_> {
             return Some(row);
         }
         if self.phase == Phase::Blocking && self.ahead.is_empty() {
-            self.database.blocking(|| self.read_ahead());
+            self.database.blocking_reads.fetch_add(1, Ordering::Relaxed);
+            block_in_place(|| self.read_ahead());
         }
         self.ahead.pop_front()
     }

@@ -35,9 +35,9 @@ fn delete(engine: &RocksEngine, family: Family, numbers: Range<u32>) {
     });
 }
 
-/// Two passes, because the first one can find the database busy. Returns the bytes on disk.
+/// Enough passes for a busy database to count as quiet. Returns the bytes on disk.
 fn maintain(engine: &RocksEngine) -> u64 {
-    for _ in 0..2 {
+    for _ in 0..6 {
         engine.maintain(&|| false).expect("there is disk space");
     }
     engine.stats().disk_bytes

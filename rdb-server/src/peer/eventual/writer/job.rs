@@ -6,13 +6,14 @@
 use super::super::{Shared, leaving};
 use crate::peer::admission::AdmissionPermit;
 use bytes::Bytes;
+use prost::Message;
 use rdb_proto::convert::vector_to_wire;
 use rdb_proto::raft::{
-    ConflictRow, NamespaceVector, OriginRun, PushOriginsReply, StoredRecord, WriteOp, WriteResult,
-    read_request_ids_reply,
+    ConflictRow, NamespaceVector, OriginEntry, OriginRun, PushOriginsReply, StoredRecord, WriteOp,
+    WriteResult, read_request_ids_reply,
 };
 use rdb_runtime::error::Error;
-use rdb_types::{Epoch, NamespaceId, StoreId, Timestamp, VersionVector};
+use rdb_types::{Epoch, GlobalKey, NamespaceId, StoreId, Timestamp, VersionVector};
 use std::collections::BTreeSet;
 use tokio::sync::oneshot;
 
@@ -113,6 +114,29 @@ pub(in crate::peer::eventual) enum SealWork {
 }
 
 impl Job {
+    /// The keys whose records it reads in bulk.
+    pub(super) fn keys(&self) -> impl Iterator<Item = GlobalKey> {
+        let (ops, runs, records, synced): (&[_], &[_], &[_], _) = match self {
+            Job::Writes { ops, .. } => (ops, &[], &[], 0),
+            Job::Push { runs, .. } => (&[], runs, &[], 0),
+            Job::SyncedRange {
+                namespace,
+                piece: Piece::Records { records, .. },
+                ..
+            } => (&[], &[], records, namespace.0),
+            _ => (&[], &[], &[], 0),
+        };
+        let key = |namespace, key: &[u8]| GlobalKey::new(NamespaceId(namespace), key);
+        let pushed = runs.iter().flat_map(move |run| {
+            let entries = run.entries.iter().cloned().flat_map(OriginEntry::decode);
+            entries.map(move |entry| key(run.namespace_id, &entry.key))
+        });
+        let written = ops.iter().map(move |op| key(op.namespace_id, &op.key));
+        written
+            .chain(pushed)
+            .chain(records.iter().map(move |record| key(synced, &record.key)))
+    }
+
     /// What it weighs in a batch.
     pub(super) fn bytes(&self) -> usize {
         match self {

@@ -1,0 +1,203 @@
+//! The caches never change what a read returns, and a miss does not hold up the runtime.
+
+use std::{
+    sync::Arc,
+    thread,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use rdb_storage::{Engine, Family, KeyRange, RocksEngine, RocksOptions, View, WriteBatch};
+use tempfile::TempDir;
+
+use super::open;
+
+const ROWS: u32 = 3000;
+
+fn key(number: u32) -> Bytes {
+    Bytes::copy_from_slice(&number.to_be_bytes())
+}
+
+fn put(engine: &RocksEngine, family: Family, keys: impl IntoIterator<Item = Bytes>, value: &[u8]) {
+    let mut batch = WriteBatch::new();
+    keys.into_iter()
+        .for_each(|key| batch.put(family, key, value));
+    engine.write(&batch).expect("writing does not fail");
+}
+
+/// Rows in three files, with nothing cached.
+fn cold() -> (Arc<RocksEngine>, TempDir) {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let engine = open(directory.path()).expect("a new database");
+    for first in 0..3 {
+        put(
+            &engine,
+            Family::Data,
+            (first..ROWS).step_by(3).map(key),
+            &[7; 100],
+        );
+        engine.flush().expect("there is disk space");
+    }
+    engine.clear_cache();
+    (Arc::new(engine), directory)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn other_tasks_run_during_reads_that_miss_the_cache() {
+    let reads: [fn(&RocksEngine) -> bool; 4] = [
+        |engine| engine.get(Family::Data, &key(5)).unwrap().is_some(),
+        |engine| {
+            engine
+                .snapshot()
+                .get(Family::Data, &key(5))
+                .unwrap()
+                .is_some()
+        },
+        |engine| {
+            engine
+                .scan(Family::Data, &KeyRange::all(), false)
+                .next()
+                .unwrap()
+                .is_ok()
+        },
+        |engine| {
+            engine
+                .snapshot()
+                .scan(Family::Data, &KeyRange::all(), true)
+                .next()
+                .unwrap()
+                .is_ok()
+        },
+    ];
+    for read in reads {
+        let (engine, _directory) = cold();
+        // This task never yields, so the other one runs only if a read gives up the only worker.
+        let reader = tokio::spawn(async move {
+            let (other, began) = (tokio::spawn(async {}), Instant::now());
+            while !other.is_finished() {
+                assert!(
+                    began.elapsed() < Duration::from_secs(30),
+                    "the runtime is blocked"
+                );
+                engine.clear_cache();
+                assert!(read(&engine));
+            }
+        });
+        reader.await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn only_a_miss_leaves_the_runtime() {
+    let (engine, _directory) = cold();
+    let get = |number| {
+        let before = engine.stats().blocking_reads;
+        let found = engine.get(Family::Data, &key(number)).unwrap();
+        (
+            found.map(|value| value.len()),
+            engine.stats().blocking_reads - before,
+        )
+    };
+    assert_eq!(
+        [get(30), get(30), get(ROWS)],
+        [(Some(100), 1), (Some(100), 0), (None, 0)]
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_scan_keeps_its_place_and_its_moment_across_a_miss() {
+    for reverse in [false, true] {
+        let (engine, _directory) = cold();
+        let range = KeyRange::new(key(10), key(ROWS - 10));
+        let scan = || {
+            engine
+                .scan(Family::Data, &range, reverse)
+                .map(Result::unwrap)
+        };
+        assert_eq!(scan().take(500).count(), 500);
+        let (mut rows, misses) = (scan(), engine.stats().blocking_reads);
+        let mut found: Vec<_> = rows.by_ref().take(400).collect();
+        assert_eq!(engine.stats().blocking_reads, misses, "these were cached");
+        put(&engine, Family::Data, (0..ROWS).map(key), b"later");
+        found.extend(rows);
+        assert!(engine.stats().blocking_reads > misses);
+        if reverse {
+            found.reverse();
+        }
+        let expected = (10..ROWS - 10).map(|number| (key(number), Bytes::from(vec![7; 100])));
+        assert!(found.into_iter().eq(expected));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn after_a_miss_the_engine_names_what_to_load() {
+    let (engine, _directory) = cold();
+    let keys = [0, 1000, 2000, ROWS].map(key);
+    let uncached = || engine.uncached(&mut keys.iter().cloned());
+    assert!(uncached().is_empty(), "nothing has missed yet");
+    engine.get(Family::Data, &keys[0]).unwrap();
+    assert_eq!(uncached(), keys[1..3]);
+    engine.load(&keys[1..3]);
+    let misses = engine.stats().blocking_reads;
+    assert!(uncached().is_empty());
+    let found = keys.map(|key| engine.get(Family::Data, &key).unwrap().is_some());
+    assert_eq!(
+        (found, engine.stats().blocking_reads),
+        ([true, true, true, false], misses)
+    );
+}
+
+#[test]
+fn readers_see_each_batch_whole_and_in_order_while_rows_are_evicted() {
+    const KEYS: u32 = 64;
+    let directory = tempfile::tempdir().unwrap();
+    // It holds about half of the rows.
+    let options = RocksOptions {
+        record_cache_bytes: 5000,
+        ..RocksOptions::default()
+    };
+    let engine = RocksEngine::open(directory.path(), options).unwrap();
+    let write = |round: u32| put(&engine, Family::Data, (0..KEYS).map(key), &key(round));
+    write(0);
+    thread::scope(|scope| {
+        let writer = scope.spawn(|| (1..2000).for_each(write));
+        let mut seen = key(0);
+        for number in (0..KEYS)
+            .cycle()
+            .step_by(7)
+            .take_while(|_| !writer.is_finished())
+        {
+            let round = engine.get(Family::Data, &key(number)).unwrap().unwrap();
+            assert!(round >= seen, "{round:?} after {seen:?}");
+            seen = round;
+        }
+    });
+    assert!((1..=5000).contains(&engine.stats().record_cache_bytes));
+    assert!(
+        (0..KEYS).all(|number| engine.get(Family::Data, &key(number)).unwrap() == Some(key(1999)))
+    );
+}
+
+#[test]
+fn request_ids_from_before_a_restart_are_still_found() {
+    let id = |generation: u128, number| {
+        Bytes::from([&generation.to_be_bytes()[..], &key(number)].concat())
+    };
+    let directory = tempfile::tempdir().unwrap();
+    let engine = open(directory.path()).unwrap();
+    put(&engine, Family::RequestIds, [id(1, 1), id(2, 1)], b"");
+    engine.sync().unwrap();
+    drop(engine);
+
+    let engine = open(directory.path()).unwrap();
+    put(&engine, Family::RequestIds, [id(2, 2), id(3, 1)], b"");
+    let exists = |id: Bytes| engine.get(Family::RequestIds, &id).unwrap().is_some();
+    assert_eq!(
+        [id(1, 1), id(2, 1), id(2, 2), id(3, 1)].map(exists),
+        [true; 4]
+    );
+    assert_eq!(
+        [id(1, 2), id(2, 3), id(3, 2), id(4, 1)].map(exists),
+        [false; 4]
+    );
+}
