@@ -3,7 +3,7 @@
 use super::Bug;
 use bytes::Bytes;
 use prost::Message;
-use rdb_proto::raft::{RegionRow, Voters};
+use rdb_proto::raft::{Entry, LogId, RegionRow, Voters};
 use rdb_region::layout;
 use rdb_storage::{Engine, Family, KeyRange, MemoryEngine, View, WriteBatch};
 use rdb_types::StoreId;
@@ -30,6 +30,22 @@ pub(super) fn spoil(bug: Bug, store: StoreId, disk: &MemoryEngine, next: Option<
             }
             if let Some(last) = last {
                 batch.delete(Family::RaftLog, last);
+            }
+        }
+        Bug::ReplaySkipped => {
+            for (region, mut row, last) in unapplied_logs(disk) {
+                row.applied = Some(last);
+                batch.put(Family::Region, region, row.encode_to_vec());
+            }
+        }
+        Bug::LogPurgedEarly => {
+            for (region, _, last) in unapplied_logs(disk) {
+                batch.delete_range(Family::RaftLog, &region, [&region[..], &[0xff]].concat());
+                batch.put(
+                    Family::RaftState,
+                    [&region[..], b"purged"].concat(),
+                    last.encode_to_vec(),
+                );
             }
         }
         Bug::WipedDiskVotes => {
@@ -65,4 +81,21 @@ pub(super) fn spoil(bug: Bug, store: StoreId, disk: &MemoryEngine, next: Option<
     }
     // The simulated disk takes everything that it is given while it is not full.
     let _ = disk.write(&batch).and_then(|()| disk.sync());
+}
+
+/// The key, the row and the last log entry of each region whose log goes beyond what it has applied.
+fn unapplied_logs(disk: &MemoryEngine) -> impl Iterator<Item = (Bytes, RegionRow, LogId)> {
+    let rows = disk.scan(Family::Region, &KeyRange::all(), false).flatten();
+    rows.filter_map(|(key, value)| {
+        let (_, last) = disk
+            .scan(Family::RaftLog, &KeyRange::prefix(&key), true)
+            .next()?
+            .ok()?;
+        let (row, last) = (
+            RegionRow::decode(value).ok()?,
+            Entry::decode(last).ok()?.log_id?,
+        );
+        let is_region = key.len() == size_of::<u64>();
+        (is_region && row.applied?.index < last.index).then_some((key, row, last))
+    })
 }

@@ -37,6 +37,10 @@ pub enum Bug {
     TornBatch,
     /// Recovery mistakes the last synced entry for a torn tail and truncates it.
     TailCutAtRestart,
+    /// Recovery counts the whole log as applied instead of replaying it.
+    ReplaySkipped,
+    /// The log is purged before its entries are applied durably.
+    LogPurgedEarly,
     /// A snapshot comes without the table of request ids.
     RequestIdsNotInSnapshot,
     /// A snapshot lacks some records.
