@@ -66,6 +66,9 @@ fn run_process() -> ExitCode {
         }
     };
     loaded.warnings.extend(open_files::fit(&mut loaded.config));
+    loaded
+        .warnings
+        .extend(preflight::memory_warning(&loaded.config));
     let silent = loaded.config.namespaces.iter();
     let silent = silent.filter(|(_, namespace)| namespace.mode.is_none());
     let silent = silent.map(|(name, _)| {

@@ -196,8 +196,7 @@ impl Bench {
         if let Some(error) = &measured.error {
             let count = measured.errors;
             exit::note(&format!("{count} operations failed, for example: {error}"));
-        }
-        if measured.unsent > 0 {
+        } else if measured.unsent > 0 {
             exit::note(&format!(
                 "{} operations were due but not sent; lower --rate or raise --callers",
                 measured.unsent
@@ -222,6 +221,6 @@ async fn delete(client: &Client, name: &str) -> Result<(), ClientError> {
 
 fn note_leftover(name: &str, why: &str) {
     exit::note(&format!(
-        "the scratch namespace may remain: {why}\n  Delete it with: flaredb ns delete {name} --yes"
+        "the scratch namespace may remain: {why}\n  Delete it with the same connection options: flaredb ns delete {name} --yes"
     ));
 }

@@ -128,3 +128,28 @@ fn bad_input_is_rejected_before_connecting() {
         assert!(!ran.err.contains("may remain"), "{flags}: {}", ran.err);
     }
 }
+
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn under_nohup_a_hangup_is_ignored() {
+    let mut cluster = prepare(1, &[]);
+    cluster.start_all().await.unwrap();
+    let line = format!(
+        "--endpoints {} bench --keys 10 --rate 10 --duration 2s",
+        endpoints(&cluster)
+    );
+    let mut child = Command::new("nohup")
+        .arg(env!("CARGO_BIN_EXE_flaredb"))
+        .args(words(&line))
+        .stdout(std::process::Stdio::null())
+        .stderr(std::process::Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut notes = std::io::BufRead::lines(std::io::BufReader::new(child.stderr.take().unwrap()));
+    assert!(notes.any(|line| line.unwrap().contains("scratch namespace")));
+    Command::new("kill")
+        .args(["-HUP", &child.id().to_string()])
+        .status()
+        .unwrap();
+    assert_eq!(child.wait().unwrap().code(), Some(0));
+}

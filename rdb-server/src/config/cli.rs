@@ -131,8 +131,8 @@ pub struct Cli {
     #[arg(long, value_name = "WRITES", help_heading = "Raft")]
     pub max_batch: Option<String>,
 
-    /// Memory for caches and write buffers, at least 32MiB; 0 selects a quarter of the host's memory
-    /// or of the cgroup limit [default: 0]
+    /// Memory for caches and write buffers, 32MiB to 1024GiB; 0 selects a quarter of the host's memory
+    /// or of the cgroup limit [default: 0B]
     #[arg(long, value_name = "SIZE", help_heading = "Storage")]
     pub memory: Option<String>,
     /// Disk space reserved for deletes and compaction; with less free, new data is rejected. Capped

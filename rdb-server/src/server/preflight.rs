@@ -26,6 +26,17 @@ pub struct Findings {
     pub warnings: Vec<String>,
 }
 
+/// Says so if `storage.memory` is more than the process may use.
+pub fn memory_warning(config: &Config) -> Option<String> {
+    let (memory, limit) = (
+        config.storage.memory,
+        rdb_runtime::host::memory_limit_bytes()?,
+    );
+    (memory.as_bytes() > limit).then(|| {
+        format!("storage.memory is {memory}, but the host or cgroup has only {} MiB: the store may be killed once its caches fill", limit >> 20)
+    })
+}
+
 /// Checks the certificates, the data directory and the listen addresses.
 pub fn check(config: &Config) -> Findings {
     let mut findings = Findings::default();

@@ -396,7 +396,7 @@ async fn follower_away_past_compaction_catches_up_by_snapshot() {
     store.put("deleted later", "x").await.unwrap();
     cluster.kill(follower);
 
-    // One write an entry: several snapshots' worth of log, with all that a snapshot has to carry.
+    // Several snapshots' worth of log, with all that a snapshot has to carry.
     let with = |key: String, ttl_ms, id: String| kv::PutRequest {
         key: key.into(),
         value: vec![7; 200].into(),
@@ -422,7 +422,9 @@ async fn follower_away_past_compaction_catches_up_by_snapshot() {
             }
         }
     });
-    futures::future::join_all(writers).await;
+    // Two at a time, so that an entry holds at most two writes.
+    futures::StreamExt::for_each_concurrent(futures::stream::iter(writers), 2, |writer| writer)
+        .await;
     store
         .put_as(with("short".into(), 300, String::new()))
         .await

@@ -59,3 +59,18 @@ async fn the_caches_stay_within_the_budget_and_misses_read_the_latest_values() {
     assert!(used <= 32.0 * MIB, "{used}");
     assert!(metric("blocking_reads_total").await > 0.0);
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_budget_above_the_memory_of_the_host_is_warned_about() {
+    let warnings = |memory| {
+        let mut server = std::process::Command::new(env!("CARGO_BIN_EXE_rdb-server"));
+        let output = server
+            .args(["--print-config", "--memory", memory])
+            .output()
+            .unwrap();
+        String::from_utf8(output.stderr).unwrap()
+    };
+    assert!(warnings("1024GiB").contains("storage.memory is 1024GiB, but"));
+    assert!(!warnings("32MiB").contains("storage.memory"));
+}

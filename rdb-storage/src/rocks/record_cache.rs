@@ -148,7 +148,11 @@ impl RecordCache {
     }
 
     pub(super) fn clear(&self) {
-        self.shards.iter().for_each(|shard| shard.lock().clear());
+        for shard in &self.shards {
+            // Freeing the rows takes long, so the lock is released first.
+            let rows = Vec::from_iter(shard.lock().drain());
+            drop(rows);
+        }
     }
 
     pub(super) fn used_bytes(&self) -> u64 {
