@@ -286,7 +286,7 @@ impl Cli {
             ("--snapshot-after", "raft", "snapshot_after", self.snapshot_after.as_deref()),
             ("--max-batch", "raft", "max_batch", self.max_batch.as_deref()),
             ("--memory", "storage", "memory", self.memory.as_deref()),
-("--reserve", "storage", "reserve", self.reserve.as_deref()),
+            ("--reserve", "storage", "reserve", self.reserve.as_deref()),
             ("--scrub-interval", "storage", "scrub_interval", self.scrub_interval.as_deref()),
             ("--scrub-rate", "storage", "scrub_rate", self.scrub_rate.as_deref()),
             ("--max-key", "limits", "max_key", self.max_key.as_deref()),

@@ -368,8 +368,8 @@ impl Default for NamespaceConfig {
 impl Default for StorageConfig {
     fn default() -> Self {
         Self {
-            // A compaction rewrites a file of 16 MiB and the ten below it: that has to fit in.
             memory: ByteSize::from_bytes(0),
+            // A compaction rewrites a file of 16 MiB and the ten below it: that has to fit in.
             reserve: ByteSize::from_mib(256),
             scrub_interval: Duration::from_secs(24 * 3600),
             scrub_rate: ByteSize::from_mib(16),
