@@ -101,11 +101,13 @@ async fn the_advice_of_status_repairs_a_corrupt_store() {
         .split_whitespace()
         .collect::<Vec<_>>()
         .join(" ");
+    // Other findings may come first, for example if the test machine's disk is filling.
+    let (_, advice) = advice.split_once(" is corrupt ").expect(&advice);
     let command = |program: &str| {
         let found = advice
             .split('`')
             .find_map(|part| part.strip_prefix(program));
-        found.expect(&advice).split(' ').collect::<Vec<_>>()
+        found.expect(advice).split(' ').collect::<Vec<_>>()
     };
     let removed = run(&endpoints(&cluster), &command("flaredb "));
     assert_eq!(removed.code, 0, "{}", removed.err);
