@@ -9,7 +9,6 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use clap::Args;
 use serde_json::{Map, Value};
-use std::time::{Duration, UNIX_EPOCH};
 
 /// A key on the command line.
 #[derive(Args, Debug)]
@@ -55,13 +54,6 @@ pub(crate) fn cell(bytes: &[u8]) -> String {
         Ok(text) => text.to_owned(),
         Err(_) => format!("base64:{}", STANDARD.encode(bytes)),
     }
-}
-
-/// A Unix time in RFC 3339 form.
-pub(crate) fn utc(unix_ms: u64) -> String {
-    // Times after the year 9999 cannot be formatted.
-    let since_1970 = Duration::from_millis(unix_ms.min(253_402_300_799_999));
-    humantime::format_rfc3339_millis(UNIX_EPOCH + since_1970).to_string()
 }
 
 #[cfg(test)]

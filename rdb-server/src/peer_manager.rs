@@ -221,6 +221,7 @@ impl PeerManager {
             resident_bytes: resident_bytes.unwrap_or(0),
             switches: switches.collect(),
             served: self.context.counters.served(),
+            latency: self.context.counters.latency(),
         }
     }
 

@@ -3,13 +3,14 @@
 //! Timestamps never go back, so the command changes nothing unless a store is behind and `--yes` is
 //! given.
 
-use super::status::{age, name_of};
 use crate::args::Shared;
 use crate::exit::{self, Error};
 use crate::output::{Item, Output};
 use clap::Args;
 use rdb_client::Client;
 use rdb_proto::admin::ClusterStatusResponse;
+use rdb_status::text::age;
+use rdb_status::view::name as name_of;
 use serde_json::json;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -2,13 +2,13 @@
 //!
 //! The level is local to a store, so each store is contacted directly, without failover.
 
-use super::status::name_of;
 use crate::args::Shared;
 use crate::exit::{self, Error};
 use crate::output::{Item, Output};
 use clap::Args;
 use rdb_client::Client;
 use rdb_proto::admin::{ClusterStatusResponse, SetLogLevelResponse};
+use rdb_status::view::name as name_of;
 use serde_json::json;
 use std::process::ExitCode;
 

@@ -15,6 +15,7 @@ use rdb_proto::admin::{
 };
 use rdb_proto::convert::member_state_name;
 use rdb_proto::raft::MemberState;
+use rdb_status::text::utc;
 use serde_json::{Value, json};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -153,7 +154,7 @@ fn consequences(member: &MemberInfo, plan: &RemoveMemberResponse) -> Vec<String>
         (_, true) => format!("store {id} at {address} will be drained, so no write is lost"),
         (_, false) => format!(
             "store {id} at {address} was last heard at {}, or earlier if the other stores started then: eventual writes that only it holds will be lost",
-            text::utc(member.silent_since_ms)
+            utc(member.silent_since_ms)
         ),
     }];
     lines.extend(plan.missing.iter().filter(|other| **other != id).map(|other| {
@@ -256,7 +257,7 @@ fn item(member: &MemberInfo) -> Item {
     if member.silent_since_ms > 0 {
         notes.insert(
             0,
-            format!("not heard since {}", text::utc(member.silent_since_ms)),
+            format!("not heard since {}", utc(member.silent_since_ms)),
         );
     }
     let shown_state = match member.state() {

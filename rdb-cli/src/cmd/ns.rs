@@ -9,8 +9,8 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use rdb_client::{Client, PolicyChange};
 use rdb_proto::raft;
-use rdb_proto::{convert, kv};
 use rdb_server::config::{ByteSize, show_duration};
+use rdb_status::text::mode;
 use rdb_types::{Durability, Mode, Policies};
 use serde_json::{Value, json};
 use set_mode::SetMode;
@@ -365,15 +365,6 @@ fn store_mode(store: &raft::StoreMode) -> Value {
         "reachable": store.reachable,
         "mismatched_since_ms": store.mismatched_since_ms.to_string(),
     })
-}
-
-/// As users write it; `unspecified` and a mode of a newer store as such.
-pub(super) fn mode(wire: i32) -> &'static str {
-    match (convert::mode(wire), kv::Mode::try_from(wire)) {
-        (Some(mode), _) => mode.as_str(),
-        (None, Ok(_)) => "unspecified",
-        (None, Err(_)) => "unknown to this build",
-    }
 }
 
 fn state(wire: i32) -> &'static str {

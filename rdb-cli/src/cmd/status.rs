@@ -1,27 +1,25 @@
 //! `flaredb status`: prints cluster health as text or JSON.
 //!
 //! The verdict and advice come first, then the tables. The output is one store's view, so a store
-//! that it cannot reach appears as unreachable. `fetch` chooses that store, `view` and `lag`
-//! aggregate the reports, and `verdict` diagnoses problems.
+//! that it cannot reach appears as unreachable. `fetch` chooses that store, and [`rdb_status`]
+//! diagnoses problems.
 
 pub(crate) mod fetch;
-pub(crate) mod lag;
 #[cfg(test)]
 mod tests;
-pub(crate) mod verdict;
-pub(crate) mod view;
 
-use super::ns::mode;
 use crate::args::{Format, Shared};
-use crate::exit::Error;
+use crate::exit::{self, Error};
 use crate::output;
 use rdb_proto::admin::{ClusterStatusResponse, StoreSummary};
 use rdb_proto::convert::member_state_name;
 use rdb_proto::raft::StoreStatus;
-use serde_json::{Value, json};
+use rdb_status::json::document;
+use rdb_status::lag;
+use rdb_status::text::{age, bytes, mode, uptime, utc};
+use rdb_status::verdict::Verdict;
+use rdb_status::view::{Region, keys, name, reports};
 use std::process::ExitCode;
-use verdict::Verdict;
-use view::{Region, keys, name, reports, switches};
 
 /// One screen: beyond so many namespaces the table names the rest by their number.
 const NAMESPACES: usize = 10;
@@ -40,12 +38,14 @@ pub(crate) async fn run(shared: &Shared) -> Result<ExitCode, Error> {
         // A screen for people, also through a pipe: `flaredb status | less`.
         Some(Format::Table) | None => output::line(&screen(&answer, &verdict, output::colours()))?,
     }
-    Ok(verdict.exit_code())
+    Ok(exit_code(&verdict))
 }
 
-/// Id and address of a store.
-pub(crate) fn name_of(store: &StoreSummary) -> (u32, &str) {
-    name(store)
+fn exit_code(verdict: &Verdict) -> ExitCode {
+    match verdict.is_serving() {
+        true => ExitCode::SUCCESS,
+        false => ExitCode::from(exit::UNAVAILABLE),
+    }
 }
 
 /// The screen of an answer, for one who has it already.
@@ -127,10 +127,7 @@ fn screen(answer: &ClusterStatusResponse, verdict: &Verdict, colours: bool) -> S
     };
     text += &format!("\n\n{cluster}, as store {} sees it", answer.answered_by);
     if answer.last_backup_ms > 0 {
-        text += &format!(
-            "; last backup at {}",
-            crate::text::utc(answer.last_backup_ms)
-        );
+        text += &format!("; last backup at {}", utc(answer.last_backup_ms));
     }
     // A cluster that has not formed has none of them.
     let tables: [(&[&str], Vec<Vec<String>>); 3] = [
@@ -229,22 +226,6 @@ fn opening(verdict: &Verdict, colours: bool) -> String {
     text
 }
 
-/// Sizes, for people.
-pub(crate) fn bytes(bytes: u64) -> String {
-    const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
-    let mut unit = 0;
-    let mut size = bytes as f64;
-    while size >= 1024.0 && unit + 1 < UNITS.len() {
-        size /= 1024.0;
-        unit += 1;
-    }
-    match unit {
-        0 => format!("{bytes} B"),
-        _ if size < 10.0 => format!("{size:.1} {}", UNITS[unit]),
-        _ => format!("{size:.0} {}", UNITS[unit]),
-    }
-}
-
 pub(crate) fn disk(status: &StoreStatus) -> String {
     let disk = status.disk.filter(|disk| disk.total_bytes > 0);
     disk.map_or_else(
@@ -319,149 +300,4 @@ fn lag_row(namespace: &str, replica: &lag::Replica) -> Vec<String> {
             held.join(", ")
         },
     ]
-}
-
-/// Some time, for people.
-pub(crate) fn age(ms: u64) -> String {
-    match ms {
-        0..10_000 => format!("{ms}ms"),
-        _ => uptime(ms),
-    }
-}
-
-pub(crate) fn uptime(ms: u64) -> String {
-    let seconds = ms / 1000;
-    match seconds {
-        0..120 => format!("{seconds}s"),
-        120..7_200 => format!("{}m", seconds / 60),
-        7_200..172_800 => format!("{}h", seconds / 3600),
-        _ => format!("{}d", seconds / 86_400),
-    }
-}
-
-fn document(answer: &ClusterStatusResponse, verdict: &Verdict) -> Value {
-    let stores: Vec<Value> = answer
-        .stores
-        .iter()
-        .map(|store| {
-            let (id, address) = name(store);
-            let status = store.status.as_ref();
-            json!({
-                "store_id": id,
-                "address": address,
-                "reachable": store.reachable,
-                "state": member_state_name(store.state()),
-                "non_voting": store.non_voting,
-                "error": store.error,
-                "version": status.map(|status| &status.version),
-                "uptime_ms": status.map(|status| status.uptime_ms.to_string()),
-                "http_address": status.map(|status| &status.http_address),
-                "clock_off": status.and_then(|status| status.clock).map(|clock| clock.off),
-                "clock_unconfirmed": status.and_then(|status| status.clock).map(|clock| clock.unconfirmed),
-                "disk_free_bytes": status.and_then(|status| status.disk).map(|disk| disk.free_bytes.to_string()),
-                "disk_total_bytes": status.and_then(|status| status.disk).map(|disk| disk.total_bytes.to_string()),
-                "disk_reserve_bytes": status.and_then(|status| status.disk).map(|disk| disk.reserve_bytes.to_string()),
-                "disk_full": status.and_then(|status| status.disk).map(|disk| disk.room > 0),
-                "database_bytes": status.and_then(|status| status.disk).map(|disk| disk.used_bytes.to_string()),
-                "resident_bytes": status.map(|status| status.resident_bytes.to_string()),
-                "clock_skew_ms": status.and_then(|status| status.clock).and_then(|clock| clock.skew_ms),
-                "round_trip_us": status.map(|status| &status.round_trip_us),
-            })
-        })
-        .collect();
-    let regions: Vec<Value> = answer
-        .regions
-        .iter()
-        .map(|descriptor| {
-            let region = Region::of(answer, descriptor.id);
-            let replicas: Vec<Value> = reports(answer, descriptor.id)
-                .map(|(store, report)| {
-                    json!({
-                        "store_id": name(store).0,
-                        "term": report.term.to_string(),
-                        "applied_index": report.applied_index.to_string(),
-                        "commit_index": report.commit_index.to_string(),
-                        "quorum": report.quorum,
-                        "quorum_age_ms": report.quorum_age_ms.to_string(),
-                        "damage": report.damage,
-                        "waiting_writes": report.waiting_writes.to_string(),
-                    })
-                })
-                .collect();
-            json!({
-                "region_id": descriptor.id.to_string(),
-                "leader": region.leader,
-                "term": region.term.to_string(),
-                "quorum": region.quorum,
-                "applied_index": region.applied.to_string(),
-                "replicas": replicas,
-            })
-        })
-        .collect();
-    let eventual = lag::of(answer);
-    let namespaces: Vec<Value> = answer
-        .namespaces
-        .iter()
-        .filter(|row| !row.deleted)
-        .map(|row| {
-            let mut replicas = eventual.iter().filter(|(of, _)| of.id == row.id);
-            let replicas = replicas
-                .next()
-                .map(|(_, replicas)| replicas.iter().map(replica).collect::<Vec<Value>>());
-            json!({
-                "id": row.id,
-                "name": row.name,
-                "mode": mode(row.mode),
-                "target": mode(row.target),
-                "keys": keys(answer, row.id).to_string(),
-                "replicas": replicas,
-            })
-        })
-        .collect();
-    let in_flight = switches(answer);
-    let switches = in_flight.iter().map(|switch| {
-        json!({
-            "namespace": switch.row.name,
-            "from": mode(switch.row.mode),
-            "to": mode(switch.row.target),
-            "for_ms": switch.for_ms.to_string(),
-            "undone": switch.undone,
-            "step": switch.step,
-            "waiting_for": switch.waiting_for,
-            "why": switch.why,
-        })
-    });
-    json!({
-        "cluster_id": answer.cluster_id,
-        "answered_by": answer.answered_by,
-        "last_backup_ms": answer.last_backup_ms.to_string(),
-        "verdict": verdict.word(),
-        "findings": verdict.findings().collect::<Vec<_>>(),
-        "notes": verdict.notes,
-        "foreign_endpoints": verdict.foreign_endpoints,
-        "stores": stores,
-        "regions": regions,
-        "namespaces": namespaces,
-        "switches": switches.collect::<Vec<Value>>(),
-    })
-}
-
-/// A replica of an eventual namespace.
-fn replica(replica: &lag::Replica) -> Value {
-    let held = replica.held.iter().map(|held| {
-        json!({
-            "origin": held.origin,
-            "held_ms": held.held_ms.to_string(),
-            "ahead_ms": held.ahead_ms.to_string(),
-        })
-    });
-    json!({
-        "store_id": replica.store,
-        "reachable": replica.reachable,
-        "lag_writes": replica.lag_writes.map(|writes| writes.to_string()),
-        "lag_ms": replica.lag_ms.to_string(),
-        "conflicts": replica.conflicts.to_string(),
-        "conflicts_dropped": replica.conflicts_dropped.to_string(),
-        "held": held.collect::<Vec<Value>>(),
-    })
 }

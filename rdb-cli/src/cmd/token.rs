@@ -8,6 +8,7 @@ use crate::output::{Item, Output};
 use crate::text;
 use clap::Subcommand;
 use rdb_proto::auth::{self, CreateTokenRequest, EnableRequest, RotateTokenRequest, TokenChange};
+use rdb_status::text::utc;
 use rdb_types::Grant;
 use secret::{Save, Secret};
 use serde_json::json;
@@ -232,12 +233,8 @@ fn item(token: &auth::Token, secret: Option<&str>) -> Item {
         token
             .client_certificate
             .then(|| "client certificate".to_owned()),
-        (token.old_secret_until_ms > now_ms).then(|| {
-            format!(
-                "old secret valid until {}",
-                text::utc(token.old_secret_until_ms)
-            )
-        }),
+        (token.old_secret_until_ms > now_ms)
+            .then(|| format!("old secret valid until {}", utc(token.old_secret_until_ms))),
     ];
     let cells = [
         Some(token.name.clone()),
@@ -246,7 +243,7 @@ fn item(token: &auth::Token, secret: Option<&str>) -> Item {
         Some(if token.expires_at_ms == 0 {
             "never".to_owned()
         } else {
-            text::utc(token.expires_at_ms)
+            utc(token.expires_at_ms)
         }),
         Some(notes.into_iter().flatten().collect::<Vec<_>>().join("; ")),
     ];

@@ -5,8 +5,6 @@
 pub(crate) mod compare;
 mod deep;
 
-use super::ns::mode;
-use super::status::name_of;
 use crate::args::Shared;
 use crate::exit::{self, Error};
 use crate::output::{Item, Output};
@@ -14,6 +12,8 @@ use compare::{Comparison, Outcome, State};
 use deep::Scrubs;
 use rdb_client::Client;
 use rdb_proto::admin::ClusterStatusResponse;
+use rdb_status::text::mode;
+use rdb_status::view::name as name_of;
 use serde_json::json;
 use std::process::ExitCode;
 use std::time::Duration;

@@ -5,9 +5,9 @@
 
 use super::rows::Rows;
 use super::{BOM, Parsed, Record, not_utf8};
-use crate::text;
 use bytes::Bytes;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
+use rdb_status::text::utc;
 use std::borrow::Cow;
 use std::io::{self, BufRead, Cursor, Read};
 use std::time::UNIX_EPOCH;
@@ -43,7 +43,7 @@ pub(crate) fn encode(records: &[Record]) -> io::Result<Vec<u8>> {
         };
         let expires_at = match record.expires_at_ms {
             0 => String::new(),
-            ms => text::utc(ms),
+            ms => utc(ms),
         };
         writer.write_record([&key, &value, expires_at.as_str(), encoded])?;
     }

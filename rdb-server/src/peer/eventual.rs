@@ -91,6 +91,8 @@ impl PolicyTable {
 pub trait Counters: Send + Sync + 'static {
     /// What clients asked of each namespace since the start.
     fn served(&self) -> Vec<raft::ServedRequests>;
+    /// How long those requests took.
+    fn latency(&self) -> Vec<raft::LatencyBucket>;
     /// Writes of other stores were applied here so long after they were accepted.
     fn converged(&self, namespace: NamespaceId, after: &[Duration]);
     /// Writes lost to concurrent ones.

@@ -17,14 +17,14 @@ use prometheus_client::encoding::{EncodeLabelSet, text};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
-use rdb_proto::raft::ServedRequests;
+use rdb_proto::raft::{LatencyBucket, ServedRequests};
 use rdb_raft::transport::grpc::Permits;
 use rdb_region::meta::MetaState;
 use rdb_runtime::error::Error;
 use rdb_types::{Mode, NamespaceId, NamespaceName, Reason, StoreId};
 use regions::Regions;
 use series::Series;
-use served::Served;
+use served::{Latency, Served};
 use std::fmt;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -71,6 +71,7 @@ pub struct Metrics {
     registry: OnceLock<Registry>,
     requests: Series<RequestLabels, Counter>,
     served: Served,
+    latency: Latency,
     seconds: Series<LatencyLabels, Histogram>,
     quorum_rejections: Series<NamespaceLabel, Counter>,
     no_space_rejections: Series<NamespaceLabel, Counter>,
@@ -89,6 +90,10 @@ impl Counters for Metrics {
     fn served(&self) -> Vec<ServedRequests> {
         self.forget_deleted();
         self.served.all()
+    }
+
+    fn latency(&self) -> Vec<LatencyBucket> {
+        self.latency.buckets()
     }
 
     fn converged(&self, namespace: NamespaceId, after: &[Duration]) {
@@ -142,6 +147,7 @@ impl Metrics {
             registry: OnceLock::new(),
             requests: Series::new(Counter::default),
             served: Served::default(),
+            latency: Latency::default(),
             seconds: Series::new(latency_histogram),
             quorum_rejections: Series::new(Counter::default),
             no_space_rejections: Series::new(Counter::default),
@@ -375,6 +381,7 @@ impl Metrics {
         }
         if ok + refused > 0 {
             self.served.count(&namespace, method, ok + refused, refused);
+            self.latency.observe(took);
             let labels = LatencyLabels {
                 method,
                 mode: self.mode_of(&namespace),

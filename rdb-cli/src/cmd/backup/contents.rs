@@ -1,11 +1,12 @@
 //! Checks the order and the totals of a backup's blocks, and summarizes them.
 
 use super::format::Decoder;
-use crate::cmd::ns::mode;
-use crate::cmd::status::bytes;
-use crate::{output, text};
+use crate::output;
 use rdb_proto::backup::{Header, Namespace, Trailer, block::Kind};
 use rdb_proto::convert;
+use rdb_status::text::bytes;
+use rdb_status::text::mode;
+use rdb_status::text::utc;
 use rdb_types::NamespaceName;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -153,7 +154,7 @@ impl Contents {
             &["NAMESPACE", "MODE", "RECORDS", "SIZE", "CONFLICTS"],
             rows.collect(),
         );
-        let created = text::utc(self.header.created_at_ms);
+        let created = utc(self.header.created_at_ms);
         let cluster = self.header.cluster_id.escape_debug();
         format!("backup from cluster {cluster}, taken at {created}\n\n{table}")
     }

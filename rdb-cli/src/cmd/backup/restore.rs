@@ -7,7 +7,6 @@ use super::contents::{Contents, Summary};
 use super::format::Decoder;
 use super::{client_of_one_cluster, unusable, verify, warn};
 use crate::args::Shared;
-use crate::cmd::ns::mode;
 use crate::exit::{self, Error};
 use crate::location::Location;
 use crate::output::{Item, Output};
@@ -20,6 +19,7 @@ use rdb_proto::backup::{
 };
 use rdb_proto::raft::UpdateNamespaceModeRequest;
 use rdb_proto::{convert, kv};
+use rdb_status::text::mode;
 use rdb_types::{Mode, Reason};
 use serde_json::json;
 use std::io::{BufReader, Seek};

@@ -8,6 +8,7 @@ use clap::Args;
 use rdb_proto::raft::ConflictRow;
 use rdb_server::server::offline::StoppedStore;
 use rdb_server::store::unreplicated::Precision;
+use rdb_status::text::utc;
 use rdb_types::Timestamp;
 use serde_json::Map;
 use std::path::PathBuf;
@@ -88,7 +89,7 @@ impl Unreplicated {
                 namespace.to_owned(),
                 text::cell(&row.key),
                 value,
-                text::utc(Timestamp(row.stamp).unix_ms()),
+                utc(Timestamp(row.stamp).unix_ms()),
             ],
             json: object.into(),
             raw: [&row.key[..], b"\t", &row.value].concat(),

@@ -3,11 +3,11 @@
 //! If the first store reports a lost quorum, the others are queried too. It may be partitioned from
 //! a majority that still serves clients.
 
-use super::verdict::Verdict;
-use super::view::name;
 use crate::args::Shared;
 use rdb_client::{Client, ClientError, ClientOptions};
 use rdb_proto::admin::ClusterStatusResponse;
+use rdb_status::verdict::Verdict;
+use rdb_status::view::name;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;

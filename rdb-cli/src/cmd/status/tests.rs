@@ -1,14 +1,14 @@
 //! Status output for healthy and unhealthy clusters.
 
-use super::verdict::Verdict;
-use super::view::Region;
-use super::{document, screen};
+use super::{document, exit_code, screen};
 use rdb_proto::admin::{ClusterStatusResponse, StoreSummary};
 use rdb_proto::raft::{
     ClockStatus, DeclaredNamespace, DiskStatus, HeldStream, Member, ModeMismatch, NamespaceReport,
     NamespaceRow, Policies, RegionDescriptor, RegionReport, ReplicaLag, StoreStatus,
     SwitchProgress, SwitchUnderWay, VectorPart,
 };
+use rdb_status::verdict::Verdict;
+use rdb_status::view::Region;
 use std::process::ExitCode;
 
 fn store(id: u32, reports: &[(u32, u64, u64, bool)]) -> StoreSummary {
@@ -102,7 +102,7 @@ fn healthy() {
     ]);
     let verdict = Verdict::of(&answer);
     assert_eq!(
-        (verdict.word(), verdict.exit_code()),
+        (verdict.word(), exit_code(&verdict)),
         ("healthy", ExitCode::SUCCESS)
     );
     let region = Region::of(&answer, 2);
@@ -127,7 +127,7 @@ fn a_store_away_is_told_but_serves() {
     ]);
     let verdict = Verdict::of(&answer);
     assert_eq!(
-        (verdict.word(), verdict.exit_code()),
+        (verdict.word(), exit_code(&verdict)),
         ("degraded", ExitCode::SUCCESS)
     );
     assert!(verdict.degraded[0].contains("store 3 at s3:1 is unreachable (connection refused)"));
@@ -168,7 +168,7 @@ fn no_quorum_is_exit_code_4_and_says_what_to_do() {
     let answer = cluster(vec![store(1, &[(0, 9, 40, false)]), gone(2), gone(3)]);
     let verdict = Verdict::of(&answer);
     assert_eq!(
-        (verdict.word(), verdict.exit_code()),
+        (verdict.word(), exit_code(&verdict)),
         ("no quorum", ExitCode::from(4))
     );
     assert!(
@@ -438,7 +438,7 @@ fn where_no_quorum_has_room_nothing_can_be_written() {
     let (one, other) = (full(1), full(2));
     let two = Verdict::of(&cluster(vec![one.clone(), other, store(3, &[])]));
     assert_eq!(
-        (two.word(), two.exit_code()),
+        (two.word(), exit_code(&two)),
         ("no space", ExitCode::from(4))
     );
     let first = two.findings().next().unwrap();

@@ -3,13 +3,14 @@
 //! Rates divide a store's counters by the change in its uptime, so a late response does not distort
 //! them. A store that restarted or missed either poll has no rate.
 
-use crate::cmd::status::lag;
-use crate::cmd::status::verdict::Verdict;
-use crate::cmd::status::view::{Region, keys, name, switches};
-use crate::cmd::status::{age, clock, disk, memory, uptime};
+use crate::cmd::status::{clock, disk, memory};
 use rdb_proto::admin::{ClusterStatusResponse, StoreSummary};
 use rdb_proto::convert;
 use rdb_proto::raft::{ServedRequests, StoreStatus};
+use rdb_status::lag;
+use rdb_status::text::{age, uptime};
+use rdb_status::verdict::Verdict;
+use rdb_status::view::{Region, keys, name, switches};
 use rdb_types::Mode;
 use std::collections::BTreeMap;
 
@@ -179,7 +180,7 @@ fn store_row(
 
 fn region_row(now: &ClusterStatusResponse, id: u64) -> RegionRow {
     let view = Region::of(now, id);
-    let reports = || crate::cmd::status::view::reports(now, id).map(|(_, report)| report);
+    let reports = || rdb_status::view::reports(now, id).map(|(_, report)| report);
     let behind = reports().map(|report| view.applied.saturating_sub(report.applied_index));
     RegionRow {
         id,
@@ -202,7 +203,7 @@ fn namespace_rows(
     let switching: BTreeMap<u32, String> = switches(now)
         .into_iter()
         .map(|switch| {
-            let to = crate::cmd::ns::mode(switch.row.target);
+            let to = rdb_status::text::mode(switch.row.target);
             let since = age(switch.for_ms);
             let text = match switch.undone {
                 true => format!("back to {to}, {since}"),

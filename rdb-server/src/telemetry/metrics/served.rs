@@ -1,13 +1,14 @@
-//! Per-namespace counts of client operations, for a store's status.
+//! Counts and latencies of client operations, for a store's status.
 //!
-//! These aggregate `flaredb_requests_total` into a few columns. The caller derives rates from two samples.
+//! These aggregate `flaredb_requests_total` and `flaredb_request_seconds`. The caller derives rates from two samples.
 //!
 //! Invariant: there is one entry for each namespace, and one for all unknown names.
 
 use parking_lot::RwLock;
-use rdb_proto::raft::ServedRequests;
+use rdb_proto::raft::{LatencyBucket, ServedRequests};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 #[derive(Debug, Default)]
 struct Counts {
@@ -66,9 +67,42 @@ impl Counts {
     }
 }
 
+/// A histogram of all requests, with bounds that double from 50 µs to 13 s.
+#[derive(Debug, Default)]
+pub(super) struct Latency([AtomicU64; 19]);
+
+impl Latency {
+    const FIRST_BOUND_US: u64 = 50;
+
+    pub(super) fn observe(&self, took: Duration) {
+        let multiple = took.as_micros().div_ceil(Self::FIRST_BOUND_US.into());
+        let bucket = multiple.next_power_of_two().ilog2() as usize;
+        self.0[bucket.min(self.0.len() - 1)].fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn buckets(&self) -> Vec<LatencyBucket> {
+        let bucket = |(at, count): (usize, &AtomicU64)| LatencyBucket {
+            up_to_us: Self::FIRST_BOUND_US << at,
+            count: count.load(Ordering::Relaxed),
+        };
+        self.0.iter().enumerate().map(bucket).collect()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_latency_is_counted_in_the_first_bucket_that_holds_it() {
+        let latency = Latency::default();
+        for us in [0, 50, 51, 100, 101, u64::MAX] {
+            latency.observe(Duration::from_micros(us));
+        }
+        let buckets = latency.buckets().into_iter().filter(|it| it.count > 0);
+        let counts = Vec::from_iter(buckets.map(|it| (it.up_to_us, it.count)));
+        assert_eq!(counts, [(50, 2), (100, 2), (200, 1), (13_107_200, 1)]);
+    }
 
     #[test]
     fn reads_and_writes_are_told_apart_and_refusals_are_of_both() {

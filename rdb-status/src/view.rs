@@ -1,24 +1,30 @@
 //! Merges the stores' reports into one view of each region, namespace and switch.
 
 use rdb_proto::admin::{ClusterStatusResponse, StoreSummary};
-use rdb_proto::raft::{NamespaceRow, RegionReport};
+use rdb_proto::raft::{NamespaceReport, NamespaceRow, RegionReport};
 
 /// A region, out of what its replicas report.
 #[derive(Debug, Default)]
-pub(crate) struct Region {
+pub struct Region {
     /// 0: none that could do anything. Who has lost the quorum leads nobody, whatever is remembered of it.
-    pub(crate) leader: u32,
-    pub(crate) term: u64,
-    pub(crate) applied: u64,
-    pub(crate) quorum: bool,
+    pub leader: u32,
+    /// The highest term of any replica.
+    pub term: u64,
+    /// The highest applied index.
+    pub applied: u64,
+    /// Whether a majority of the voters responds and one of them has a quorum.
+    pub quorum: bool,
     /// Voters that report it.
-    pub(crate) replicas: usize,
-    pub(crate) voters: usize,
-    pub(crate) keys: u64,
+    pub replicas: usize,
+    /// All voters.
+    pub voters: usize,
+    /// At the replica with the highest applied index.
+    pub keys: u64,
 }
 
 impl Region {
-    pub(crate) fn of(answer: &ClusterStatusResponse, id: u64) -> Region {
+    /// Merges the reports of region `id`.
+    pub fn of(answer: &ClusterStatusResponse, id: u64) -> Region {
         let mut region = Region::default();
         let mut newest_term = 0;
         for (_, report) in reports(answer, id) {
@@ -52,7 +58,7 @@ impl Region {
 }
 
 /// The ids of a region's voters. Stores of release 0.1.0 do not report them, and then all stores vote.
-pub(crate) fn voters(answer: &ClusterStatusResponse, region: u64) -> Vec<u32> {
+pub fn voters(answer: &ClusterStatusResponse, region: u64) -> Vec<u32> {
     let newest = reports(answer, region).max_by_key(|(_, report)| report.applied_index);
     match newest.filter(|(_, report)| !report.voters.is_empty()) {
         Some((_, report)) => report.voters.clone(),
@@ -60,7 +66,8 @@ pub(crate) fn voters(answer: &ClusterStatusResponse, region: u64) -> Vec<u32> {
     }
 }
 
-pub(crate) fn reports(
+/// The reports of a region from the reachable stores.
+pub fn reports(
     answer: &ClusterStatusResponse,
     region: u64,
 ) -> impl Iterator<Item = (&StoreSummary, &RegionReport)> {
@@ -76,7 +83,8 @@ pub(crate) fn reports(
         })
 }
 
-pub(crate) fn name(store: &StoreSummary) -> (u32, &str) {
+/// The id and address of a store.
+pub fn name(store: &StoreSummary) -> (u32, &str) {
     let member = store.member.as_ref().or_else(|| {
         store
             .status
@@ -86,13 +94,26 @@ pub(crate) fn name(store: &StoreSummary) -> (u32, &str) {
     member.map_or((0, "?"), |member| (member.store_id, &*member.address))
 }
 
-/// Keys of a namespace: the most that any replica of each region counts.
-pub(crate) fn keys(answer: &ClusterStatusResponse, namespace: u32) -> u64 {
+/// The number of keys in a namespace.
+pub fn keys(answer: &ClusterStatusResponse, namespace: u32) -> u64 {
+    total(answer, namespace, |report| report.keys)
+}
+
+/// A count of a namespace: the highest of each region's replicas, summed over the regions.
+pub(crate) fn total(
+    answer: &ClusterStatusResponse,
+    namespace: u32,
+    count: fn(&NamespaceReport) -> u64,
+) -> u64 {
     let of_region = |id| {
         reports(answer, id)
-            .flat_map(|(_, report)| &report.namespaces)
-            .filter(|report| report.namespace_id == namespace)
-            .map(|report| report.keys)
+            .filter_map(|(_, report)| {
+                report
+                    .namespaces
+                    .iter()
+                    .find(|it| it.namespace_id == namespace)
+            })
+            .map(count)
             .max()
             .unwrap_or(0)
     };
@@ -105,20 +126,23 @@ pub(crate) fn keys(answer: &ClusterStatusResponse, namespace: u32) -> u64 {
 
 /// A switch of modes that is under way.
 #[derive(Debug)]
-pub(crate) struct Switch<'a> {
-    pub(crate) row: &'a NamespaceRow,
+pub struct Switch<'a> {
+    /// The namespace.
+    pub row: &'a NamespaceRow,
     /// As long as any store has known of it.
-    pub(crate) for_ms: u64,
+    pub for_ms: u64,
     /// It was given up, or cancelled, and leads back.
-    pub(crate) undone: bool,
+    pub undone: bool,
     /// What its leaders say of it.
-    pub(crate) step: String,
-    pub(crate) waiting_for: Vec<u32>,
-    pub(crate) why: String,
+    pub step: String,
+    /// The stores that it waits for.
+    pub waiting_for: Vec<u32>,
+    /// The reason for the wait.
+    pub why: String,
 }
 
 /// What switches.
-pub(crate) fn switches(answer: &ClusterStatusResponse) -> Vec<Switch<'_>> {
+pub fn switches(answer: &ClusterStatusResponse) -> Vec<Switch<'_>> {
     let rows = answer.namespaces.iter();
     let in_flight = rows.filter(|row| !row.deleted && row.attempt > row.settled_attempt);
     in_flight

@@ -3,7 +3,7 @@
 //! A reachable replica's lag is the difference between its version vector and the union of all
 //! vectors. An unreachable replica's lag is what the others last recorded.
 
-use super::view::{name, reports};
+use crate::view::{name, reports};
 use rdb_proto::admin::ClusterStatusResponse;
 use rdb_proto::convert::{self, known, vector};
 use rdb_proto::raft::{HeldStream, NamespaceReport, NamespaceRow};
@@ -12,22 +12,27 @@ use std::collections::BTreeMap;
 
 /// An eventual namespace on one store, all regions together.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Replica {
-    pub(crate) store: u32,
-    pub(crate) reachable: bool,
+pub struct Replica {
+    /// The store id.
+    pub store: u32,
+    /// Whether the store responded.
+    pub reachable: bool,
     /// Writes that another replica has and this one has not; `None`: nobody knows.
-    pub(crate) lag_writes: Option<u64>,
+    pub lag_writes: Option<u64>,
     /// Age of the oldest of them.
-    pub(crate) lag_ms: u64,
-    pub(crate) conflicts: u64,
-    pub(crate) conflicts_dropped: u64,
-    pub(crate) held: Vec<HeldStream>,
+    pub lag_ms: u64,
+    /// Entries in its conflict log.
+    pub conflicts: u64,
+    /// Entries evicted from that log.
+    pub conflicts_dropped: u64,
+    /// Origins whose writes it holds back because of clock skew.
+    pub held: Vec<HeldStream>,
     /// Another replica has the same vector and another digest.
-    pub(crate) differs: bool,
+    pub differs: bool,
 }
 
 /// The namespaces that are eventual, each with its replicas.
-pub(crate) fn of(answer: &ClusterStatusResponse) -> Vec<(&NamespaceRow, Vec<Replica>)> {
+pub fn of(answer: &ClusterStatusResponse) -> Vec<(&NamespaceRow, Vec<Replica>)> {
     let eventual =
         |row: &&NamespaceRow| !row.deleted && convert::mode(row.mode) == Some(Mode::Eventual);
     let rows = answer.namespaces.iter().filter(eventual);
@@ -102,7 +107,7 @@ fn differ(one: &NamespaceReport, other: &NamespaceReport) -> bool {
 }
 
 /// The namespace's objective for lag; 0: none.
-pub(crate) fn objective_ms(row: &NamespaceRow) -> u64 {
+pub fn objective_ms(row: &NamespaceRow) -> u64 {
     let policies = row.policies.as_ref();
     policies.map_or(0, |policies| {
         u64::try_from(policies.max_lag_ms).unwrap_or(0)

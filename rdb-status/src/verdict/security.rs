@@ -1,8 +1,8 @@
 //! Findings about TLS and auth.
 
 use super::Verdict;
-use crate::cmd::status::view::name;
 use crate::text;
+use crate::view::name;
 use rdb_proto::admin::ClusterStatusResponse;
 
 /// As in the alert `FlareDBCertificateExpiring`.

@@ -1,7 +1,7 @@
 //! Findings about membership changes, and about the problems that a membership change repairs.
 
 use super::Verdict;
-use crate::cmd::status::view::{name, voters};
+use crate::view::{name, voters};
 use rdb_proto::admin::{ClusterStatusResponse, StoreSummary};
 use rdb_proto::convert::member_state_name;
 use rdb_proto::raft::{MemberState, StoreStatus};

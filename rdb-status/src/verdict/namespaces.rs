@@ -3,12 +3,12 @@
 //! This module sets the severity of each kind. The verdict decides how many to list.
 
 use super::STUCK_MS;
-use crate::cmd::ns::mode;
-use crate::cmd::status::age;
-use crate::cmd::status::lag;
-use crate::cmd::status::view::{Switch, name, reports};
+use crate::lag;
+use crate::text::age;
+use crate::text::mode;
+use crate::view::{Switch, name, total};
 use rdb_proto::admin::ClusterStatusResponse;
-use rdb_proto::raft::{NamespaceReport, NamespaceRow};
+use rdb_proto::raft::NamespaceRow;
 
 /// The findings about one namespace.
 pub(super) type Findings = Vec<(Kind, String)>;
@@ -226,18 +226,8 @@ pub(super) fn of_replica(row: &NamespaceRow, replica: &lag::Replica) -> Findings
 pub(super) fn of_conflicts(answer: &ClusterStatusResponse) -> Findings {
     let mut found = Findings::new();
     for row in answer.namespaces.iter().filter(|row| !row.deleted) {
-        let of_region = |region: u64, field: fn(&NamespaceReport) -> u64| {
-            let reports = reports(answer, region).flat_map(|(_, report)| &report.namespaces);
-            let own = reports.filter(|report| report.namespace_id == row.id);
-            own.map(field).max().unwrap_or(0)
-        };
-        let sum = |field| {
-            let regions = answer.regions.iter();
-            regions
-                .map(|region| of_region(region.id, field))
-                .sum::<u64>()
-        };
-        let (listed, dropped) = (sum(|it| it.conflicts), sum(|it| it.conflicts_dropped));
+        let listed = total(answer, row.id, |it| it.conflicts);
+        let dropped = total(answer, row.id, |it| it.conflicts_dropped);
         if listed == 0 && dropped == 0 {
             continue;
         }

@@ -16,10 +16,9 @@ mod members;
 mod namespaces;
 mod security;
 
-use super::bytes;
-use super::lag;
-use super::view::{Region, name, reports, switches};
-use crate::exit;
+use crate::lag;
+use crate::text::bytes;
+use crate::view::{Region, name, reports, switches};
 use members::voting;
 use namespaces::{Findings, Kind, of_conflicts, of_modes, of_replica, of_switch};
 use rdb_proto::admin::{ClusterStatusResponse, StoreSummary};
@@ -27,7 +26,6 @@ use rdb_proto::convert;
 use rdb_proto::raft::{DiskStatus, MemberState, NamespaceRow, RegionReport, StoreStatus};
 use rdb_types::{Mode, RegionId};
 use std::collections::{BTreeMap, BTreeSet};
-use std::process::ExitCode;
 
 /// A disk with less than this part of it left is filling, as the alert `FlareDBDiskFilling` says.
 const FILLING: f64 = 0.10;
@@ -41,21 +39,22 @@ const OF_A_KIND: usize = 3;
 
 /// What is wrong, the worst first, and what to do about each.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Verdict {
+pub struct Verdict {
     /// Regions where nothing can be written: the cluster is down for their keys.
-    pub(crate) lost: Vec<String>,
+    pub lost: Vec<String>,
     /// Why data is refused everywhere, though there is a quorum.
-    pub(crate) no_space: Vec<String>,
+    pub no_space: Vec<String>,
     /// Works, with less to spare.
-    pub(crate) degraded: Vec<String>,
+    pub degraded: Vec<String>,
     /// Good to know.
-    pub(crate) notes: Vec<String>,
+    pub notes: Vec<String>,
     /// Endpoints that belong to another cluster, with that cluster's id.
-    pub(crate) foreign_endpoints: BTreeMap<String, String>,
+    pub foreign_endpoints: BTreeMap<String, String>,
 }
 
 impl Verdict {
-    pub(crate) fn of(answer: &ClusterStatusResponse) -> Verdict {
+    /// Diagnoses a status.
+    pub fn of(answer: &ClusterStatusResponse) -> Verdict {
         let mut verdict = Verdict::default();
         verdict.of_quorums(answer);
         for store in &answer.stores {
@@ -95,7 +94,7 @@ impl Verdict {
 
     /// Adds a finding for each endpoint that is not in `cluster`. `endpoints` maps them to their
     /// cluster ids.
-    pub(crate) fn with_endpoints(
+    pub fn with_endpoints(
         mut self,
         cluster: &str,
         mut endpoints: BTreeMap<String, String>,
@@ -381,7 +380,8 @@ impl Verdict {
         ));
     }
 
-    pub(crate) fn word(&self) -> &'static str {
+    /// The worst severity: `no quorum`, `no space`, `degraded` or `healthy`.
+    pub fn word(&self) -> &'static str {
         match self {
             _ if !self.lost.is_empty() => "no quorum",
             _ if !self.no_space.is_empty() => "no space",
@@ -390,18 +390,15 @@ impl Verdict {
         }
     }
 
-    pub(crate) fn findings(&self) -> impl Iterator<Item = &String> {
+    /// The problems, worst first, without the notes.
+    pub fn findings(&self) -> impl Iterator<Item = &String> {
         let worst = self.lost.iter().chain(&self.no_space);
         worst.chain(&self.degraded)
     }
 
-    /// Degraded is still serving: 0.
-    pub(crate) fn exit_code(&self) -> ExitCode {
-        if self.lost.is_empty() && self.no_space.is_empty() {
-            ExitCode::SUCCESS
-        } else {
-            ExitCode::from(exit::UNAVAILABLE)
-        }
+    /// Whether the cluster takes reads and writes. A degraded one does.
+    pub fn is_serving(&self) -> bool {
+        self.lost.is_empty() && self.no_space.is_empty()
     }
 }
 

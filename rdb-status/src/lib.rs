@@ -1,0 +1,16 @@
+//! Turns a cluster status response into a diagnosis. Performs no I/O.
+//!
+//! `flaredb status`, `flaredb top` and `GET /v1/status` all use it, so they agree.
+//!
+//! | Module | Provides |
+//! |---|---|
+//! | [`view`], [`lag`] | one view of each region, namespace and switch; replication lag |
+//! | [`verdict`] | problems and advice |
+//! | [`json`] | the JSON document |
+//! | [`text`] | sizes, durations, times and modes as text |
+
+pub mod json;
+pub mod lag;
+pub mod text;
+pub mod verdict;
+pub mod view;

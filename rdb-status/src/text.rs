@@ -1,0 +1,55 @@
+//! Formats sizes, durations, times and modes.
+
+use rdb_proto::{convert, kv};
+use std::time::{Duration, UNIX_EPOCH};
+
+/// A size in binary units.
+pub fn bytes(bytes: u64) -> String {
+    const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
+    let mut unit = 0;
+    let mut size = bytes as f64;
+    while size >= 1024.0 && unit + 1 < UNITS.len() {
+        size /= 1024.0;
+        unit += 1;
+    }
+    match unit {
+        0 => format!("{bytes} B"),
+        _ if size < 10.0 => format!("{size:.1} {}", UNITS[unit]),
+        _ => format!("{size:.0} {}", UNITS[unit]),
+    }
+}
+
+/// A duration, in milliseconds if it is short.
+pub fn age(ms: u64) -> String {
+    match ms {
+        0..10_000 => format!("{ms}ms"),
+        _ => uptime(ms),
+    }
+}
+
+/// A duration in whole seconds, minutes, hours or days.
+pub fn uptime(ms: u64) -> String {
+    let seconds = ms / 1000;
+    match seconds {
+        0..120 => format!("{seconds}s"),
+        120..7_200 => format!("{}m", seconds / 60),
+        7_200..172_800 => format!("{}h", seconds / 3600),
+        _ => format!("{}d", seconds / 86_400),
+    }
+}
+
+/// A Unix time in RFC 3339 form.
+pub fn utc(unix_ms: u64) -> String {
+    // Times after the year 9999 cannot be formatted.
+    let since_1970 = Duration::from_millis(unix_ms.min(253_402_300_799_999));
+    humantime::format_rfc3339_millis(UNIX_EPOCH + since_1970).to_string()
+}
+
+/// The name of a mode.
+pub fn mode(wire: i32) -> &'static str {
+    match (convert::mode(wire), kv::Mode::try_from(wire)) {
+        (Some(mode), _) => mode.as_str(),
+        (None, Ok(_)) => "unspecified",
+        (None, Err(_)) => "unknown to this build",
+    }
+}
