@@ -134,6 +134,7 @@ fn kept_clusters_obey_and_given_directories_stay() {
         .nth(1)
         .expect("the prompt begins");
     for part in [
+        "/ui/  (store 4)",
         "acknowledged by a quorum",
         "store 2 is dead",
         "some words\n  linearizable",

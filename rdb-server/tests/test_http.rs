@@ -8,6 +8,8 @@
 
 #[path = "test_http/protocol.rs"]
 mod http_edges;
+#[path = "test_http/events.rs"]
+mod http_events;
 #[path = "test_http/kv.rs"]
 mod http_kv;
 #[path = "test_http/listing.rs"]

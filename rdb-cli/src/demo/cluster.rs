@@ -53,6 +53,12 @@ impl Cluster {
         self.nodes.iter().map(Node::id).collect()
     }
 
+    /// The URL of each store's web console.
+    pub(super) fn consoles(&self) -> impl Iterator<Item = (StoreId, String)> {
+        let console = |node: &Node| (node.id(), format!("http://{}/ui/", node.http_addr()));
+        self.nodes.iter().map(console)
+    }
+
     pub(super) fn addr(&self, store: StoreId) -> String {
         let node = self.nodes.iter().find(|node| node.id() == store);
         node.map(|node| node.addr().to_string()).unwrap_or_default()

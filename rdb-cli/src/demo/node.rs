@@ -67,6 +67,10 @@ impl Node {
         self.ports[0].addr()
     }
 
+    pub(super) fn http_addr(&self) -> SocketAddr {
+        self.ports[1].addr()
+    }
+
     pub(super) fn is_running(&self) -> bool {
         self.running.is_some()
     }

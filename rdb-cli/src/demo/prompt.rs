@@ -55,6 +55,11 @@ pub(super) async fn run(cluster: &mut Cluster) -> Result<(), Error> {
         listed(&cluster.ids()),
         endpoints.join(",")
     ))?;
+    output::line("Watch it in the web console:")?;
+    for (store, url) in cluster.consoles() {
+        output::line(&format!("  {url}  (store {store})"))?;
+    }
+    output::line("")?;
     let mut lines = lines();
     loop {
         if io::stdin().is_terminal() {

@@ -1,14 +1,15 @@
-//! The HTTP front end: the JSON API, its OpenAPI document and the probes.
+//! The HTTP front end: the JSON API, its OpenAPI document, the probes and the web console.
 //!
 //! Every route calls [`Api`], so limits, request ids, sessions, metrics and errors match gRPC.
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | [`kv`], [`scan`], [`txn`], [`namespaces`], [`modes`], [`conflicts`], [`cluster`], [`members`] | the `/v1` handlers |
+//! | [`kv`], [`scan`], [`watch`], [`txn`], [`namespaces`], [`modes`], [`conflicts`], [`cluster`], [`members`] | the `/v1` handlers |
 //! | [`probes`], [`openapi`] | health, metrics and API documentation |
+//! | [`console`] | the files of the web console |
 //! | [`request`], [`query`], [`json`], [`encoding`] | request parsing |
 //! | [`preconditions`], [`etag`] | conditional requests |
-//! | [`types`], [`problem`] | JSON request, response and error bodies |
+//! | [`types`], [`problem`], [`events`] | JSON request, response and error bodies; server-sent events |
 //! | [`listener`], [`callers`] | connection limits and TLS; credentials and browser checks |
 //!
 //! Invariants:
@@ -18,8 +19,10 @@
 mod callers;
 mod cluster;
 mod conflicts;
+mod console;
 mod encoding;
 mod etag;
+mod events;
 mod json;
 mod kv;
 mod listener;
@@ -35,6 +38,7 @@ mod request;
 mod scan;
 mod txn;
 pub(crate) mod types;
+mod watch;
 
 pub(crate) use listener::serve;
 pub use listener::{IDLE_TIMEOUT, MAX_CONNECTIONS};
@@ -54,6 +58,7 @@ pub(crate) fn routes(api: Arc<Api>) -> Router {
     let key = || get(kv::get).put(kv::put).delete(kv::delete);
     Router::new()
         .route("/v1/kv/{ns}", get(scan::list))
+        .route("/v1/watch/{ns}", get(watch::stream))
         .route("/v1/txn/{ns}", axum::routing::post(txn::run))
         .route(
             "/v1/namespaces",
@@ -88,6 +93,8 @@ pub(crate) fn routes(api: Arc<Api>) -> Router {
             axum::routing::patch(namespaces::set_quota),
         )
         .route("/v1/cluster", get(cluster::show))
+        .route("/v1/status", get(cluster::diagnose))
+        .route("/v1/auth", get(cluster::caller))
         .route("/v1/members", get(members::list))
         .route("/v1/members/{id}", axum::routing::delete(members::remove))
         .route(
@@ -97,6 +104,7 @@ pub(crate) fn routes(api: Arc<Api>) -> Router {
         .route("/openapi.json", get(openapi::document))
         .route("/docs", get(openapi::page))
         .merge(probes::routes())
+        .merge(console::routes())
         // Covers the routes above. The routes of a key evaluate their own preconditions.
         .route_layer(middleware::from_fn_with_state(
             api.clone(),

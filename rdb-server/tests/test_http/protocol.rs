@@ -52,6 +52,8 @@ async fn the_document_says_every_route_and_method_that_there_is() {
     let paths = document["paths"].as_object().unwrap();
     for (path, methods) in paths {
         let methods = methods.as_object().unwrap();
+        // A watch would not end.
+        let path = path.replace("watch/{ns}", "watch/{ns}?timeout_ms=1");
         let path = path.replace("{ns}", "default").replace("{key}", "k");
         for method in ["get", "put", "post", "patch", "delete"] {
             let answer = ask(&cluster, 0, &method.to_uppercase(), &path).send().await;
@@ -67,7 +69,7 @@ async fn the_document_says_every_route_and_method_that_there_is() {
             assert!(operation["responses"]["503"].is_object(), "{method} {path}");
         }
     }
-    assert_eq!(paths.len(), 15);
+    assert_eq!(paths.len(), 18);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -83,6 +85,34 @@ async fn the_page_of_the_document_needs_nothing_from_elsewhere() {
     assert!(text.contains("/openapi.json"));
     for foreign in ["http://", "https://", " src=", "@import", "innerHTML"] {
         assert!(!text.contains(foreign), "{foreign}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_file_of_the_console_is_served_with_a_strict_policy() {
+    let cluster = one().await;
+    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
+    let mut paths = vec!["/ui/".to_owned(), "/ui/namespaces/a.js".to_owned()];
+    for dir in ["lib", "parts", "pages"] {
+        let names = std::fs::read_dir(root.join(dir)).unwrap().flatten();
+        paths.extend(names.map(|it| format!("/ui/static/{dir}/{}", it.file_name().display())));
+    }
+    for path in paths {
+        let file = get(&cluster, &path).await;
+        let is_script = file
+            .is(200)
+            .header("content-type")
+            .starts_with("text/javascript");
+        assert_eq!(is_script, path.starts_with("/ui/static/"), "{path}");
+        let policy = file.header("content-security-policy");
+        for directive in [
+            "default-src 'none'",
+            "frame-ancestors 'none'",
+            "trusted-types 'none'",
+        ] {
+            assert!(policy.contains(directive), "{policy}");
+        }
+        assert!(!policy.contains("unsafe"), "{policy}");
     }
 }
 

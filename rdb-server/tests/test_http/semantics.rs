@@ -111,7 +111,9 @@ async fn every_other_route_evaluates_preconditions() {
         for (method, operation) in methods.as_object().unwrap() {
             assert!(operation["responses"]["412"].is_object(), "{method} {path}");
             if !path.contains("{key}") {
-                routes.push((method.to_uppercase(), path.clone()));
+                // A watch would not end.
+                let path = path.replace("watch/{ns}", "watch/{ns}?timeout_ms=1");
+                routes.push((method.to_uppercase(), path));
             }
         }
     }

@@ -1,13 +1,15 @@
-//! Handler for the cluster status.
+//! Handlers for the cluster status and the caller's identity.
 
 use super::openapi::CommonErrors;
 use super::problem::Problem;
 use super::request::HttpRequest;
-use super::types::cluster::Cluster;
+use super::types::cluster::{AuthStatus, Cluster};
 use crate::api::Api;
 use axum::Json;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
+use rdb_status::json::document;
+use rdb_status::verdict::Verdict;
 use std::sync::Arc;
 
 /// Get the cluster status
@@ -27,4 +29,41 @@ pub(super) async fn show(
     let call = HttpRequest::plain_read(&api, request)?;
     let found = api.cluster_status(&call.context(), false).await?;
     Ok(Json(Cluster::from(found)).into_response())
+}
+
+/// Diagnose the cluster
+///
+/// Returns the document of `flaredb status -o json` as this store sees it: the verdict, findings with advice,
+/// stores, regions, namespaces and switches. Works without a quorum.
+#[utoipa::path(
+    get,
+    path = "/v1/status",
+    tag = "cluster",
+    operation_id = "diagnose_cluster",
+    responses((status = 200, description = "The diagnosis, whatever its verdict", body = Object), CommonErrors)
+)]
+pub(super) async fn diagnose(
+    State(api): State<Arc<Api>>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let call = HttpRequest::plain_read(&api, request)?;
+    let status = api.cluster_status(&call.context(), false).await?;
+    Ok(Json(document(&status, &Verdict::of(&status))).into_response())
+}
+
+/// Show the caller's token and grants
+#[utoipa::path(
+    get,
+    path = "/v1/auth",
+    tag = "cluster",
+    operation_id = "auth_status",
+    responses((status = 200, description = "Whether auth is on, and the caller's token", body = AuthStatus), CommonErrors)
+)]
+pub(super) async fn caller(
+    State(api): State<Arc<Api>>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let call = HttpRequest::plain_read(&api, request)?;
+    let status = api.auth_status(&call.context()).await?;
+    Ok(Json(AuthStatus::from(status)).into_response())
 }

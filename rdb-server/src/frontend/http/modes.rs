@@ -1,5 +1,6 @@
 //! Handlers that show, switch, plan and cancel the mode of a namespace.
 
+use super::events;
 use super::openapi::CommonErrors;
 use super::problem::{Document, Problem};
 use super::request::HttpRequest;
@@ -9,6 +10,7 @@ use crate::api::Api;
 use axum::Json;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
+use axum::response::sse::Event;
 use axum::response::{IntoResponse, Response};
 use futures::StreamExt;
 use rdb_proto::raft;
@@ -40,7 +42,7 @@ pub(super) async fn show(
 
 /// Switch a namespace to another mode
 ///
-/// Returns once the target is recorded; poll with GET for progress. `dry_run` only reports what
+/// Returns once the target is recorded; poll with GET for progress, or set `wait`. `dry_run` only reports what
 /// would happen.
 #[utoipa::path(
     put,
@@ -50,11 +52,13 @@ pub(super) async fn show(
     params(
         super::openapi::NamespacePath,
         ("dry_run" = Option<bool>, Query, description = "Return a plan without changing anything"),
+        ("wait" = Option<bool>, Query, description = "Stream the progress as server-sent events, until the step `done` or an event named `problem`"),
     ),
     request_body(content = ModeTarget, content_type = "application/json"),
     responses(
         (status = 200, description = "The plan of a dry run", body = Plan),
-        (status = 202, description = "The target is recorded and the switch is in progress", body = ModeChange),
+        (status = 202, description = "The target is recorded and the switch is in progress",
+            content((ModeChange = "application/json"), (String = "text/event-stream"))),
         (status = 404, description = "No such namespace", body = Document, content_type = "application/problem+json"),
         (status = 413, description = "The body is too large", body = Document, content_type = "application/problem+json"),
         (status = 415, description = "The Content-Type is not JSON", body = Document, content_type = "application/problem+json"),
@@ -67,10 +71,11 @@ pub(super) async fn switch(
 ) -> Result<Response, Problem> {
     let parsed = HttpRequest::of(&api, request).and_then(|mut call| {
         let dry_run = call.query.flag("dry_run")?;
+        let wait = call.query.flag("wait")?;
         call.query.done()?;
-        Ok((call, dry_run))
+        Ok((call, dry_run, wait && !dry_run))
     });
-    let (mut call, dry_run) = parsed.map_err(Problem::rejected)?;
+    let (mut call, dry_run, wait) = parsed.map_err(Problem::rejected)?;
     let target: ModeTarget = call.json().await?;
     let stores = target.accept_missing.into_iter().map(store_id);
     let stores = stores.collect::<Result<_, _>>();
@@ -79,8 +84,18 @@ pub(super) async fn switch(
         mode: target.mode.into(),
         accept_missing: stores.map_err(Problem::rejected)?,
         dry_run,
+        wait,
         ..Default::default()
     };
+    if wait {
+        let changes = api.update_namespace_mode(&call.context(), &message).await?;
+        let encode = |change| Event::default().json_data(ModeChange::from(change));
+        return Ok((
+            StatusCode::ACCEPTED,
+            events::respond(changes, encode).await?,
+        )
+            .into_response());
+    }
     let change = update_mode(&api, &call, message).await?;
     Ok(match change.plan {
         Some(plan) => Json(Plan::from(plan)).into_response(),

@@ -162,7 +162,7 @@ impl Problem {
         Problem::new(
             StatusCode::NOT_FOUND,
             ROUTE_NOT_FOUND,
-            format!("no route matches {path}; see /docs or /openapi.json"),
+            format!("no route matches {path}; see /docs or /openapi.json, or the console at /ui/"),
         )
     }
 
@@ -214,6 +214,29 @@ impl Problem {
         let text = "the body did not arrive within consistency.request_timeout; nothing was applied: send it faster, or in smaller pieces";
         Problem::rejected(Error::new(Reason::DeadlineExceeded, text))
             .status(StatusCode::REQUEST_TIMEOUT)
+    }
+
+    /// The body.
+    pub(super) fn document(&self) -> Document {
+        let Inner {
+            status,
+            reason,
+            detail,
+            retry_after,
+            ..
+        } = &*self.0;
+        let mut metadata = self.0.metadata.clone();
+        Document {
+            kind: format!("urn:flaredb:reason:{reason}"),
+            title: reason.to_lowercase().replace('_', " "),
+            status: status.as_u16(),
+            detail: detail.clone(),
+            outcome: metadata.remove("outcome"),
+            field: metadata.remove("field"),
+            metadata,
+            retry_after_ms: retry_after.map(|delay| Digits::from(delay.as_millis() as u64)),
+            reason: reason.clone(),
+        }
     }
 
     /// Replaces the status code.
@@ -291,26 +314,13 @@ fn status_of(reason: Reason) -> StatusCode {
 
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
+        let document = self.document();
         let Inner {
             status,
-            reason,
-            detail,
-            metadata,
             retry_after,
             headers,
+            ..
         } = *self.0;
-        let mut metadata = metadata;
-        let document = Document {
-            kind: format!("urn:flaredb:reason:{reason}"),
-            title: reason.to_lowercase().replace('_', " "),
-            status: status.as_u16(),
-            detail,
-            outcome: metadata.remove("outcome"),
-            field: metadata.remove("field"),
-            metadata,
-            retry_after_ms: retry_after.map(|delay| Digits::from(delay.as_millis() as u64)),
-            reason,
-        };
         // Text and numbers only: it cannot fail, and a refusal without words is one all the same.
         let text = serde_json::to_vec(&document).unwrap_or_default();
         let mut response = Response::new(Body::from(text));

@@ -87,6 +87,11 @@ impl HttpRequest {
             .with_credentials(self.credentials.clone())
     }
 
+    /// The context for a stream that has no deadline.
+    pub(super) fn stream_context(&self) -> RequestContext {
+        RequestContext::new(Caller::Http, None).with_credentials(self.credentials.clone())
+    }
+
     /// A header that may be given once, as text.
     pub(super) fn header(&self, name: &HeaderName) -> Result<Option<&str>, Error> {
         let mut given = self.headers.get_all(name).iter();

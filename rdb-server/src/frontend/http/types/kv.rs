@@ -118,3 +118,43 @@ pub(crate) struct Listing {
     next: Option<String>,
     receipt: Receipt,
 }
+
+/// The data of one watch event.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Changes {
+    /// Empty in a progress notification.
+    events: Vec<Change>,
+    /// The revision reached; 0 in an eventual namespace.
+    revision: Digits,
+}
+
+/// A change to a key. Only a put has a value.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Change {
+    /// put, delete or expire
+    #[serde(rename = "type")]
+    kind: &'static str,
+    #[serde(flatten)]
+    entry: Entry,
+}
+
+impl From<kv::WatchResponse> for Changes {
+    fn from(it: kv::WatchResponse) -> Changes {
+        use kv::watch_response::{Event, event::Type};
+        let change = |event: Event| {
+            let kind = event.r#type();
+            Change {
+                kind: match kind {
+                    Type::Put => "put",
+                    Type::Delete => "delete",
+                    Type::Expire => "expire",
+                },
+                entry: Entry::of(&event.kv.unwrap_or_default(), kind != Type::Put),
+            }
+        };
+        Changes {
+            events: it.events.into_iter().map(change).collect(),
+            revision: it.revision.into(),
+        }
+    }
+}

@@ -1,0 +1,133 @@
+// Calls this store's HTTP API.
+
+import { toUrl } from "./bytes.js";
+import { secret } from "./session.js";
+
+/** Only catches a store that hangs. It reports its own timeouts much sooner by default. */
+const TIMEOUT_MS = 30_000;
+
+export class ApiError extends Error {
+  /** @param {Problem} problem a status of 0 means that there was no response */
+  constructor(problem) {
+    super(problem.detail);
+    this.problem = problem;
+  }
+}
+
+/**
+ * @param {unknown} error
+ * @param {string[]} reasons
+ */
+export const failedWith = (error, ...reasons) => error instanceof ApiError && reasons.includes(error.problem.reason);
+
+/** @param {boolean} isWrite */
+const unreachable = (isWrite) =>
+  new ApiError({
+    status: 0,
+    reason: "UNREACHABLE",
+    detail: `the store at ${location.host} does not respond. Check that it is running, or open the console of another store`,
+    outcome: isWrite ? "unknown" : undefined,
+  });
+
+/**
+ * Sends a request. A 401 also raises the window's `unauthenticated` event.
+ * @param {string} path
+ * @param {RequestInit & { json?: object, allow?: string }} options `allow` is an error reason to return instead of throwing
+ */
+export async function request(path, { json, allow, ...options } = {}) {
+  const headers = new Headers(options.headers);
+  if (secret() && !headers.has("Authorization")) headers.set("Authorization", `Bearer ${secret()}`);
+  if (json) headers.set("Content-Type", "application/json");
+  const body = json ? JSON.stringify(json) : options.body;
+  const signal = options.signal ?? AbortSignal.timeout(TIMEOUT_MS);
+  const response = await fetch(path, { ...options, headers, body, signal, cache: "no-store" }).catch(() => {
+    throw unreachable(options.method !== undefined);
+  });
+  if (response.ok) return response;
+  /** @type {Problem} */
+  const problem = await response.json().catch(() => ({
+    status: response.status,
+    reason: "UNKNOWN",
+    detail: `the response was HTTP ${response.status}. Check any proxy in front of the store`,
+  }));
+  if (problem.reason === allow) return response;
+  if (response.status === 401) dispatchEvent(new CustomEvent("unauthenticated", { detail: problem.detail }));
+  throw new ApiError(problem);
+}
+
+/**
+ * @template T
+ * @param {string} path
+ * @param {Parameters<typeof request>[1]} [options]
+ * @returns {Promise<T>}
+ */
+export async function call(path, options) {
+  const response = await request(path, options);
+  return response.json().catch(() => {
+    throw unreachable(options?.method !== undefined);
+  });
+}
+
+/**
+ * Yields the server-sent events of a request. EventSource cannot be used, because it cannot send a token.
+ * @template T
+ * @param {string} path
+ * @param {Parameters<typeof request>[1] & { signal: AbortSignal }} options
+ * @returns {AsyncGenerator<{ id: string, data: T }>}
+ */
+export async function* events(path, options) {
+  const reader = (await request(path, options)).body?.pipeThrough(new TextDecoderStream()).getReader();
+  let pending = "";
+  for (;;) {
+    const chunk = await reader?.read().catch(() => undefined);
+    if (!chunk || chunk.done) throw unreachable(options.method !== undefined);
+    const blocks = (pending + chunk.value).split("\n\n");
+    pending = blocks.pop() ?? "";
+    for (const block of blocks) {
+      const lines = block.split("\n");
+      /** @param {string} name */
+      const field = (name) => lines.find((line) => line.startsWith(`${name}:`))?.slice(name.length + 1).trim() ?? "";
+      if (field("event") === "problem") throw new ApiError(JSON.parse(field("data")));
+      if (field("data")) yield { id: field("id"), data: JSON.parse(field("data")) };
+    }
+  }
+}
+
+/**
+ * @param {string} namespace
+ * @param {Bytes} key
+ */
+export function keyPath(namespace, key) {
+  const segment = toUrl(key);
+  // A browser resolves these as relative paths, even when they are percent-encoded.
+  if (segment === "." || segment === "..") throw new Error(`A browser cannot address the key "${segment}". Use the flaredb command.`);
+  return `/v1/kv/${namespace}/${segment}`;
+}
+
+/**
+ * @param {string} namespace
+ * @param {Bytes} key
+ * @param {string} consistency
+ * @returns {Promise<Stored>}
+ */
+export async function readKey(namespace, key, consistency = "default") {
+  const response = await request(`${keyPath(namespace, key)}?consistency=${consistency}`, { allow: "KEY_NOT_FOUND" });
+  /** @param {string} name */
+  const header = (name) => response.headers.get(name) ?? "";
+  const expiresAt = Number(header("FlareDB-Expires-At-Ms"));
+  return {
+    value: response.ok ? new Uint8Array(await response.arrayBuffer()) : null,
+    version: header("ETag").replace(/\D/g, "") || "0",
+    mode: header("FlareDB-Mode"),
+    // The store's clock decides when a key expires, and the browser's may differ.
+    ttlMs: expiresAt && Math.max(expiresAt - (Date.parse(header("Date")) || Date.now()), 1),
+  };
+}
+
+/** @param {number} ms */
+export const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+
+/** Resolves once the tab is visible. */
+export async function visible() {
+  while (document.hidden) await new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
+}

@@ -1,0 +1,121 @@
+// Lists the writes that lost, each beside the key's current value, and restores or dismisses them.
+
+import { call, readKey, sleep, visible } from "../lib/api.js";
+import { keyOf, label, toUrl, valueOf } from "../lib/bytes.js";
+import { h, show } from "../lib/dom.js";
+import { origin, stores } from "../lib/format.js";
+import { may } from "../lib/session.js";
+import { confirm } from "../parts/dialog.js";
+import { valueView } from "../parts/value.js";
+import { badge, button, empty, failure, loading, namespaceHeader, notice, prefixForm, prose } from "../parts/widgets.js";
+
+const PAGE_CONFLICTS = 20;
+
+/** @param {string} namespace */
+export function conflictsPage(namespace) {
+  const [list, result] = [h("div", { class: "stack wide" }, loading()), h("div", { class: "banner", tabindex: -1 })];
+  const filter = prefixForm(namespace, (bytes) => {
+    [prefix, limit] = [bytes, PAGE_CONFLICTS];
+    history.replaceState(null, "", `?prefix=${toUrl(prefix)}`);
+    void load();
+  }, button("Refresh", () => load()));
+  let [prefix, limit, turn] = [filter.prefix, PAGE_CONFLICTS, 0];
+
+  /** @param {Child} message */
+  const finish = async (message) => {
+    show(result, message);
+    result.focus();
+    await load();
+  };
+  const showMore = () => {
+    limit += PAGE_CONFLICTS;
+    void load();
+  };
+
+  /** A list with entries is not refreshed by itself, so that it does not move under the pointer. */
+  async function load() {
+    for (const mine = ++turn; mine === turn; await sleep(2000), await visible()) {
+      try {
+        /** @type {{ conflicts: Conflict[], more: boolean, missing_stores: number[] }} */
+        const { conflicts, more, missing_stores } = await call(`/v1/namespaces/${namespace}/conflicts?limit=${limit}&prefix=${toUrl(prefix)}`);
+        const cards = await Promise.all(conflicts.map((conflict) => conflictCard(namespace, conflict, finish)));
+        if (mine !== turn) return;
+        show(list,
+          missing_stores.length > 0 && notice("warn", `Conflicts from ${stores(missing_stores)} are missing. They appear once all stores can reach each other.`),
+          cards.length ? cards : h("div", { class: "card" }, empty(prefix.length ? "No conflicts under this prefix. " : "No conflicts. ", "When stores of an eventual namespace accept different writes to one key, the losing write appears here.")),
+          more && h("p", { class: "row muted" }, prose(`These are the oldest. To handle many at once, use \`flaredb conflicts ${namespace}\`.`), button("Show more", showMore)));
+        if (cards.length) return;
+      } catch (error) {
+        if (mine === turn) show(list, failure(error, button("Retry", load)));
+        return;
+      }
+    }
+  }
+
+  void load();
+  return [namespaceHeader(namespace), filter.form, result, list];
+}
+
+/**
+ * @param {string} namespace
+ * @param {Conflict} conflict
+ * @param {(message: Child) => Promise<void>} finish
+ */
+async function conflictCard(namespace, conflict, finish) {
+  const key = keyOf(conflict);
+  const name = () => h("code", { class: "key" }, label(key));
+  // The log keeps only the loser.
+  const current = await readKey(namespace, key).catch((error) => failure(error));
+  const isWinner = !(current instanceof Node) && current.version === conflict.winner_version;
+
+  /**
+   * @param {string} action
+   * @param {object} json
+   * @returns {Promise<{ restored?: string, dismissed?: string, warnings: string[] }>}
+   */
+  const send = (action, json) => call(`/v1/namespaces/${namespace}/conflicts/${action}`, { method: "POST", json: { id: conflict.id, ...json } });
+  /** @param {string[]} warnings */
+  const warned = (warnings) => warnings.map((text) => notice("warn", prose(text)));
+
+  const restore = async () => {
+    const consequence = [name(), conflict.deletion ? " will be deleted." : " will get the losing value.", " Its current value is not kept."];
+    if (!(await confirm("Restore this write?", consequence, "Restore"))) return;
+    if (current instanceof Node || (await readKey(namespace, key)).version !== current.version) {
+      return finish(notice("warn", name(), " changed after this page loaded, so nothing was restored. Compare the values again."));
+    }
+    const { restored, warnings } = await send("restore", { if_untouched: isWinner });
+    await finish([Number(restored) ? notice("good", "Restored ", name(), ".") : notice("warn", name(), " was not restored."), warned(warnings)]);
+  };
+  const dismiss = async () => {
+    if (!(await confirm("Dismiss this conflict?", ["The losing write to ", name(), " will be discarded for good. The key does not change."], "Dismiss"))) return;
+    const { warnings } = await send("dismiss", {});
+    await finish([notice("good", "Dismissed the conflict on ", name(), "."), warned(warnings)]);
+  };
+  /** @param {() => Promise<void>} action */
+  const reported = (action) => () => action().catch((error) => finish(failure(error)));
+
+  return h("article", { class: "card", "aria-label": `Conflict on ${label(key)}` },
+    h("div", { class: "row" },
+      h("h2", { class: "grow" }, h("a", { class: "key", href: `/ui/namespaces/${namespace}/keys?key=${toUrl(key)}` }, label(key))),
+      may("write", namespace, key)
+        ? [button("Restore…", reported(restore), { disabled: current instanceof Node }), button("Dismiss…", reported(dismiss))]
+        : h("span", { class: "muted" }, `Restoring needs the grant write:${namespace}.`)),
+    h("p", { class: "muted" }, prose(conflict.reason)),
+    h("div", { class: "columns" },
+      current instanceof Node
+        ? current
+        : side("good", isWinner ? "Winning value" : "Current value", current.version, current.value, "The key does not exist now."),
+      side("bad", conflict.set_aside ? "Quarantined value" : "Losing value", conflict.version, conflict.deletion ? null : valueOf(conflict), "This write deleted the key.")));
+}
+
+/**
+ * @param {Tone} tone
+ * @param {string} title
+ * @param {string} version
+ * @param {Bytes | null} value
+ * @param {string} absence
+ */
+const side = (tone, title, version, value, absence) =>
+  h("div", { class: "stack" },
+    h("div", { class: "row" }, h("h3", {}, badge(tone, title)), version !== "0" && h("span", { class: "muted" }, origin(version))),
+    value ? valueView(title, value) : empty(absence));

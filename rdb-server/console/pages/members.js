@@ -1,0 +1,78 @@
+// The members: role, version, disk, the progress of a join or removal, and the last backup.
+
+import { call } from "../lib/api.js";
+import { h, update } from "../lib/dom.js";
+import { duration, size, time } from "../lib/format.js";
+import { mayMonitor } from "../lib/session.js";
+import { badge, card, empty, meter, notice, poll, prose, table } from "../parts/widgets.js";
+
+export function membersPage() {
+  const title = h("h1", {}, "Members");
+  if (!mayMonitor()) return [title, notice("plain", prose("This page needs a token with the grant `monitor`. Sign out to use another token."))];
+  const [list, changes, backup] = [h("div", { class: "stack" }), h("div", { class: "stack" }), h("div")];
+  const banner = poll(1000, [list, changes, backup], async () => {
+    /** @type {[{ members: Member[] }, Status]} */
+    const [{ members }, status] = await Promise.all([call("/v1/members"), call("/v1/status")]);
+    update(list,
+      table("Member list", ["Store", "Address", "State", "Role", "Version", ">Uptime", ">Database", "Disk"], members.map((member) => memberRow(member, status))),
+      status.verdict === "no quorum" && notice("plain", `Store ${status.answered_by} has no quorum, so this list is its last known copy.`));
+    update(changes, changesView(members));
+    update(backup, Number(status.last_backup_ms)
+      ? h("p", {}, "The last full backup was taken on ", h("b", {}, time(status.last_backup_ms)), ".")
+      : empty(prose("No full backup has been taken. Run `flaredb backup create FILE`.")));
+  });
+  return [title, banner, card("Stores", list), h("div", { class: "columns" }, card("Membership changes", changes), card("Backup", backup))];
+}
+
+/**
+ * @param {Member} member
+ * @param {Status} status
+ */
+function memberRow(member, { stores, regions }) {
+  const { store_id, address, state, reachable } = member;
+  const store = stores.find((it) => it.store_id === store_id);
+  const isRemoved = state === "removed";
+  const leads = regions.some((region) => region.leader === store_id);
+  const url = reachable && consoleUrl(member);
+  return {
+    key: store_id,
+    cells: [
+      url ? h("a", { href: url, title: "Open this store's console" }, `Store ${store_id}`) : `Store ${store_id}`,
+      address,
+      [
+        (reachable || state !== "up") && badge(isRemoved ? "plain" : state === "up" ? "good" : "warn", state),
+        !reachable && !isRemoved && [" ", badge("bad", "unreachable")],
+      ],
+      isRemoved ? "–" : `${member.non_voting ? "non-voting" : "voter"}${leads ? ", leader" : ""}`,
+      member.version || "–",
+      store?.uptime_ms ? duration(store.uptime_ms) : "–",
+      store?.database_bytes ? size(store.database_bytes) : "–",
+      store && Number(store.disk_total_bytes) ? disk(store) : "–",
+    ],
+  };
+}
+
+/**
+ * A store reports the address that it listens on, which may be a wildcard. Its advertised host is the better name.
+ * @param {Member} member
+ */
+function consoleUrl({ address, http_address }) {
+  const [host, port] = [/^([\w.-]+|\[[\da-f:.]+\]):\d+$/i.exec(address)?.[1], /:(\d+)$/.exec(http_address)?.[1]];
+  return host && port && `${location.protocol}//${host}:${port}/ui/`;
+}
+
+/** @param {Store} store */
+function disk(store) {
+  const [free, total] = [Number(store.disk_free_bytes), Number(store.disk_total_bytes)];
+  return [`${size(free)} free of ${size(total)} `, store.disk_full && badge("bad", "full"), meter(`Disk use of store ${store.store_id}`, total - free, total)];
+}
+
+/** @param {Member[]} members */
+function changesView(members) {
+  const changing = members.filter(({ state, pending }) => state === "joining" || state === "leaving" || pending.length > 0);
+  if (changing.length === 0) return empty(prose("None in progress. Add a store with `rdb-server --join`, or remove one with `flaredb member remove ID`."));
+  return changing.map(({ store_id, state, pending }) =>
+    h("div", { "data-key": store_id },
+      h("h3", {}, `Store ${store_id} is ${state === "up" ? "changing its role" : state}`),
+      h("ul", {}, pending.map((text) => h("li", {}, prose(text))))));
+}

@@ -1,0 +1,176 @@
+// The panel that shows, edits, creates and deletes one key.
+//
+// Invariants:
+// - A change applies only to the version that the user saw. In a strong namespace, it is a compare-and-swap. An
+//   eventual namespace has none, so the key is read again just before the write.
+// - A failed save keeps the draft.
+
+import { failedWith, keyPath, readKey, request } from "../lib/api.js";
+import { fromHex, fromText, label, toHex, toText } from "../lib/bytes.js";
+import { h, show } from "../lib/dom.js";
+import { duration, origin } from "../lib/format.js";
+import { may } from "../lib/session.js";
+import { confirm } from "./dialog.js";
+import { valueView } from "./value.js";
+import { button, empty, facts, failure, loading, modeBadge, notice } from "./widgets.js";
+
+/**
+ * The value as text, or null if a text area would alter it. It turns carriage returns into line feeds.
+ * @param {Bytes} value
+ */
+const editableText = (value) => (value.includes(13) || value.includes(0) ? null : toText(value));
+
+export class KeyEditor {
+  view = h("div", { class: "stack", tabindex: -1 }, empty("Select a key to see its value."));
+  /** Identifies the latest action, so that a late response does not replace a newer one. */
+  #turn = 0;
+  #isDirty = false;
+  isEditing = false;
+  /** Of the reads that are shown. */
+  consistency = "default";
+
+  /**
+   * @param {string} namespace
+   * @param {(key: Bytes) => unknown} onwrite
+   */
+  constructor(namespace, onwrite) {
+    this.namespace = namespace;
+    this.onwrite = onwrite;
+    addEventListener("beforeunload", (event) => this.#isDirty && event.preventDefault());
+  }
+
+  /** Asks before a draft is discarded. */
+  async mayLeave() {
+    return !this.#isDirty || confirm("Discard your changes?", "The value that you entered has not been saved.", "Discard");
+  }
+
+  /**
+   * @param {Bytes} key
+   * @param {{ message?: Child, quiet?: boolean }} options `quiet` refreshes without a loading state
+   */
+  async open(key, { message, quiet } = {}) {
+    const turn = ++this.#turn;
+    const title = h("h3", { class: "key" }, label(key));
+    this.#isDirty = this.isEditing = false;
+    if (!quiet) show(this.view, title, loading());
+    const content = await readKey(this.namespace, key, this.consistency).then(
+      (stored) => this.#details(key, stored),
+      (error) => failure(error, button("Retry", () => this.open(key))),
+    );
+    if (turn !== this.#turn) return;
+    const hadFocus = this.view.contains(document.activeElement);
+    show(this.view, title, message, content);
+    if (hadFocus) this.view.focus();
+  }
+
+  /**
+   * @param {Bytes} key
+   * @param {Stored} stored
+   */
+  #details(key, stored) {
+    const { value, version, mode, ttlMs } = stored;
+    if (value === null) return empty("This key does not exist. It may have been deleted or have expired.");
+    const expiresAt = ttlMs && performance.now() + ttlMs;
+    const result = h("div");
+    const remove = async () => {
+      const consequence = [h("code", { class: "key" }, label(key)), ` will be deleted from ${this.namespace}. This cannot be undone.`];
+      if (!(await confirm("Delete this key?", consequence, "Delete"))) return;
+      await this.#write(key, version, "DELETE", "", null, "Deleted.").catch((error) => show(result, failure(error)));
+    };
+    return [
+      facts([["Version", version], ["Written", origin(version)], ["Expires", ttlMs ? `in ${duration(ttlMs)}` : "never"], ["Mode", modeBadge(mode)]]),
+      valueView("Value", value),
+      result,
+      may("write", this.namespace, key)
+        ? h("div", { class: "row" }, button("Edit", () => this.edit(key, value, version, expiresAt)), button("Delete", remove, { class: "danger" }))
+        : h("p", { class: "muted" }, `Read-only: editing needs the grant write:${this.namespace}.`),
+    ];
+  }
+
+  /**
+   * @param {Bytes | null} key null for a new key
+   * @param {Bytes} value
+   * @param {string} version
+   * @param {number} expiresAt on the clock of `performance.now`; 0 for never
+   */
+  edit(key, value = new Uint8Array(), version = "0", expiresAt = 0) {
+    this.#turn++;
+    [this.isEditing, this.#isDirty] = [true, false];
+    const text = editableText(value);
+    const name = h("input", { required: true, spellcheck: "false", autocapitalize: "off" });
+    const area = h("textarea", { rows: 10, spellcheck: "false", autocapitalize: "off" }, text ?? toHex(value));
+    const isHex = h("input", { type: "checkbox", checked: text === null });
+    const ttl = h("input", { placeholder: expiresAt ? "keep the expiry time" : "the namespace's default" });
+    const save = h("button", { class: "primary" }, "Save");
+    const result = h("div");
+
+    isHex.onchange = () => {
+      try {
+        const converted = isHex.checked ? toHex(fromText(area.value)) : editableText(fromHex(area.value));
+        if (converted === null) throw new Error("Editing these bytes as text would change them.");
+        area.value = converted;
+        show(result);
+      } catch (error) {
+        isHex.checked = true;
+        show(result, failure(error));
+      }
+    };
+    /** @param {Event} event */
+    const onsubmit = async (event) => {
+      event.preventDefault();
+      save.disabled = true;
+      try {
+        // The API would read a bare number as milliseconds.
+        if (/^\s*[1-9]\d*\s*$/.test(ttl.value)) throw new Error("Add a unit to the time to live, such as 90s or 1h.");
+        const ttlMs = ttl.value.trim() || (expiresAt ? Math.max(Math.round(expiresAt - performance.now()), 1) : 0);
+        const body = isHex.checked ? fromHex(area.value) : fromText(area.value);
+        await this.#write(key ?? fromText(name.value), version, "PUT", `?ttl_ms=${encodeURIComponent(ttlMs)}`, body, "Saved.");
+      } catch (error) {
+        show(result, failure(error));
+        save.disabled = false;
+        save.focus();
+      }
+    };
+    const cancel = async () => {
+      if (!(await this.mayLeave())) return;
+      this.view.focus();
+      this.#isDirty = this.isEditing = false;
+      if (key) await this.open(key);
+      else show(this.view, empty("Select a key to see its value."));
+    };
+    show(this.view, h("h3", { class: "key" }, key ? label(key) : "New key"),
+      h("form", { class: "stack", onsubmit, oninput: () => (this.#isDirty = true) },
+        !key && h("label", { class: "field" }, "Key", name),
+        h("label", { class: "field" }, "Value", area),
+        h("label", { class: "row" }, isHex, "Edit as hex"),
+        h("label", { class: "field" }, "Time to live, such as 90s or 1h", ttl),
+        result,
+        h("div", { class: "row" }, save, button("Cancel", cancel))));
+    (key ? area : name).focus();
+  }
+
+  /**
+   * @param {Bytes} key
+   * @param {string} version the one that the user saw
+   * @param {string} method
+   * @param {string} query
+   * @param {Bytes | null} body
+   * @param {string} success
+   */
+  async #write(key, version, method, query, body, success) {
+    const turn = this.#turn;
+    const changed = new Error(version === "0"
+      ? "This key already exists, so nothing was written. Choose another name, or open it from the list."
+      : "Someone else changed this key after you opened it, so nothing was written. Select it again to see the new value.");
+    const current = await readKey(this.namespace, key);
+    if (current.version !== version) throw changed;
+    const headers = current.mode === "strong" ? { "If-Match": `"${version}"` } : undefined;
+    await request(keyPath(this.namespace, key) + query, { method, headers, body }).catch((error) => {
+      throw failedWith(error, "PRECONDITION_FAILED") ? changed : error;
+    });
+    if (turn !== this.#turn) return;
+    this.onwrite(key);
+    this.view.focus();
+    await this.open(key, { message: notice("good", success) });
+  }
+}

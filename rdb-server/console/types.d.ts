@@ -1,0 +1,177 @@
+// The parts of the HTTP API that the console reads. 64-bit numbers are strings.
+
+type Child = Node | string | number | null | undefined | false | Child[];
+type Attributes = Record<string, string | number | boolean | undefined | ((event: Event) => unknown)>;
+type Bytes = Uint8Array<ArrayBuffer>;
+type Tone = "good" | "warn" | "bad" | "strong" | "eventual" | "plain";
+
+interface Problem {
+  status: number;
+  reason: string;
+  detail: string;
+  outcome?: string;
+}
+
+interface Token {
+  name: string;
+  grants: string[];
+}
+
+interface Status {
+  cluster_id: string;
+  answered_by: number;
+  last_backup_ms: string;
+  verdict: "healthy" | "degraded" | "no quorum" | "no space";
+  findings: string[];
+  notes: string[];
+  stores: Store[];
+  regions: Region[];
+  namespaces: NamespaceStatus[];
+  switches: { namespace: string; to: string }[];
+}
+
+/** The nullable fields are null if the store is unreachable. */
+interface Store {
+  store_id: number;
+  address: string;
+  reachable: boolean;
+  state: string;
+  non_voting: boolean;
+  uptime_ms: string | null;
+  disk_free_bytes: string | null;
+  disk_total_bytes: string | null;
+  disk_full: boolean | null;
+  database_bytes: string | null;
+  round_trip_us: Record<string, number> | null;
+  requests: Requests | null;
+}
+
+interface Requests {
+  reads: string;
+  writes: string;
+  errors: string;
+  latency: { up_to_us: string; count: string }[];
+}
+
+interface Region {
+  region_id: string;
+  leader: number;
+  quorum: boolean;
+  replicas: { store_id: number; quorum: boolean }[];
+}
+
+interface NamespaceStatus {
+  name: string;
+  mode: string;
+  keys: string;
+  bytes: string;
+  max_lag_ms: string;
+  mismatched_stores: number[];
+  replicas: { lag_writes: string | null; lag_ms: string; conflicts: string }[] | null;
+}
+
+interface Namespace {
+  name: string;
+  mode: string;
+  keys: string;
+  bytes: string;
+  policies: { durability: string; max_lag_ms: string; ttl_ms: string; conflict_log_bytes: string };
+  quota: { max_bytes: string; max_keys: string; max_rate: string };
+}
+
+interface NamespaceMode {
+  mode: string;
+  target: string;
+  epoch: string;
+  state: string;
+  mismatch: string;
+  given_up: string;
+  stores: { store_id: number; declared: string; applied: string; epoch: string; reachable: boolean; mismatched_since_ms: string }[];
+}
+
+interface Replication {
+  regions: { mode: string; replicas: Replica[] }[];
+}
+
+interface Replica {
+  store_id: number;
+  reachable: boolean;
+  last_contact_ms: string;
+  lag_writes: string;
+  lag_ms: string;
+  keys: string;
+  conflicts: string;
+}
+
+interface Plan {
+  would_succeed: boolean;
+  obstacles: string[];
+  writes_to_exchange: string;
+  estimated_write_pause_us: string;
+  conflicts: string;
+  stops_working: string[];
+  starts_working: string[];
+}
+
+interface ModeChange {
+  mode: string;
+  step: string;
+  remaining_writes: string;
+  write_pause_us: string;
+  waiting_for: number[];
+  why: string;
+}
+
+interface Pair {
+  key?: string;
+  key_base64?: string;
+  value?: string;
+  value_base64?: string;
+  version: string;
+}
+
+interface Listing {
+  entries: (Pair & { expires_at_ms: string })[];
+  next: string | null;
+}
+
+interface Changes {
+  events: (Pair & { type: string })[];
+}
+
+/** A key's value, from the body and the headers of a response. */
+interface Stored {
+  /** Null if the key does not exist. */
+  value: Bytes | null;
+  /** "0" if the key does not exist. */
+  version: string;
+  mode: string;
+  /** Milliseconds until it expires; 0 for never. */
+  ttlMs: number;
+}
+
+interface Conflict extends Pair {
+  id: string;
+  deletion: boolean;
+  winner_version: string;
+  set_aside: boolean;
+  reason: string;
+}
+
+interface Member {
+  store_id: number;
+  address: string;
+  http_address: string;
+  version: string;
+  state: string;
+  non_voting: boolean;
+  reachable: boolean;
+  silent_since_ms: string;
+  pending: string[];
+}
+
+interface Sample {
+  at: number;
+  /** By series name. A missing name leaves a gap. */
+  values: Map<string, number>;
+}

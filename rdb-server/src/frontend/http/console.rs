@@ -1,0 +1,83 @@
+//! Serves the web console's files, which are embedded from `rdb-server/console`.
+//!
+//! Invariant: the files are static and need no token. The scripts get all data from `/v1`, like any client.
+
+use crate::api::Api;
+use axum::Router;
+use axum::http::header;
+use axum::response::Redirect;
+use axum::routing::{MethodRouter, get};
+use std::sync::Arc;
+
+/// Allows only the console's own files and this store's API. Trusted Types make the browser reject HTML built from strings.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+    base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
+
+/// These all serve `index.html`. `main.js` picks the page.
+const PAGES: [&str; 5] = [
+    "/ui/",
+    "/ui/members",
+    "/ui/namespaces/{ns}",
+    "/ui/namespaces/{ns}/keys",
+    "/ui/namespaces/{ns}/conflicts",
+];
+
+macro_rules! embed {
+    ($($name:literal),* $(,)?) => {
+        &[$((concat!("/ui/static/", $name), include_str!(concat!("../../../console/", $name)))),*]
+    };
+}
+
+/// Paths and contents.
+const FILES: &[(&str, &str)] = embed![
+    "icon.svg",
+    "style.css",
+    "main.js",
+    "lib/api.js",
+    "lib/bytes.js",
+    "lib/dom.js",
+    "lib/format.js",
+    "lib/session.js",
+    "parts/chart.js",
+    "parts/dialog.js",
+    "parts/feed.js",
+    "parts/key-editor.js",
+    "parts/switch.js",
+    "parts/topology.js",
+    "parts/traffic.js",
+    "parts/value.js",
+    "parts/widgets.js",
+    "pages/conflicts.js",
+    "pages/keys.js",
+    "pages/members.js",
+    "pages/namespace.js",
+    "pages/overview.js",
+    "pages/sign-in.js",
+];
+
+pub(super) fn routes() -> Router<Arc<Api>> {
+    let pages = PAGES.map(|path| (path, include_str!("../../../console/index.html")));
+    let router = Router::new().route("/ui", get(async || Redirect::to("/ui/")));
+    let files = pages.iter().chain(FILES);
+    files.fold(router, |router, (path, text)| {
+        router.route(path, file(path, text))
+    })
+}
+
+fn file(path: &str, text: &'static str) -> MethodRouter<Arc<Api>> {
+    let media_type = match path.rsplit_once('.') {
+        Some((_, "js")) => "text/javascript; charset=utf-8",
+        Some((_, "css")) => "text/css; charset=utf-8",
+        Some((_, "svg")) => "image/svg+xml",
+        _ => "text/html; charset=utf-8",
+    };
+    let headers = [
+        (header::CONTENT_TYPE, media_type),
+        (header::CONTENT_SECURITY_POLICY, POLICY),
+        // An upgraded store must not be used with the scripts of its predecessor.
+        (header::CACHE_CONTROL, "no-cache"),
+        // URLs contain keys.
+        (header::REFERRER_POLICY, "same-origin"),
+    ];
+    get(async move || (headers, text))
+}
