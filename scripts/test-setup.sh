@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # Installs the tools of `make test`: curl, jq and kill for the documented examples, libfaketime for clock skew,
-# SeaweedFS for S3, openssl, grpcurl and Python's grpcio for TLS, and Valkey, redis-py, Django and ioredis for the Redis
-# protocol.
+# SeaweedFS for S3, openssl, grpcurl and Python's grpcio for TLS, Valkey, redis-py, Django and ioredis for the Redis
+# protocol, and Chromium, Playwright and axe for the web console.
 #
 # Needs root on Debian or Ubuntu. Otherwise it lists what is missing and succeeds. SeaweedFS, grpcurl, grpcio and
-# Valkey come from conda-forge, if micromamba is installed. The Redis client libraries come from PyPI and npm. Only the
+# Valkey come from conda-forge, if micromamba is installed. The other libraries come from PyPI and npm. Only the
 # tests that need those or libfaketime can be skipped.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -47,3 +47,12 @@ node_clients() {
     && launcher node-ioredis env "NODE_PATH=$dir/node_modules" node
 }
 node_clients || skipped "ioredis and the Node example are not tested" "ioredis could not be installed (it needs Node.js 20 and npm)"
+
+# node-playwright is a Node.js that can require Playwright and axe. CHROMIUM names the browser.
+browser_tools() {
+  local dir browser
+  have "${CHROMIUM:-chromium}" || install chromium fonts-dejavu-core
+  browser=$(command -v "${CHROMIUM:-chromium}") && need_node && dir=$(once node-browser from_npm playwright-core@1.66.1 axe-core@4.14.1) \
+    && launcher node-playwright env "NODE_PATH=$dir/node_modules" "CHROMIUM=$browser" node
+}
+browser_tools || skipped "the web console is not tested in a browser" "Chromium or Playwright could not be installed (it needs Node.js 20 and npm)"

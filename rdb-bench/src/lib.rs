@@ -7,6 +7,7 @@
 //! | [`churn`] | disk use, idle CPU and read latency after data is removed |
 //! | [`backup`] | the cost of a backup and a restore |
 //! | [`memory`] | peak memory under a budget, and the time to restart |
+//! | [`console`] | load times of the web console |
 //! | `flaredb`, [`etcd`], `valkey` | the servers and their clients |
 //! | `target`, `resp` | load from `rdb-load`, and from `valkey-benchmark` |
 //! | `record`, `host` | samples, with the CPU time and disk writes of the servers |
@@ -18,6 +19,7 @@
 
 pub mod backup;
 pub mod churn;
+pub mod console;
 mod convergence;
 pub mod etcd;
 pub mod eventual;

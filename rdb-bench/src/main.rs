@@ -6,7 +6,7 @@
 )]
 
 use clap::Parser;
-use rdb_bench::{backup, churn, eventual, failover, memory, suite, switching};
+use rdb_bench::{backup, churn, console, eventual, failover, memory, suite, switching};
 use rdb_testkit::Error;
 use rdb_testkit::process::run_until_signal;
 use std::process::ExitCode;
@@ -36,6 +36,10 @@ enum Command {
     /// FlareDB only. Namespaces are deleted, and keys expire, are deleted or are overwritten, in both
     /// modes. Each result is shown beside that of a fresh cluster with the same live data.
     Churn(churn::Plan),
+    /// Measure how soon the web console shows its pages and a partition
+    ///
+    /// Needs Chromium and Playwright, from scripts/test-setup.sh.
+    Console(console::Args),
     /// Measure how long writes are unavailable after kill -9 of the leader, in FlareDB and etcd
     ///
     /// Both use their default timers. The killed server restarts and catches up before the next kill.
@@ -70,6 +74,7 @@ async fn bench(args: &Args) -> Result<(), Error> {
         None => args.suite.measure().await,
         Some(Command::Backup(args)) => backup::measure(args, print).await,
         Some(Command::Churn(plan)) => churn::measure(plan, print).await,
+        Some(Command::Console(args)) => console::measure(args, print).await,
         Some(Command::Failover(args)) => failover::measure(args).await,
         Some(Command::Memory(args)) => memory::measure(args, print).await,
         Some(Command::Switch(args)) => switching::measure(args, print).await,

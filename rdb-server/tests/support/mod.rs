@@ -24,6 +24,7 @@ pub(crate) mod load;
 pub(crate) mod process;
 pub(crate) mod resp;
 pub(crate) mod small_disk;
+pub(crate) mod tool;
 pub(crate) mod wait;
 
 pub(crate) use rdb_testkit::http;

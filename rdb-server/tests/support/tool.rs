@@ -1,0 +1,57 @@
+//! Runs the optional programs that `scripts/test-setup.sh` installs.
+
+use rdb_testkit::process::{clean, find_on_path};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::io::AsyncWriteExt;
+use tokio::process::Command;
+
+/// Only catches a program that hangs.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(100);
+
+/// An installed client program.
+pub(crate) struct Tool(PathBuf);
+
+impl Tool {
+    /// Reports the test as skipped if the program is missing.
+    pub(crate) fn find(name: &str) -> Option<Tool> {
+        let found = find_on_path(name);
+        if found.is_none() {
+            println!("\nSKIPPED: {name} is not installed (scripts/test-setup.sh)\n");
+        }
+        found.map(Tool)
+    }
+
+    /// A command that runs in the repository root, with pipes for stdin and stdout.
+    pub(crate) fn command(&self, args: &[&str]) -> Command {
+        let mut command = Command::from(clean(&self.0));
+        command
+            .args(args)
+            .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .kill_on_drop(true);
+        command
+    }
+
+    /// Requires the program to succeed. Returns its stdout followed by its stderr.
+    pub(crate) async fn run(&self, args: &[&str], input: &[u8]) -> String {
+        let mut child = self.command(args).stderr(Stdio::piped()).spawn().unwrap();
+        let mut stdin = child.stdin.take().unwrap();
+        let write = async move { stdin.write_all(input).await };
+        let both = async { tokio::join!(write, child.wait_with_output()) };
+        let (written, output) = tokio::time::timeout(TIMEOUT, both)
+            .await
+            .unwrap_or_else(|_| panic!("{args:?} did not finish"));
+        let output = output.unwrap();
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        assert!(
+            output.status.success(),
+            "{args:?}: {}\n{text}",
+            output.status
+        );
+        written.unwrap();
+        text
+    }
+}

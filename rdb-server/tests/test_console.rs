@@ -1,0 +1,116 @@
+//! Drives the web console in Chromium against three real stores. `scripts/test-setup.sh` installs the tools.
+//!
+//! The scenarios are in `test_console/`. Each line that one prints is a command for the cluster, and gets a line in reply.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    reason = "a test may stop at what it did not expect"
+)]
+
+mod support;
+
+use rdb_client::{Client, ClientOptions};
+use rdb_proto::auth::CreateTokenRequest;
+use rdb_proto::backup::Header;
+use rdb_testkit::ports::Port;
+use rdb_testkit::security::{Authority, ROOT_TOKEN};
+use rdb_testkit::wait::ensure;
+use support::cluster::{Cluster, START};
+use support::http;
+use support::tool::Tool;
+use support::wait::eventually;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+
+const CART: [&str; 2] = ["--namespace-mode", "cart=eventual"];
+/// A Node.js that can require Playwright and axe, with the browser's path in `CHROMIUM`.
+const NODE: &str = "node-playwright";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_partition_is_shown_its_conflicts_are_resolved_and_the_namespace_is_switched() {
+    play_in_plaintext("partition.js").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_are_browsed_edited_and_followed_and_stay_text() {
+    play_in_plaintext("keys.js").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_join_a_backup_and_a_dead_store_are_shown() {
+    play_in_plaintext("members.js").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_token_limits_what_the_console_shows_and_does() {
+    let mut cluster = Cluster::prepare(3, &CART);
+    let ca = Authority::create(cluster.dir().join("certs")).unwrap();
+    for node in &mut cluster.nodes {
+        ca.secure(node).unwrap();
+        ca.require_token(node);
+        node.launch().unwrap();
+    }
+    for store in 0..3 {
+        eventually(START, "the store is ready", async || {
+            let response = http::curl(&ca, cluster.http_addr(store), "/readyz", &[]).await?;
+            ensure(response.status == 200, response.body)
+        })
+        .await;
+    }
+    let options = ClientOptions::new(cluster.endpoints());
+    let root = Client::with_credentials(options, &ca.anonymous().with_token(ROOT_TOKEN)).unwrap();
+    play("tokens.js", "https", cluster, root).await;
+}
+
+async fn play_in_plaintext(scenario: &str) {
+    let cluster = Cluster::start_meshed(3, &CART).await;
+    let client = cluster.client();
+    play(scenario, "http", cluster, client).await;
+}
+
+async fn play(scenario: &str, scheme: &str, mut cluster: Cluster, client: Client) {
+    let Some(node) = Tool::find(NODE) else {
+        return;
+    };
+    let mut command = node.command(&[&format!("rdb-server/tests/test_console/{scenario}")]);
+    command.args((0..3).map(|store| format!("{scheme}://{}", cluster.http_addr(store))));
+    let mut child = command.spawn().unwrap();
+    let mut replies = child.stdin.take().unwrap();
+    let mut commands = BufReader::new(child.stdout.take().unwrap()).lines();
+    let nowhere = Port::take().unwrap();
+    while let Some(line) = commands.next_line().await.unwrap() {
+        let index = |id: &str| id.parse::<usize>().unwrap() - 1;
+        let mut reply = String::new();
+        match Vec::from_iter(line.split(' '))[..] {
+            ["isolate", id] => cluster.mesh().isolate(index(id)),
+            ["heal"] => cluster.mesh().heal(),
+            ["kill", id] => cluster.kill(index(id)),
+            ["restart", id] => cluster.restart(index(id)).await,
+            ["stall", "a", "join"] => {
+                let args = ["--advertise-addr", &nowhere.addr().to_string()];
+                cluster.join(0, &args).unwrap();
+            }
+            ["backup"] => {
+                // The store replaces a time in the future with its own.
+                let header = Header {
+                    created_at_ms: u64::MAX,
+                    cluster_id: client.cluster_status().await.unwrap().cluster_id,
+                    ..Header::default()
+                };
+                client.confirm_backup(&header).await.unwrap();
+            }
+            ["token", name, grant] => {
+                let request = CreateTokenRequest {
+                    name: name.to_owned(),
+                    grants: vec![grant.to_owned()],
+                    ..CreateTokenRequest::default()
+                };
+                reply = client.create_token(request).await.unwrap().secret;
+            }
+            ["revoke", name] => drop(client.revoke_token(name).await.unwrap()),
+            _ => panic!("unknown command: {line}"),
+        }
+        replies.write_all((reply + "\n").as_bytes()).await.unwrap();
+    }
+    assert!(child.wait().await.unwrap().success(), "{scenario} failed");
+}
