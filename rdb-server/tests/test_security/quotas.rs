@@ -78,6 +78,35 @@ async fn a_full_namespace_rejects_only_growth() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn concurrent_requests_to_one_store_fill_a_quota_exactly() {
+    let cluster = Cluster::start(3, &["--namespace-mode", "cart=eventual"]).await;
+    let follower = cluster.other_than(&[cluster.leader_of(support::cluster::DATA).await]);
+    let client = Client::new(ClientOptions {
+        batch: false,
+        ..ClientOptions::new([cluster.addr(follower).to_string()])
+    })
+    .unwrap();
+    for (round, name) in (1..=15).flat_map(|round| [(round, "default"), (round, "cart")]) {
+        let max_keys = Some(10 * round);
+        client
+            .set_quota(SetQuota {
+                max_keys,
+                ..quota(name)
+            })
+            .await
+            .unwrap();
+        let keys = Vec::from_iter((0..30).map(|number| format!("{round}/{number}")));
+        let burst = futures::future::join_all(keys.iter().map(|key| put(&client, name, key))).await;
+        let rejected = burst.iter().filter(|result| is_over(result)).count();
+        assert_eq!(
+            (burst.iter().flatten().count(), rejected),
+            (10, 20),
+            "{name}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replication_keeps_acknowledged_writes_beyond_the_quota() {
     let cluster = Cluster::start_meshed(2, &["--namespace-mode", "cart=eventual"]).await;
     let clients = [0, 1].map(|store| cluster.client().on_endpoint(store));

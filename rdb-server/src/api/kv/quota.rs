@@ -1,7 +1,8 @@
 //! Enforces namespace quotas on the store that receives a request.
 //!
-//! A put is checked against this replica's counts plus the puts that this store has in flight. Replication never checks
-//! a quota, so puts through different stores can overshoot it.
+//! A put is checked against this replica's counts plus the puts that this store has pending. The counts may or may not
+//! include those yet, so a put whose result depends on them waits for them. Replication never checks a quota, so puts
+//! through different stores can overshoot it.
 //!
 //! Invariant: a size quota rejects only a put that would make the namespace larger.
 
@@ -16,10 +17,14 @@ use rdb_proto::raft::{NamespaceRow, Quota, WriteOp, write_op::Kind};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::Reason;
 use std::collections::BTreeMap;
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// A put is checked exactly once fewer than this many like it would fit. That covers a follower's usual lag.
 const MARGIN: u64 = 32;
+
+/// How long a put waits for pending ones before it is checked again.
+const RECHECK: Duration = Duration::from_millis(2);
 
 /// A number of keys, and of bytes.
 type Size = [u64; 2];
@@ -31,7 +36,17 @@ pub(in crate::api) struct Quotas(Mutex<BTreeMap<u32, Usage>>);
 #[derive(Default)]
 struct Usage {
     rate: Bucket,
-    in_flight: Size,
+    /// The growth of all puts that were ever admitted, and of those that have finished.
+    admitted: Size,
+    finished: Size,
+}
+
+fn plus(one: Size, other: Size) -> Size {
+    [0, 1].map(|at| one[at] + other[at])
+}
+
+fn minus(one: Size, other: Size) -> Size {
+    [0, 1].map(|at| one[at] - other[at])
 }
 
 /// Counts admitted puts as in flight until it is dropped.
@@ -44,8 +59,8 @@ struct Reservation<'a> {
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         let mut usages = self.quotas.0.lock();
-        let in_flight = &mut usages.entry(self.namespace).or_default().in_flight;
-        *in_flight = [0, 1].map(|at| in_flight[at] - self.size[at]);
+        let usage = usages.entry(self.namespace).or_default();
+        usage.finished = plus(usage.finished, self.size);
     }
 }
 
@@ -132,70 +147,77 @@ impl Api {
         if puts.is_empty() {
             return None;
         }
-        let mut growth: Vec<Size> = puts
-            .iter()
-            .map(|(_, op)| [1, (op.key.len() + op.value_bytes) as u64])
-            .collect();
         let stored = || {
             let (keys, bytes, _) = self.count(row);
             [keys, bytes]
         };
-        let (mut used, in_flight) = (
-            stored(),
-            self.quotas.0.lock().entry(row.id).or_default().in_flight,
-        );
-        let is_near = |at: usize| {
-            used[at] + in_flight[at] + MARGIN * growth.iter().map(|size| size[at]).sum::<u64>()
-                > limit[at]
-        };
-        if is_near(0) || is_near(1) {
-            // In a strong namespace, these reads also bring the counts up to date.
-            let reads = puts.iter().map(|(_, op)| Read {
-                key: op.key.clone(),
-                options: Default::default(),
-            });
-            let found = self.router.read(&row.name, reads.collect(), deadline).await;
-            for (((at, op), size), found) in puts.iter().zip(&mut growth).zip(found) {
-                match found.map(|found| found.record) {
-                    Ok(Some(old)) => {
-                        let freed = if op.appends { 0 } else { old.value.len() };
-                        *size = [0, op.value_bytes.saturating_sub(freed) as u64];
+        loop {
+            let as_new =
+                |(at, put): &(usize, Stored)| (*at, [1, (put.key.len() + put.value_bytes) as u64]);
+            let mut growth: Vec<(usize, Size)> = puts.iter().map(as_new).collect();
+            let (admitted, finished) = {
+                let mut usages = self.quotas.0.lock();
+                let usage = usages.entry(row.id).or_default();
+                (usage.admitted, usage.finished)
+            };
+            let most = plus(stored(), minus(admitted, finished));
+            let total = growth.iter().map(|it| it.1).fold([0; 2], plus);
+            if (0..2).any(|at| most[at] + MARGIN * total[at] > limit[at]) {
+                // In a strong namespace, these reads also bring the counts up to date with the finished puts.
+                let reads = puts.iter().map(|(_, put)| Read {
+                    key: put.key.clone(),
+                    options: Default::default(),
+                });
+                let found = self.router.read(&row.name, reads.collect(), deadline).await;
+                for (((at, put), (_, size)), found) in puts.iter().zip(&mut growth).zip(found) {
+                    match found.map(|found| found.record) {
+                        Ok(Some(old)) => {
+                            let freed = if put.appends { 0 } else { old.value.len() };
+                            *size = [0, put.value_bytes.saturating_sub(freed) as u64];
+                        }
+                        Ok(None) => {}
+                        Err(error) => errors[*at] = Some(error.outcome(Outcome::NotApplied)),
                     }
-                    Ok(None) => {}
-                    Err(error) => errors[*at] = Some(error.outcome(Outcome::NotApplied)),
                 }
             }
-        }
-        let mut usages = self.quotas.0.lock();
-        // Under the lock, so that a finished put is in one count or the other.
-        used = stored();
-        let in_flight = &mut usages.entry(row.id).or_default().in_flight;
-        let mut size = [0; 2];
-        for ((at, _), growth) in puts.iter().zip(growth) {
-            match (0..2)
-                .find(|it| growth[*it] > 0 && used[*it] + in_flight[*it] + growth[*it] > limit[*it])
+            growth.retain(|(at, _)| errors[*at].is_none());
             {
-                _ if errors[*at].is_some() => {}
-                Some(over) => {
-                    errors[*at] = Some(too_large(
-                        row,
-                        ["max_keys", "max_bytes"][over],
-                        used[over],
-                        limit[over],
-                    ))
-                }
-                None => {
-                    *in_flight = [0, 1].map(|it| in_flight[it] + growth[it]);
-                    size = [0, 1].map(|it| size[it] + growth[it]);
+                let mut usages = self.quotas.0.lock();
+                let usage = usages.entry(row.id).or_default();
+                let (used, pending) = (stored(), minus(usage.admitted, finished));
+                let (size, rejected) = fit(&growth, plus(used, pending), limit);
+                if rejected.is_empty()
+                    || rejected == fit(&growth, used, limit).1
+                    || Instant::now() + RECHECK >= deadline
+                {
+                    for (at, over) in rejected {
+                        let quota = ["max_keys", "max_bytes"][over];
+                        errors[at] = Some(too_large(row, quota, used[over], limit[over]));
+                    }
+                    usage.admitted = plus(usage.admitted, size);
+                    return Some(Reservation {
+                        quotas: &self.quotas,
+                        namespace: row.id,
+                        size,
+                    });
                 }
             }
+            tokio::time::sleep(RECHECK).await;
         }
-        Some(Reservation {
-            quotas: &self.quotas,
-            namespace: row.id,
-            size,
-        })
     }
+}
+
+/// Admits puts in order. Returns their total growth, and for each rejected operation the index of the limit that it exceeds.
+fn fit(growth: &[(usize, Size)], used: Size, limit: Size) -> (Size, BTreeMap<usize, usize>) {
+    let (mut total, mut rejected) = ([0; 2], BTreeMap::new());
+    for (op, size) in growth {
+        match (0..2).find(|at| size[*at] > 0 && used[*at] + total[*at] + size[*at] > limit[*at]) {
+            _ if rejected.contains_key(op) => {}
+            Some(over) => drop(rejected.insert(*op, over)),
+            None => total = plus(total, *size),
+        }
+    }
+    (total, rejected)
 }
 
 /// A value that a write may store.
