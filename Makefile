@@ -8,7 +8,7 @@
 # features and recompile them. Release builds all select the same three packages, to leave out test-only features.
 
 .DEFAULT_GOAL := help
-.PHONY: help setup build release install up down demo test verify fix bench openapi api-check upgrade-check
+.PHONY: help setup build release install up down demo test verify fix bench bench-heal openapi api-check upgrade-check
 .PHONY: sim sim-build sim-three sim-others sim-bugs sim-search chaos chaos-build chaos-short fuzz deb deb-test clean
 
 PREFIX ?= $(HOME)/.local
@@ -66,6 +66,9 @@ fix: setup ## format the code and apply clippy's fixes
 bench: release ## benchmark the release build against etcd, Kvrocks and Valkey
 	$(call build,$(release_flags) --bin rdb-bench)
 	scripts/bench.sh "$(release_bin)/rdb-bench" $(ARGS)
+
+bench-heal: release chaos-build ## time the healing of a partition with 1M divergent keys a side
+	"$(bin)/rdb-chaos" heal $(if $(findstring --rdb-server,$(ARGS)),,--rdb-server "$(release_bin)/rdb-server") $(ARGS)
 
 openapi: setup ## regenerate specs/003-kvs-consistency/contracts/openapi.json
 	WRITE_OPENAPI=1 cargo test --workspace --lib -q -- http::openapi
