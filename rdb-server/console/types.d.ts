@@ -65,9 +65,10 @@ interface NamespaceStatus {
   mode: string;
   keys: string;
   bytes: string;
+  conflicts: string;
   max_lag_ms: string;
   mismatched_stores: number[];
-  replicas: { lag_writes: string | null; lag_ms: string; conflicts: string }[] | null;
+  replicas: { lag_writes: string | null; lag_ms: string }[] | null;
 }
 
 interface Namespace {
@@ -154,6 +155,7 @@ interface Conflict extends Pair {
   id: string;
   deletion: boolean;
   winner_version: string;
+  expires_at_ms: string;
   set_aside: boolean;
   reason: string;
 }

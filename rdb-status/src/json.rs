@@ -87,6 +87,7 @@ pub fn document(answer: &ClusterStatusResponse, verdict: &Verdict) -> Value {
                 "mode": mode(row.mode),
                 "target": mode(row.target),
                 "bytes": total(answer, row.id, |report| report.bytes).to_string(),
+                "conflicts": total(answer, row.id, |report| report.conflicts).to_string(),
                 "max_lag_ms": lag::objective_ms(row).to_string(),
                 "mismatched_stores": mismatches.remove(&row.id).unwrap_or_default(),
                 "keys": keys(answer, row.id).to_string(),

@@ -30,7 +30,7 @@ const unreachable = (isWrite) =>
   });
 
 /**
- * Sends a request. A 401 also raises the window's `unauthenticated` event.
+ * Sends a request. A 401 also raises the event `unauthenticated`, which bubbles from the document to the window.
  * @param {string} path
  * @param {RequestInit & { json?: object, allow?: string }} options `allow` is an error reason to return instead of throwing
  */
@@ -51,7 +51,7 @@ export async function request(path, { json, allow, ...options } = {}) {
     detail: `the response was HTTP ${response.status}. Check any proxy in front of the store`,
   }));
   if (problem.reason === allow) return response;
-  if (response.status === 401) dispatchEvent(new CustomEvent("unauthenticated", { detail: problem.detail }));
+  if (response.status === 401) document.dispatchEvent(new CustomEvent("unauthenticated", { bubbles: true, detail: problem.detail }));
   throw new ApiError(problem);
 }
 

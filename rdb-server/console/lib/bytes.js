@@ -62,6 +62,19 @@ export function fromQuery(name) {
  */
 export function label(bytes) {
   const text = toText(bytes);
-  if (text !== null) return text.replace(/[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu, (char) => `\\u{${char.codePointAt(0)?.toString(16)}}`);
+  if (text !== null) return text.replace(/[\p{Cc}\p{Cf}]|[^\S ]|^ | $/gu, (char) => `\\u{${char.codePointAt(0)?.toString(16)}}`);
   return Array.from(bytes, (byte) => (byte >= 0x20 && byte < 0x7f ? String.fromCharCode(byte) : `\\x${digits(byte)}`)).join("");
+}
+
+/**
+ * The label of at most `limit` bytes.
+ * @param {Bytes} bytes
+ * @param {number} limit
+ */
+export function shortLabel(bytes, limit) {
+  if (bytes.length <= limit) return label(bytes);
+  // Does not split a UTF-8 character.
+  let end = limit;
+  while (end > limit - 3 && (bytes[end] & 0xc0) === 0x80) end--;
+  return `${label(bytes.subarray(0, end))}…`;
 }

@@ -3,17 +3,17 @@
 import { call, readKey, sleep, visible } from "../lib/api.js";
 import { keyOf, label, toUrl, valueOf } from "../lib/bytes.js";
 import { h, show } from "../lib/dom.js";
-import { origin, stores } from "../lib/format.js";
+import { origin, stores, time } from "../lib/format.js";
 import { may } from "../lib/session.js";
 import { confirm } from "../parts/dialog.js";
-import { valueView } from "../parts/value.js";
+import { ValueView } from "../parts/value.js";
 import { badge, button, empty, failure, loading, namespaceHeader, notice, prefixForm, prose } from "../parts/widgets.js";
 
 const PAGE_CONFLICTS = 20;
 
 /** @param {string} namespace */
 export function conflictsPage(namespace) {
-  const [list, result] = [h("div", { class: "stack wide" }, loading()), h("div", { class: "banner", tabindex: -1 })];
+  const [list, result] = [h("div", { class: "stack wide" }, loading()), h("div", { class: "banner sticky", tabindex: -1 })];
   const filter = prefixForm(namespace, (bytes) => {
     [prefix, limit] = [bytes, PAGE_CONFLICTS];
     history.replaceState(null, "", `?prefix=${toUrl(prefix)}`);
@@ -24,7 +24,7 @@ export function conflictsPage(namespace) {
   /** @param {Child} message */
   const finish = async (message) => {
     show(result, message);
-    result.focus();
+    result.focus({ preventScroll: true });
     await load();
   };
   const showMore = () => {
@@ -67,6 +67,10 @@ async function conflictCard(namespace, conflict, finish) {
   // The log keeps only the loser.
   const current = await readKey(namespace, key).catch((error) => failure(error));
   const isWinner = !(current instanceof Node) && current.version === conflict.winner_version;
+  const expiresAt = Number(conflict.expires_at_ms);
+  const expiry = () => expiresAt > 0 && (expiresAt > Date.now()
+    ? ` The losing write expires on ${time(expiresAt)}. If you restore it, the key disappears then.`
+    : ` The losing write expired on ${time(expiresAt)}, so it cannot be restored.`);
 
   /**
    * @param {string} action
@@ -78,7 +82,7 @@ async function conflictCard(namespace, conflict, finish) {
   const warned = (warnings) => warnings.map((text) => notice("warn", prose(text)));
 
   const restore = async () => {
-    const consequence = [name(), conflict.deletion ? " will be deleted." : " will get the losing value.", " Its current value is not kept."];
+    const consequence = [name(), conflict.deletion ? " will be deleted." : " will get the losing value.", " Its current value is not kept.", h("b", {}, expiry())];
     if (!(await confirm("Restore this write?", consequence, "Restore"))) return;
     if (current instanceof Node || (await readKey(namespace, key)).version !== current.version) {
       return finish(notice("warn", name(), " changed after this page loaded, so nothing was restored. Compare the values again."));
@@ -100,11 +104,12 @@ async function conflictCard(namespace, conflict, finish) {
       may("write", namespace, key)
         ? [button("Restore…", reported(restore), { disabled: current instanceof Node }), button("Dismiss…", reported(dismiss))]
         : h("span", { class: "muted" }, `Restoring needs the grant write:${namespace}.`)),
-    h("p", { class: "muted" }, prose(conflict.reason)),
+    h("p", { class: "muted" }, prose(`${conflict.reason}. `), conflict.winner_version !== "0" && `The winning write came from ${origin(conflict.winner_version)}.`),
+    expiresAt > 0 && notice("warn", expiry()),
     h("div", { class: "columns" },
       current instanceof Node
         ? current
-        : side("good", isWinner ? "Winning value" : "Current value", current.version, current.value, "The key does not exist now."),
+        : side("good", isWinner ? "Winning value" : "Current value", current.version, current.value, "The key was deleted or has expired."),
       side("bad", conflict.set_aside ? "Quarantined value" : "Losing value", conflict.version, conflict.deletion ? null : valueOf(conflict), "This write deleted the key.")));
 }
 
@@ -118,4 +123,4 @@ async function conflictCard(namespace, conflict, finish) {
 const side = (tone, title, version, value, absence) =>
   h("div", { class: "stack" },
     h("div", { class: "row" }, h("h3", {}, badge(tone, title)), version !== "0" && h("span", { class: "muted" }, origin(version))),
-    value ? valueView(title, value) : empty(absence));
+    value ? new ValueView(title).set(value) : empty(absence));

@@ -1,7 +1,7 @@
 // Browses a namespace's keys by prefix, a page at a time. The URL holds the prefix and the selected key.
 
 import { call, failedWith, sleep } from "../lib/api.js";
-import { fromQuery, keyOf, label, toUrl } from "../lib/bytes.js";
+import { fromQuery, keyOf, shortLabel, toUrl } from "../lib/bytes.js";
 import { h, update } from "../lib/dom.js";
 import { time } from "../lib/format.js";
 import { prefixes } from "../lib/session.js";
@@ -10,6 +10,7 @@ import { KeyEditor } from "../parts/key-editor.js";
 import { button, card, empty, failure, loading, namespaceHeader, notice, pager, prefixForm, table } from "../parts/widgets.js";
 
 const PAGE_KEYS = 25;
+const LABEL_BYTES = 200;
 /** Changes that arrive within this time share one refresh. */
 const REFRESH_MS = 300;
 
@@ -55,7 +56,7 @@ export function keysPage(namespace) {
     for (isRefreshing = true; isListOutdated; await sleep(REFRESH_MS)) {
       const reopens = isKeyOutdated && !editor.isEditing;
       isListOutdated = isKeyOutdated = false;
-      await Promise.all([load(), reopens && editor.open(selected, { quiet: true })]);
+      await Promise.all([load(), reopens && editor.refresh(selected)]);
     }
     isRefreshing = false;
   }
@@ -99,7 +100,7 @@ export function keysPage(namespace) {
         await editor.open(key);
       };
       const current = toUrl(key) === toUrl(selected);
-      const link = h("a", { class: "key", href: address(key), "aria-current": current && "true", onclick }, label(key));
+      const link = h("a", { class: "key", href: address(key), "aria-current": current && "true", onclick }, shortLabel(key, LABEL_BYTES));
       return { key: toUrl(key), current, cells: [link, Number(entry.expires_at_ms) ? time(entry.expires_at_ms) : "never"] };
     });
     /** @param {Bytes[]} to */

@@ -92,7 +92,7 @@ function modesView({ stores, mismatch, given_up }) {
   return [
     table("Modes by store", ["Store", "Declared", "Applied", "Mismatch", ">Epoch"], rows),
     mismatch !== "" && notice("warn", prose(mismatch)),
-    given_up !== "" && notice("warn", "The last switch did not complete. ", prose(given_up)),
+    given_up !== "" && notice("warn", prose(given_up)),
   ];
 }
 

@@ -64,22 +64,22 @@ function verdictView({ verdict, findings, notes, stores: all, regions, answered_
  * @param {Status} status
  * @returns {Row}
  */
-function namespaceRow({ name, mode, keys, bytes, replicas, max_lag_ms, mismatched_stores }, { switches }) {
+function namespaceRow({ name, mode, keys, bytes, conflicts, replicas, max_lag_ms, mismatched_stores }, { switches }) {
   const target = switches.find((it) => it.namespace === name)?.to;
-  /** @param {"lag_writes" | "lag_ms" | "conflicts"} field */
+  /** @param {"lag_writes" | "lag_ms"} field */
   const worst = (field) => Math.max(0, ...(replicas ?? []).map((replica) => Number(replica[field])));
   const isLate = Number(max_lag_ms) > 0 && worst("lag_ms") > Number(max_lag_ms);
   const lag = worst("lag_writes") ? `${plural(worst("lag_writes"), "write")}, ${duration(worst("lag_ms"))}` : "none";
   const isMismatched = !target && mismatched_stores.length > 0;
   return {
     name,
-    isUrgent: Boolean(target) || isLate || isMismatched || worst("conflicts") > 0,
+    isUrgent: Boolean(target) || isLate || isMismatched || Number(conflicts) > 0,
     cells: [
       [modeBadge(mode), target && [" ", badge("warn", `switching to ${target}`)]],
       count(keys),
       size(bytes),
       replicas ? (isLate ? badge("warn", lag) : lag) : "–",
-      worst("conflicts") ? h("a", { href: `/ui/namespaces/${name}/conflicts` }, plural(worst("conflicts"), "conflict")) : replicas ? "none" : "–",
+      Number(conflicts) ? h("a", { href: `/ui/namespaces/${name}/conflicts` }, plural(conflicts, "conflict")) : "none",
       isMismatched ? badge("warn", stores(mismatched_stores)) : "none",
     ],
   };

@@ -1,7 +1,7 @@
 // Follows the changes under a prefix, and lists the latest.
 
 import { ApiError, events, failedWith, sleep, visible } from "../lib/api.js";
-import { keyOf, label, toUrl, valueOf } from "../lib/bytes.js";
+import { keyOf, shortLabel, toUrl, valueOf } from "../lib/bytes.js";
 import { h, update } from "../lib/dom.js";
 import { clock } from "../lib/format.js";
 import { badge, empty, failure, notice, table } from "./widgets.js";
@@ -59,7 +59,10 @@ export class Feed {
         }
       } catch (error) {
         if (stopped.aborted) return;
-        if (error instanceof ApiError && [400, 401, 403, 404].includes(error.problem.status)) return this.#draw(failure(error));
+        if (error instanceof ApiError && [400, 401, 403, 404].includes(error.problem.status)) {
+          this.onchange(null);
+          return this.#draw(failure(error));
+        }
         if (failedWith(error, "COMPACTED")) [lastId, hasGap] = ["", true];
         else if (!signal.aborted && !failedWith(error, "MODE_CHANGED")) {
           this.#draw(failure(error, "Reconnecting…"));
@@ -90,16 +93,11 @@ export class Feed {
         key: number,
         cells: [preview(keyOf(change)), badge(change.type === "put" ? "good" : "warn", change.type), preview(valueOf(change)), clock(at)],
       }));
-      const changes = rows.length ? table("Latest changes", ["Key", "Change", "Value", ">Received"], rows) : empty("Waiting for changes. Write a key to see it here.");
+      const changes = rows.length ? table("Latest changes", ["Key", "Change", "Value", ">Received"], rows) : !this.#message && empty("Waiting for changes. Write a key to see it here.");
       update(this.view, this.#message, changes);
     }, 100);
   }
 }
 
 /** @param {Bytes} bytes */
-function preview(bytes) {
-  // Ends at the start of a UTF-8 character.
-  let end = Math.min(bytes.length, PREVIEW_BYTES);
-  while (end > PREVIEW_BYTES - 4 && (bytes[end] & 0xc0) === 0x80) end--;
-  return h("span", { class: "key" }, label(bytes.subarray(0, end)), end < bytes.length && "…");
-}
+const preview = (bytes) => h("span", { class: "key" }, shortLabel(bytes, PREVIEW_BYTES));

@@ -5,13 +5,13 @@
 //   eventual namespace has none, so the key is read again just before the write.
 // - A failed save keeps the draft.
 
-import { failedWith, keyPath, readKey, request } from "../lib/api.js";
+import { call, failedWith, keyPath, readKey, request } from "../lib/api.js";
 import { fromHex, fromText, label, toHex, toText } from "../lib/bytes.js";
-import { h, show } from "../lib/dom.js";
+import { h, show, update } from "../lib/dom.js";
 import { duration, origin } from "../lib/format.js";
 import { may } from "../lib/session.js";
 import { confirm } from "./dialog.js";
-import { valueView } from "./value.js";
+import { ValueView } from "./value.js";
 import { button, empty, facts, failure, loading, modeBadge, notice } from "./widgets.js";
 
 /**
@@ -20,12 +20,26 @@ import { button, empty, facts, failure, loading, modeBadge, notice } from "./wid
  */
 const editableText = (value) => (value.includes(13) || value.includes(0) ? null : toText(value));
 
+/**
+ * Returns the `ttl_ms` parameter, or null if nothing was entered.
+ * @param {string} input
+ */
+function parseTtl(input) {
+  const text = input.trim().toLowerCase();
+  if (["0", "none", "never"].includes(text)) return 0;
+  // The API would read a bare number as milliseconds.
+  if (text && !/^\d.*[a-z]$/.test(text)) throw new Error("Enter the time to live with a unit, such as 90s or 1h30m, or enter none.");
+  return text || null;
+}
+
 export class KeyEditor {
   view = h("div", { class: "stack", tabindex: -1 }, empty("Select a key to see its value."));
-  /** Identifies the latest action, so that a late response does not replace a newer one. */
+  /** Identifies the latest read, so that a late response does not replace a newer one. */
   #turn = 0;
   #isDirty = false;
   isEditing = false;
+  /** The parts of the shown key. They stay in place while it changes, so that the focus and clicks are not lost. */
+  #parts = { result: h("div"), facts: h("div"), value: new ValueView("Value"), actions: h("div") };
   /** Of the reads that are shown. */
   consistency = "default";
 
@@ -37,6 +51,8 @@ export class KeyEditor {
     this.namespace = namespace;
     this.onwrite = onwrite;
     addEventListener("beforeunload", (event) => this.#isDirty && event.preventDefault());
+    // The sign-in form would replace the draft.
+    document.addEventListener("unauthenticated", (event) => this.#isDirty && event.stopPropagation());
   }
 
   /** Asks before a draft is discarded. */
@@ -46,45 +62,39 @@ export class KeyEditor {
 
   /**
    * @param {Bytes} key
-   * @param {{ message?: Child, quiet?: boolean }} options `quiet` refreshes without a loading state
+   * @param {Child} message
    */
-  async open(key, { message, quiet } = {}) {
-    const turn = ++this.#turn;
-    const title = h("h3", { class: "key" }, label(key));
+  async open(key, message = null) {
     this.#isDirty = this.isEditing = false;
-    if (!quiet) show(this.view, title, loading());
-    const content = await readKey(this.namespace, key, this.consistency).then(
-      (stored) => this.#details(key, stored),
-      (error) => failure(error, button("Retry", () => this.open(key))),
-    );
-    if (turn !== this.#turn) return;
-    const hadFocus = this.view.contains(document.activeElement);
-    show(this.view, title, message, content);
-    if (hadFocus) this.view.focus();
+    const parts = (this.#parts = { result: h("div", {}, message), facts: h("div", {}, loading()), value: new ValueView("Value"), actions: h("div") });
+    show(this.view, h("h3", { class: "key" }, label(key)), parts.result, parts.facts, parts.value.view, parts.actions);
+    await this.refresh(key);
   }
 
   /**
+   * Reads the shown key again.
    * @param {Bytes} key
-   * @param {Stored} stored
    */
-  #details(key, stored) {
+  async refresh(key) {
+    const [turn, parts] = [++this.#turn, this.#parts];
+    const stored = await readKey(this.namespace, key, this.consistency).catch((error) => failure(error, button("Retry", () => this.open(key))));
+    if (turn !== this.#turn) return;
+    if (stored instanceof Node || stored.value === null) {
+      show(parts.facts, stored instanceof Node ? stored : empty("This key does not exist. It may have been deleted or have expired."));
+      return [parts.value.view, parts.actions].forEach((part) => show(part));
+    }
     const { value, version, mode, ttlMs } = stored;
-    if (value === null) return empty("This key does not exist. It may have been deleted or have expired.");
     const expiresAt = ttlMs && performance.now() + ttlMs;
-    const result = h("div");
     const remove = async () => {
       const consequence = [h("code", { class: "key" }, label(key)), ` will be deleted from ${this.namespace}. This cannot be undone.`];
       if (!(await confirm("Delete this key?", consequence, "Delete"))) return;
-      await this.#write(key, version, "DELETE", "", null, "Deleted.").catch((error) => show(result, failure(error)));
+      await this.#write(key, version, "DELETE", "", null, "Deleted.").catch((error) => show(parts.result, failure(error)));
     };
-    return [
-      facts([["Version", version], ["Written", origin(version)], ["Expires", ttlMs ? `in ${duration(ttlMs)}` : "never"], ["Mode", modeBadge(mode)]]),
-      valueView("Value", value),
-      result,
-      may("write", this.namespace, key)
-        ? h("div", { class: "row" }, button("Edit", () => this.edit(key, value, version, expiresAt)), button("Delete", remove, { class: "danger" }))
-        : h("p", { class: "muted" }, `Read-only: editing needs the grant write:${this.namespace}.`),
-    ];
+    update(parts.facts, facts([["Version", version], ["Written", origin(version)], ["Expires", ttlMs ? `in ${duration(ttlMs)}` : "never"], ["Mode", modeBadge(mode)]]));
+    parts.value.set(value);
+    update(parts.actions, may("write", this.namespace, key)
+      ? h("div", { class: "row" }, button("Edit", () => this.edit(key, value, version, expiresAt)), button("Delete", remove, { class: "danger" }))
+      : h("p", { class: "muted" }, `Read-only: editing needs the grant write:${this.namespace}.`));
   }
 
   /**
@@ -100,7 +110,14 @@ export class KeyEditor {
     const name = h("input", { required: true, spellcheck: "false", autocapitalize: "off" });
     const area = h("textarea", { rows: 10, spellcheck: "false", autocapitalize: "off" }, text ?? toHex(value));
     const isHex = h("input", { type: "checkbox", checked: text === null });
-    const ttl = h("input", { placeholder: expiresAt ? "keep the expiry time" : "the namespace's default" });
+    const ttl = h("input", { placeholder: expiresAt ? "unchanged" : "none" });
+    const ttlNote = h("div");
+    // Without a quorum, the policy cannot be read.
+    void call(`/v1/namespaces/${this.namespace}`).then((/** @type {Namespace} */ { policies }) => {
+      if (!Number(policies.ttl_ms)) return;
+      if (!expiresAt) ttl.placeholder = duration(policies.ttl_ms);
+      show(ttlNote, notice("warn", `This namespace has a default time to live of ${duration(policies.ttl_ms)}. A key that is saved without its own gets that one.`));
+    }, () => show(ttlNote, notice("plain", "If this namespace has a default time to live, a key that is saved without its own gets that one.")));
     const save = h("button", { class: "primary" }, "Save");
     const result = h("div");
 
@@ -120,9 +137,7 @@ export class KeyEditor {
       event.preventDefault();
       save.disabled = true;
       try {
-        // The API would read a bare number as milliseconds.
-        if (/^\s*[1-9]\d*\s*$/.test(ttl.value)) throw new Error("Add a unit to the time to live, such as 90s or 1h.");
-        const ttlMs = ttl.value.trim() || (expiresAt ? Math.max(Math.round(expiresAt - performance.now()), 1) : 0);
+        const ttlMs = parseTtl(ttl.value) ?? (expiresAt && Math.max(Math.round(expiresAt - performance.now()), 1));
         const body = isHex.checked ? fromHex(area.value) : fromText(area.value);
         await this.#write(key ?? fromText(name.value), version, "PUT", `?ttl_ms=${encodeURIComponent(ttlMs)}`, body, "Saved.");
       } catch (error) {
@@ -143,7 +158,8 @@ export class KeyEditor {
         !key && h("label", { class: "field" }, "Key", name),
         h("label", { class: "field" }, "Value", area),
         h("label", { class: "row" }, isHex, "Edit as hex"),
-        h("label", { class: "field" }, "Time to live, such as 90s or 1h", ttl),
+        h("label", { class: "field" }, "Time to live, such as 90s, 1h or none", ttl),
+        ttlNote,
         result,
         h("div", { class: "row" }, save, button("Cancel", cancel))));
     (key ? area : name).focus();
@@ -158,19 +174,19 @@ export class KeyEditor {
    * @param {string} success
    */
   async #write(key, version, method, query, body, success) {
-    const turn = this.#turn;
+    const shown = this.view.firstChild;
     const changed = new Error(version === "0"
       ? "This key already exists, so nothing was written. Choose another name, or open it from the list."
       : "Someone else changed this key after you opened it, so nothing was written. Select it again to see the new value.");
     const current = await readKey(this.namespace, key);
-    if (current.version !== version) throw changed;
+    if (current.version !== version) throw current.value ? changed : new Error("This key expired or was deleted after you opened it, so nothing was written.");
     const headers = current.mode === "strong" ? { "If-Match": `"${version}"` } : undefined;
     await request(keyPath(this.namespace, key) + query, { method, headers, body }).catch((error) => {
       throw failedWith(error, "PRECONDITION_FAILED") ? changed : error;
     });
-    if (turn !== this.#turn) return;
+    if (shown !== this.view.firstChild) return;
     this.onwrite(key);
     this.view.focus();
-    await this.open(key, { message: notice("good", success) });
+    await this.open(key, notice("good", success));
   }
 }

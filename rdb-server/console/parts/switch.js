@@ -50,7 +50,7 @@ export async function switchDialog(namespace, mode) {
         draw(progress(data));
       }
     } catch (error) {
-      draw(failure(error, failedWith(error, "UNREACHABLE") && "A switch that has begun continues without this page."));
+      show(body, failure(error, failedWith(error, "UNREACHABLE") && "A switch that has begun continues without this page."));
     }
   };
 

@@ -40,29 +40,39 @@ function hexDump(bytes) {
   }).join("\n");
 }
 
-/**
- * @param {string} name for screen readers
- * @param {Bytes} value
- */
-export function valueView(name, value) {
-  if (value.length === 0) return empty("The value is empty.");
-  const view = h("div", { class: "value" });
-  const text = toText(value);
-  const json = text === null ? null : indentJson(text);
+export class ValueView {
+  view = h("div", { class: "value" });
+  /** The format that the user chose. It outlasts a change of the value. */
+  #chosen = "";
+
+  /** @param {string} name for screen readers */
+  constructor(name) {
+    this.name = name;
+  }
+
   /**
-   * @param {string} format
+   * @param {Bytes} value
    * @param {number} limit
    */
-  const draw = (format, limit) => {
-    const shown = format === "Hex" ? hexDump(value.subarray(0, limit)) : ((format === "JSON" ? json : text) ?? "").slice(0, limit);
-    const length = (format === "Hex" ? value : format === "JSON" ? json : text)?.length ?? 0;
-    const formats = Object.entries({ Text: text !== null, JSON: json !== null, Hex: true }).map(([it, fits]) =>
-      button(it, () => draw(it, PREVIEW_BYTES), { "aria-pressed": String(it === format), disabled: !fits }));
-    update(view,
-      h("div", { class: "row" }, h("div", { class: "segments", role: "group", "aria-label": `Format of ${name}` }, formats), h("span", { class: "muted" }, size(value.length))),
-      h("pre", { class: format.toLowerCase(), tabindex: 0, role: "group", "aria-label": name }, shown),
-      length > limit && h("p", { class: "row muted" }, "Only the beginning is shown.", button("Show all", () => draw(format, Infinity))));
-  };
-  draw(text === null ? "Hex" : json !== null && /^[{[]/.test(json) ? "JSON" : "Text", PREVIEW_BYTES);
-  return view;
+  set(value, limit = PREVIEW_BYTES) {
+    const text = toText(value);
+    const json = text === null ? null : indentJson(text);
+    /** @type {Record<string, string | Bytes | null>} */
+    const contents = { Text: text, JSON: json, Hex: value };
+    const format = contents[this.#chosen] ? this.#chosen : text === null ? "Hex" : /^[{[]/.test(json ?? "") ? "JSON" : "Text";
+    const content = contents[format] ?? "";
+    /** @param {string} chosen */
+    const choose = (chosen) => {
+      this.#chosen = chosen;
+      this.set(value);
+    };
+    const formats = Object.keys(contents).map((it) => button(it, () => choose(it), { "aria-pressed": String(it === format), disabled: contents[it] === null }));
+    update(this.view, value.length === 0 ? empty("The value is empty.") : [
+      h("div", { class: "row" }, h("div", { class: "segments", role: "group", "aria-label": `Format of ${this.name}` }, formats), h("span", { class: "muted" }, size(value.length))),
+      h("pre", { class: format.toLowerCase(), tabindex: 0, role: "group", "aria-label": this.name },
+        typeof content === "string" ? content.slice(0, limit) : hexDump(content.subarray(0, limit))),
+      content.length > limit && h("p", { class: "row muted" }, "Only the beginning is shown.", button("Show all", () => this.set(value, Infinity))),
+    ]);
+    return this.view;
+  }
 }

@@ -1,6 +1,6 @@
 // Small pieces that several pages use, and the polling loop that feeds them.
 
-import { ApiError, sleep, visible } from "../lib/api.js";
+import { ApiError, failedWith, sleep, visible } from "../lib/api.js";
 import { fromQuery, fromText, label, toText } from "../lib/bytes.js";
 import { h, show, update } from "../lib/dom.js";
 import { clock } from "../lib/format.js";
@@ -106,7 +106,7 @@ export const pager = (position, previous, next) =>
 export function namespaceHeader(namespace, ...more) {
   const tabs = [["Summary", ""], ["Keys", "/keys"], ["Conflicts", "/conflicts"]].map(([name, tail]) => {
     const href = `/ui/namespaces/${namespace}${tail}`;
-    return h("a", { href, "aria-current": href === location.pathname && "page" }, name);
+    return h("a", { href, "aria-current": href === location.pathname.replace(/\/$/, "") && "page" }, name);
   });
   return h("div", {},
     h("p", { class: "muted crumb" }, h("a", { href: "/ui/#namespaces" }, "Namespaces"), " /"),
@@ -144,7 +144,8 @@ export function poll(pauseMs, views, load) {
   let loadedAt = 0;
   /** @param {unknown} error */
   const report = (error) => {
-    update(banner, error !== null && failure(error, loadedAt > 0 && `The data shown is stale, from ${clock(loadedAt)}. `, "Retrying…"));
+    const advice = failedWith(error, "PERMISSION_DENIED") ? "Sign out to use another token." : "Retrying…";
+    update(banner, error !== null && failure(error, loadedAt > 0 && `The data shown is stale, from ${clock(loadedAt)}. `, advice));
     for (const view of views) {
       view.classList.toggle("stale", error !== null && loadedAt > 0);
       if (error !== null && !loadedAt) update(view, empty("Not available."));
@@ -158,9 +159,9 @@ export function poll(pauseMs, views, load) {
       clearTimeout(slow);
       if (error === null) loadedAt = Date.now();
       report(error);
-      if (error instanceof ApiError && error.problem.status === 401) return;
+      if (failedWith(error, "UNAUTHENTICATED")) return;
       // Each denial is written to the audit log.
-      await sleep(error instanceof ApiError && error.problem.status === 403 ? 60_000 : pauseMs);
+      await sleep(failedWith(error, "PERMISSION_DENIED") ? 60_000 : pauseMs);
       await visible();
     }
   })();

@@ -189,6 +189,7 @@ fn to_wire(row: MergedRow) -> raft::Conflict {
         deletion: row.deletion,
         version: row.stamp,
         winner_version: row.winner_stamp,
+        expires_at_ms: row.expires_at_ms,
         set_aside: row.set_aside,
         reason: row.reason,
         stores: stores

@@ -88,8 +88,26 @@ run(async (open) => {
   await page.keyboard.press("Escape");
   await inspect(page, "keys");
 
+  // A live change keeps the format and the focus. A delete that it overtook says so.
+  await button(panel, "Hex").click();
+  await button(panel, "Delete").click();
+  await put(encodeURIComponent(MARKUP), "AB");
+  await sees(panel, /000000 {2}41 42/);
+  await button(dialog, "Delete").click();
+  await sees(panel, /Someone else changed this key/);
+  assert.equal(await page.evaluate(() => document.activeElement.innerText), "Delete");
+
+  await api(1, "PATCH", "/v1/namespaces/default", { policies: { ttl_ms: "3h" } });
+  await button(panel, "Edit").click();
+  await sees(panel, /default time to live of 3 h/);
+  await panel.getByLabel("Time to live").fill("010");
+  await button(panel, "Save").click();
+  await sees(panel, /with a unit/);
+  await button(panel, "Cancel").click();
+  await button(dialog, "Discard").click();
+
   // Saving changes neither the bytes nor the expiry.
-  for (const [key, name, value] of [["a%FF%00", "a\\xff\\x00", [0xff, 0, 1]], ["b%2F..%2F%3F%E2%80%AE", "b/../?\\u{202e}", "one\r\ntwo"], ["c", "c", "\ufeff\n é\n"]]) {
+  for (const [key, name, value] of [["a%FF%00", "a\\xff\\x00", [0xff, 0, 1]], ["b%2F..%2F%3F%E2%80%AE", "b/../?\\u{202e}", "one\r\ntwo"], ["c%20", "c\\u{20}", "\ufeff\n é\n"]]) {
     await put(`${key}?ttl_ms=1h`, Buffer.from(value));
     const before = await get(key);
     await link(list, name).click();

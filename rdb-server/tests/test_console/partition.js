@@ -21,7 +21,7 @@ run(async (open) => {
   await sees(card(page, "Health"), /Degraded[^]*Store 3 at \S+ is unreachable[^]*start it again/);
   await eventually(async () => assert.deepEqual(await links(), ["up", "broken", "broken"]));
   for (const key of ["alice", "bob"]) {
-    await api(3, "PUT", `/v1/kv/cart/${key}`, `{"owner":"${key}","items":["tea"]}`);
+    await api(3, "PUT", `/v1/kv/cart/${key}?ttl_ms=${key === "bob" ? "1h" : 0}`, `{"owner":"${key}","items":["tea"]}`);
     await api(1, "PUT", `/v1/kv/cart/${key}`, `{"owner":"${key}","items":["coffee","milk"]}`);
   }
   await sees(page.getByRole("row", { name: "cart" }), /eventual\s+2\s.*2 writes/);
@@ -69,12 +69,9 @@ run(async (open) => {
   // A restore does not overwrite a value that the user has not seen.
   await api(1, "PUT", "/v1/kv/cart/bob", "newer");
   await button(bob, "Restore…").click();
+  await sees(dialog, /expires on .* the key disappears then/);
   await button(dialog, "Restore").click();
   await sees(page.locator("main"), /nothing was restored[^]*Current value[^]*newer/);
-  await button(bob, "Dismiss…").click();
-  await button(dialog, "Dismiss").click();
-  await sees(page.locator("main"), /No conflicts/);
-  assert.equal(await valueAt(1, "bob"), "newer");
 
   // A feed keeps running through the switches.
   const keys = await open(2, "/ui/namespaces/cart/keys");
@@ -92,5 +89,14 @@ run(async (open) => {
     await button(dialog, "Close").click();
     assert.equal((await api(1, "PUT", `/v1/kv/cart/while-${mode}`, "x")).headers.get("FlareDB-Mode"), mode);
     await sees(card(keys, "Live changes"), new RegExp(`while-${mode}`));
+    const overview = await open(1, "/ui/");
+    await link(overview, "1 conflict").waitFor();
+    await overview.close();
   }
+
+  await link(page, "Conflicts").click();
+  await button(bob, "Dismiss…").click();
+  await button(dialog, "Dismiss").click();
+  await sees(page.locator("main"), /No conflicts/);
+  assert.equal(await valueAt(1, "bob"), "newer");
 });

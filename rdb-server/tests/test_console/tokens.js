@@ -24,6 +24,13 @@ run(async (open) => {
   await page.getByRole("textbox", { name: "Value" }).fill("private");
   await button(page, "Save").click();
   await sees(main, /Saved/);
+  await button(page, "Edit").click();
+  await page.getByRole("textbox", { name: "Value" }).fill("draft");
+  await cluster("revoke writer");
+  await button(page, "Save").click();
+  await sees(page.getByRole("alert"), /unknown or revoked/);
+  assert.equal(await page.getByRole("textbox", { name: "Value" }).inputValue(), "draft");
+  page.once("dialog", (leave) => leave.accept());
   await button(page, "Sign out").click();
   await page.getByLabel("Token").waitFor();
   assert.equal(await page.evaluate(() => sessionStorage.length + localStorage.length), 0);

@@ -231,6 +231,10 @@ pub(super) fn of_conflicts(answer: &ClusterStatusResponse) -> Findings {
         if listed == 0 && dropped == 0 {
             continue;
         }
+        let lost = match listed {
+            1 => "1 write that lost to a concurrent one or was".to_owned(),
+            _ => format!("{listed} writes that lost to concurrent ones or were"),
+        };
         let pushed_out = match dropped {
             0 => String::new(),
             _ => format!(
@@ -240,7 +244,7 @@ pub(super) fn of_conflicts(answer: &ClusterStatusResponse) -> Findings {
         found.push((
             Kind::Conflicts,
             format!(
-                "namespace {0} lists {listed} writes that lost to concurrent ones or were \
+                "namespace {0} lists {lost} \
                  quarantined by a switch or a removal{pushed_out}: use `flaredb conflicts {0}` to list or \
                  restore them",
                 row.name

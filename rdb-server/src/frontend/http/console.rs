@@ -14,10 +14,11 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
 
 /// These all serve `index.html`. `main.js` picks the page.
-const PAGES: [&str; 5] = [
+const PAGES: [&str; 6] = [
     "/ui/",
     "/ui/members",
     "/ui/namespaces/{ns}",
+    "/ui/namespaces/{ns}/",
     "/ui/namespaces/{ns}/keys",
     "/ui/namespaces/{ns}/conflicts",
 ];
@@ -57,7 +58,11 @@ const FILES: &[(&str, &str)] = embed![
 
 pub(super) fn routes() -> Router<Arc<Api>> {
     let pages = PAGES.map(|path| (path, include_str!("../../../console/index.html")));
-    let router = Router::new().route("/ui", get(async || Redirect::to("/ui/")));
+    let router = ["/ui", "/ui/namespaces", "/ui/namespaces/"]
+        .iter()
+        .fold(Router::new(), |router, path| {
+            router.route(path, get(async || Redirect::to("/ui/")))
+        });
     let files = pages.iter().chain(FILES);
     files.fold(router, |router, (path, text)| {
         router.route(path, file(path, text))

@@ -22,6 +22,8 @@ pub(crate) struct Conflict {
     deletion: bool,
     version: Digits,
     winner_version: Digits,
+    /// Unix time; 0: never. A restore keeps it.
+    expires_at_ms: Digits,
     set_aside: bool,
     reason: String,
     /// The stores whose logs contain the conflict.
@@ -45,6 +47,7 @@ impl From<raft::Conflict> for Conflict {
             deletion: it.deletion,
             version: it.version.into(),
             winner_version: it.winner_version.into(),
+            expires_at_ms: it.expires_at_ms.into(),
             set_aside: it.set_aside,
             reason: it.reason,
             stores: it.stores,
