@@ -6,7 +6,7 @@ use crate::verdict::Verdict;
 use crate::view::{Region, keys, name, reports, switches, total};
 use rdb_proto::admin::ClusterStatusResponse;
 use rdb_proto::convert::member_state_name;
-use rdb_proto::raft::{ServedRequests, StoreStatus};
+use rdb_proto::raft::{LatencyBucket, ServedRequests, StoreStatus};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -146,7 +146,12 @@ fn replica(replica: &lag::Replica) -> Value {
 /// A store's key-value operations since it started. Rates need two samples.
 fn requests(status: &StoreStatus) -> Value {
     let sum = |count: fn(&ServedRequests) -> u64| status.served.iter().map(count).sum::<u64>();
-    let bucket = |bucket: &rdb_proto::raft::LatencyBucket| json!({"up_to_us": bucket.up_to_us.to_string(), "count": bucket.count.to_string()});
+    let bucket = |bucket: &LatencyBucket| {
+        json!({
+            "up_to_us": bucket.up_to_us.to_string(),
+            "count": bucket.count.to_string(),
+        })
+    };
     json!({
         "reads": sum(|served| served.reads).to_string(),
         "writes": sum(|served| served.writes).to_string(),
