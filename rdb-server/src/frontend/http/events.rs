@@ -12,6 +12,18 @@ use std::time::Duration;
 /// Keeps a quiet stream well within [`super::IDLE_TIMEOUT`].
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
+/// One event of a stream.
+#[derive(utoipa::ToSchema)]
+#[expect(dead_code, reason = "it describes the events that axum encodes")]
+pub(super) struct ServerSentEvent {
+    /// A JSON document.
+    data: String,
+    /// `problem` if the data is a Problem, which ends the stream.
+    event: Option<String>,
+    /// In a watch, the value for `Last-Event-ID`.
+    id: Option<String>,
+}
+
 /// Waits for the first item, so that an early error sets the status code.
 pub(super) async fn respond<T: Send + 'static>(
     mut items: ApiStream<T>,

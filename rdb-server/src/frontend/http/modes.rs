@@ -1,6 +1,6 @@
 //! Handlers that show, switch, plan and cancel the mode of a namespace.
 
-use super::events;
+use super::events::{self, ServerSentEvent};
 use super::openapi::CommonErrors;
 use super::problem::{Document, Problem};
 use super::request::HttpRequest;
@@ -52,13 +52,13 @@ pub(super) async fn show(
     params(
         super::openapi::NamespacePath,
         ("dry_run" = Option<bool>, Query, description = "Return a plan without changing anything"),
-        ("wait" = Option<bool>, Query, description = "Stream the progress as server-sent events, until the step `done` or an event named `problem`"),
+        ("wait" = Option<bool>, Query, description = "Stream the progress as events with a ModeChange each, until the step `done` or an event named `problem`"),
     ),
     request_body(content = ModeTarget, content_type = "application/json"),
     responses(
         (status = 200, description = "The plan of a dry run", body = Plan),
         (status = 202, description = "The target is recorded and the switch is in progress",
-            content((ModeChange = "application/json"), (String = "text/event-stream"))),
+            content((ModeChange = "application/json"), (ServerSentEvent = "text/event-stream"))),
         (status = 404, description = "No such namespace", body = Document, content_type = "application/problem+json"),
         (status = 413, description = "The body is too large", body = Document, content_type = "application/problem+json"),
         (status = 415, description = "The Content-Type is not JSON", body = Document, content_type = "application/problem+json"),

@@ -50,7 +50,7 @@ use utoipa::{IntoParams, IntoResponses, Modify, OpenApi};
         super::members::remove,
         super::members::set_role,
     ),
-    components(schemas(Document)),
+    components(schemas(Document, super::types::kv::Changes)),
     modifiers(&Common),
     tags(
         (name = "kv", description = "Keys and values"),

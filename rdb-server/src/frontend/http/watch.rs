@@ -3,7 +3,7 @@
 //! Invariant: an event holds one whole watch message, and its id is that message's token. A client that
 //! reconnects with `Last-Event-ID` therefore misses nothing, on any store.
 
-use super::events;
+use super::events::{self, ServerSentEvent};
 use super::openapi::CommonErrors;
 use super::problem::{Document, Problem};
 use super::request::HttpRequest;
@@ -44,7 +44,7 @@ const MAX_TIMEOUT_MS: i64 = 86_400_000;
         ("Last-Event-ID" = Option<String>, Header, description = "Resume after this event; overrides `from_revision` and `session`"),
     ),
     responses(
-        (status = 200, description = "Events with this data", body = Changes, content_type = "text/event-stream"),
+        (status = 200, description = "Events whose data has the schema Changes", body = ServerSentEvent, content_type = "text/event-stream"),
         (status = 404, description = "No such namespace", body = Document, content_type = "application/problem+json"),
         (status = 410, description = "The changes since that position are no longer retained", body = Document, content_type = "application/problem+json"),
         CommonErrors,
