@@ -85,12 +85,15 @@ run(async (open) => {
     if (mode === "strong") await inspect(page, "switch-plan");
     await button(dialog, `Switch to ${mode}`).click();
     await sees(dialog, result);
+    assert.equal(await dialog.locator(".phases .finished").count(), mode === "strong" ? 4 : 2);
     if (mode === "strong") await inspect(page, "switch-done");
     await button(dialog, "Close").click();
     assert.equal((await api(1, "PUT", `/v1/kv/cart/while-${mode}`, "x")).headers.get("FlareDB-Mode"), mode);
     await sees(card(keys, "Live changes"), new RegExp(`while-${mode}`));
     const overview = await open(1, "/ui/");
     await link(overview, "1 conflict").waitFor();
+    // The stores declare cart as eventual.
+    await sees(overview.getByRole("row", { name: "cart" }), mode === "strong" ? /conflict\s+stores 1, 2, 3/ : /conflict\s+none/);
     await overview.close();
   }
 
