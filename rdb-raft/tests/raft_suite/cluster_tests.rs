@@ -267,8 +267,10 @@ async fn a_replica_votes_and_acknowledges_entries_while_it_installs_a_snapshot()
         cluster.metrics(leader).purged.filter(|id| id.index > 100)
     })
     .await;
-    cluster.install_time = Duration::from_secs(3600);
+    cluster.install_time = Duration::from_secs(120);
     cluster.start(away).await;
+    // As a store does during an install. The snapshot may cover the whole log, so this replica could win.
+    cluster.stores[&away].raft.runtime_config().elect(false);
     let started = Instant::now();
     eventually("the snapshot to arrive", || cluster.metrics(away).purged).await;
 

@@ -8,7 +8,6 @@ use std::{
 
 use bytes::Bytes;
 use rdb_storage::{Engine, Family, KeyRange, RocksEngine, RocksOptions, View, WriteBatch};
-use tempfile::TempDir;
 
 use super::open;
 
@@ -25,10 +24,12 @@ fn put(engine: &RocksEngine, family: Family, keys: impl IntoIterator<Item = Byte
     engine.write(&batch).expect("writing does not fail");
 }
 
-/// Rows in three files, with nothing cached.
-fn cold() -> (Arc<RocksEngine>, TempDir) {
+/// Rows in three files, with nothing cached. The files stay unchanged while the guard lives.
+fn cold() -> (Arc<RocksEngine>, impl Sized) {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let engine = open(directory.path()).expect("a new database");
+    // When a scan releases the oldest snapshot, RocksDB rewrites the bottommost files, and the new ones are not cached.
+    let oldest = engine.snapshot();
     for first in 0..3 {
         put(
             &engine,
@@ -39,7 +40,7 @@ fn cold() -> (Arc<RocksEngine>, TempDir) {
         engine.flush().expect("there is disk space");
     }
     engine.clear_cache();
-    (Arc::new(engine), directory)
+    (Arc::new(engine), (oldest, directory))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -70,7 +71,7 @@ async fn other_tasks_run_during_reads_that_miss_the_cache() {
         },
     ];
     for read in reads {
-        let (engine, _directory) = cold();
+        let (engine, _guard) = cold();
         // This task never yields, so the other one runs only if a read gives up the only worker.
         let reader = tokio::spawn(async move {
             let (other, began) = (tokio::spawn(async {}), Instant::now());
@@ -89,7 +90,7 @@ async fn other_tasks_run_during_reads_that_miss_the_cache() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn only_a_miss_leaves_the_runtime() {
-    let (engine, _directory) = cold();
+    let (engine, _guard) = cold();
     let get = |number| {
         let before = engine.stats().blocking_reads;
         let found = engine.get(Family::Data, &key(number)).unwrap();
@@ -107,7 +108,7 @@ async fn only_a_miss_leaves_the_runtime() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_scan_keeps_its_place_and_its_moment_across_a_miss() {
     for reverse in [false, true] {
-        let (engine, _directory) = cold();
+        let (engine, _guard) = cold();
         let range = KeyRange::new(key(10), key(ROWS - 10));
         let scan = || {
             engine
@@ -131,7 +132,7 @@ async fn a_scan_keeps_its_place_and_its_moment_across_a_miss() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn after_a_miss_the_engine_names_what_to_load() {
-    let (engine, _directory) = cold();
+    let (engine, _guard) = cold();
     let keys = [0, 1000, 2000, ROWS].map(key);
     let uncached = || engine.uncached(&mut keys.iter().cloned());
     assert!(uncached().is_empty(), "nothing has missed yet");
