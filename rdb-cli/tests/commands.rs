@@ -940,11 +940,16 @@ fn conflicts_are_listed_and_restored_in_every_format() {
     assert_eq!(
         run(&["conflicts", "cart", "-o", "jsonl"]).json(),
         format!(
-            r#"{{"deletion":false,"id":"{CONFLICT}","key":"k","reason":"a newer write had not seen it","set_aside":false,"stores":[1,2],"value_base64":"/w==","version":"7","winner_version":"9"}}"#
+            r#"{{"deletion":false,"expires_at_ms":"1800000000000","id":"{CONFLICT}","key":"k","reason":"a newer write had not seen it","set_aside":false,"stores":[1,2],"value_base64":"/w==","version":"7","winner_version":"9"}}"#
         )
     );
     let table = run(&["conflicts", "cart", "-o", "table"]);
-    for part in ["TO VERSION", "base64:/w==", "1,2", "had not seen it"] {
+    for part in [
+        "TO VERSION",
+        "base64:/w== (until 2027-01-15T08:00:00.000Z)",
+        "1,2",
+        "had not seen it",
+    ] {
         assert!(table.out().contains(part), "no {part} in {}", table.out());
     }
     let none = run(&["conflicts", "cart", "--prefix", "x", "-o", "json"]);

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use rdb_proto::raft::{Conflict, DismissConflictsResponse, RestoreConflictResponse};
+use rdb_status::text::utc;
 use serde_json::{Map, json};
 use std::process::ExitCode;
 
@@ -33,8 +34,8 @@ pub(crate) struct Conflicts {
 enum Action {
     /// Restore a losing value as a new write
     ///
-    /// The value becomes the newest version and leaves the conflict log. Any later write to the key
-    /// is overwritten and not logged. Use --if-untouched to skip such keys.
+    /// The value becomes the newest version, keeps its expiry time, and leaves the conflict log. Any
+    /// later write to the key is overwritten and not logged. Use --if-untouched to skip such keys.
     Restore {
         /// The conflict's id, as listed
         #[arg(required_unless_present = "all", conflicts_with = "all")]
@@ -168,7 +169,7 @@ impl Conflicts {
 }
 
 fn conflict_item(conflict: &Conflict) -> Item {
-    let lost = if conflict.deletion {
+    let mut lost = if conflict.deletion {
         "(a deletion)".to_owned()
     } else {
         text::cell(&conflict.value)
@@ -184,6 +185,11 @@ fn conflict_item(conflict: &Conflict) -> Item {
     text::insert(&mut json, "key", &conflict.key);
     if !conflict.deletion {
         text::insert(&mut json, "value", &conflict.value);
+    }
+    if conflict.expires_at_ms > 0 {
+        let at_ms = conflict.expires_at_ms;
+        json.insert("expires_at_ms".into(), at_ms.to_string().into());
+        lost = format!("{lost} (until {})", utc(at_ms));
     }
     json.insert("deletion".into(), conflict.deletion.into());
     json.insert("version".into(), conflict.version.to_string().into());
