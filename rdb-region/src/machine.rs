@@ -24,7 +24,7 @@ use rdb_raft::{
     EntryPayload, EntryResponder, LogId, Outcome, Snapshot, SnapshotMeta, SnapshotSpool,
     StateMachine, StoredMembership,
 };
-use rdb_runtime::prefetch::{self, prefetch};
+use rdb_runtime::prefetch::{self, Readers, prefetch};
 use rdb_storage::{Committer, Durability, Engine, StorageError, WriteBatch};
 use rdb_types::{GlobalKey, Mode, NamespaceId, RegionId, StoreId};
 use std::collections::BTreeSet;
@@ -319,7 +319,7 @@ impl StateMachine for RegionMachine {
                 }
                 continue;
             }
-            let loaded = prefetch(&self.engine, &mut first.1.keys());
+            let loaded = prefetch(&self.engine, &mut first.1.keys(), Readers::Many);
             loaded.await;
             // A change of mode takes the namespace from one owner to the other.
             let cell = self.cell.clone();

@@ -27,7 +27,7 @@ use rdb_proto::raft::{NamespaceRow, write_result::Applied};
 use rdb_region::session::{self, LocalState, SessionToken, Verdict};
 use rdb_region::state::Summary;
 use rdb_runtime::error::{Error, Outcome};
-use rdb_runtime::prefetch::prefetch;
+use rdb_runtime::prefetch::{Readers, prefetch};
 use rdb_types::{GlobalKey, Mode, NamespaceId, Reason, Record, RegionId, StoreId, VersionVector};
 use route::{REACH, Route, look, not_strong, place_in, placed, reach, time_of};
 use std::collections::BTreeMap;
@@ -205,7 +205,11 @@ impl Router {
             }
         };
         let key = |read: &Read| GlobalKey::new(NamespaceId(row.id), &read.key);
-        let loaded = prefetch(&self.manager.context().engine, &mut reads.iter().map(key));
+        let loaded = prefetch(
+            &self.manager.context().engine,
+            &mut reads.iter().map(key),
+            Readers::One,
+        );
         loaded.await;
         let mut waits = Waits::until(deadline);
         let (mut answers, mut bytes) = (Vec::with_capacity(reads.len()), 0);

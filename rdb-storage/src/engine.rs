@@ -114,9 +114,10 @@ pub trait Engine: View + 'static {
         Vec::new()
     }
 
-    /// Reads `keys` of [`Family::Data`] into the caches. Blocks. An error is left for the read that follows to report.
-    fn load(&self, keys: &[Bytes]) {
-        let _ = keys;
+    /// Reads `keys` of [`Family::Data`] into the caches, until their values exceed `max_bytes`. Blocks. An error is left for
+    /// the read that follows to report.
+    fn load(&self, keys: &[Bytes], max_bytes: usize) {
+        let _ = (keys, max_bytes);
     }
 
     /// Evicts the cached records, and the cached blocks that are not in use. Checksums are verified only when a block is read

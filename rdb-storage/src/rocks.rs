@@ -55,9 +55,6 @@ use crate::{
     Engine, EngineStats, Family, KeyRange, Op, Space, StorageError, View, WriteBatch, engine::Scan,
 };
 
-/// One [`Engine::load`] stops after this much, which fits in the smallest cache.
-const MAX_LOAD_BYTES: usize = 4 << 20;
-
 /// RocksDB behind the [`Engine`] contract.
 pub struct RocksEngine {
     database: Arc<Database>,
@@ -340,7 +337,7 @@ impl Engine for RocksEngine {
         keys.filter(is_missing).collect()
     }
 
-    fn load(&self, keys: &[Bytes]) {
+    fn load(&self, keys: &[Bytes], max_bytes: usize) {
         self.database.note_miss();
         let mut bytes = 0;
         for key in keys {
@@ -351,7 +348,7 @@ impl Engine for RocksEngine {
                 .ok()
                 .flatten()
                 .map_or(0, |value| value.len());
-            if bytes > MAX_LOAD_BYTES {
+            if bytes > max_bytes {
                 return;
             }
         }

@@ -138,7 +138,9 @@ async fn after_a_miss_the_engine_names_what_to_load() {
     assert!(uncached().is_empty(), "nothing has missed yet");
     engine.get(Family::Data, &keys[0]).unwrap();
     assert_eq!(uncached(), keys[1..3]);
-    engine.load(&keys[1..3]);
+    engine.load(&keys[1..3], 99);
+    assert_eq!(uncached(), keys[2..3]);
+    engine.load(&keys[1..3], 200);
     let misses = engine.stats().blocking_reads;
     assert!(uncached().is_empty());
     let found = keys.map(|key| engine.get(Family::Data, &key).unwrap().is_some());

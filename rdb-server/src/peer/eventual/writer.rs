@@ -24,7 +24,7 @@ use rdb_region::eventual::state::load_ids;
 use rdb_region::eventual::{EventualApplier, EventualState};
 use rdb_region::request_ids::IdTable;
 use rdb_runtime::error::{Error, Outcome};
-use rdb_runtime::prefetch::prefetch;
+use rdb_runtime::prefetch::{Readers, prefetch};
 use rdb_storage::{Durability, StorageError, Submission, WriteBatch};
 use rdb_types::{Epoch, NamespaceId, Timestamp};
 use round::Round;
@@ -127,7 +127,11 @@ pub(super) async fn run(shared: Arc<Shared>, mut inbox: mpsc::Receiver<Job>) {
                 bytes += job.bytes();
                 batch.push(job);
             }
-            let loaded = prefetch(&shared.core.engine, &mut batch.iter().flat_map(Job::keys));
+            let loaded = prefetch(
+                &shared.core.engine,
+                &mut batch.iter().flat_map(Job::keys),
+                Readers::Many,
+            );
             loaded.await;
             let mut written_to: BTreeMap<NamespaceId, u64> = BTreeMap::new();
             for job in &batch {
