@@ -492,7 +492,7 @@ impl<'a> Applier<'a> {
             }
         }
         if let Some(old) = &old {
-            self.batch.note_replaced(old.size_bytes(&key));
+            self.batch.note_replaced(Family::Data, old.size_bytes(&key));
         }
         if let Some(old) = old.as_ref().filter(|old| old.expires_at_ms != 0) {
             self.batch.delete(

@@ -70,7 +70,7 @@ struct Header {
 pub struct WriteBatch {
     headers: Vec<Header>,
     buffer: Vec<u8>,
-    replaced_bytes: u64,
+    replaced_bytes: [u64; Family::ALL.len()],
 }
 
 impl WriteBatch {
@@ -129,15 +129,15 @@ impl WriteBatch {
         self.buffer.extend_from_slice(second);
     }
 
-    /// Declares that this batch overwrites or deletes `bytes` in [`Family::Data`]. The engine
+    /// Declares that this batch overwrites or deletes `bytes` in `family`. The engine
     /// cannot tell without reading the old rows, and uses the figure to schedule compactions.
-    pub fn note_replaced(&mut self, bytes: u64) {
-        self.replaced_bytes += bytes;
+    pub fn note_replaced(&mut self, family: Family, bytes: u64) {
+        self.replaced_bytes[family.index()] += bytes;
     }
 
-    /// The sum of all [`WriteBatch::note_replaced`] calls.
-    pub(crate) fn replaced_bytes(&self) -> u64 {
-        self.replaced_bytes
+    /// The sum of all [`WriteBatch::note_replaced`] calls for `family`.
+    pub fn replaced_bytes(&self, family: Family) -> u64 {
+        self.replaced_bytes[family.index()]
     }
 
     /// How many operations there are.
@@ -163,7 +163,13 @@ impl WriteBatch {
         } else {
             self.headers.append(&mut other.headers);
             self.buffer.append(&mut other.buffer);
-            self.replaced_bytes += std::mem::take(&mut other.replaced_bytes);
+            for (sum, bytes) in self
+                .replaced_bytes
+                .iter_mut()
+                .zip(&mut other.replaced_bytes)
+            {
+                *sum += std::mem::take(bytes);
+            }
         }
     }
 

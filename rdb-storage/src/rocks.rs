@@ -293,11 +293,11 @@ impl Engine for RocksEngine {
         written.map_err(|error| self.database.error("writing a batch", &error))?;
         let maintenance = &self.database.maintenance;
         for of_family in ops.chunk_by(|one, next| one.family() == next.family()) {
-            let mut garbage = maintenance.garbage(of_family[0].family());
+            let family = of_family[0].family();
+            let mut garbage = maintenance.garbage(family);
             of_family.iter().for_each(|op| garbage.wrote(op));
+            garbage.add(batch.replaced_bytes(family));
         }
-        let replaced_bytes = batch.replaced_bytes();
-        maintenance.garbage(Family::Data).add(replaced_bytes);
         self.writes.fetch_add(1, Ordering::Relaxed);
         self.database
             .written_bytes

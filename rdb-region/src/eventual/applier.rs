@@ -595,7 +595,7 @@ impl<'a> EventualApplier<'a> {
             }
         }
         if let Some(old) = &old {
-            self.batch.note_replaced(old.size_bytes(key));
+            self.batch.note_replaced(Family::Data, old.size_bytes(key));
         }
         match &new {
             Some(new) => self

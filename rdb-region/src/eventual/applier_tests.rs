@@ -373,6 +373,18 @@ fn what_was_skipped_is_known_until_all_have_passed_it() {
     assert_eq!(replica.state().skipped.iter().count(), 0);
 }
 
+#[test]
+fn truncation_tells_the_engine_how_much_it_removed() {
+    let replica = Replica::new(3);
+    for at in [10, 11] {
+        replica.batch(|fold| accept(fold, &put("k", 0), stamp(at, 3)));
+    }
+    let state = replica.state();
+    let applied = replica.batch(|fold| fold.truncate(NAMESPACE, &state.vector));
+    let reported = applied.batch.replaced_bytes(Family::OriginLog);
+    assert!(reported > 0 && reported.abs_diff(state.log_bytes) < 2);
+}
+
 /// It was listed as a conflict once the log was gone, and `restore --if-untouched` wrote it over the newer value.
 #[test]
 fn what_was_overwritten_here_is_no_conflict_when_a_copy_brings_it_again() {

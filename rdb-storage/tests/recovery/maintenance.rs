@@ -79,18 +79,23 @@ fn deleted_rows_free_their_space_with_or_without_a_restart() {
 }
 
 #[test]
-fn a_few_large_rows_overwritten_among_many_small_ones_free_their_space() {
-    let directory = tempfile::tempdir().unwrap();
-    let engine = filled(directory.path(), Family::Data);
-    put(&engine, Family::Data, 64..5_000, 8);
-    engine.flush().unwrap();
-    write(&engine, 0..64, |batch, number| {
-        batch.put(Family::Data, number.to_be_bytes(), "small");
-        batch.note_replaced(LARGE as u64);
-    });
-    let bytes = maintain(&engine);
-    assert!(bytes < EMPTY_BYTES, "{bytes}");
-    assert_eq!(rows(&engine, Family::Data), 5_000);
+fn a_few_large_rows_removed_among_many_small_ones_free_their_space() {
+    for family in [Family::Data, Family::OriginLog] {
+        let directory = tempfile::tempdir().unwrap();
+        let engine = filled(directory.path(), family);
+        put(&engine, family, 64..5_000, 8);
+        engine.flush().unwrap();
+        write(&engine, 0..64, |batch, number| {
+            match number % 2 {
+                0 => batch.put(family, number.to_be_bytes(), "small"),
+                _ => batch.delete(family, number.to_be_bytes()),
+            }
+            batch.note_replaced(family, LARGE as u64);
+        });
+        let bytes = maintain(&engine);
+        assert!(bytes < EMPTY_BYTES, "{family:?}: {bytes}");
+        assert_eq!(rows(&engine, family), 5_000 - 32);
+    }
 }
 
 #[test]

@@ -130,7 +130,8 @@ impl EventualApplier<'_> {
             );
         } else {
             self.batch.delete(Family::Data, global.as_bytes().clone());
-            self.batch.note_replaced(record.size_bytes(&key));
+            self.batch
+                .note_replaced(Family::Data, record.size_bytes(&key));
             self.fresh.insert(global.clone(), None);
             // It has no number by which others are asked whether they know, so that nothing else would tell of it. Who may
             // ask is what a seal has set aside: without one nobody.
@@ -254,8 +255,12 @@ impl EventualApplier<'_> {
             .map(|(origin, last)| (origin, state.truncated.get(origin), last))
             .filter(|(origin, first, last)| last > first && *last <= state.vector.get(*origin))
             .collect();
+        let entry_bytes = state.log_bytes / state.log_entries().max(1);
         for (origin, first, last) in &gone {
             if last - first <= MAX_POINT_DELETES {
+                // The engine measures only deleted ranges.
+                self.batch
+                    .note_replaced(Family::OriginLog, entry_bytes * (last - first));
                 for sequence in first + 1..=*last {
                     let dot = Dot {
                         origin: *origin,
