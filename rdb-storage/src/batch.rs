@@ -70,7 +70,8 @@ struct Header {
 pub struct WriteBatch {
     headers: Vec<Header>,
     buffer: Vec<u8>,
-    replaced_bytes: [u64; Family::ALL.len()],
+    /// By family. Boxed, because batches are passed by value.
+    replaced_bytes: Option<Box<[u64; Family::ALL.len()]>>,
 }
 
 impl WriteBatch {
@@ -132,12 +133,13 @@ impl WriteBatch {
     /// Declares that this batch overwrites or deletes `bytes` in `family`. The engine
     /// cannot tell without reading the old rows, and uses the figure to schedule compactions.
     pub fn note_replaced(&mut self, family: Family, bytes: u64) {
-        self.replaced_bytes[family.index()] += bytes;
+        self.replaced_bytes.get_or_insert_default()[family.index()] += bytes;
     }
 
     /// The sum of all [`WriteBatch::note_replaced`] calls for `family`.
     pub fn replaced_bytes(&self, family: Family) -> u64 {
-        self.replaced_bytes[family.index()]
+        let sums = self.replaced_bytes.as_ref();
+        sums.map_or(0, |sums| sums[family.index()])
     }
 
     /// How many operations there are.
@@ -163,12 +165,10 @@ impl WriteBatch {
         } else {
             self.headers.append(&mut other.headers);
             self.buffer.append(&mut other.buffer);
-            for (sum, bytes) in self
-                .replaced_bytes
-                .iter_mut()
-                .zip(&mut other.replaced_bytes)
-            {
-                *sum += std::mem::take(bytes);
+            if let Some(sums) = other.replaced_bytes.take() {
+                for family in Family::ALL {
+                    self.note_replaced(family, sums[family.index()]);
+                }
             }
         }
     }
