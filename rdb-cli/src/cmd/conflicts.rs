@@ -256,3 +256,18 @@ fn show(
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_write_that_never_expires_shows_no_expiry() {
+        let item = conflict_item(&Conflict {
+            value: "v".into(),
+            ..Conflict::default()
+        });
+        assert_eq!(item.row[2], "v");
+        assert_eq!(item.json.get("expires_at_ms"), None);
+    }
+}
