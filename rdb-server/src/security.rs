@@ -123,6 +123,7 @@ impl Security {
             certificate_expires_at_ms: expiry.map_or(0, |it| it.certificate * 1000),
             ca_expires_at_ms: expiry.map_or(0, |it| it.ca * 1000),
             reload_error: reload_error.unwrap_or_default(),
+            ..SecurityStatus::default()
         }
     }
 }
