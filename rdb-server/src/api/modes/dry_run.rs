@@ -169,14 +169,21 @@ impl DryRun<'_> {
 /// What stops working and what starts to, in a namespace that becomes so.
 fn differences(target: Mode) -> (Vec<String>, Vec<String>) {
     let strong = [
-        "compare-and-swap",
+        "compare-and-swap, and HTTP writes with a precondition",
         "linearizable reads: every read sees all writes acknowledged before it",
+        "transactions, and the atomicity of prefix deletes",
+        "locks, including the renewal of those that are held",
+        "counters and appends",
+        "watches from a revision, and their exactly-once delivery",
+        "Redis scripts (EVAL) and WATCH, and the atomicity of MULTI, MSET and DEL",
+        "Redis commands that depend on the old value, such as SET NX, GETSET, INCR and RENAME",
     ];
     let eventual = [
         "writes at a store that is partitioned from the majority",
         "reads from such a store without requesting stale consistency",
     ];
-    let [strong, eventual] = [strong, eventual].map(|of| of.map(str::to_owned).to_vec());
+    let strong = strong.map(str::to_owned).to_vec();
+    let eventual = eventual.map(str::to_owned).to_vec();
     match target {
         Mode::Strong => (eventual, strong),
         Mode::Eventual => (strong, eventual),
@@ -466,6 +473,19 @@ mod tests {
             &answers([away(), away(), away()]),
         );
         assert_eq!(alone.obstacles, ["region 2 has no quorum"]);
+    }
+
+    #[test]
+    fn every_feature_that_needs_a_strong_namespace_is_listed() {
+        let all = answers([0; 3].map(|_| says(has([1, 1, 1]), 0)));
+        let lost = plan(&tables(1), Mode::Eventual, &[], &all).stops_working;
+        let gained = plan(&tables(2), Mode::Strong, &[], &all).starts_working;
+        assert_eq!(lost, gained);
+        let features =
+            "compare-and-swap linearizable transactions locks counters scripts revision MULTI NX";
+        for feature in features.split(' ') {
+            assert!(lost.concat().contains(feature), "{feature}: {lost:?}");
+        }
     }
 
     #[test]
