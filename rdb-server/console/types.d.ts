@@ -134,6 +134,7 @@ interface Pair {
 interface Listing {
   entries: (Pair & { expires_at_ms: string })[];
   next: string | null;
+  receipt: { staleness_bound_ms: string };
 }
 
 interface Changes {
@@ -149,6 +150,8 @@ interface Stored {
   mode: string;
   /** Milliseconds until it expires; 0 for never. */
   ttlMs: number;
+  /** The store had all writes that are older than this. */
+  stalenessMs: number;
 }
 
 interface Conflict extends Pair {

@@ -37,6 +37,16 @@ async fn keys_are_browsed_edited_and_followed_and_stay_text() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_that_is_cut_off_warns_of_stale_values() {
+    play_in_plaintext("stale.js").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_event_source_outlasts_a_lost_quorum() {
+    play_in_plaintext("event-source.js").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_join_a_backup_and_a_dead_store_are_shown() {
     play_in_plaintext("members.js").await;
 }

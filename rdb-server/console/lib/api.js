@@ -119,6 +119,7 @@ export async function readKey(namespace, key, consistency = "default") {
     value: response.ok ? new Uint8Array(await response.arrayBuffer()) : null,
     version: header("ETag").replace(/\D/g, "") || "0",
     mode: header("FlareDB-Mode"),
+    stalenessMs: Number(header("FlareDB-Staleness-Ms")),
     // The store's clock decides when a key expires, and the browser's may differ.
     ttlMs: expiresAt && Math.max(expiresAt - (Date.parse(header("Date")) || Date.now()), 1),
   };

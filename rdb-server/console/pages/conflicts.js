@@ -7,7 +7,7 @@ import { origin, stores, time } from "../lib/format.js";
 import { may } from "../lib/session.js";
 import { confirm } from "../parts/dialog.js";
 import { ValueView } from "../parts/value.js";
-import { badge, button, empty, failure, loading, namespaceHeader, notice, prefixForm, prose } from "../parts/widgets.js";
+import { badge, button, empty, failure, loading, namespaceHeader, notice, prefixForm, prose, staleNotice } from "../parts/widgets.js";
 
 const PAGE_CONFLICTS = 20;
 
@@ -106,6 +106,7 @@ async function conflictCard(namespace, conflict, finish) {
         : h("span", { class: "muted" }, `Restoring needs the grant write:${namespace}.`)),
     h("p", { class: "muted" }, prose(`${conflict.reason}. `), conflict.winner_version !== "0" && `The winning write came from ${origin(conflict.winner_version)}.`),
     expiresAt > 0 && notice("warn", expiry()),
+    !(current instanceof Node) && staleNotice("The current value", current.stalenessMs),
     h("div", { class: "columns" },
       current instanceof Node
         ? current

@@ -7,7 +7,7 @@ import { time } from "../lib/format.js";
 import { prefixes } from "../lib/session.js";
 import { Feed } from "../parts/feed.js";
 import { KeyEditor } from "../parts/key-editor.js";
-import { button, card, empty, failure, loading, namespaceHeader, notice, pager, prefixForm, table } from "../parts/widgets.js";
+import { button, card, empty, failure, loading, namespaceHeader, notice, pager, prefixForm, staleNotice, table } from "../parts/widgets.js";
 
 const PAGE_KEYS = 25;
 const LABEL_BYTES = 200;
@@ -33,7 +33,7 @@ export function keysPage(namespace) {
   /** @type {Bytes[]} the last key of each earlier page */
   let cursors = [];
   let turn = 0;
-  let [isRefreshing, isListOutdated, isKeyOutdated] = [false, false, false];
+  let [isRefreshing, isListOutdated, isKeyOutdated, wasStale] = [false, false, false, false];
 
   function toggleFeed() {
     if (follows.checked) void feed.follow(prefix);
@@ -51,7 +51,7 @@ export function keysPage(namespace) {
   async function refreshSoon(keys) {
     const id = toUrl(selected);
     isListOutdated = true;
-    isKeyOutdated ||= id !== "" && (keys?.some((key) => toUrl(key) === id) ?? true);
+    isKeyOutdated ||= id !== "" && (wasStale || (keys?.some((key) => toUrl(key) === id) ?? true));
     if (isRefreshing) return;
     for (isRefreshing = true; isListOutdated; await sleep(REFRESH_MS)) {
       const reopens = isKeyOutdated && !editor.isEditing;
@@ -110,8 +110,12 @@ export function keysPage(namespace) {
     };
     const last = listing.entries.at(-1);
     const nothing = cursors.length ? "There are no more keys." : prefix.length ? "No key starts with this prefix. Try a shorter one." : "This namespace has no keys yet. Write one to see it here.";
+    const stale = editor.consistency === "stale"
+      ? notice("warn", "This is the store's own copy, which may be stale. ", button("Read current data", () => setConsistency("default")))
+      : staleNotice("This list", Number(listing.receipt.staleness_bound_ms), button("Refresh", () => refreshSoon(null)));
+    wasStale = stale !== false;
     update(list,
-      editor.consistency === "stale" && notice("warn", "This is the store's own copy, which may be stale. ", button("Read current data", () => setConsistency("default"))),
+      stale,
       rows.length ? table("Key list", ["Key", ">Expires"], rows) : empty(nothing),
       (cursors.length > 0 || listing.next !== null) &&
         pager(`Page ${cursors.length + 1}`, cursors.length > 0 && go(cursors.slice(0, -1)), listing.next !== null && last !== undefined && go([...cursors, keyOf(last)])));

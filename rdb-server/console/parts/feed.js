@@ -21,7 +21,8 @@ export class Feed {
 
   /**
    * @param {string} namespace
-   * @param {(keys: Bytes[] | null) => unknown} onchange null means that any key may have changed
+   * @param {(keys: Bytes[] | null) => unknown} onchange null means that any key may have changed. It is also called
+   *   with no keys while nothing changes, because a store that is cut off looks the same as a quiet one
    */
   constructor(namespace, onchange) {
     this.namespace = namespace;
@@ -52,7 +53,7 @@ export class Feed {
         const stream = events(`/v1/watch/${this.namespace}?prefix=${toUrl(prefix)}`, { headers: { "Last-Event-ID": lastId }, signal });
         for await (const { id, data } of stream) {
           if (signal.aborted) break;
-          if (!lastId || data.events.length > 0) this.onchange(lastId ? data.events.map(keyOf) : null);
+          this.onchange(lastId ? data.events.map(keyOf) : null);
           lastId = id;
           this.#add(data.events);
           this.#draw(hasGap && notice("warn", "Some changes are missing here, because the store no longer retained them."));

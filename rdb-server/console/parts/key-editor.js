@@ -12,7 +12,7 @@ import { duration, origin } from "../lib/format.js";
 import { may } from "../lib/session.js";
 import { confirm } from "./dialog.js";
 import { ValueView } from "./value.js";
-import { button, empty, facts, failure, loading, modeBadge, notice } from "./widgets.js";
+import { button, empty, facts, failure, loading, modeBadge, notice, staleNotice } from "./widgets.js";
 
 /**
  * The value as text, or null if a text area would alter it. It turns carriage returns into line feeds.
@@ -39,7 +39,7 @@ export class KeyEditor {
   #isDirty = false;
   isEditing = false;
   /** The parts of the shown key. They stay in place while it changes, so that the focus and clicks are not lost. */
-  #parts = { result: h("div"), facts: h("div"), value: new ValueView("Value"), actions: h("div") };
+  #parts = { result: h("div"), stale: h("div"), facts: h("div"), value: new ValueView("Value"), actions: h("div") };
   /** Of the reads that are shown. */
   consistency = "default";
 
@@ -66,8 +66,8 @@ export class KeyEditor {
    */
   async open(key, message = null) {
     this.#isDirty = this.isEditing = false;
-    const parts = (this.#parts = { result: h("div", {}, message), facts: h("div", {}, loading()), value: new ValueView("Value"), actions: h("div") });
-    show(this.view, h("h3", { class: "key" }, label(key)), parts.result, parts.facts, parts.value.view, parts.actions);
+    const parts = (this.#parts = { result: h("div", {}, message), stale: h("div"), facts: h("div", {}, loading()), value: new ValueView("Value"), actions: h("div") });
+    show(this.view, h("h3", { class: "key" }, label(key)), parts.result, parts.stale, parts.facts, parts.value.view, parts.actions);
     await this.refresh(key);
   }
 
@@ -79,6 +79,7 @@ export class KeyEditor {
     const [turn, parts] = [++this.#turn, this.#parts];
     const stored = await readKey(this.namespace, key, this.consistency).catch((error) => failure(error, button("Retry", () => this.open(key))));
     if (turn !== this.#turn) return;
+    update(parts.stale, !(stored instanceof Node) && staleNotice("This key", stored.stalenessMs));
     if (stored instanceof Node || stored.value === null) {
       show(parts.facts, stored instanceof Node ? stored : empty("This key does not exist. It may have been deleted or have expired."));
       return [parts.value.view, parts.actions].forEach((part) => show(part));
@@ -153,7 +154,7 @@ export class KeyEditor {
       if (key) await this.open(key);
       else show(this.view, empty("Select a key to see its value."));
     };
-    show(this.view, h("h3", { class: "key" }, key ? label(key) : "New key"),
+    show(this.view, h("h3", { class: "key" }, key ? label(key) : "New key"), key && this.#parts.stale,
       h("form", { class: "stack", onsubmit, oninput: () => (this.#isDirty = true) },
         !key && h("label", { class: "field" }, "Key", name),
         h("label", { class: "field" }, "Value", area),

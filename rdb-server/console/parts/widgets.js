@@ -3,11 +3,13 @@
 import { ApiError, failedWith, sleep, visible } from "../lib/api.js";
 import { fromQuery, fromText, label, toText } from "../lib/bytes.js";
 import { h, show, update } from "../lib/dom.js";
-import { clock } from "../lib/format.js";
+import { clock, duration } from "../lib/format.js";
 import { may, prefixes } from "../lib/session.js";
 
 /** A poll that takes longer leaves the page outdated enough to say so. */
 const SLOW_MS = 3000;
+/** Connected replicas confirm each other's writes several times a second. */
+const STALE_MS = 3000;
 
 /**
  * @param {Tone} tone
@@ -39,6 +41,18 @@ export function failure(error, ...more) {
   const text = error instanceof Error ? error.message : String(error);
   const isUnknown = error instanceof ApiError && error.problem.outcome === "unknown";
   return notice("bad", prose(text.replace(/\.?$/, ". ")), isUnknown && "The change may have been applied: check before you retry. ", more);
+}
+
+/**
+ * Warns that a read may have missed writes, if its staleness bound is high.
+ * @param {string} subject
+ * @param {number} boundMs the largest 64-bit number means unknown
+ * @param {Child[]} more
+ */
+export function staleNotice(subject, boundMs, ...more) {
+  if (boundMs < STALE_MS) return false;
+  const period = Number.isSafeInteger(boundMs) ? `for ${duration(boundMs)}` : "since it started";
+  return notice("warn", h("b", {}, `${subject} may be stale. `), `This store has not caught up with the other stores ${period}. `, more);
 }
 
 /** @param {Child[]} children */

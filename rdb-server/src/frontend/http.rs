@@ -120,6 +120,7 @@ pub(crate) fn routes(api: Arc<Api>) -> Router {
             Problem::no_method(request.method().as_str(), request.uri().path())
         })
         .layer(middleware::from_fn_with_state(api, callers::screen))
+        .layer(middleware::from_fn(events::keep_reconnecting))
 }
 
 /// The routes during shutdown: the probes still respond, and everything else is rejected.
@@ -137,4 +138,5 @@ pub(crate) fn shutdown_routes(api: Arc<Api>) -> Router {
             ))
         })
         .layer(middleware::from_fn_with_state(api, callers::screen))
+        .layer(middleware::from_fn(events::keep_reconnecting))
 }

@@ -136,3 +136,35 @@ async fn a_watch_outlives_the_request_timeout_and_ends_with_a_problem_event() {
     assert_eq!(fields(&text, "event"), ["problem"]);
     assert_eq!(data(&text).pop().unwrap()["reason"], "MODE_CHANGED");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_event_source_gets_a_transient_error_as_an_event_that_keeps_its_position() {
+    let mut cluster = Cluster::start(2, &[]).await;
+    let path = "/v1/watch/default?timeout_ms=1";
+    let id = last_id(get(&cluster, path).await.is(200));
+    let watch = async |cluster: &Cluster, path, accept| {
+        let request = ask(cluster, 0, "GET", path).header("Accept", accept);
+        request.header("Last-Event-ID", &id).send().await
+    };
+    let only_events = "text/event-stream";
+    let missing = watch(&cluster, "/v1/watch/missing", only_events).await;
+    missing.refused(404, "NAMESPACE_NOT_FOUND");
+
+    cluster.kill(1);
+    eventually(START, "the quorum is lost", async || {
+        let answer = watch(
+            &cluster,
+            path,
+            "text/event-stream, application/problem+json",
+        )
+        .await;
+        ensure(answer.status == 503, &answer.body)
+    })
+    .await;
+    let answer = watch(&cluster, path, only_events).await;
+    assert_eq!(answer.is(200).header("content-type"), only_events);
+    assert_eq!(fields(&answer.body, "event"), ["problem"]);
+    assert_eq!(fields(&answer.body, "retry"), ["1000"]);
+    assert_eq!(data(&answer.body)[0]["reason"], "NO_QUORUM");
+    assert_eq!(last_id(&answer), id);
+}

@@ -9,8 +9,8 @@ use serde_json::Value;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unknown_route_is_a_404_problem_and_a_wrong_method_a_405_with_allow() {
     let cluster = one().await;
+    assert_eq!(get(&cluster, "/").await.is(303).header("location"), "/ui/");
     for path in [
-        "/",
         "/v1",
         "/v1/kv",
         "/v2/kv/default/k",

@@ -58,7 +58,7 @@ const FILES: &[(&str, &str)] = embed![
 
 pub(super) fn routes() -> Router<Arc<Api>> {
     let pages = PAGES.map(|path| (path, include_str!("../../../console/index.html")));
-    let router = ["/ui", "/ui/namespaces", "/ui/namespaces/"]
+    let router = ["/", "/ui", "/ui/namespaces", "/ui/namespaces/"]
         .iter()
         .fold(Router::new(), |router, path| {
             router.route(path, get(async || Redirect::to("/ui/")))

@@ -3,14 +3,13 @@
 //! Invariant: an event holds one whole watch message, and its id is that message's token. A client that
 //! reconnects with `Last-Event-ID` therefore misses nothing, on any store.
 
-use super::events::{self, ServerSentEvent};
+use super::events::{self, LAST_EVENT_ID, ServerSentEvent};
 use super::openapi::CommonErrors;
 use super::problem::{Document, Problem};
 use super::request::HttpRequest;
 use super::types::kv::Changes;
 use crate::api::Api;
 use axum::extract::{Request, State};
-use axum::http::HeaderName;
 use axum::response::Response;
 use axum::response::sse::Event;
 use base64::Engine;
@@ -21,7 +20,6 @@ use rdb_runtime::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
-const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 /// One day.
 const MAX_TIMEOUT_MS: i64 = 86_400_000;
 
@@ -29,6 +27,7 @@ const MAX_TIMEOUT_MS: i64 = 86_400_000;
 ///
 /// Streams changes as server-sent events. The first event comes at once, and later ones at most 2 s apart, with
 /// an empty list if nothing changed. An error ends the stream with an event named `problem`.
+/// With `Accept: text/event-stream`, an error with status 429, 503 or 504 is also sent that way, so that an `EventSource` reconnects.
 #[utoipa::path(
     get,
     path = "/v1/watch/{ns}",
