@@ -18,6 +18,8 @@ else
     cd prometheus
     promtool check rules flaredb.rules.yml
     promtool check config --syntax-only prometheus.example.yml
+    # Debian builds promtool without Kubernetes service discovery.
+    promtool check config --syntax-only <(sed '/kubernetes_sd_configs/,+1d' kubernetes.example.yml)
     promtool test rules flaredb.rules.test.yml
   )
 fi

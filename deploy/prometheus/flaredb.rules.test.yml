@@ -832,3 +832,206 @@ tests:
               summary: 'The store certificate of s1:50061 expires within 14 days'
               description: 'Once the store certificate of s1:50061 has expired, no client or store can connect to it.'
               runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbcertificateexpiring
+  # FlareDBBackupMissing: one cluster is never backed up and misses some scrapes. The other gets its first backup.
+  - interval: 5m
+    input_series:
+      - series: 'flaredb_last_backup_timestamp_seconds{instance="s9:50061",job="never"}'
+        values: '0x100 stale _x4 0x300'
+      - series: 'flaredb_last_backup_timestamp_seconds{instance="s1:50061",job="flaredb"}'
+        values: '0x200 60000x200'
+      - series: 'flaredb_last_backup_timestamp_seconds{instance="s2:50061",job="flaredb"}'
+        values: '0x400'
+    alert_rule_test:
+      - eval_time: 25h
+        alertname: FlareDBBackupMissing
+        exp_alerts: []
+      - eval_time: 27h
+        alertname: FlareDBBackupMissing
+        exp_alerts:
+          - exp_labels:
+              job: 'never'
+              severity: 'warning'
+            exp_annotations:
+              summary: 'never has never been backed up'
+              description: 'No backup of all namespaces of never has ever completed.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbbackupmissing
+  # FlareDBQuotaNearlyFull and FlareDBQuotaExceeded: cart fills both quotas, logs stays below, and free has none.
+  - interval: 1m
+    input_series:
+      - series: 'flaredb_namespace_keys{instance="s1:50061",job="flaredb",namespace="cart"}'
+        values: '1 10x10'
+      - series: 'flaredb_namespace_quota_keys{instance="s1:50061",job="flaredb",namespace="cart"}'
+        values: '10x11'
+      - series: 'flaredb_namespace_bytes{instance="s1:50061",job="flaredb",namespace="cart"}'
+        values: '1 900x10'
+      - series: 'flaredb_namespace_quota_bytes{instance="s1:50061",job="flaredb",namespace="cart"}'
+        values: '1000x11'
+      - series: 'flaredb_namespace_keys{instance="s1:50061",job="flaredb",namespace="logs"}'
+        values: '8x11'
+      - series: 'flaredb_namespace_quota_keys{instance="s1:50061",job="flaredb",namespace="logs"}'
+        values: '10x11'
+      - series: 'flaredb_namespace_keys{instance="s1:50061",job="flaredb",namespace="free"}'
+        values: '99x11'
+      - series: 'flaredb_quota_rejections_total{instance="s1:50061",job="flaredb",namespace="cart",quota="max_keys"}'
+        values: '0 0+60x10'
+      - series: 'flaredb_quota_rejections_total{instance="s1:50061",job="flaredb",namespace="logs",quota="max_keys"}'
+        values: '0x11'
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: FlareDBQuotaNearlyFull
+        exp_alerts: []
+      - eval_time: 8m
+        alertname: FlareDBQuotaNearlyFull
+        exp_alerts:
+          - exp_labels:
+              job: 'flaredb'
+              namespace: 'cart'
+              quota: 'max_keys'
+              severity: 'warning'
+            exp_annotations:
+              summary: 'cart is at or near its max_keys quota'
+              description: 'Namespace cart uses 100% of max_keys. Writes that would exceed it are rejected.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbquotanearlyfull
+          - exp_labels:
+              job: 'flaredb'
+              namespace: 'cart'
+              quota: 'max_bytes'
+              severity: 'warning'
+            exp_annotations:
+              summary: 'cart is at or near its max_bytes quota'
+              description: 'Namespace cart uses 90% of max_bytes. Writes that would exceed it are rejected.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbquotanearlyfull
+      - eval_time: 1m
+        alertname: FlareDBQuotaExceeded
+        exp_alerts: []
+      - eval_time: 8m
+        alertname: FlareDBQuotaExceeded
+        exp_alerts:
+          - exp_labels:
+              job: 'flaredb'
+              namespace: 'cart'
+              quota: 'max_keys'
+              severity: 'warning'
+            exp_annotations:
+              summary: 'Requests to cart fail with QUOTA_EXCEEDED'
+              description: '1 requests per second to namespace cart are rejected by max_keys.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbquotaexceeded
+  # FlareDBTokenExpiring: app lives for 8 hours, and yearly expires in 14 days and 7 hours.
+  - interval: 5m
+    input_series:
+      - series: 'flaredb_token_expiry_timestamp_seconds{instance="s1:50061",job="flaredb",token="app"}'
+        values: '28800x150'
+      - series: 'flaredb_token_ttl_seconds{instance="s1:50061",job="flaredb",token="app"}'
+        values: '28800x150'
+      - series: 'flaredb_token_expiry_timestamp_seconds{instance="s1:50061",job="flaredb",token="yearly"}'
+        values: '1234800x150'
+      - series: 'flaredb_token_ttl_seconds{instance="s1:50061",job="flaredb",token="yearly"}'
+        values: '31536000x150'
+    alert_rule_test:
+      - eval_time: 5h30m
+        alertname: FlareDBTokenExpiring
+        exp_alerts: []
+      - eval_time: 6h30m
+        alertname: FlareDBTokenExpiring
+        exp_alerts:
+          - exp_labels:
+              job: 'flaredb'
+              token: 'app'
+              severity: 'warning'
+            exp_annotations:
+              summary: 'Token app is about to expire, or has just expired'
+              description: 'Once token app of flaredb has expired, all requests with it are rejected.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbtokenexpiring
+      - eval_time: 9h
+        alertname: FlareDBTokenExpiring
+        exp_alerts:
+          - exp_labels:
+              job: 'flaredb'
+              token: 'app'
+              severity: 'warning'
+            exp_annotations:
+              summary: 'Token app is about to expire, or has just expired'
+              description: 'Once token app of flaredb has expired, all requests with it are rejected.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbtokenexpiring
+          - exp_labels:
+              job: 'flaredb'
+              token: 'yearly'
+              severity: 'warning'
+            exp_annotations:
+              summary: 'Token yearly is about to expire, or has just expired'
+              description: 'Once token yearly of flaredb has expired, all requests with it are rejected.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbtokenexpiring
+      - eval_time: 11h
+        alertname: FlareDBTokenExpiring
+        exp_alerts:
+          - exp_labels:
+              job: 'flaredb'
+              token: 'yearly'
+              severity: 'warning'
+            exp_annotations:
+              summary: 'Token yearly is about to expire, or has just expired'
+              description: 'Once token yearly of flaredb has expired, all requests with it are rejected.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbtokenexpiring
+  # Scraped in the Kubernetes namespace prod without honor_labels: only cart has problems, and the alerts name it.
+  - interval: 1m
+    input_series:
+      - series: 'flaredb_replication_lag_seconds{exported_namespace="cart",instance="s1:50061",job="flaredb",namespace="prod",store="3"}'
+        values: '16x10'
+      - series: 'flaredb_replication_lag_objective_seconds{exported_namespace="cart",instance="s1:50061",job="flaredb",namespace="prod"}'
+        values: '5x10'
+      - series: 'flaredb_replication_lag_seconds{exported_namespace="logs",instance="s1:50061",job="flaredb",namespace="prod",store="3"}'
+        values: '16x10'
+      - series: 'flaredb_replication_lag_objective_seconds{exported_namespace="logs",instance="s1:50061",job="flaredb",namespace="prod"}'
+        values: '60x10'
+      - series: 'flaredb_namespace_mode_mismatch{exported_namespace="cart",instance="s1:50061",job="flaredb",namespace="prod"}'
+        values: '1x10'
+      - series: 'flaredb_namespace_mode_mismatch{exported_namespace="logs",instance="s1:50061",job="flaredb",namespace="prod"}'
+        values: '0x10'
+      - series: 'flaredb_namespace_keys{exported_namespace="cart",instance="s1:50061",job="flaredb",namespace="prod"}'
+        values: '10x10'
+      - series: 'flaredb_namespace_quota_keys{exported_namespace="cart",instance="s1:50061",job="flaredb",namespace="prod"}'
+        values: '10x10'
+      - series: 'flaredb_namespace_keys{exported_namespace="logs",instance="s1:50061",job="flaredb",namespace="prod"}'
+        values: '10x10'
+      - series: 'flaredb_namespace_quota_keys{exported_namespace="logs",instance="s1:50061",job="flaredb",namespace="prod"}'
+        values: '100x10'
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: FlareDBLagOverObjective
+        exp_alerts:
+          - exp_labels:
+              exported_namespace: 'cart'
+              instance: 's1:50061'
+              job: 'flaredb'
+              namespace: 'prod'
+              store: '3'
+              severity: 'warning'
+            exp_annotations:
+              summary: 'Store 3 exceeds max_lag in cart'
+              description: 's1:50061 reports that store 3 is 16s behind in namespace cart.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredblagoverobjective
+      - eval_time: 8m
+        alertname: FlareDBModeMismatch
+        exp_alerts:
+          - exp_labels:
+              exported_namespace: 'cart'
+              job: 'flaredb'
+              namespace: 'prod'
+              severity: 'warning'
+            exp_annotations:
+              summary: 'A store disagrees about the mode of cart'
+              description: 'A store declares a different mode for namespace cart, or has not applied the current one.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbmodemismatch
+      - eval_time: 8m
+        alertname: FlareDBQuotaNearlyFull
+        exp_alerts:
+          - exp_labels:
+              exported_namespace: 'cart'
+              job: 'flaredb'
+              namespace: 'prod'
+              quota: 'max_keys'
+              severity: 'warning'
+            exp_annotations:
+              summary: 'cart is at or near its max_keys quota'
+              description: 'Namespace cart uses 100% of max_keys. Writes that would exceed it are rejected.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbquotanearlyfull

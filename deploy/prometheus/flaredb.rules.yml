@@ -1,5 +1,8 @@
 # Alert rules for FlareDB, checked by scripts/check-deploy.sh.
 # Runbook links point at the manual installed by the Debian package. Change the prefix if you host docs/ elsewhere.
+#
+# If the target has its own `namespace` label, as in Kubernetes, and the job lacks `honor_labels: true`, Prometheus renames
+# ours to `exported_namespace`. The rules work either way: they group by both labels, and name the exported one if it exists.
 groups:
   - name: flaredb-availability
     rules:
@@ -50,13 +53,13 @@ groups:
           description: '{{ $labels.instance }} cannot reach the quorum of region {{ $labels.region }}. It rejects strong writes and is falling behind.'
           runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbstorecutoff
       - alert: FlareDBWritesRefused
-        expr: 'sum by (job, namespace) (rate(flaredb_quorum_rejections_total[5m])) > 0'
+        expr: 'sum by (job, namespace, exported_namespace) (rate(flaredb_quorum_rejections_total[5m])) > 0'
         for: 2m
         labels:
           severity: warning
         annotations:
-          summary: 'Requests to {{ $labels.namespace }} fail with NO_QUORUM'
-          description: '{{ $value | humanize }} requests per second to namespace {{ $labels.namespace }} fail with NO_QUORUM.'
+          summary: 'Requests to {{ or $labels.exported_namespace $labels.namespace }} fail with NO_QUORUM'
+          description: '{{ $value | humanize }} requests per second to namespace {{ or $labels.exported_namespace $labels.namespace }} fail with NO_QUORUM.'
           runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbwritesrefused
       - alert: FlareDBSlowRequests
         expr: 'histogram_quantile(0.99, sum by (job, le, method, mode) (rate(flaredb_request_seconds_bucket[10m]))) > 1'
@@ -69,7 +72,7 @@ groups:
           runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbslowrequests
       - alert: FlareDBInternalErrors
         expr: |-
-          sum by (job, namespace, method, code) (
+          sum by (job, namespace, exported_namespace, method, code) (
             rate(flaredb_requests_total{code=~"INTERNAL|UNKNOWN|DATA_LOSS"}[5m]) > 0
             or (flaredb_requests_total{code=~"INTERNAL|UNKNOWN|DATA_LOSS"} unless flaredb_requests_total{code=~"INTERNAL|UNKNOWN|DATA_LOSS"} offset 5m)
               and on (job, instance) up offset 5m == 1
@@ -78,7 +81,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: '{{ $labels.method }} in {{ $labels.namespace }} fails with {{ $labels.code }}'
+          summary: '{{ $labels.method }} in {{ or $labels.exported_namespace $labels.namespace }} fails with {{ $labels.code }}'
           description: 'Requests fail with {{ $labels.code }}, which indicates corruption (DATA_LOSS) or a bug.'
           runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbinternalerrors
       - alert: FlareDBOverloaded
@@ -92,19 +95,41 @@ groups:
           summary: '{{ $labels.instance }} is shedding load'
           description: '{{ $labels.instance }} has reached a limit and rejects requests or connections.'
           runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredboverloaded
+      - alert: FlareDBQuotaNearlyFull
+        expr: |-
+          max by (job, namespace, exported_namespace, quota) (
+            label_replace(flaredb_namespace_keys / flaredb_namespace_quota_keys, "quota", "max_keys", "", "")
+            or label_replace(flaredb_namespace_bytes / flaredb_namespace_quota_bytes, "quota", "max_bytes", "", "")
+          ) >= 0.9
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ or $labels.exported_namespace $labels.namespace }} is at or near its {{ $labels.quota }} quota'
+          description: 'Namespace {{ or $labels.exported_namespace $labels.namespace }} uses {{ $value | humanizePercentage }} of {{ $labels.quota }}. Writes that would exceed it are rejected.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbquotanearlyfull
+      - alert: FlareDBQuotaExceeded
+        expr: 'sum by (job, namespace, exported_namespace, quota) (rate(flaredb_quota_rejections_total[5m])) > 0'
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Requests to {{ or $labels.exported_namespace $labels.namespace }} fail with QUOTA_EXCEEDED'
+          description: '{{ $value | humanize }} requests per second to namespace {{ or $labels.exported_namespace $labels.namespace }} are rejected by {{ $labels.quota }}.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbquotaexceeded
   - name: flaredb-replication
     rules:
       - alert: FlareDBLagOverObjective
         expr: |-
           flaredb_replication_lag_seconds
-            > on (instance, job, namespace) group_left ()
+            > ignoring (store) group_left ()
           flaredb_replication_lag_objective_seconds
         for: 1m
         labels:
           severity: warning
         annotations:
-          summary: 'Store {{ $labels.store }} exceeds max_lag in {{ $labels.namespace }}'
-          description: '{{ $labels.instance }} reports that store {{ $labels.store }} is {{ $value | humanizeDuration }} behind in namespace {{ $labels.namespace }}.'
+          summary: 'Store {{ $labels.store }} exceeds max_lag in {{ or $labels.exported_namespace $labels.namespace }}'
+          description: '{{ $labels.instance }} reports that store {{ $labels.store }} is {{ $value | humanizeDuration }} behind in namespace {{ or $labels.exported_namespace $labels.namespace }}.'
           runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredblagoverobjective
       - alert: FlareDBFollowerBehind
         expr: 'flaredb_raft_follower_lag_entries > 10000'
@@ -125,44 +150,44 @@ groups:
           description: '{{ $labels.instance }} has not applied {{ $value | humanize }} committed entries of region {{ $labels.region }}.'
           runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbapplybehind
       - alert: FlareDBConflictsRising
-        expr: 'max by (job, namespace) (rate(flaredb_conflicts_total[10m])) > 0.1'
+        expr: 'max by (job, namespace, exported_namespace) (rate(flaredb_conflicts_total[10m])) > 0.1'
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: 'Conflicts are frequent in {{ $labels.namespace }}'
-          description: '{{ $value | humanize }} writes per second to namespace {{ $labels.namespace }} lose to concurrent writes.'
+          summary: 'Conflicts are frequent in {{ or $labels.exported_namespace $labels.namespace }}'
+          description: '{{ $value | humanize }} writes per second to namespace {{ or $labels.exported_namespace $labels.namespace }} lose to concurrent writes.'
           runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbconflictsrising
       - alert: FlareDBConflictsDropped
-        expr: 'max by (job, namespace) (increase(flaredb_conflicts_dropped_total[15m])) > 0'
+        expr: 'max by (job, namespace, exported_namespace) (increase(flaredb_conflicts_dropped_total[15m])) > 0'
         labels:
           severity: warning
         annotations:
-          summary: 'The conflict log of {{ $labels.namespace }} is overflowing'
-          description: 'Conflicts in namespace {{ $labels.namespace }} were dropped and cannot be restored.'
+          summary: 'The conflict log of {{ or $labels.exported_namespace $labels.namespace }} is overflowing'
+          description: 'Conflicts in namespace {{ or $labels.exported_namespace $labels.namespace }} were dropped and cannot be restored.'
           runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbconflictsdropped
       - alert: FlareDBReplicasDiffer
         expr: 'increase(flaredb_replica_repairs_total[15m]) > 0'
         labels:
           severity: critical
         annotations:
-          summary: 'Replicas of {{ $labels.namespace }} diverged'
-          description: '{{ $labels.instance }} found a replica of namespace {{ $labels.namespace }} with the same writes but different data. Repair is automatic. The cause is corruption or a bug.'
+          summary: 'Replicas of {{ or $labels.exported_namespace $labels.namespace }} diverged'
+          description: '{{ $labels.instance }} found a replica of namespace {{ or $labels.exported_namespace $labels.namespace }} with the same writes but different data. Repair is automatic. The cause is corruption or a bug.'
           runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbreplicasdiffer
   - name: flaredb-modes
     rules:
       - alert: FlareDBModeMismatch
-        expr: 'max by (job, namespace) (flaredb_namespace_mode_mismatch) == 1'
+        expr: 'max by (job, namespace, exported_namespace) (flaredb_namespace_mode_mismatch) == 1'
         for: 2m
         labels:
           severity: warning
         annotations:
-          summary: 'A store disagrees about the mode of {{ $labels.namespace }}'
-          description: 'A store declares a different mode for namespace {{ $labels.namespace }}, or has not applied the current one.'
+          summary: 'A store disagrees about the mode of {{ or $labels.exported_namespace $labels.namespace }}'
+          description: 'A store declares a different mode for namespace {{ or $labels.exported_namespace $labels.namespace }}, or has not applied the current one.'
           runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbmodemismatch
       - alert: FlareDBSwitchStuck
         expr: |-
-          max by (job, namespace, from, to) (
+          max by (job, namespace, exported_namespace, from, to) (
             flaredb_mode_switch_under_way_seconds
             unless on (job, instance) (
               flaredb_quorum_available{region="1"} == 0
@@ -172,8 +197,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: 'The switch of {{ $labels.namespace }} to {{ $labels.to }} is stuck'
-          description: 'Namespace {{ $labels.namespace }} has been switching from {{ $labels.from }} to {{ $labels.to }}, or rolling back, for {{ $value | humanizeDuration }}.'
+          summary: 'The switch of {{ or $labels.exported_namespace $labels.namespace }} to {{ $labels.to }} is stuck'
+          description: 'Namespace {{ or $labels.exported_namespace $labels.namespace }} has been switching from {{ $labels.from }} to {{ $labels.to }}, or rolling back, for {{ $value | humanizeDuration }}.'
           runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbswitchstuck
       - alert: FlareDBSwitchAborted
         expr: |-
@@ -183,8 +208,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: 'A switch of {{ $labels.namespace }} to {{ $labels.to }} was aborted'
-          description: 'The switch of namespace {{ $labels.namespace }} from {{ $labels.from }} to {{ $labels.to }} timed out or was cancelled.'
+          summary: 'A switch of {{ or $labels.exported_namespace $labels.namespace }} to {{ $labels.to }} was aborted'
+          description: 'The switch of namespace {{ or $labels.exported_namespace $labels.namespace }} from {{ $labels.from }} to {{ $labels.to }} timed out or was cancelled.'
           runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbswitchaborted
   - name: flaredb-machine
     rules:
@@ -212,17 +237,17 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: 'Writes from store {{ $labels.store }} to {{ $labels.namespace }} are held'
-          description: '{{ $labels.instance }} is holding writes from store {{ $labels.store }} to namespace {{ $labels.namespace }} because their timestamps are in the future.'
+          summary: 'Writes from store {{ $labels.store }} to {{ or $labels.exported_namespace $labels.namespace }} are held'
+          description: '{{ $labels.instance }} is holding writes from store {{ $labels.store }} to namespace {{ or $labels.exported_namespace $labels.namespace }} because their timestamps are in the future.'
           runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbstreamheld
       - alert: FlareDBClockRejections
-        expr: 'sum by (job, namespace, instance) (rate(flaredb_clock_skew_rejections_total[5m])) > 0'
+        expr: 'sum by (job, namespace, exported_namespace, instance) (rate(flaredb_clock_skew_rejections_total[5m])) > 0'
         for: 1m
         labels:
           severity: warning
         annotations:
-          summary: 'Clock skew blocks writes to {{ $labels.namespace }}'
-          description: '{{ $labels.instance }} rejects or holds writes to namespace {{ $labels.namespace }} because of clock skew.'
+          summary: 'Clock skew blocks writes to {{ or $labels.exported_namespace $labels.namespace }}'
+          description: '{{ $labels.instance }} rejects or holds writes to namespace {{ or $labels.exported_namespace $labels.namespace }} because of clock skew.'
           runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbclockrejections
       - alert: FlareDBDiskFilling
         expr: 'flaredb_storage_free_bytes / flaredb_storage_total_bytes < 0.10'
@@ -304,6 +329,16 @@ groups:
           summary: 'The last backup of {{ $labels.job }} is over 26 hours old'
           description: 'No backup of all namespaces of {{ $labels.job }} has completed for over 26 hours.'
           runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbbackupoverdue
+      # The range keeps a gap in the scrapes from restarting the 26 hours.
+      - alert: FlareDBBackupMissing
+        expr: 'max by (job) (max_over_time(flaredb_last_backup_timestamp_seconds[1h])) == 0'
+        for: 26h
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.job }} has never been backed up'
+          description: 'No backup of all namespaces of {{ $labels.job }} has ever completed.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbbackupmissing
       - alert: FlareDBCertificateExpiring
         expr: 'flaredb_tls_expiry_timestamp_seconds - time() < 14 * 86400'
         labels:
@@ -312,3 +347,13 @@ groups:
           summary: 'The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires within 14 days'
           description: 'Once the {{ $labels.certificate }} certificate of {{ $labels.instance }} has expired, no client or store can connect to it.'
           runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbcertificateexpiring
+      - alert: FlareDBTokenExpiring
+        expr: |-
+          abs(max by (job, token) (flaredb_token_expiry_timestamp_seconds) - time())
+            < clamp(max by (job, token) (flaredb_token_ttl_seconds) / 4, 3600, 14 * 86400)
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Token {{ $labels.token }} is about to expire, or has just expired'
+          description: 'Once token {{ $labels.token }} of {{ $labels.job }} has expired, all requests with it are rejected.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbtokenexpiring

@@ -11,6 +11,8 @@ scrape_configs:
   # distinguish clusters by job.
   - job_name: flaredb
     metrics_path: /metrics
+    # Keeps FlareDB's labels, such as namespace and region, if the target has labels of the same name.
+    honor_labels: true
     static_configs:
       # The HTTP port of each store (--http-addr).
       - targets: ["127.0.0.1:50061", "127.0.0.1:50062", "127.0.0.1:50063"]

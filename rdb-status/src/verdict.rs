@@ -10,17 +10,22 @@
 //! - no data is corrupt and no replica is behind its leader;
 //! - no clock is skewed and no disk is filling;
 //! - every store has applied the cluster's modes and no switch is stuck;
-//! - every eventual namespace is within `max_lag`, holds back no writes and has not diverged.
+//! - every eventual namespace is within `max_lag`, holds back no writes and has not diverged;
+//! - no namespace is at or near a quota, and no token or certificate is about to expire.
 
 mod members;
 mod namespaces;
+mod quotas;
 mod security;
+#[cfg(test)]
+mod tests;
 
 use crate::lag;
-use crate::text::bytes;
-use crate::view::{Region, name, reports, switches};
+use crate::text::{age, bytes};
+use crate::view::{Region, name, now_ms, reports, switches};
 use members::voting;
 use namespaces::{Findings, Kind, of_conflicts, of_modes, of_replica, of_switch};
+use quotas::of_quota;
 use rdb_proto::admin::{ClusterStatusResponse, StoreSummary};
 use rdb_proto::convert;
 use rdb_proto::raft::{DiskStatus, MemberState, NamespaceRow, RegionReport, StoreStatus};
@@ -33,6 +38,8 @@ const FILLING: f64 = 0.10;
 const NEARLY_FULL: f64 = 0.03;
 /// A switch that takes longer is stuck, as `FlareDBSwitchStuck` says: it is given up after `switch_timeout`, 10 s.
 const STUCK_MS: u64 = 60_000;
+/// As in the alert `FlareDBBackupOverdue`.
+const BACKUP_OVERDUE_MS: u64 = 26 * 3_600_000;
 
 /// Of one kind of finding so many are told; the others are a number.
 const OF_A_KIND: usize = 3;
@@ -55,10 +62,16 @@ pub struct Verdict {
 impl Verdict {
     /// Diagnoses a status.
     pub fn of(answer: &ClusterStatusResponse) -> Verdict {
+        Verdict::knowing(answer, &BTreeSet::new())
+    }
+
+    /// Diagnoses a status, knowing that the stores in `running` have answered the caller directly.
+    pub fn knowing(answer: &ClusterStatusResponse, running: &BTreeSet<u32>) -> Verdict {
         let mut verdict = Verdict::default();
-        verdict.of_quorums(answer);
+        verdict.of_quorums(answer, running);
         for store in &answer.stores {
             match store.status.as_ref().filter(|_| store.reachable) {
+                None if running.contains(&name(store).0) => verdict.of_cut_off(answer, store),
                 _ if store.state() != MemberState::Up => verdict.of_changing(store),
                 None => verdict.of_silent(answer, store),
                 Some(status) => {
@@ -73,7 +86,9 @@ impl Verdict {
         verdict.of_no_space(answer);
         verdict.of_restores(answer);
         verdict.of_security(answer);
+        verdict.of_backup(answer);
         let rows = answer.namespaces.iter().filter(|row| !row.deleted);
+        let quotas = rows.clone().map(|row| of_quota(answer, row));
         let modes: Vec<Findings> = rows.map(|row| of_modes(answer, row)).collect();
         let switches: Vec<Findings> = switches(answer).iter().map(of_switch).collect();
         let lags = lag::of(answer);
@@ -85,6 +100,8 @@ impl Verdict {
             modes,
             switches,
             replicas.collect(),
+            quotas.collect(),
+            vec![security::of_tokens(answer)],
             vec![of_conflicts(answer)],
         ] {
             verdict.add(found);
@@ -131,21 +148,30 @@ impl Verdict {
         }
     }
 
-    fn of_quorums(&mut self, answer: &ClusterStatusResponse) {
+    fn of_quorums(&mut self, answer: &ClusterStatusResponse, running: &BTreeSet<u32>) {
+        let is_up = |store: &StoreSummary| store.reachable || running.contains(&name(store).0);
+        let missing = || voting(answer).filter(|store| !is_up(store));
         for region in &answer.regions {
             let view = Region::of(answer, region.id);
             if view.quorum {
                 continue;
             }
-            let do_next = match answer.stores.iter().all(|store| store.reachable) {
-                true => {
-                    "all stores are up, but they cannot reach each other in time: check the \
-                     network between them and their load"
+            let restart = "restart the missing stores, or repair the network between them";
+            let recover = "If they are lost for good, see `rdb-server --recover`";
+            let do_next = match missing().count() {
+                0 => {
+                    "all voting stores are up, but they cannot reach each other in time: check the \
+                      network between them and their load"
+                        .to_owned()
                 }
-                false => {
-                    "restart the missing stores, or repair the network between them. If they are \
-                     lost for good, see `rdb-server --recover`"
-                }
+                count if count > view.voters / 2 => format!(
+                    "this is the view of store {}, which may be cut off from a majority that still \
+                     serves: check with `flaredb status --endpoints {}`, then {restart}. {recover}",
+                    answer.answered_by,
+                    Vec::from_iter(missing().map(|store| name(store).1)).join(",")
+                ),
+                count if count * 2 == view.voters => format!("{restart}. {recover}"),
+                _ => restart.to_owned(),
             };
             let sealing = match &sealing(answer, region.id)[..] {
                 [] => String::new(),
@@ -175,14 +201,29 @@ impl Verdict {
         }
     }
 
+    fn of_cut_off(&mut self, answer: &ClusterStatusResponse, store: &StoreSummary) {
+        let (id, address) = name(store);
+        self.degraded.push(format!(
+            "store {id} is running, but store {} cannot reach it at {address} ({}): check that \
+             address and the network between them",
+            answer.answered_by,
+            why_unreachable(store)
+        ));
+    }
+
+    fn of_backup(&mut self, answer: &ClusterStatusResponse) {
+        let age_ms = now_ms(answer).saturating_sub(answer.last_backup_ms);
+        if answer.last_backup_ms > 0 && age_ms > BACKUP_OVERDUE_MS {
+            self.notes.push(format!(
+                "the last backup is {} old: check the backup timer, or run `flaredb backup create`",
+                age(age_ms)
+            ));
+        }
+    }
+
     fn of_silent(&mut self, answer: &ClusterStatusResponse, store: &StoreSummary) {
         let (id, address) = name(store);
-        let why = if store.error.is_empty() {
-            "no answer"
-        } else {
-            let known = format!("store {id} cannot be reached: ");
-            store.error.strip_prefix(&known).unwrap_or(&store.error)
-        };
+        let why = why_unreachable(store);
         let replace = match self.lost.is_empty() {
             true => format!(
                 ". If its disk is lost, replace it: {}",
@@ -271,7 +312,8 @@ impl Verdict {
         if !names.is_empty() {
             self.degraded.push(format!(
                 "the restore of {} has not finished, so reads and writes there are rejected: if \
-                 `flaredb backup restore` is no longer running, run it again",
+                 `flaredb backup restore` is no longer running, run it again, or give it up with \
+                 `flaredb backup restore --abort`",
                 a_few(&names)
             ));
         }
@@ -399,6 +441,14 @@ impl Verdict {
     /// Whether the cluster takes reads and writes. A degraded one does.
     pub fn is_serving(&self) -> bool {
         self.lost.is_empty() && self.no_space.is_empty()
+    }
+}
+
+fn why_unreachable(store: &StoreSummary) -> &str {
+    let known = format!("store {} cannot be reached: ", name(store).0);
+    match store.error.as_str() {
+        "" => "no answer",
+        error => error.strip_prefix(&known).unwrap_or(error),
     }
 }
 

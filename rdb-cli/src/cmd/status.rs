@@ -28,9 +28,7 @@ const EVENTUAL: usize = 5;
 
 pub(crate) async fn run(shared: &Shared) -> Result<ExitCode, Error> {
     let client = shared.client()?;
-    let (answer, clusters) = tokio::join!(fetch::fetch(shared, &client), fetch::clusters(shared));
-    let answer = answer?;
-    let verdict = Verdict::of(&answer).with_endpoints(&answer.cluster_id, clusters);
+    let (answer, verdict) = fetch::fetch(shared, &client).await?;
     match shared.output {
         Some(Format::Json) => output::line(&format!("{:#}", document(&answer, &verdict)))?,
         Some(Format::Jsonl) => output::line(&document(&answer, &verdict).to_string())?,

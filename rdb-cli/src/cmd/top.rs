@@ -6,7 +6,7 @@
 mod model;
 mod screen;
 
-use super::status::fetch::fetch;
+use super::status::fetch::{Diagnosis, poll};
 use crate::args::{Shared, duration};
 use crate::exit::Error;
 use crate::output;
@@ -15,7 +15,6 @@ use crossterm::event::{self, Event, KeyCode, KeyEventKind, KeyModifiers};
 use model::Model;
 use ratatui::DefaultTerminal;
 use rdb_client::{Client, ClientError};
-use rdb_proto::admin::ClusterStatusResponse;
 use screen::{ViewState, draw};
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
@@ -76,7 +75,7 @@ impl Top {
         }
         let client = shared.client()?;
         // Before the terminal is taken: what is wrong from the start is said in plain lines.
-        let first = fetch(shared, &client).await?;
+        let first = poll(shared, &client).await?;
         let mut terminal = ratatui::try_init().map_err(|error| drawing(&error))?;
         let monitor = Monitor {
             first,
@@ -96,7 +95,7 @@ fn drawing(error: &io::Error) -> Error {
 
 /// Polls a cluster and redraws the screen.
 struct Monitor {
-    first: ClusterStatusResponse,
+    first: Diagnosis,
     shared: Shared,
     client: Client,
     every: Duration,
@@ -125,8 +124,8 @@ impl Monitor {
             plain: !output::colours(),
             ..ViewState::default()
         };
-        let mut model = Model::of(None, &self.first);
-        let mut before = self.first;
+        let (mut before, verdict) = self.first;
+        let mut model = Model::of(None, &before, &verdict);
         // In a task of its own: a key that is held down keeps no answer from coming.
         let (told, mut answers) = mpsc::channel(1);
         let mut looking = JoinSet::new();
@@ -146,8 +145,8 @@ impl Monitor {
                 },
                 answer = answers.recv() => match answer {
                     None => return Ok(()),
-                    Some(Ok(answer)) => {
-                        model = Model::of(Some(&before), &answer);
+                    Some(Ok((answer, verdict))) => {
+                        model = Model::of(Some(&before), &answer, &verdict);
                         before = answer;
                         view.stale.clear();
                     }
@@ -163,14 +162,14 @@ async fn look(
     shared: Shared,
     client: Client,
     every: Duration,
-    told: mpsc::Sender<Result<ClusterStatusResponse, ClientError>>,
+    told: mpsc::Sender<Result<Diagnosis, ClientError>>,
 ) {
     let mut ticks = interval(every);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks.tick().await;
     loop {
         ticks.tick().await;
-        if told.send(fetch(&shared, &client).await).await.is_err() {
+        if told.send(poll(&shared, &client).await).await.is_err() {
             return;
         }
     }

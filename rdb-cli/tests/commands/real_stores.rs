@@ -6,6 +6,7 @@ use futures::{StreamExt, TryStreamExt};
 use rdb_client::{Client, ClientOptions, PutOptions, ScanOptions};
 use rdb_testkit::cluster::Cluster;
 use rdb_testkit::mesh::Mesh;
+use rdb_testkit::proxy;
 use rdb_testkit::wait::{ensure, eventually};
 use serde_json::Value;
 use std::path::Path;
@@ -95,6 +96,46 @@ async fn status_names_the_endpoints_of_another_cluster() {
         "{}",
         refused.err
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_shows_the_view_of_its_endpoints_and_never_replaces_one() {
+    let mut cluster = prepare(3, &[]);
+    let mesh = Mesh::between(&mut cluster.nodes, Duration::ZERO)
+        .await
+        .unwrap();
+    cluster.start_all().await.unwrap();
+    let forwarded = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let tunnel = forwarded.local_addr().unwrap().to_string();
+    let (_open, blocked) = tokio::sync::watch::channel(false);
+    let delay = Duration::ZERO;
+    tokio::spawn(proxy::serve(
+        forwarded,
+        cluster.addr(2),
+        proxy::Link { delay, blocked },
+    ));
+    mesh.isolate(2);
+
+    let (first, third) = (cluster.addr(0), cluster.addr(2).to_string());
+    let cut_off = "store 3 is running, but store 1 cannot reach it";
+    for (endpoints, code, store, finding) in [
+        (format!("{first},{third}"), 0, 1, cut_off),
+        (format!("{third},{first}"), 0, 1, cut_off),
+        (third, 4, 3, "may be cut off from a majority"),
+        (tunnel, 4, 3, "may be cut off from a majority"),
+    ] {
+        let shown = eventually(TIMEOUT, "the partition is shown", async || {
+            let ran = run(&endpoints, &["status", "-o", "json"]);
+            let status: Value = serde_json::from_str(ran.out()).map_err(|_| ran.err.clone())?;
+            let findings = status["findings"].to_string();
+            let is_right = findings.contains(finding) && !findings.contains("--replace 3");
+            ensure(
+                is_right && ran.code == code && status["answered_by"] == store,
+                ran.out(),
+            )
+        });
+        shown.await.unwrap();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -36,7 +36,16 @@ impl Api {
                 })
                 .collect();
             let cluster = tables.cluster.clone().unwrap_or_default();
+            let tokens = tables.auth.tokens().map(|token| &token.row);
+            let expiries = tokens
+                .filter(|row| row.expires_at_ms > 0 && !routing_only)
+                .map(|row| admin::TokenExpiry {
+                    name: row.name.clone(),
+                    expires_at_ms: row.expires_at_ms,
+                    ttl_ms: row.ttl_ms,
+                });
             Ok(admin::ClusterStatusResponse {
+                token_expiries: expiries.collect(),
                 cluster_id: cluster.cluster_id,
                 stores,
                 removed_stores: tables

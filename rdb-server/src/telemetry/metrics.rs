@@ -1,9 +1,10 @@
 //! The metrics registry behind `/metrics`.
 //!
 //! Events are counted here as they happen. Region and engine metrics are collected at scrape time ([`regions`],
-//! [`machine`]). [`catalog`] lists all metrics. Labels never contain keys, and name only namespaces that exist.
+//! [`machine`], [`limits`]). [`catalog`] lists all metrics. Labels never contain keys, and name only namespaces that exist.
 
 pub mod catalog;
+mod limits;
 mod machine;
 mod regions;
 mod series;
@@ -12,6 +13,7 @@ mod served;
 use crate::namespace::Namespaces;
 use crate::peer::eventual::Counters;
 use crate::peer_manager::PeerManager;
+use limits::Limits;
 use machine::Machine;
 use prometheus_client::encoding::{EncodeLabelSet, text};
 use prometheus_client::metrics::counter::Counter;
@@ -59,6 +61,12 @@ struct StoreLabels {
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
+struct QuotaLabels {
+    namespace: String,
+    quota: String,
+}
+
+#[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 struct SwitchLabels {
     namespace: String,
     from: &'static str,
@@ -75,6 +83,7 @@ pub struct Metrics {
     seconds: Series<LatencyLabels, Histogram>,
     quorum_rejections: Series<NamespaceLabel, Counter>,
     no_space_rejections: Series<NamespaceLabel, Counter>,
+    quota_rejections: Series<QuotaLabels, Counter>,
     convergence: Series<NamespaceLabel, Histogram>,
     conflicts: Series<NamespaceLabel, Counter>,
     wild_stamps: Series<NamespaceLabel, Counter>,
@@ -151,6 +160,7 @@ impl Metrics {
             seconds: Series::new(latency_histogram),
             quorum_rejections: Series::new(Counter::default),
             no_space_rejections: Series::new(Counter::default),
+            quota_rejections: Series::new(Counter::default),
             convergence: Series::new(convergence_histogram),
             conflicts: Series::new(Counter::default),
             wild_stamps: Series::new(Counter::default),
@@ -182,6 +192,11 @@ impl Metrics {
             "no_space_rejections",
             "Requests rejected because this store's disk is full or no quorum has disk space",
             self.no_space_rejections.clone(),
+        );
+        registry.register(
+            "quota_rejections",
+            "Requests rejected by a limit of the namespace's quota",
+            self.quota_rejections.clone(),
         );
         registry.register_with_unit(
             "convergence",
@@ -221,6 +236,7 @@ impl Metrics {
             self.write_pauses.clone(),
         );
         registry.register_collector(Box::new(Regions::new(manager.clone())));
+        registry.register_collector(Box::new(Limits::new(manager.clone())));
         registry.register_collector(Box::new(Machine::new(manager.clone(), places)));
         // A second call would change nothing.
         let _ = self.manager.set(manager);
@@ -261,7 +277,16 @@ impl Metrics {
         // A series that begins with its first refusal hides that refusal from whoever looks at rates.
         let tables = self.tables();
         let rows = tables.iter().flat_map(|tables| tables.namespaces.values());
-        let known = rows.filter(|row| !row.deleted).map(|row| row.name.as_str());
+        let rows = rows.filter(|row| !row.deleted);
+        for row in rows.clone() {
+            for (quota, _) in limits::quotas_of(row) {
+                drop(self.quota_rejections.of(QuotaLabels {
+                    namespace: row.name.clone(),
+                    quota: quota.to_owned(),
+                }));
+            }
+        }
+        let known = rows.map(|row| row.name.as_str());
         for namespace in known.chain([NamespaceName::DEFAULT]) {
             let label = NamespaceLabel {
                 namespace: namespace.to_owned(),
@@ -298,6 +323,8 @@ impl Metrics {
             counter.keep(|labels| stays(&labels.namespace));
         }
         self.requests.keep(|labels| stays(&labels.namespace));
+        self.quota_rejections
+            .keep(|labels| stays(&labels.namespace));
         self.convergence.keep(|labels| stays(&labels.namespace));
         self.lag_breaches.keep(|labels| stays(&labels.namespace));
         self.switches.keep(|labels| stays(&labels.namespace));
@@ -372,6 +399,9 @@ impl Metrics {
                         };
                         counter.of(label).inc();
                     }
+                    if let Some(quota) = error.metadata.get("quota") {
+                        self.rejected_by_quota(&namespace, quota);
+                    }
                     self.count(method, &namespace, label_of(error.code()), 1);
                 }
             }
@@ -388,6 +418,14 @@ impl Metrics {
             };
             self.seconds.of(labels).observe(took.as_secs_f64());
         }
+    }
+
+    fn rejected_by_quota(&self, namespace: &str, quota: &str) {
+        let labels = QuotaLabels {
+            namespace: namespace.to_owned(),
+            quota: quota.to_owned(),
+        };
+        self.quota_rejections.of(labels).inc();
     }
 
     fn count(&self, method: &'static str, namespace: &str, code: String, by: u64) {

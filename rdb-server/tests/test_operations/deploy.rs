@@ -167,6 +167,23 @@ fn every_alert_has_a_test_and_a_runbook_and_every_runbook_an_alert() {
     assert!(untested.is_empty(), "not tested: {untested:?}");
 }
 
+/// In Kubernetes, Prometheus may rename our label to `exported_namespace`, and give `namespace` another value.
+#[test]
+fn every_rule_that_uses_the_namespace_label_also_uses_its_exported_name() {
+    let rules = read("deploy/prometheus/flaredb.rules.yml");
+    let rules = rules.replace("namespace, exported_namespace", "");
+    let rules = rules.replace("or $labels.exported_namespace $labels.namespace", "");
+    for alone in ["namespace,", "namespace)", "namespace=", ".namespace"] {
+        let found = rules.lines().find(|line| line.contains(alone));
+        assert_eq!(found, None);
+    }
+    for example in ["prometheus", "kubernetes"] {
+        let config = read(&format!("deploy/prometheus/{example}.example.yml"));
+        let jobs = all_of(&config, "job_name").len();
+        assert_eq!(all_of(&config, "honor_labels"), ["true"].repeat(jobs));
+    }
+}
+
 #[test]
 fn the_monitoring_page_lists_every_metric() {
     let listed = names(&read("docs/monitoring.md"));

@@ -652,12 +652,10 @@ async fn every_metric_moves_every_decision_is_logged_and_no_key_or_value_is_show
         let labels = story.seen.labels(it.name);
         let expected: Vec<String> = it.labels.iter().map(|label| (*label).to_owned()).collect();
         // A stream is held only where a clock jumps while it runs, or a disk says that one did: tampered.rs.
-        // test_security/tls.rs has certificates.
-        if [
-            "flaredb_held_streams",
-            "flaredb_tls_expiry_timestamp_seconds",
-        ]
-        .contains(&it.name)
+        // test_security has certificates, quotas and tokens.
+        if ["_held_streams", "_tls_", "_quota_", "_token_"]
+            .iter()
+            .any(|part| it.name.contains(part))
         {
             continue;
         }

@@ -196,3 +196,68 @@ async fn recreating_a_namespace_keeps_its_quota() {
         1
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_monitor_sees_reached_quotas_and_expiring_tokens_in_the_status_and_the_metrics() {
+    let secure = Secure::with_auth(1, &[]).await;
+    let root = secure.root();
+    let monitor = format!(
+        "Authorization: Bearer {}",
+        secure.token("prom", "monitor").await
+    );
+    let read = async |path| secure.curl(0, path, &["-H", &monitor]).await.body;
+    let status = async || serde_json::from_str::<Value>(&read("/v1/status").await).unwrap();
+    let metric = async |series: &str| {
+        let samples = rdb_testkit::metrics::parse(&read("/metrics").await).unwrap();
+        samples.iter().find(|it| it.is(series)).map(|it| it.number)
+    };
+    let limit = |max_keys, max_bytes| SetQuota {
+        max_keys: Some(max_keys),
+        max_bytes: Some(max_bytes),
+        ..quota("shop")
+    };
+    let rejections = r#"flaredb_quota_rejections_total{namespace="shop",quota="max_keys"}"#;
+    let expiry = r#"flaredb_token_expiry_timestamp_seconds{token="app"}"#;
+    root.set_quota(limit(1, 1000)).await.unwrap();
+    assert_eq!(status().await["verdict"], "healthy");
+    assert_eq!(metric(rejections).await, Some(0.0));
+
+    put(&root, "shop", "a").await.unwrap();
+    assert!(is_over(&put(&root, "shop", "b").await));
+    let app = CreateTokenRequest {
+        ttl_ms: 600_000,
+        ..new_token("app", "read:shop")
+    };
+    let app = root.create_token(app).await.unwrap();
+    let found = status().await;
+    assert_eq!(found["verdict"], "degraded");
+    for finding in [
+        "shop is at its quota (1 of max_keys 1)",
+        "token app expires in",
+    ] {
+        assert!(found["findings"].to_string().contains(finding), "{found}");
+    }
+    let expires_at = Duration::from_millis(app.token.unwrap().expires_at_ms);
+    for (series, value) in [
+        (rejections, Some(1.0)),
+        (
+            r#"flaredb_namespace_quota_keys{namespace="shop"}"#,
+            Some(1.0),
+        ),
+        (
+            r#"flaredb_namespace_quota_bytes{namespace="shop"}"#,
+            Some(1000.0),
+        ),
+        (r#"flaredb_namespace_quota_rate{namespace="shop"}"#, None),
+        (expiry, Some(expires_at.as_secs_f64())),
+        (r#"flaredb_token_ttl_seconds{token="app"}"#, Some(600.0)),
+        (r#"flaredb_token_ttl_seconds{token="root"}"#, None),
+    ] {
+        assert_eq!(metric(series).await, value, "{series}");
+    }
+
+    root.set_quota(limit(0, 0)).await.unwrap();
+    root.revoke_token("app").await.unwrap();
+    assert_eq!(status().await["verdict"], "healthy");
+    assert_eq!(metric(expiry).await, None);
+}

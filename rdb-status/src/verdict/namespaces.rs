@@ -22,6 +22,10 @@ pub(super) enum Kind {
     Differs,
     Held,
     Lags,
+    QuotaFull,
+    QuotaNearlyFull,
+    TokenExpiring,
+    TokenNote,
     DeclaresOld,
     Switches,
     Conflicts,
@@ -30,7 +34,10 @@ pub(super) enum Kind {
 impl Kind {
     /// Nothing to worry about.
     pub(super) fn is_note(self) -> bool {
-        matches!(self, Kind::DeclaresOld | Kind::Switches | Kind::Conflicts)
+        matches!(
+            self,
+            Kind::TokenNote | Kind::DeclaresOld | Kind::Switches | Kind::Conflicts
+        )
     }
 
     /// What the others are that are not told one by one, and what tells them.
@@ -46,6 +53,11 @@ impl Kind {
             Kind::Differs => "replicas that have diverged: `flaredb verify NAME`",
             Kind::Held => "replication streams that are held back: `flaredb status -o json`",
             Kind::Lags => "replicas that are further behind than max_lag: `flaredb status -o json`",
+            Kind::QuotaFull => "quotas that are reached: `flaredb ns describe NAME`",
+            Kind::QuotaNearlyFull => "quotas that are nearly reached: `flaredb ns describe NAME`",
+            Kind::TokenExpiring | Kind::TokenNote => {
+                "tokens that expire soon or have expired: `flaredb token list`"
+            }
             Kind::DeclaresOld => {
                 "namespaces that are switching while stores declare another mode: `flaredb ns modes`"
             }

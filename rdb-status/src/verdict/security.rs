@@ -1,12 +1,42 @@
 //! Findings about TLS and auth.
 
 use super::Verdict;
+use super::namespaces::{Findings, Kind};
 use crate::text;
-use crate::view::name;
+use crate::view::{name, now_ms};
 use rdb_proto::admin::ClusterStatusResponse;
 
-/// As in the alert `FlareDBCertificateExpiring`.
-const EXPIRING_MS: u64 = 14 * 86_400_000;
+const HOUR_MS: u64 = 3_600_000;
+/// As in the alerts `FlareDBCertificateExpiring` and `FlareDBTokenExpiring`.
+const EXPIRING_MS: u64 = 14 * 24 * HOUR_MS;
+
+/// Reports the tokens that are close to their expiry, on either side of it, closest first.
+///
+/// The warning period scales with the time to live, so that a token that is rotated daily is no permanent problem.
+pub(super) fn of_tokens(answer: &ClusterStatusResponse) -> Findings {
+    let now_ms = now_ms(answer);
+    let tokens = answer.token_expiries.iter();
+    let tokens = tokens.map(|token| (token.expires_at_ms.abs_diff(now_ms), token));
+    let mut tokens = Vec::from_iter(tokens.filter(|(distance_ms, _)| *distance_ms < EXPIRING_MS));
+    tokens.sort_by_key(|(distance_ms, _)| *distance_ms);
+    let findings = tokens.into_iter().map(|(distance_ms, token)| {
+        let kind = match distance_ms < (token.ttl_ms / 4).max(HOUR_MS) {
+            true => Kind::TokenExpiring,
+            false => Kind::TokenNote,
+        };
+        let when = match token.expires_at_ms <= now_ms {
+            true => format!("expired {} ago", text::uptime(distance_ms)),
+            false => format!("expires in {}", text::uptime(distance_ms)),
+        };
+        let text = format!(
+            "token {0} {when}, at {1}: renew it with `flaredb token rotate {0}`, or revoke it if it is no longer needed",
+            token.name,
+            text::utc(token.expires_at_ms)
+        );
+        (kind, text)
+    });
+    findings.collect()
+}
 
 impl Verdict {
     pub(super) fn of_security(&mut self, answer: &ClusterStatusResponse) {
@@ -43,10 +73,14 @@ impl Verdict {
                 .into_iter()
                 .filter(|(_, at_ms)| (1..now_ms + EXPIRING_MS).contains(at_ms))
             {
-                let (findings, verb) = if at_ms <= now_ms {
-                    (&mut self.degraded, "expired")
+                let verb = if at_ms <= now_ms {
+                    "expired"
                 } else {
-                    (&mut self.notes, "expires")
+                    "expires"
+                };
+                let findings = match at_ms < now_ms + 24 * HOUR_MS {
+                    true => &mut self.degraded,
+                    false => &mut self.notes,
                 };
                 findings.push(format!(
                     "the {what} of store {id} {verb} at {}: renew it",

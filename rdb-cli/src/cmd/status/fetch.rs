@@ -1,60 +1,70 @@
-//! Fetches the cluster status.
+//! Fetches the cluster status, and diagnoses it.
 //!
-//! If the first store reports a lost quorum, the others are queried too. It may be partitioned from
-//! a majority that still serves clients.
+//! Invariant: only the stores in `--endpoints` are contacted. The addresses that stores advertise may
+//! not be reachable from here, and a user who names one store wants its view.
 
 use crate::args::Shared;
 use rdb_client::{Client, ClientError, ClientOptions};
 use rdb_proto::admin::ClusterStatusResponse;
 use rdb_status::verdict::Verdict;
-use rdb_status::view::name;
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// How long the other stores may take: many of them are likely to be away.
+/// The timeout for the other endpoints, some of which may be down.
 const OTHERS: Duration = Duration::from_secs(2);
 
-/// Returns the most complete view of any store.
-pub(crate) async fn fetch(
-    shared: &Shared,
-    client: &Client,
-) -> Result<ClusterStatusResponse, ClientError> {
+/// One store's view, and its verdict.
+pub(crate) type Diagnosis = (ClusterStatusResponse, Verdict);
+
+/// The status of each endpoint.
+type Views = BTreeMap<String, ClusterStatusResponse>;
+
+/// Asks every endpoint.
+pub(crate) async fn fetch(shared: &Shared, client: &Client) -> Result<Diagnosis, ClientError> {
+    let (first, views) = tokio::join!(client.cluster_status(), views(shared));
+    Ok(diagnose(first?, views))
+}
+
+/// Like [`fetch`], but asks only one endpoint if that reaches all stores and has a quorum.
+pub(crate) async fn poll(shared: &Shared, client: &Client) -> Result<Diagnosis, ClientError> {
     let first = client.cluster_status().await?;
-    if Verdict::of(&first).lost.is_empty() {
-        return Ok(first);
+    let verdict = Verdict::of(&first);
+    if verdict.lost.is_empty() && first.stores.iter().all(|store| store.reachable) {
+        return Ok((first, verdict));
     }
-    let others = first.stores.iter().map(name);
-    let others = others.filter(|(id, _)| *id != first.answered_by);
-    let others = others.map(|(_, address)| async move {
-        let client = shared.client_of(vec![address.to_owned()]).ok()?;
-        let answer = tokio::time::timeout(OTHERS, client.cluster_status());
-        answer.await.ok()?.ok()
-    });
-    let others = futures::future::join_all(others).await;
-    let cluster = first.cluster_id.clone();
-    // Under an address that is the store's there, a store of another cluster may answer here.
-    let others = others.into_iter().flatten();
-    let others = others.filter(|answer| answer.cluster_id == cluster);
-    Ok(widest(first, others))
+    Ok(diagnose(first, views(shared).await))
 }
 
 /// The cluster id of each endpoint that responds and has joined a cluster.
 pub(crate) async fn clusters(shared: &Shared) -> BTreeMap<String, String> {
+    cluster_ids(&views(shared).await)
+}
+
+fn cluster_ids(views: &Views) -> BTreeMap<String, String> {
+    let views = views.iter();
+    views
+        .map(|(endpoint, view)| (endpoint.clone(), view.cluster_id.clone()))
+        .collect()
+}
+
+/// Asks all endpoints if there are several. Leaves out those that fail or have not joined a cluster.
+async fn views(shared: &Shared) -> Views {
     if shared.endpoints.len() < 2 {
-        return BTreeMap::new();
+        return Views::new();
     }
     let asked = shared.endpoints.iter().map(|endpoint| async move {
         // Not `Shared::client_of`: this client must accept any cluster, and tries only once.
         let mut options = ClientOptions::new([endpoint.clone()]);
         options.request_timeout = OTHERS.min(shared.timeout);
         options.retry.max_attempts = Some(1);
+        options.discover = false;
         let status = Client::with_credentials(options, &shared.credentials().ok()?)
             .ok()?
             .cluster_status()
             .await
             .ok()?;
-        (!status.cluster_id.is_empty()).then(|| (endpoint.clone(), status.cluster_id))
+        (!status.cluster_id.is_empty()).then(|| (endpoint.clone(), status))
     });
     futures::future::join_all(asked)
         .await
@@ -63,17 +73,25 @@ pub(crate) async fn clusters(shared: &Shared) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// The first one, unless another sees more.
-fn widest(
-    first: ClusterStatusResponse,
-    others: impl Iterator<Item = ClusterStatusResponse>,
-) -> ClusterStatusResponse {
-    let sees = |answer: &ClusterStatusResponse| {
-        let stores = answer.stores.iter().filter(|store| store.reachable);
-        (Reverse(Verdict::of(answer).lost.len()), stores.count())
+/// Uses the first view, unless it has no quorum and another endpoint of its cluster sees more.
+fn diagnose(first: ClusterStatusResponse, views: Views) -> Diagnosis {
+    let (cluster, clusters) = (first.cluster_id.clone(), cluster_ids(&views));
+    let mut views = Vec::from_iter(views.into_values());
+    views.retain(|view| view.cluster_id == cluster);
+    let running = views.iter().chain([&first]).map(|view| view.answered_by);
+    let running = BTreeSet::from_iter(running);
+    let sees = |view: &ClusterStatusResponse| {
+        let stores = view.stores.iter().filter(|store| store.reachable);
+        (Reverse(Verdict::of(view).lost.len()), stores.count())
     };
-    others.fold(first, |best, other| match sees(&other) > sees(&best) {
-        true => other,
-        false => best,
-    })
+    let mut best = first;
+    if !Verdict::of(&best).lost.is_empty() {
+        for view in views {
+            if sees(&view) > sees(&best) {
+                best = view;
+            }
+        }
+    }
+    let verdict = Verdict::knowing(&best, &running).with_endpoints(&cluster, clusters);
+    (best, verdict)
 }

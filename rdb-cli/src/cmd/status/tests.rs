@@ -725,7 +725,7 @@ fn without_a_quorum_it_is_told_who_is_missing_and_what_else_waits() {
     let lost = &Verdict::of(&answer).lost[0];
     assert!(!lost.contains("missing"), "{lost}");
     for part in [
-        "all stores are up",
+        "all voting stores are up",
         "network",
         "load",
         "nor to default, whose writes wait",

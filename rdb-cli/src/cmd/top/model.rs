@@ -92,8 +92,11 @@ pub(crate) struct Model {
 
 impl Model {
     /// Of an answer, and the one before it, if there was one.
-    pub(crate) fn of(before: Option<&ClusterStatusResponse>, now: &ClusterStatusResponse) -> Model {
-        let verdict = Verdict::of(now);
+    pub(crate) fn of(
+        before: Option<&ClusterStatusResponse>,
+        now: &ClusterStatusResponse,
+        verdict: &Verdict,
+    ) -> Model {
         let rates: BTreeMap<u32, BTreeMap<&str, Rates>> = now
             .stores
             .iter()
@@ -326,7 +329,7 @@ mod tests {
             // Started again.
             (3, Some((500, vec![served("bank", 1, 1, 1)]))),
         ]);
-        let model = Model::of(Some(&before), &now);
+        let model = Model::of(Some(&before), &now, &Verdict::of(&now));
         let rates = |reads, writes, refused| {
             Some(Rates {
                 reads,
@@ -361,7 +364,7 @@ mod tests {
             (2, None),
         ]);
         for before in [None, Some(&now)] {
-            let model = Model::of(before, &now);
+            let model = Model::of(before, &now, &Verdict::of(&now));
             assert!(model.stores.iter().all(|row| row.rates.is_none()));
             assert!(model.namespaces.iter().all(|row| row.rates.is_none()));
             assert_eq!((model.stores[0].up, model.stores[1].up), (true, false));

@@ -44,6 +44,16 @@ pub const CATALOG: &[Exported] = &[
     of("flaredb_namespace_mode_mismatch", Gauge, &["namespace"]),
     of("flaredb_namespace_keys", Gauge, &["namespace"]),
     of("flaredb_namespace_bytes", Gauge, &["namespace"]),
+    of("flaredb_namespace_quota_keys", Gauge, &["namespace"]),
+    of("flaredb_namespace_quota_bytes", Gauge, &["namespace"]),
+    of("flaredb_namespace_quota_rate", Gauge, &["namespace"]),
+    of(
+        "flaredb_quota_rejections_total",
+        Counter,
+        &["namespace", "quota"],
+    ),
+    of("flaredb_token_expiry_timestamp_seconds", Gauge, &["token"]),
+    of("flaredb_token_ttl_seconds", Gauge, &["token"]),
     of(
         "flaredb_replication_lag_seconds",
         Gauge,
