@@ -4,7 +4,7 @@
 
 use crate::config::Config;
 use parking_lot::Mutex;
-use rdb_proto::raft::SecurityStatus;
+use rdb_proto::raft::{SecurityStatus, TlsFailure};
 use rdb_tls::{Files, Tls};
 use ring::digest::{SHA256, digest};
 use std::io::Read;
@@ -112,7 +112,9 @@ impl Security {
     }
 
     pub(crate) fn status(&self, config: &Config, auth_enabled: bool) -> SecurityStatus {
-        let expiry = self.tls.get().map(|tls| tls.expiry());
+        let tls = self.tls.get();
+        let expiry = tls.map(|tls| tls.expiry());
+        let failures = tls.into_iter().flat_map(|tls| tls.dial_failures());
         // The lock is held while files are read.
         let reload_error = self.reload_error.try_lock().and_then(|error| error.clone());
         SecurityStatus {
@@ -123,7 +125,13 @@ impl Security {
             certificate_expires_at_ms: expiry.map_or(0, |it| it.certificate * 1000),
             ca_expires_at_ms: expiry.map_or(0, |it| it.ca * 1000),
             reload_error: reload_error.unwrap_or_default(),
-            ..SecurityStatus::default()
+            trusts_removed_ca: tls.is_some_and(|tls| tls.trusts_removed_ca()),
+            tls_failures: failures
+                .map(|(store_id, error)| TlsFailure {
+                    store_id: store_id.into(),
+                    error,
+                })
+                .collect(),
         }
     }
 }

@@ -1,13 +1,13 @@
 //! Creates a CA, and certificates for stores and clients. Keys are ECDSA P-256.
 
-use crate::material::{certificates, invalid, private_key, read};
+use crate::material::{certificates, invalid, private_key, read, unsupported_key};
 use crate::{Error, Identity};
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PublicKeyData, SanType,
 };
-use rustls::pki_types::ServerName;
+use rustls::pki_types::{PrivateKeyDer, ServerName};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -52,9 +52,17 @@ pub fn certificate(
 ) -> Result<Issued, Error> {
     let (ca_path, key_path) = (dir.join("ca.crt"), dir.join("ca.key"));
     let bundle = certificates(&ca_path, &read(&ca_path)?)?;
-    let ca_key = KeyPair::try_from(&private_key(&key_path, &read(&key_path)?)?);
-    let ca_key =
-        ca_key.map_err(|_| invalid(&key_path, "signing needs a PKCS#8 key (BEGIN PRIVATE KEY)"))?;
+    let ca_key = match private_key(&key_path, &read(&key_path)?)? {
+        key @ PrivateKeyDer::Pkcs8(_) => {
+            KeyPair::try_from(&key).map_err(|_| unsupported_key(&key_path))?
+        }
+        _ => {
+            return Err(invalid(
+                &key_path,
+                "signing needs a PKCS#8 key (BEGIN PRIVATE KEY)",
+            ));
+        }
+    };
     let ca = bundle.iter().find(|der| {
         X509Certificate::from_der(der)
             .is_ok_and(|(_, it)| *it.public_key().subject_public_key.data == *ca_key.der_bytes())

@@ -7,21 +7,27 @@
 //!
 //! - Files that fail to load never replace the certificates in use.
 //! - An [`Origin`] has an identity only if its certificate was verified against the CA.
+//! - A [`Stream`] neither reads nor writes once the other side's certificate or its CA has expired, or that CA is no
+//!   longer trusted.
 
 mod explain;
 mod identity;
 pub mod issue;
 mod material;
 mod stream;
+mod trust;
 
 pub use identity::Identity;
 pub use material::{Expiry, Files};
 pub use stream::{Origin, Protocol, Stream};
 
 use arc_swap::ArcSwap;
-use material::{Material, Pem};
+use material::{Material, Pem, certificates, reread};
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Instant;
 
 /// Why certificates cannot be loaded or created. The text names the file and the cause.
@@ -34,12 +40,18 @@ pub struct Tls {
     files: Files,
     store_id: Option<u16>,
     current: ArcSwap<Material>,
-    /// When a failed handshake was last logged.
+    trusts_removed_ca: AtomicBool,
+    /// When a client last read its files, in Unix seconds.
+    refreshed_at: AtomicU64,
+    /// Why a client could not use its files then.
+    refresh_error: Mutex<Option<Error>>,
+    /// When a rejected connection was last logged.
     warned_at: Mutex<Option<Instant>>,
+    dial_failures: Mutex<BTreeMap<u16, String>>,
 }
 
 impl Tls {
-    /// Loads a client's files.
+    /// Loads a client's files. Its streams reload them for each connection, and every second while they are in use.
     pub fn for_client(files: Files) -> Result<Arc<Tls>, Error> {
         Tls::load(files, None)
     }
@@ -55,7 +67,11 @@ impl Tls {
             files,
             store_id,
             current: ArcSwap::from_pointee(material),
-            warned_at: Mutex::new(None),
+            trusts_removed_ca: AtomicBool::new(false),
+            refreshed_at: AtomicU64::new(0),
+            refresh_error: Mutex::default(),
+            warned_at: Mutex::default(),
+            dial_failures: Mutex::default(),
         }))
     }
 
@@ -65,9 +81,50 @@ impl Tls {
     }
 
     /// Reads the files again, and returns whether they changed. A certificate that covers `address` is not replaced
-    /// by one that does not.
+    /// by one that does not. If only the certificate or key is unusable, a change of the CAs still takes effect.
     pub fn reload(&self, address: Option<&str>) -> Result<bool, Error> {
-        let pem = Pem::read(&self.files)?;
+        let old = self.current.load_full();
+        let ca = reread(&self.files.ca, &old.pem.ca)?;
+        let replace = |identity| {
+            self.replace(
+                Pem {
+                    ca: ca.clone(),
+                    identity,
+                },
+                address,
+            )
+        };
+        let reloaded = old.pem.reread_identity(&self.files).and_then(replace);
+        let trusts_removed_ca = reloaded.is_err()
+            && replace(old.pem.identity.clone()).is_err()
+            && certificates(&self.files.ca, &ca).is_ok_and(|listed| !old.trust.is_within(&listed));
+        self.trusts_removed_ca.store(trusts_removed_ca, Relaxed);
+        reloaded
+    }
+
+    /// Reloads a client's files, and logs a new error. A store calls [`Tls::reload`] itself.
+    fn refresh(&self) {
+        if self.store_id.is_some() {
+            return;
+        }
+        let mut last_error = self.refresh_error.lock();
+        let error = self.reload(None).err();
+        if let Some(error) = error.as_ref().filter(|_| error != *last_error) {
+            tracing::warn!(%error, "cannot reload the TLS files; the previous ones stay in use");
+        }
+        *last_error = error;
+    }
+
+    /// Like [`Tls::refresh`], at most once a second.
+    fn refresh_if_due(&self, unix_seconds: u64) {
+        if self.refreshed_at.load(Relaxed) != unix_seconds
+            && self.refreshed_at.swap(unix_seconds, Relaxed) != unix_seconds
+        {
+            self.refresh();
+        }
+    }
+
+    fn replace(&self, pem: Pem, address: Option<&str>) -> Result<bool, Error> {
         if pem == self.current.load().pem {
             return Ok(false);
         }
@@ -86,5 +143,24 @@ impl Tls {
     /// When a store's certificates expire.
     pub fn expiry(&self) -> Expiry {
         self.current.load().expiry
+    }
+
+    /// Whether a CA that its file no longer lists is still trusted, because the last reload failed.
+    pub fn trusts_removed_ca(&self) -> bool {
+        self.trusts_removed_ca.load(Relaxed)
+    }
+
+    /// Records how a connection attempt to a store ended. TLS failures have the kind `InvalidData`.
+    pub fn record_dial(&self, store_id: u16, error: Option<&io::Error>) {
+        let mut failures = self.dial_failures.lock();
+        match error.filter(|error| error.kind() == io::ErrorKind::InvalidData) {
+            Some(error) => failures.insert(store_id, error.to_string()),
+            None => failures.remove(&store_id),
+        };
+    }
+
+    /// The stores to which the last connection attempt failed because of TLS, with the cause.
+    pub fn dial_failures(&self) -> BTreeMap<u16, String> {
+        self.dial_failures.lock().clone()
     }
 }

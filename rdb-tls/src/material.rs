@@ -1,17 +1,20 @@
 //! Reads PEM files and builds rustls configurations from them.
+//!
+//! Sessions are never resumed: a resumed session keeps the certificates of its first handshake, even after they expire.
 
+use crate::trust::{Role, Trust};
 use crate::{Error, Identity, explain};
-use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::client::{Resumption, verify_server_name};
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, InvalidDnsNameError, PrivateKeyDer, ServerName, UnixTime};
-use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::server::{NoServerSessionStorage, ParsedCertificate};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{ClientConfig, InconsistentKeys, RootCertStore, ServerConfig};
+use rustls::{CertificateError, ClientConfig, InconsistentKeys, ServerConfig};
 use std::fmt::Display;
 use std::fs::File;
 use std::io::Read;
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -36,11 +39,14 @@ pub struct Expiry {
     pub ca: u64,
 }
 
+/// A certificate chain and its key.
+type PemPair = (Vec<u8>, Vec<u8>);
+
 /// The contents of [`Files`].
 #[derive(PartialEq, Eq)]
 pub(crate) struct Pem {
-    ca: Vec<u8>,
-    identity: Option<(Vec<u8>, Vec<u8>)>,
+    pub(crate) ca: Vec<u8>,
+    pub(crate) identity: Option<PemPair>,
 }
 
 impl Pem {
@@ -54,6 +60,13 @@ impl Pem {
             identity: identity.transpose()?,
         })
     }
+
+    /// Reads the certificate and key again.
+    pub(crate) fn reread_identity(&self, files: &Files) -> Result<Option<PemPair>, Error> {
+        let both = files.identity.as_ref().zip(self.identity.as_ref());
+        both.map(|(paths, old)| Ok((reread(&paths.0, &old.0)?, reread(&paths.1, &old.1)?)))
+            .transpose()
+    }
 }
 
 pub(crate) struct Material {
@@ -61,8 +74,9 @@ pub(crate) struct Material {
     pub(crate) client: Arc<ClientConfig>,
     /// One for each protocol. A client has none.
     pub(crate) servers: Option<[Arc<ServerConfig>; 3]>,
-    verifier: Arc<dyn ClientCertVerifier>,
-    leaf: Option<CertificateDer<'static>>,
+    pub(crate) trust: Trust,
+    /// This side's chain, which is empty for a client without a certificate.
+    chain: Vec<CertificateDer<'static>>,
     pub(crate) expiry: Expiry,
 }
 
@@ -73,19 +87,7 @@ impl Material {
             reason = "ring has no post-quantum key exchange, but aws-lc takes minutes to compile"
         )]
         let provider = Arc::new(ring::default_provider());
-        let authorities = certificates(&files.ca, &pem.ca)?;
-        let mut roots = RootCertStore::empty();
-        for authority in &authorities {
-            roots
-                .add(authority.clone())
-                .map_err(|error| invalid(&files.ca, error))?;
-        }
-        let roots = Arc::new(roots);
-        let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
-        let verifier = verifier
-            .allow_unauthenticated()
-            .build()
-            .map_err(|error| invalid(&files.ca, error))?;
+        let trust = Trust::parse(&files.ca, &pem.ca, provider.clone())?;
         let own = files.identity.as_ref().zip(pem.identity.as_ref());
         let own = own
             .map(|(paths, pem)| certified_key(paths, pem, &provider))
@@ -96,7 +98,7 @@ impl Material {
             .with_safe_default_protocol_versions();
         let client = client
             .map_err(unsupported)?
-            .with_root_certificates(roots.clone());
+            .with_root_certificates(trust.roots.clone());
         let mut client = match &own {
             Some(own) => {
                 client.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own.clone())))
@@ -104,12 +106,13 @@ impl Material {
             None => client.with_no_client_auth(),
         };
         client.alpn_protocols = vec![b"h2".to_vec()];
+        client.resumption = Resumption::disabled();
         let mut material = Material {
             pem,
             client: Arc::new(client),
             servers: None,
-            verifier,
-            leaf: own.as_ref().map(|own| own.cert[0].clone()),
+            trust,
+            chain: own.as_ref().map_or(Vec::new(), |own| own.cert.clone()),
             expiry: Expiry::default(),
         };
         let Some(store_id) = store_id else {
@@ -118,7 +121,7 @@ impl Material {
         let (Some(own), Some((path, _))) = (own, &files.identity) else {
             return Err(Error("a store needs a certificate and a key".to_owned()));
         };
-        let (leaf, algorithms) = (&own.cert[0], provider.signature_verification_algorithms.all);
+        let leaf = &own.cert[0];
         let expected = Identity::Store(store_id);
         if Identity::of(leaf).as_ref() != Some(&expected) {
             let found = Identity::of(leaf)
@@ -128,25 +131,22 @@ impl Material {
             );
             return Err(invalid(path, why));
         }
-        ParsedCertificate::try_from(leaf)
-            .and_then(|leaf| {
-                verify_server_cert_signed_by_trust_anchor(
-                    &leaf,
-                    &roots,
-                    &own.cert[1..],
-                    UnixTime::now(),
-                    algorithms,
-                )
-            })
-            .and_then(|()| material.verify_caller(&own.cert))
-            .map_err(|error| invalid(path, explain::failure(&error, "the certificate")))?;
-        material.expiry = expiry(&own.cert, &authorities);
+        let trust = &material.trust;
+        for role in [Role::Server, Role::Client] {
+            trust
+                .verify(&own.cert, role, UnixTime::now())
+                .map_err(|error| invalid(path, explain::failure(&error, "the certificate")))?;
+        }
+        material.expiry = trust.expiry(&own.cert);
+        let verifier = trust.client_verifier(trust.roots.clone());
         let server =
             ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
         let server = server
             .map_err(unsupported)?
-            .with_client_cert_verifier(material.verifier.clone());
-        let server = server.with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
+            .with_client_cert_verifier(verifier.map_err(unsupported)?);
+        let mut server = server.with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
+        server.session_storage = Arc::new(NoServerSessionStorage {});
+        server.send_tls13_tickets = 0;
         material.servers = Some(
             [&["h2"][..], &["http/1.1", "http/1.0"], &[]].map(|protocols| {
                 let mut server = server.clone();
@@ -162,21 +162,21 @@ impl Material {
 
     pub(crate) fn covers(&self, address: &str) -> bool {
         let leaf = self
-            .leaf
-            .as_ref()
+            .chain
+            .first()
             .and_then(|leaf| ParsedCertificate::try_from(leaf).ok());
         leaf.zip(host_of(address).ok())
             .is_some_and(|(leaf, host)| verify_server_name(&leaf, &host).is_ok())
     }
 
-    /// Checks the chain of a caller. An empty one is valid.
-    pub(crate) fn verify_caller(&self, chain: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
-        match chain.split_first() {
-            Some((leaf, others)) => self
-                .verifier
-                .verify_client_cert(leaf, others, UnixTime::now())
-                .map(drop),
-            None => Ok(()),
+    /// Why a server would reject this side's certificate. A server may trust other CAs, so the issuer is no defect.
+    pub(crate) fn own_defect(&self) -> Option<String> {
+        match self
+            .trust
+            .verify(&self.chain, Role::Client, UnixTime::now())
+        {
+            Ok(_) | Err(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => None,
+            Err(error) => Some(explain::failure(&error, "it")),
         }
     }
 }
@@ -200,6 +200,14 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, Error> {
             .unwrap_or(&bytes)
             .to_vec()),
         _ => Err(invalid(path, "a PEM file may have at most 4 MiB")),
+    }
+}
+
+/// Reads a file again. A pipe can be read only once, so it keeps its `old` contents.
+pub(crate) fn reread(path: &Path, old: &[u8]) -> Result<Vec<u8>, Error> {
+    match path.metadata() {
+        Ok(metadata) if metadata.file_type().is_fifo() => Ok(old.to_vec()),
+        _ => read(path),
     }
 }
 
@@ -244,7 +252,7 @@ pub(crate) fn private_key(path: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'stat
 
 fn certified_key(
     (cert_path, key_path): &(PathBuf, PathBuf),
-    (cert, key): &(Vec<u8>, Vec<u8>),
+    (cert, key): &PemPair,
     provider: &CryptoProvider,
 ) -> Result<Arc<CertifiedKey>, Error> {
     let (chain, key) = (certificates(cert_path, cert)?, private_key(key_path, key)?);
@@ -259,28 +267,15 @@ fn certified_key(
         rustls::Error::InvalidCertificate(_) => {
             invalid(cert_path, explain::failure(&error, "the certificate"))
         }
-        _ => invalid(
-            key_path,
-            "unsupported key: use RSA with 2048 to 4096 bits, ECDSA P-256 or P-384, or Ed25519",
-        ),
+        _ => unsupported_key(key_path),
     })?;
     Ok(Arc::new(own))
 }
 
-fn expiry(chain: &[CertificateDer<'_>], authorities: &[CertificateDer<'_>]) -> Expiry {
-    fn parse<'a>(all: &'a [CertificateDer<'_>]) -> Vec<X509Certificate<'a>> {
-        all.iter()
-            .filter_map(|der| Some(X509Certificate::from_der(der).ok()?.1))
-            .collect()
-    }
-    let not_after =
-        |it: &X509Certificate<'_>| u64::try_from(it.validity().not_after.timestamp()).unwrap_or(0);
-    let (chain, authorities) = (parse(chain), parse(authorities));
-    let issuers = authorities
-        .iter()
-        .filter(|authority| chain.iter().any(|it| it.issuer() == authority.subject()));
-    Expiry {
-        certificate: chain.iter().map(not_after).min().unwrap_or(0),
-        ca: issuers.map(not_after).max().unwrap_or(0),
-    }
+pub(crate) fn unsupported_key(path: &Path) -> Error {
+    let supported = explain::SUPPORTED_KEYS;
+    invalid(
+        path,
+        format!("unsupported key: use {supported}. P-521 and PSS-only RSA keys do not work"),
+    )
 }

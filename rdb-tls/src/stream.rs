@@ -5,8 +5,10 @@
 //! rejected. **The server must reject its requests** ([`Origin::is_encrypted`]).
 
 use crate::material::{Material, host_of};
+use crate::trust::Role;
 use crate::{Identity, Tls, explain};
 use futures::future::BoxFuture;
+use rustls::pki_types::UnixTime;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -70,8 +72,11 @@ enum State<I> {
 
 struct Session<I> {
     stream: TlsStream<BufReader<I>>,
-    /// On the accepting side, the certificates against which the caller was last verified.
-    verified: Option<(Arc<Tls>, Arc<Material>)>,
+    tls: Arc<Tls>,
+    /// The other side's address, for the log.
+    peer: String,
+    /// The CAs against which the other side was last verified, and the last second for which that holds.
+    verified: Option<(Arc<Material>, u64)>,
     /// How many more written bytes belong to the preface, which was sent already.
     skip_bytes: usize,
 }
@@ -110,25 +115,27 @@ impl<I: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream<I> {
     pub async fn connect(
         io: I,
         address: &str,
-        tls: &Tls,
+        tls: &Arc<Tls>,
     ) -> io::Result<(Stream<I>, Option<Identity>)> {
         let name = host_of(address).map_err(io::Error::other)?;
-        let connector = TlsConnector::from(tls.current.load().client.clone());
-        let connected = async {
-            let mut stream = connector.connect(name, peekable(io)).await?;
-            stream.write_all(PREFACE).await?;
-            stream.flush().await?;
-            stream.fill_buf().await?;
-            Ok(TlsStream::Client(stream))
+        tls.refresh();
+        let material = tls.current.load_full();
+        let connected = TlsConnector::from(material.client.clone()).connect(name, peekable(io));
+        let stream = TlsStream::Client(connected.await.map_err(explain::io_error)?);
+        let mut session = Session::new(stream, tls.clone(), address.to_owned())?;
+        let greeted = async {
+            session.stream.write_all(PREFACE).await?;
+            session.stream.flush().await?;
+            session.stream.fill_buf().await.map(drop)
         };
-        let stream = connected.await.map_err(explain::io_error)?;
-        let identity = identity_of(&stream);
-        let session = Session {
-            stream,
-            verified: None,
-            skip_bytes: PREFACE.len(),
-        };
-        Ok((Stream(State::Encrypted(Box::new(session))), identity))
+        // An alert is vague, so this side looks for the cause itself.
+        greeted.await.map_err(|error| match material.own_defect() {
+            Some(defect) => explain::tls_error(&format!("{}: {defect}", explain::REJECTED)),
+            None => explain::io_error(error),
+        })?;
+        session.skip_bytes = PREFACE.len();
+        let identity = identity_of(&session.stream);
+        Ok((Stream(State::Encrypted(session)), identity))
     }
 }
 
@@ -154,19 +161,15 @@ async fn handshake<I: AsyncRead + AsyncWrite + Unpin>(
     let (error, mut io) = match acceptor.accept(io).into_fallible().await {
         Err(failed) => failed,
         Ok(stream) => {
-            let stream = TlsStream::Server(stream);
-            origin.identity.get_or_init(|| identity_of(&stream));
-            return Ok(State::Encrypted(Box::new(Session {
-                stream,
-                verified: Some((tls, material)),
-                skip_bytes: 0,
-            })));
+            let (stream, from) = (TlsStream::Server(stream), origin.address.to_string());
+            let session = Session::new(stream, tls.clone(), from)
+                .inspect_err(|error| tls.warn_of_handshake(&origin, error))?;
+            origin.identity.get_or_init(|| identity_of(&session.stream));
+            return Ok(State::Encrypted(session));
         }
     };
     let error = explain::io_error(error);
-    if tls.is_warning_due() {
-        tracing::warn!(from = %origin.address, %error, "a TLS handshake failed");
-    }
+    tls.warn_of_handshake(&origin, &error);
     let drained =
         async { tokio::io::copy(&mut (&mut io).take(1 << 16), &mut tokio::io::sink()).await };
     let _ = tokio::time::timeout(LINGER, drained).await;
@@ -174,6 +177,12 @@ async fn handshake<I: AsyncRead + AsyncWrite + Unpin>(
 }
 
 impl Tls {
+    fn warn_of_handshake(&self, origin: &Origin, error: &io::Error) {
+        if self.is_warning_due() {
+            tracing::warn!(from = %origin.address, %error, "a TLS handshake failed");
+        }
+    }
+
     fn is_warning_due(&self) -> bool {
         let mut warned_at = self.warned_at.lock();
         let is_due = warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL);
@@ -185,19 +194,42 @@ impl Tls {
 }
 
 impl<I> Session<I> {
-    /// Verifies the caller again after a reload, so that removing a CA also ends the connections that relied on it.
+    fn new(
+        stream: TlsStream<BufReader<I>>,
+        tls: Arc<Tls>,
+        peer: String,
+    ) -> io::Result<Box<Session<I>>> {
+        let mut session = Box::new(Session {
+            stream,
+            tls,
+            peer,
+            verified: None,
+            skip_bytes: 0,
+        });
+        session.verify().map(|()| session)
+    }
+
+    /// Verifies the other side, unless that was done since the last reload and nothing has expired.
     fn verify(&mut self) -> io::Result<()> {
-        let Some((tls, verified)) = &mut self.verified else {
+        let Some(chain) = self.stream.get_ref().1.peer_certificates() else {
             return Ok(());
         };
-        let current = tls.current.load();
-        if !Arc::ptr_eq(&current, verified) {
-            let chain = self.stream.get_ref().1.peer_certificates();
-            current
-                .verify_caller(chain.unwrap_or_default())
-                .map_err(io::Error::other)?;
-            *verified = Arc::clone(&current);
+        let now = UnixTime::now();
+        self.tls.refresh_if_due(now.as_secs());
+        let current = self.tls.current.load();
+        if let Some((material, until)) = &self.verified
+            && Arc::ptr_eq(material, &current)
+            && now.as_secs() <= *until
+        {
+            return Ok(());
         }
+        let role = match self.stream {
+            TlsStream::Client(_) => Role::Server,
+            TlsStream::Server(_) => Role::Client,
+        };
+        let until = current.trust.verify(chain, role, now);
+        let until = until.map_err(|error| explain::of_peer(&error))?;
+        self.verified = Some((Arc::clone(&current), until));
         Ok(())
     }
 }
@@ -214,12 +246,18 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Stream<I> {
             self.0 = State::Failed;
             self.0 = done?;
         }
+        if let State::Encrypted(session) = &mut self.0
+            && let Err(error) = session.verify()
+        {
+            if session.tls.is_warning_due() {
+                tracing::warn!(peer = session.peer, %error, "closing a connection whose certificate is no longer valid");
+            }
+            self.0 = State::Failed;
+            return Poll::Ready(Err(error));
+        }
         Poll::Ready(match &mut self.0 {
             State::Plain(io) => Ok(Pin::new(io)),
-            State::Encrypted(session) => {
-                session.verify()?;
-                Ok(Pin::new(&mut session.stream))
-            }
+            State::Encrypted(session) => Ok(Pin::new(&mut session.stream)),
             State::Handshake(_) | State::Failed => Err(io::ErrorKind::NotConnected.into()),
         })
     }

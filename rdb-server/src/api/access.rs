@@ -276,7 +276,8 @@ impl Access {
         guarded.fuse().right_stream()
     }
 
-    fn recheck(
+    /// Fails unless the caller still has the grants of `opened_as`. A read calls it after any wait, before it returns data.
+    pub(super) fn recheck(
         &self,
         context: &RequestContext,
         operation: Operation,
@@ -288,7 +289,7 @@ impl Access {
         if now.token().map(|token| &token.grants) == opened_as.token().map(|token| &token.grants) {
             return Ok(());
         }
-        let text = "the caller's grants have changed; open the stream again";
+        let text = "the caller's grants have changed; try again";
         Err(Error::new(Reason::NotReady, text).outcome(Outcome::NotApplied))
     }
 }

@@ -8,6 +8,7 @@ use rdb_tls::{Identity, Stream, Tls};
 use rdb_types::StoreId;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint, Uri};
 
@@ -55,25 +56,38 @@ impl TcpWithTls {
             let tls = tls.clone();
             async move {
                 let address = uri.authority().map_or("", |authority| authority.as_str());
-                let socket =
-                    tokio::time::timeout(tcp_timeout, TcpStream::connect(address)).await??;
-                socket.set_nodelay(true)?;
-                match Stream::connect(socket, address, &tls).await? {
-                    (stream, Some(Identity::Store(id)))
-                        if store.is_none_or(|store| store.get() == id) =>
-                    {
-                        Ok(TokioIo::new(stream))
-                    }
-                    (_, found) => Err(io::Error::other(format!(
-                        "TLS: its certificate is for {}, which is not the expected store",
-                        found.map_or("no FlareDB identity".to_owned(), |found| found.to_string())
-                    ))),
+                let connected = connect_to_store(address, store, &tls, tcp_timeout).await;
+                if let Some(store) = store {
+                    tls.record_dial(store.get(), connected.as_ref().err());
                 }
+                connected.map(TokioIo::new)
             }
         });
         let endpoint = endpoint
             .clone()
             .connect_timeout(tcp_timeout + HANDSHAKE_TIMEOUT);
         endpoint.connect_with_connector_lazy(connector)
+    }
+}
+
+async fn connect_to_store(
+    address: &str,
+    store: Option<StoreId>,
+    tls: &Arc<Tls>,
+    tcp_timeout: Duration,
+) -> io::Result<Stream<TcpStream>> {
+    let socket = tokio::time::timeout(tcp_timeout, TcpStream::connect(address)).await??;
+    socket.set_nodelay(true)?;
+    match Stream::connect(socket, address, tls).await? {
+        (stream, Some(Identity::Store(id))) if store.is_none_or(|store| store.get() == id) => {
+            Ok(stream)
+        }
+        (_, found) => Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!(
+                "TLS: its certificate is for {}, which is not the expected store",
+                found.map_or("no FlareDB identity".to_owned(), |found| found.to_string())
+            ),
+        )),
     }
 }
