@@ -6,6 +6,7 @@
 //! Otherwise every crate that awaits them would compile the HTTP/2 stack again.
 
 use crate::client::Client;
+use crate::credentials::TokenFile;
 use crate::endpoints::Endpoints;
 use crate::error::{ClientError, ErrorKind, MODE, Outcome};
 use crate::failure::Failure;
@@ -19,6 +20,7 @@ use rdb_types::{Mode, Reason};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
+use tonic::Code;
 use tracing::Instrument;
 use uuid::Uuid;
 
@@ -149,7 +151,7 @@ impl Client {
         let deadline = Instant::now() + timeout;
         let mut policy = options.retry.clone();
         policy.max_attempts = policy.max_attempts.filter(|_| !call.until_deadline);
-        let mut state = CallState::default();
+        let (mut state, token_file) = (CallState::default(), self.cluster_pin().token_file());
         loop {
             let began = Instant::now();
             let (position, node) = match state.bound_to.take() {
@@ -165,6 +167,9 @@ impl Client {
             let failure = match self.watched(&call, &node, &state, deadline, attempt).await {
                 Ok(()) => {
                     node.answered(Instant::now());
+                    if let Some(file) = token_file {
+                        file.note_accepted();
+                    }
                     if state.attempts > 1 {
                         tracing::Span::current().record("attempts", state.attempts);
                         self.endpoints().prefer(call.namespace, position);
@@ -214,6 +219,8 @@ impl Client {
             } else if !eventual {
                 follow_leader(self.endpoints(), call.namespace, &failure, &mut state.tried);
             }
+            let awaits_token = failure.code == Code::Unauthenticated
+                && token_file.is_some_and(TokenFile::note_rejected);
             let context = RetryContext {
                 idempotency: call.idempotency,
                 attempts: state.counted(),
@@ -222,6 +229,7 @@ impl Client {
                 eventual,
                 bound,
                 heard: state.last_answer.as_ref(),
+                awaits_token,
                 policy: &policy,
                 draw: draw(),
             };
@@ -242,8 +250,9 @@ impl Client {
                 // A new round: everyone is asked again, the last one last.
                 state.tried.drain(..state.tried.len() - 1);
             }
-            state.outlasted +=
-                u32::from(policy.outlast_switches && retry::is_being_switched(&failure));
+            state.outlasted += u32::from(
+                awaits_token || policy.outlast_switches && retry::is_being_switched(&failure),
+            );
             if failure.kind == ErrorKind::Refused {
                 state.last_answer = Some(failure);
             } else {

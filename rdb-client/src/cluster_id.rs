@@ -10,6 +10,7 @@
 //! name their cluster, and are not checked.
 
 use crate::client::Client;
+use crate::credentials::{Token, TokenFile};
 use crate::failure::Failure;
 use crate::node::Node;
 use futures::TryFutureExt;
@@ -39,18 +40,24 @@ pub(crate) struct ClusterPin(Arc<Shared>);
 #[derive(Debug, Default)]
 struct Shared {
     id: OnceLock<HeaderValue>,
-    /// The `authorization` header of every request.
-    authorization: Option<HeaderValue>,
+    token: Option<Token>,
     /// The endpoints after the first were compared, and did not disagree.
     may_fall_back: AtomicBool,
 }
 
 impl ClusterPin {
-    pub(crate) fn new(authorization: Option<HeaderValue>) -> ClusterPin {
+    pub(crate) fn new(token: Option<Token>) -> ClusterPin {
         ClusterPin(Arc::new(Shared {
-            authorization,
+            token,
             ..Shared::default()
         }))
+    }
+
+    pub(crate) fn token_file(&self) -> Option<&TokenFile> {
+        match &self.0.token {
+            Some(Token::File(file)) => Some(file),
+            _ => None,
+        }
     }
 
     pub(crate) fn get(&self) -> Option<&str> {
@@ -142,10 +149,10 @@ impl Service<Request<Body>> for PinnedChannel {
         let store_checks = pinned.is_some();
         let expected = pinned.unwrap_or(HeaderValue::from_static(""));
         request.headers_mut().insert(CLUSTER_ID_HEADER, expected);
-        if let Some(authorization) = &self.pin.0.authorization {
+        if let Some(token) = &self.pin.0.token {
             request
                 .headers_mut()
-                .insert("authorization", authorization.clone());
+                .insert("authorization", token.header());
         }
         let response = self.channel.call(request);
         if store_checks {

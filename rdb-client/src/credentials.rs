@@ -1,5 +1,9 @@
 //! How a client verifies stores, and proves who it is.
 
+mod token;
+
+pub(crate) use token::{Token, TokenFile};
+
 use crate::dial::{Dial, Io, Tcp};
 use crate::error::ClientError;
 use futures::future::BoxFuture;
@@ -7,7 +11,6 @@ use rdb_tls::{Files, Stream, Tls};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::{fmt, io};
-use tonic::codegen::http::HeaderValue;
 
 /// The TLS files and token for [`crate::Client::with_credentials`]. The default is plaintext without a token.
 ///
@@ -20,11 +23,13 @@ use tonic::codegen::http::HeaderValue;
 pub struct Credentials {
     ca: Option<PathBuf>,
     identity: Option<(PathBuf, PathBuf)>,
-    token: Option<String>,
+    /// A malformed secret is reported when a client is created.
+    token: Option<Result<Token, &'static str>>,
 }
 
 impl Credentials {
-    /// Uses TLS, and trusts the CA certificates in a PEM file. All files are read again for each new connection.
+    /// Uses TLS, and trusts the CA certificates in a PEM file. All files are read again for each new connection,
+    /// and every second while one is in use. A connection ends when the store's certificate expires or its CA is removed.
     pub fn tls(ca: impl Into<PathBuf>) -> Credentials {
         Credentials {
             ca: Some(ca.into()),
@@ -46,8 +51,25 @@ impl Credentials {
     /// Sends a token's secret with every request. Whitespace around it is ignored.
     #[must_use]
     pub fn with_token(self, secret: impl Into<String>) -> Credentials {
-        let token = Some(secret.into());
+        let token = Some(Token::fixed(&secret.into()));
         Credentials { token, ..self }
+    }
+
+    /// Like [`Credentials::with_token`], with the secret in a file that may be rotated.
+    ///
+    /// The file is read now, at most once a second while calls are made, and after each `UNAUTHENTICATED`. Once the token
+    /// has worked, rejected calls are retried for up to 5 s within their deadline, regardless of
+    /// [`crate::RetryPolicy::max_attempts`]. Watches and locks therefore survive a rotation, even without an overlap.
+    /// While the file is missing or malformed, the last secret stays in use. A pipe is read only once.
+    ///
+    /// # Errors
+    /// The file cannot be read now, or holds anything but a secret.
+    pub fn with_token_file(self, path: impl Into<PathBuf>) -> Result<Credentials, ClientError> {
+        let token = Token::from_file(path.into());
+        let token = Some(Ok(
+            token.map_err(|text| ClientError::usage("connecting", text))?
+        ));
+        Ok(Credentials { token, ..self })
     }
 
     /// Whether it has a CA.
@@ -69,19 +91,9 @@ impl Credentials {
         Ok(Arc::new(TcpWithTls(tls)))
     }
 
-    pub(crate) fn authorization(&self) -> Result<Option<HeaderValue>, ClientError> {
-        let Some(secret) = self.token.as_deref().map(str::trim) else {
-            return Ok(None);
-        };
-        let is_word =
-            (1..=512).contains(&secret.len()) && secret.bytes().all(|byte| byte.is_ascii_graphic());
-        let value = HeaderValue::try_from(format!("Bearer {secret}"))
-            .ok()
-            .filter(|_| is_word);
-        let text = "a token is one word of visible ASCII characters: give only the secret, as `-o raw` prints it";
-        let mut value = value.ok_or_else(|| ClientError::usage("connecting", text))?;
-        value.set_sensitive(true);
-        Ok(Some(value))
+    pub(crate) fn authorization(&self) -> Result<Option<Token>, ClientError> {
+        let token = self.token.clone().transpose();
+        token.map_err(|text| ClientError::usage("connecting", text))
     }
 }
 
@@ -101,9 +113,6 @@ impl Dial for TcpWithTls {
         let (tls, address) = (self.0.clone(), address.to_owned());
         Box::pin(async move {
             let socket = Tcp.dial(&address).await?;
-            if let Err(error) = tls.reload(None) {
-                tracing::warn!(%error, "cannot reload the TLS files; the previous ones stay in use");
-            }
             let (stream, _) = Stream::connect(socket, &address, &tls).await?;
             Ok(Box::new(stream) as Box<dyn Io>)
         })

@@ -5,6 +5,7 @@
 
 use crate::batch::Session;
 use crate::cluster_id::{ClusterPin, PinnedChannel};
+use crate::credentials::TokenFile;
 use crate::dial::Dial;
 use crate::error::ErrorKind;
 use crate::failure::Failure;
@@ -51,6 +52,8 @@ pub(crate) struct Node {
     /// of a stream on which much waits.
     sessions: Vec<Mutex<Option<Arc<Session>>>>,
     next_session: AtomicUsize,
+    /// The version of the token file with which `sessions` were opened.
+    token_version: AtomicU64,
     /// The largest message it takes, as far as it has said so: `usize::MAX` until then. A store may be
     /// told another limit while it runs, so this decides how operations travel, never whether.
     max_message_bytes: AtomicUsize,
@@ -118,6 +121,7 @@ impl Node {
                 .map(|_| Mutex::new(None))
                 .collect(),
             next_session: AtomicUsize::new(0),
+            token_version: AtomicU64::new(0),
             max_message_bytes: AtomicUsize::new(usize::MAX),
             answer_us: AtomicU64::new(0),
         })
@@ -338,6 +342,12 @@ impl Node {
         waits: bool,
         deadline: Instant,
     ) -> Result<Arc<Session>, Failure> {
+        // A stream keeps the token that opened it. Without new callers, it ends after its last response.
+        if let Some(version) = self.cluster.token_file().map(TokenFile::version)
+            && self.token_version.fetch_max(version, Ordering::Relaxed) < version
+        {
+            self.sessions.iter().for_each(|slot| *slot.lock() = None);
+        }
         let of_each = self.sessions.len() / 2;
         let next = self.next_session.fetch_add(1, Ordering::Relaxed) % of_each;
         let at = next + usize::from(waits) * of_each;

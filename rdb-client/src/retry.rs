@@ -70,6 +70,8 @@ pub(crate) struct RetryContext<'a> {
     pub(crate) bound: Bound,
     /// What the last store that answered an earlier attempt of this call said, if one did.
     pub(crate) heard: Option<&'a Failure>,
+    /// The token was rejected, and may be in the middle of a rotation.
+    pub(crate) awaits_token: bool,
     pub(crate) policy: &'a RetryPolicy,
     /// Evenly drawn from [0, 1].
     pub(crate) draw: f64,
@@ -84,9 +86,10 @@ pub(crate) fn next(failure: &Failure, context: &RetryContext<'_>) -> Next {
         ..
     } = *context;
     let unsafe_repeat = idempotency == Idempotency::Anonymous && failure.may_be_applied;
-    let outlasted = policy.outlast_switches && is_being_switched(failure);
+    let outlasted = context.awaits_token || policy.outlast_switches && is_being_switched(failure);
     let exhausted = !outlasted && policy.max_attempts.is_some_and(|most| attempts >= most);
     let transient = is_transient(failure)
+        || context.awaits_token
         // That store's clock is off; what another accepts is stamped by its own.
         || failure.reason == Some(Reason::ClockSkew) && context.other_endpoint
         // That store's data is damaged, and another one's is not.
@@ -247,6 +250,7 @@ mod tests {
                 eventual: false,
                 bound: Bound::No,
                 heard: None,
+                awaits_token: false,
                 policy: &policy,
                 draw,
             },
@@ -376,6 +380,7 @@ mod tests {
             eventual: false,
             bound: Bound::No,
             heard: None,
+            awaits_token: false,
             policy: &policy,
             draw: 0.0,
         };
@@ -417,6 +422,7 @@ mod tests {
             eventual,
             bound,
             heard: None,
+            awaits_token: false,
             policy: &policy,
             draw: 1.0,
         };
@@ -466,6 +472,7 @@ mod tests {
                     eventual: true,
                     bound: Bound::No,
                     heard: None,
+                    awaits_token: false,
                     policy: &policy,
                     draw,
                 };
@@ -499,6 +506,7 @@ mod tests {
                 eventual: false,
                 bound: Bound::No,
                 heard: None,
+                awaits_token: false,
                 policy: &policy,
                 draw: 0.0,
             };

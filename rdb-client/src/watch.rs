@@ -32,9 +32,9 @@ impl Client {
     /// Streams the changes to a namespace, from now or from the position in `options`. A message
     /// without events reports progress. An error ends the stream.
     ///
-    /// The watch resumes without gaps after a store or connection fails, after it falls behind, and
-    /// across a mode switch. A strong namespace delivers no duplicates. An eventual namespace may
-    /// repeat events after a failover.
+    /// The watch resumes without gaps after a store or connection fails, after it falls behind, across
+    /// a mode switch, and after its token file is rotated. A strong namespace delivers no duplicates.
+    /// An eventual namespace may repeat events after a failover.
     ///
     /// `COMPACTED` means that no store retains all the requested changes. To recover, scan and then
     /// watch from the token in the first page's receipt. Later pages can have newer tokens.
@@ -107,7 +107,9 @@ impl Watch {
             self.stream = None;
             let cache = self.client.cache();
             cache.note_rejection(&self.cursor.namespace, &failure);
-            if !is_resumable(&failure) {
+            let may_be_rotated = failure.code == Code::Unauthenticated
+                && self.client.cluster_pin().token_file().is_some();
+            if !is_resumable(&failure) && !may_be_rotated {
                 return Err(error_of(failure, 1));
             }
             sleep(failure.retry_after.unwrap_or_default().min(LONGEST_WAIT)).await;
