@@ -6,8 +6,7 @@ use clap::Args;
 use clap::parser::{ArgMatches, ValueSource};
 use rdb_client::Credentials;
 use std::fmt;
-use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 #[derive(Args, Clone)]
 pub(crate) struct CredentialArgs {
@@ -30,13 +29,13 @@ pub(crate) struct CredentialArgs {
         help_heading = "Security"
     )]
     token: Option<String>,
-    /// A file that holds a token's secret
+    /// A file that holds a token's secret. It is read again when it changes
     #[arg(long, global = true, value_name = "FILE", env = "FLAREDB_TOKEN_FILE", value_parser = path(), help_heading = "Security")]
     token_file: Option<PathBuf>,
 }
 
 impl CredentialArgs {
-    /// Reads the token file once, since it may be a pipe. A flag overrides a variable.
+    /// Call it once, since the token file may be a pipe. A flag overrides a variable.
     pub(super) fn resolve(&self, matches: &ArgMatches) -> Result<Credentials, String> {
         let mut credentials = self
             .tls_ca
@@ -53,39 +52,16 @@ impl CredentialArgs {
             .token
             .clone()
             .filter(|token| !token.is_empty() || is_flag("token"));
-        let token = match (token, &self.token_file) {
+        match (token, &self.token_file) {
             (Some(_), Some(_)) if is_flag("token") == is_flag("token_file") => {
-                return Err("give a token or a token file, not both; check FLAREDB_TOKEN and FLAREDB_TOKEN_FILE".to_owned());
+                Err("give a token or a token file, not both; check FLAREDB_TOKEN and FLAREDB_TOKEN_FILE".to_owned())
             }
-            (None, Some(file)) => Some(read_token(file)?),
-            (_, Some(file)) if is_flag("token_file") => Some(read_token(file)?),
-            (token, _) => token.filter(|token| !token.is_empty()),
-        };
-        Ok(match token {
-            Some(token) => credentials.with_token(token),
-            None => credentials,
-        })
-    }
-}
-
-fn read_token(file: &Path) -> Result<String, String> {
-    let mut text = String::new();
-    let read = std::fs::File::open(file).and_then(|file| file.take(4096).read_to_string(&mut text));
-    // The path may be a secret that was given to the wrong flag.
-    let name = Some(file.display().to_string()).filter(|name| !name.starts_with("fdb_"));
-    let unusable = |why: &str| {
-        format!(
-            "cannot use the token file {}: {why}",
-            name.as_deref().unwrap_or_default()
-        )
-    };
-    read.map_err(|error| unusable(&error.to_string()))?;
-    match text.trim_start_matches('\u{feff}').trim() {
-        "" => Err(unusable("it is empty")),
-        text if text.starts_with('{') || text.contains(char::is_whitespace) => Err(unusable(
-            "it must hold only the secret, as --save or `-o raw` writes it",
-        )),
-        secret => Ok(secret.to_owned()),
+            (token, Some(file)) if token.is_none() || is_flag("token_file") => {
+                credentials.with_token_file(file).map_err(|error| error.message)
+            }
+            (Some(token), _) if !token.is_empty() => Ok(credentials.with_token(token)),
+            _ => Ok(credentials),
+        }
     }
 }
 

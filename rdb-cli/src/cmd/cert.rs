@@ -1,16 +1,17 @@
 //! `flaredb cert`: creates a CA and certificates. It needs no cluster.
 //!
-//! Invariants: a key is readable only by its owner, and a CA is never overwritten.
+//! Invariants: a new key is readable only by its owner, a renewed file keeps its owner and mode, and a CA is never overwritten.
 
+use super::token::secret_file;
 use crate::args::{duration, path};
 use crate::exit::{self, Error};
 use clap::{Args, Subcommand, value_parser};
 use rdb_tls::Identity;
 use rdb_tls::issue::{self, Issued};
 use rdb_types::NamespaceName;
-use std::fs::{DirBuilder, Permissions};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::fs::DirBuilder;
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
@@ -128,18 +129,10 @@ fn save(dir: &Path, stem: &str, issued: &Issued) -> Result<ExitCode, Error> {
     );
     let write = || -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-        let mut written = Vec::new();
-        for (path, text, mode) in [
-            (&key, &issued.key, 0o600),
-            (&cert, &issued.certificate, 0o644),
-        ] {
-            let mut file = tempfile::Builder::new()
-                .permissions(Permissions::from_mode(mode))
-                .tempfile_in(dir)?;
-            file.write_all(text.as_bytes())?;
-            file.as_file().sync_all()?;
-            written.push((file, path));
-        }
+        let written = [
+            secret_file::prepare(&key, &issued.key, 0o600)?,
+            secret_file::prepare(&cert, &issued.certificate, 0o644)?,
+        ];
         for (file, path) in written {
             if stem == "ca" {
                 file.persist_noclobber(path)

@@ -1,6 +1,7 @@
 //! `flaredb auth` and `flaredb token`.
 
 mod secret;
+pub(super) mod secret_file;
 
 use crate::args::{Shared, duration};
 use crate::exit::{self, Error};

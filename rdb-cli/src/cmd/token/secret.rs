@@ -3,14 +3,14 @@
 //! Invariants: a secret that may be in effect reaches the user even if the command fails, which is why the CLI and not
 //! the store generates it. A saved secret is on disk before it is sent, and replaces the file only once it is in effect.
 
-use super::{COLUMNS, item, warn_of_pending};
+use super::{COLUMNS, item, secret_file, warn_of_pending};
 use crate::args::{Shared, path};
 use crate::exit::{self, Error};
 use crate::output::Output;
 use clap::Args;
 use rdb_client::{ClientError, Outcome};
 use rdb_proto::auth::{Token, TokenChange};
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use tempfile::NamedTempFile;
 
@@ -18,7 +18,7 @@ const WITH_SECRET: &[&str] = &["NAME", "SECRET", "GRANTS", "EXPIRES", "NOTES"];
 
 #[derive(Args, Debug)]
 pub(crate) struct Save {
-    /// Write the secret to this private file instead of printing it. Only `token rotate` replaces a file, and only if it succeeds
+    /// Write the secret to this private file instead of printing it. Only `token rotate` replaces a file, and only if it succeeds; the file keeps its owner and mode
     #[arg(long, value_name = "FILE", value_parser = path())]
     save: Option<PathBuf>,
 }
@@ -33,20 +33,12 @@ impl Secret {
     pub(super) fn new(Save { save }: Save, may_replace: bool) -> Result<Secret, Error> {
         let text = rdb_types::grant::secret(rand::random());
         let write = |path: &Path| -> io::Result<_> {
-            let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
-            if path.exists() && !path.is_file() {
-                return Err(io::Error::other("it is not a regular file"));
-            }
-            if path.exists() && !may_replace {
+            if path.is_file() && !may_replace {
                 return Err(io::Error::other(
                     "it exists and may hold another secret; remove it or choose another file",
                 ));
             }
-            let mut file =
-                NamedTempFile::with_prefix_in("flaredb-secret-", path.parent().unwrap_or(&path))?;
-            writeln!(file, "{text}")?;
-            file.as_file().sync_all()?;
-            Ok((file, path))
+            secret_file::prepare(path, &format!("{text}\n"), 0o600)
         };
         let saved = save.map(|path| {
             write(&path)
