@@ -9,19 +9,27 @@
 
 #[path = "test_security/browsers.rs"]
 mod browsers;
+#[path = "test_security/endings.rs"]
+mod endings;
 #[path = "test_security/fuzz.rs"]
 mod fuzz;
 #[path = "test_security/matrix.rs"]
 mod matrix;
+#[path = "test_security/peers.rs"]
+mod peers;
 #[path = "test_security/quotas.rs"]
 mod quotas;
 #[path = "test_security/redis.rs"]
 mod redis;
+#[path = "test_security/renewal.rs"]
+mod renewal;
 mod support;
 #[path = "test_security/tls.rs"]
 mod tls;
 #[path = "test_security/tokens.rs"]
 mod tokens;
+#[path = "test_security/unusable.rs"]
+mod unusable;
 
 use rdb_client::{Client, ClientError, ClientOptions, Credentials, PutOptions, ReadOptions};
 use rdb_proto::auth::CreateTokenRequest;
@@ -29,11 +37,15 @@ use rdb_testkit::security::{Authority, ROOT_TOKEN, in_a_year};
 use rdb_testkit::wait::ensure;
 use rdb_tls::{Files, Identity};
 use serde_json::Value;
-use std::time::Duration;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
 use support::cluster::{Cluster, START};
 use support::http;
 use support::wait::eventually;
 use tonic::Code;
+
+/// The life of a credential that a test uses and then outlives.
+const BRIEF: Duration = Duration::from_secs(10);
 
 /// A cluster with TLS, the strong namespace `shop` and the eventual namespace `cart`.
 struct Secure {
@@ -145,6 +157,17 @@ fn new_token(name: &str, grants: &str) -> CreateTokenRequest {
         grants: grants.split(' ').map(str::to_owned).collect(),
         ..CreateTokenRequest::default()
     }
+}
+
+#[expect(clippy::disallowed_methods, reason = "TLS checks the real time")]
+fn briefly() -> SystemTime {
+    SystemTime::now() + BRIEF
+}
+
+/// Replaces a file at once, as deployment tools do.
+fn replace(path: &Path, text: &str) {
+    std::fs::write(path.with_extension("new"), text).unwrap();
+    std::fs::rename(path.with_extension("new"), path).unwrap();
 }
 
 fn credentials_of(files: Files) -> Credentials {

@@ -4,15 +4,24 @@ use super::Secure;
 use crate::support::resp::{self, Resp};
 use rdb_proto::raft::SetQuota;
 use rdb_testkit::security::ROOT_TOKEN;
+use rdb_tls::Files;
+use std::net::SocketAddr;
 use std::process::Stdio;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::process::Command;
+use tokio::io::Join;
+use tokio::process::{ChildStdin, ChildStdout, Command};
+
+fn connect(secure: &Secure, addr: SocketAddr) -> Resp<Tunnel> {
+    connect_with(&secure.ca.files(), addr)
+}
+
+pub(super) fn connect_with(files: &Files, addr: SocketAddr) -> Resp<Tunnel> {
+    Resp::over(tunnel(files, addr))
+}
+
+type Tunnel = Join<ChildStdout, ChildStdin>;
 
 /// A TLS connection through `openssl s_client`, which ends when its input is closed.
-fn connect(
-    secure: &Secure,
-    addr: std::net::SocketAddr,
-) -> Resp<impl AsyncRead + AsyncWrite + Unpin + Send + use<>> {
+pub(super) fn tunnel(files: &Files, addr: SocketAddr) -> Tunnel {
     let mut openssl = Command::new("openssl");
     openssl.args([
         "s_client",
@@ -24,16 +33,16 @@ fn connect(
         &addr.to_string(),
         "-CAfile",
     ]);
+    openssl.arg(&files.ca);
+    if let Some((cert, key)) = &files.identity {
+        openssl.arg("-cert").arg(cert).arg("-key").arg(key);
+    }
     openssl
-        .arg(secure.ca.files().ca)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::null());
     let mut child = openssl.spawn().unwrap();
-    Resp::over(tokio::io::join(
-        child.stdout.take().unwrap(),
-        child.stdin.take().unwrap(),
-    ))
+    tokio::io::join(child.stdout.take().unwrap(), child.stdin.take().unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -6,13 +6,11 @@ use prost::Message;
 use rdb_proto::raft;
 use rdb_testkit::process::find_on_path;
 use std::fs;
-use std::path::Path;
-use std::time::SystemTime;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 
 /// Runs a program that must succeed, and returns its output.
-async fn run(command: &mut Command) -> String {
+pub(super) async fn run(command: &mut Command) -> String {
     let output = command.output().await.unwrap();
     assert!(
         output.status.success(),
@@ -20,12 +18,6 @@ async fn run(command: &mut Command) -> String {
         String::from_utf8_lossy(&output.stderr)
     );
     String::from_utf8(output.stdout).unwrap()
-}
-
-/// Replaces a file at once, as deployment tools do.
-fn replace(path: &Path, text: &str) {
-    fs::write(path.with_extension("new"), text).unwrap();
-    fs::rename(path.with_extension("new"), path).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -62,7 +54,7 @@ async fn errors_name_their_cause() {
         (
             &addr,
             credentials_of(expired),
-            "rejected this side's certificate: it has expired",
+            "rejected this side's certificate: it expired at",
         ),
         (
             &addr,
