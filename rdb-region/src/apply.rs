@@ -40,6 +40,9 @@ pub(crate) const EXPIRED_PER_TICK: usize = 1000;
 const EXPIRED_BYTES_PER_TICK: usize = 8 << 20;
 /// About what a record's row takes beside its key and value.
 const ROW_OVERHEAD_BYTES: usize = 64;
+/// A recovery skips this many revisions, so that those the survivor missed count as compacted. The gap is far larger than
+/// that of a restore, which the survivor may have missed too.
+const RECOVERY_REVISION_GAP: u64 = 1_000_000_000_000;
 
 /// Applies entries one after the other on top of a state and a view, and collects what they change.
 pub struct Applier<'a> {
@@ -231,6 +234,7 @@ impl<'a> Applier<'a> {
             Some(command::Kind::RecoverCluster(recover)) => {
                 let retired = &mut self.state.retired;
                 retired.retain(|store| u32::from(store.get()) != recover.survivor);
+                self.state.revision += RECOVERY_REVISION_GAP;
                 done()
             }
             None => return Err(newer("command")),

@@ -529,6 +529,7 @@ mod tests {
                 policies: None,
             }],
             default_mode: 1,
+            recoveries: Vec::new(),
         }
     }
 

@@ -35,29 +35,35 @@
 //! - A wiped disk never votes under its old id, because its UUID is not in the config.
 //! - An older copy of a disk stops voting once it meets a store that has seen an incarnation it lacks
 //!   ([`incarnations`]).
+//! - A store stops when a handshake shows that its cluster was recovered without it, or is a second one ([`foreign`]).
 
+mod addresses;
+mod foreign;
 mod handshake;
 pub mod incarnations;
 pub mod roster;
+mod wire;
 
 pub use handshake::{End, HandshakeInfo, Verdict, judge, keeps_promise};
 
+use addresses::Addresses;
+use foreign::ForeignClusters;
 use parking_lot::Mutex;
-use rdb_proto::raft::{ClusterPlan, Hello, HelloReply, Member, Roster, Start, Starts};
-use rdb_proto::{WIRE_MAJOR, WIRE_MINOR};
+use rdb_proto::WIRE_MAJOR;
+use rdb_proto::raft::{ClusterPlan, Member, Roster, Start, Starts};
 use rdb_raft::StoreNode;
-use rdb_raft::transport::{Greeting, Handshake};
-use rdb_runtime::error::Error;
+use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, StoreId};
-use roster::Addresses;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use tokio::sync::Notify;
 
 /// A store's membership.
 pub struct Cluster {
     me: StoreId,
     state: Mutex<State>,
+    /// Shared with `state`, so that requests can check it without the lock.
+    outdated: Arc<OnceLock<Error>>,
     /// Tells the joining task that its next step may be another one.
     changed: Notify,
     /// Tells whoever runs the store that its disk is outdated.
@@ -75,6 +81,17 @@ pub enum Learned {
 
 /// Queues a write without waiting for it. What this store writes afterwards must not be durable before it.
 pub type Persist = Box<dyn Fn(Learned) + Send + Sync>;
+
+/// The settings that concern other stores.
+#[derive(Default)]
+pub struct Configured {
+    /// `--peer`.
+    pub peers: BTreeMap<StoreId, String>,
+    /// `--join`.
+    pub join: Vec<String>,
+    /// `--separate-from`.
+    pub separate_from: Vec<String>,
+}
 
 /// The membership state loaded from disk.
 #[derive(Default)]
@@ -101,8 +118,11 @@ struct State {
     joining: Option<String>,
     /// Whether another store has accepted this one as a member since the start.
     admitted: bool,
-    /// This store was removed, or this disk is an older copy of the store's.
-    outdated: Option<Error>,
+    /// Why this store must stop: it was removed, its disk is an older copy, or it formed a second cluster.
+    outdated: Arc<OnceLock<Error>>,
+    /// If it formed a second cluster, the id of the first.
+    claimed_by: Option<String>,
+    foreign: ForeignClusters,
     /// The planner's disk, as it answered; a promise to it is not on disk yet.
     wanted: Option<Member>,
     /// A plan that another store sent and that is not on disk here yet.
@@ -136,7 +156,7 @@ pub enum Step {
 
 impl State {
     fn next_step(&self) -> Result<Step, Error> {
-        if let Some(error) = &self.outdated {
+        if let Some(error) = self.outdated.get() {
             return Err(error.clone());
         }
         if let Some(plan) = &self.card.plan {
@@ -171,26 +191,17 @@ impl State {
         Ok(Step::Ask { missing, planner })
     }
 
-    /// The current members. Empty before the store belongs to a cluster.
-    fn members(&self) -> &[Member] {
-        match (&self.card.roster, &self.card.plan) {
-            (Some(roster), _) => &roster.members,
-            (None, Some(plan)) => &plan.members,
-            (None, None) => &[],
-        }
-    }
-
     fn set_roster(&mut self, roster: Roster) {
         // An unchanged entry may be older than the address from that store's last handshake.
         let moved = roster
             .members
             .iter()
-            .filter(|member| !self.members().contains(member));
+            .filter(|member| !self.card.members().contains(member));
         for member in moved.collect::<Vec<_>>() {
             self.addresses.advertises(member);
         }
         if let Some(error) = roster::removal(&roster, self.card.member.store_id) {
-            self.outdated.get_or_insert(error);
+            self.outdated.get_or_init(|| error);
         }
         self.card.roster = Some(roster);
     }
@@ -222,7 +233,7 @@ impl State {
         match verdict {
             Verdict::Member => {
                 self.admitted = true;
-                self.addresses.advertises(them);
+                self.addresses.met(them);
                 (Ok(true), false)
             }
             Verdict::Wait => (Ok(false), false),
@@ -245,14 +256,23 @@ impl State {
                 tracing::warn!(store = them.store_id, %error, "rejected a store that is not a member");
                 (Ok(false), false)
             }
-            Verdict::Stranger(error) | Verdict::Refuse(error) => (Err(error), false),
+            Verdict::Foreign(_) if end == End::Called => (Ok(false), false),
+            Verdict::Stranger(error) | Verdict::Foreign(error) | Verdict::Refuse(error) => {
+                (Err(error), false)
+            }
+            Verdict::SecondCluster(error, first) => {
+                if self.outdated.set(error.clone()).is_ok() {
+                    self.claimed_by = Some(first);
+                }
+                (Err(error), true)
+            }
             Verdict::Fatal(error) => {
                 let news = self.fatal.is_none();
                 self.fatal.get_or_insert_with(|| error.clone());
                 (Err(error), news)
             }
             Verdict::Outdated(error) => {
-                self.outdated.get_or_insert_with(|| error.clone());
+                self.outdated.get_or_init(|| error.clone());
                 (Err(error), true)
             }
         }
@@ -263,7 +283,7 @@ impl Cluster {
     /// With what is on disk and what is configured.
     pub fn new(
         me: Member,
-        peers: &BTreeMap<StoreId, String>,
+        configured: Configured,
         kept: StoredMembership,
         persist: Persist,
     ) -> Option<Arc<Cluster>> {
@@ -274,8 +294,14 @@ impl Cluster {
             starts,
             seen,
         } = kept;
+        let Configured {
+            peers,
+            mut join,
+            separate_from,
+        } = configured;
+        join.retain(|address| *address != me.address);
         let id = StoreId::new(u64::from(me.store_id))?;
-        let peer_ids: BTreeSet<u32> = first_members(id, peers);
+        let peer_ids: BTreeSet<u32> = first_members(id, &peers);
         let is_planner = peer_ids.first() == Some(&me.store_id);
         let known = roster.as_ref().map(|roster| &roster.members);
         for member in known
@@ -303,11 +329,13 @@ impl Cluster {
             .map(|(id, address)| (u32::from(id.get()), address.clone()));
         let mut state = State {
             card,
-            addresses: Addresses::new(configured.collect()),
+            addresses: Addresses::new(configured.collect(), join),
             joining: None,
             admitted: false,
             seen,
-            outdated: None,
+            outdated: Arc::default(),
+            claimed_by: None,
+            foreign: ForeignClusters::new(separate_from),
             wanted: None,
             offered: None,
             fatal: None,
@@ -318,6 +346,7 @@ impl Cluster {
         }
         Some(Arc::new(Cluster {
             me: id,
+            outdated: state.outdated.clone(),
             state: Mutex::new(state),
             changed: Notify::new(),
             ended: Notify::new(),
@@ -351,6 +380,7 @@ impl Cluster {
         let state = self.state.lock();
         let ids: BTreeSet<u32> = match &state.card.plan {
             Some(_) => state
+                .card
                 .members()
                 .iter()
                 .map(|member| member.store_id)
@@ -408,7 +438,7 @@ impl Cluster {
             .roster
             .as_ref()
             .map_or(&[][..], |known| &known.removed);
-        if roster.members != state.members() || roster.removed != removed {
+        if roster.members != state.card.members() || roster.removed != removed {
             self.learn_in(&mut state, roster);
         }
     }
@@ -419,6 +449,18 @@ impl Cluster {
             state.set_roster(roster);
             self.ended.notify_one();
         }
+    }
+
+    /// The members that have told this store a new address, which the roster lacks until there is a quorum.
+    pub fn moved(&self) -> Vec<Member> {
+        let state = self.state.lock();
+        state.addresses.moved(state.card.members())
+    }
+
+    /// Records another member's [`Cluster::moved`].
+    pub fn learn_moved(&self, moved: Vec<Member>) {
+        let addresses = &mut self.state.lock().addresses;
+        moved.into_iter().for_each(|it| addresses.reported(it));
     }
 
     /// Why a store's requests are rejected, if it was removed.
@@ -450,7 +492,19 @@ impl Cluster {
 
     /// Why this store may never go on with its disk, if another one has found out.
     pub fn outdated(&self) -> Option<Error> {
-        self.state.lock().outdated.clone()
+        self.outdated.get().cloned()
+    }
+
+    /// The id of the first cluster, if this store has stopped because it formed a second one.
+    pub fn claimed_by(&self) -> Option<String> {
+        self.state.lock().claimed_by.clone()
+    }
+
+    /// Fails from the handshake that stops this store, however long its shutdown takes.
+    pub(crate) fn check_serving(&self) -> Result<(), Error> {
+        self.outdated.get().map_or(Ok(()), |why| {
+            Err(Error::new(Reason::NotReady, why.message.clone()).outcome(Outcome::NotApplied))
+        })
     }
 
     /// Resolves once [`Cluster::outdated`] says why. For one task at a time.
@@ -467,7 +521,7 @@ impl Cluster {
     fn meet(&self, them: &HandshakeInfo, end: End) -> Result<bool, Error> {
         let mut state = self.state.lock();
         let me = state.card_for(them.member.store_id);
-        let verdict = judge(&me, them, end);
+        let verdict = state.foreign.review(judge(&me, them, end), &me, them, end);
         if let (Verdict::Member, Some(start)) = (&verdict, incarnations::latest(&them.starts))
             && me.seen.is_none_or(|seen| seen.count < start.count)
         {
@@ -476,7 +530,7 @@ impl Cluster {
             state.seen.insert(them.member.store_id, start);
             (self.persist)(Learned::Start(them.member.store_id, start));
         }
-        let is_same_cluster = me.plan.is_some() && cluster_id(&me) == cluster_id(them);
+        let is_same_cluster = me.plan.is_some() && me.cluster_id() == them.cluster_id();
         if let Some(roster) = them.roster.clone().filter(|_| is_same_cluster) {
             self.learn_in(&mut state, roster);
         }
@@ -501,125 +555,6 @@ pub(crate) fn first_members(me: StoreId, peers: &BTreeMap<StoreId, String>) -> B
         .chain([&me])
         .map(|store| u32::from(store.get()))
         .collect()
-}
-
-fn peers_to_wire(peers: &BTreeSet<u32>) -> Vec<Member> {
-    peers
-        .iter()
-        .map(|id| Member {
-            store_id: *id,
-            ..Member::default()
-        })
-        .collect()
-}
-
-fn peers_of_wire(peers: &[Member]) -> BTreeSet<u32> {
-    peers.iter().map(|member| member.store_id).collect()
-}
-
-fn cluster_id(card: &HandshakeInfo) -> String {
-    let id = card.plan.as_ref().map(|plan| plan.cluster_id.clone());
-    id.unwrap_or_default()
-}
-
-impl Handshake for Cluster {
-    fn hello(&self, to: StoreId) -> Hello {
-        let card = self.card_for(u32::from(to.get()));
-        Hello {
-            wire_major: WIRE_MAJOR,
-            wire_minor: WIRE_MINOR,
-            cluster_id: cluster_id(&card),
-            from: Some(card.member),
-            to_store: u32::from(to.get()),
-            peers: peers_to_wire(&card.peers),
-            plan: card.plan,
-            roster: card.roster,
-            promised: card.promised,
-            starts: Some(card.starts),
-            seen: card.seen,
-        }
-    }
-
-    fn accept(&self, hello: &Hello) -> Result<Greeting, Error> {
-        if hello.to_store != u32::from(self.me.get()) {
-            return Err(Error::new(
-                Reason::Refused,
-                format!(
-                    "you dialled store {}, but this is store {}: check the addresses of --peer",
-                    hello.to_store, self.me
-                ),
-            ));
-        }
-        let them = HandshakeInfo {
-            wire_major: hello.wire_major,
-            member: hello.from.clone().unwrap_or_default(),
-            peers: peers_of_wire(&hello.peers),
-            promised: hello.promised.clone(),
-            plan: hello.plan.clone(),
-            roster: hello.roster.clone(),
-            starts: hello.starts.clone().unwrap_or_default(),
-            seen: hello.seen,
-        };
-        let served = self.meet(&them, End::Called)?;
-        let card = self.card_for(them.member.store_id);
-        Ok(Greeting {
-            served,
-            reply: HelloReply {
-                wire_major: WIRE_MAJOR,
-                wire_minor: WIRE_MINOR,
-                cluster_id: cluster_id(&card),
-                me: Some(card.member),
-                peers: peers_to_wire(&card.peers),
-                plan: card.plan,
-                roster: card.roster,
-                promised: card.promised,
-                starts: Some(card.starts),
-                seen: card.seen,
-            },
-        })
-    }
-
-    fn check_reply(&self, to: StoreId, reply: &HelloReply) -> Result<(), Error> {
-        let member = reply.me.clone().unwrap_or_default();
-        if member.store_id != u32::from(to.get()) {
-            return Err(Error::new(
-                Reason::Refused,
-                format!(
-                    "store {} answers at the address of store {to}: check the addresses of --peer",
-                    member.store_id
-                ),
-            ));
-        }
-        let them = HandshakeInfo {
-            wire_major: reply.wire_major,
-            member,
-            peers: peers_of_wire(&reply.peers),
-            promised: reply.promised.clone(),
-            plan: reply.plan.clone(),
-            roster: reply.roster.clone(),
-            starts: reply.starts.clone().unwrap_or_default(),
-            seen: reply.seen,
-        };
-        if self.meet(&them, End::Caller)? {
-            return Ok(());
-        }
-        Err(Error::new(
-            Reason::NotReady,
-            format!("stores {} and {to} are not both in a cluster yet", self.me),
-        ))
-    }
-
-    fn address_of(&self, store: StoreId) -> Option<String> {
-        let state = self.state.lock();
-        let id = u32::from(store.get());
-        let is_known = state.card.plan.is_none() || roster::find(state.members(), id).is_some();
-        state.addresses.of(id).filter(|_| is_known).cloned()
-    }
-
-    fn dial_failed(&self, store: StoreId, address: &str) {
-        let addresses = &mut self.state.lock().addresses;
-        addresses.dial_failed(u32::from(store.get()), address);
-    }
 }
 
 #[cfg(test)]

@@ -74,14 +74,14 @@ impl Namespaces {
             .any(|row| row.state() == MemberState::Leaving)
     }
 
-    /// Fails while this store is joining, and once it is leaving.
+    /// Fails while this store is joining, and once it is leaving or must stop.
     ///
     /// A store that was never `UP` has therefore accepted no writes, and can be removed without a fence.
     pub(crate) fn check_serving(&self) -> Result<(), Error> {
         let (tables, me) = (self.tables(), self.manager.context().me);
         let row = tables.stores.get(&me).or_else(|| tables.removed.get(&me));
         match row.map(raft::StoreRow::state) {
-            None | Some(MemberState::Up) => Ok(()),
+            None | Some(MemberState::Up) => self.manager.context().cluster.check_serving(),
             Some(MemberState::Joining) => Err(Error::joining().outcome(Outcome::NotApplied)),
             Some(MemberState::Leaving | MemberState::Removed) => Err(Error::leaving(me)),
         }

@@ -321,6 +321,7 @@ impl PeerHandler for PeerManager {
                 unix_ms: self.context.clock.unix_ms(),
                 room: self.context.disk_levels.own().to_wire(),
                 roster: self.cluster.roster_after(asked.roster_revision),
+                moved: self.cluster.moved(),
             });
             return Box::pin(async move { Ok(reading) });
         }

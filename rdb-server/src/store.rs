@@ -18,7 +18,7 @@ mod security;
 mod switches;
 pub mod unreplicated;
 
-use crate::cluster::{Cluster, StoredMembership, first_members};
+use crate::cluster::{Cluster, Configured, StoredMembership, first_members};
 use crate::config::{Config, LiveConfig};
 use crate::namespace::Namespaces;
 use crate::peer::PeerContext;
@@ -201,10 +201,13 @@ impl StoreCore {
                 "the data directory belongs to cluster {found}, but its database does not know it: the database was replaced; bring back the one that was used last"
             )));
         }
+        let roster = stored_roster(engine.as_ref())?;
+        let members = roster.as_ref().map(|roster| &roster.members);
+        let members = members.or(plan.as_ref().map(|plan| &plan.members));
         let member = Member {
             store_id: u32::from(me.get()),
             store_uuid,
-            address,
+            address: joining::advertised(address, me, members.map_or(&[], Vec::as_slice)),
         };
         let peers: BTreeMap<StoreId, String> = config
             .cluster
@@ -212,7 +215,6 @@ impl StoreCore {
             .iter()
             .filter_map(|(id, address)| Some((StoreId::new(u64::from(*id))?, address.clone())))
             .collect();
-        let roster = stored_roster(engine.as_ref())?;
         let list = match &plan {
             Some(plan) => {
                 joining::check_not_alone(plan, roster.as_ref(), &config, &member)?;
@@ -228,10 +230,19 @@ impl StoreCore {
             plan,
             roster,
             seen: incarnations::seen(engine.as_ref())?,
-            starts: incarnations::count_start(engine.as_ref(), incarnation)?,
+            starts: incarnations::count_start(
+                engine.as_ref(),
+                incarnation,
+                &config.cluster.separate_from,
+            )?,
         };
         let persist = incarnations::persist(committer.clone());
-        let cluster = Cluster::new(member.clone(), &peers, kept, persist)
+        let configured = Configured {
+            peers,
+            join: config.cluster.join.clone(),
+            separate_from: config.cluster.separate_from.clone(),
+        };
+        let cluster = Cluster::new(member.clone(), configured, kept, persist)
             .ok_or_else(|| StartError::Disk("the store has no id".into()))?;
         if list.is_some() && !config.cluster.join.is_empty() {
             cluster.wait_to_join("no response from the --join addresses yet".to_owned());
@@ -379,7 +390,10 @@ impl StoreCore {
             if let Some(outdated) = core.cluster.outdated() {
                 let (engine, why) = (core.engine.as_ref(), &outdated.message);
                 // Where this fails, the next start is refused by the other stores again.
-                if let Err(error) = incarnations::refuse(engine, &core.committer, why).await {
+                if let Err(error) =
+                    incarnations::refuse(engine, &core.committer, why, core.cluster.claimed_by())
+                        .await
+                {
                     tracing::warn!(%error, "could not mark this data directory as unusable");
                 }
             }

@@ -79,6 +79,7 @@ const ALL_KEYS: &[&str] = &[
     "cluster.join",
     "cluster.replace",
     "cluster.non_voting",
+    "cluster.separate_from",
     "consistency.default_mode",
     "consistency.quorum_timeout",
     "consistency.request_timeout",
@@ -195,6 +196,7 @@ name = "prod"
 join = ["db1.example:6000"]
 replace = 9
 non_voting = true
+separate_from = ["6f1c2a9e-3b7d-4c58-9a41-0d2e8f5b7c63"]
 bootstrap_split = ["2/m", "3/"]
 peers = { 1 = "db1.example:6000", 2 = "db2.example:6000", 3 = "[::1]:6000" }
 

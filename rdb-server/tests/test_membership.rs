@@ -7,17 +7,22 @@
 )]
 #![allow(clippy::print_stdout, reason = "what was measured is worth reading")]
 
+#[path = "test_membership/addresses.rs"]
+mod addresses;
 #[path = "test_membership/joining.rs"]
 mod joining;
 #[path = "test_membership/recovery.rs"]
 mod recovery;
 #[path = "test_membership/removal.rs"]
 mod removal;
+#[path = "test_membership/second_cluster.rs"]
+mod second_cluster;
 mod support;
 
 use rdb_client::{Client, ClientError, ClientOptions};
 use rdb_proto::admin::{MemberInfo, RemoveMemberRequest};
 use rdb_proto::raft::MemberState;
+use rdb_testkit::security::Authority;
 use rdb_testkit::wait::ensure;
 use support::calls::{Plain, text};
 use support::cluster::{Cluster, START};
@@ -29,6 +34,10 @@ const CART: [&str; 2] = ["--namespace-mode", "cart=eventual"];
 fn client_of(cluster: &Cluster, stores: &[usize]) -> Client {
     let endpoints = stores.iter().map(|store| cluster.addr(*store).to_string());
     Client::new(ClientOptions::new(endpoints.collect::<Vec<_>>())).unwrap()
+}
+
+fn secure_client(cluster: &Cluster, ca: &Authority) -> Client {
+    Client::with_credentials(ClientOptions::new(cluster.endpoints()), &ca.anonymous()).unwrap()
 }
 
 /// Adds a store through `seed` and waits until it is ready.

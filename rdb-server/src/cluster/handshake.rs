@@ -44,6 +44,26 @@ impl HandshakeInfo {
         self.roster.as_ref().map_or(0, |roster| roster.revision)
     }
 
+    /// The id of its cluster. Empty before it belongs to one.
+    pub(super) fn cluster_id(&self) -> String {
+        let id = self.plan.as_ref().map(|plan| plan.cluster_id.clone());
+        id.unwrap_or_default()
+    }
+
+    /// The current members. Empty before it belongs to a cluster.
+    pub(super) fn members(&self) -> &[Member] {
+        match (&self.roster, &self.plan) {
+            (Some(roster), _) => &roster.members,
+            (None, Some(plan)) => &plan.members,
+            (None, None) => &[],
+        }
+    }
+
+    pub(super) fn has_removed(&self, id: u32) -> bool {
+        let mut removed = self.roster.iter().flat_map(|roster| &roster.removed);
+        removed.any(|removed| removed.store_id == id)
+    }
+
     fn is_planner(&self) -> bool {
         self.planner() == Some(self.member.store_id)
     }
@@ -74,6 +94,10 @@ pub enum Verdict {
     Adopt(ClusterPlan, Option<Roster>),
     /// The other has no place in this store's cluster. It is shown the plan, and ends by it.
     Stranger(Error),
+    /// The other belongs to another cluster. A caller gets a reply, from which it may learn of a recovery.
+    Foreign(Error),
+    /// This store must stop: it has taken the place of a member of the cluster with this id.
+    SecondCluster(Error, String),
     /// They may not talk.
     Refuse(Error),
     /// This store itself may not go on: the other's cluster does not know its disk.
@@ -82,7 +106,7 @@ pub enum Verdict {
     Outdated(Error),
 }
 
-fn refused(message: String) -> Error {
+pub(super) fn refused(message: String) -> Error {
     Error::new(Reason::Refused, message)
 }
 
@@ -102,8 +126,8 @@ pub fn judge(me: &HandshakeInfo, them: &HandshakeInfo, end: End) -> Verdict {
     }
     match (&me.plan, &them.plan) {
         (Some(plan), Some(other)) if plan.cluster_id != other.cluster_id => {
-            Verdict::Refuse(refused(format!(
-                "store {theirs} belongs to cluster {}, store {mine} to cluster {}: check the addresses of --peer. After --recover, the other stores of the old cluster must join with empty directories and new ids",
+            Verdict::Foreign(refused(format!(
+                "store {theirs} belongs to cluster {}, store {mine} to cluster {}: check the addresses of --peer and --join",
                 other.cluster_id, plan.cluster_id
             )))
         }
@@ -211,10 +235,7 @@ fn two_planners(me: &HandshakeInfo, mine: &Member, them: &HandshakeInfo, theirs:
 /// Whether `card` is a member, with the right disk, according to the roster of `by`.
 fn place_in(plan: &ClusterPlan, by: &HandshakeInfo, card: &HandshakeInfo) -> Result<(), Error> {
     let id = card.member.store_id;
-    let members = by
-        .roster
-        .as_ref()
-        .map_or(&plan.members, |roster| &roster.members);
+    let members = by.members();
     match roster::find(members, id) {
         None => {
             let members: BTreeSet<u32> = members.iter().map(|member| member.store_id).collect();
@@ -287,7 +308,10 @@ mod tests {
 
     #[track_caller]
     fn refuses(verdict: Verdict, parts: &[&str]) {
-        let (Verdict::Refuse(error) | Verdict::Stranger(error) | Verdict::Fatal(error)) = verdict
+        let (Verdict::Refuse(error)
+        | Verdict::Foreign(error)
+        | Verdict::Stranger(error)
+        | Verdict::Fatal(error)) = verdict
         else {
             panic!("{verdict:?}");
         };

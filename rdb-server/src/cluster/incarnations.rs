@@ -25,7 +25,7 @@ pub fn started(before: Starts, incarnation: u64) -> Starts {
     Starts {
         count: before.count + 1,
         incarnations: std::iter::once(incarnation).chain(earlier).collect(),
-        refused: before.refused,
+        ..Starts::default()
     }
 }
 

@@ -1,8 +1,9 @@
 //! Tests cluster bootstrap in memory, without disk or network.
 
 use super::*;
+use rdb_raft::transport::Handshake;
 
-fn member(id: u32, uuid: &str) -> Member {
+pub(super) fn member(id: u32, uuid: &str) -> Member {
     Member {
         store_id: id,
         store_uuid: uuid.into(),
@@ -10,9 +11,12 @@ fn member(id: u32, uuid: &str) -> Member {
     }
 }
 
-fn peers() -> BTreeMap<StoreId, String> {
+fn peers() -> Configured {
     let peer = |id| (StoreId::new(id).unwrap(), format!("host{id}:1"));
-    (1..=3).map(peer).collect()
+    Configured {
+        peers: (1..=3).map(peer).collect(),
+        ..Configured::default()
+    }
 }
 
 /// A store of the list 1, 2, 3 with this disk.
@@ -21,11 +25,11 @@ fn store(id: u32, uuid: &str) -> Arc<Cluster> {
         starts: incarnations::started(Starts::default(), 1),
         ..StoredMembership::default()
     };
-    Cluster::new(member(id, uuid), &peers(), kept, Box::new(|_| ())).unwrap()
+    Cluster::new(member(id, uuid), peers(), kept, Box::new(|_| ())).unwrap()
 }
 
 /// One dials the other, as on the wire. `Ok`: they talk.
-fn dial(caller: &Cluster, called: &Cluster) -> Result<(), Error> {
+pub(super) fn dial(caller: &Cluster, called: &Cluster) -> Result<(), Error> {
     let greeting = called.accept(&caller.hello(called.me))?;
     let checked = caller.check_reply(called.me, &greeting.reply);
     if checked.is_ok() {
@@ -61,7 +65,7 @@ fn started_again(store: &Cluster, incarnation: u64) -> Arc<Cluster> {
         seen: store.state.lock().seen.clone(),
     };
     let note = Box::new(|_| ());
-    Cluster::new(card.member, &peers(), kept, note).unwrap()
+    Cluster::new(card.member, peers(), kept, note).unwrap()
 }
 
 fn restarted(store: &Cluster) -> Arc<Cluster> {

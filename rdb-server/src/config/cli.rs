@@ -69,8 +69,8 @@ pub struct Cli {
     /// from the environment and the file
     #[arg(long = "peer", value_name = "ID=HOST:PORT", help_heading = "Cluster")]
     pub peers: Vec<String>,
-    /// Join the cluster of the stores at these addresses, with an unused --store-id. Ignored once the
-    /// data directory belongs to a cluster
+    /// Join the cluster of the stores at these addresses, with an unused --store-id. A member looks
+    /// there for stores that have moved
     #[arg(long, value_name = "HOST:PORT,...", help_heading = "Cluster")]
     pub join: Option<String>,
     /// With --join: first remove this dead store. Eventual writes that only it held are lost
@@ -79,6 +79,9 @@ pub struct Cli {
     /// With --join: hold a replica but do not vote, as at a remote site [default: false]
     #[arg(long, help_heading = "Cluster")]
     pub non_voting: bool,
+    /// Keep running although these clusters list this store's id and address as their own member
+    #[arg(long, value_name = "CLUSTER_ID,...", help_heading = "Cluster")]
+    pub separate_from: Option<String>,
     /// For tests: split the keyspace at this key during bootstrap (repeatable)
     #[arg(long, value_name = "NAMESPACE_ID/KEY", hide = true)]
     pub bootstrap_split: Vec<String>,
@@ -249,7 +252,7 @@ Example:
 impl Cli {
     /// Each flag that stands for one key: flag, section, key, and what was given.
     #[rustfmt::skip]
-    pub(crate) fn single_flags(&self) -> [(&'static str, &'static str, &'static str, Option<&str>); 47] {
+    pub(crate) fn single_flags(&self) -> [(&'static str, &'static str, &'static str, Option<&str>); 48] {
         [
             ("--store-id", "store", "id", self.store_id.as_deref()),
             ("--addr", "store", "addr", self.addr.as_deref()),
@@ -262,6 +265,7 @@ impl Cli {
             ("--join", "cluster", "join", self.join.as_deref()),
             ("--replace", "cluster", "replace", self.replace.as_deref()),
             ("--non-voting", "cluster", "non_voting", self.non_voting.then_some("true")),
+            ("--separate-from", "cluster", "separate_from", self.separate_from.as_deref()),
             ("--tls-ca", "tls", "ca", self.tls_ca.as_deref()),
             ("--tls-cert", "tls", "cert", self.tls_cert.as_deref()),
             ("--tls-key", "tls", "key", self.tls_key.as_deref()),

@@ -160,6 +160,7 @@ pub(crate) static KEYS: &[Key<Config>] = &[
         |id: &Option<u16>| id.as_ref().and_then(bare)
     ),
     key!(cluster.non_voting, Restart, Value::boolean, bare),
+    key!(cluster.separate_from, Restart, Value::cluster_ids, list),
     key!(cluster.bootstrap_split, Restart, Value::split_keys, list),
     key!(consistency.default_mode, Restart, mode, text),
     key!(

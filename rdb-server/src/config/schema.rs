@@ -79,12 +79,14 @@ pub struct ClusterConfig {
     /// The first members: store id to `host:port`, as written; this store may be missing.
     /// [`Config::members`] completes it.
     pub peers: BTreeMap<u16, String>,
-    /// `host:port` of members of a cluster to join. Ignored once the data directory belongs to a cluster.
+    /// `host:port` of members of a cluster to join. A member looks there for stores that have moved.
     pub join: Vec<String>,
     /// With `join`: a dead store to remove.
     pub replace: Option<u16>,
     /// With `join`: whether this store joins as a replica that does not vote.
     pub non_voting: bool,
+    /// Ids of clusters that cannot stop this store, although they list its id and address.
+    pub separate_from: Vec<String>,
     /// For tests: where the keyspace is split into regions when the cluster is formed.
     pub bootstrap_split: Vec<SplitKey>,
 }
@@ -320,6 +322,7 @@ impl Default for ClusterConfig {
             join: Vec::new(),
             replace: None,
             non_voting: false,
+            separate_from: Vec::new(),
             bootstrap_split: Vec::new(),
         }
     }

@@ -255,6 +255,22 @@ impl Value {
         }
     }
 
+    /// Cluster ids: an array, or text that separates them by commas.
+    pub(crate) fn cluster_ids(&self) -> Read<Vec<String>> {
+        const EXPECTED: &str = "a cluster id (a UUID)";
+        let parse = |text: &str| match uuid::Uuid::parse_str(text.trim()) {
+            Ok(id) => Ok(id.to_string()),
+            Err(_) => Err(bad(text, EXPECTED)),
+        };
+        match self {
+            Self::List(items) => items
+                .iter()
+                .map(|item| parse(item.as_text(EXPECTED)?))
+                .collect(),
+            _ => self.as_text(EXPECTED)?.split(',').map(parse).collect(),
+        }
+    }
+
     /// What may stand before a log line: levels, and levels per target.
     pub(crate) fn log_level(&self) -> Read<String> {
         let text = self.as_text(LOG_LEVEL)?;

@@ -92,7 +92,7 @@ impl StoppedStore {
         if !others.is_empty() {
             let _ = writeln!(
                 text,
-                "The other members ({}) can never rejoin. If several stores survive, recover only the one whose log has the highest term, then the highest index. Keep the rest stopped; `flaredb member unreplicated` lists their eventual writes.",
+                "The other members ({}) can never rejoin. If several stores survive, recover only the one whose log has the highest term, then the highest index. The rest exit once they reach this store, and accept writes until then, so keep them stopped; `flaredb member unreplicated` lists their eventual writes.",
                 others.join(", ")
             );
         }

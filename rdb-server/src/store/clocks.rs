@@ -156,6 +156,7 @@ async fn ask(
             if let Some(roster) = reading.roster {
                 cluster.learn(roster);
             }
+            cluster.learn_moved(reading.moved);
         }
         Ok(_) => tracing::debug!(store = store.get(), "unexpected response to a clock probe"),
         Err(error) => tracing::debug!(store = store.get(), %error, "clock probe failed"),

@@ -16,10 +16,19 @@ use std::collections::BTreeMap;
 /// committer, which in a simulation would have to be waited for.
 ///
 /// # Errors
-/// The directory was found to be an older copy; the disk cannot be read or written.
-pub(super) fn count_start(engine: &dyn Engine, incarnation: u64) -> Result<Starts, StartError> {
+/// The directory was marked by [`refuse`] and `separate_from` does not lift that, or the disk cannot be read or written.
+pub(super) fn count_start(
+    engine: &dyn Engine,
+    incarnation: u64,
+    separate_from: &[String],
+) -> Result<Starts, StartError> {
     let before = stored(engine)?;
-    if !before.refused.is_empty() {
+    if !before.refused.is_empty()
+        && !before
+            .claimed_by
+            .iter()
+            .any(|id| separate_from.contains(id))
+    {
         return Err(StartError::Disk(before.refused));
     }
     let now = incarnations::started(before, incarnation);
@@ -65,14 +74,16 @@ pub(super) fn persist(committer: Committer) -> Persist {
     })
 }
 
-/// Keeps that this directory may not be started any more, and why.
+/// Marks this directory so that it does not start again, except with `--separate-from` and the cluster `claimed_by`.
 pub(super) async fn refuse(
     engine: &dyn Engine,
     committer: &Committer,
     why: &str,
+    claimed_by: Option<String>,
 ) -> Result<(), StorageError> {
     let refused = Starts {
         refused: why.to_owned(),
+        claimed_by,
         ..stored(engine)?
     };
     committer.commit(row_of(&refused), Durability::Synced).await
@@ -109,7 +120,7 @@ mod tests {
     fn a_start_is_counted_before_a_power_loss_can_undo_it() {
         let engine = MemoryEngine::new();
         for count in 1..=3 {
-            let now = count_start(&engine, 100 + count).unwrap();
+            let now = count_start(&engine, 100 + count, &[]).unwrap();
             assert_eq!((now.count, now.incarnations[0]), (count, 100 + count));
             assert_eq!(engine.unsynced_batches(), 0);
             engine.crash(0);
@@ -120,15 +131,15 @@ mod tests {
     async fn what_was_refused_does_not_start_again() {
         let engine = std::sync::Arc::new(MemoryEngine::new());
         let (committer, mut driver) = Committer::manual(engine.clone(), Box::new(|_| ()));
-        count_start(&*engine, 1).unwrap();
-        let kept = refuse(&*engine, &committer, "an older copy");
+        count_start(&*engine, 1, &[]).unwrap();
+        let kept = refuse(&*engine, &committer, "an older copy", None);
         let written = async {
             let group = driver.next_group().await.unwrap();
             driver.run(group);
         };
         futures::join!(async { kept.await.unwrap() }, written);
         engine.crash(0);
-        let error = count_start(&*engine, 2).unwrap_err();
+        let error = count_start(&*engine, 2, &["a".into()]).unwrap_err();
         assert_eq!(error.to_string(), "an older copy");
     }
 

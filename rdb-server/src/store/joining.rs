@@ -117,6 +117,21 @@ pub(super) fn check_not_alone(
     )))
 }
 
+/// The address that this store advertises. `0.0.0.0` would cut a member off, so it keeps the address that the others know.
+pub(super) fn advertised(address: String, me: StoreId, members: &[Member]) -> String {
+    let known = roster::find(members, u32::from(me.get()));
+    match known.filter(|_| members.len() > 1 && roster::is_wildcard(&address)) {
+        None => address,
+        Some(known) => {
+            tracing::warn!(
+                known = known.address,
+                "other stores cannot dial {address}, so this store advertises its last address; set --advertise-addr"
+            );
+            known.address.clone()
+        }
+    }
+}
+
 /// The regions that a cluster starts with: the meta region, and the data regions between the splits.
 fn first_regions(config: &Config) -> Vec<RegionDescriptor> {
     let data_start = GlobalKey::namespace_start(NamespaceId::DEFAULT);
@@ -184,6 +199,7 @@ impl StoreCore {
                     let plan = ClusterPlan {
                         cluster_id: uuid::Uuid::new_v4().to_string(),
                         members,
+                        recoveries: Vec::new(),
                         regions: first_regions(&self.config.load()),
                         namespaces: self.manager.declared(),
                         default_mode: convert::mode_to_wire(

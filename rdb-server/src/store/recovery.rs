@@ -1,7 +1,8 @@
 //! Turns a stopped store into a cluster of one, after its cluster has lost its quorum for good.
 //!
 //! The survivor cannot tell which of its unapplied log entries were acknowledged, so it applies them all. Each region then
-//! gets a membership of the survivor alone and an empty log. The cluster gets a new id, which keeps the old members out.
+//! gets a membership of the survivor alone and an empty log. The cluster gets a new id, and records the old one,
+//! so that the old members stop when they meet it.
 //!
 //! Invariant: from the first change until the last, the directory is marked so that it cannot start. An interrupted
 //! recovery can be repeated.
@@ -149,7 +150,7 @@ impl Survivor {
         let (engine, survivor) = (self.engine.as_ref(), u32::from(self.me.get()));
         let interrupted =
             "a recovery of this data directory was interrupted: run `rdb-server --recover` again";
-        incarnations::refuse(engine, &self.committer, interrupted).await?;
+        incarnations::refuse(engine, &self.committer, interrupted, None).await?;
 
         let mut namespaces: BTreeMap<NamespaceId, recover_cluster::Held> = BTreeMap::new();
         for descriptor in &plan.regions {
@@ -188,7 +189,10 @@ impl Survivor {
             .map_err(failed)?
             .clone();
         plan.members = row.member.into_iter().collect();
-        plan.cluster_id = cluster_id;
+        plan.recoveries.push(raft::Recovery {
+            from_cluster_id: std::mem::replace(&mut plan.cluster_id, cluster_id),
+            survivor,
+        });
         for descriptor in &plan.regions {
             self.take_over(descriptor, &plan, &command).await?;
         }

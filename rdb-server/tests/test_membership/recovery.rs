@@ -1,10 +1,14 @@
 //! Recovery from a permanent loss of quorum.
 
 use super::*;
+use crate::support::calls::refused;
 use crate::support::cluster::DATA;
 use crate::support::process::{Exit, run_to_exit};
+use rdb_client::PutOptions;
+use rdb_proto::kv::WatchRequest;
 use rdb_testkit::workload::switching::switch;
 use rdb_types::Mode;
+use tonic::Code;
 
 async fn recover(cluster: &Cluster, store: usize, more: &[&str]) -> Exit {
     let dir = cluster.node(store).data_dir().to_str().unwrap();
@@ -15,7 +19,7 @@ async fn recover(cluster: &Cluster, store: usize, more: &[&str]) -> Exit {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_survivor_becomes_a_new_cluster_that_the_old_members_cannot_disturb() {
+async fn a_survivor_becomes_a_new_cluster_that_stops_the_old_members() {
     let mut cluster = Cluster::start(3, &CART).await;
     let old_id = cluster.cluster_status(0).await.unwrap().cluster_id;
     assert!(
@@ -64,23 +68,99 @@ async fn a_survivor_becomes_a_new_cluster_that_the_old_members_cannot_disturb() 
     );
 
     let term = cluster.report(1, DATA).await.unwrap().term;
-    cluster.restart_all(&[0, 2]).await;
-    put(
-        &Plain::on(&cluster, 0).await,
-        "last",
-        "from the old cluster",
-    )
-    .await;
-    cluster.says(0, "belongs to cluster").await;
+    cluster.launch(0);
+    cluster.launch(2);
+    for old in [0, 2] {
+        let line = rejection(&mut cluster, old).await;
+        for part in [
+            "removed from the cluster by --recover",
+            "member unreplicated",
+        ] {
+            assert!(line.contains(part), "{part}: {line}");
+        }
+    }
     assert_eq!(text(&survivor.get("last").await.unwrap()).unwrap(), "19");
     assert_eq!(cluster.report(1, DATA).await.unwrap().term, term);
-    cluster.kill_all(&[0, 2]);
 
     let new = join(&mut cluster, 1, &[]).await;
     holds(&Plain::on(&cluster, new).await, "last", Some("19")).await;
     switch(&client_of(&cluster, &[new]), "cart", Mode::Strong)
         .await
         .unwrap();
+
+    // An old member stays stopped, even if it cannot reach the new cluster.
+    cluster.kill_all(&[1, new]);
+    cluster.launch(0);
+    assert!(rejection(&mut cluster, 0).await.contains("--recover"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn with_tls_an_old_member_stops_only_for_a_trusted_certificate() {
+    let mut cluster = Cluster::prepare(2, &["--log-level", "debug"]);
+    let [ca, other_ca] =
+        ["ca", "other"].map(|it| Authority::create(cluster.dir().join(it)).unwrap());
+    for store in 0..2 {
+        ca.secure(cluster.node_mut(store)).unwrap();
+        cluster.launch(store);
+    }
+    let client = secure_client(&cluster, &ca);
+    eventually(START, "the cluster serves", async || {
+        let put = client.put("default", "k", "v", PutOptions::default());
+        put.await.map_err(|error| error.to_string())
+    })
+    .await;
+    cluster.kill_all(&[0, 1]);
+    assert!(recover(&cluster, 0, &["--yes"]).await.status.success());
+
+    other_ca.secure(cluster.node_mut(0)).unwrap();
+    cluster.launch(0);
+    cluster.launch(1);
+    cluster.says(1, "unknown CA").await;
+    cluster.node_mut(1).check_running().unwrap();
+
+    cluster.kill(0);
+    ca.secure(cluster.node_mut(0)).unwrap();
+    cluster.launch(0);
+    assert!(rejection(&mut cluster, 1).await.contains("--recover"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watch_from_before_a_recovery_fails_instead_of_skipping_changes() {
+    let mut cluster = Cluster::start(1, &[]).await;
+    let survivor = join(&mut cluster, 0, &["--non-voting"]).await;
+    cluster.stop(survivor).await;
+    let old = Plain::on(&cluster, 0).await;
+    put(&old, "lost", "1").await;
+    let lost = old.put("lost", "2").await.unwrap().receipt.unwrap();
+    cluster.kill(0);
+    assert!(
+        recover(&cluster, survivor, &["--yes"])
+            .await
+            .status
+            .success()
+    );
+    cluster.restart(survivor).await;
+
+    let new = Plain::on(&cluster, survivor).await;
+    for key in ["a", "b", "c"] {
+        put(&new, key, "1").await;
+    }
+    let watch = async |from_revision, session| {
+        let request = WatchRequest {
+            from_revision,
+            session,
+            ..WatchRequest::default()
+        };
+        let mut stream = new.kv.clone().watch(request).await?.into_inner();
+        stream.message().await
+    };
+    for revision in 1..=lost.revision + 1 {
+        refused(watch(revision, Default::default()).await).is(Code::OutOfRange, "COMPACTED");
+    }
+    refused(watch(0, lost.session).await).is(Code::InvalidArgument, "INVALID_ARGUMENT");
+
+    let fresh = new.put("d", "1").await.unwrap().receipt.unwrap();
+    watch(fresh.revision, Default::default()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,6 +1,7 @@
 //! Checks membership changes against the stores that respond, and describes their progress. No I/O.
 
 use crate::api::replication::Statuses;
+use crate::cluster::roster::is_wildcard;
 use rdb_proto::raft::change_member::Leave;
 use rdb_proto::raft::{MemberState, RegionReport, StoreRow};
 use rdb_proto::{admin, convert};
@@ -69,8 +70,33 @@ impl View {
         }
     }
 
-    /// Rejects an address that the other stores could never dial, before it uses up a store id.
+    /// Rejects a join that could never finish because of an address, before it uses up a store id.
     pub(super) fn check_address(&self, address: &str) -> Result<(), Error> {
+        // A member's status is ahead of the store table just after a restart.
+        let mut running = self
+            .statuses
+            .values()
+            .flatten()
+            .filter_map(|it| it.member.as_ref());
+        if let Some(member) = running.find(|member| is_wildcard(&member.address)) {
+            return Err(refused(format!(
+                "store {id} advertises {}, which other stores cannot dial: restart store {id} with --advertise-addr HOST:PORT, then start this store again",
+                member.address,
+                id = member.store_id
+            )));
+        }
+        if self
+            .tables
+            .stores
+            .iter()
+            .any(|(id, row)| self.responds(*id) && is_wildcard(&recorded(*id, row).address))
+        {
+            return Err(Error::new(
+                Reason::NotReady,
+                "a member has not recorded its new address yet",
+            )
+            .outcome(Outcome::NotApplied));
+        }
         let is_loopback = |address: &str| match address.parse::<SocketAddr>() {
             Ok(address) => Some(address.ip().is_loopback()),
             Err(_) => None,

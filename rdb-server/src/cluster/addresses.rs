@@ -1,0 +1,174 @@
+//! Chooses the address at which to dial each store. No I/O.
+//!
+//! A store's `--peer` address comes first, since it may be a proxy or a newer address. The address that it advertises is
+//! also tried once it differs from the bootstrap config. Every second attempt tries a guess instead: an address that
+//! another member reported, or one from `--join`. The handshake rejects a wrong guess.
+
+use rdb_proto::raft::{ClusterPlan, Member};
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Debug, Default)]
+pub(super) struct Addresses {
+    configured: BTreeMap<u32, String>,
+    join: Vec<String>,
+    bootstrap: BTreeMap<u32, String>,
+    advertised: BTreeMap<u32, String>,
+    reported: BTreeMap<u32, String>,
+    /// Stores that have completed a handshake since this one started.
+    met: BTreeSet<u32>,
+    /// For stores that could not be reached at some time: the number of failures, and the address to use now.
+    fallback: BTreeMap<u32, (usize, String)>,
+}
+
+impl Addresses {
+    pub(super) fn new(configured: BTreeMap<u32, String>, join: Vec<String>) -> Addresses {
+        Addresses {
+            configured,
+            join,
+            ..Addresses::default()
+        }
+    }
+
+    /// Records the addresses of the bootstrap config.
+    pub(super) fn bootstrapped(&mut self, plan: &ClusterPlan) {
+        for member in &plan.members {
+            self.bootstrap
+                .insert(member.store_id, member.address.clone());
+            self.advertises(member);
+        }
+    }
+
+    /// Records a store's address from a roster.
+    pub(super) fn advertises(&mut self, member: &Member) {
+        let id = member.store_id;
+        let before = self.advertised.insert(id, member.address.clone());
+        if before.as_ref() != Some(&member.address)
+            && self.known(id).contains(&&member.address)
+            && let Some((_, current)) = self.fallback.get_mut(&id)
+        {
+            current.clone_from(&member.address);
+        }
+    }
+
+    /// Records a store's address from its handshake.
+    pub(super) fn met(&mut self, member: &Member) {
+        self.met.insert(member.store_id);
+        self.advertises(member);
+    }
+
+    /// The members whose handshake named another address than `members` does.
+    pub(super) fn moved(&self, members: &[Member]) -> Vec<Member> {
+        let moved = members.iter().filter_map(|member| {
+            let address = self.advertised.get(&member.store_id)?;
+            (*address != member.address).then(|| Member {
+                address: address.clone(),
+                ..member.clone()
+            })
+        });
+        moved.collect()
+    }
+
+    /// Records an entry of another store's [`Addresses::moved`].
+    pub(super) fn reported(&mut self, member: Member) {
+        self.reported.insert(member.store_id, member.address);
+    }
+
+    pub(super) fn of(&self, id: u32) -> Option<&String> {
+        let fallback = self.fallback.get(&id).map(|(_, address)| address);
+        fallback.or_else(|| self.configured.get(&id).or(self.advertised.get(&id)))
+    }
+
+    pub(super) fn dial_failed(&mut self, id: u32, address: &str) {
+        // Several lanes report the same failure.
+        if self.of(id).is_none_or(|current| current != address) {
+            return;
+        }
+        let failures = self.fallback.get(&id).map_or(0, |(count, _)| *count) + 1;
+        let (known, guesses) = (self.known(id), self.guesses(id));
+        let next = match (guesses.len(), failures % 2) {
+            (0, _) => known.get(failures % known.len().max(1)),
+            (_, 0) => known.get(failures / 2 % known.len().max(1)),
+            (count, _) => guesses.get(failures / 2 % count),
+        };
+        if let Some(next) = next.map(|next| (*next).clone()) {
+            self.fallback.insert(id, (failures, next));
+        }
+    }
+
+    fn known(&self, id: u32) -> Vec<&String> {
+        let (configured, advertised) = (self.configured.get(&id), self.advertised.get(&id));
+        let is_useful = configured.is_none() || advertised != self.bootstrap.get(&id);
+        let advertised = advertised.filter(|_| is_useful);
+        configured.into_iter().chain(advertised).collect()
+    }
+
+    /// Leaves out the known addresses of this store, and those at which another store was met.
+    fn guesses(&self, id: u32) -> Vec<&String> {
+        let mut taken = self.known(id);
+        taken.extend(self.met.iter().filter_map(|met| self.advertised.get(met)));
+        let guesses = self.reported.get(&id).into_iter().chain(&self.join);
+        guesses.filter(|guess| !taken.contains(guess)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn member(store_id: u32, address: &str) -> Member {
+        Member {
+            store_id,
+            address: address.to_owned(),
+            ..Member::default()
+        }
+    }
+
+    fn addresses(peer: Option<&str>, join: &[&str]) -> Addresses {
+        let configured = peer.map(|peer| (2, peer.to_owned())).into_iter().collect();
+        let join = join.iter().map(|it| (*it).to_owned()).collect();
+        let mut addresses = Addresses::new(configured, join);
+        addresses.bootstrapped(&ClusterPlan {
+            members: vec![member(2, "old")],
+            ..ClusterPlan::default()
+        });
+        addresses
+    }
+
+    /// The addresses of the next attempts to reach store 2, if each fails on two lanes.
+    fn attempts(addresses: &mut Addresses, count: usize) -> Vec<String> {
+        let attempt = |_| {
+            let address = addresses.of(2).unwrap().clone();
+            addresses.dial_failed(2, &address);
+            addresses.dial_failed(2, &address);
+            address
+        };
+        (0..count).map(attempt).collect()
+    }
+
+    #[test]
+    fn a_peer_address_is_abandoned_only_after_the_store_has_moved() {
+        let mut addresses = addresses(Some("proxy"), &[]);
+        assert_eq!(attempts(&mut addresses, 2), ["proxy", "proxy"]);
+        addresses.advertises(&member(2, "new"));
+        let tried = attempts(&mut addresses, 4);
+        assert_eq!(tried[0], "new");
+        assert!(tried[1..].contains(&"proxy".into()) && tried[1..].contains(&"new".into()));
+    }
+
+    #[test]
+    fn guesses_alternate_with_the_known_address() {
+        let mut addresses = addresses(None, &["a", "old", "third", "b"]);
+        addresses.met(&member(3, "third"));
+        assert_eq!(attempts(&mut addresses, 4), ["old", "a", "old", "b"]);
+        addresses.reported(member(2, "reported"));
+        assert!(attempts(&mut addresses, 7).contains(&"reported".into()));
+    }
+
+    #[test]
+    fn only_addresses_that_the_roster_lacks_are_reported() {
+        let mut addresses = addresses(None, &[]);
+        assert_eq!(addresses.moved(&[member(2, "old")]), []);
+        addresses.met(&member(2, "new"));
+        assert_eq!(addresses.moved(&[member(2, "old")]), [member(2, "new")]);
+    }
+}

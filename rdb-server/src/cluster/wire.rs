@@ -1,0 +1,129 @@
+//! Connects [`Cluster`] to the transport: converts `Hello` and its reply, and supplies addresses.
+
+use super::{Cluster, End, HandshakeInfo, foreign, roster};
+use rdb_proto::raft::{Hello, HelloReply, Member};
+use rdb_proto::{WIRE_MAJOR, WIRE_MINOR};
+use rdb_raft::transport::{Greeting, Handshake};
+use rdb_runtime::error::Error;
+use rdb_types::{Reason, StoreId};
+use std::collections::BTreeSet;
+
+fn peers_to_wire(peers: &BTreeSet<u32>) -> Vec<Member> {
+    peers
+        .iter()
+        .map(|id| Member {
+            store_id: *id,
+            ..Member::default()
+        })
+        .collect()
+}
+
+fn peers_of_wire(peers: &[Member]) -> BTreeSet<u32> {
+    peers.iter().map(|member| member.store_id).collect()
+}
+
+impl Handshake for Cluster {
+    fn hello(&self, to: StoreId) -> Hello {
+        let card = self.card_for(u32::from(to.get()));
+        Hello {
+            wire_major: WIRE_MAJOR,
+            wire_minor: WIRE_MINOR,
+            cluster_id: card.cluster_id(),
+            from: Some(card.member),
+            to_store: u32::from(to.get()),
+            peers: peers_to_wire(&card.peers),
+            plan: card.plan,
+            roster: card.roster,
+            promised: card.promised,
+            starts: Some(card.starts),
+            seen: card.seen,
+        }
+    }
+
+    fn accept(&self, hello: &Hello) -> Result<Greeting, Error> {
+        let is_addressee = hello.to_store == u32::from(self.me.get());
+        // A misdirected member gets a reply, from which it may learn of a recovery.
+        if !is_addressee && (hello.plan.is_none() || self.plan().is_none()) {
+            return Err(Error::new(
+                Reason::Refused,
+                format!(
+                    "you dialled store {}, but this is store {}: check the addresses of --peer",
+                    hello.to_store, self.me
+                ),
+            ));
+        }
+        let them = HandshakeInfo {
+            wire_major: hello.wire_major,
+            member: hello.from.clone().unwrap_or_default(),
+            peers: peers_of_wire(&hello.peers),
+            promised: hello.promised.clone(),
+            plan: hello.plan.clone(),
+            roster: hello.roster.clone(),
+            starts: hello.starts.clone().unwrap_or_default(),
+            seen: hello.seen,
+        };
+        let served = is_addressee && self.meet(&them, End::Called)?;
+        let card = self.card_for(them.member.store_id);
+        Ok(Greeting {
+            served,
+            reply: HelloReply {
+                wire_major: WIRE_MAJOR,
+                wire_minor: WIRE_MINOR,
+                cluster_id: card.cluster_id(),
+                me: Some(card.member),
+                peers: peers_to_wire(&card.peers),
+                plan: card.plan,
+                roster: card.roster,
+                promised: card.promised,
+                starts: Some(card.starts),
+                seen: card.seen,
+            },
+        })
+    }
+
+    fn check_reply(&self, to: StoreId, reply: &HelloReply) -> Result<(), Error> {
+        let them = HandshakeInfo {
+            wire_major: reply.wire_major,
+            member: reply.me.clone().unwrap_or_default(),
+            peers: peers_of_wire(&reply.peers),
+            promised: reply.promised.clone(),
+            plan: reply.plan.clone(),
+            roster: reply.roster.clone(),
+            starts: reply.starts.clone().unwrap_or_default(),
+            seen: reply.seen,
+        };
+        if them.member.store_id != u32::from(to.get()) {
+            if let Some(error) = foreign::superseded(&self.card_for(0), &them) {
+                self.outdated.get_or_init(|| error);
+                self.ended.notify_one();
+            }
+            return Err(Error::new(
+                Reason::Refused,
+                format!(
+                    "store {} answers at the address of store {to}: check the addresses of --peer",
+                    them.member.store_id
+                ),
+            ));
+        }
+        if self.meet(&them, End::Caller)? {
+            return Ok(());
+        }
+        Err(Error::new(
+            Reason::NotReady,
+            format!("stores {} and {to} are not both in a cluster yet", self.me),
+        ))
+    }
+
+    fn address_of(&self, store: StoreId) -> Option<String> {
+        let state = self.state.lock();
+        let id = u32::from(store.get());
+        let is_known =
+            state.card.plan.is_none() || roster::find(state.card.members(), id).is_some();
+        state.addresses.of(id).filter(|_| is_known).cloned()
+    }
+
+    fn dial_failed(&self, store: StoreId, address: &str) {
+        let addresses = &mut self.state.lock().addresses;
+        addresses.dial_failed(u32::from(store.get()), address);
+    }
+}
