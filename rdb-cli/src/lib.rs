@@ -21,6 +21,13 @@ use std::process::ExitCode;
 
 /// Parses the arguments, runs the command and returns its exit code.
 pub fn main() -> ExitCode {
+    use cmd::lock::supervisor;
+    if std::env::args_os()
+        .next()
+        .is_some_and(|name| name == supervisor::NAME)
+    {
+        return supervisor::main();
+    }
     let args = args::Args::of_process();
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .enable_all()

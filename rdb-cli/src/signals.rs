@@ -17,7 +17,7 @@ impl Signals {
         let listen =
             |kind| signal(kind).map_err(|error| Error::io("cannot listen for signals", &error));
         Ok(Signals {
-            hangup: (!is_hangup_ignored())
+            hangup: (!is_ignored(libc::SIGHUP))
                 .then(|| listen(SignalKind::hangup()))
                 .transpose()?,
             interrupt: listen(SignalKind::interrupt())?,
@@ -35,9 +35,13 @@ impl Signals {
     }
 }
 
-/// Only Linux reports this without unsafe code. SIGHUP is the lowest bit of the mask.
-fn is_hangup_ignored() -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    mask.is_some_and(|mask| u128::from_str_radix(mask.trim(), 16).is_ok_and(|mask| mask & 1 == 1))
+/// Whether this process ignores a signal, as it does SIGHUP under `nohup`. Listening for the signal ends that.
+#[allow(unsafe_code, reason = "std cannot read a signal's disposition")]
+pub(crate) fn is_ignored(signal: i32) -> bool {
+    // SAFETY: all zeros is a valid `sigaction`, and without a new action the call only writes to it.
+    unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        libc::sigaction(signal, std::ptr::null(), &mut action) == 0
+            && action.sa_sigaction == libc::SIG_IGN
+    }
 }

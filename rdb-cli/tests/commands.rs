@@ -10,12 +10,18 @@ mod backup;
 #[path = "commands/bench.rs"]
 mod bench;
 mod fixtures;
+#[path = "commands/forwarded.rs"]
+mod forwarded;
+#[path = "commands/lock.rs"]
+mod lock;
 #[path = "commands/real_stores.rs"]
 mod real_stores;
 #[path = "commands/s3.rs"]
 mod s3;
 #[path = "commands/scrub.rs"]
 mod scrub;
+#[path = "commands/terminal.rs"]
+mod terminal;
 #[path = "commands/transfer.rs"]
 mod transfer;
 #[path = "commands/txn.rs"]

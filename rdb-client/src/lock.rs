@@ -8,14 +8,17 @@
 
 use crate::call::{LONGEST_TIMEOUT, draw};
 use crate::client::Client;
-use crate::error::ClientError;
+use crate::error::{ClientError, ErrorKind};
 use crate::options::{ReadOptions, WriteOptions};
 use bytes::Bytes;
+use futures::future::select_ok;
 use rdb_proto::kv::{Compare, TxnOp, TxnRequest};
+use rdb_types::Reason;
+use std::pin::pin;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use uuid::Uuid;
 
 const MIN_TTL: Duration = Duration::from_secs(1);
@@ -27,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub struct LockOptions {
     /// How long the lock outlives its last renewal: at least 1 s, and 15 s by default.
     pub ttl: Duration,
-    /// How long to wait for another holder. `None`, the default, waits without limit.
+    /// How long to wait for another holder, or for the cluster. `None`, the default, waits without limit.
     pub wait: Option<Duration>,
 }
 
@@ -46,8 +49,8 @@ pub struct Lock {
     lease: Lease,
     fencing_token: u64,
     renewal: JoinHandle<()>,
-    /// Closed when the renewal ends.
-    held: watch::Receiver<()>,
+    /// When the last successful request was sent. Closed when the renewal ends.
+    renewed: watch::Receiver<Instant>,
 }
 
 #[derive(Clone, Debug)]
@@ -62,11 +65,26 @@ struct Lease {
 impl Client {
     /// Acquires the lock whose key is `name`, in a strong namespace. Returns `None` if it stays held for longer than
     /// [`LockOptions::wait`]. Waiters are not served in order.
+    ///
+    /// Transient errors are retried for as long as `wait` allows. Without a limit, the first attempt must be able to
+    /// connect, so that a wrong endpoint is reported.
     pub async fn lock(
         &self,
         namespace: &str,
         name: impl Into<Bytes>,
         options: LockOptions,
+    ) -> Result<Option<Lock>, ClientError> {
+        self.lock_with_progress(namespace, name, options, |_| {})
+            .await
+    }
+
+    /// Like [`Client::lock`], and calls `on_wait` before each retry: with the error, or with `None` if the lock is held.
+    pub async fn lock_with_progress(
+        &self,
+        namespace: &str,
+        name: impl Into<Bytes>,
+        options: LockOptions,
+        mut on_wait: impl FnMut(Option<&ClientError>),
     ) -> Result<Option<Lock>, ClientError> {
         if !(MIN_TTL..=LONGEST_TIMEOUT).contains(&options.ttl) {
             return Err(ClientError::usage(
@@ -81,34 +99,72 @@ impl Client {
             owner: Uuid::new_v4().to_string().into(),
             ttl: options.ttl,
         };
-        let started = Instant::now();
-        let mut lock = lease.acquire().await?;
-        while lock.is_none() && options.wait.is_none_or(|wait| started.elapsed() < wait) {
-            sleep(POLL_INTERVAL.mul_f64(draw())).await;
-            lock = match lease.acquire_if_free().await {
-                Err(error) if error.is_unavailable() => None,
-                acquired => acquired?,
+        let (started, mut was_held) = (Instant::now(), false);
+        let mut attempt = match lease.acquire(lease.is_free()).await {
+            Err(error) if error.is_tls_failure() => return Err(error),
+            Err(error) if error.kind == ErrorKind::Connect && options.wait.is_none() => {
+                return Err(error);
+            }
+            attempt => attempt,
+        };
+        loop {
+            let error = match attempt {
+                Ok(None) => None,
+                Err(error) if is_transient(&error) => Some(error),
+                done => return done,
             };
+            was_held |= error.is_none();
+            if options.wait.is_some_and(|wait| started.elapsed() >= wait) {
+                return error.filter(|_| !was_held).map_or(Ok(None), Err);
+            }
+            on_wait(error.as_ref());
+            sleep(POLL_INTERVAL.mul_f64(draw())).await;
+            attempt = lease.acquire_if_free().await;
         }
-        Ok(lock)
     }
 }
 
+/// Whether the error can pass without a change to the request, the credentials or the namespace.
+fn is_transient(error: &ClientError) -> bool {
+    error.is_unavailable()
+        || error.is_rate_limited()
+        || error.kind == ErrorKind::Broken
+        || matches!(
+            error.reason,
+            Some(Reason::NoSpace | Reason::ClockSkew | Reason::RequestIdExpired)
+        )
+}
+
 impl Lease {
+    fn is_free(&self) -> Compare {
+        Compare::exists(self.key.clone(), false)
+    }
+
+    fn is_ours(&self) -> Compare {
+        Compare::value(self.key.clone(), self.owner.clone())
+    }
+
+    /// When a holder that sent its last successful request at `renewed` must stop.
+    fn held_until(&self, renewed: Instant) -> Instant {
+        renewed + self.ttl * 2 / 3
+    }
+
     /// Reads first, so that waiters add nothing to the log.
     async fn acquire_if_free(&self) -> Result<Option<Lock>, ClientError> {
         let holder = self
             .client
             .get(&self.namespace, self.key.clone(), ReadOptions::default());
-        match holder.await?.found {
-            true => Ok(None),
-            false => self.acquire().await,
+        match holder.await? {
+            holder if !holder.found => self.acquire(self.is_free()).await,
+            // An earlier attempt was applied, and its response was lost.
+            holder if holder.value == self.owner => self.acquire(self.is_ours()).await,
+            _ => Ok(None),
         }
     }
 
-    async fn acquire(&self) -> Result<Option<Lock>, ClientError> {
+    async fn acquire(&self, condition: Compare) -> Result<Option<Lock>, ClientError> {
         let put = TxnOp::put(self.key.clone(), self.owner.clone(), Some(self.ttl));
-        let request = TxnRequest::when([Compare::exists(self.key.clone(), false)], [put]);
+        let request = TxnRequest::when([condition], [put]);
         let mut sent = Instant::now();
         let response = self
             .client
@@ -121,47 +177,69 @@ impl Lease {
             is_held = self.renew().await?;
         }
         Ok(is_held.then(|| {
-            let (is_renewing, held) = watch::channel(());
+            let (renewals, renewed) = watch::channel(sent);
             let lease = self.clone();
-            let renewal = tokio::spawn(async move {
-                lease.keep(sent).await;
-                drop(is_renewing);
-            });
             Lock {
                 lease: self.clone(),
                 fencing_token: response.version,
-                renewal,
-                held,
+                renewal: tokio::spawn(async move { lease.keep(renewals).await }),
+                renewed,
             }
         }))
     }
 
     /// Runs an operation if the lock is still ours, and returns whether it was.
-    async fn if_held(&self, op: TxnOp) -> Result<bool, ClientError> {
-        let request =
-            TxnRequest::when([Compare::value(self.key.clone(), self.owner.clone())], [op]);
-        Ok(self
-            .client
-            .txn(&self.namespace, request, WriteOptions::default())
-            .await?
-            .succeeded)
+    async fn if_held(
+        &self,
+        client: &Client,
+        op: TxnOp,
+        options: WriteOptions,
+    ) -> Result<bool, ClientError> {
+        let request = TxnRequest::when([self.is_ours()], [op]);
+        let response = client.txn(&self.namespace, request, options).await?;
+        Ok(response.succeeded)
     }
 
+    /// A store that is frozen or cut off can take longer to fail than the lease lasts. A slow renewal is therefore also
+    /// sent through every endpoint, and the first success counts.
     async fn renew(&self) -> Result<bool, ClientError> {
-        self.if_held(TxnOp::set_expiry(self.key.clone(), Some(self.ttl)))
-            .await
+        let through = async |client: Client| {
+            let op = TxnOp::set_expiry(self.key.clone(), Some(self.ttl));
+            self.if_held(&client, op, WriteOptions::default()).await
+        };
+        let mut first = pin!(through(self.client.clone()));
+        if let Ok(renewed) = timeout(self.ttl / 6, &mut first).await {
+            return renewed;
+        }
+        if self.client.is_alone() {
+            return first.await;
+        }
+        let endpoints = 0..self.client.endpoints().len();
+        let hedged = select_ok(endpoints.map(|at| Box::pin(through(self.client.on_endpoint(at)))));
+        tokio::select! {
+            renewed = first => renewed,
+            Ok((renewed, _)) = hedged => Ok(renewed),
+        }
     }
 
     /// Renews the lease until it is lost.
-    async fn keep(&self, mut renewed: Instant) {
-        let mut next = renewed + self.ttl / 6;
+    async fn keep(&self, renewed: watch::Sender<Instant>) {
+        let mut next = *renewed.borrow() + self.ttl / 6;
         loop {
-            let give_up = renewed + self.ttl * 2 / 3;
+            let give_up = self.held_until(*renewed.borrow());
             sleep_until(next.min(give_up)).await;
             let sent = Instant::now();
+            if sent >= give_up {
+                return;
+            }
             match timeout_at(give_up, self.renew()).await {
-                Ok(Ok(true)) => (renewed, next) = (sent, sent + self.ttl / 6),
-                Ok(Err(_)) if sent < give_up => next = Instant::now() + POLL_INTERVAL,
+                Ok(Ok(true)) => {
+                    renewed.send_replace(sent);
+                    next = sent + self.ttl / 6;
+                }
+                Ok(Err(_)) => {
+                    next = Instant::now() + POLL_INTERVAL.min(self.ttl / 20).mul_f64(draw());
+                }
                 _ => return,
             }
         }
@@ -175,19 +253,46 @@ impl Lock {
         self.fencing_token
     }
 
+    /// When the lock counts as lost unless it is renewed. A third of the time to live is left then.
+    pub fn held_until(&self) -> Instant {
+        self.lease.held_until(*self.renewed.borrow())
+    }
+
+    /// Waits until [`Lock::held_until`] is later than `time`, and returns it. Returns `None` if the lock is lost first.
+    pub async fn renewed_beyond(&self, time: Instant) -> Option<Instant> {
+        let mut renewed = self.renewed.clone();
+        let is_later = |renewed: &Instant| self.lease.held_until(*renewed) > time;
+        renewed.wait_for(is_later).await.ok()?;
+        Some(self.held_until())
+    }
+
     /// Resolves when the lock was taken away or could not be renewed. In the second case, a third of the time to live
     /// is left to stop working.
     pub async fn lost(&self) {
-        // Nothing is ever sent, so this waits for the channel to close.
-        let _ = self.held.clone().changed().await;
+        let mut renewed = self.renewed.clone();
+        while renewed.changed().await.is_ok() {}
     }
 
-    /// Frees the lock. Returns false if it had been lost.
+    /// Frees the lock. Returns false if it had been lost. Retries transient errors until the request timeout.
     pub async fn release(self) -> Result<bool, ClientError> {
         self.renewal.abort();
-        self.lease
-            .if_held(TxnOp::delete(self.lease.key.clone()))
-            .await
+        let (lease, started) = (&self.lease, Instant::now());
+        let limit = lease.client.options().request_timeout;
+        let mut options = WriteOptions::default();
+        loop {
+            let delete = TxnOp::delete(lease.key.clone());
+            let released = lease.if_held(&lease.client, delete, options.clone()).await;
+            let pause = POLL_INTERVAL.mul_f64(draw());
+            let left = limit.saturating_sub(started.elapsed() + pause);
+            match released {
+                Err(error) if is_transient(&error) && !left.is_zero() => {
+                    // With a new id, a delete whose response was lost would look like a lost lock.
+                    (options.request_id, options.timeout) = (error.request_id, Some(left));
+                    sleep(pause).await;
+                }
+                released => return released,
+            }
+        }
     }
 }
 

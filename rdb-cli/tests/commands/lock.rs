@@ -1,0 +1,1 @@
+//! Tests `flaredb lock` with real stores, signals and terminals.

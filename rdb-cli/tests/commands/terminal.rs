@@ -1,0 +1,1 @@
+//! An interactive shell on a pseudo-terminal.
