@@ -6,15 +6,20 @@
 )]
 
 use clap::Parser;
-use rdb_server::config::{self, Cli, Config, LogConfig, LogFormat, Origins, ThisHost};
+use rdb_server::config::{self, Cli, Config, Host, LogConfig, LogFormat, Origins, ThisHost};
 use rdb_server::logging::{self, LogLevel};
 use rdb_server::server::offline::StoppedStore;
 use rdb_server::server::{NewConfig, StartError, Store, StoreOptions, open_files, preflight};
 use rdb_server::service_manager;
-use std::io::{IsTerminal, Write};
+use rdb_storage::DataDirError;
+use std::cell::Cell;
+use std::io::{self, ErrorKind, IsTerminal, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// A fifth less work for each write than with that of the C library; RocksDB's allocations are its own as well.
@@ -25,6 +30,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const EXIT_PERMANENT: u8 = 1;
 /// The exit code when a restart alone may help.
 const EXIT_RESTARTABLE: u8 = 3;
+/// How long a store keeps answering after its removal, for a `flaredb member remove` that can reach no other store.
+const REMOVAL_LINGER: Duration = Duration::from_secs(2);
 
 fn main() -> ExitCode {
     let code = run_process();
@@ -35,7 +42,8 @@ fn main() -> ExitCode {
 
 fn run_process() -> ExitCode {
     let cli = Cli::parse();
-    let loaded = config::load_on(&ThisHost, &cli, config::process_env(), |path| {
+    let host = LookupTracker::default();
+    let loaded = config::load_on(&host, &cli, config::process_env(), |path| {
         std::fs::read(path)
     });
     let (mut loaded, origins) = match loaded {
@@ -62,7 +70,8 @@ fn run_process() -> ExitCode {
             } else {
                 eprintln!("{errors}");
             }
-            return ExitCode::FAILURE;
+            let is_start = !(cli.check_config || cli.print_config || cli.recover);
+            return exit_code(is_start && host.has_failed.get());
         }
     };
     loaded.warnings.extend(open_files::fit(&mut loaded.config));
@@ -95,13 +104,65 @@ fn run_process() -> ExitCode {
         .build()
     {
         Ok(runtime) => runtime,
-        Err(error) => return fail(&format!("cannot start: {error}")),
+        Err(error) => return fail_with(&format!("cannot start: {error}"), true),
     };
     if cli.recover {
         let recovered = runtime.block_on(recover(&loaded.config, cli.yes));
         return recovered.unwrap_or_else(|error| fail(&error.to_string()));
     }
     runtime.block_on(run(loaded, cli, level))
+}
+
+/// This machine, noting whether a name failed to resolve. It may resolve later, as in a container that has just started.
+#[derive(Default)]
+struct LookupTracker {
+    has_failed: Cell<bool>,
+}
+
+impl Host for LookupTracker {
+    fn resolve(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
+        let found = ThisHost.resolve(name);
+        found.inspect_err(|_| self.has_failed.set(true))
+    }
+
+    fn home(&self) -> Option<PathBuf> {
+        ThisHost.home()
+    }
+
+    fn find_store(&self, path: &Path, store_id: u16) -> Option<PathBuf> {
+        ThisHost.find_store(path, store_id)
+    }
+}
+
+/// Whether a later start may succeed with the same configuration.
+fn is_transient(error: &StartError) -> bool {
+    match error {
+        StartError::Listen { addr, source, .. } => match source.kind() {
+            // DHCP, a VPN or IPv6 duplicate address detection may still be at work.
+            ErrorKind::AddrNotAvailable => true,
+            // Without a listener, an outgoing connection has the port: the defaults are in Linux's ephemeral range.
+            ErrorKind::AddrInUse => {
+                TcpStream::connect_timeout(addr, Duration::from_secs(1)).is_err()
+            }
+            _ => is_shortage(source),
+        },
+        StartError::DataDir(DataDirError::Io { source, .. }) => is_shortage(source),
+        StartError::Storage(error) => error.is_no_space(),
+        StartError::DataDir(_) | StartError::Disk(_) => false,
+    }
+}
+
+fn is_shortage(error: &io::Error) -> bool {
+    use rustix::io::Errno;
+    let shortages = [
+        Errno::NOSPC,
+        Errno::DQUOT,
+        Errno::NOMEM,
+        Errno::NOBUFS,
+        Errno::NFILE,
+        Errno::AGAIN,
+    ];
+    Errno::from_io_error(error).is_some_and(|errno| shortages.contains(&errno))
 }
 
 /// Runs `--recover`.
@@ -162,10 +223,21 @@ fn report(cli: &Cli, mut config: Config, origins: &Origins, mut warnings: Vec<St
 
 /// The last word of a process that cannot start or go on: a line as plain as it can be, or in JSON where
 /// whoever reads the log expects nothing else.
-fn fail(why: &str) -> ExitCode {
+fn fail_with(why: &str, is_restartable: bool) -> ExitCode {
     service_manager::failed(why);
     logging::end(Some(why));
-    ExitCode::FAILURE
+    exit_code(is_restartable)
+}
+
+fn fail(why: &str) -> ExitCode {
+    fail_with(why, false)
+}
+
+fn exit_code(is_restartable: bool) -> ExitCode {
+    match is_restartable {
+        true => EXIT_RESTARTABLE.into(),
+        false => EXIT_PERMANENT.into(),
+    }
 }
 
 async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode {
@@ -194,7 +266,7 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
     };
     let store = match Store::start(options).await {
         Ok(store) => store,
-        Err(error) => return fail(&error.to_string()),
+        Err(error) => return fail_with(&error.to_string(), is_transient(&error)),
     };
     service_manager::ready();
     let failed = {
@@ -226,8 +298,9 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
     let failed = failed.filter(|_| !store.has_left());
     service_manager::stopping();
     if failed.is_none() {
+        let linger = REMOVAL_LINGER * u32::from(store.has_left());
         tokio::select! {
-            () = store.leave() => {}
+            _ = async { tokio::join!(store.leave(), tokio::time::sleep(linger)) } => {}
             // Whoever asks twice does not want to wait.
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
@@ -237,14 +310,7 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
     tracing::info!("stopped");
     match failed {
         None => ExitCode::SUCCESS,
-        Some(ending) => {
-            let code = fail(&ending.why);
-            if ending.again {
-                EXIT_RESTARTABLE.into()
-            } else {
-                code
-            }
-        }
+        Some(ending) => fail_with(&ending.why, ending.again),
     }
 }
 

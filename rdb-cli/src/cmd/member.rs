@@ -216,8 +216,23 @@ async fn wait(
 ) -> Result<Option<MemberInfo>, Error> {
     let (mut pending, mut changed_at) = (String::new(), Instant::now());
     let mut printed: Option<(String, Instant)> = None;
+    let mut answered_at = Instant::now();
     loop {
-        let members = client.list_members().await?;
+        let members = match client.list_members().await {
+            Ok(members) => members,
+            // A tunnel may be reconnecting.
+            Err(error) if error.is_unavailable() && answered_at.elapsed() < shared.timeout => {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                continue;
+            }
+            Err(error) => {
+                exit::note(&format!(
+                    "flaredb: the change of store {id} was accepted and continues in the cluster, but its progress is unknown; check it with `flaredb member list --all` on another store"
+                ));
+                return Err(error.into());
+            }
+        };
+        answered_at = Instant::now();
         let member = members
             .into_iter()
             .find(|member| member.store_id == id)

@@ -90,11 +90,19 @@ impl Api {
                 let view = self.members(tables.clone()).await;
                 rows.map(|(id, row)| view.info(*id, row)).collect()
             };
+            // A store leaves the meta region before its removal is recorded there, and learns of it from the roster.
+            let me = u32::from(self.store_id.get());
+            let own = members.iter_mut().find(|member| member.store_id == me);
+            if let Some(own) = own.filter(|_| self.manager.context().cluster.has_left()) {
+                own.set_state(MemberState::Removed);
+                own.pending.clear();
+                own.reachable = false;
+            }
             members.sort_by_key(|member| member.store_id);
             Ok(admin::ListMembersResponse {
                 members,
                 cluster_id: cluster.cluster_id.clone(),
-                answered_by: u32::from(self.store_id.get()),
+                answered_by: me,
             })
         };
         let operation = if request.local {

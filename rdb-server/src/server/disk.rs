@@ -8,8 +8,8 @@ use rdb_raft::{FileSpool, MemorySpool};
 use rdb_runtime::disk_space::kept_bytes;
 use rdb_runtime::host;
 use rdb_storage::{
-    Committer, DataDir, Engine, MemoryEngine, OnFatal, Reserve, ReserveFile, RocksEngine,
-    RocksOptions, Unlimited,
+    Committer, DataDir, DataDirError, Engine, MemoryEngine, OnFatal, Reserve, ReserveFile,
+    RocksEngine, RocksOptions, Unlimited,
 };
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -33,10 +33,10 @@ pub(super) fn open_disk(config: &Config, on_fatal: OnFatal) -> Result<Disk, Star
             let data_dir = DataDir::open(path, u32::from(config.store.id))?;
             let reserve = ReserveFile::new(path);
             let reserve_bytes = config.storage.reserve.as_bytes();
-            free_space_to_start(&reserve, reserve_bytes).map_err(|error| {
-                StartError::Disk(format!(
-                    "the disk is full, and its reserve cannot be released: {error}"
-                ))
+            free_space_to_start(&reserve, reserve_bytes).map_err(|source| DataDirError::Io {
+                doing: "release the reserve of the full disk at",
+                path: path.clone(),
+                source,
             })?;
             let options = RocksOptions::within(
                 memory_bytes(config),
@@ -45,12 +45,12 @@ pub(super) fn open_disk(config: &Config, on_fatal: OnFatal) -> Result<Disk, Star
             let engine: Arc<dyn Engine> =
                 Arc::new(RocksEngine::open(&data_dir.db_path(), options)?);
             data_dir.mark_initialised()?;
-            let spool = FileSpool::new(path.join("snapshots")).map_err(|error| {
-                StartError::Disk(format!(
-                    "cannot use {}: {error}",
-                    path.join("snapshots").display()
-                ))
-            })?;
+            let spool =
+                FileSpool::new(path.join("snapshots")).map_err(|source| DataDirError::Io {
+                    doing: "use",
+                    path: path.join("snapshots"),
+                    source,
+                })?;
             let store_uuid = data_dir.identity().store_uuid.to_string();
             Ok(Disk {
                 committer: Committer::start(engine.clone(), on_fatal),
