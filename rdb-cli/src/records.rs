@@ -1,6 +1,7 @@
 //! The text formats of `flaredb export` and `flaredb import`. `docs/backup.md` specifies them.
 
 pub(crate) mod csv;
+mod expiry;
 pub(crate) mod jsonl;
 mod rows;
 
@@ -14,7 +15,8 @@ const BOM: &[u8] = b"\xEF\xBB\xBF";
 
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FileFormat {
-    /// JSON Lines
+    /// JSON Lines; import also reads a JSON array
+    #[value(alias = "json")]
     Jsonl,
     /// Comma-separated values, with a header row
     Csv,

@@ -1,17 +1,23 @@
-//! `flaredb import`: writes the records of a JSON Lines or CSV file to one namespace.
+//! `flaredb import`: writes the records of a JSON or CSV file to one namespace.
 //!
 //! The whole file is checked before the first write. If a key appears twice, the later record wins.
+//!
+//! Invariant: every line that is not blank is imported, or named on stderr.
+
+mod skipped;
 
 use crate::args::Shared;
 use crate::exit::{self, Error};
 use crate::location::Location;
 use crate::output::{Item, Output};
 use crate::records::{FileFormat, Parsed, Record, csv, jsonl};
+use bytes::Bytes;
 use clap::Args;
 use rdb_client::{Client, PutOptions};
 use rdb_proto::backup::InspectResponse;
 use rdb_types::namespace::MAX_TTL_MS;
 use serde_json::json;
+use skipped::Lines;
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
 use std::io::{BufRead, BufReader, Seek};
@@ -40,6 +46,7 @@ pub(crate) struct Import {
 struct Counts {
     records: u64,
     expired: u64,
+    expired_lines: Lines,
     /// The last line with an expired record, by the hash of its key.
     expired_on: HashMap<u128, u64>,
 }
@@ -54,7 +61,10 @@ impl Counts {
         }
         let alive = self.expired_on.get(&key).is_none_or(|last| *last < line);
         self.records += u64::from(alive);
-        self.expired += u64::from(!alive);
+        if !alive {
+            self.expired += 1;
+            self.expired_lines.add(line);
+        }
         alive
     }
 }
@@ -79,6 +89,14 @@ impl Import {
         } else if limits.is_none() {
             exit::note("flaredb: no store reported its size limits, so they were not checked");
         }
+        self.report(
+            counts
+                .expired_lines
+                .notes("skipped, because the key has expired"),
+        );
+        if counts.records + counts.expired == 0 {
+            self.report(["the file has no records".to_owned()]);
+        }
         let header: &[&str] = if self.dry_run {
             &["WOULD IMPORT", "EXPIRED"]
         } else {
@@ -99,12 +117,30 @@ impl Import {
         let invalid =
             |why: String| Error::Io(format!("{}: {why}. Nothing was imported", self.file));
         let mut counts = Counts::default();
+        let (mut last_key, mut is_ascending) = (Bytes::new(), true);
         for parsed in self.records(file, true).map_err(invalid)? {
             let (line, record) = parsed.map_err(invalid)?;
             check(&record, limits).map_err(|why| invalid(format!("line {line}: {why}")))?;
             counts.add(line, &record);
+            is_ascending &= last_key < record.key;
+            last_key = record.key;
+        }
+        // Exports are sorted, so one of any size imports without the memory for this search.
+        if !is_ascending {
+            let lines = self.records(file, false).and_then(skipped::overwritten);
+            self.report(
+                lines
+                    .map_err(invalid)?
+                    .notes("replaced by a later record of the same key"),
+            );
         }
         Ok(counts)
+    }
+
+    fn report(&self, notes: impl IntoIterator<Item = String>) {
+        for note in notes {
+            exit::note(&format!("flaredb: {}: {note}", self.file));
+        }
     }
 
     async fn write(
@@ -181,8 +217,8 @@ impl Import {
             return Ok(Box::new(jsonl::read(input)));
         }
         let reader = csv::Reader::new(input)?;
-        for name in reader.ignored_columns().iter().filter(|_| report_ignored) {
-            exit::note(&format!("flaredb: the column {name:?} is not imported"));
+        if report_ignored {
+            self.report(reader.notes.clone());
         }
         Ok(Box::new(reader))
     }
@@ -206,7 +242,10 @@ fn check(record: &Record, limits: Option<&InspectResponse>) -> Result<(), String
         return Err("the key is empty".to_owned());
     }
     if ttl_of(record) > Some(Duration::from_millis(MAX_TTL_MS.unsigned_abs())) {
-        return Err("the expiry time is more than 100 years away".to_owned());
+        return Err(
+            "the expiry time is more than 100 years away; expires_at_ms counts milliseconds"
+                .to_owned(),
+        );
     }
     let sizes = limits.iter().flat_map(|limits| {
         [

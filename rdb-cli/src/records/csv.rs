@@ -4,13 +4,12 @@
 //! and named in the row's `encoded` cell. All other cells are literal.
 
 use super::rows::Rows;
-use super::{BOM, Parsed, Record, not_utf8};
+use super::{BOM, Parsed, Record, expiry, not_utf8};
 use bytes::Bytes;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
 use rdb_status::text::utc;
 use std::borrow::Cow;
 use std::io::{self, BufRead, Cursor, Read};
-use std::time::UNIX_EPOCH;
 
 pub(crate) const HEADER: &[u8] = b"key,value,expires_at,encoded\n";
 
@@ -129,34 +128,73 @@ impl Columns {
         Ok(Record {
             key: bytes("key", self.key)?,
             value: bytes("value", self.value)?,
-            expires_at_ms: match (optional(self.expires_at), optional(self.expires_at_ms)) {
-                (time, "") => unix_ms(time)?,
-                ("", ms) => ms
-                    .parse()
-                    .map_err(|_| format!("expires_at_ms is {ms:?}, not a whole number"))?,
-                _ => return Err("the row has both expires_at and expires_at_ms".to_owned()),
-            },
+            expires_at_ms: expiry::parse(optional(self.expires_at), optional(self.expires_at_ms))?,
         })
     }
-}
 
-fn unix_ms(cell: &str) -> Result<u64, String> {
-    if cell.is_empty() {
-        return Ok(0);
+    /// Describes the columns that are not imported.
+    fn ignored(&self) -> impl Iterator<Item = String> {
+        let columns = self.names.iter().enumerate();
+        columns.filter_map(|(at, name)| match name.as_str() {
+            // `parse` rejects text in a later unnamed column.
+            "" if at > self.key.max(self.value) => None,
+            "" => Some(format!("column {} has no name and is not imported", at + 1)),
+            known if COLUMNS.contains(&known) => None,
+            _ => Some(format!("the column {name:?} is not imported")),
+        })
     }
-    // A time without a zone is ambiguous.
-    let time = humantime::parse_rfc3339(&cell.replacen(' ', "T", 1)).ok();
-    let since_1970 = time.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-    let ms = since_1970.map(|duration| (duration.as_millis() as u64).max(1));
-    ms.ok_or_else(|| {
-        format!("expires_at is {cell:?}; write a time in UTC, such as 2030-01-31T23:59:00Z")
-    })
+
+    /// Describes the lines above the header, which are skipped. Fails if one of them looks like a record.
+    fn titles(&self, lines: &[&[u8]], delimiter: u8) -> Result<Vec<String>, String> {
+        let (mut notes, mut adjoins_header) = (Vec::new(), true);
+        for (at, line) in lines.iter().enumerate().rev() {
+            let text = String::from_utf8_lossy(line);
+            let shown: String = text.trim_end().chars().take(60).collect();
+            let is_record = match Rows::new(text.as_bytes(), delimiter, 1).read() {
+                Ok(Some(cells)) if is_blank(&cells) => {
+                    adjoins_header = false;
+                    continue;
+                }
+                Ok(cells) => self.looks_like_record(&cells.unwrap_or_default(), adjoins_header),
+                // Part of a row with a line break in a cell.
+                Err(_) => line.contains(&delimiter),
+            };
+            if is_record {
+                return Err(format!(
+                    "line {} ({shown:?}) looks like a record, but is above the header on line {}; move the header to the top, or delete the line if it is a title",
+                    at + 1,
+                    lines.len() + 1
+                ));
+            }
+            notes.push(format!(
+                "line {}: skipped, because {shown:?} is above the header",
+                at + 1
+            ));
+        }
+        notes.reverse();
+        Ok(notes)
+    }
+
+    /// A spreadsheet pads a title with empty cells, so it has the shape of a record with an empty value. Such a row
+    /// counts as a title if it has several words, or if a blank row separates it from the header.
+    fn looks_like_record(&self, cells: &[String], adjoins_header: bool) -> bool {
+        let key = cells.get(self.key).map_or("", |key| key.trim());
+        let filled = cells.iter().filter(|cell| !cell.trim().is_empty()).count();
+        let is_title = !adjoins_header || key.contains(' ') || key == "sep=";
+        !key.is_empty() && cells.len() > self.value && (filled > 1 || !is_title)
+    }
 }
 
-/// Reads records. Skips blank rows, and any rows above the header.
+fn is_blank(cells: &[String]) -> bool {
+    cells.iter().all(|cell| cell.trim().is_empty())
+}
+
+/// Reads records. Skips blank rows, and title rows above the header.
 pub(crate) struct Reader<R: BufRead> {
     rows: Rows<io::Chain<Cursor<Vec<u8>>, R>>,
     columns: Columns,
+    /// Messages about the lines and columns that are not imported.
+    pub(crate) notes: Vec<String>,
 }
 
 impl<R: BufRead> Reader<R> {
@@ -178,25 +216,20 @@ impl<R: BufRead> Reader<R> {
             })
         });
         let (line, delimiter, columns) =
-            header.ok_or("there is no header row with the columns key and value; if this is not CSV, use --format")?;
+            header.ok_or("there is no header row with the columns key and value at the top of the file; if this is not CSV, use --format")?;
         for name in COLUMNS {
             if columns.names.iter().filter(|other| *other == name).count() > 1 {
                 return Err(format!("line {line}: the column {name} appears twice"));
             }
         }
+        let mut notes = columns.titles(&lines[..line - 1], delimiter)?;
+        notes.extend(columns.ignored());
         let rest = Cursor::new(lines[line..].concat()).chain(input);
         Ok(Reader {
             rows: Rows::new(rest, delimiter, line as u64 + 1),
             columns,
+            notes,
         })
-    }
-
-    /// The names of the columns that are not imported.
-    pub(crate) fn ignored_columns(&self) -> Vec<&str> {
-        let names = self.columns.names.iter().map(String::as_str);
-        names
-            .filter(|name| !name.is_empty() && !COLUMNS.contains(name))
-            .collect()
     }
 }
 
@@ -207,7 +240,7 @@ impl<R: BufRead> Iterator for Reader<R> {
         loop {
             let line = self.rows.line;
             let record = match self.rows.read().transpose()? {
-                Ok(cells) if cells.iter().all(|cell| cell.trim().is_empty()) => continue,
+                Ok(cells) if is_blank(&cells) => continue,
                 row => row.and_then(|cells| self.columns.parse(&cells)),
             };
             let record = record.map_err(|why| format!("line {line}: {why}"));
@@ -245,17 +278,17 @@ mod tests {
             ),
             ("key,value\r\ra,5\" disk\r", 3, "a|5\" disk|0"),
             (
-                "key,value,expires_at_ms\na,\"say \"\"hi\"\"\",7",
+                "key,value,expires_at_ms\na,\"say \"\"hi\"\"\",700000000000",
                 2,
-                "a|say \"hi\"|7",
+                "a|say \"hi\"|700000000000",
             ),
             (",key,value\n0,a,\n", 2, "a||0"),
             ("key,value\n%41, '=1%2B1\n", 2, "%41| '=1%2B1|0"),
             ("key,value,encoded\n%41,%41,value\n", 2, "%41|A|0"),
             (
-                "key,value,Expires At\na,b,1970-01-01 00:00:01Z\n",
+                "key,value,Expires At\na,b,2001-09-09 01:46:40Z\n",
                 2,
-                "a|b|1000",
+                "a|b|1000000000000",
             ),
         ] {
             assert_eq!(
@@ -264,6 +297,40 @@ mod tests {
                 "{file:?}"
             );
         }
+    }
+
+    #[test]
+    fn a_record_above_the_header_is_an_error() {
+        for (file, line) in [
+            ("a,1\nb,2\nkey,value\nc,3\n", 2),
+            ("a,1\n\nkey,value\n", 1),
+            (
+                "a b,,2036-01-31T23:59:00Z,\nkey,value,expires_at,encoded\n",
+                1,
+            ),
+            ("Stock list,,,\nempty,,,\nkey,value,expires_at,encoded\n", 2),
+            ("a,\"two\nlines\"\nkey,value\n", 1),
+            ("1;a\rvalue;key\r", 1),
+        ] {
+            let error = read(file.as_bytes()).unwrap_err();
+            let expected =
+                error.starts_with(&format!("line {line} (")) && error.contains("above the header");
+            assert!(expected, "{file:?}: {error}");
+        }
+    }
+
+    #[test]
+    fn skipped_lines_and_columns_are_reported() {
+        let file = "Stock;;;\n;;;\nAs of March;;;\nkey;;value;note;\n";
+        assert_eq!(
+            Reader::new(file.as_bytes()).unwrap().notes,
+            [
+                "line 1: skipped, because \"Stock;;;\" is above the header",
+                "line 3: skipped, because \"As of March;;;\" is above the header",
+                "column 2 has no name and is not imported",
+                "the column \"note\" is not imported",
+            ]
+        );
     }
 
     #[test]

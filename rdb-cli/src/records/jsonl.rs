@@ -1,19 +1,24 @@
-//! Records as JSON Lines, in the form that `flaredb scan -o jsonl` prints.
+//! Records as JSON objects, in the form that `flaredb scan -o jsonl` prints.
+//!
+//! The reader accepts a sequence of objects, or an array of them. It holds one record in memory at a time.
 
-use super::{BOM, MAX_TEXT_BYTES, Parsed, Record, not_utf8, too_long};
+use super::{BOM, MAX_TEXT_BYTES, Parsed, Record, expiry, not_utf8, too_long};
 use crate::text;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, Visitor};
+use serde_json::value::RawValue;
 use serde_json::{Map, Value};
-use std::io::{BufRead, Read};
+use std::io::{self, BufRead, Read};
 
 /// The fields of a record. The last four come from a scan, and are ignored.
-const FIELDS: [&str; 9] = [
+const FIELDS: [&str; 10] = [
     "key",
     "key_base64",
     "value",
     "value_base64",
+    "expires_at",
     "expires_at_ms",
     "version",
     "revision",
@@ -37,93 +42,236 @@ pub(crate) fn encode(records: &[Record]) -> Vec<u8> {
     lines.collect::<String>().into_bytes()
 }
 
-/// Reads records, skipping blank lines.
-pub(crate) fn read(mut input: impl BufRead) -> impl Iterator<Item = Parsed> {
-    let mut number = 0;
+/// Reads records. The caller must stop at the first error.
+pub(crate) fn read(input: impl BufRead) -> impl Iterator<Item = Parsed> {
+    let mut reader = Reader {
+        input,
+        line: 1,
+        position: Position::Outside,
+    };
     std::iter::from_fn(move || {
-        loop {
-            number += 1;
-            let mut line = Vec::new();
-            let record = match input
-                .by_ref()
-                .take(MAX_TEXT_BYTES)
-                .read_until(b'\n', &mut line)
-            {
-                Ok(0) => return None,
-                Ok(length) if length as u64 == MAX_TEXT_BYTES => Err(too_long()),
-                Ok(_) => match line.strip_prefix(BOM).unwrap_or(&line).trim_ascii() {
-                    [] => continue,
-                    line => parse(line),
-                },
-                Err(error) => Err(error.to_string()),
-            };
-            let record = record.map_err(|why| format!("line {number}: {why}"));
-            return Some(record.map(|record| (number, record)));
-        }
+        let record = reader.next_record();
+        let located = record.map_err(|why| format!("line {}: {why}", reader.line));
+        located.transpose()
     })
 }
 
-fn parse(line: &[u8]) -> Result<Record, String> {
-    let line = std::str::from_utf8(line).map_err(|_| not_utf8())?;
-    let object: Map<String, Value> = serde_json::from_str(line).map_err(|error| {
-        let column = error.column();
-        format!(r#"expected one JSON object per line, such as {{"key":"a","value":"b"}} (error at column {column})"#)
-    })?;
-    if let Some(unknown) = object.keys().find(|name| !FIELDS.contains(&name.as_str())) {
+struct Reader<R> {
+    input: R,
+    line: u64,
+    position: Position,
+}
+
+/// The reader's position relative to an array.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Position {
+    Outside,
+    BeforeElement,
+    AfterElement,
+}
+
+impl<R: BufRead> Reader<R> {
+    fn next_record(&mut self) -> Result<Option<(u64, Record)>, String> {
+        if !self.skip_to_object()? {
+            return Ok(None);
+        }
+        let (line, text) = (self.line, self.object_text()?);
+        let record = parse(&text)?;
+        self.line += text.matches('\n').count() as u64;
+        if self.position != Position::Outside {
+            self.position = Position::AfterElement;
+        }
+        Ok(Some((line, record)))
+    }
+
+    /// Consumes whitespace and the punctuation of an array. Returns `false` at the end of the input.
+    fn skip_to_object(&mut self) -> Result<bool, String> {
+        use Position::{AfterElement, BeforeElement, Outside};
+        loop {
+            let buffered = self.input.fill_buf().map_err(|error| error.to_string())?;
+            match (self.position, buffered.first()) {
+                (Outside, None) => return Ok(false),
+                (_, None) => return Err("the file ends before its array is closed".to_owned()),
+                (_, Some(b'\n')) => self.line += 1,
+                (_, Some(byte)) if byte.is_ascii_whitespace() || BOM.contains(byte) => {}
+                (Outside | BeforeElement, Some(b'{')) => return Ok(true),
+                (Outside, Some(b'[')) | (AfterElement, Some(b',')) => self.position = BeforeElement,
+                (BeforeElement | AfterElement, Some(b']')) => self.position = Outside,
+                (AfterElement, _) => return Err("expected , or ] after a record".to_owned()),
+                (_, Some(0xFE | 0xFF)) => return Err(not_utf8()),
+                _ => {
+                    let example = r#"{"key":"a","value":"b"}"#;
+                    return Err(format!("expected a JSON object, such as {example}"));
+                }
+            }
+            self.input.consume(1);
+        }
+    }
+
+    /// Consumes one object. serde_json reads nothing beyond its closing brace.
+    fn object_text(&mut self) -> Result<String, String> {
+        let mut copying = Copying(self.input.by_ref().take(MAX_TEXT_BYTES), Vec::new());
+        match IgnoredAny::deserialize(&mut serde_json::Deserializer::from_reader(&mut copying)) {
+            Ok(_) => String::from_utf8(copying.1).map_err(|_| not_utf8()),
+            Err(error) if error.is_io() => Err(error.to_string()),
+            Err(_) if copying.0.limit() == 0 => Err(too_long()),
+            Err(error) => Err(format!(
+                "the record is not valid JSON ({error} of the record)"
+            )),
+        }
+    }
+}
+
+/// Keeps a copy of the bytes that are read.
+struct Copying<R>(R, Vec<u8>);
+
+impl<R: Read> Read for Copying<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.0.read(buffer)?;
+        self.1.extend_from_slice(&buffer[..count]);
+        Ok(count)
+    }
+}
+
+/// An object's fields as they were written. A map would drop repeated names and reformat numbers.
+struct Fields<'a>(Vec<(String, &'a RawValue)>);
+
+impl<'a> Visitor<'a> for Fields<'a> {
+    type Value = Fields<'a>;
+
+    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("a JSON object")
+    }
+
+    fn visit_map<M: MapAccess<'a>>(mut self, mut map: M) -> Result<Fields<'a>, M::Error> {
+        while let Some(field) = map.next_entry()? {
+            self.0.push(field);
+        }
+        Ok(self)
+    }
+}
+
+impl Fields<'_> {
+    /// The contents of a string, or the JSON text of anything else. `None` for null.
+    fn text(&self, name: &str) -> Result<Option<String>, String> {
+        let mut found = self.0.iter().filter(|(other, _)| other == name);
+        match (found.next().map(|(_, raw)| raw.get()), found.next()) {
+            (_, Some(_)) => Err(format!("the field {name} appears twice")),
+            (None | Some("null"), _) => Ok(None),
+            (Some(raw), _) if raw.starts_with('"') => serde_json::from_str(raw)
+                .map_err(|_| format!("{name} has a \\u escape that is not a character")),
+            (Some(raw), _) => Ok(Some(raw.to_owned())),
+        }
+    }
+
+    fn bytes(&self, name: &str) -> Result<Bytes, String> {
+        match (self.text(name)?, self.text(&format!("{name}_base64"))?) {
+            (Some(text), None) => Ok(text.into()),
+            (None, Some(text)) => {
+                let decoded = STANDARD.decode(text).map(Bytes::from);
+                decoded.map_err(|error| format!("{name}_base64 is not base64: {error}"))
+            }
+            _ => Err(format!("give either {name} or {name}_base64, and not null")),
+        }
+    }
+}
+
+fn parse(object: &str) -> Result<Record, String> {
+    let fields = serde_json::Deserializer::from_str(object).deserialize_map(Fields(Vec::new()));
+    let fields = fields.map_err(|error| error.to_string())?;
+    let mut names = fields.0.iter().map(|(name, _)| name.as_str());
+    if names.clone().any(|name| name.eq_ignore_ascii_case("flags")) {
+        return Err("the record has flags, so this looks like a Consul export, whose values are base64. To import it, remove flags and rename value to value_base64".to_owned());
+    }
+    if let Some(unknown) = names.find(|name| !FIELDS.contains(name)) {
         return Err(format!(
             "unknown field {unknown:?}; a record has key, value and expires_at_ms"
         ));
     }
-    let expires_at_ms = match object.get("expires_at_ms") {
-        None | Some(Value::Null) => Some(0),
-        Some(Value::String(digits)) => digits.parse().ok(),
-        Some(other) => other.as_u64(),
-    };
     Ok(Record {
-        key: bytes_of(&object, "key")?,
-        value: bytes_of(&object, "value")?,
-        expires_at_ms: expires_at_ms
-            .ok_or("expires_at_ms must be a whole number of milliseconds since 1970")?,
+        key: fields.bytes("key")?,
+        value: fields.bytes("value")?,
+        expires_at_ms: expiry::parse(
+            &fields.text("expires_at")?.unwrap_or_default(),
+            &fields.text("expires_at_ms")?.unwrap_or_default(),
+        )?,
     })
-}
-
-fn bytes_of(object: &Map<String, Value>, name: &str) -> Result<Bytes, String> {
-    match (object.get(name), object.get(&format!("{name}_base64"))) {
-        (Some(Value::String(text)), None) => Ok(text.clone().into()),
-        (None, Some(Value::String(text))) => {
-            let decoded = STANDARD.decode(text).map(Bytes::from);
-            decoded.map_err(|error| format!("{name}_base64 is not base64: {error}"))
-        }
-        _ => Err(format!(
-            "give either {name} or {name}_base64, as a JSON string"
-        )),
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn read_all(file: &[u8]) -> Result<Vec<String>, String> {
+        let shown = |(line, record): (u64, Record)| {
+            let [key, value] = [&record.key, &record.value].map(|it| String::from_utf8_lossy(it));
+            format!("{line}: {key}={value}")
+        };
+        read(file).map(|parsed| parsed.map(shown)).collect()
+    }
+
+    #[test]
+    fn arrays_and_indented_objects_are_read() {
+        for (file, records) in [
+            (r#"[{"key":"a","value":"1"}]"#, &["1: a=1"][..]),
+            ("\u{feff}[ ]\r\n", &[]),
+            (
+                "[\n {\n  \"key\": \"a\",\n  \"value\": \"}]\"\n },\n {\"key\":\"b\",\"value\":\"\"}\n]\n",
+                &["2: a=}]", "6: b="],
+            ),
+            (
+                "{\n\"key\":\"a\",\"value\":\"1\"\n}\n{\"key\":\"b\",\"value\":\"2\"}",
+                &["1: a=1", "4: b=2"],
+            ),
+        ] {
+            assert_eq!(read_all(file.as_bytes()).unwrap(), records, "{file}");
+        }
+    }
+
+    #[test]
+    fn a_value_that_is_not_a_string_is_stored_as_written() {
+        for value in [
+            "12.50",
+            "1E400",
+            "-0",
+            "123456789012345678901234567890",
+            "true",
+            r#"{"b": 1.0, "a": [null]}"#,
+        ] {
+            let file = format!(r#"{{"key": 7, "value": {value} }}"#);
+            assert_eq!(
+                read_all(file.as_bytes()).unwrap(),
+                [format!("1: 7={value}")]
+            );
+        }
+    }
+
     #[test]
     fn a_bad_record_is_reported_with_its_line() {
         for (line, why) in [
-            (r#"{"key":"a"}"#, "either value or"),
-            (r#"{"key":"a","value":1}"#, "JSON string"),
-            (r#"{"key":"a","value":"","ttl":5}"#, "unknown field \"ttl\""),
+            (&br#"{"key":"a"}"#[..], "either value or"),
+            (br#"{"key":"a","value":null}"#, "not null"),
             (
-                r#"{"key":"a","value":"","expires_at_ms":-1}"#,
+                br#"{"key":"a","value":"","ttl":5}"#,
+                "unknown field \"ttl\"",
+            ),
+            (br#"{"key":"a","value":"1","value":"2"}"#, "appears twice"),
+            (
+                br#"{"key":"a","value":"","expires_at_ms":-1}"#,
                 "whole number",
             ),
-            (r#"{"key_base64":"?","value":""}"#, "not base64"),
-            (r#"[{"key":"a","value":""}]"#, "one JSON object"),
+            (br#"{"key_base64":"?","value":""}"#, "not base64"),
+            (br#"{"key":"a","value":"\ud800"}"#, "not a character"),
+            (b"{\"key\":\"a\",\"value\":\"caf\xE9\"}", "not UTF-8"),
+            (b"{\"key\":\"a\",\"value\":\"\"\n{}", "not valid JSON"),
+            (br#"[{"key":"a","flags":0,"value":"YQ=="}]"#, "Consul"),
+            (br#"[{"LockIndex":0,"Key":"a","Flags":0}]"#, "Consul"),
+            (br#"[{"key":"a","value":""}"#, "before its array is closed"),
+            (br#"[{"key":"a","value":""} {}]"#, "expected , or ]"),
+            (br#"[["a","b"]]"#, "expected a JSON object"),
         ] {
-            let file = format!(
-                "\u{feff}{}\r\n\r\n{line}",
-                r#"{"key":"k","value":"v","version":"7"}"#
-            );
-            let parsed: Vec<Parsed> = read(file.as_bytes()).collect();
-            assert_eq!(parsed[0].as_ref().unwrap().1.value, "v");
-            let error = parsed[1].as_ref().unwrap_err();
+            let good = "\u{feff}{\"key\":\"k\",\"value\":\"v\",\"version\":\"7\"}\r\n\r\n";
+            let error = read_all(&[good.as_bytes(), line].concat()).unwrap_err();
             assert!(
                 error.starts_with("line 3: ") && error.contains(why),
                 "{error}"

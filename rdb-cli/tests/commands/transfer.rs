@@ -89,3 +89,71 @@ async fn a_bad_file_and_a_dry_run_write_nothing() {
         [("a".into(), "=last".into(), 0)]
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn import_refuses_or_reports_whatever_it_would_drop() {
+    let cluster = start(1, &[]).await;
+    let (client, at) = (client(&cluster), endpoints(&cluster));
+    let import = |file: &str| run_with_input(&at, &["import", "-"], file.as_bytes());
+
+    for (file, why) in [
+        ("a,1\nb,2\nkey,value\nc,3\n", "above the header on line 3"),
+        ("key,value,expires_at_ms\na,1,2085429540\n", "seconds"),
+        (
+            r#"{"key":"a","value":"1","expires_at_ms":2085429540}"#,
+            "seconds",
+        ),
+        (r#"[{"key":"a","flags":0,"value":"MQ=="}]"#, "Consul"),
+    ] {
+        let refused = import(file);
+        assert!(
+            refused.code == 1 && refused.err.contains(why),
+            "{}",
+            refused.err
+        );
+    }
+    assert_eq!(records(&client, "default").await, []);
+
+    let file = "Stock list\nkey,value,expires_at\nc,1\nold,1,2020-01-01T00:00:00+02:00\nc,2\n";
+    let imported = import(file);
+    assert_eq!(imported.code, 0, "{}", imported.err);
+    for note in ["line 1: skipped", "line 3: replaced", "line 4: skipped"] {
+        assert!(imported.err.contains(note), "{}", imported.err);
+    }
+    assert_eq!(
+        import(r#"[{"key":"a","value":"1"},{"key":"b","value":12.50}]"#).err,
+        ""
+    );
+    let expected =
+        [("a", "1"), ("b", "12.50"), ("c", "2")].map(|(key, value)| (key.into(), value.into(), 0));
+    assert_eq!(records(&client, "default").await, expected);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_exports_of_release_0_2_0_import() {
+    let cluster = start(1, &[]).await;
+    let (client, at) = (client(&cluster), endpoints(&cluster));
+    for (namespace, file) in [
+        ("csv", &include_bytes!("../fixtures/export-0.2.0.csv")[..]),
+        ("jsonl", include_bytes!("../fixtures/export-0.2.0.jsonl")),
+    ] {
+        let ran = run_with_input(&at, &["import", "-", "-n", namespace], file);
+        assert_eq!((ran.code, ran.err.as_str()), (0, ""));
+        let imported = records(&client, namespace).await;
+        // The expiry time moves by the latency of the write, so its last digits are ignored.
+        let imported = Vec::from_iter(
+            imported
+                .iter()
+                .map(|it| (&it.0[..], &it.1[..], it.2 / 1_000_000)),
+        );
+        let expected = [
+            (&b"=SUM(A1)"[..], &b"12.50"[..], 0),
+            (b"binary", b"\xFF\0", 0),
+            (b"empty", b"", 0),
+            (b"expiring", b"x", 4_908_710),
+            (b"key", b"value", 0),
+            (b"lines", "a\r\n\"b\",é".as_bytes(), 0),
+        ];
+        assert_eq!(imported, expected);
+    }
+}
