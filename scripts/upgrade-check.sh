@@ -1,13 +1,14 @@
 #!/usr/bin/env bash
-# Tests this build against release 0.1.0 (`make upgrade-check`): the old CLI with new stores, a rolling upgrade under load,
-# and leadership transfer in a mixed cluster. The tests are in rdb-server/tests/test_compat.
+# Tests this build against each release (`make upgrade-check`): the old CLI with new stores, a rolling upgrade under load,
+# leadership transfer and membership changes in a mixed cluster. The tests are in rdb-server/tests/test_compat.
 #
 #   scripts/upgrade-check.sh [--build | --write-fixtures] [OLD]
 #
-#   OLD                directory with the release's rdb-server and flaredb. By default they are built from git history
-#                      and cached in the target directory. A clone without that commit reports SKIPPED.
+#   OLD                a release's version, or a directory with its rdb-server and flaredb. The default is every release.
+#                      A release is built from git history and cached in the target directory. A clone without its
+#                      commit reports SKIPPED.
 #   --build            only compile
-#   --write-fixtures   have the release rewrite the committed data directory fixtures
+#   --write-fixtures   have the release rewrite its committed data directory fixtures
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -15,16 +16,21 @@ me=upgrade-check
 # shellcheck source=scripts/apt.sh
 . scripts/apt.sh
 
-readonly release=98b70f5f1c282b4ae094b77d12c99fd1a80a0707
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 
-# build_release DIRECTORY
+commit_of() {
+  case $1 in
+    0.1.0) echo 98b70f5f1c282b4ae094b77d12c99fd1a80a0707 ;;
+    0.2.0) echo fb313a8fb54b115b350f8fb854ce4e443444ecff ;;
+  esac
+}
+
+# build_release COMMIT DIRECTORY
 build_release() {
-  local work=$1/building
-  echo "$me: building release 0.1.0"
+  local work=$2/building
   rm -rf "$work"
   mkdir -p "$work/source" "$work/target/debug"
-  git archive "$release" | tar -x --touch -C "$work/source"
+  git archive "$1" | tar -x --touch -C "$work/source"
   # In a shared target directory cargo would confuse the crates of the two trees, so copy the compiled dependencies.
   tar -C "$target/debug" --format=posix --exclude='rdb[-_]*' --exclude='librdb_*' --exclude='deps/[!l]*' \
     -c .fingerprint build deps | tar -x -C "$work/target/debug"
@@ -33,24 +39,32 @@ build_release() {
   sed -n '/^\[profile\./,$p' Cargo.toml >>"$work/source/Cargo.toml"
   CARGO_INCREMENTAL=0 cargo build --manifest-path "$work/source/Cargo.toml" --target-dir "$work/target" \
     --workspace --bin rdb-server --bin flaredb --locked
-  mv "$work"/target/debug/{flaredb,rdb-server} "$1/"
+  mv "$work"/target/debug/{flaredb,rdb-server} "$2/"
   rm -rf "$work"
 }
 
-filter=upgrade::
-case ${1:-} in
-  --build) filter='' && shift ;;
-  --write-fixtures) filter=data_dirs::write_fixtures && shift ;;
-esac
-old=${1:-$target/released/$release}
-if (($#)); then
-  [[ -x $old/rdb-server && -x $old/flaredb ]] || { echo "$me: $old must contain rdb-server and flaredb" >&2; exit 2; }
-elif ! git cat-file -e "$release" 2>/dev/null; then
-  skipped "the upgrade from release 0.1.0 was not tested" "this clone lacks its commit (git fetch --unshallow)"
-  exit 0
-fi
+action=--test
+case ${1:-} in --build | --write-fixtures) action=$1 && shift ;; esac
+(($#)) || set -- 0.2.0 0.1.0
 
 tests=(cargo test --workspace --locked --test test_compat)
-"${tests[@]}" --no-run
-[[ -x $old/rdb-server ]] || build_release "$old"
-[[ -z $filter ]] || RELEASED_BIN_DIR=$(realpath "$old") "${tests[@]}" -- --ignored "$filter"
+for old; do
+  commit=$(commit_of "$old")
+  if [[ -z $commit ]]; then
+    dir=$old
+    [[ -x $dir/rdb-server && -x $dir/flaredb ]] || { echo "$me: $old is no release, and no directory with rdb-server and flaredb" >&2; exit 2; }
+  elif git cat-file -e "$commit" 2>/dev/null; then
+    dir=$target/released/$commit
+  else
+    skipped "the upgrade from release $old was not tested" "this clone lacks its commit (git fetch --unshallow)"
+    continue
+  fi
+  "${tests[@]}" --no-run
+  [[ -x $dir/rdb-server ]] || { echo "$me: building release $old" && build_release "$commit" "$dir"; }
+
+  # Both releases print 0.1.0 as their version.
+  version=0_1_0 filters=(upgrade::)
+  ! "$dir/flaredb" txn --help >/dev/null 2>&1 || version=0_2_0 filters+=(upgrade_0_2::)
+  [[ $action != --write-fixtures ]] || filters=("write_fixtures_of_$version")
+  [[ $action == --build ]] || RELEASED_BIN_DIR=$(realpath "$dir") "${tests[@]}" -- --ignored "${filters[@]}"
+done

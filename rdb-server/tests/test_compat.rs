@@ -1,4 +1,4 @@
-//! Compatibility with release 0.1.0: its data directories, programs written against it, and its binaries.
+//! Compatibility with releases 0.1.0 and 0.2.0: their data directories, programs written against them, and their binaries.
 //!
 //! Tests that need the released binaries are ignored by default. `make upgrade-check` builds the binaries and runs them.
 
@@ -10,13 +10,23 @@
 
 #[path = "test_compat/data_dirs.rs"]
 mod data_dirs;
+#[path = "test_compat/data_dirs_0_2.rs"]
+mod data_dirs_0_2;
+#[path = "test_compat/fixture.rs"]
+mod fixture;
 #[path = "test_compat/frozen_client.rs"]
 mod frozen_client;
+#[path = "test_compat/frozen_client_0_2.rs"]
+mod frozen_client_0_2;
 #[path = "test_compat/frozen_embedded.rs"]
 mod frozen_embedded;
+#[path = "test_compat/frozen_embedded_0_2.rs"]
+mod frozen_embedded_0_2;
 mod support;
 #[path = "test_compat/upgrade.rs"]
 mod upgrade;
+#[path = "test_compat/upgrade_0_2.rs"]
+mod upgrade_0_2;
 
 use rdb_client::proto::{kv, raft};
 use rdb_client::{Client, ClientOptions};
@@ -45,6 +55,14 @@ fn released(program: &str) -> PathBuf {
     let dir =
         std::env::var_os("RELEASED_BIN_DIR").expect("run this through scripts/upgrade-check.sh");
     PathBuf::from(dir).join(program)
+}
+
+/// Whether the released binaries are those of 0.1.0. `--version` cannot tell: 0.2.0 prints 0.1.0 too.
+fn is_first_release() -> bool {
+    let help = std::process::Command::new(released("flaredb"))
+        .args(["txn", "--help"])
+        .output();
+    !help.unwrap().status.success()
 }
 
 /// Starts three stores. Those in `old` run the released binary, the others run this build.

@@ -1,29 +1,15 @@
 //! Data directories written by release 0.1.0 open with all their contents.
-//!
-//! `fixtures/NAME.tar.gz` holds the directories of a three-store cluster. `fixtures/NAME.txt` is what the release itself
-//! served after reopening them. `scripts/upgrade-check.sh --write-fixtures` creates both with [`write_fixtures`].
-//!
-//! The stores run in this process on a clock that continues from the time of the fixture, so TTLs and request ids do not
-//! age. They listen on new ports: configured peer addresses override the stored ones.
 
+use crate::fixture::{self, Fixture, SHORT_DOWNTIME, all_read, converged_listing, put, with_id};
 use crate::support::cluster::Cluster;
-use crate::support::wait::eventually;
-use crate::{LONG_TIMEOUTS, TIMEOUT, client_of, mixed_cluster, switch};
-use clap::Parser;
-use futures::TryStreamExt;
+use crate::{client_of, mixed_cluster, switch};
 use futures::future::join_all;
 use rdb_client::proto::kv;
-use rdb_client::{Client, ClientError, PutOptions, ReadOptions, ScanOptions, WriteOptions};
-use rdb_server::clock::{PhysicalClock, SystemClock, Uptime};
-use rdb_server::config::{self, ByteSize, Cli};
-use rdb_server::server::{Store, StoreOptions};
+use rdb_client::{Client, PutOptions, ReadOptions, WriteOptions};
+use rdb_server::server::Store;
 use rdb_types::{Durability, Mode, Policies};
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
-use tokio::net::TcpListener;
+use std::time::Duration;
 
 /// The namespaces that hold data, with their initial modes.
 const NAMESPACES: [(&str, Mode); 4] = [
@@ -33,7 +19,6 @@ const NAMESPACES: [(&str, Mode); 4] = [
     ("to-eventual", Mode::Strong),
 ];
 const TTL: Duration = Duration::from_secs(3600);
-const SHORT_DOWNTIME: Duration = Duration::from_secs(10);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopped_cluster_reopens_with_all_its_data() {
@@ -69,7 +54,7 @@ async fn stored_ttls_expire() {
 
 /// Compares each store with the release's listing, then uses the stored request ids, conflict and mode state.
 async fn check_contents(name: &str, clients: &[Client]) {
-    let expected = fs::read_to_string(fixture(name, "txt")).unwrap();
+    let expected = fs::read_to_string(fixture::path(name, "txt")).unwrap();
     assert_eq!(converged_listing(clients).await, expected);
 
     let client = &clients[0];
@@ -102,7 +87,7 @@ async fn check_contents(name: &str, clients: &[Client]) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "overwrites the fixtures; needs the released binaries"]
-async fn write_fixtures() {
+async fn write_fixtures_of_0_1_0() {
     let args = ["--reserve", "0", "--snapshot-after", "100"];
     let mut cluster = mixed_cluster(&[0, 1, 2], &args).await;
     let clients = [0, 1, 2].map(|store| client_of(cluster.addr(store)));
@@ -195,156 +180,17 @@ async fn populate(client: &Client) {
 
 /// Archives the directories of a cluster that is down, then restarts it and records what it serves.
 async fn archive(name: &str, cluster: &mut Cluster, clients: &[Client]) {
-    let now = SystemClock::new().unix_ms();
-    fs::write(cluster.dir().join("unix-ms"), now.to_string()).unwrap();
-    // RocksDB's LOG files are diagnostics.
-    let args = "--create --numeric-owner --exclude=LOG* unix-ms store-1 store-2 store-3";
-    tar(name, cluster.dir(), args);
+    fixture::pack(name, cluster);
     (0..3).for_each(|store| cluster.launch(store));
     cluster.wait_all_ready().await;
-    fs::write(fixture(name, "txt"), converged_listing(clients).await).unwrap();
+    fs::write(fixture::path(name, "txt"), converged_listing(clients).await).unwrap();
 }
 
 /// Starts the stores of a fixture `downtime` after it was written and calls `test` with a client for each.
 async fn with_fixture(name: &str, downtime: Duration, test: impl AsyncFnOnce(&[Client])) {
-    let dir = tempfile::tempdir().unwrap();
-    tar(name, dir.path(), "--extract --touch --no-same-owner");
-    let written = fs::read_to_string(dir.path().join("unix-ms")).unwrap();
-    let clock = Arc::new(FixtureClock {
-        start: Duration::from_millis(written.parse().unwrap()) + downtime,
-        started: Instant::now(),
-    });
-    let listen = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let listeners = join_all([listen(), listen(), listen()]).await;
-    let cli = Cli::parse_from(["rdb-server"].into_iter().chain(LONG_TIMEOUTS));
-    let mut config = config::load(&cli, std::iter::empty(), |path| fs::read(path))
-        .unwrap()
-        .config;
-    config.storage.reserve = ByteSize::from_bytes(0);
-    let addrs = listeners
-        .iter()
-        .map(|grpc| grpc.local_addr().unwrap().to_string());
-    config.cluster.peers = (1..).zip(addrs).collect();
-    let mut stores = Vec::new();
-    for (id, grpc) in (1..).zip(listeners) {
-        config.store.id = id;
-        config.store.addr = grpc.local_addr().unwrap();
-        config.store.data_dir = dir.path().join(format!("store-{id}"));
-        let mut options = StoreOptions::new(config.clone());
-        options.clock = clock.clone();
-        options.listeners = Some((grpc, listen().await));
-        stores.push(Store::start(options).await.unwrap());
-    }
+    let fixture = Fixture::unpack(name, downtime);
+    let stores = fixture.start(&[1, 2, 3], |_| {}).await.unwrap();
     let clients: Vec<_> = stores.iter().map(|store| client_of(store.addr())).collect();
     test(&clients).await;
     join_all(stores.into_iter().map(Store::shutdown)).await;
-}
-
-struct FixtureClock {
-    start: Duration,
-    started: Instant,
-}
-
-impl PhysicalClock for FixtureClock {
-    fn uptime(&self) -> Option<Uptime> {
-        None
-    }
-
-    fn unix_ms(&self) -> u64 {
-        (self.start + self.started.elapsed()).as_millis() as u64
-    }
-
-    fn wall_unix_ms(&self) -> u64 {
-        self.unix_ms()
-    }
-}
-
-/// Waits until all stores return the same [`listing`].
-async fn converged_listing(clients: &[Client]) -> String {
-    eventually(TIMEOUT, "the stores converge", async || {
-        let all = futures::future::try_join_all(clients.iter().map(listing));
-        let mut all = all.await.map_err(|error| error.to_string())?;
-        all.dedup();
-        match &all[..] {
-            [same] => Ok(same.clone()),
-            _ => Err(all.join("\n")),
-        }
-    })
-    .await
-}
-
-/// Every namespace, local record and conflict that a store serves. Names each field, because messages may gain fields.
-async fn listing(client: &Client) -> Result<String, ClientError> {
-    let mut text = String::new();
-    for namespace in client.list_namespaces().await? {
-        let (id, name, mode) = (namespace.id, &namespace.name, namespace.mode());
-        let epoch = client.get_mode(name).await?.epoch;
-        let policies = namespace.policies.unwrap();
-        text += &format!(
-            "{name} id={id} {mode:?} epoch={epoch} {} max_lag={} ttl={} conflict_log={}\n",
-            policies.durability, policies.max_lag_ms, policies.ttl_ms, policies.conflict_log_bytes
-        );
-        let local = ScanOptions {
-            read: ReadOptions::stale(),
-            ..ScanOptions::default()
-        };
-        let mut records = client.scan(name, local);
-        while let Some(kv) = records.try_next().await? {
-            text += &format!(
-                "  {:?} {:?} version={} revision={} created={} expires={}\n",
-                kv.key, kv.value, kv.version, kv.revision, kv.create_revision, kv.expires_at_ms
-            );
-        }
-        let mut conflicts = client.list_conflicts(name, "", 0).await?;
-        while let Some(lost) = conflicts.next().await? {
-            text += &format!(
-                "  conflict {} {:?} {:?} version={} winner={}\n",
-                lost.id, lost.key, lost.value, lost.version, lost.winner_version
-            );
-        }
-    }
-    Ok(text)
-}
-
-/// Waits until every store has `value` in its own replica.
-async fn all_read(clients: &[Client], namespace: &str, key: &'static str, value: Option<&str>) {
-    for client in clients {
-        let what = format!("{namespace}/{key} is {value:?}");
-        eventually(TIMEOUT, &what, async || {
-            match client.get(namespace, key, ReadOptions::stale()).await {
-                Ok(got) if got.found.then_some(&got.value[..]) == value.map(str::as_bytes) => {
-                    Ok(())
-                }
-                other => Err(format!("{other:?}")),
-            }
-        })
-        .await;
-    }
-}
-
-/// Writes with a request id that has no timestamp: the client's clock differs from the fixture's.
-async fn put(client: &Client, namespace: &str, key: &'static str, value: &'static str) {
-    let options = PutOptions {
-        request_id_is_new: true,
-        ..with_id(&uuid::Uuid::new_v4().to_string())
-    };
-    client.put(namespace, key, value, options).await.unwrap();
-}
-
-fn with_id(id: &str) -> PutOptions {
-    PutOptions {
-        request_id: Some(id.to_owned().into()),
-        ..PutOptions::default()
-    }
-}
-
-fn fixture(name: &str, extension: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join(format!("tests/test_compat/fixtures/{name}.{extension}"))
-}
-
-fn tar(name: &str, dir: &Path, args: &str) {
-    let mut tar = Command::new("tar");
-    tar.current_dir(dir).arg("-zf").arg(fixture(name, "tar.gz"));
-    assert!(tar.args(args.split(' ')).status().unwrap().success());
 }

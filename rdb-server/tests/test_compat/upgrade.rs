@@ -4,7 +4,7 @@ use crate::support::cluster::{Cluster, DATA, META};
 use crate::support::load::{Workload, WorkloadOptions};
 use crate::support::process::server;
 use crate::support::wait::eventually;
-use crate::{TIMEOUT, client_of, mixed_cluster, released, switch};
+use crate::{TIMEOUT, client_of, is_first_release, mixed_cluster, released, switch};
 use bytes::Bytes;
 use futures::TryStreamExt;
 use rdb_client::proto::kv;
@@ -131,14 +131,14 @@ async fn a_rolling_upgrade_under_load_loses_nothing() {
             let error = upgraded.describe_namespace(&name).await.unwrap_err();
             assert_eq!(error.reason, Some(Reason::NamespaceNotFound));
 
-            // A transaction would stop a store of the release, so it waits for the last one.
+            // A transaction would stop a store of release 0.1.0, so it waits for the last one.
             let counted = upgraded
                 .increment("default", "counter", 1, Default::default())
                 .await;
-            let expected = if store == 2 {
-                Ok(1)
-            } else {
-                Err(Some(Reason::Unimplemented))
+            let expected = match (is_first_release(), store) {
+                (false, _) => Ok(store as i64 + 1),
+                (true, 2) => Ok(1),
+                (true, _) => Err(Some(Reason::Unimplemented)),
             };
             assert_eq!(counted.map_err(|error| error.reason), expected);
         }
@@ -246,8 +246,9 @@ async fn caught_up_with(cluster: &Cluster, region: u64, leader: usize) -> u64 {
 }
 
 /// Runs the released `flaredb` and returns its exit code and output.
-async fn released_cli(cluster: &Cluster, args: &str) -> (Option<i32>, String) {
+pub(crate) async fn released_cli(cluster: &Cluster, args: &str) -> (Option<i32>, String) {
     let mut command = Command::new(released("flaredb"));
+    command.current_dir(cluster.dir());
     command.args(["--endpoints", &cluster.endpoints_from(0).join(",")]);
     let output = command.args(args.split(' ')).output().await.unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat());

@@ -1,0 +1,67 @@
+//! The commands and membership changes that release 0.2.0 added, with its binaries and this build together.
+
+use crate::support::process::server;
+use crate::upgrade::released_cli;
+use crate::{LONG_TIMEOUTS, client_of, mixed_cluster, released};
+use rdb_client::{PutOptions, ReadOptions};
+use rdb_testkit::node::Node;
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released binaries: make upgrade-check"]
+async fn the_released_cli_works_with_new_stores() {
+    let cluster = mixed_cluster(&[], &[]).await;
+    let txn = r#"{"success":[{"put":{"key":"from-txn","value":"1"}}]}"#;
+    std::fs::write(cluster.dir().join("txn.json"), txn).unwrap();
+    // Arguments, exit code, and part of the output.
+    for (args, code, text) in [
+        ("incr hits", 0, "1"),
+        ("txn txn.json", 0, r#""succeeded":true"#),
+        ("lock job -- false", 1, ""),
+        ("export all.csv", 0, "exported 2 records"),
+        ("-n copy import all.csv", 0, r#""records":"2""#),
+        ("backup create all.backup", 0, ""),
+        ("backup verify all.backup", 0, ""),
+        ("ns delete copy --yes", 0, ""),
+        ("backup restore all.backup -n copy", 0, ""),
+        ("-n copy get from-txn", 0, "1"),
+        ("-n copy del --prefix from", 0, "1"),
+        ("ns update copy --max-keys 1", 0, ""),
+        ("-n copy put another 1", 1, "QUOTA_EXCEEDED"),
+        ("verify copy --deep", 0, ""),
+        ("auth status", 0, "false"),
+        ("member list", 0, r#""store_id":3"#),
+    ] {
+        let (status, output) = released_cli(&cluster, args).await;
+        assert!(
+            status == Some(code) && output.contains(text),
+            "flaredb {args}: {status:?}\n{output}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released binaries: make upgrade-check"]
+async fn each_build_joins_through_the_other_and_removes_it() {
+    let mut cluster = mixed_cluster(&[0, 1], &[]).await;
+    let client = cluster.client();
+    let put = client.put("default", "k", "v", PutOptions::default());
+    put.await.unwrap();
+    for (program, seed) in [(server(), 0), (&released("rdb-server"), 2)] {
+        let store = cluster.len();
+        let mut node = Node::new(program, cluster.dir(), store, &LONG_TIMEOUTS).unwrap();
+        node.set_flag("--join", &cluster.addr(seed).to_string());
+        cluster.nodes.push(node);
+        cluster.launch(store);
+        cluster.wait_all_ready().await;
+        let joined = client_of(cluster.addr(store));
+        let got = joined.get("default", "k", ReadOptions::default()).await;
+        assert_eq!(got.unwrap().value, "v");
+    }
+    for store in [4, 3] {
+        let args = format!("member remove {} --yes", store + 1);
+        let (status, output) = released_cli(&cluster, &args).await;
+        assert_eq!(status, Some(0), "{output}");
+        let exit = cluster.node_mut(store).wait_exit(crate::TIMEOUT).await;
+        assert!(exit.unwrap().success());
+    }
+}
