@@ -27,7 +27,7 @@ impl FileFormat {
     pub(crate) fn of(location: &Location) -> Option<FileFormat> {
         match location.extension()?.as_str() {
             "csv" => Some(FileFormat::Csv),
-            "jsonl" | "ndjson" => Some(FileFormat::Jsonl),
+            "json" | "jsonl" | "ndjson" => Some(FileFormat::Jsonl),
             _ => None,
         }
     }

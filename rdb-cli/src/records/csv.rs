@@ -224,6 +224,12 @@ impl<R: BufRead> Reader<R> {
         }
         let mut notes = columns.titles(&lines[..line - 1], delimiter)?;
         notes.extend(columns.ignored());
+        if lines[line - 1]
+            .windows(2)
+            .any(|pair| pair == [delimiter, b' '])
+        {
+            notes.push("the header has spaces after its delimiters; in other rows, such spaces become part of the key or value".to_owned());
+        }
         let rest = Cursor::new(lines[line..].concat()).chain(input);
         Ok(Reader {
             rows: Rows::new(rest, delimiter, line as u64 + 1),
@@ -321,7 +327,7 @@ mod tests {
 
     #[test]
     fn skipped_lines_and_columns_are_reported() {
-        let file = "Stock;;;\n;;;\nAs of March;;;\nkey;;value;note;\n";
+        let file = "Stock;;;\n;;;\nAs of March;;;\nkey;;value; note;\n";
         assert_eq!(
             Reader::new(file.as_bytes()).unwrap().notes,
             [
@@ -329,6 +335,7 @@ mod tests {
                 "line 3: skipped, because \"As of March;;;\" is above the header",
                 "column 2 has no name and is not imported",
                 "the column \"note\" is not imported",
+                "the header has spaces after its delimiters; in other rows, such spaces become part of the key or value",
             ]
         );
     }

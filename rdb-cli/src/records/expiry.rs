@@ -9,7 +9,7 @@ const EARLIEST_MS: i64 = 100_000_000_000;
 /// Returns the Unix time in milliseconds from the fields `expires_at` and `expires_at_ms`, or 0 if both are empty.
 pub(super) fn parse(expires_at: &str, expires_at_ms: &str) -> Result<u64, String> {
     match (expires_at, expires_at_ms) {
-        ("", "" | "0") => Ok(0),
+        ("", "") => Ok(0),
         (time, "") => parse_time(time),
         ("", ms) => parse_ms(ms),
         _ => Err("the record has both expires_at and expires_at_ms".to_owned()),
@@ -17,7 +17,8 @@ pub(super) fn parse(expires_at: &str, expires_at_ms: &str) -> Result<u64, String
 }
 
 fn parse_ms(text: &str) -> Result<u64, String> {
-    match text.parse::<u64>() {
+    // pandas writes a column with gaps as floats.
+    match text.strip_suffix(".0").unwrap_or(text).parse::<u64>() {
         Ok(ms) if ms == 0 || ms >= EARLIEST_MS.unsigned_abs() => Ok(ms),
         Ok(_) => Err(format!(
             "expires_at_ms is {text}, which looks like seconds or a duration; give the milliseconds since 1970, such as 1896134340000"
@@ -58,6 +59,7 @@ mod tests {
         ] {
             assert_eq!(parse(time, ""), Ok(2_085_429_540_000), "{time}");
         }
+        assert_eq!(parse("", "2085429540000.0"), Ok(2_085_429_540_000));
     }
 
     #[test]
