@@ -77,7 +77,7 @@ api-check: ## fuzz the HTTP API with Schemathesis
 	$(call build,--workspace --bin rdb-server)
 	$(if $(BUILT),RDB_SERVER="$(BUILT)/rdb-server") scripts/schemathesis.sh $(ARGS)
 
-upgrade-check: setup ## test compatibility with release 0.1.0, including a rolling upgrade (OLD=DIR of its binaries)
+upgrade-check: setup ## test compatibility with each release, including a rolling upgrade (OLD=VERSION or DIR)
 	scripts/upgrade-check.sh $(OLD)
 
 sim: sim-three sim-others ## simulate fixed seeds (SEEDS=270, at most MINUTES=8)
