@@ -24,7 +24,7 @@ skip() {
 # ---- outside: the package, a fresh Debian, namespaces of their own ---------------------------------------------
 
 outside() {
-  local deb=${1:-} codename arch target base kept root packages=adduser,procps,man-db,bash-completion,systemd-sysv
+  local deb=${1:-} codename arch target base kept root packages=adduser,ca-certificates,procps,man-db,bash-completion,systemd-sysv
   [[ $(id -u) -eq 0 ]] || skip "needs root"
   have apt-get && have dpkg || skip "the host is not Debian or Ubuntu"
   # shellcheck disable=SC1091
@@ -135,6 +135,7 @@ inside() {
   grep -q 'systemctl enable --now flaredb' <<<"$said" || fail "the installation does not print the next step: $said"
   [[ $(run dpkg-query -W -f '${Status}' flaredb) == 'install ok installed' ]]
   [[ -z $(run dpkg --audit) ]]
+  says ca-certificates run dpkg-query -W -f '${Depends}' flaredb
   ok "installed with its dependencies: $(run dpkg-query -W -f '${Version} needs ${Depends}' flaredb)"
 
   [[ $(run stat -c '%U:%G %a' /var/lib/flaredb) == 'flaredb:flaredb 700' ]]
@@ -313,7 +314,8 @@ on() {
 }
 
 unit() { on systemctl show --value --property "$1" flaredb; }
-journal_says() { on journalctl --no-pager --unit flaredb --output cat | grep -q "$1"; }
+# journal_says PATTERN [UNIT]
+journal_says() { on journalctl --no-pager --unit "${2:-flaredb}" --output cat | grep -q "$1"; }
 unit_is() { [[ $(unit "$1") == "$2" ]]; }
 # serves_anew PID: another process than that one
 serves_anew() { [[ $(unit MainPID) != @(0|"$1") ]] && unit_is StatusText serving; }
@@ -330,6 +332,16 @@ runs_the_unit() {
   says healthy on flaredb status
   ! journal_says 'system uptime is unavailable' || fail "the unit hides the machine's uptime from the store"
   ok "systemd: the store starts and serves in the unit's sandbox"
+
+  # As at boot, the backup starts before the store serves.
+  echo 'BACKUP_TO=/var/lib/flaredb-backups/' >"$root/etc/flaredb/backup.env"
+  on systemctl stop flaredb
+  on systemctl start --no-block flaredb-backup
+  until_true "the backup waits" journal_says 'waiting for the cluster' flaredb-backup
+  on systemctl start flaredb
+  until_true "the backup is written" on sh -c 'flaredb backup verify /var/lib/flaredb-backups/flaredb-*.backup'
+  rm "$root/etc/flaredb/backup.env"
+  ok "systemd: the backup service waits for the store and writes a backup"
 
   store=$(unit MainPID)
   cp -a "$config" "$config.good"

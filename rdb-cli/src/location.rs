@@ -6,7 +6,7 @@
 mod s3;
 
 use crate::exit::Error;
-use futures::future::LocalBoxFuture;
+use crate::signals::Signals;
 use rdb_server::config::{ThisHost, expand_home};
 use std::fmt;
 use std::fs::{self, File};
@@ -14,7 +14,6 @@ use std::io::{self, BufWriter, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use tempfile::NamedTempFile;
-use tokio::signal::unix::{SignalKind, signal};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Location {
@@ -121,28 +120,36 @@ impl Location {
             .await
             .map_err(|error| self.write_failed(&error))?;
         // A stream has nothing to clean up, and a blocked write to it must stay interruptible.
-        let interrupted: LocalBoxFuture<'_, _> = match sink {
-            Sink::Stream(_) => Box::pin(std::future::pending()),
-            _ => Box::pin(interrupt()),
+        let mut signals = match sink {
+            Sink::Stream(_) => None,
+            _ => Some(Signals::listen()?),
         };
         let mut writer = Writer {
             location: self,
             sink,
         };
-        let filled = tokio::select! {
-            biased;
-            Ok(()) = interrupted => Err(Error::Io(format!("interrupted; {self} is unchanged"))),
-            filled = fill(&mut writer) => filled,
+        let failed = |error| self.write_failed(&error);
+        let written = async {
+            let prepare = async {
+                let filled = fill(&mut writer).await?;
+                writer.sink.flush().await.map_err(failed)?;
+                Ok::<_, Error>(filled)
+            };
+            let filled = unless_interrupted(&mut signals, prepare).await;
+            let filled =
+                filled.ok_or_else(|| Error::Io(format!("interrupted; {self} is unchanged")))??;
+            match unless_interrupted(&mut signals, writer.sink.commit()).await {
+                Some(committed) => committed.map(|()| filled).map_err(failed),
+                None => Err(Error::Io(format!(
+                    "interrupted; {self} is either unchanged or complete"
+                ))),
+            }
         };
-        match filled {
-            Ok(_) => writer
-                .sink
-                .commit()
-                .await
-                .map_err(|error| self.write_failed(&error))?,
-            Err(_) => writer.sink.discard().await,
+        let written = written.await;
+        if written.is_err() {
+            unless_interrupted(&mut signals, writer.sink.discard()).await;
         }
-        filled
+        written
     }
 
     async fn create(&self) -> io::Result<Sink> {
@@ -178,14 +185,18 @@ fn directory_of(path: &Path) -> &Path {
     path.parent().unwrap_or(path)
 }
 
-async fn interrupt() -> io::Result<()> {
-    let (mut int, mut term) = (
-        signal(SignalKind::interrupt())?,
-        signal(SignalKind::terminate())?,
-    );
+/// Runs `work`, or returns `None` as soon as a signal arrives.
+async fn unless_interrupted<T>(
+    signals: &mut Option<Signals>,
+    work: impl Future<Output = T>,
+) -> Option<T> {
+    let Some(signals) = signals else {
+        return Some(work.await);
+    };
     tokio::select! {
-        _ = int.recv() => Ok(()),
-        _ = term.recv() => Ok(()),
+        biased;
+        _ = signals.next() => None,
+        done = work => Some(done),
     }
 }
 
@@ -214,16 +225,28 @@ enum Sink {
 }
 
 impl Sink {
-    async fn commit(self) -> io::Result<()> {
+    /// Makes the contents durable, without replacing the earlier ones.
+    async fn flush(&mut self) -> io::Result<()> {
         match self {
-            Sink::Stream(mut out) => out.flush(),
-            Sink::File(out, path) => {
-                let partial = out.into_inner()?;
-                partial.as_file().sync_all()?;
-                partial.persist(&path)?;
-                File::open(directory_of(&path))?.sync_all()
+            Sink::Stream(out) => out.flush(),
+            Sink::File(out, _) => {
+                out.flush()?;
+                out.get_ref().as_file().sync_all()
             }
-            Sink::S3(upload) => upload.finish().await,
+            Sink::S3(upload) => upload.flush().await,
+        }
+    }
+
+    /// Replaces the earlier contents with the flushed ones.
+    async fn commit(&mut self) -> io::Result<()> {
+        match self {
+            Sink::Stream(_) => Ok(()),
+            Sink::File(out, path) => {
+                fs::rename(out.get_ref().path(), &path)?;
+                out.get_mut().disable_cleanup(true);
+                File::open(directory_of(path))?.sync_all()
+            }
+            Sink::S3(upload) => upload.complete().await,
         }
     }
 

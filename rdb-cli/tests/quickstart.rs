@@ -84,8 +84,10 @@ fn blocks(text: &str) -> Vec<Block> {
         match (&mut open, line) {
             (None, "```sh" | "```bash") => open = Some((false, String::new())),
             (None, "```console") => open = Some((true, String::new())),
+            // Not commands: like a console session without a prompt, it adds nothing.
+            (None, "```ini" | "```text") => open = Some((true, String::new())),
             (None, fence) if fence.starts_with("```") => {
-                panic!("{fence:?} in {heading:?}: a block is sh, bash or console")
+                panic!("{fence:?} in {heading:?}: a block is sh, bash, console, ini or text")
             }
             (Some((_, commands)), "```") => {
                 blocks.push(Block {
@@ -328,6 +330,28 @@ fn run_script(script: &str) -> (Output, String) {
 /// Runs the examples of a page on the CLI page's cluster. `steps` adds commands before the sections that it names,
 /// and after the last one under the name "". Returns the output, having checked that no command failed.
 fn rehearse(page: &str, steps: &[(&str, &str)]) -> String {
+    rehearse_over("http", page, steps)
+}
+
+/// Secures every store that the examples start, as `docs/security.md` describes, and logs in as root.
+const TLS_AND_AUTH: &str = r#"
+flaredb cert init --dir certs
+(umask 077; head -c 32 /dev/urandom | base64 >root.token)
+mkdir bin
+cat >bin/rdb-server <<'END'
+#!/bin/bash
+[[ $* =~ --store-id\ ([0-9]+) ]] || exec "$RDB_SERVER" "$@"
+id=${BASH_REMATCH[1]}
+[[ -e certs/store-$id.crt ]] || flaredb cert store $id --dir certs --host 127.0.0.1 >&2
+exec "$RDB_SERVER" "$@" --root-token-file root.token \
+  --tls-ca certs/ca.crt --tls-cert certs/store-$id.crt --tls-key certs/store-$id.key
+END
+chmod +x bin/rdb-server
+export PATH=$PWD/bin:$PATH CURL_CA_BUNDLE=certs/ca.crt FLAREDB_TLS_CA=certs/ca.crt FLAREDB_TOKEN_FILE=root.token
+"#;
+
+/// Like [`rehearse`]. With `https`, the stores use TLS and auth, and `app.token` may read `default`.
+fn rehearse_over(scheme: &str, page: &str, steps: &[(&str, &str)]) -> String {
     let read = |page| blocks(&std::fs::read_to_string(repository().join(page)).unwrap());
     let step = |heading: &str| {
         steps
@@ -336,7 +360,13 @@ fn rehearse(page: &str, steps: &[(&str, &str)]) -> String {
             .map_or("", |step| step.1)
     };
     let mut script = "trap 'echo \"failed: $BASH_COMMAND\" >&2' ERR\n".to_owned();
-    script += &read("docs/cli.md")[0].commands;
+    let cluster = &read("docs/cli.md")[0].commands;
+    script += &match scheme {
+        "https" => format!(
+            "{TLS_AND_AUTH}{cluster}flaredb token create app --grant read:default --save app.token\n"
+        ),
+        _ => cluster.clone(),
+    };
     script += "flaredb put balance 100; flaredb ns create cart --mode eventual; flaredb -n cart put item 1\n";
     script += "flaredb verify cart\n";
     for block in read(page) {
@@ -344,7 +374,7 @@ fn rehearse(page: &str, steps: &[(&str, &str)]) -> String {
         script += "echo \"kept $(flaredb get balance) $(flaredb -n cart get item)\"\n";
     }
     script += &format!("{}\nkill $(jobs -pr)\nwait\n", step(""));
-    let (_, told) = run_script(&script);
+    let (_, told) = run_script(&script.replace("http://", &format!("{scheme}://")));
     assert_eq!(refused(&told), [""; 0], "{told}");
     assert_eq!(
         told.matches("kept 100 1\n").count(),
@@ -376,20 +406,80 @@ fn the_transaction_examples_run() {
     assert!(output.contains(r#""succeeded":true"#), "{output}");
 }
 
+/// Commands that kill these stores and delete their directories.
+fn destroy(ids: &str) -> String {
+    format!(
+        "for id in {ids}; do pid=$(cat cluster/$id/LOCK); kill -9 $pid; wait $pid || true; rm -r cluster/$id; done"
+    )
+}
+
+/// Prints what an application gets with its token.
+const APP_READS: &str = "echo \"app reads $(flaredb --token-file app.token get balance 2>&1 | grep -o '^100$\\|UNAUTHENTICATED')\"";
+
+fn app_reads(output: &str) -> Vec<&str> {
+    let lines = output.lines();
+    lines
+        .filter_map(|line| line.strip_prefix("app reads "))
+        .collect()
+}
+
 #[test]
 fn the_runbooks_recover_from_a_lost_disk_quorum_and_cluster() {
-    let destroy = |ids: &str| {
-        format!(
-            "for id in {ids}; do pid=$(cat cluster/$id/LOCK); kill -9 $pid; wait $pid || true; rm -r cluster/$id; done"
-        )
-    };
+    rehearse_recovery("http", "true", "");
+}
+
+#[test]
+fn the_runbooks_recover_with_tls_and_auth() {
+    let last =
+        format!("{APP_READS}; flaredb backup restore recovered.backup --tokens; {APP_READS}");
+    let output = rehearse_recovery("https", APP_READS, &last);
+    assert_eq!(
+        app_reads(&output),
+        ["100", "100", "UNAUTHENTICATED", "100"],
+        "{output}"
+    );
+}
+
+#[test]
+fn the_backup_examples_run_with_tls_and_auth() {
+    let new_cluster = format!(
+        "{}
+rdb-server --store-id 1 --addr 127.0.0.1:50051 --http-addr 127.0.0.1:50061 --data-dir cluster/new 2>cluster/new.log &
+until curl -fs http://127.0.0.1:50061/readyz; do sleep 0.2; done
+export FLAREDB_ENDPOINTS=127.0.0.1:50051
+{APP_READS}",
+        destroy("1 2 3")
+    );
+    // A third cluster is already in use, so it takes only the tokens.
+    let last = format!(
+        "{APP_READS}
+flaredb token create late --grant read:default --save app.token.late; flaredb backup create late.backup
+{new}; flaredb put balance 100
+mv app.token.late app.token; flaredb backup restore late.backup --tokens-only; {APP_READS}",
+        new = new_cluster.replacen("1 2 3", "new", 1)
+    );
+    let output = rehearse_over(
+        "https",
+        "docs/backup.md",
+        &[("Restoring", &new_cluster), ("", &last)],
+    );
+    assert_eq!(
+        app_reads(&output),
+        ["UNAUTHENTICATED", "100", "UNAUTHENTICATED", "100"],
+        "{output}"
+    );
+}
+
+/// Runs `check` after the first two runbooks, and `last` after the third.
+fn rehearse_recovery(scheme: &str, check: &str, last: &str) -> String {
     let lost_disk = destroy("3") + "; flaredb status || true";
     let steps = [
         ("Lost disk", &*lost_disk),
-        ("Lost quorum", &*destroy("2 4")),
-        ("Lost cluster", &*destroy("1 5 6")),
+        ("Lost quorum", &*format!("{check}; {}", destroy("2 4"))),
+        ("Lost cluster", &*format!("{check}; {}", destroy("1 5 6"))),
+        ("", last),
     ];
-    let output = rehearse("docs/recovery.md", &steps);
+    let output = rehearse_over(scheme, "docs/recovery.md", &steps);
     for part in [
         "--store-id 4 --join 127.0.0.1:",
         "--replace 3",
@@ -398,6 +488,7 @@ fn the_runbooks_recover_from_a_lost_disk_quorum_and_cluster() {
     ] {
         assert!(output.contains(part), "{part}: {output}");
     }
+    output
 }
 
 #[test]

@@ -32,7 +32,24 @@ impl Client {
         &self,
         namespaces: Vec<String>,
     ) -> Result<BackupBlocks, ClientError> {
-        let request = backup::CreateRequest { namespaces };
+        self.start_backup(namespaces, false).await
+    }
+
+    /// Like [`Client::create_backup`], but reads one store's data as it is, and needs no quorum.
+    /// Stores of release 0.2.0 and earlier make an ordinary backup instead.
+    pub async fn create_stale_backup(
+        &self,
+        namespaces: Vec<String>,
+    ) -> Result<BackupBlocks, ClientError> {
+        self.start_backup(namespaces, true).await
+    }
+
+    async fn start_backup(
+        &self,
+        namespaces: Vec<String>,
+        stale: bool,
+    ) -> Result<BackupBlocks, ClientError> {
+        let request = backup::CreateRequest { namespaces, stale };
         self.backup(
             Call::read(CREATING, "", None),
             request,

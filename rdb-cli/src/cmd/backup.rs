@@ -1,21 +1,22 @@
 //! `flaredb backup`: creates, verifies and restores backups.
 
 mod contents;
+mod create;
 mod format;
 mod restore;
 
 use crate::args::{Format, Shared};
 use crate::cmd::status::fetch;
 use crate::exit::{self, Error};
-use crate::location::{Location, Writer};
+use crate::location::Location;
 use crate::output;
 use clap::Subcommand;
-use contents::{Checker, Contents};
+use contents::Contents;
 pub(crate) use format::MAGIC;
-use rdb_client::{BackupBlocks, Client};
+use rdb_client::Client;
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{self, BufReader, IsTerminal};
+use std::io::BufReader;
 use std::process::ExitCode;
 
 #[derive(Subcommand, Debug)]
@@ -23,10 +24,7 @@ pub(crate) enum Backup {
     /// Back up all namespaces, or the one given with -n, while the cluster runs
     ///
     /// An existing FILE is replaced only once the new backup is complete.
-    Create {
-        /// A path, - for stdout, or s3://BUCKET/KEY
-        file: Location,
-    },
+    Create(create::Create),
     /// Check a backup and list its contents, without a cluster
     Verify {
         /// A path, - for stdin, or s3://BUCKET/KEY
@@ -35,14 +33,15 @@ pub(crate) enum Backup {
     /// Restore all namespaces, or the one given with -n, into a running cluster
     ///
     /// Changes nothing if the file is damaged or a namespace holds data. A namespace rejects reads
-    /// and writes until its restore is complete. If the command is interrupted, run it again.
+    /// and writes until its restore is complete. If the command is interrupted, run it again, or
+    /// give it up with --abort.
     Restore(restore::Restore),
 }
 
 impl Backup {
     pub(crate) async fn run(self, shared: &Shared) -> Result<ExitCode, Error> {
         match self {
-            Backup::Create { file } => create(shared, &file).await?,
+            Backup::Create(create) => create.run(shared).await?,
             Backup::Verify { file } => {
                 let contents = verify(&file, &file.open().await?)?;
                 output::line(&report(shared, &contents))?;
@@ -51,37 +50,6 @@ impl Backup {
         }
         Ok(ExitCode::SUCCESS)
     }
-}
-
-async fn create(shared: &Shared, location: &Location) -> Result<(), Error> {
-    let to_stdout = *location == Location::Standard;
-    if to_stdout && io::stdout().is_terminal() {
-        return Err(Error::Usage(
-            "a backup is binary: redirect the output, or name a file".to_owned(),
-        ));
-    }
-    let client = client_of_one_cluster(shared).await?;
-    let only = shared.given_namespace().map(str::to_owned);
-    let is_full = only.is_none();
-    let written = location
-        .write(async |out| copy(client.create_backup(Vec::from_iter(only)).await?, out).await);
-    let contents = written.await.map_err(|error| match error {
-        Error::BrokenPipe => {
-            Error::Io("the backup is incomplete: its reader closed the pipe".to_owned())
-        }
-        error => error,
-    })?;
-    if is_full && let Err(error) = client.confirm_backup(&contents.header).await {
-        exit::note(&format!(
-            "flaredb: the backup is complete, but the last-backup metric was not updated: {error}"
-        ));
-    }
-    let report = report(shared, &contents);
-    if to_stdout {
-        exit::note(&report);
-        return Ok(());
-    }
-    output::line(&report)
 }
 
 /// Connects, unless the endpoints leave it open which cluster is meant.
@@ -95,22 +63,6 @@ async fn client_of_one_cluster(shared: &Shared) -> Result<Client, Error> {
         }
     }
     Ok(client)
-}
-
-async fn copy(mut blocks: BackupBlocks, out: &mut Writer<'_>) -> Result<Contents, Error> {
-    let invalid = |why| Error::Io(format!("the store did not send a valid backup: {why}"));
-    let (mut encoder, mut checker) = (format::Encoder::default(), Checker::default());
-    while let Some(block) = blocks.next().await? {
-        let kind = block.kind.as_ref();
-        let kind =
-            kind.ok_or_else(|| invalid("it has an unknown block; use a newer flaredb".to_owned()))?;
-        checker.add(kind).map_err(invalid)?;
-        let frame = encoder
-            .encode(&block)
-            .map_err(|error| Error::io("cannot compress", &error))?;
-        out.write(&frame).await?;
-    }
-    checker.finish().map_err(invalid)
 }
 
 /// Reads the whole file from its current position.

@@ -1,16 +1,25 @@
-//! Uploads and downloads S3 objects. The `AWS_*` environment variables configure the client.
+//! Uploads and downloads S3 objects.
+
+mod settings;
 
 use futures::TryStreamExt;
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::path::Path;
-use object_store::{ClientConfigKey, ObjectStoreExt, WriteMultipart};
+use object_store::{
+    GetOptions, GetRange, MultipartUpload, ObjectStore, ObjectStoreExt, PutPayloadMut,
+};
+use settings::Settings;
 use std::fmt;
 use std::io::{self, Write};
 use std::str::FromStr;
+use std::time::Duration;
+use tokio::task::JoinSet;
 
 /// S3 allows 10,000 parts, so an object can have 156 GiB.
 const PART_BYTES: usize = 16 << 20;
 const PARTS_IN_FLIGHT: usize = 3;
+const MAX_KEY_BYTES: usize = 1024;
+/// A service that has stopped responding must not delay the exit for long.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Object {
@@ -21,13 +30,18 @@ pub(crate) struct Object {
 impl FromStr for Object {
     type Err = String;
 
-    /// Parses `BUCKET/KEY`.
+    /// Parses `BUCKET/KEY`. Repeated slashes count as one, as in a path.
     fn from_str(text: &str) -> Result<Object, String> {
         let (bucket, key) = text.split_once('/').unwrap_or((text, ""));
         let is_name = |c: char| c.is_ascii_alphanumeric() || ".-_".contains(c);
         if bucket.is_empty() || !bucket.chars().all(is_name) || key.is_empty() || key.ends_with('/')
         {
             return Err("name a bucket and an object: s3://BUCKET/KEY".to_owned());
+        }
+        let segments: Vec<&str> = key.split('/').filter(|it| !it.is_empty()).collect();
+        let key = segments.join("/");
+        if bucket.len().max(key.len()) > MAX_KEY_BYTES {
+            return Err(format!("an S3 name has at most {MAX_KEY_BYTES} bytes"));
         }
         Ok(Object {
             bucket: bucket.to_owned(),
@@ -43,63 +57,108 @@ impl fmt::Display for Object {
 }
 
 impl Object {
-    fn client(&self) -> io::Result<AmazonS3> {
-        // This fails only if a provider is installed already.
-        #[expect(
-            deprecated,
-            reason = "ring has no post-quantum key exchange, but aws-lc takes minutes to compile"
-        )]
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        let mut builder = AmazonS3Builder::from_env().with_bucket_name(&self.bucket);
-        let endpoint = [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint];
-        let endpoint = endpoint
-            .iter()
-            .find_map(|key| builder.get_config_value(key));
-        if endpoint.is_some_and(|endpoint| endpoint.starts_with("http://")) {
-            builder = builder.with_allow_http(true);
-        }
-        if std::env::var_os("AWS_TIMEOUT").is_none() {
-            // The library's 30 s is too short for a part on a slow link.
-            builder =
-                builder.with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), "5m");
-        }
-        Ok(builder.build()?)
-    }
-
+    /// Downloads the object, however long that takes.
+    ///
+    /// The library resumes a broken response only in the first minutes of a request, and a few
+    /// times. This starts a new request for the rest as long as each one makes progress.
     pub(super) async fn download(&self, out: &mut impl Write) -> io::Result<()> {
-        // The stream resumes by itself after a timeout or a broken connection.
-        let mut chunks = self.client()?.get(&self.key).await?.into_stream();
-        while let Some(chunk) = chunks.try_next().await? {
-            out.write_all(&chunk)?;
+        let client = Settings::from_env()?.for_download().client(&self.bucket)?;
+        let (mut first, mut received) = (None, 0);
+        loop {
+            let start = received;
+            let options = GetOptions {
+                range: (start > 0).then_some(GetRange::Offset(start)),
+                ..GetOptions::default()
+            };
+            let response = client.get_opts(&self.key, options).await?;
+            let meta = first.get_or_insert_with(|| response.meta.clone());
+            if *meta != response.meta {
+                return Err(io::Error::other(
+                    "it was replaced during the download; try again",
+                ));
+            }
+            let mut chunks = response.into_stream();
+            while received < meta.size {
+                match chunks.try_next().await {
+                    Ok(Some(chunk)) => {
+                        out.write_all(&chunk)?;
+                        received += chunk.len() as u64;
+                    }
+                    _ if received > start => break,
+                    Ok(None) => return Err(io::ErrorKind::UnexpectedEof.into()),
+                    Err(error) => return Err(error.into()),
+                }
+            }
+            if received >= meta.size {
+                return Ok(());
+            }
         }
-        Ok(())
     }
 
     pub(super) async fn upload(&self) -> io::Result<Upload> {
-        let upload = self.client()?.put_multipart(&self.key).await?;
-        Ok(Upload(WriteMultipart::new_with_chunk_size(
-            upload, PART_BYTES,
-        )))
+        let client = Settings::from_env()?.client(&self.bucket)?;
+        Ok(Upload {
+            upload: client.put_multipart(&self.key).await?,
+            part: PutPayloadMut::new(),
+            in_flight: JoinSet::new(),
+        })
     }
 }
 
-/// A multipart upload. The object appears only when it finishes.
-pub(super) struct Upload(WriteMultipart);
+/// A multipart upload. The object appears only when it is completed.
+///
+/// Unlike the library's `WriteMultipart`, it can still be aborted while its last parts are in flight.
+pub(super) struct Upload {
+    upload: Box<dyn MultipartUpload>,
+    part: PutPayloadMut,
+    in_flight: JoinSet<object_store::Result<()>>,
+}
 
 impl Upload {
-    pub(super) async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.0.wait_for_capacity(PARTS_IN_FLIGHT).await?;
-        self.0.write(bytes);
+    pub(super) async fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
+        // Some services require all parts but the last to have the same size.
+        while let Some((head, rest)) =
+            bytes.split_at_checked(PART_BYTES - self.part.content_length())
+        {
+            self.part.extend_from_slice(head);
+            self.wait_until_in_flight(PARTS_IN_FLIGHT - 1).await?;
+            self.send_part();
+            bytes = rest;
+        }
+        self.part.extend_from_slice(bytes);
         Ok(())
     }
 
-    pub(super) async fn finish(self) -> io::Result<()> {
-        self.0.finish().await?;
+    /// Sends the last part, and waits for all parts.
+    pub(super) async fn flush(&mut self) -> io::Result<()> {
+        if !self.part.is_empty() {
+            self.send_part();
+        }
+        self.wait_until_in_flight(0).await
+    }
+
+    pub(super) async fn complete(&mut self) -> io::Result<()> {
+        self.upload.complete().await?;
         Ok(())
     }
 
-    pub(super) async fn abort(self) {
+    pub(super) async fn abort(mut self) {
+        self.in_flight.shutdown().await;
         // Parts that remain are invisible, and the error that caused the abort matters more.
-        let _ = self.0.abort().await;
+        let _ = tokio::time::timeout(ABORT_TIMEOUT, self.upload.abort()).await;
+    }
+
+    fn send_part(&mut self) {
+        let part = std::mem::take(&mut self.part).freeze();
+        self.in_flight.spawn(self.upload.put_part(part));
+    }
+
+    async fn wait_until_in_flight(&mut self, at_most: usize) -> io::Result<()> {
+        while self.in_flight.len() > at_most
+            && let Some(sent) = self.in_flight.join_next().await
+        {
+            sent??;
+        }
+        Ok(())
     }
 }

@@ -359,6 +359,107 @@ async fn an_interrupted_restore_is_not_served_and_can_be_run_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unfinished_restore_can_be_aborted() {
+    let cluster = start(1, &[]).await;
+    let (client, at) = (client(&cluster), endpoints(&cluster));
+    put(&client, "kept", "k", "v").await;
+    json(&at, &["ns", "create", "cart", "--mode", "strong"]);
+    let step = |namespace: &str, step| {
+        client.restore_step(RestoreRequest {
+            namespace: namespace.into(),
+            restore_id: 7,
+            step: Some(step),
+        })
+    };
+    // One entry clears fewer records than these.
+    let loaded = numbered(5000, 1).map(|(key, value)| Record {
+        key: key.into(),
+        value: value.into(),
+        ..Record::default()
+    });
+    let loaded = Step::Records(Records {
+        records: loaded.collect(),
+    });
+    for namespace in ["default", "cart"] {
+        step(namespace, Step::Begin(Begin::default()))
+            .await
+            .unwrap();
+        step(namespace, loaded.clone()).await.unwrap();
+    }
+    // This one stopped just before its last step.
+    json(&at, &["ns", "set-mode", "cart", "eventual"]);
+    let advice = "`flaredb backup restore --abort`";
+    assert!(run(&at, &["status"]).out().contains(advice));
+    assert!(run(&at, &["get", "k"]).err.contains(advice));
+
+    let abort = |args: &[&str]| json(&at, &[&["backup", "restore", "--abort"], args].concat());
+    assert_eq!(abort(&["-n", "kept"]), json!([]));
+    assert_eq!(abort(&["-n", "cart"]), json!([{ "name": "cart" }]));
+    assert_eq!(abort(&[]), json!([{ "name": "default" }]));
+    assert_eq!(abort(&[]), json!([]));
+    assert!(!run(&at, &["status"]).out().contains(advice));
+    for namespace in ["default", "cart", "kept"] {
+        let late = step(namespace, loaded.clone()).await;
+        assert!(late.is_err(), "{namespace}");
+        put(&client, namespace, "new", "v").await;
+        let count = records(&client, namespace).await.len();
+        assert_eq!(count, 1 + usize::from(namespace == "kept"), "{namespace}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_survivor_without_a_quorum_gives_a_stale_backup_and_export() {
+    let (mut old, new) = tokio::join!(start(2, &EVENTUAL_CART), start(1, &[]));
+    let (source, at) = (client(&old).on_endpoint(0), old.addr(0).to_string());
+    for namespace in ["default", "cart"] {
+        put(&source, namespace, "k", "v").await;
+        assert_eq!(run(&at, &["verify", namespace]).code, 0);
+    }
+    let file = path(&old, "survivor.backup");
+    json(&at, &["backup", "create", "--stale", &file]);
+    assert_eq!(json(&at, &["status"])["last_backup_ms"], "0");
+
+    // A restarted survivor has never met a leader.
+    assert!(old.stop(0).await.unwrap().success());
+    old.kill(1);
+    old.launch(0).unwrap();
+    let refused = async || {
+        let ran = run(&at, &["backup", "create", &file]);
+        ensure(ran.err.contains("NO_QUORUM"), ran.err)
+    };
+    eventually(TIMEOUT, "it has no quorum", refused)
+        .await
+        .unwrap();
+    assert_eq!(run(&at, &["export"]).code, 4);
+    let exported = run(&at, &["export", "--stale"]);
+    assert_eq!(
+        exported.json(),
+        r#"{"key":"k","value":"v"}"#,
+        "{}",
+        exported.err
+    );
+    assert!(exported.err.contains("store 1"), "{}", exported.err);
+    let created = json(&at, &["backup", "create", "--stale", &file]);
+    assert_eq!(
+        (&created["stale"], &created["missed_stores"]),
+        (&json!(true), &json!([2]))
+    );
+
+    let restored = run(&endpoints(&new), &["backup", "restore", &file]);
+    assert!(
+        restored.err.contains("stale backup of store 1"),
+        "{}",
+        restored.err
+    );
+    for namespace in ["default", "cart"] {
+        assert_eq!(
+            records(&client(&new), namespace).await,
+            [("k".into(), "v".into(), 0)]
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unusable_backup_changes_nothing() {
     let (old, new) = tokio::join!(start(1, &[]), start(1, &["--max-value", "1KiB"]));
     let (source, from, to) = (client(&old), endpoints(&old), endpoints(&new));

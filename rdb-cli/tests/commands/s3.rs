@@ -1,6 +1,9 @@
-//! Backs up to SeaweedFS.
+//! Backs up to SeaweedFS, and in [`faults`] to a mock.
 //!
 //! Every command gets a loopback endpoint and static keys, so the S3 client contacts nothing else.
+
+#[path = "s3/faults.rs"]
+mod faults;
 
 use super::real_stores::{client, endpoints, put_all, records, start};
 use rand::rngs::StdRng;

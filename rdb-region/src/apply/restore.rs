@@ -45,14 +45,14 @@ pub fn admit(state: &NamespaceState, restore_id: u64) -> Result<(), Error> {
 fn being_restored() -> Error {
     Error::new(
         Reason::NotReady,
-        "the namespace is being restored from a backup; if that was interrupted, run `flaredb backup restore` again",
+        "the namespace is being restored from a backup; if that was interrupted, run `flaredb backup restore` again, or `flaredb backup restore --abort`",
     )
     .with("doing", "restoring")
     .outcome(Outcome::NotApplied)
 }
 
 fn superseded() -> Error {
-    let text = "another restore has taken over the namespace; let that one finish";
+    let text = "this restore was aborted, or another one has taken over the namespace; see `flaredb status`";
     Error::new(Reason::AlreadyExists, text).outcome(Outcome::NotApplied)
 }
 

@@ -4,7 +4,7 @@
 //!
 //! - The records of all namespaces come from one storage snapshot.
 //! - That snapshot holds every strong write acknowledged before the call, and every eventual write
-//!   that a store not listed as missed had acknowledged.
+//!   that a store not listed as missed had acknowledged. A stale backup promises neither, and needs no other store.
 //! - The trailer is sent only after everything else.
 
 use super::conflicts::ConflictLogs;
@@ -33,20 +33,31 @@ const BLOCK_BYTES: usize = 1 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Api {
-    /// Streams a backup of the named namespaces, or of all if `names` is empty.
+    /// Streams a backup of the named namespaces, or of all if the request names none.
     pub(crate) async fn create_backup(
         &self,
         context: &RequestContext,
-        names: &[String],
+        request: &backup::CreateRequest,
     ) -> ApiResult<ApiStream<Block>> {
+        let (names, stale) = (&request.namespaces, request.stale);
         let work = |deadline| async move {
             let created_at_ms = self.router.unix_ms();
-            let tables = self.namespaces.refresh(deadline).await?;
-            let statuses = self.stores.statuses(&tables).await;
+            let (tables, statuses, consistency) = if stale {
+                (
+                    self.namespaces.tables(),
+                    BTreeMap::new(),
+                    kv::Consistency::Stale,
+                )
+            } else {
+                let tables = self.namespaces.refresh(deadline).await?;
+                let statuses = self.stores.statuses(&tables).await;
+                for peer in self.manager.data_peers() {
+                    peer.barrier(deadline).await?;
+                }
+                (tables, statuses, kv::Consistency::default())
+            };
+            let cluster = tables.cluster.as_ref().ok_or_else(Error::joining)?;
             let peers = self.manager.data_peers();
-            for peer in &peers {
-                peer.barrier(deadline).await?;
-            }
             let (rows, skipped): (Vec<_>, Vec<_>) = if names.is_empty() {
                 let rows = tables.namespaces.values().filter(|row| !row.deleted);
                 rows.cloned().partition(|row| !self.is_restoring(row))
@@ -62,13 +73,16 @@ impl Api {
             }
             let pages = self
                 .router
-                .scan_all(&rows, READER_TIMEOUT, deadline)
+                .scan_all(&rows, consistency, READER_TIMEOUT, deadline)
                 .await?;
-            let missed = statuses.iter().filter(|(_, status)| status.is_err());
-            let missed: BTreeSet<StoreId> = missed.map(|(store, _)| *store).collect();
+            let is_missed = |store: &StoreId| match statuses.get(store) {
+                Some(status) => status.is_err(),
+                None => *store != self.store_id,
+            };
+            let missed: BTreeSet<_> = tables.stores.keys().copied().filter(is_missed).collect();
             let header = backup::Header {
                 backup_id: uuid::Uuid::new_v4().to_string(),
-                cluster_id: tables.cluster.clone().unwrap_or_default().cluster_id,
+                cluster_id: cluster.cluster_id.clone(),
                 created_at_ms,
                 server_version: env!("CARGO_PKG_VERSION").to_owned(),
                 missed_stores: missed.iter().map(|store| u32::from(store.get())).collect(),
@@ -79,6 +93,7 @@ impl Api {
                     .map(|token| token.row.clone())
                     .collect(),
                 skipped_namespaces: skipped.into_iter().map(|row| row.name).collect(),
+                stale_store: if stale { self.store_id.get().into() } else { 0 },
             };
             let revisions = peers
                 .iter()

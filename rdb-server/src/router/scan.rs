@@ -61,10 +61,12 @@ impl Router {
     pub(crate) async fn scan_all(
         &self,
         rows: &[NamespaceRow],
+        consistency: kv::Consistency,
         page_timeout: PageTimeout,
         deadline: Instant,
     ) -> Result<Pages<(usize, kv::ScanResponse)>, Error> {
-        let (spec, mut waits) = (ScanSpec::default(), Waits::until(deadline));
+        let (mut spec, mut waits) = (ScanSpec::default(), Waits::until(deadline));
+        spec.options.set_consistency(consistency);
         let mut namespaces = Vec::with_capacity(rows.len());
         for row in rows {
             namespaces.push(self.parts(row, &spec, &mut waits).await?);

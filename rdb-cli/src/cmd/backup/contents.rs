@@ -131,13 +131,18 @@ impl Contents {
 
     /// What the backup lacks, one sentence each.
     pub(super) fn warnings(&self) -> Vec<String> {
-        let missed = self.header.missed_stores.iter().map(|store| {
-            format!("store {store} was unreachable: eventual writes that only it held are not in the backup")
-        });
+        let missed = match self.header.stale_store {
+            0 => Vec::from_iter(self.header.missed_stores.iter().map(|store| {
+                format!("store {store} was unreachable: eventual writes that only it held are not in the backup")
+            })),
+            store => vec![format!(
+                "this is a stale backup of store {store}: writes that it had not applied are missing, in strong namespaces too"
+            )],
+        };
         let skipped = self.header.skipped_namespaces.iter();
         let skipped = skipped
             .map(|name| format!("namespace {name:?} was being restored, and is not in the backup"));
-        missed.chain(skipped).collect()
+        missed.into_iter().chain(skipped).collect()
     }
 
     pub(super) fn text(&self) -> String {
@@ -174,6 +179,7 @@ impl Contents {
             "cluster_id": self.header.cluster_id,
             "created_at_ms": self.header.created_at_ms.to_string(),
             "tokens": self.header.tokens.iter().map(|token| &token.name).collect::<Vec<_>>(),
+            "stale": self.header.stale_store != 0,
             "missed_stores": self.header.missed_stores,
             "skipped_namespaces": self.header.skipped_namespaces,
             "namespaces": namespaces.collect::<Vec<_>>(),

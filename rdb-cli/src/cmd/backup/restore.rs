@@ -3,6 +3,8 @@
 //! A namespace is loaded in strong mode, where the stores can check atomically that it is empty. It
 //! gets its own mode before it opens to clients.
 
+mod run;
+
 use super::contents::{Contents, Summary};
 use super::format::Decoder;
 use super::{client_of_one_cluster, unusable, verify, warn};
@@ -11,70 +13,98 @@ use crate::exit::{self, Error};
 use crate::location::Location;
 use crate::output::{Item, Output};
 use clap::Args;
-use futures::{StreamExt, TryStreamExt, stream};
 use prost::Message;
-use rdb_client::{Client, ClientError};
-use rdb_proto::backup::{
-    self, InspectResponse, RestoreResponse, Target, block::Kind, restore_request::Step,
-};
-use rdb_proto::raft::UpdateNamespaceModeRequest;
-use rdb_proto::{convert, kv};
+use rdb_client::Client;
+use rdb_proto::backup::{self, InspectResponse, Target, block::Kind, restore_request::Step};
+use rdb_proto::convert;
 use rdb_status::text::mode;
 use rdb_types::{Mode, Reason};
+use run::Run;
 use serde_json::json;
 use std::io::{BufReader, Seek};
 use xxhash_rust::xxh3::xxh3_64;
 
-const STRONG: i32 = kv::Mode::Strong as i32;
-const BATCHES_IN_FLIGHT: usize = 4;
 const MAX_BATCH_BYTES: u64 = 256 << 10;
 const RESTORED: &[&str] = &["NAMESPACE", "MODE", "RECORDS", "EXPIRED", "CONFLICTS"];
 
 #[derive(Args, Debug)]
 pub(crate) struct Restore {
     /// A path, - for stdin, or s3://BUCKET/KEY
-    file: Location,
+    #[arg(required_unless_present = "abort")]
+    file: Option<Location>,
     /// Restore the namespace given with -n under this name
     #[arg(long = "as", value_name = "NAME")]
     new_name: Option<String>,
     /// Also restore the tokens of a full backup, except those whose names are in use or were revoked
     #[arg(long)]
     tokens: bool,
+    /// Like --tokens, but leave all namespaces as they are
+    #[arg(long, conflicts_with_all = ["tokens", "new_name"])]
+    tokens_only: bool,
+    /// Delete what unfinished restores have loaded, and open their namespaces again; -n selects one
+    #[arg(long, conflicts_with_all = ["file", "new_name", "tokens", "tokens_only"])]
+    abort: bool,
 }
 
 impl Restore {
     pub(super) async fn run(self, shared: &Shared) -> Result<(), Error> {
+        match &self.file {
+            Some(location) => self.restore(shared, location).await,
+            None => abort(shared).await,
+        }
+    }
+
+    async fn restore(&self, shared: &Shared, location: &Location) -> Result<(), Error> {
         if self.new_name.is_some() && shared.given_namespace().is_none() {
             return Err(Error::Usage(
                 "--as renames one namespace: name it with -n".to_owned(),
             ));
         }
-        let mut file = self.file.open().await?;
-        let contents = verify(&self.file, &file)?;
+        let mut file = location.open().await?;
+        let contents = verify(location, &file)?;
         warn(&contents);
         let client = client_of_one_cluster(shared).await?;
+        if self.tokens_only {
+            restore_tokens(&client, &contents.header).await?;
+            return Output::list(shared.output, RESTORED).end();
+        }
         let mut jobs = self.select(&contents, shared.given_namespace())?;
         let cluster = client
-            .inspect_restore(jobs.iter().map(|job| job.name.clone()).collect())
+            .inspect_restore(jobs.iter().map(|job| job.run.name.clone()).collect())
             .await?;
         for (job, target) in jobs.iter_mut().zip(&cluster.targets) {
-            job.target = *target;
+            job.run.target = *target;
+        }
+        if is_repeat(&jobs) {
+            if !self.tokens {
+                let text = "nothing was restored, because this backup is already restored and these namespaces hold data";
+                let names = occupied(&jobs, Job::holds_data);
+                return Err(Error::Io(format!(
+                    "{text}: {names}. With --tokens, the command restores only its tokens"
+                )));
+            }
+            exit::note(
+                "flaredb: this backup is already restored, so its namespaces are left as they are",
+            );
+            jobs.clear();
         }
         check(&jobs, &cluster)?;
         if self.tokens {
             restore_tokens(&client, &contents.header).await?;
         } else if shared.given_namespace().is_none() && !contents.header.tokens.is_empty() {
-            exit::note("flaredb: the backup also holds tokens, which only --tokens restores");
+            exit::note(
+                "flaredb: the backup also holds tokens; to restore them, run the command again with --tokens",
+            );
         }
 
         file.rewind()
             .map_err(|error| Error::io("cannot read the backup again", &error))?;
         let mut decoder =
-            Decoder::new(BufReader::new(file)).map_err(|why| unusable(&self.file, &why))?;
+            Decoder::new(BufReader::new(file)).map_err(|why| unusable(location, &why))?;
         let blocks = std::iter::from_fn(|| match decoder.next() {
             Ok(Some(block)) => Some(Ok(block)),
-            Ok(None) => Some(Err(unusable(&self.file, "it changed during the restore"))),
-            Err(why) => Some(Err(unusable(&self.file, &why))),
+            Ok(None) => Some(Err(unusable(location, "it changed during the restore"))),
+            Err(why) => Some(Err(unusable(location, &why))),
         });
         let mut blocks = blocks.peekable();
         let batch_bytes = MAX_BATCH_BYTES.min(cluster.max_request_bytes / 2) as usize;
@@ -83,7 +113,7 @@ impl Restore {
             if job.is_done() {
                 exit::note(&format!(
                     "flaredb: {} was already restored from this backup",
-                    job.name
+                    job.run.name
                 ));
                 continue;
             }
@@ -98,9 +128,9 @@ impl Restore {
                     Ok(block) => steps_of(block, batch_bytes).into_iter().map(Ok).collect(),
                     Err(error) => vec![Err(error)],
                 });
-            let restored = job.run(&client, steps).await;
+            let restored = job.load(&client, steps).await;
             let expired = restored.inspect_err(|_| {
-                exit::note(&format!("flaredb: the restore of {} did not finish; it is safe to run the command again", job.name));
+                exit::note(&format!("flaredb: the restore of {} did not finish; run the command again, or `flaredb backup restore --abort`", job.run.name));
             })?;
             out.add(job.item(expired))?;
         }
@@ -116,18 +146,13 @@ impl Restore {
         let selected =
             selected.filter(|summary| only.is_none_or(|name| name == summary.namespace.name));
         let jobs: Vec<Job<'_>> = selected
-            .map(|summary| Job {
-                summary,
-                name: self
-                    .new_name
-                    .as_ref()
-                    .unwrap_or(&summary.namespace.name)
-                    .clone(),
-                source: xxh3_64(
-                    format!("{}/{}", contents.header.backup_id, summary.namespace.name).as_bytes(),
-                ),
-                id: rand::random::<u64>().max(1),
-                target: Target::default(),
+            .map(|summary| {
+                let name = &summary.namespace.name;
+                Job {
+                    summary,
+                    source: xxh3_64(format!("{}/{name}", contents.header.backup_id).as_bytes()),
+                    run: Run::new(self.new_name.as_ref().unwrap_or(name), Target::default()),
+                }
             })
             .collect();
         match only {
@@ -137,6 +162,37 @@ impl Restore {
             _ => Ok(jobs),
         }
     }
+}
+
+/// Supersedes each unfinished restore with one that loads nothing.
+async fn abort(shared: &Shared) -> Result<(), Error> {
+    let client = client_of_one_cluster(shared).await?;
+    let namespaces = match shared.given_namespace() {
+        Some(name) => vec![client.describe_namespace(name).await?],
+        None => client.list_namespaces().await?,
+    };
+    let names: Vec<String> = namespaces.into_iter().map(|it| it.name).collect();
+    let targets = client.inspect_restore(names.clone()).await?.targets;
+    let runs = names.iter().zip(targets).filter(|(_, it)| it.restoring);
+    let runs: Vec<Run> = runs.map(|(name, target)| Run::new(name, target)).collect();
+    if runs.is_empty() {
+        exit::note("flaredb: there is no unfinished restore");
+    }
+    let mut out = Output::list(shared.output, &["ABORTED"]);
+    for run in runs {
+        run.begin(&client, backup::Begin::default()).await?;
+        run.finish(&client).await?;
+        let name = run.name;
+        exit::note(&format!(
+            "flaredb: {name} is empty, strong and open again; check its policies with `flaredb ns describe {name}`"
+        ));
+        out.add(Item {
+            json: json!({ "name": name }),
+            raw: name.clone().into_bytes(),
+            row: vec![name],
+        })?;
+    }
+    out.end()
 }
 
 async fn restore_tokens(client: &Client, header: &backup::Header) -> Result<(), Error> {
@@ -156,25 +212,24 @@ async fn restore_tokens(client: &Client, header: &backup::Header) -> Result<(), 
     Ok(())
 }
 
+/// Whether an earlier run restored every namespace, and they are in use.
+fn is_repeat(jobs: &[Job<'_>]) -> bool {
+    jobs.iter().all(Job::was_restored) && jobs.iter().any(Job::holds_data)
+}
+
+/// The names of the selected jobs, for a message.
+fn occupied<'c>(jobs: &[Job<'c>], select: impl Fn(&Job<'c>) -> bool) -> String {
+    let selected = jobs.iter().filter(|job| select(job));
+    Vec::from_iter(selected.map(|job| job.run.name.as_str())).join(", ")
+}
+
 /// Checks that every namespace can be restored, before any is changed.
 fn check(jobs: &[Job<'_>], cluster: &InspectResponse) -> Result<(), Error> {
-    // Namespaces that an interrupted run finished are skipped. If that leaves no work, this is a repeat.
-    let has_work = |job: &Job<'_>| job.target.restoring || job.target.source != job.source;
-    let resumes = jobs.iter().any(has_work);
-    let occupied = jobs
-        .iter()
-        .filter(|job| job.holds_data() && !(resumes && job.is_done()));
-    let occupied: Vec<&str> = occupied.map(|job| job.name.as_str()).collect();
-    if !occupied.is_empty() && jobs.iter().all(|job| job.is_done() || !job.holds_data()) {
+    // Namespaces that an interrupted run finished are skipped.
+    let names = occupied(jobs, |job| job.holds_data() && !job.is_done());
+    if !names.is_empty() {
         return Err(Error::Io(format!(
-            "nothing was restored, because this backup is already restored and these namespaces hold data: {}",
-            occupied.join(", ")
-        )));
-    }
-    if !occupied.is_empty() {
-        return Err(Error::Io(format!(
-            "nothing was restored, because these namespaces hold data: {}. Delete them, or restore one under another name with -n NAME --as NEW",
-            occupied.join(", ")
+            "nothing was restored, because these namespaces hold data: {names}. Delete them, restore one under another name with -n NAME --as NEW, or use --tokens-only"
         )));
     }
     for job in jobs {
@@ -228,110 +283,69 @@ fn steps_of(block: Kind, max_bytes: usize) -> Vec<Step> {
 /// The restore of one namespace.
 struct Job<'c> {
     summary: &'c Summary,
-    /// Its name in the cluster.
-    name: String,
     source: u64,
-    id: u64,
-    /// Its state in the cluster before the restore.
-    target: Target,
+    run: Run,
 }
 
 impl Job<'_> {
     fn holds_data(&self) -> bool {
-        self.target.keys > 0 && !self.target.restoring
+        self.run.target.keys > 0 && !self.run.target.restoring
+    }
+
+    fn was_restored(&self) -> bool {
+        self.run.target.source == self.source && !self.run.target.restoring
     }
 
     fn is_done(&self) -> bool {
-        self.holds_data() && self.target.source == self.source
+        self.holds_data() && self.was_restored()
     }
 
     /// Returns the number of records that had expired.
-    async fn run(
+    async fn load(
         &self,
         client: &Client,
         steps: impl Iterator<Item = Result<Step, Error>>,
     ) -> Result<u64, Error> {
-        let namespace = &self.summary.namespace;
+        let (namespace, run) = (&self.summary.namespace, &self.run);
         let policies = convert::policies(namespace.policies.as_ref()).unwrap_or_default();
-        if convert::mode(self.target.mode).is_none() {
+        if convert::mode(run.target.mode).is_none() {
             client
-                .create_namespace(&self.name, Some(Mode::Strong), Some(policies.clone()))
+                .create_namespace(&run.name, Some(Mode::Strong), Some(policies.clone()))
                 .await?;
-        }
-        if convert::mode(self.target.mode).is_some() && !self.target.restoring {
-            let existing = client.describe_namespace(&self.name).await?;
+        } else if !run.target.restoring {
+            let existing = client.describe_namespace(&run.name).await?;
             if (existing.mode, &existing.policies) != (namespace.mode, &namespace.policies) {
                 exit::note(&format!(
                     "flaredb: {} exists with another mode or other policies, and gets those of the backup",
-                    self.name
+                    run.name
                 ));
             }
         }
-        self.switch_to(client, STRONG).await?;
-        if let Err(error) = self.begin(client).await {
-            // A client wrote to it since the check, so it goes on as it was.
-            if error.reason == Some(Reason::AlreadyExists)
-                && convert::mode(self.target.mode).is_some()
-            {
-                self.switch_to(client, self.target.mode).await?;
-            }
-            return Err(error.into());
-        }
-        client.update_namespace(&self.name, policies).await?;
+        let begin = backup::Begin {
+            source: self.source,
+            revision: namespace.revision,
+        };
+        run.begin(client, begin).await?;
+        // The settings change after the records, so that an abort until then leaves them alone. They
+        // change before the conflicts, whose log they bound.
+        let mut steps = steps.peekable();
+        let is_records = |step: &Result<Step, Error>| !matches!(step, Ok(Step::Conflicts(_)));
+        let records = std::iter::from_fn(|| steps.next_if(is_records));
+        let mut expired = run.load(client, records).await?;
+        client.update_namespace(&run.name, policies).await?;
         if let Some(quota) = namespace.quota {
             let request = rdb_proto::raft::SetQuota {
-                namespace: self.name.clone(),
+                namespace: run.name.clone(),
                 max_bytes: Some(quota.max_bytes),
                 max_keys: Some(quota.max_keys),
                 max_rate: Some(quota.max_rate),
             };
             client.set_quota(request).await?;
         }
-        let loaded = stream::iter(steps)
-            .map(async |step| Ok::<_, Error>(self.step(client, step?).await?.expired));
-        let loaded = loaded.buffer_unordered(BATCHES_IN_FLIGHT);
-        let expired = loaded
-            .try_fold(0, async |sum, expired| Ok(sum + expired))
-            .await?;
-        self.switch_to(client, namespace.mode).await?;
-        self.step(client, Step::Finish(backup::Finish {})).await?;
+        expired += run.load(client, steps).await?;
+        run.switch_to(client, namespace.mode).await?;
+        run.finish(client).await?;
         Ok(expired)
-    }
-
-    async fn begin(&self, client: &Client) -> Result<(), ClientError> {
-        let begin = backup::Begin {
-            source: self.source,
-            revision: self.summary.namespace.revision,
-        };
-        while self.step(client, Step::Begin(begin)).await?.leftover_keys > 0 {}
-        Ok(())
-    }
-
-    async fn step(&self, client: &Client, step: Step) -> Result<RestoreResponse, ClientError> {
-        let request = backup::RestoreRequest {
-            namespace: self.name.clone(),
-            restore_id: self.id,
-            step: Some(step),
-        };
-        client.restore_step(request).await
-    }
-
-    async fn switch_to(&self, client: &Client, mode: i32) -> Result<(), Error> {
-        let request = UpdateNamespaceModeRequest {
-            namespace: self.name.clone(),
-            mode,
-            wait: true,
-            ..Default::default()
-        };
-        let mut changes = client.update_mode(request).await?;
-        while let Some(change) = changes.next().await? {
-            if change.step == "done" {
-                return Ok(());
-            }
-        }
-        Err(Error::Io(
-            "the store stopped during a mode switch".to_owned(),
-        ))
     }
 
     fn item(&self, expired: u64) -> Item {
@@ -344,10 +358,10 @@ impl Job<'_> {
             expired.to_string(),
         );
         Item {
-            json: json!({ "name": self.name, "mode": mode, "records": records, "expired": expired, "conflicts": conflicts }),
-            raw: self.name.clone().into_bytes(),
+            json: json!({ "name": self.run.name, "mode": mode, "records": records, "expired": expired, "conflicts": conflicts }),
+            raw: self.run.name.clone().into_bytes(),
             row: vec![
-                self.name.clone(),
+                self.run.name.clone(),
                 mode.to_owned(),
                 records,
                 expired,

@@ -16,7 +16,7 @@ impl Backup for BackupService {
 
     async fn create(&self, request: Request<backup::CreateRequest>) -> Reply<Self::CreateStream> {
         let (context, request) = accept(request);
-        reply_stream(self.api.create_backup(&context, &request.namespaces).await)
+        reply_stream(self.api.create_backup(&context, &request).await)
     }
 
     async fn confirm(

@@ -1,0 +1,96 @@
+//! Sends the steps of one restore to the cluster. `backup.proto` describes their order.
+
+use crate::exit::Error;
+use futures::{StreamExt, TryStreamExt, stream};
+use rdb_client::{Client, ClientError};
+use rdb_proto::backup::{self, RestoreResponse, Target, restore_request::Step};
+use rdb_proto::raft::UpdateNamespaceModeRequest;
+use rdb_proto::{convert, kv};
+use rdb_types::Reason;
+
+const BATCHES_IN_FLIGHT: usize = 4;
+
+/// One attempt to restore a namespace. Its id supersedes any earlier attempt.
+pub(super) struct Run {
+    /// The namespace's name in the cluster.
+    pub(super) name: String,
+    /// The namespace's state before this attempt.
+    pub(super) target: Target,
+    id: u64,
+}
+
+impl Run {
+    pub(super) fn new(name: &str, target: Target) -> Run {
+        Run {
+            name: name.to_owned(),
+            target,
+            id: rand::random::<u64>().max(1),
+        }
+    }
+
+    /// Makes the namespace strong, closes it to clients, and deletes what an unfinished restore left.
+    pub(super) async fn begin(&self, client: &Client, begin: backup::Begin) -> Result<(), Error> {
+        self.switch_to(client, kv::Mode::Strong.into()).await?;
+        loop {
+            match self.step(client, Step::Begin(begin)).await {
+                Ok(response) if response.leftover_keys == 0 => return Ok(()),
+                Ok(_) => {}
+                Err(error) => {
+                    // The namespace has come into use since the check, so it keeps its mode.
+                    if error.reason == Some(Reason::AlreadyExists)
+                        && convert::mode(self.target.mode).is_some()
+                    {
+                        self.switch_to(client, self.target.mode).await?;
+                    }
+                    return Err(error.into());
+                }
+            }
+        }
+    }
+
+    /// Sends batches of records or conflicts. Returns the number of records that had expired.
+    pub(super) async fn load(
+        &self,
+        client: &Client,
+        steps: impl Iterator<Item = Result<Step, Error>>,
+    ) -> Result<u64, Error> {
+        stream::iter(steps)
+            .map(async |step| Ok::<_, Error>(self.step(client, step?).await?.expired))
+            .buffer_unordered(BATCHES_IN_FLIGHT)
+            .try_fold(0, async |sum, expired| Ok(sum + expired))
+            .await
+    }
+
+    /// Opens the namespace to clients.
+    pub(super) async fn finish(&self, client: &Client) -> Result<(), Error> {
+        self.step(client, Step::Finish(backup::Finish {})).await?;
+        Ok(())
+    }
+
+    async fn step(&self, client: &Client, step: Step) -> Result<RestoreResponse, ClientError> {
+        let request = backup::RestoreRequest {
+            namespace: self.name.clone(),
+            restore_id: self.id,
+            step: Some(step),
+        };
+        client.restore_step(request).await
+    }
+
+    pub(super) async fn switch_to(&self, client: &Client, mode: i32) -> Result<(), Error> {
+        let request = UpdateNamespaceModeRequest {
+            namespace: self.name.clone(),
+            mode,
+            wait: true,
+            ..Default::default()
+        };
+        let mut changes = client.update_mode(request).await?;
+        while let Some(change) = changes.next().await? {
+            if change.step == "done" {
+                return Ok(());
+            }
+        }
+        Err(Error::Io(
+            "the store stopped during a mode switch".to_owned(),
+        ))
+    }
+}
