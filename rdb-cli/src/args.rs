@@ -170,7 +170,8 @@ pub(crate) enum Command {
     Lock(cmd::lock::Lock),
     /// Read a range of keys in order
     ///
-    /// Prints entries as they arrive. --timeout applies to each page.
+    /// Prints entries as they arrive. --timeout applies to each page. An interrupted scan resumes
+    /// after its last key on a newer snapshot, and says so on stderr.
     Scan(cmd::scan::Scan),
     /// Stream changes to keys
     ///
@@ -217,8 +218,8 @@ pub(crate) enum Command {
     Backup(cmd::backup::Backup),
     /// Write a namespace's records as JSON Lines or CSV
     ///
-    /// Unlike a backup, an export has no mode, policies or conflicts. It is one point in time unless
-    /// its store fails.
+    /// Unlike a backup, an export has no mode, policies or conflicts. The export of a strong namespace
+    /// is one point in time, or the command fails.
     Export(cmd::export::Export),
     /// Write the records of a JSON Lines or CSV file to a namespace
     ///

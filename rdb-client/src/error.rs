@@ -78,7 +78,11 @@ impl ClientError {
 
     /// A stream that had begun ended with this.
     pub(crate) fn of_stream(operation: &'static str, status: &Status) -> ClientError {
-        let failure = Failure::from_status("the store", status);
+        ClientError::of_stream_failure(operation, Failure::from_status("the store", status))
+    }
+
+    /// The error of a read stream that is not resumed after this failure.
+    pub(crate) fn of_stream_failure(operation: &'static str, failure: Failure) -> ClientError {
         ClientError {
             reason: failure.reason,
             code: failure.code,

@@ -68,4 +68,5 @@ pub use rdb_proto::kv::{
     Compare, CompareAndSwapResponse, DeleteResponse, GetResponse, KeyValue, PutResponse, Receipt,
     TxnOp, TxnRequest, TxnResponse, TxnResult, WatchResponse, watch_response::Event as WatchEvent,
 };
+pub use scan::Scanner;
 pub use switching::ModeChanges;

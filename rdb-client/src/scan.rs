@@ -1,7 +1,8 @@
 //! Scans that resume after a failure.
 //!
 //! A resumed scan starts strictly after the last key returned, so keys arrive in order and at most
-//! once. A scan is not a snapshot: each page is as fresh as its own read.
+//! once. A store serves each attempt from one snapshot, so a resumed scan combines several.
+//! [`Scanner::single_snapshot`] fails instead.
 
 use crate::batch::MAX_ANSWER_BYTES;
 use crate::call::{Call, LONGEST_TIMEOUT};
@@ -14,6 +15,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures::Stream;
 use futures::stream::{self, StreamExt};
 use rdb_proto::kv::{self, kv_client::KvClient};
+use rdb_proto::{SINGLE_SNAPSHOT_HEADER, convert};
+use rdb_types::Mode;
 use rdb_types::key::prefix_end;
 use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
@@ -22,6 +25,9 @@ use tonic::Streaming;
 impl Client {
     /// Streams the entries of a range in order. An error ends the stream. No request is sent before
     /// the stream is polled or after it is dropped.
+    ///
+    /// An interrupted scan resumes on a new snapshot, so it can return part of a transaction. See
+    /// [`Scanner::single_snapshot`].
     pub fn scan(
         &self,
         namespace: &str,
@@ -44,22 +50,30 @@ impl Client {
         namespace: &str,
         options: ScanOptions,
     ) -> impl Stream<Item = Result<kv::ScanResponse, ClientError>> + Send + Unpin + use<> {
-        let scan = Scan {
+        stream::unfold(self.scanner(namespace, options), |mut scan| async move {
+            scan.next().await.map(|item| (item, scan))
+        })
+        .boxed()
+    }
+
+    /// Like [`Client::scan_pages`], with control over resuming.
+    pub fn scanner(&self, namespace: &str, options: ScanOptions) -> Scanner {
+        Scanner {
             client: self.clone(),
             cursor: Cursor::new(namespace, &options),
             asked: kv::ReadOptions::default(),
             options,
             stream: None,
             done: false,
-        };
-        stream::unfold(scan, |mut scan| async move {
-            scan.next().await.map(|item| (item, scan))
-        })
-        .boxed()
+            single_snapshot: false,
+            has_strong_pages: false,
+            spans_snapshots: false,
+        }
     }
 }
 
-struct Scan {
+/// A scan that is read page by page.
+pub struct Scanner {
     client: Client,
     options: ScanOptions,
     cursor: Cursor,
@@ -67,10 +81,28 @@ struct Scan {
     asked: kv::ReadOptions,
     stream: Option<(Arc<Node>, Streaming<kv::ScanResponse>)>,
     done: bool,
+    single_snapshot: bool,
+    has_strong_pages: bool,
+    spans_snapshots: bool,
 }
 
-impl Scan {
-    async fn next(&mut self) -> Option<Result<kv::ScanResponse, ClientError>> {
+impl Scanner {
+    /// Makes the scan of a strong namespace fail, instead of resuming, once it has returned a page.
+    /// The store then allows 10 minutes to read each page. An eventual namespace has no
+    /// transactions, so its scan still resumes.
+    #[must_use]
+    pub fn single_snapshot(mut self) -> Scanner {
+        self.single_snapshot = true;
+        self
+    }
+
+    /// Whether the scan of a strong namespace has resumed, so that its pages are not one point in time.
+    pub fn spans_snapshots(&self) -> bool {
+        self.spans_snapshots
+    }
+
+    /// Returns the next page, which may be empty, or `None` after the last one or an error.
+    pub async fn next(&mut self) -> Option<Result<kv::ScanResponse, ClientError>> {
         if self.done {
             return None;
         }
@@ -95,7 +127,15 @@ impl Scan {
                 }
                 // Also a deadline: the store ends a stream whose time is up, though it made progress.
                 // Whether a new one may be tried is decided there, by what it meets.
-                Err(failure) => {
+                Err(mut failure) => {
+                    if self.single_snapshot && self.has_strong_pages {
+                        failure.message = format!(
+                            "the snapshot was lost before the end, so start again ({})",
+                            failure.message
+                        );
+                        return Err(ClientError::of_stream_failure("scan", failure));
+                    }
+                    self.spans_snapshots |= self.has_strong_pages;
                     tracing::debug!(
                         endpoint = node.address(),
                         error = failure.message,
@@ -112,6 +152,7 @@ impl Scan {
         let request = self.cursor.request(&self.options, read);
         let call = Call::read("scan", &self.cursor.namespace, Some(timeout));
         let (client, namespace, asked) = (&self.client, &self.cursor.namespace, &self.asked);
+        let single_snapshot = self.single_snapshot;
         let begun = self
             .client
             .run(call, |node, deadline, _| {
@@ -119,12 +160,18 @@ impl Scan {
                 let seen = self.client.cache().seen_epoch(&request.namespace);
                 let read = request.read.get_or_insert_default();
                 read.seen_epoch = read.seen_epoch.max(seen);
+                let mut request = with_deadline(request, deadline);
+                if single_snapshot {
+                    request
+                        .metadata_mut()
+                        .insert(SINGLE_SNAPSHOT_HEADER, 1.into());
+                }
                 async move {
                     let mut stream = node
                         .unary(deadline, async |channel| {
                             KvClient::new(channel)
                                 .max_decoding_message_size(MAX_ANSWER_BYTES)
-                                .scan(with_deadline(request, deadline))
+                                .scan(request)
                                 .await
                         })
                         .await?;
@@ -154,6 +201,8 @@ impl Scan {
         if let Some(page) = &page {
             self.client
                 .note_read(&self.cursor.namespace, page.receipt.as_ref(), &self.asked);
+            let mode = page.receipt.as_ref().and_then(|it| convert::mode(it.mode));
+            self.has_strong_pages |= mode != Some(Mode::Eventual);
             let newest = page.entries.iter().map(|entry| entry.version).max();
             self.client.saw(&self.cursor.namespace, newest.unwrap_or(0));
             self.cursor.advance(&page.entries, self.options.reverse);

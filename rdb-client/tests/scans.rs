@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use futures::StreamExt;
 use rdb_client::{Client, ClientError, ClientOptions, ErrorKind, ScanOptions};
+use rdb_proto::kv;
 use rdb_testkit::mock::Net;
 
 fn options() -> ClientOptions {
@@ -99,4 +100,34 @@ async fn a_scan_that_cannot_go_on_ends_with_its_error() {
     let entries: Vec<_> = nobody.scan("n", ScanOptions::default()).collect().await;
     assert_eq!(entries.len(), 1);
     assert_eq!(entries[0].as_ref().unwrap_err().kind, ErrorKind::Connect);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_single_snapshot_scan_resumes_only_in_an_eventual_namespace() {
+    // The mode, whether one snapshot is required, the keys and errors returned, and `spans_snapshots`.
+    for (mode, single, expected, spans) in [
+        (kv::Mode::Strong, true, "ab!", false),
+        (kv::Mode::Strong, false, "abc", true),
+        (kv::Mode::Eventual, true, "abc", false),
+    ] {
+        let (net, client) = Net::with(&["a"], options());
+        net.fill(&["a", "b", "c"]);
+        net.state().receipt.get_or_insert_default().set_mode(mode);
+        net.state().scan_breaks.push_back(1);
+        let mut scan = client.scanner("n", ScanOptions::default());
+        if single {
+            scan = scan.single_snapshot();
+        }
+        let mut seen = Vec::new();
+        while let Some(page) = scan.next().await {
+            match page {
+                Ok(page) => seen.extend(page.entries.iter().map(|entry| entry.key[0])),
+                Err(_) => seen.push(b'!'),
+            }
+        }
+        assert_eq!(
+            (&seen[..], scan.spans_snapshots()),
+            (expected.as_bytes(), spans)
+        );
+    }
 }

@@ -100,3 +100,6 @@ pub const CLUSTER_ID_HEADER: &str = "flaredb-cluster-id";
 /// The gRPC header that marks a `Get` whose caller wants only the receipt. The store reads a key that the caller's token
 /// covers, in place of the one in the request.
 pub const PROBE_HEADER: &str = "flaredb-probe";
+
+/// The gRPC header that marks a `Scan` which its caller cannot resume. The store keeps the snapshot longer for a slow reader.
+pub const SINGLE_SNAPSHOT_HEADER: &str = "flaredb-single-snapshot";

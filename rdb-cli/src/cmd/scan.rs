@@ -7,7 +7,6 @@ use crate::output::{Item, Output};
 use crate::text;
 use bytes::Bytes;
 use clap::Args;
-use futures::StreamExt;
 use rdb_client::{KeyValue, Receipt, ScanOptions};
 use serde_json::{Map, Value};
 use std::process::ExitCode;
@@ -64,7 +63,7 @@ impl Scan {
         } else {
             &["KEY", "VERSION", "VALUE"]
         };
-        let mut pages = shared.client()?.scan_pages(&shared.namespace, options);
+        let mut pages = shared.client()?.scanner(&shared.namespace, options);
         let mut out = Output::list(shared.output, header);
         let mut oldest: Option<Receipt> = None;
         let mut all = ScanReceipt::default();
@@ -93,6 +92,11 @@ impl Scan {
         }
         let is_text = out.is_text();
         out.end()?;
+        if pages.spans_snapshots() {
+            exit::note(
+                "flaredb: the scan was interrupted and resumed, so it is not one point in time; `flaredb export` is",
+            );
+        }
         if self.receipt {
             exit::note(&all.line());
             return Ok(ExitCode::SUCCESS);

@@ -5,9 +5,14 @@ use super::{Reply, ReplyStream, accept, reply, reply_stream};
 use crate::api::Api;
 use futures::TryStreamExt;
 use futures::stream::BoxStream;
+use rdb_proto::SINGLE_SNAPSHOT_HEADER;
 use rdb_proto::kv::{self, kv_server::Kv};
 use std::sync::Arc;
+use std::time::Duration;
 use tonic::{Request, Status, Streaming};
+
+/// How long the reader of a scan that cannot resume may take for a page. It may be uploading over a slow link.
+const SINGLE_SNAPSHOT_PAGE_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(crate) struct KvService {
     pub(crate) api: Arc<Api>,
@@ -48,8 +53,10 @@ impl Kv for KvService {
     type ScanStream = ReplyStream<kv::ScanResponse>;
 
     async fn scan(&self, request: Request<kv::ScanRequest>) -> Reply<Self::ScanStream> {
+        let is_single = request.metadata().contains_key(SINGLE_SNAPSHOT_HEADER);
+        let page_timeout = is_single.then_some(SINGLE_SNAPSHOT_PAGE_TIMEOUT);
         let (context, request) = accept(request);
-        reply_stream(self.api.scan(&context, request, None).await)
+        reply_stream(self.api.scan(&context, request, page_timeout).await)
     }
 
     type WatchStream = ReplyStream<kv::WatchResponse>;
