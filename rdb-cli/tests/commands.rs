@@ -9,6 +9,8 @@
 mod backup;
 #[path = "commands/bench.rs"]
 mod bench;
+#[path = "commands/export.rs"]
+mod export;
 mod fixtures;
 #[path = "commands/forwarded.rs"]
 mod forwarded;
