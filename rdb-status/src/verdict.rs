@@ -11,6 +11,7 @@
 //! - no clock is skewed and no disk is filling;
 //! - every store has applied the cluster's modes and no switch is stuck;
 //! - every eventual namespace is within `max_lag`, holds back no writes and has not diverged;
+//! - all stores accept each other's certificates, and none trusts a removed CA;
 //! - no namespace is at or near a quota, and no token or certificate is about to expire.
 
 mod members;
@@ -19,6 +20,7 @@ mod quotas;
 mod security;
 #[cfg(test)]
 mod tests;
+mod trust;
 
 use crate::lag;
 use crate::text::{age, bytes};
@@ -71,6 +73,7 @@ impl Verdict {
         verdict.of_quorums(answer, running);
         for store in &answer.stores {
             match store.status.as_ref().filter(|_| store.reachable) {
+                None if trust::is_rejected(answer, name(store).0) => {}
                 None if running.contains(&name(store).0) => verdict.of_cut_off(answer, store),
                 _ if store.state() != MemberState::Up => verdict.of_changing(store),
                 None => verdict.of_silent(answer, store),
@@ -82,6 +85,7 @@ impl Verdict {
                 }
             }
         }
+        verdict.of_trust(answer);
         verdict.of_spare_stores(answer);
         verdict.of_no_space(answer);
         verdict.of_restores(answer);
@@ -149,7 +153,10 @@ impl Verdict {
     }
 
     fn of_quorums(&mut self, answer: &ClusterStatusResponse, running: &BTreeSet<u32>) {
-        let is_up = |store: &StoreSummary| store.reachable || running.contains(&name(store).0);
+        let is_up = |store: &StoreSummary| {
+            let id = name(store).0;
+            store.reachable || running.contains(&id) || trust::is_rejected(answer, id)
+        };
         let missing = || voting(answer).filter(|store| !is_up(store));
         for region in &answer.regions {
             let view = Region::of(answer, region.id);

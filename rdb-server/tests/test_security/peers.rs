@@ -110,7 +110,8 @@ async fn a_store_of_a_removed_ca_gets_and_sends_nothing_and_status_says_why() {
     write_everywhere(&secure, "late").await;
     arrives(&second, "late").await;
     replace(&bundles[2], &new_only);
-    verdict_says(&secure, 2, &["store 3 still trusts a CA that was removed"]).await;
+    let verdict = verdict_says(&secure, 2, &["store 3 still trusts a CA that was removed"]).await;
+    assert!(!format!("{verdict:?}").contains("--recover"), "{verdict:?}");
     for (client, namespace, key) in [
         (&third, "shop", "late"),
         (&third, "cart", "late"),

@@ -48,6 +48,7 @@ impl Api {
                     Err(error) => return Err(error),
                 }
             };
+            self.access.recheck(context, Operation::Get, &caller)?;
             Ok(Snapshot {
                 api: self.clone(),
                 context: context.clone(),
