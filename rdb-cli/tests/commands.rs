@@ -9,6 +9,8 @@
 mod backup;
 #[path = "commands/bench.rs"]
 mod bench;
+#[path = "commands/credentials.rs"]
+mod credentials;
 #[path = "commands/export.rs"]
 mod export;
 mod fixtures;
