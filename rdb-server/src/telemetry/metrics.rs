@@ -426,6 +426,9 @@ impl Metrics {
             quota: quota.to_owned(),
         };
         self.quota_rejections.of(labels).inc();
+        if quota == "max_rate" {
+            self.served.throttled(namespace);
+        }
     }
 
     fn count(&self, method: &'static str, namespace: &str, code: String, by: u64) {

@@ -160,6 +160,12 @@ async fn the_rate_is_limited_per_namespace_and_recovers() {
             && limited.iter().filter(|result| is_over(result)).count() > 50
     );
     assert!(burst("default").await.iter().all(Result::is_ok));
+    let status = http::get(cluster.http_addr(0), "/v1/status").await.unwrap();
+    assert!(
+        status.body.contains("cart has exceeded max_rate"),
+        "{}",
+        status.body
+    );
     for status in [429, 200] {
         eventually(START, "HTTP shares the limit", async || {
             let response = http::get(cluster.http_addr(0), "/v1/kv/cart/k").await?;

@@ -8,6 +8,8 @@ use rdb_proto::raft::NamespaceRow;
 
 /// As in the alert `FlareDBQuotaNearlyFull`.
 const NEARLY_FULL: f64 = 0.9;
+/// How long a rejection by `max_rate` is reported.
+const THROTTLED_MS: u64 = 60_000;
 
 pub(super) fn of_quota(answer: &ClusterStatusResponse, row: &NamespaceRow) -> Findings {
     let (name, mut found) = (&row.name, Findings::new());
@@ -38,6 +40,19 @@ pub(super) fn of_quota(answer: &ClusterStatusResponse, row: &NamespaceRow) -> Fi
             format(limit)
         );
         found.push((kind, text));
+    }
+    let statuses = answer.stores.iter().flat_map(|store| &store.status);
+    let served = statuses.flat_map(|status| &status.served);
+    let mut throttled = served
+        .filter(|it| it.namespace == *name)
+        .filter_map(|it| it.throttled_ago_ms);
+    if quota.max_rate > 0 && throttled.any(|ago_ms| ago_ms < THROTTLED_MS) {
+        let text = format!(
+            "namespace {name} has exceeded max_rate ({} per second on each store) in the last minute, and requests were \
+             rejected (QUOTA_EXCEEDED): slow its clients down, or raise it with `flaredb ns update {name} --max-rate`",
+            quota.max_rate
+        );
+        found.push((Kind::QuotaFull, text));
     }
     found
 }

@@ -3,7 +3,7 @@
 use super::*;
 use rdb_proto::admin::TokenExpiry;
 use rdb_proto::raft::{
-    ClockStatus, Member, NamespaceReport, Quota, RegionDescriptor, SecurityStatus,
+    ClockStatus, Member, NamespaceReport, Quota, RegionDescriptor, SecurityStatus, ServedRequests,
 };
 
 const HOUR: u64 = 3_600_000;
@@ -83,6 +83,33 @@ fn a_namespace_at_or_near_a_size_quota_is_a_finding() {
             max_keys: 100,
             max_bytes: 1000,
             max_rate: 0,
+        });
+        assert_reports(&answer, finding, "");
+    }
+}
+
+#[test]
+fn a_rejection_by_the_rate_quota_is_a_finding_for_a_minute() {
+    for (namespace, throttled_ago_ms, finding) in [
+        ("cart", None, ""),
+        (
+            "cart",
+            Some(59_000),
+            "cart has exceeded max_rate (5 per second",
+        ),
+        ("cart", Some(60_000), ""),
+        ("other", Some(0), ""),
+    ] {
+        let mut answer = cluster(3, |status| {
+            status.served = vec![ServedRequests {
+                namespace: namespace.to_owned(),
+                throttled_ago_ms,
+                ..Default::default()
+            }];
+        });
+        answer.namespaces[0].quota = Some(Quota {
+            max_rate: 5,
+            ..Default::default()
         });
         assert_reports(&answer, finding, "");
     }

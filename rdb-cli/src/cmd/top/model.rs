@@ -271,6 +271,7 @@ mod tests {
             reads,
             writes,
             refused,
+            throttled_ago_ms: None,
         }
     }
 

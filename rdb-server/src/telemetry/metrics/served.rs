@@ -4,17 +4,19 @@
 //!
 //! Invariant: there is one entry for each namespace, and one for all unknown names.
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use rdb_proto::raft::{LatencyBucket, ServedRequests};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use tokio::time::Instant;
 
 #[derive(Debug, Default)]
 struct Counts {
     reads: AtomicU64,
     writes: AtomicU64,
     refused: AtomicU64,
+    throttled_at: Mutex<Option<Instant>>,
 }
 
 /// What was served since the start.
@@ -24,14 +26,23 @@ pub(super) struct Served(RwLock<BTreeMap<String, Counts>>);
 impl Served {
     /// Operations of a method were answered, so many of them with an error.
     pub(super) fn count(&self, namespace: &str, method: &str, answered: u64, refused: u64) {
+        self.update(namespace, |counts| counts.add(method, answered, refused));
+    }
+
+    /// Records that `max_rate` rejected an operation.
+    pub(super) fn throttled(&self, namespace: &str) {
+        self.update(namespace, |counts| {
+            *counts.throttled_at.lock() = Some(Instant::now())
+        });
+    }
+
+    fn update(&self, namespace: &str, change: impl FnOnce(&Counts)) {
         let known = self.0.read();
         if let Some(counts) = known.get(namespace) {
-            return counts.add(method, answered, refused);
+            return change(counts);
         }
         drop(known);
-        let mut all = self.0.write();
-        let counts = all.entry(namespace.to_owned()).or_default();
-        counts.add(method, answered, refused);
+        change(self.0.write().entry(namespace.to_owned()).or_default());
     }
 
     /// Lets go of the other names.
@@ -51,6 +62,10 @@ impl Served {
                 reads: of(&counts.reads),
                 writes: of(&counts.writes),
                 refused: of(&counts.refused),
+                throttled_ago_ms: counts
+                    .throttled_at
+                    .lock()
+                    .map(|at| at.elapsed().as_millis() as u64),
             })
             .collect()
     }
