@@ -72,6 +72,8 @@ impl Process {
 }
 
 /// The memory that this process may use: the host's, or the lowest limit of its cgroups.
+///
+/// `memory.high` counts as a limit, because the kernel throttles a process above it.
 pub fn memory_limit_bytes() -> Option<u64> {
     memory_limit_in(|path| fs::read_to_string(path).ok())
 }
@@ -93,15 +95,21 @@ fn memory_limit_in(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
         .unwrap_or_default()
         .lines()
     {
-        let (root, file, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
-            [_, "", group] => ("/sys/fs/cgroup", "memory.max", group),
-            [_, "memory", group] => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes", group),
+        let (root, files, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+            [_, "", group] => ("/sys/fs/cgroup", &["memory.max", "memory.high"][..], group),
+            [_, "memory", group] => (
+                "/sys/fs/cgroup/memory",
+                &["memory.limit_in_bytes"][..],
+                group,
+            ),
             _ => continue,
         };
         // A parent's limit applies too, and a container may see its own group as the root.
         for group in Path::new(group.trim_start_matches('/')).ancestors() {
-            let limit = read(&Path::new(root).join(group).join(file));
-            limits.extend(limit.and_then(|limit| limit.trim().parse::<u64>().ok()));
+            for file in files {
+                let limit = read(&Path::new(root).join(group).join(file));
+                limits.extend(limit.and_then(|limit| limit.trim().parse::<u64>().ok()));
+            }
         }
     }
     limits.into_iter().min()
@@ -165,6 +173,12 @@ mod tests {
             ]),
             Some(4000)
         );
+        let high = "/sys/fs/cgroup/system.slice/flaredb.service/memory.high";
+        let parent_high = "/sys/fs/cgroup/system.slice/memory.high";
+        let max = (own.0, "5000\n");
+        assert_eq!(limit(&[host, v2, own, (high, "6000\n")]), Some(6000));
+        assert_eq!(limit(&[host, v2, max, (high, "max\n")]), Some(5000));
+        assert_eq!(limit(&[host, v2, max, (parent_high, "4500\n")]), Some(4500));
         let v1 = ("/proc/self/cgroup", "5:cpu:/docker/a\n4:memory:/docker/a\n");
         let root = "/sys/fs/cgroup/memory/memory.limit_in_bytes";
         assert_eq!(limit(&[host, v1, (root, "3000\n")]), Some(3000));
