@@ -46,6 +46,7 @@ pub use error::{ApiError, ApiResult, ApiStream};
 pub(crate) use health::Health;
 pub(crate) use kv::{Expiry, Snapshot, Write};
 
+use crate::client_buffers::{ClientBuffers, budget_for};
 use crate::config::{Config, LiveConfig};
 use crate::namespace::Namespaces;
 use crate::peer_manager::PeerManager;
@@ -53,7 +54,7 @@ use crate::router::Router;
 use crate::store::StoreCore;
 use crate::store::reload::Reloader;
 use crate::stores::Stores;
-use crate::telemetry::metrics::Metrics;
+use crate::telemetry::metrics::{Metrics, Timed};
 use access::{Access, Principal};
 use operation::{Call, Operation};
 use rdb_runtime::error::{Error, Outcome};
@@ -75,13 +76,14 @@ pub struct Api {
     health: Health,
     access: Arc<Access>,
     quotas: kv::Quotas,
+    buffers: Arc<ClientBuffers>,
     /// The counter in the request ids that this store makes. It starts at a random number.
     next_request: AtomicU64,
 }
 
 impl Api {
     /// Creates the API of a store. All front ends must share one instance, because it holds the
-    /// limits on concurrent reads and scans.
+    /// limits on concurrent reads and scans, and on the memory of clients.
     pub fn new(core: &StoreCore) -> Arc<Api> {
         let access = Arc::new(Access::new(core));
         if access.has_tls() {
@@ -90,6 +92,7 @@ impl Api {
         let api = Arc::new(Api {
             access,
             quotas: kv::Quotas::default(),
+            buffers: ClientBuffers::new(budget_for(rdb_runtime::host::memory_limit_bytes())),
             next_request: AtomicU64::new(rand::random()),
             store_id: core.me(),
             config: core.config().clone(),
@@ -127,6 +130,40 @@ impl Api {
     /// The configuration in force.
     pub(crate) fn config(&self) -> Arc<Config> {
         self.config.load_full()
+    }
+
+    /// The memory budget that all front ends share.
+    pub(crate) fn buffers(&self) -> &Arc<ClientBuffers> {
+        &self.buffers
+    }
+
+    /// Rejects a caller without a valid token. Front ends call this before they parse a request, and
+    /// the operation checks the caller again, with its grants.
+    ///
+    /// `describe` is called after an error. It returns the request's gRPC method, or the equivalent
+    /// one if there is any, and a text for the audit log.
+    pub(crate) fn authenticate<'a>(
+        &self,
+        context: &RequestContext,
+        describe: impl FnOnce() -> (&'a str, String),
+    ) -> Result<(), Error> {
+        use Operation::{Batch, CompareAndSwap, Delete, Get, Put, Scan, Txn, Watch};
+        // Auth needs TLS.
+        if !self.access.has_tls() {
+            return Ok(());
+        }
+        // Monitoring has the weakest conditions: it works with tokens that no quorum has confirmed.
+        let Err(error) = self.access.authenticate(context, Operation::Metrics) else {
+            return Ok(());
+        };
+        let (method, detail) = describe();
+        let counted = [Get, Put, Delete, CompareAndSwap, Scan, Watch, Txn, Batch];
+        let operation = counted.into_iter().find(|it| it.name() == method);
+        if let Some(operation) = operation {
+            Timed::start(&self.metrics, operation.name(), "").done(Some(&error));
+        }
+        let call = Call::from(operation.unwrap_or(Operation::Connect)).detail(detail);
+        Err(self.access.deny(context, None, &call, error))
     }
 
     /// See [`require_tls`].

@@ -1,17 +1,24 @@
-//! Bounds the memory that a store buffers for its gRPC clients: unread requests, unsent responses
-//! and the state of open calls.
+//! Bounds the memory that a store buffers for the clients of all its front ends: unread requests,
+//! responses that are being built or are unsent, and the state of open calls. Large gRPC and HTTP
+//! requests have a budget of their own ([`receive`]), so that slow readers do not block writes.
 //!
 //! Each connection has an [`Account`], and each buffer holds a [`Charge`] on it. Three rules apply,
 //! in order of severity:
 //!
 //! 1. A large read response is admitted only if its connection holds less than is still free. One
-//!    connection therefore gets at most half of the budget.
-//! 2. When the budget is almost used, the largest connections are closed if they are stalled.
+//!    connection therefore gets at most half of the budget, or one response that is larger.
+//! 2. When the budget is almost used or a response waits for it, the largest connections are closed
+//!    if they are stalled.
 //! 3. At twice the budget, the largest connections are closed in any case. This bounds what cannot
 //!    be rejected, such as the results of writes.
 //!
 //! Invariant: the store's total is the sum of all live charges.
 
+mod receive;
+
+pub(crate) use receive::{ReceiveBudget, Received};
+
+use bytes::Bytes;
 use parking_lot::Mutex;
 use rdb_runtime::error::Error;
 use rdb_types::Reason;
@@ -20,19 +27,28 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-/// The budget of one store.
-pub(crate) const CLIENT_BUFFER_BYTES: usize = 256 << 20;
+/// The least budget: it holds the largest Redis reply.
+const MIN_BUDGET_BYTES: u64 = 64 << 20;
+const MAX_BUDGET_BYTES: u64 = 256 << 20;
 /// A response up to this size is always admitted, and a connection that holds no more is never closed.
-const SMALL_BYTES: usize = 16 << 10;
+pub(crate) const SMALL_BYTES: usize = 16 << 10;
 /// A connection is stalled if it has not drained as much as it holds in this time.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The shortest time between two searches for stalled connections. A search visits every account.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
 /// The same at twice the budget, where memory grows until the next search.
 const URGENT_SEARCH_INTERVAL: Duration = Duration::from_millis(50);
+/// How often a response that waits for the budget tries again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The budget of a store that may use `memory_limit` bytes.
+pub(crate) fn budget_for(memory_limit: Option<u64>) -> usize {
+    let share = memory_limit.map_or(MAX_BUDGET_BYTES, |limit| limit / 8);
+    share.clamp(MIN_BUDGET_BYTES, MAX_BUDGET_BYTES) as usize
+}
 
 /// The accounts of all connections to one store.
 #[derive(Debug)]
@@ -40,6 +56,9 @@ pub(crate) struct ClientBuffers {
     budget: usize,
     total: AtomicUsize,
     registry: Mutex<Registry>,
+    /// Held between the check and the charge of a reservation.
+    reserving: Mutex<()>,
+    pub(crate) receiving: ReceiveBudget,
 }
 
 #[derive(Debug, Default)]
@@ -55,18 +74,25 @@ impl ClientBuffers {
             budget,
             total: AtomicUsize::new(0),
             registry: Mutex::default(),
+            reserving: Mutex::default(),
+            receiving: ReceiveBudget::new(budget),
         })
     }
 
     /// Opens the account of a new connection.
     pub(crate) fn open(self: &Arc<Self>) -> Arc<Account> {
+        self.open_with(CancellationToken::new())
+    }
+
+    /// Like [`ClientBuffers::open`], for a connection that closes when `evicted` is cancelled.
+    pub(crate) fn open_with(self: &Arc<Self>, evicted: CancellationToken) -> Arc<Account> {
         let mut registry = self.registry.lock();
         registry.next_id += 1;
         let account = Arc::new(Account {
             buffers: self.clone(),
             id: registry.next_id,
             usage: Mutex::default(),
-            evicted: CancellationToken::new(),
+            evicted,
         });
         registry
             .accounts
@@ -74,9 +100,17 @@ impl ClientBuffers {
         account
     }
 
-    /// Closes the largest connections until the rest hold three quarters of the budget, but spares
-    /// those that are not stalled as long as the total is below twice the budget.
-    fn evict(&self) {
+    /// The error of a response that is not admitted.
+    pub(crate) fn overloaded(&self) -> Error {
+        let text = "this store is buffering too many responses that clients have not read: retry \
+                    later or on another store, with fewer large reads at a time";
+        let error = Error::new(Reason::Overloaded, text).with("limit", self.budget);
+        error.of_this_store()
+    }
+
+    /// Closes the largest connections until the rest hold `target` bytes, but spares those that are
+    /// not stalled as long as the total is below twice the budget.
+    fn evict(&self, target: usize) {
         let now = Instant::now();
         let interval = match self.total.load(Ordering::Relaxed) >= self.budget * 2 {
             true => URGENT_SEARCH_INTERVAL,
@@ -104,7 +138,7 @@ impl ClientBuffers {
         let total: usize = open.iter().map(|(usage, _)| usage.held).sum();
         let (mut rest, mut closed) = (total, 0);
         for (usage, account) in open {
-            let Some(since) = usage.since.filter(|_| rest > self.budget / 4 * 3) else {
+            let Some(since) = usage.since.filter(|_| rest > target) else {
                 break;
             };
             rest -= usage.held;
@@ -160,10 +194,22 @@ impl Account {
         {
             return Ok(());
         }
-        let text = "this store is buffering too many responses that clients have not read: retry \
-                    later or on another store, with fewer large reads at a time";
-        let error = Error::new(Reason::Overloaded, text).with("limit", budget);
-        Err(error.of_this_store())
+        Err(self.buffers.overloaded())
+    }
+
+    /// Counts `bytes` until the last reference to the result is dropped.
+    pub(crate) fn attach(self: &Arc<Self>, bytes: Bytes) -> Bytes {
+        struct Charged {
+            bytes: Bytes,
+            _charge: Charge,
+        }
+        impl AsRef<[u8]> for Charged {
+            fn as_ref(&self) -> &[u8] {
+                &self.bytes
+            }
+        }
+        let _charge = self.charge(bytes.len());
+        Bytes::from_owner(Charged { bytes, _charge })
     }
 
     /// Resolves when the connection must be closed.
@@ -186,6 +232,57 @@ pub(crate) struct Charge {
 }
 
 impl Charge {
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Grows to `bytes` if the budget has room for them.
+    ///
+    /// Half of the budget is room for any size, so the total stays below one and a half budgets.
+    pub(crate) fn reserve(&mut self, bytes: usize) -> Result<(), Error> {
+        let bytes = bytes.min(self.account.buffers.budget);
+        if bytes <= self.bytes {
+            return Ok(());
+        }
+        let buffers = self.account.buffers.clone();
+        let _reserving = buffers.reserving.lock();
+        let held = self.account.usage.lock().held + buffers.total.load(Ordering::Relaxed);
+        let others = held.saturating_sub(2 * self.bytes);
+        if bytes > SMALL_BYTES && others > self.most_others_for(bytes) {
+            return Err(buffers.overloaded());
+        }
+        self.resize(bytes);
+        Ok(())
+    }
+
+    /// Like [`Charge::reserve`], but waits for room until `deadline`.
+    pub(crate) async fn reserve_by(
+        &mut self,
+        bytes: usize,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        while let Err(error) = self.reserve(bytes) {
+            if Instant::now() + RETRY_INTERVAL >= deadline {
+                return Err(error);
+            }
+            self.account.buffers.evict(self.most_others_for(bytes));
+            sleep(RETRY_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// The most that other charges may hold when `bytes` are reserved.
+    fn most_others_for(&self, bytes: usize) -> usize {
+        let budget = self.account.buffers.budget;
+        budget - bytes.min(budget / 2)
+    }
+
+    /// Takes over the bytes of another charge on the same account.
+    pub(crate) fn absorb(&mut self, other: &mut Charge) {
+        debug_assert!(Arc::ptr_eq(&self.account, &other.account));
+        self.bytes += std::mem::take(&mut other.bytes);
+    }
+
     /// Changes the number of bytes. Growth can close connections, including this one.
     pub(crate) fn resize(&mut self, bytes: usize) {
         let before = std::mem::replace(&mut self.bytes, bytes);
@@ -207,7 +304,7 @@ impl Charge {
             return;
         };
         if buffers.total.fetch_add(more, Ordering::Relaxed) + more >= buffers.budget / 8 * 7 {
-            buffers.evict();
+            buffers.evict(buffers.budget / 4 * 3);
         }
     }
 }
@@ -258,6 +355,40 @@ mod tests {
             drop(busy.charge(4 * MIB));
         }
         assert_eq!(closed(), [true, false, false]);
+    }
+
+    #[test]
+    fn the_budget_is_an_eighth_of_the_memory_within_bounds() {
+        let mib = |limit: Option<u64>| budget_for(limit.map(|mib| mib << 20)) / MIB;
+        let limits = [Some(128), Some(1024), Some(1 << 20), None];
+        assert_eq!(limits.map(mib), [64, 128, 256, 256]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_reservation_waits_for_room_and_closes_stalled_connections() {
+        let buffers = ClientBuffers::new(16 * MIB);
+        let (first, second) = (buffers.open(), buffers.open());
+        let (mut held, mut waiting) = (first.charge(0), second.charge(0));
+        // A response that is alone may grow to any size.
+        (1..=12).for_each(|mib| held.reserve(mib * MIB).unwrap());
+        waiting.reserve(4 * MIB).unwrap();
+        let soon = Instant::now() + STALL_TIMEOUT / 2;
+        let error = waiting.reserve_by(5 * MIB, soon).await.unwrap_err();
+        assert_eq!(
+            (error.reason, waiting.bytes()),
+            (Reason::Overloaded, 4 * MIB)
+        );
+        assert!(!first.evicted.is_cancelled());
+
+        let close = async {
+            first.evicted().await;
+            drop(held);
+        };
+        let late = Instant::now() + 2 * STALL_TIMEOUT;
+        let (reserved, ()) = tokio::join!(waiting.reserve_by(5 * MIB, late), close);
+        reserved.unwrap();
+        assert!(!second.evicted.is_cancelled());
+        assert_eq!(buffers.total.load(Ordering::Relaxed), 5 * MIB);
     }
 
     #[tokio::test(start_paused = true)]

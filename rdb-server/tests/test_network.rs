@@ -7,6 +7,10 @@
 )]
 #![allow(clippy::print_stdout, reason = "what was measured is worth reading")]
 
+#[path = "test_network/admin_connections.rs"]
+mod admin_connections;
+#[path = "test_network/memory.rs"]
+mod memory;
 #[path = "test_network/pauses.rs"]
 mod pauses;
 #[path = "test_network/raw.rs"]

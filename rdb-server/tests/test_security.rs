@@ -28,6 +28,8 @@ mod support;
 mod tls;
 #[path = "test_security/tokens.rs"]
 mod tokens;
+#[path = "test_security/unauthenticated.rs"]
+mod unauthenticated;
 #[path = "test_security/unusable.rs"]
 mod unusable;
 

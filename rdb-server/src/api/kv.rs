@@ -18,6 +18,7 @@ pub(crate) use snapshot::Snapshot;
 
 use super::operation::name_of;
 use super::{Api, ApiError, ApiResult, ApiStream, Operation, Principal, RequestContext};
+use crate::client_buffers::{Charge, SMALL_BYTES};
 use crate::telemetry::metrics::{Streamed, Timed};
 use futures::stream::{self, StreamExt};
 use group::{Done, Group, OpResult, call_of};
@@ -26,6 +27,9 @@ use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Level, Reason};
 use std::time::Duration;
 use tokio::time::Instant;
+
+/// The pages that the router holds for a scan whose reader is slow.
+const READ_AHEAD_PAGES: usize = 3;
 
 impl Api {
     /// Reads a key. A missing key is not an error.
@@ -189,12 +193,19 @@ impl Api {
             Timed::since(&self.metrics, method, name, started).done(Some(&failed.error));
         })?;
         let counted = Streamed::begin(self.metrics.clone(), method, namespace, started);
-        let pages = stream::unfold((pages, counted), |(mut pages, mut counted)| async move {
-            let page = pages.next().await;
+        let charge = context.account.as_ref().map(|account| account.charge(0));
+        let pages = stream::unfold((pages, counted, charge), |mut state| async move {
+            let (pages, counted, charge) = &mut state;
+            let mut page = pages.next().await;
+            if let (Some(Ok(read)), Some(charge)) = (&page, charge)
+                && let Err(error) = charge_read_ahead(charge, read)
+            {
+                page = Some(Err(error));
+            }
             if !matches!(page, Some(Ok(_))) {
                 counted.done(page.as_ref().and_then(|page| page.as_ref().err()));
             }
-            Some((page?.map_err(ApiError::idempotent), (pages, counted)))
+            Some((page?.map_err(ApiError::idempotent), state))
         });
         Ok(self
             .access
@@ -294,7 +305,8 @@ impl Api {
         deadline: Instant,
     ) -> Vec<OpResult> {
         let (tables, name) = (self.namespaces.tables(), name_of(group.namespace()));
-        match tables.namespace(name) {
+        let is_read = matches!(group, Group::Reads { .. });
+        let mut results = match tables.namespace(name) {
             Some(row) if row.quota.is_some() => {
                 Box::pin(self.execute_within_quota(row, group, deadline)).await
             }
@@ -302,7 +314,13 @@ impl Api {
                 Box::pin(self.execute_creating(context, caller, group, deadline)).await
             }
             _ => group.execute(&self.router, deadline).await,
+        };
+        if is_read && let Err(error) = self.access.recheck(context, Operation::Get, caller) {
+            for (_, result) in &mut results {
+                *result = Err(ApiError::idempotent(error.clone()));
+            }
         }
+        results
     }
 
     /// Executes writes to a namespace that this store does not know, which may create it.
@@ -356,6 +374,18 @@ impl Api {
             .map(|id| (*id, Err(ApiError::new(error.clone(), false))))
             .collect()
     }
+}
+
+/// Charges the pages that a scan reads ahead, taking them to be as large as `page`. Only the first
+/// large page can be rejected, so that other clients do not interrupt a scan that was admitted.
+fn charge_read_ahead(charge: &mut Charge, page: &kv::ScanResponse) -> Result<(), Error> {
+    let size = |entry: &kv::KeyValue| size_of_val(entry) + entry.key.len() + entry.value.len();
+    let bytes = READ_AHEAD_PAGES * page.entries.iter().map(size).sum::<usize>();
+    if charge.bytes() <= SMALL_BYTES {
+        return charge.reserve(bytes);
+    }
+    charge.resize(bytes.max(charge.bytes()));
+    Ok(())
 }
 
 /// Gives a read the context's session token unless it has its own.

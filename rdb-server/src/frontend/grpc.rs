@@ -3,17 +3,20 @@
 //! The namespace and mode endpoints are in [`crate::raft_service`].
 
 mod admin;
+mod admission;
 mod auth;
 mod backup;
 mod cluster_id;
 mod health;
 mod join;
 mod kv;
+mod lists;
 mod middleware;
-mod receive_budget;
+mod request_body;
 mod scrub;
 
 pub(crate) use admin::AdminService;
+pub(crate) use admission::AdmissionLayer;
 pub(crate) use auth::AuthService;
 pub(crate) use backup::BackupService;
 pub(crate) use cluster_id::ClusterIdLayer;

@@ -6,7 +6,8 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | [`connection`], [`parse`], [`reply`] | socket I/O, requests and replies |
+//! | [`connection`], [`parse`], [`reply`], [`output`] | socket I/O, requests and replies |
+//! | [`reservation`] | the memory of a running command |
 //! | [`session`], [`server_commands`] | per-connection state and the commands about it |
 //! | [`commands`] | the command table |
 //! | [`strings`], [`keys`], [`expiry`], [`scan`] | data commands |
@@ -22,8 +23,10 @@ mod direct;
 mod expiry;
 mod glob;
 mod keys;
+mod output;
 mod parse;
 mod reply;
+mod reservation;
 mod scan;
 mod script;
 mod server_commands;
@@ -31,7 +34,6 @@ mod session;
 mod strings;
 
 use crate::api::Api;
-use crate::client_buffers::{CLIENT_BUFFER_BYTES, ClientBuffers};
 use rdb_raft::transport::grpc::Permits;
 use rdb_runtime::tasks;
 use rdb_tls::{Protocol, Stream, Tls};
@@ -50,7 +52,6 @@ const KEEPALIVE: Duration = Duration::from_secs(300);
 struct Shared {
     api: Arc<Api>,
     permits: Arc<Permits>,
-    buffers: Arc<ClientBuffers>,
     locks: atomic::KeyLocks,
     cursors: scan::Cursors,
     scripts: script::Scripts,
@@ -68,7 +69,6 @@ pub(crate) async fn serve(
     let shared = Arc::new(Shared {
         api,
         permits,
-        buffers: ClientBuffers::new(CLIENT_BUFFER_BYTES),
         locks: Default::default(),
         cursors: Default::default(),
         scripts: Default::default(),

@@ -9,8 +9,8 @@
 use super::task_scope::TaskScopeLayer;
 use crate::api::{Api, Health};
 use crate::frontend::grpc::{
-    AdminService, AuthService, BackupService, ClientLayer, ClusterIdLayer, JoinService, KvService,
-    ScrubService, health_service, join_client, report_health,
+    AdminService, AdmissionLayer, AuthService, BackupService, ClientLayer, ClusterIdLayer,
+    JoinService, KvService, ScrubService, health_service, join_client, report_health,
 };
 use crate::frontend::{http, resp};
 use crate::raft_service::{self, ModeService};
@@ -168,7 +168,11 @@ impl FrontEnds {
                 .register_encoded_file_descriptor_set(rdb_proto::DESCRIPTORS)
                 .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         };
-        let clients = ClientLayer::new(max_request as u64, self.tls().is_some());
+        let clients = ClientLayer::new(
+            max_request as u64,
+            self.tls().is_some(),
+            self.api.buffers().clone(),
+        );
         let incoming = Incoming::new(listener, self.places.clone())
             .with_tls(self.tls())
             .map_ok({
@@ -181,6 +185,7 @@ impl FrontEnds {
             .max_concurrent_streams(Some(1024))
             .layer(ClusterIdLayer::new(core.cluster().clone()))
             .layer(clients)
+            .layer(AdmissionLayer::new(api(), self.tls().is_some()))
             .layer(TaskScopeLayer::new(core.tasks().clone()))
             .add_service(health)
             .add_optional_service(reflection().build_v1().ok())

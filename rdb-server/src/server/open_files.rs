@@ -5,6 +5,7 @@
 
 use crate::config::Config;
 use crate::frontend::http::MAX_CONNECTIONS as HTTP_CONNECTIONS;
+use rdb_raft::transport::grpc::Permits;
 use rdb_storage::MAX_OPEN_FILES;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -39,7 +40,7 @@ pub fn fit(config: &mut Config) -> Option<String> {
 }
 
 fn reserved_files() -> u64 {
-    u64::from(MAX_OPEN_FILES) + HTTP_CONNECTIONS as u64 + OTHER_FILES
+    u64::from(MAX_OPEN_FILES) + (HTTP_CONNECTIONS + Permits::ADMIN) as u64 + OTHER_FILES
 }
 
 /// How many connections of clients there may be, of those that are wanted.

@@ -9,6 +9,7 @@ use rdb_proto::kv;
 use std::net::SocketAddr;
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
+use tonic::Status;
 use tonic::codegen::http::Request;
 
 pub(crate) struct Connection {
@@ -32,12 +33,17 @@ impl Connection {
         self.driver.is_finished()
     }
 
-    /// Starts a call of the `Kv` service.
+    /// Starts a call of the `Kv` service, or of another if `method` is a whole path.
     pub(crate) async fn start(
         &self,
         method: &str,
     ) -> Result<(ResponseFuture, SendStream<Bytes>), h2::Error> {
-        let request = Request::post(format!("http://store/flaredb.kv.v1.Kv/{method}"))
+        let service = if method.starts_with('/') {
+            ""
+        } else {
+            "/flaredb.kv.v1.Kv/"
+        };
+        let request = Request::post(format!("http://store{service}{method}"))
             .header("content-type", "application/grpc")
             .body(())
             .unwrap();
@@ -58,6 +64,25 @@ impl Connection {
         request.send_data(frame(message), true)?;
         let response = tokio::time::timeout(PATIENT, response).await.unwrap()?;
         Ok(response.into_body())
+    }
+
+    /// Sends an encoded message, reads the whole response, and returns its status.
+    pub(crate) async fn status_of(
+        &self,
+        method: &str,
+        message: &[u8],
+    ) -> Result<Status, h2::Error> {
+        let (response, mut request) = self.start(method).await?;
+        let length = (message.len() as u32).to_be_bytes();
+        request.send_data([&[0], &length[..], message].concat().into(), true)?;
+        let (head, mut body) = response.await?.into_parts();
+        if let Some(status) = Status::from_header_map(&head.headers) {
+            return Ok(status);
+        }
+        while let Some(data) = body.data().await {
+            body.flow_control().release_capacity(data?.len())?;
+        }
+        Ok(Status::from_header_map(&body.trailers().await?.unwrap()).unwrap())
     }
 
     /// Checks that the store still answers on this connection.

@@ -58,6 +58,12 @@ async fn every_command_checks_the_token_and_its_grants() {
         .expect(&[(&log_in_as_root, "-ERR this port requires TLS")])
         .await;
 
+    let mut anonymous = connect(&secure, addr);
+    anonymous
+        .write(("a ".repeat(1000) + "\r\n").as_bytes())
+        .await;
+    assert!(anonymous.reply().await.contains("too big inline request"));
+
     let (mut root, mut app) = (connect(&secure, addr), connect(&secure, addr));
     root.expect(&[
         (&log_in_as_root, "+OK"),

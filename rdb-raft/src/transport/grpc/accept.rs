@@ -8,7 +8,7 @@
 //! - A connection without a permit is closed immediately, so the caller does not wait in the listen
 //!   backlog.
 //! - A connection is closed unless it sends the preface within [`HANDSHAKE_TIMEOUT`]. One on
-//!   probation must also identify itself as a store by then.
+//!   probation must also identify itself as a store by then, or keep making administrative calls.
 //! - A connection that starts with anything else receives a plain-text explanation and is closed.
 //! - Connection and accept errors never stop the listener.
 
@@ -125,8 +125,8 @@ impl<L: Listen> Incoming<L> {
             %from,
             limit = self.places.max_clients(),
             refused = self.places.refused(),
-            "client connections have reached limits.max_connections, so only other stores may connect; \
-             raise the limit or share connections between clients"
+            "client connections have reached limits.max_connections, so only other stores may connect, \
+             and administrative commands; raise the limit or share connections between clients"
         );
     }
 }
@@ -174,8 +174,8 @@ impl<L: Listen> Stream for Incoming<L> {
     }
 }
 
-/// An accepted connection. It closes if the caller stays silent, or is on probation and is not a
-/// store.
+/// An accepted connection. It closes if the caller stays silent, or is over the client limit and
+/// makes no administrative calls.
 pub struct Accepted<I = TcpStream> {
     stream: rdb_tls::Stream<I>,
     from: SocketAddr,
@@ -192,7 +192,7 @@ pub struct Accepted<I = TcpStream> {
 
 impl<I> Accepted<I> {
     fn may_stay(&self) -> bool {
-        self.place.kind() != Kind::Probation && self.greeted()
+        !self.place.is_over_limit() && self.greeted()
     }
 
     fn greeted(&self) -> bool {
@@ -273,9 +273,13 @@ impl<I: AsyncRead + AsyncWrite + Unpin> AsyncRead for Accepted<I> {
         if self.patience.is_some() && self.may_stay() {
             self.patience = None;
         }
-        if let Some(patience) = &mut self.patience
+        while let Some(patience) = &mut self.patience
             && patience.as_mut().poll(context).is_ready()
         {
+            if self.place.renew() {
+                self.patience = Some(Box::pin(sleep(HANDSHAKE_TIMEOUT)));
+                continue;
+            }
             return Poll::Ready(Err(io::Error::new(
                 io::ErrorKind::TimedOut,
                 "timed out waiting for the HTTP/2 preface, or the client connection limit was \

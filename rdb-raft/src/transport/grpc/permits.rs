@@ -1,19 +1,19 @@
 //! Connection limits for the port that clients and stores share. It uses no I/O or clock.
 //!
 //! A new connection takes a client permit and returns it if it identifies itself as a store. When
-//! client permits run out, a few more connections are admitted on probation so that stores can
-//! still connect.
+//! client permits run out, a few more connections are admitted on probation so that stores and
+//! administrators can still connect.
 //!
 //! # Invariants
 //!
-//! - At most `max_clients` non-store connections are served, and at most [`PROBATION`] are on
-//!   probation.
+//! - At most `max_clients` connections are served data, at most [`PROBATION`] are on probation, and
+//!   at most [`Permits::ADMIN`] have left probation by making an administrative call.
 //! - A connection whose `Hello` was accepted belongs to a store and counts toward neither limit.
 //! - Each connection is counted once, until it closes.
 
 use parking_lot::Mutex;
 use rdb_tls::Origin;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 /// Connections beyond those of clients that may show that they are a store's. Larger than any cluster that
@@ -25,8 +25,10 @@ pub const PROBATION: usize = 64;
 pub enum Kind {
     /// A client's, or nobody's yet.
     Client,
-    /// Beyond the places of clients: served nothing but a store's handshake.
+    /// Over the client limit. It is served no data, and is closed soon unless it becomes another kind.
     Probation,
+    /// Over the client limit, and served no data. It stays open while it makes administrative calls.
+    Admin,
     /// Another store's.
     Store,
 }
@@ -43,6 +45,7 @@ pub struct Permits {
 struct Counts {
     clients: usize,
     probation: usize,
+    admins: usize,
     stores: usize,
 }
 
@@ -51,12 +54,16 @@ impl Counts {
         match kind {
             Kind::Client => &mut self.clients,
             Kind::Probation => &mut self.probation,
+            Kind::Admin => &mut self.admins,
             Kind::Store => &mut self.stores,
         }
     }
 }
 
 impl Permits {
+    /// The connections reserved for administration, in addition to those of clients.
+    pub const ADMIN: usize = 16;
+
     /// With places for so many clients.
     pub fn new(max_clients: usize) -> Arc<Permits> {
         Arc::new(Permits {
@@ -111,6 +118,9 @@ impl Permits {
             places: Arc::clone(self),
             kind: Mutex::new(Some(kind)),
             origin: OnceLock::new(),
+            admin_calls: AtomicUsize::new(0),
+            was_used: AtomicBool::new(false),
+            was_rejected: AtomicBool::new(false),
         }))
     }
 }
@@ -122,6 +132,19 @@ pub struct Permit {
     /// `None`: the connection is gone, whoever still looks at its place.
     kind: Mutex<Option<Kind>>,
     pub(super) origin: OnceLock<Arc<Origin>>,
+    admin_calls: AtomicUsize,
+    /// Whether an administrative call has ended since the last [`Permit::renew`].
+    was_used: AtomicBool,
+    was_rejected: AtomicBool,
+}
+
+struct AdminCall(Arc<Permit>);
+
+impl Drop for AdminCall {
+    fn drop(&mut self) {
+        self.0.was_used.store(true, Ordering::SeqCst);
+        self.0.admin_calls.fetch_sub(1, Ordering::SeqCst);
+    }
 }
 
 impl Permit {
@@ -138,6 +161,36 @@ impl Permit {
     /// How many clients may be connected to the store.
     pub fn max_clients(&self) -> usize {
         self.places.max_clients
+    }
+
+    /// Whether the connection arrived when no client permit was left, and is not a store's.
+    pub fn is_over_limit(&self) -> bool {
+        matches!(self.kind(), Kind::Probation | Kind::Admin)
+    }
+
+    /// Records an administrative call, until the result is dropped. A connection on probation takes
+    /// a reserved permit if one is free.
+    pub fn start_admin_call(self: &Arc<Permit>) -> impl Send + Unpin + use<> {
+        self.admin_calls.fetch_add(1, Ordering::SeqCst);
+        let mut kind = self.kind.lock();
+        let mut counts = self.places.counts.lock();
+        if *kind == Some(Kind::Probation) && counts.admins < Permits::ADMIN {
+            counts.probation -= 1;
+            counts.admins += 1;
+            *kind = Some(Kind::Admin);
+        }
+        AdminCall(self.clone())
+    }
+
+    /// Records that a call was rejected because the connection is over the limit.
+    pub fn record_rejection(&self) {
+        self.was_rejected.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the connection has a reserved permit, and has used it since the last renewal.
+    pub(super) fn renew(&self) -> bool {
+        let is_in_use = self.admin_calls.load(Ordering::SeqCst) > 0;
+        (self.was_used.swap(false, Ordering::SeqCst) || is_in_use) && self.kind() == Kind::Admin
     }
 
     /// It is another store's: its place is free for a client again.
@@ -157,7 +210,7 @@ impl Permit {
             return;
         };
         *self.places.counts.lock().of(kind) -= 1;
-        if kind == Kind::Probation {
+        if kind == Kind::Probation || self.was_rejected.load(Ordering::Relaxed) {
             self.places.refused.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -188,6 +241,25 @@ mod tests {
         late.give_back();
         late.is_a_store();
         assert_eq!((counts(&places), places.refused()), ([2, 0, 1], 0));
+    }
+
+    #[test]
+    fn reserved_permits_are_bounded_and_last_while_they_are_used() {
+        let permits = Permits::new(0);
+        let all: Vec<_> = (0..=Permits::ADMIN)
+            .map(|_| permits.take().unwrap())
+            .collect();
+        let calls: Vec<_> = all.iter().map(Permit::start_admin_call).collect();
+        assert_eq!(permits.open(Kind::Admin), Permits::ADMIN);
+        assert!(all.iter().all(|permit| permit.is_over_limit()));
+        assert!(!all[Permits::ADMIN].renew());
+        assert!(all[0].renew() && all[0].renew());
+        drop(calls);
+        assert!(all[0].renew() && !all[0].renew());
+        all[1].record_rejection();
+        all[..2].iter().for_each(|permit| permit.give_back());
+        assert_eq!(permits.open(Kind::Admin), Permits::ADMIN - 2);
+        assert_eq!(permits.refused(), 1);
     }
 
     #[test]

@@ -4,15 +4,16 @@
 //! - Every operation of an accepted message gets exactly one result, under its own id, before the
 //!   stream ends.
 //! - No message is read while [`BATCH_WINDOW`] groups of the stream are in flight.
-//! - A response is charged to the connection's [`Account`] until the front end takes it.
+//! - A message is charged to the connection's [`Account`] before it is split, and a response until the
+//!   front end takes it.
 
 use super::group::{Done, Group, GroupKey, OpResult, call_of};
 use crate::api::{Api, ApiError, ApiResult, MAX_TIMEOUT, Operation, Principal, RequestContext};
-use crate::client_buffers::{Account, Charge};
+use crate::client_buffers::{Account, Charge, SMALL_BYTES};
 use crate::telemetry::metrics::Timed;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, FuturesUnordered};
-use futures::{FutureExt, Stream, StreamExt};
+use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
 use prost::Message;
 use rdb_proto::kv::{self, batch_response};
 use rdb_runtime::error::{Error, Outcome};
@@ -28,8 +29,20 @@ use tokio_stream::wrappers::ReceiverStream;
 /// Reading pauses at this many groups in flight. The groups of one message may exceed it.
 const BATCH_WINDOW: usize = 64;
 
-/// The most operations in one message. Millions of empty ones would fit, and each needs a result.
-const MAX_OPERATIONS: usize = 1 << 17;
+/// The most groups in flight. A message with more starts them as others finish.
+const MAX_STARTED: usize = 1024;
+
+/// The memory that an operation can take from its validation to its result.
+const OPERATION_BYTES: usize = 1 << 10;
+
+/// The memory of a failure's metadata, which its encoding does not show.
+const FAILURE_BYTES: usize = 640;
+
+/// A message with up to this many operations never waits for the budget.
+const PROMPT_OPERATIONS: usize = 1024;
+
+/// The groups of a message that have not started. Each produces one response message.
+type Groups = Box<dyn Iterator<Item = BoxFuture<'static, kv::BatchResponse>> + Send>;
 
 /// A smaller value is sent even when buffers are short, because the error would be no smaller.
 const REJECTABLE_VALUE_BYTES: usize = 1 << 10;
@@ -48,6 +61,10 @@ impl Api {
             .access
             .authorize(&context, &Operation::Batch.into())
             .map_err(ApiError::idempotent)?;
+        let (api, account) = (self.clone(), context.account.clone());
+        let requests = requests
+            .and_then(move |message| reserve(api.clone(), account.clone(), message))
+            .boxed();
         // Ends the requests, not the responses: an operation that was accepted still gets its result.
         let mut requests = self
             .access
@@ -58,7 +75,19 @@ impl Api {
             let mut work = FuturesUnordered::new();
             let mut open = true;
             let mut end = None;
-            while open || !work.is_empty() {
+            let (mut groups, mut held): (Groups, _) = (Box::new(std::iter::empty()), None);
+            loop {
+                // Spawned, so that one message does not wait for another's disk I/O.
+                let start =
+                    |group| tokio::spawn(charged(group, held.clone(), context.account.clone()));
+                let free = MAX_STARTED - work.len();
+                work.extend(groups.by_ref().take(free).map(start));
+                if work.len() < MAX_STARTED {
+                    held = None;
+                }
+                if !open && work.is_empty() {
+                    break;
+                }
                 tokio::select! {
                     // Responses go first. They cannot starve reading, which produces them.
                     biased;
@@ -70,14 +99,8 @@ impl Api {
                         }
                     }
                     message = requests.next(), if open && work.len() < BATCH_WINDOW => match message {
-                        Some(Ok(message)) if message.also.len() >= MAX_OPERATIONS => {
-                            end = Some(too_many(message.also.len() + 1).into());
-                            open = false;
-                        }
-                        // Spawned, so that one message does not wait for another's disk I/O.
-                        Some(Ok(message)) => {
-                            let groups = self.split(&context, &caller, message).into_iter();
-                            work.extend(groups.map(|group| tokio::spawn(charged(group, context.account.clone()))));
+                        Some(Ok((message, charge))) => {
+                            (groups, held) = (self.split(&context, &caller, message), charge);
                         }
                         Some(Err(error)) => {
                             end = Some(error);
@@ -96,13 +119,13 @@ impl Api {
             .boxed())
     }
 
-    /// Splits a message into groups. Each future produces the response message of one group.
+    /// Validates the operations of a message and groups them.
     fn split(
         self: &Arc<Self>,
         context: &RequestContext,
         caller: &Principal,
         mut message: kv::BatchRequest,
-    ) -> Vec<BoxFuture<'static, kv::BatchResponse>> {
+    ) -> Groups {
         let mut rejected = Vec::new();
         let mut groups: BTreeMap<GroupKey, Group> = BTreeMap::new();
         let also = std::mem::take(&mut message.also);
@@ -134,18 +157,14 @@ impl Api {
                 Ok(op) => op.join(&mut groups, id, timeout_ms.div_ceil(100) * 100),
             }
         }
-        let mut work = Vec::new();
-        if !rejected.is_empty() {
-            work.push(async move { response_of(rejected) }.boxed());
-        }
-        for (key, group) in groups {
-            work.push(
-                self.clone()
-                    .execute_group(context.clone(), caller.clone(), key, group)
-                    .boxed(),
-            );
-        }
-        work
+        let rejected = (!rejected.is_empty()).then(|| async { response_of(rejected) }.boxed());
+        let (api, context, caller) = (self.clone(), context.clone(), caller.clone());
+        let execute = move |(key, group)| {
+            api.clone()
+                .execute_group(context.clone(), caller.clone(), key, group)
+                .boxed()
+        };
+        Box::new(rejected.into_iter().chain(groups.into_iter().map(execute)))
     }
 
     async fn execute_group(
@@ -188,15 +207,45 @@ impl Api {
     }
 }
 
-/// Charges a group's response as soon as it exists.
+/// Charges what the operations of a message can take. A very long message waits for the budget.
+async fn reserve<E: From<ApiError>>(
+    api: Arc<Api>,
+    account: Option<Arc<Account>>,
+    message: kv::BatchRequest,
+) -> Result<(kv::BatchRequest, Option<Arc<Charge>>), E> {
+    let bytes = message.also.len() * OPERATION_BYTES;
+    let Some(account) = account.filter(|_| bytes > SMALL_BYTES) else {
+        return Ok((message, None));
+    };
+    if message.also.len() <= PROMPT_OPERATIONS {
+        return Ok((message, Some(Arc::new(account.charge(bytes)))));
+    }
+    let decoded = size_of_val(&message.also[..]) + message.encoded_len();
+    let mut charge = account.charge(decoded);
+    match charge
+        .reserve_by(decoded + bytes, api.default_deadline())
+        .await
+    {
+        Ok(()) => Ok((message, Some(Arc::new(charge)))),
+        Err(error) => Err(ApiError::idempotent(error.outcome(Outcome::NotApplied)).into()),
+    }
+}
+
+/// Runs a group while its message is charged, and charges its response as soon as that exists.
 async fn charged(
     group: BoxFuture<'static, kv::BatchResponse>,
+    message: Option<Arc<Charge>>,
     account: Option<Arc<Account>>,
 ) -> (kv::BatchResponse, Option<Charge>) {
     let response = group.await;
-    let structs = (1 + response.also.len()) * size_of::<kv::BatchResponse>();
-    let charge = account.map(|account| account.charge(structs + response.encoded_len()));
-    (response, charge)
+    let size = |one: &kv::BatchResponse| match one.result {
+        Some(batch_response::Result::Failure(_)) => size_of_val(one) + FAILURE_BYTES,
+        _ => size_of_val(one),
+    };
+    let structs: usize = response.also.iter().chain([&response]).map(size).sum();
+    let bytes = structs + response.encoded_len();
+    drop(message);
+    (response, account.map(|account| account.charge(bytes)))
 }
 
 /// Replaces large values with `OVERLOADED` if the store cannot buffer them.
@@ -213,16 +262,6 @@ fn reject_unless_admitted(results: &mut [OpResult], account: &Account) {
             result.1 = Err(ApiError::idempotent(error.clone()));
         }
     }
-}
-
-fn too_many(count: usize) -> ApiError {
-    let text = format!(
-        "{count} operations in one message; the limit is {MAX_OPERATIONS}: send them in several messages"
-    );
-    ApiError::new(
-        Error::invalid("also", text).outcome(Outcome::NotApplied),
-        false,
-    )
 }
 
 /// The id of an operation in flight and, for a write, whether it has a request id.

@@ -14,7 +14,7 @@ use rdb_proto::kv::compare::{Relation, Target};
 use rdb_proto::kv::txn_op::{self, Op};
 use rdb_proto::kv::{Compare, TxnRequest, TxnResponse};
 use rdb_proto::raft::{WriteOp, write_op::Kind};
-use rdb_region::txn::MAX_ITEMS;
+use rdb_region::txn::{MAX_ITEMS, MAX_RESULT_BYTES};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, request_id};
 use tokio::time::Instant;
@@ -45,9 +45,21 @@ impl Api {
         deadline: Instant,
     ) -> Result<TxnResponse, Error> {
         self.check_txn(context, caller, &request.namespace, &request)?;
+        let admit = |bytes| match &context.account {
+            Some(account) => account
+                .admit(bytes)
+                .map_err(|it| it.outcome(Outcome::NotApplied)),
+            None => Ok(()),
+        };
         if !request.ops().any(Op::writes) {
             self.check_rate(&request.namespace)?;
-            return self.router.read_txn(&request, deadline).await;
+            let response = self.router.read_txn(&request, deadline).await?;
+            self.access.recheck(context, Operation::Txn, caller)?;
+            return admit(response.encoded_len()).map(|()| response);
+        }
+        // The results of a write cannot be rejected afterwards.
+        if !request.ops().all(Op::writes) {
+            admit(MAX_RESULT_BYTES)?;
         }
         self.await_txn_support(deadline).await?;
         let (namespace, seen_epoch) = (request.namespace.clone(), request.seen_epoch);

@@ -2,8 +2,8 @@
 //!
 //! tonic rejects undecodable and timed-out calls with a bare status that has no reason, outcome or
 //! remedy. This layer reads the timeout from the headers, responds before tonic's timer fires, and
-//! rewrites bare statuses as an [`Error`]. It also rejects calls on connections over the limit, and
-//! applies the [`ReceiveBudget`] and [`metering`].
+//! rewrites bare statuses as an [`Error`]. It also applies the limits of [`request_body`], and
+//! [`metering`].
 //!
 //! Invariants:
 //! - A call rejected before a handler accepted it is `not_applied`.
@@ -13,9 +13,9 @@
 
 mod metering;
 
-use super::receive_budget::{RECEIVE_BUDGET_BYTES, ReceiveBudget};
+use super::request_body;
 use crate::api::{Caller, Credentials, MAX_TIMEOUT, RequestContext, require_tls};
-use crate::client_buffers::{CLIENT_BUFFER_BYTES, ClientBuffers};
+use crate::client_buffers::ClientBuffers;
 use futures::future::BoxFuture;
 use metering::{Meter, Metered};
 use rdb_proto::PROBE_HEADER;
@@ -23,10 +23,11 @@ use rdb_proto::admin::admin_server;
 use rdb_proto::auth::auth_server;
 use rdb_proto::backup::backup_server;
 use rdb_proto::kv::kv_server;
-use rdb_proto::raft::{peer_server, raft_service_server};
+use rdb_proto::raft::{join_server, peer_server, raft_service_server};
 use rdb_proto::scrub::scrub_server;
-use rdb_raft::transport::grpc::{Accepted, Kind, Permit};
+use rdb_raft::transport::grpc::Accepted;
 use rdb_runtime::error::{Error, Outcome};
+use rdb_tls::Identity;
 use rdb_types::Reason;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -41,7 +42,10 @@ use tower::{Layer, Service};
 /// How long a message may take to arrive: what has come of it is held meanwhile.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The client-facing services.
+/// The largest message of a call that needs no credentials, such as a health check.
+const MAX_ANONYMOUS_BYTES: usize = 4 << 10;
+
+/// The client-facing services. Their callers are authenticated before a message is read.
 const SERVICES: [&str; 6] = [
     auth_server::SERVICE_NAME,
     backup_server::SERVICE_NAME,
@@ -71,8 +75,9 @@ const READS: [&str; 16] = [
     "ClusterStatus",
 ];
 
-/// Reads whose responses can be large, and are rejected when buffers are short.
-const LARGE_READS: [&str; 4] = ["Get", "Scan", "Watch", "ListConflicts"];
+/// Reads whose responses can be large, and are rejected when buffers are short. The API admits
+/// the responses of scans, batches and transactions itself.
+const LARGE_READS: [&str; 3] = ["Get", "Watch", "ListConflicts"];
 
 /// A request extension shared between the middleware and the handler.
 #[derive(Clone, Debug)]
@@ -94,14 +99,14 @@ pub(crate) fn accept<T>(request: tonic::Request<T>) -> (RequestContext, T) {
     });
     let meter = request.extensions().get::<Arc<Meter>>();
     let account = meter.map(|meter| meter.account.clone());
-    let origin = meter.and_then(|meter| meter.permit.origin()).cloned();
-    let authorization = request
-        .metadata()
-        .get("authorization")
-        .map(|value| value.as_bytes());
+    let credentials = request.extensions().get().cloned().unwrap_or_else(|| {
+        let origin = meter.and_then(|meter| meter.permit.origin()).cloned();
+        let authorization = request.metadata().get("authorization");
+        Credentials::new(origin, authorization.map(|value| value.as_bytes()))
+    });
     let context = RequestContext::new(Caller::Grpc, deadline)
         .with_account(account)
-        .with_credentials(Credentials::new(origin, authorization))
+        .with_credentials(credentials)
         .with_probe(request.metadata().contains_key(PROBE_HEADER));
     (context, request.into_inner())
 }
@@ -111,18 +116,20 @@ pub(crate) fn accept<T>(request: tonic::Request<T>) -> (RequestContext, T) {
 pub(crate) struct ClientLayer {
     has_tls: bool,
     max_request_bytes: u64,
-    budget: ReceiveBudget,
     buffers: Arc<ClientBuffers>,
 }
 
 impl ClientLayer {
     /// For services that decode messages of at most `max_request_bytes`.
-    pub(crate) fn new(max_request_bytes: u64, has_tls: bool) -> ClientLayer {
+    pub(crate) fn new(
+        max_request_bytes: u64,
+        has_tls: bool,
+        buffers: Arc<ClientBuffers>,
+    ) -> ClientLayer {
         ClientLayer {
             has_tls,
             max_request_bytes,
-            budget: ReceiveBudget::new(RECEIVE_BUDGET_BYTES),
-            buffers: ClientBuffers::new(CLIENT_BUFFER_BYTES),
+            buffers,
         }
     }
 
@@ -140,7 +147,7 @@ impl<S> Layer<S> for ClientLayer {
             inner,
             has_tls: self.has_tls,
             max_request_bytes: self.max_request_bytes,
-            budget: self.budget.clone(),
+            buffers: self.buffers.clone(),
         }
     }
 }
@@ -151,7 +158,7 @@ pub(crate) struct ClientMiddleware<S> {
     inner: S,
     has_tls: bool,
     max_request_bytes: u64,
-    budget: ReceiveBudget,
+    buffers: Arc<ClientBuffers>,
 }
 
 impl<S> Service<Request<Body>> for ClientMiddleware<S>
@@ -181,8 +188,20 @@ where
         if service_of(path) == Some(peer_server::SERVICE_NAME) {
             return Box::pin(self.inner.call(request));
         }
-        let rejectable = client_method(path).is_some_and(|method| LARGE_READS.contains(&method));
-        let request = request.map(|body| self.budget.count(body));
+        let method = client_method(path);
+        let rejectable = method.is_some_and(|method| LARGE_READS.contains(&method));
+        let may_join = || {
+            let identity = origin.and_then(|origin| origin.identity());
+            service_of(path) == Some(join_server::SERVICE_NAME)
+                && (!self.has_tls || matches!(identity, Some(Identity::Store(_))))
+        };
+        // tonic enforces the limit of the other calls.
+        let max_bytes = match method.is_some() || may_join() {
+            true => usize::MAX,
+            false => MAX_ANONYMOUS_BYTES,
+        };
+        let received = Arc::new(self.buffers.receiving.open());
+        let request = request_body::limit(request, max_bytes, received.clone());
         let Some(meter) = meter else {
             return self.call_client(request);
         };
@@ -190,6 +209,7 @@ where
         let call = self.call_client(request.map(|body| meter.request(body)));
         Box::pin(async move {
             let response = call.await?;
+            drop(received);
             Ok(response.map(|body| meter.response(body, charge, rejectable)))
         })
     }
@@ -217,10 +237,6 @@ where
                 Ok(unknown.map_or(response, |error| error.to_status(false).into_http()))
             });
         };
-        if let Some(limit) = on_probation(&request) {
-            let refused = too_many_connections(limit).to_status(true).into_http();
-            return Box::pin(std::future::ready(Ok(refused)));
-        }
         let is_read = READS.contains(&method);
         let started = Instant::now();
         let timeout = timeout_of(request.headers());
@@ -266,32 +282,15 @@ where
 }
 
 /// The method that a path names, if it is one of a service for clients.
-fn client_method(path: &str) -> Option<&str> {
+pub(super) fn client_method(path: &str) -> Option<&str> {
     let (service, method) = path.strip_prefix('/')?.split_once('/')?;
     SERVICES.contains(&service).then_some(method)
 }
 
 /// The service that a path names.
-fn service_of(path: &str) -> Option<&str> {
+pub(super) fn service_of(path: &str) -> Option<&str> {
     let (service, _) = path.strip_prefix('/')?.split_once('/')?;
     Some(service)
-}
-
-/// How many connections clients may have, where the call came on one beyond those.
-fn on_probation<B>(request: &Request<B>) -> Option<usize> {
-    let place = request.extensions().get::<Arc<Permit>>()?;
-    (place.kind() == Kind::Probation).then(|| place.max_clients())
-}
-
-fn too_many_connections(limit: usize) -> Error {
-    Error::new(
-        Reason::Overloaded,
-        "this store has reached limits.max_connections: use another store, share connections between callers, or raise the limit",
-    )
-    .with("field", "limits.max_connections")
-    .with("limit", limit)
-    .of_this_store()
-    .outcome(Outcome::NotApplied)
 }
 
 /// Returns an error status that has no details. FlareDB's own errors always have details.
@@ -430,7 +429,7 @@ mod tests {
     /// Regression: a call without a deadline whose message never came to its end was held for ever, with up to 4 MiB.
     #[tokio::test(start_paused = true)]
     async fn a_message_that_does_not_arrive_ends_its_call_and_slow_work_does_not() {
-        let layer = ClientLayer::new(4 << 20, false);
+        let layer = ClientLayer::new(4 << 20, false, ClientBuffers::new(64 << 20));
         let put = || {
             let request = Request::builder().uri("/flaredb.kv.v1.Kv/Put");
             request.body(Body::empty()).unwrap()
@@ -460,7 +459,7 @@ mod tests {
         assert!(large.message.contains("has 9 bytes"), "{large}");
         assert!(!large.is_unknown());
         assert_eq!(convert_decode_error(&Status::unavailable("x"), 4), None);
-        let ours = too_many_connections(8).to_status(true);
+        let ours = Error::new(Reason::Overloaded, "x").to_status(true);
         assert_eq!(convert_decode_error(&ours, 4), None);
     }
 }

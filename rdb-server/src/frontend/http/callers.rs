@@ -1,15 +1,16 @@
-//! Middleware that reads the caller's credentials, and keeps other sites' pages from using a browser against the store.
+//! Middleware that authenticates the caller before anything is parsed, and keeps other sites' pages from using a browser against the store.
 //!
 //! A page can reach a loopback port by pointing its own host name at it (DNS rebinding), and can send a write without
 //! reading the response. Browsers reveal both in headers that pages cannot set.
 
-use super::listener::Remote;
+use super::listener::{Remote, buffering};
 use super::problem::Problem;
 use crate::api::{Api, Caller, Credentials, RequestContext};
 use axum::extract::{ConnectInfo, Request, State};
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use rdb_runtime::error::Error;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -23,6 +24,7 @@ pub(super) async fn screen(
         .extensions()
         .get::<ConnectInfo<Remote>>()
         .map(|remote| remote.0.clone());
+    let account = remote.as_ref().map(|remote| remote.account(api.buffers()));
     let config = api.config();
     let is_loopback = remote
         .as_ref()
@@ -63,11 +65,22 @@ pub(super) async fn screen(
             );
             Problem::of(&api.deny_http(&context, detail, why)).into_response()
         }
-        (Ok(()), Ok(())) => {
-            request.extensions_mut().insert(credentials);
-            next.run(request).await
-        }
+        (Ok(()), Ok(())) => match authenticate(&api, &request, &credentials) {
+            Ok(()) => {
+                request.extensions_mut().insert(credentials);
+                next.run(request).await
+            }
+            Err(error) => {
+                if !buffering::awaits_continue(request.headers()) {
+                    buffering::discard(request.into_body(), api.default_deadline());
+                }
+                Problem::of(&error).into_response()
+            }
+        },
     };
+    if let Some(account) = account {
+        response = response.map(|body| buffering::charged(body, account));
+    }
     // Clients control the content of responses.
     let headers = response.headers_mut();
     headers.insert(
@@ -83,6 +96,35 @@ pub(super) async fn screen(
         .entry(header::CONTENT_SECURITY_POLICY)
         .or_insert(HeaderValue::from_static(policy));
     response
+}
+
+/// Checks the token of a request to the API or for metrics.
+fn authenticate(api: &Api, request: &Request, credentials: &Credentials) -> Result<(), Error> {
+    let (method, path) = (request.method(), request.uri().path());
+    if !path.starts_with("/v1/") && path != "/metrics" {
+        return Ok(());
+    }
+    let context = RequestContext::new(Caller::Http, None).with_credentials(credentials.clone());
+    let describe = || (grpc_method(method, path), format!("{method} {path}"));
+    match api.authenticate(&context, describe) {
+        // No body is read, and each route has its own way to say that the store is not ready.
+        Err(error) if method.is_safe() && !error.is_denial() => Ok(()),
+        result => result,
+    }
+}
+
+/// The key-value RPC that a request corresponds to, or an empty name.
+fn grpc_method(method: &Method, path: &str) -> &'static str {
+    let mut parts = path.split('/').skip(2);
+    match (parts.next(), parts.nth(1), method.as_str()) {
+        (Some("kv"), None, _) => "Scan",
+        (Some("kv"), _, "PUT") => "Put",
+        (Some("kv"), _, "DELETE") => "Delete",
+        (Some("kv"), ..) => "Get",
+        (Some("watch"), ..) => "Watch",
+        (Some("txn"), ..) => "Txn",
+        _ => "",
+    }
 }
 
 /// A header that is not text matches nothing.

@@ -8,7 +8,7 @@ use crate::config::{ByteSize, parse_duration};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-/// Parses a JSON object.
+/// Parses a small JSON object. This can take a hundred times the memory of the text.
 pub(super) fn parse<T: DeserializeOwned>(text: &[u8]) -> serde_json::Result<T> {
     // The text is tried first: its errors have positions, and a `Value` hides repeated fields.
     let parsed = serde_json::from_slice(text).or_else(|error| {

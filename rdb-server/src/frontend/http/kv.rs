@@ -149,6 +149,10 @@ pub(super) async fn get(
         Verdict::NotModified => return Ok(not_modified(headers)),
         Verdict::Failed => return Err(Problem::precondition(version).headers(headers)),
     }
+    if let Some(account) = &call.account {
+        let admitted = account.admit(found.value.len());
+        admitted.map_err(|error| Problem::of(&error))?;
+    }
     headers.insert(
         header::CONTENT_TYPE,
         HeaderValue::from_static("application/octet-stream"),

@@ -8,8 +8,11 @@
 //! - At most [`MAX_CONNECTIONS`] are open. A new connection evicts the longest idle one, so silent
 //!   clients cannot lock out the probes.
 //! - A connection is closed after no traffic for [`IDLE_TIMEOUT`] or the request timeout, whichever is
-//!   longer.
+//!   longer, or when its [`Account`] is evicted.
 
+pub(super) mod buffering;
+
+use crate::client_buffers::{Account, ClientBuffers};
 use crate::config::LiveConfig;
 use axum::Router;
 use axum::extract::connect_info::Connected;
@@ -21,7 +24,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -82,6 +85,16 @@ pub(crate) async fn serve(
 pub(super) struct Remote {
     pub(super) origin: Arc<Origin>,
     pub(super) listener: SocketAddr,
+    close: CancellationToken,
+    account: Arc<OnceLock<Arc<Account>>>,
+}
+
+impl Remote {
+    /// The connection's account, which its first request opens.
+    pub(super) fn account(&self, buffers: &Arc<ClientBuffers>) -> Arc<Account> {
+        let open = || buffers.open_with(self.close.clone());
+        self.account.get_or_init(open).clone()
+    }
 }
 
 impl Connected<IncomingStream<'_, TlsListener>> for Remote {
@@ -103,12 +116,15 @@ impl Listener for TlsListener {
 
     async fn accept(&mut self) -> (Self::Io, Remote) {
         let (connection, from) = self.inner.accept().await;
+        let close = connection.close.clone();
         let (stream, origin) = Stream::accept(connection, from, self.tls.as_ref(), Protocol::Http);
         (
             stream,
             Remote {
                 origin,
                 listener: self.address,
+                close,
+                account: Arc::default(),
             },
         )
     }
@@ -181,7 +197,8 @@ impl BoundedListener {
                 stream,
                 idle: Box::pin(sleep(idle_for)),
                 idle_for,
-                close: Box::pin(close.cancelled_owned()),
+                closed: Box::pin(close.clone().cancelled_owned()),
+                close,
                 number: self.next,
                 open: self.open.clone(),
                 _permit: permit,
@@ -196,7 +213,8 @@ struct Connection {
     stream: TcpStream,
     idle: Pin<Box<Sleep>>,
     idle_for: Duration,
-    close: Pin<Box<WaitForCancellationFutureOwned>>,
+    close: CancellationToken,
+    closed: Pin<Box<WaitForCancellationFutureOwned>>,
     number: u64,
     open: Registry,
     _permit: OwnedSemaphorePermit,
@@ -220,8 +238,8 @@ impl Connection {
 
     /// Waits, as long as nothing moves, until it is to be closed.
     fn poll_closed<T>(&mut self, context: &mut Context<'_>) -> Poll<io::Result<T>> {
-        let why = if self.close.as_mut().poll(context).is_ready() {
-            "evicted by a new connection"
+        let why = if self.closed.as_mut().poll(context).is_ready() {
+            "evicted to free a connection or memory"
         } else if self.idle.as_mut().poll(context).is_ready() {
             "idle timeout"
         } else {
@@ -267,6 +285,11 @@ impl AsyncWrite for Connection {
         }
         self.moved();
         written
+    }
+
+    /// Otherwise hyper copies each response into a buffer that is not charged and never shrinks.
+    fn is_write_vectored(&self) -> bool {
+        true
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -1,16 +1,18 @@
 //! Parses the path, headers and body of a request.
 //!
-//! Invariants: a body is read only up to its size limit. One deadline covers the whole request,
-//! from its headers to the response.
+//! Invariants: a body is read only up to its size limit, and counts against the receive budget until
+//! the request is dropped. One deadline covers the whole request, from its headers to the response.
 
 use super::encoding::{percent_decode, percent_decode_text};
 use super::json;
+use super::listener::{Remote, buffering};
 use super::preconditions::Preconditions;
 use super::problem::Problem;
 use super::query::Query;
 use crate::api::{Api, Caller, Credentials, RequestContext};
+use crate::client_buffers::{Account, Received};
 use axum::body::Body;
-use axum::extract::Request;
+use axum::extract::{ConnectInfo, Request};
 use axum::http::{HeaderMap, HeaderName, header};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -20,6 +22,7 @@ use parking_lot::Mutex;
 use rdb_runtime::error::Error;
 use rdb_types::Reason;
 use serde::de::DeserializeOwned;
+use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 
 /// A request's own id, which makes a repeat safe.
@@ -40,6 +43,8 @@ pub(super) struct HttpRequest {
     pub(super) query: Query,
     headers: HeaderMap,
     credentials: Credentials,
+    pub(super) account: Option<Arc<Account>>,
+    pub(super) received: Received,
     /// Never contended. `Body` is not `Sync`, and handlers borrow the request across awaits.
     body: Mutex<Body>,
     deadline: Instant,
@@ -54,7 +59,10 @@ impl HttpRequest {
         let mut parts = head.uri.path().splitn(5, '/').skip(3);
         let namespace = parts.next().unwrap_or_default();
         let key = parts.next().unwrap_or_default();
+        let remote = head.extensions.get::<ConnectInfo<Remote>>();
         Ok(HttpRequest {
+            account: remote.map(|remote| remote.0.account(api.buffers())),
+            received: api.buffers().receiving.open(),
             namespace: percent_decode_text("namespace", namespace, false)?,
             key: percent_decode("key", key, false)?,
             query: Query::parse(head.uri.query())?,
@@ -84,6 +92,7 @@ impl HttpRequest {
     /// The context for an operation that does not use sessions.
     pub(super) fn context(&self) -> RequestContext {
         RequestContext::new(Caller::Http, Some(self.deadline))
+            .with_account(self.account.clone())
             .with_credentials(self.credentials.clone())
     }
 
@@ -153,15 +162,12 @@ impl HttpRequest {
 
     /// The body, JSON.
     pub(super) async fn json<T: DeserializeOwned>(&mut self) -> Result<T, Problem> {
-        self.json_within("this call", MAX_JSON_BYTES as u64).await
+        let text = self.json_text("this call", MAX_JSON_BYTES as u64).await?;
+        json::parse(&text).map_err(invalid_json)
     }
 
-    /// Like [`HttpRequest::json`], up to the limit that `key` sets.
-    pub(super) async fn json_within<T: DeserializeOwned>(
-        &mut self,
-        key: &str,
-        limit: u64,
-    ) -> Result<T, Problem> {
+    /// The text of a JSON body, up to the limit that `key` sets.
+    pub(super) async fn json_text(&mut self, key: &str, limit: u64) -> Result<Bytes, Problem> {
         let kind = self
             .header(&header::CONTENT_TYPE)
             .map_err(Problem::rejected)?;
@@ -173,11 +179,7 @@ impl HttpRequest {
         if !is_json {
             return Err(Problem::not_json(kind));
         }
-        let text = self.body("body", key, limit).await?;
-        json::parse(&text).map_err(|error| {
-            let text = format!("invalid request body: {error}; see /docs");
-            Problem::rejected(Error::invalid("body", text))
-        })
+        self.body("body", key, limit).await
     }
 
     /// Rejects a body that is partial or encoded, because it would be taken for the whole content.
@@ -225,6 +227,10 @@ impl HttpRequest {
                 if (whole.len() + piece.len()) as u64 > limit {
                     return Err(too_large());
                 }
+                if let Err(error) = self.received.resize(whole.len() + piece.len()) {
+                    buffering::discard(Body::from_stream(pieces), self.deadline);
+                    return Err(Problem::rejected(error));
+                }
                 whole.extend_from_slice(&piece);
             }
             Ok(whole.freeze())
@@ -234,4 +240,10 @@ impl HttpRequest {
             Err(_elapsed) => Err(Problem::too_slow()),
         }
     }
+}
+
+/// The rejection of a body that cannot be parsed.
+pub(super) fn invalid_json(error: serde_json::Error) -> Problem {
+    let text = format!("invalid request body: {error}; see /docs");
+    Problem::rejected(Error::invalid("body", text))
 }

@@ -3,7 +3,7 @@
 use super::kv::{receipt_headers, receipt_of};
 use super::openapi::CommonErrors;
 use super::problem::{Document, Problem};
-use super::request::HttpRequest;
+use super::request::{HttpRequest, invalid_json};
 use super::types::txn::{Txn, TxnOutcome};
 use crate::api::Api;
 use axum::Json;
@@ -11,6 +11,9 @@ use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use rdb_proto::kv::TxnRequest;
 use std::sync::Arc;
+
+/// The memory of a compare or an operation while the transaction runs, without its strings.
+const ITEM_BYTES: usize = 320;
 
 /// Run a transaction
 ///
@@ -39,8 +42,13 @@ pub(super) async fn run(
     let context = call.session_context().map_err(Problem::rejected)?;
     let request_id = call.request_id().map_err(Problem::rejected)?;
     let limit = api.config().limits.max_request.as_bytes();
-    let txn: Txn = call.json_within("limits.max_request", limit).await?;
+    let text = call.json_text("limits.max_request", limit).await?;
+    let txn = Txn::parse(&text).map_err(invalid_json)?;
     let request = txn.into_request().map_err(Problem::rejected)?;
+    let items = request.compare.len() + request.success.len() + request.failure.len();
+    let memory = text.len() + items * ITEM_BYTES;
+    drop(text);
+    call.received.resize(memory).map_err(Problem::rejected)?;
     let request = TxnRequest {
         namespace: call.namespace,
         request_id,

@@ -9,7 +9,7 @@ use super::db::Db;
 use super::parse::Args;
 use super::reply::{Failure, Outcome, Reply};
 use super::session::Session;
-use crate::api::{KeyMark, RequestContext, Write};
+use crate::api::{KeyMark, MAX_TIMEOUT, RequestContext, Write};
 use bytes::Bytes;
 use rand::RngExt;
 use rdb_proto::kv::{Compare, TxnRequest};
@@ -34,7 +34,7 @@ pub(super) type Watched = BTreeMap<Bytes, Option<KeyMark>>;
 pub(super) struct Job {
     pub(super) commands: Vec<(&'static Command, Args)>,
     pub(super) watched: Watched,
-    /// Whether a conflict is an error, because the caller can run the commands one by one.
+    /// Whether a conflict or a lack of memory is an error, because the caller can run the commands one by one.
     pub(super) is_optional: bool,
 }
 
@@ -129,13 +129,24 @@ pub(super) async fn run(session: &Session, job: Job) -> Outcome<Option<Vec<Reply
     let _guards = timeout_at(deadline, shared.locks.lock(namespace, &job))
         .await
         .map_err(|_| too_contended())?;
+    // Another attempt needs time to finish, or its outcome would be unknown.
+    let last_start = || {
+        deadline
+            - shared
+                .api
+                .config()
+                .consistency
+                .request_timeout
+                .min(MAX_TIMEOUT)
+                / 10
+    };
     let (mut needs_strong, mut has_advanced_time, mut conflicts) = (false, false, 0);
     loop {
         let snapshot = shared
             .api
             .snapshot(&context, namespace, needs_strong)
             .await?;
-        let mut db = Db::new(shared.clone(), snapshot, namespace);
+        let mut db = Db::new(session, snapshot);
         let (db, replies) = match (job.may_be_slow(), job.clone()) {
             (true, job) => {
                 let _permit = timeout_at(deadline, shared.scripts.threads.acquire())
@@ -160,6 +171,11 @@ pub(super) async fn run(session: &Session, job: Job) -> Outcome<Option<Vec<Reply
                 needs_strong = true;
                 continue;
             }
+            Err(error) if !job.is_optional => {
+                drop(db);
+                session.reservation.recover(error, last_start()).await?;
+                continue;
+            }
             replies => replies?,
         };
         if let Some(key) = db
@@ -177,11 +193,7 @@ pub(super) async fn run(session: &Session, job: Job) -> Outcome<Option<Vec<Reply
         }
         conflicts += 1;
         let pause = (BACKOFF_STEP * conflicts.min(10)).mul_f64(tasks::random().random());
-        // Another attempt needs time to finish, or its outcome would be unknown.
-        if job.is_optional
-            || Instant::now() + pause + shared.api.config().consistency.request_timeout / 10
-                >= deadline
-        {
+        if job.is_optional || Instant::now() + pause >= last_start() {
             return Err(too_contended());
         }
         sleep(pause).await;
@@ -227,7 +239,7 @@ pub(super) async fn mark(session: &Session, keys: &[Bytes]) -> Outcome<Vec<Optio
         .api
         .snapshot(&session.context(), &session.namespace, true)
         .await?;
-    let db = Db::new(session.shared.clone(), snapshot, &session.namespace);
+    let db = Db::new(session, snapshot);
     db.require_strong()?;
     Ok(keys
         .iter()

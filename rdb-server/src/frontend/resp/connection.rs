@@ -2,11 +2,16 @@
 //!
 //! Many clients send a whole pipeline before they read, so reading continues while replies are waiting.
 //!
-//! Invariant: no command is read or run while [`MAX_OUTPUT_BYTES`] of replies are unsent.
+//! Invariants:
+//! - No command is read or run while [`MAX_OUTPUT_BYTES`] of replies are unsent, or
+//!   [`MAX_ANONYMOUS_OUTPUT_BYTES`] before authentication.
+//! - Replies are sent while a command runs, because it may be waiting for the memory that they hold.
 
+use super::output::Output;
 use super::parse::{self, Invalid, Parser};
 use super::session::Session;
-use bytes::BytesMut;
+use crate::client_buffers::Charge;
+use bytes::{Buf, BytesMut};
 use futures::FutureExt;
 use std::collections::VecDeque;
 use std::io;
@@ -16,6 +21,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 const MAX_OUTPUT_BYTES: usize = 64 << 20;
+const MAX_ANONYMOUS_OUTPUT_BYTES: usize = 16 << 10;
 /// Commands are parsed ahead up to this size, so that they can be batched.
 const READ_AHEAD_BYTES: usize = 256 << 10;
 const READ_BYTES: usize = 16 << 10;
@@ -29,10 +35,17 @@ pub(super) async fn serve(
     session: Session,
     stop: CancellationToken,
 ) -> io::Result<()> {
-    let account = session.shared.buffers.open();
-    let (mut charge, mut evicted) = (account.charge(0), std::pin::pin!(account.evicted()));
-    let login_by = Instant::now() + LOGIN_TIMEOUT;
-    let (mut reader, mut writer) = tokio::io::split(stream);
+    let account = &session.reservation.account;
+    let mut evicted = std::pin::pin!(account.evicted());
+    let mut login_by = Instant::now() + LOGIN_TIMEOUT;
+    let (mut reader, writer) = tokio::io::split(stream);
+    let mut sender = Sender {
+        writer,
+        output: Output::default(),
+        is_flushed: true,
+        charge: account.charge(0),
+        input_bytes: 0,
+    };
     let mut connection = Connection {
         session,
         parser: Parser::default(),
@@ -40,33 +53,46 @@ pub(super) async fn serve(
         commands: VecDeque::new(),
         invalid: None,
     };
-    let (mut is_flushed, mut has_input) = (true, true);
+    let (mut has_input, mut must_log_in) = (true, true);
     loop {
-        let is_busy = connection.session.output.len() < MAX_OUTPUT_BYTES
-            && !stop.is_cancelled()
-            && connection.step().await;
+        let mut is_busy = false;
+        if sender.has_room(must_log_in) && !stop.is_cancelled() {
+            let mut step = std::pin::pin!(connection.step());
+            is_busy = loop {
+                if sender.is_flushed {
+                    break step.await;
+                }
+                tokio::select! {
+                    biased;
+                    is_busy = &mut step => break is_busy,
+                    sent = sender.send() => sent?,
+                    () = &mut evicted => return Ok(()),
+                }
+            };
+        }
         let Connection {
             session,
             input,
             parser,
             ..
         } = &mut connection;
-        charge.resize(input.len() + parser.buffered_bytes() + session.buffered_bytes());
-        let may_read = has_input && !session.is_closing && session.output.len() < MAX_OUTPUT_BYTES;
-        let must_log_in = !session.is_logged_in();
-        is_flushed &= session.output.is_empty();
-        let mut write = std::pin::pin!(async {
-            writer.write_all_buf(&mut session.output).await?;
-            writer.flush().await
-        });
+        sender.take(session, input.len() + parser.buffered_bytes());
+        let was_logged_in = !must_log_in;
+        must_log_in = !session.is_logged_in();
+        if was_logged_in && must_log_in {
+            login_by = Instant::now() + LOGIN_TIMEOUT;
+        }
+        let may_read = has_input && !session.is_closing && sender.has_room(must_log_in);
         if is_busy {
-            is_flushed = write.now_or_never().transpose()?.is_some();
+            sender.send().now_or_never().transpose()?;
             if evicted.as_mut().now_or_never().is_some() {
                 return Ok(());
             }
+            // A long pipeline of commands that never wait must not hold the thread.
+            tokio::task::coop::consume_budget().await;
             continue;
         }
-        if is_flushed && !may_read {
+        if sender.is_flushed && !may_read {
             break;
         }
         if input.is_empty() && input.capacity() > READ_AHEAD_BYTES {
@@ -76,15 +102,16 @@ pub(super) async fn serve(
         tokio::select! {
             biased;
             () = &mut evicted => return Ok(()),
-            written = &mut write, if !is_flushed => is_flushed = written.map(|()| true)?,
+            sent = sender.send(), if !sender.is_flushed => sent?,
             () = stop.cancelled() => break,
             () = sleep_until(login_by), if must_log_in => break,
             read = reader.read_buf(input), if may_read => has_input = read? > 0,
         }
     }
+    let is_flushed = sender.is_flushed;
     let close = async {
-        writer.write_all_buf(&mut connection.session.output).await?;
-        writer.shutdown().await?;
+        sender.send().await?;
+        sender.writer.shutdown().await?;
         tokio::io::copy(&mut reader, &mut tokio::io::sink())
             .await
             .map(drop)
@@ -92,6 +119,53 @@ pub(super) async fn serve(
     match stop.is_cancelled() && is_flushed {
         true => Ok(()),
         false => timeout(LINGER, close).await?,
+    }
+}
+
+/// The replies on their way to the socket, and the charge for all of the connection's buffers.
+struct Sender<W> {
+    writer: W,
+    output: Output,
+    is_flushed: bool,
+    charge: Charge,
+    /// The part of the charge that is for commands.
+    input_bytes: usize,
+}
+
+impl<W: AsyncWrite + Unpin> Sender<W> {
+    fn has_room(&self, is_anonymous: bool) -> bool {
+        let limit = match is_anonymous {
+            true => MAX_ANONYMOUS_OUTPUT_BYTES,
+            false => MAX_OUTPUT_BYTES,
+        };
+        self.output.remaining() < limit
+    }
+
+    /// Takes the session's replies, and the reservation that they were built with.
+    fn take(&mut self, session: &mut Session, unparsed_bytes: usize) {
+        self.output.append(&mut session.output);
+        self.is_flushed &= !self.output.has_remaining();
+        self.input_bytes = unparsed_bytes + session.buffered_bytes();
+        session.reservation.finish(&mut self.charge);
+        self.recharge();
+    }
+
+    fn recharge(&mut self) {
+        self.charge
+            .resize(self.input_bytes + self.output.remaining());
+    }
+
+    /// Sends all replies. Cancelling it loses nothing.
+    async fn send(&mut self) -> io::Result<()> {
+        while self.output.has_remaining() {
+            if self.writer.write_buf(&mut self.output).await? == 0 {
+                return Err(io::ErrorKind::WriteZero.into());
+            }
+            self.recharge();
+        }
+        self.writer.flush().await?;
+        self.is_flushed = true;
+        Ok(())
     }
 }
 
@@ -108,9 +182,6 @@ impl Connection {
     /// Runs the next command or batch. Returns false if there is none.
     async fn step(&mut self) -> bool {
         let session = &mut self.session;
-        if session.output.is_empty() && session.output.capacity() > READ_AHEAD_BYTES {
-            session.output = BytesMut::new();
-        }
         if self.commands.is_empty() && self.invalid.is_none() && !self.input.is_empty() {
             // A login changes the size limit, so nothing is parsed beyond one.
             let mut free = if session.is_logged_in() {
@@ -140,8 +211,6 @@ impl Connection {
         } else {
             return false;
         }
-        // A long pipeline of commands that never wait must not hold the thread.
-        tokio::task::coop::consume_budget().await;
         true
     }
 }

@@ -5,6 +5,8 @@
 use super::Shared;
 use super::commands::{Command, Handler};
 use super::reply::{Failure, Reply, err};
+use super::reservation::{MAX_BYTES, Reservation};
+use super::session::Session;
 use crate::api::{Expiry, Snapshot, Write};
 use bytes::Bytes;
 use rdb_proto::kv::txn_op::{Op, Put, SetExpiry};
@@ -14,9 +16,6 @@ use rdb_runtime::error::Error;
 use rdb_types::{Reason, Record};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-
-/// The most bytes that a transaction holds in writes and replies.
-const MAX_BYTES: usize = 64 << 20;
 
 #[derive(Clone)]
 pub(super) struct Value {
@@ -33,6 +32,7 @@ enum Read {
 pub(super) struct Db {
     pub(super) shared: Arc<Shared>,
     pub(super) snapshot: Snapshot,
+    pub(super) reservation: Arc<Reservation>,
     namespace: String,
     /// This store's clock when the snapshot was taken.
     pub(super) now_ms: i64,
@@ -46,12 +46,13 @@ pub(super) struct Db {
 }
 
 impl Db {
-    pub(super) fn new(shared: Arc<Shared>, snapshot: Snapshot, namespace: &str) -> Db {
+    pub(super) fn new(session: &Session, snapshot: Snapshot) -> Db {
         Db {
-            now_ms: shared.api.unix_ms(),
-            shared,
+            now_ms: session.shared.api.unix_ms(),
+            shared: session.shared.clone(),
             snapshot,
-            namespace: namespace.to_owned(),
+            reservation: session.reservation.clone(),
+            namespace: session.namespace.clone(),
             reads: BTreeMap::new(),
             counts: BTreeMap::new(),
             writes: BTreeMap::new(),
@@ -79,7 +80,7 @@ impl Db {
         self.check_size(0)
     }
 
-    /// Checks the limits, with `bytes` more in use.
+    /// Checks the limits and reserves the memory, with `bytes` more in use.
     pub(super) fn check_size(&self, bytes: usize) -> Result<(), Error> {
         if self.held_bytes + bytes > MAX_BYTES
             || self.reads.len() + self.counts.len() > MAX_ITEMS
@@ -91,7 +92,7 @@ impl Db {
             );
             return Err(Error::invalid("command", text));
         }
-        Ok(())
+        self.reservation.cover(self.held_bytes + bytes)
     }
 
     /// Conditional and read-modify-write commands call this first.
@@ -157,12 +158,13 @@ impl Db {
 
     /// The keys with a prefix, in order.
     pub(super) fn keys(&mut self, prefix: Bytes) -> Result<BTreeSet<Bytes>, Error> {
-        let stored = self
-            .snapshot
-            .scan(&prefix)?
-            .take(MAX_ITEMS + 1)
-            .map(|found| Ok(found?.0));
-        let mut keys = stored.collect::<Result<BTreeSet<Bytes>, Error>>()?;
+        let (mut keys, mut bytes) = (BTreeSet::new(), 0);
+        for found in self.snapshot.scan(&prefix)?.take(MAX_ITEMS + 1) {
+            let (key, _) = found?;
+            bytes += key.len();
+            self.check_size(bytes)?;
+            keys.insert(key);
+        }
         self.counts.insert(prefix.clone(), keys.len() as u64);
         for key in &keys {
             let record = self.snapshot.get(key)?;

@@ -59,9 +59,21 @@ pub(super) async fn run(session: &Session, commands: &mut VecDeque<Args>) -> Vec
 async fn get_all(session: &Session, gets: Vec<Args>) -> Vec<Reply> {
     let api = &session.shared.api;
     let keys: Vec<_> = gets.iter().map(|args| args[1].clone()).collect();
-    let records = api
-        .get_all(&session.context(), &session.namespace, &keys)
-        .await;
+    let records = loop {
+        let records = api
+            .get_all(&session.context(), &session.namespace, &keys)
+            .await;
+        let found = records.iter().flatten().flatten();
+        let bytes = found.map(|record| record.value.len()).sum();
+        let Err(error) = session.reservation.cover(bytes) else {
+            break records;
+        };
+        drop(records);
+        let recovery = session.reservation.recover(error, api.default_deadline());
+        if let Err(error) = Box::pin(recovery).await {
+            return vec![Err(error.into()).into(); keys.len()];
+        }
+    };
     let now_ms = api.unix_ms().unsigned_abs();
     if records
         .iter()

@@ -54,7 +54,7 @@ impl Parser {
     ) -> Result<Option<Args>, Invalid> {
         while self.missing == 0 {
             if input.first() != Some(&b'*') {
-                match inline(input)? {
+                match inline(input, max_bytes)? {
                     Some(args) if args.is_empty() => continue,
                     args => return Ok(args),
                 }
@@ -122,16 +122,13 @@ fn length(input: &[u8], error: &str) -> Result<Option<(i64, usize)>, Invalid> {
     }
 }
 
-fn inline(input: &mut BytesMut) -> Result<Option<Args>, Invalid> {
+fn inline(input: &mut BytesMut, max_bytes: usize) -> Result<Option<Args>, Invalid> {
     if input.starts_with(&[0x16, 3]) {
         return invalid("this port does not use TLS");
     }
-    let Some(end) = input
-        .iter()
-        .take(MAX_INLINE_BYTES)
-        .position(|byte| *byte == b'\n')
-    else {
-        return if input.len() < MAX_INLINE_BYTES {
+    let max_line = max_bytes.min(MAX_INLINE_BYTES);
+    let Some(end) = input.iter().take(max_line).position(|byte| *byte == b'\n') else {
+        return if input.len() < max_line {
             Ok(None)
         } else {
             invalid("too big inline request")
@@ -145,6 +142,7 @@ fn inline(input: &mut BytesMut) -> Result<Option<Args>, Invalid> {
     };
     match words(&line) {
         _ if is_http => Err(Invalid::Http),
+        Some(args) if size(&args) > max_bytes => invalid("too big inline request"),
         Some(args) => Ok(Some(args)),
         None => invalid("unbalanced quotes in request"),
     }
@@ -237,6 +235,8 @@ mod tests {
             "*x\r\n",
             "*1\r\n$9223372036854775807\r\n",
             "a \"b\"c\n",
+            &"a".repeat(1024),
+            &("a ".repeat(32) + "\n"),
         ] {
             assert!(
                 matches!(parse(text.as_bytes(), 1).1, Some(Invalid::Protocol(_))),

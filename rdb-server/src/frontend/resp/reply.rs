@@ -1,11 +1,15 @@
 //! Replies and errors, and their encoding in RESP2 and RESP3.
 
-use bytes::{Bytes, BytesMut};
+use super::output::Output;
+use bytes::Bytes;
 use rdb_runtime::error::Error;
 use rdb_types::Reason;
 use redis_protocol::resp2::types::BytesFrame as Resp2;
 use redis_protocol::resp3::types::{BytesFrame as Resp3, VerbatimStringFormat};
 use redis_protocol::{resp2, resp3};
+
+/// A value of this size is sent from its own buffer.
+const SHARED_BYTES: usize = 16 << 10;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Reply {
@@ -138,14 +142,27 @@ impl Reply {
             }
     }
 
-    pub(super) fn encode(self, is_resp3: bool, output: &mut BytesMut) {
+    /// The library encodes only whole frames, by copying. Arrays and large values are therefore framed here.
+    pub(super) fn encode(self, is_resp3: bool, output: &mut Output) {
+        let tail = output.tail();
         let encoded = match self {
             // The library has no null array.
-            Reply::Aborted if !is_resp3 => return output.extend_from_slice(b"*-1\r\n"),
-            _ if is_resp3 => {
-                resp3::encode::complete::extend_encode(output, &self.into_resp3(), false)
+            Reply::Aborted if !is_resp3 => return tail.extend_from_slice(b"*-1\r\n"),
+            Reply::Array(items) => {
+                tail.extend_from_slice(format!("*{}\r\n", items.len()).as_bytes());
+                return items
+                    .into_iter()
+                    .for_each(|item| item.encode(is_resp3, output));
             }
-            _ => resp2::encode::extend_encode(output, &self.into_resp2(), false),
+            Reply::Bulk(value) if value.len() >= SHARED_BYTES => {
+                tail.extend_from_slice(format!("${}\r\n", value.len()).as_bytes());
+                output.push(value);
+                return output.tail().extend_from_slice(b"\r\n");
+            }
+            _ if is_resp3 => {
+                resp3::encode::complete::extend_encode(tail, &self.into_resp3(), false)
+            }
+            _ => resp2::encode::extend_encode(tail, &self.into_resp2(), false),
         };
         assert!(
             encoded.is_ok(),

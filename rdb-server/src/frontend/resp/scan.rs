@@ -194,12 +194,8 @@ impl Session {
             "keys" => {
                 let pattern = Glob::new(&args[1])?;
                 let request = self.range(&pattern.prefix(), Bytes::new(), 0);
-                Ok(Reply::bulks(
-                    self.shared
-                        .api
-                        .list_keys(&self.context(), request, |key| pattern.matches(key))
-                        .await?,
-                ))
+                let keys = self.list_keys(request, |key| pattern.matches(key));
+                Ok(Reply::bulks(keys.await?))
             }
             "dbsize" => {
                 let snapshot = self
@@ -212,6 +208,22 @@ impl Session {
             _ => {
                 check_flush_options(args)?;
                 self.flush().await.map(|()| Reply::ok())
+            }
+        }
+    }
+
+    async fn list_keys(
+        &self,
+        request: ScanRequest,
+        keep: impl Fn(&[u8]) -> bool,
+    ) -> Outcome<Vec<Bytes>> {
+        let (api, context) = (&self.shared.api, self.context());
+        let deadline = api.default_deadline();
+        loop {
+            let cover = |bytes| self.reservation.cover(bytes);
+            match api.list_keys(&context, request.clone(), &keep, cover).await {
+                Ok(keys) => return Ok(keys),
+                Err(error) => self.reservation.recover(error, deadline).await?,
             }
         }
     }
@@ -238,11 +250,7 @@ impl Session {
         count: u32,
     ) -> Outcome<(Vec<Bytes>, Option<Bytes>)> {
         let request = self.range(prefix, from, count + 1);
-        let mut keys = self
-            .shared
-            .api
-            .list_keys(&self.context(), request, |_| true)
-            .await?;
+        let mut keys = self.list_keys(request, |_| true).await?;
         let next = if keys.len() > count as usize {
             keys.pop()
         } else {

@@ -12,6 +12,8 @@ use rdb_region::txn::parse_integer;
 /// The Redis release whose commands these are. Clients choose features by it.
 const REDIS_VERSION: &str = "7.2.4";
 const MAX_NAME_BYTES: usize = 1024;
+/// The most names in one `COMMAND INFO`. A description is a hundred times larger than a name.
+const MAX_DESCRIBED: usize = 1024;
 
 pub(super) fn unknown_subcommand<T>(args: &[Bytes]) -> Outcome<T> {
     err(format_args!(
@@ -147,6 +149,9 @@ pub(super) fn command(_: &mut Session, args: &[Bytes]) -> Outcome {
         args.get(2..).unwrap_or_default(),
     ) {
         (None | Some("info"), []) => Ok(Reply::Array(COMMANDS.iter().map(describe).collect())),
+        (Some("info"), names) if names.len() > MAX_DESCRIBED => err(format_args!(
+            "COMMAND INFO takes at most {MAX_DESCRIBED} names"
+        )),
         (Some("info"), names) => Ok(Reply::Array(
             names
                 .iter()

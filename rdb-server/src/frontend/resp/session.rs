@@ -2,11 +2,13 @@
 
 use super::atomic::{self, Job, Watched};
 use super::commands::{self, Command, Handler};
+use super::output::Output;
 use super::parse::{self, Args, Invalid};
 use super::reply::{Failure, Outcome, Reply, err};
+use super::reservation::Reservation;
 use super::{Shared, direct};
 use crate::api::{Caller, Credentials, RequestContext};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use rdb_region::txn::MAX_ITEMS;
 use rdb_tls::Origin;
 use rdb_types::NamespaceName;
@@ -27,10 +29,11 @@ pub(super) struct Session {
     pub(super) namespace: String,
     pub(super) name: Option<Bytes>,
     pub(super) is_resp3: bool,
-    /// Encoded replies that have not been sent.
-    pub(super) output: BytesMut,
+    /// Encoded replies that the connection has not taken yet.
+    pub(super) output: Output,
+    pub(super) reservation: Arc<Reservation>,
     pub(super) is_closing: bool,
-    /// Whether the caller has had a valid token, or needed none. Every command is checked again.
+    /// Whether the caller had a valid token when last asked, or needed none. Every command is checked again.
     has_logged_in: bool,
     multi: Option<Multi>,
     watched: Watched,
@@ -55,7 +58,8 @@ impl Session {
             namespace: first.unwrap_or_else(|| NamespaceName::DEFAULT.to_owned()),
             name: None,
             is_resp3: false,
-            output: BytesMut::new(),
+            output: Output::default(),
+            reservation: Arc::new(Reservation::open(shared.api.buffers())),
             is_closing: false,
             has_logged_in: false,
             multi: None,
@@ -73,7 +77,9 @@ impl Session {
     }
 
     pub(super) fn is_logged_in(&mut self) -> bool {
-        self.has_logged_in = self.has_logged_in || self.shared.api.is_known(&self.context());
+        // Auth needs TLS, so a plaintext login never ends.
+        let is_permanent = self.has_logged_in && !self.origin.is_encrypted();
+        self.has_logged_in = is_permanent || self.shared.api.is_known(&self.context());
         self.has_logged_in
     }
 
@@ -85,7 +91,7 @@ impl Session {
     }
 
     pub(super) fn buffered_bytes(&self) -> usize {
-        self.output.len() + self.queued_bytes
+        self.queued_bytes
     }
 
     fn send(&mut self, reply: Reply) {
@@ -162,6 +168,10 @@ impl Session {
             if let Some(multi) = &mut self.multi {
                 multi.has_error = true;
             }
+            // AUTH is not allowed in a transaction, so one whose token has ended must still close.
+            if commands::find(&args).is_ok_and(|it| matches!(it.name, "exec" | "discard")) {
+                self.end_transaction();
+            }
         })?;
         match (command.handler, &mut self.multi) {
             (Handler::Control, _) => self.control(command.name, &args).await,
@@ -229,6 +239,7 @@ impl Session {
                 let fresh = Session::new(self.shared.clone(), self.id, self.origin.clone());
                 *self = Session {
                     output: std::mem::take(&mut self.output),
+                    reservation: self.reservation.clone(),
                     has_logged_in: self.has_logged_in,
                     ..fresh
                 };

@@ -36,7 +36,8 @@ pub(super) fn getrange(db: &mut Db, args: &[Bytes]) -> Outcome {
     Ok(Reply::Bulk(if is_empty {
         Bytes::new()
     } else {
-        value.slice(range)
+        // A slice would keep the whole value in memory, and count as its own length.
+        Bytes::copy_from_slice(&value[range])
     }))
 }
 

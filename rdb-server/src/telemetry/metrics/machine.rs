@@ -48,6 +48,7 @@ impl Collector for Machine {
         let kinds = [
             ("client", Kind::Client),
             ("probation", Kind::Probation),
+            ("admin", Kind::Admin),
             ("store", Kind::Store),
         ];
         gauges(

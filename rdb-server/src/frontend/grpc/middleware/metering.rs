@@ -163,17 +163,6 @@ struct ResponseBody {
     _call: Charge,
 }
 
-struct ChargedBytes {
-    bytes: Bytes,
-    _charge: Charge,
-}
-
-impl AsRef<[u8]> for ChargedBytes {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
-
 impl http_body::Body for ResponseBody {
     type Data = Bytes;
     type Error = Status;
@@ -197,11 +186,7 @@ impl http_body::Body for ResponseBody {
                 error.to_status(true).add_header(&mut trailers)?;
                 return Ok(Frame::trailers(trailers));
             }
-            let _charge = self.account.charge(bytes.len());
-            Ok(Frame::data(Bytes::from_owner(ChargedBytes {
-                bytes,
-                _charge,
-            })))
+            Ok(Frame::data(self.account.attach(bytes)))
         }))
     }
 

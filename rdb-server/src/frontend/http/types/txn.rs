@@ -1,14 +1,21 @@
 //! The JSON form of transactions, which `flaredb txn` shares.
+//!
+//! Invariant: the text is parsed once, into no generic tree, and parsing stops at the first item over a list's limit.
 
 use super::kv::{Entry, Receipt};
 use super::{Digits, Number, Object};
+use crate::config::parse_duration;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use rdb_proto::kv::compare::{Relation as WireRelation, Target};
 use rdb_proto::kv::{self, txn_op, txn_op::Op};
+use rdb_region::txn::MAX_ITEMS;
 use rdb_runtime::error::Error;
-use serde::{Deserialize, Serialize};
+use serde::de::{self, IgnoredAny, IntoDeserializer, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
+use std::fmt;
+use std::marker::PhantomData;
 use utoipa::ToSchema;
 
 /// Parses a transaction.
@@ -16,8 +23,7 @@ use utoipa::ToSchema;
 /// # Errors
 /// The text is not one.
 pub fn parse(text: &[u8]) -> Result<kv::TxnRequest, Error> {
-    let txn: Txn = crate::frontend::http::json::parse(text)
-        .map_err(|error| Error::invalid("txn", error.to_string()))?;
+    let txn = Txn::parse(text).map_err(|error| Error::invalid("txn", error.to_string()))?;
     txn.into_request()
 }
 
@@ -31,13 +37,77 @@ pub fn render(request: &kv::TxnRequest, response: &kv::TxnResponse) -> serde_jso
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"compare": [{"key": "stock", "exists": true}], "success": [{"increment": {"key": "stock", "by": -1}}]}))]
 pub(crate) struct Txn {
-    #[serde(default)]
+    #[serde(default, deserialize_with = "list")]
     #[schema(value_type = Vec<Compare>)]
     compare: Vec<Object<Compare>>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "list")]
     success: Vec<TxnOp>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "list")]
     failure: Vec<TxnOp>,
+}
+
+/// Reads a list of at most [`MAX_ITEMS`].
+fn list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+) -> Result<Vec<T>, D::Error> {
+    struct List<T>(PhantomData<T>);
+    impl<'de, T: Deserialize<'de>> Visitor<'de> for List<T> {
+        type Value = Vec<T>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("a sequence")
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Vec<T>, A::Error> {
+            let mut list = Vec::new();
+            while list.len() < MAX_ITEMS {
+                match items.next_element()? {
+                    Some(item) => list.push(item),
+                    None => return Ok(list),
+                }
+            }
+            match items.next_element::<IgnoredAny>()? {
+                Some(_) => Err(de::Error::custom(format_args!(
+                    "a list has more than {MAX_ITEMS} items"
+                ))),
+                None => Ok(list),
+            }
+        }
+    }
+    deserializer.deserialize_seq(List(PhantomData))
+}
+
+/// A [`Number`] of milliseconds, or a duration such as `1h`.
+#[derive(Clone, Copy)]
+struct Millis(Number);
+
+impl<'de> Deserialize<'de> for Millis {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Millis, D::Error> {
+        struct Either;
+        impl Visitor<'_> for Either {
+            type Value = Number;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("a non-negative integer, as a number or a string, or a duration")
+            }
+
+            fn visit_u64<E: de::Error>(self, number: u64) -> Result<Number, E> {
+                Number::deserialize(number.into_deserializer())
+            }
+
+            fn visit_f64<E: de::Error>(self, number: f64) -> Result<Number, E> {
+                Number::deserialize(number.into_deserializer())
+            }
+
+            fn visit_str<E: de::Error>(self, text: &str) -> Result<Number, E> {
+                Number::deserialize(text.into_deserializer()).or_else(|error| {
+                    let ms = parse_duration(text).and_then(|it| it.as_millis().try_into().ok());
+                    ms.map(Number).ok_or(error)
+                })
+            }
+        }
+        deserializer.deserialize_any(Either).map(Millis)
+    }
 }
 
 /// A condition on a key. Give one of `version`, `value`, `exists` and `count`.
@@ -69,11 +139,39 @@ pub(crate) enum Unsigned {
 }
 
 /// A 64-bit integer, as a number or a decimal string.
-#[derive(Deserialize, ToSchema)]
-#[serde(untagged, expecting = "expected a 64-bit integer")]
+#[derive(Serialize, ToSchema)]
+#[serde(untagged)]
 pub(crate) enum Signed {
     Number(i64),
     Text(String),
+}
+
+/// The derived implementation would first buffer a value of any type and size.
+impl<'de> Deserialize<'de> for Signed {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Signed, D::Error> {
+        struct Either;
+        impl Visitor<'_> for Either {
+            type Value = Signed;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("a 64-bit integer")
+            }
+
+            fn visit_i64<E: de::Error>(self, number: i64) -> Result<Signed, E> {
+                Ok(Signed::Number(number))
+            }
+
+            fn visit_u64<E: de::Error>(self, number: u64) -> Result<Signed, E> {
+                let too_large = |_| E::invalid_value(de::Unexpected::Unsigned(number), &self);
+                number.try_into().map(Signed::Number).map_err(too_large)
+            }
+
+            fn visit_str<E: de::Error>(self, text: &str) -> Result<Signed, E> {
+                Ok(Signed::Text(text.to_owned()))
+            }
+        }
+        deserializer.deserialize_any(Either)
+    }
 }
 
 #[derive(Clone, Copy, Deserialize, ToSchema)]
@@ -141,7 +239,7 @@ pub(crate) struct TxnPut {
     value_base64: Option<String>,
     /// Milliseconds, or a duration such as `1h`. Without it, the namespace's default applies.
     #[schema(value_type = Option<Unsigned>)]
-    ttl_ms: Option<Number>,
+    ttl_ms: Option<Millis>,
 }
 
 /// Adds to a decimal integer. A missing key counts as 0.
@@ -170,7 +268,7 @@ pub(crate) struct TxnSetExpiry {
     key: Option<String>,
     key_base64: Option<String>,
     #[schema(value_type = Option<Unsigned>)]
-    ttl_ms: Option<Number>,
+    ttl_ms: Option<Millis>,
     /// Unix time.
     #[schema(value_type = Option<Unsigned>)]
     expires_at_ms: Option<Number>,
@@ -207,6 +305,10 @@ fn milliseconds(number: Option<Number>) -> i64 {
 }
 
 impl Txn {
+    pub(crate) fn parse(text: &[u8]) -> serde_json::Result<Txn> {
+        serde_json::from_slice(text).map(|Object(txn)| txn)
+    }
+
     pub(crate) fn into_request(self) -> Result<kv::TxnRequest, Error> {
         let compare = convert("compare", self.compare, |Object(compare)| {
             compare.into_wire()
@@ -285,7 +387,7 @@ impl TxnOp {
             TxnOp::Put(Object(it)) => Op::Put(txn_op::Put {
                 key: key(it.key, it.key_base64)?,
                 value: value(it.value, it.value_base64)?,
-                ttl_ms: milliseconds(it.ttl_ms),
+                ttl_ms: milliseconds(it.ttl_ms.map(|ttl| ttl.0)),
             })
             .into(),
             TxnOp::Append(Object(it)) => kv::TxnOp::append(
@@ -302,7 +404,7 @@ impl TxnOp {
                 kv::TxnOp::increment(key(it.key, it.key_base64)?, by)
             }
             TxnOp::SetExpiry(Object(it))
-                if [it.ttl_ms, it.expires_at_ms].contains(&Some(Number(0))) =>
+                if [it.ttl_ms.map(|ttl| ttl.0), it.expires_at_ms].contains(&Some(Number(0))) =>
             {
                 let text =
                     "a time of 0 is ambiguous: omit it to remove the expiry, or delete the key";
@@ -310,7 +412,7 @@ impl TxnOp {
             }
             TxnOp::SetExpiry(Object(it)) => Op::SetExpiry(txn_op::SetExpiry {
                 key: key(it.key, it.key_base64)?,
-                ttl_ms: milliseconds(it.ttl_ms),
+                ttl_ms: milliseconds(it.ttl_ms.map(|ttl| ttl.0)),
                 expires_at_ms: milliseconds(it.expires_at_ms),
             })
             .into(),

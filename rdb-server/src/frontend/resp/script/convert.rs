@@ -1,6 +1,6 @@
 //! Converts between replies and Lua values, by the rules of Redis for RESP2.
 
-use super::sandbox::MAX_MEMORY_BYTES;
+use super::sandbox::{MAX_MEMORY_BYTES, needs_memory};
 use crate::frontend::resp::reply::Reply;
 use bytes::Bytes;
 use mlua::{Lua, Value};
@@ -8,19 +8,28 @@ use mlua::{Lua, Value};
 const MAX_DEPTH: usize = 64;
 
 /// Bounds a walk over Lua tables, which may contain each other many times, or themselves.
-pub(super) struct Budget(usize);
+pub(super) struct Budget {
+    used: usize,
+    /// The script's memory limit.
+    limit: usize,
+}
 
 impl Budget {
-    pub(super) fn new() -> Budget {
-        Budget(MAX_MEMORY_BYTES)
+    pub(super) fn new(limit: usize) -> Budget {
+        Budget { used: 0, limit }
     }
 
     pub(super) fn visit(&mut self, value: &Value, depth: usize) -> mlua::Result<()> {
-        let bytes = size_of::<Reply>() + value.as_string().map_or(0, |text| text.as_bytes().len());
-        let left = self.0.checked_sub(bytes).filter(|_| depth <= MAX_DEPTH);
-        self.0 =
-            left.ok_or_else(|| mlua::Error::runtime("a value is too large or too deeply nested"))?;
-        Ok(())
+        self.used += size_of::<Reply>() + value.as_string().map_or(0, |text| text.as_bytes().len());
+        if self.used > MAX_MEMORY_BYTES || depth > MAX_DEPTH {
+            return Err(mlua::Error::runtime(
+                "a value is too large or too deeply nested",
+            ));
+        }
+        match self.used > self.limit {
+            true => Err(needs_memory()),
+            false => Ok(()),
+        }
     }
 }
 
@@ -53,8 +62,8 @@ pub(super) fn to_lua(lua: &Lua, reply: Reply) -> mlua::Result<Value> {
     })
 }
 
-pub(super) fn to_reply(value: &Value) -> mlua::Result<Reply> {
-    convert(value, 0, &mut Budget::new())
+pub(super) fn to_reply(value: &Value, memory_limit: usize) -> mlua::Result<Reply> {
+    convert(value, 0, &mut Budget::new(memory_limit))
 }
 
 fn convert(value: &Value, depth: usize, budget: &mut Budget) -> mlua::Result<Reply> {

@@ -1,21 +1,25 @@
 //! `cjson.encode` and `cjson.decode`.
 
 use super::convert::{Budget, argument};
+use super::sandbox::{MAX_MEMORY_BYTES, needs_memory};
 use mlua::{Lua, Table, Value};
 use serde_json::Value as Json;
 
 /// The parsed form is many times larger, and is not in Lua's memory.
 const MAX_TEXT_BYTES: usize = 1 << 20;
 
-pub(super) fn encode(value: &Value) -> mlua::Result<String> {
-    Ok(to_json(value, 0, &mut Budget::new())?.to_string())
+pub(super) fn encode(value: &Value, memory_limit: usize) -> mlua::Result<String> {
+    Ok(to_json(value, 0, &mut Budget::new(memory_limit))?.to_string())
 }
 
-pub(super) fn decode(lua: &Lua, text: &[u8]) -> mlua::Result<Value> {
+pub(super) fn decode(lua: &Lua, text: &[u8], memory_limit: usize) -> mlua::Result<Value> {
     if text.len() > MAX_TEXT_BYTES {
         return Err(mlua::Error::runtime(format!(
             "cjson decodes at most {MAX_TEXT_BYTES} bytes"
         )));
+    }
+    if text.len() * (MAX_MEMORY_BYTES / MAX_TEXT_BYTES) > memory_limit {
+        return Err(needs_memory());
     }
     from_json(
         lua,

@@ -1,5 +1,7 @@
 //! Runs one script in a new Lua state, within limits on time and memory.
 //!
+//! Most scripts need little memory, and reserve none. One that exceeds [`UNRESERVED_BYTES`] starts over with a reservation.
+//!
 //! # Invariants
 //!
 //! - A script reaches nothing but its [`Db`]: no files, modules, bytecode or other scripts' state.
@@ -10,17 +12,20 @@ use super::{json, pattern, sha1_hex};
 use crate::frontend::resp::commands;
 use crate::frontend::resp::db::Db;
 use crate::frontend::resp::reply::{Outcome, Reply, err};
+use crate::frontend::resp::reservation;
 use bytes::Bytes;
 use mlua::chunk::ChunkMode;
 use mlua::{
     Function, HookTriggers, Lua, LuaOptions, LuaString, MultiValue, StdLib, Value, VmState,
 };
 use rdb_runtime::error::Error;
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 pub(super) const MAX_MEMORY_BYTES: usize = 32 << 20;
+/// The memory limit of a script's first run.
+const UNRESERVED_BYTES: usize = 4 << 20;
 /// Instructions between looks at the clock. One of them may be a library call on megabytes.
 const HOOK_INTERVAL: u32 = 100;
 
@@ -28,7 +33,9 @@ const HOOK_INTERVAL: u32 = 100;
 struct Limits {
     timeout: Duration,
     started: Instant,
+    memory_bytes: usize,
     failure: OnceCell<Error>,
+    is_out_of_memory: Cell<bool>,
 }
 
 impl Limits {
@@ -55,16 +62,22 @@ impl Limits {
     }
 
     fn out_of_memory<T>(&self) -> mlua::Result<T> {
+        self.is_out_of_memory.set(true);
         self.exceeded(format!("memory limit of {} MiB", MAX_MEMORY_BYTES >> 20))
     }
 }
 
-fn compile(source: &[u8]) -> mlua::Result<(Lua, Function)> {
+/// The error of host code that would exceed the script's memory limit.
+pub(super) fn needs_memory() -> mlua::Error {
+    mlua::Error::MemoryError("not enough memory".to_owned())
+}
+
+fn compile(source: &[u8], memory_bytes: usize) -> mlua::Result<(Lua, Function)> {
     let lua = Lua::new_with(
         StdLib::TABLE | StdLib::STRING | StdLib::MATH,
         LuaOptions::default(),
     )?;
-    lua.set_memory_limit(MAX_MEMORY_BYTES)?;
+    lua.set_memory_limit(memory_bytes)?;
     // The Lua 5.1 parser does not protect the chunk's name from the collector (CVE-2025-49844).
     lua.gc_stop();
     let script = lua
@@ -77,7 +90,7 @@ fn compile(source: &[u8]) -> mlua::Result<(Lua, Function)> {
 
 /// Checks a script's syntax.
 pub(super) fn check(source: &[u8]) -> Outcome<()> {
-    match compile(source) {
+    match compile(source, MAX_MEMORY_BYTES) {
         Ok(_) => Ok(()),
         Err(mlua::Error::SyntaxError { message, .. }) => err(format_args!(
             "Error compiling script (new function): {message}"
@@ -90,14 +103,25 @@ pub(super) fn check(source: &[u8]) -> Outcome<()> {
 
 pub(super) fn run(db: &mut Db, source: &[u8], keys: &[Bytes], arguments: &[Bytes]) -> Outcome {
     let timeout = db.shared.api.config().resp.script_timeout;
+    // The reservation covers the Lua state and the reply that is copied from it.
+    let is_reserved = db.reservation.bytes() >= reservation::MAX_BYTES;
     let limits = Rc::new(Limits {
         timeout,
         started: Instant::now(),
+        memory_bytes: if is_reserved {
+            MAX_MEMORY_BYTES
+        } else {
+            UNRESERVED_BYTES
+        },
         failure: OnceCell::new(),
+        is_out_of_memory: Cell::new(false),
     });
     let result = execute(db, &limits, source, [("KEYS", keys), ("ARGV", arguments)]);
-    if let Err(mlua::Error::MemoryError(_)) = result {
+    if result.as_ref().is_err_and(is_out_of_memory) {
         let _ = limits.out_of_memory::<()>(); // recorded in `limits`
+    }
+    if limits.is_out_of_memory.get() && !is_reserved {
+        return Err(db.reservation.demand(reservation::MAX_BYTES).into());
     }
     match (limits.failure.get(), result) {
         (Some(error), _) => Err(error.clone().into()),
@@ -116,7 +140,7 @@ fn execute(
     source: &[u8],
     inputs: [(&str, &[Bytes]); 2],
 ) -> mlua::Result<Reply> {
-    let (lua, script) = compile(source)?;
+    let (lua, script) = compile(source, limits.memory_bytes)?;
     let prelude = lua
         .load(include_str!("sandbox.lua"))
         .set_name("@sandbox")
@@ -170,15 +194,17 @@ fn execute(
         )?;
         host.set(
             "encode",
-            scope.create_function(|_, value: Value| json::encode(&value))?,
+            scope.create_function(|_, value: Value| json::encode(&value, limits.memory_bytes))?,
         )?;
         host.set(
             "decode",
-            scope.create_function(|lua, text: LuaString| json::decode(lua, &text.as_bytes()))?,
+            scope.create_function(|lua, text: LuaString| {
+                json::decode(lua, &text.as_bytes(), limits.memory_bytes)
+            })?,
         )?;
         host.set("null", Value::NULL)?;
         host.set("seed", rand::random::<i32>())?;
-        to_reply(&prelude.call((host, script))?)
+        to_reply(&prelude.call((host, script))?, limits.memory_bytes)
     })
 }
 

@@ -1,0 +1,83 @@
+//! The memory that a running command has reserved for the values that it reads and writes.
+//!
+//! A reply's size is not known in advance, so the reservation grows as values are read. When the budget
+//! has no room, the command fails before it has applied anything. Its runner drops what it has built,
+//! waits for a larger reservation, and starts over.
+//!
+//! Invariant: a command waits for the budget only while it holds none, so commands cannot deadlock.
+
+use crate::client_buffers::{Account, Charge, ClientBuffers, SMALL_BYTES};
+use parking_lot::Mutex;
+use rdb_runtime::error::Error;
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// The most bytes that a command or transaction holds in writes and replies.
+pub(super) const MAX_BYTES: usize = 64 << 20;
+
+pub(super) struct Reservation {
+    buffers: Arc<ClientBuffers>,
+    pub(super) account: Arc<Account>,
+    state: Mutex<State>,
+}
+
+struct State {
+    charge: Charge,
+    /// The size to wait for, if the command has failed for lack of memory.
+    wanted: Option<usize>,
+}
+
+impl Reservation {
+    /// Opens the account of a new connection.
+    pub(super) fn open(buffers: &Arc<ClientBuffers>) -> Reservation {
+        let account = buffers.open();
+        Reservation {
+            buffers: buffers.clone(),
+            state: Mutex::new(State {
+                charge: account.charge(0),
+                wanted: None,
+            }),
+            account,
+        }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.state.lock().charge.bytes()
+    }
+
+    /// Grows to at least `bytes`.
+    pub(super) fn cover(&self, bytes: usize) -> Result<(), Error> {
+        if bytes <= SMALL_BYTES {
+            return Ok(());
+        }
+        let state = &mut *self.state.lock();
+        // Growing in steps keeps small values off the store's lock.
+        let reserved = state.charge.reserve(bytes.next_multiple_of(SMALL_BYTES));
+        reserved.inspect_err(|_| state.wanted = Some(MAX_BYTES.min(2 * bytes)))
+    }
+
+    /// Returns an error that makes the command start over with `bytes`.
+    pub(super) fn demand(&self, bytes: usize) -> Error {
+        self.state.lock().wanted = Some(bytes);
+        self.buffers.overloaded()
+    }
+
+    /// Takes the error of a command. If that was for lack of memory, waits for more until `deadline`.
+    pub(super) async fn recover(&self, error: Error, deadline: Instant) -> Result<(), Error> {
+        let Some(wanted) = self.state.lock().wanted.take() else {
+            return Err(error);
+        };
+        self.state.lock().charge.resize(0);
+        let mut charge = self.account.charge(0);
+        charge.reserve_by(wanted, deadline).await?;
+        self.state.lock().charge = charge;
+        Ok(())
+    }
+
+    /// Hands the reservation of a finished command to the charge of the connection's buffers.
+    pub(super) fn finish(&self, buffers: &mut Charge) {
+        let state = &mut *self.state.lock();
+        state.wanted = None;
+        buffers.absorb(&mut state.charge);
+    }
+}
