@@ -23,6 +23,7 @@ use std::{fmt, io};
 pub struct Credentials {
     ca: Option<PathBuf>,
     identity: Option<(PathBuf, PathBuf)>,
+    server_name: Option<String>,
     /// A malformed secret is reported when a client is created.
     token: Option<Result<Token, &'static str>>,
 }
@@ -46,6 +47,16 @@ impl Credentials {
     ) -> Credentials {
         let identity = Some((cert.into(), key.into()));
         Credentials { identity, ..self }
+    }
+
+    /// Checks the stores' certificates against this host name or IP address instead of the endpoint's, for a tunnel.
+    #[must_use]
+    pub fn with_server_name(self, name: impl Into<String>) -> Credentials {
+        let server_name = Some(name.into());
+        Credentials {
+            server_name,
+            ..self
+        }
     }
 
     /// Sends a token's secret with every request. Whitespace around it is ignored.
@@ -79,6 +90,23 @@ impl Credentials {
 
     pub(crate) fn dial(&self) -> Result<Arc<dyn Dial>, ClientError> {
         let usage = |text: String| ClientError::usage("connecting", text);
+        let verify_as = self.server_name.as_deref().map(|name| {
+            let address = match name.parse::<std::net::Ipv6Addr>() {
+                Ok(ip) => format!("[{ip}]:443"),
+                Err(_) => format!("{name}:443"),
+            };
+            let is_host = crate::endpoints::parse(&address).is_ok_and(|parsed| parsed == address);
+            match (is_host, self.has_tls()) {
+                (true, true) => Ok(address),
+                (true, false) => Err(usage(
+                    "a TLS server name needs the CA too (--tls-ca)".to_owned(),
+                )),
+                (false, _) => Err(usage(format!(
+                    "the TLS server name {name:?} is not a host name or IP address without a port"
+                ))),
+            }
+        });
+        let verify_as = verify_as.transpose()?;
         let Some(ca) = self.ca.clone() else {
             return match self.identity.is_some() || self.token.is_some() {
                 true => Err(usage("tokens and client certificates are sent only over TLS: give the CA too (--tls-ca)".to_owned())),
@@ -88,7 +116,7 @@ impl Credentials {
         let identity = self.identity.clone();
         let tls =
             Tls::for_client(Files { ca, identity }).map_err(|error| usage(error.to_string()))?;
-        Ok(Arc::new(TcpWithTls(tls)))
+        Ok(Arc::new(TcpWithTls { tls, verify_as }))
     }
 
     pub(crate) fn authorization(&self) -> Result<Option<Token>, ClientError> {
@@ -106,14 +134,19 @@ impl fmt::Debug for Credentials {
     }
 }
 
-struct TcpWithTls(Arc<Tls>);
+struct TcpWithTls {
+    tls: Arc<Tls>,
+    /// An address whose host replaces the dialled one in the certificate check.
+    verify_as: Option<String>,
+}
 
 impl Dial for TcpWithTls {
     fn dial(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
-        let (tls, address) = (self.0.clone(), address.to_owned());
+        let (tls, address) = (self.tls.clone(), address.to_owned());
+        let verify_as = self.verify_as.clone().unwrap_or_else(|| address.clone());
         Box::pin(async move {
             let socket = Tcp.dial(&address).await?;
-            let (stream, _) = Stream::connect(socket, &address, &tls).await?;
+            let (stream, _) = Stream::connect(socket, &verify_as, &tls).await?;
             Ok(Box::new(stream) as Box<dyn Io>)
         })
     }

@@ -13,6 +13,15 @@ pub(crate) struct CredentialArgs {
     /// Connect with TLS, and trust the CA certificates in this PEM file
     #[arg(long, global = true, value_name = "FILE", env = "FLAREDB_TLS_CA", value_parser = path(), help_heading = "Security")]
     tls_ca: Option<PathBuf>,
+    /// The name to expect in the store's certificate, when the endpoint is a forwarded port
+    #[arg(
+        long,
+        global = true,
+        value_name = "HOST",
+        env = "FLAREDB_TLS_SERVER_NAME",
+        help_heading = "Security"
+    )]
+    tls_server_name: Option<String>,
     /// A client certificate
     #[arg(long, global = true, value_name = "FILE", env = "FLAREDB_TLS_CERT", value_parser = path(), help_heading = "Security")]
     tls_cert: Option<PathBuf>,
@@ -42,6 +51,13 @@ impl CredentialArgs {
             .as_ref()
             .map(Credentials::tls)
             .unwrap_or_default();
+        if let Some(name) = self
+            .tls_server_name
+            .as_ref()
+            .filter(|name| !name.is_empty())
+        {
+            credentials = credentials.with_server_name(name);
+        }
         match (&self.tls_cert, &self.tls_key) {
             (Some(cert), Some(key)) => credentials = credentials.with_certificate(cert, key),
             (None, None) => {}
