@@ -117,3 +117,44 @@ async fn a_store_that_does_not_start_is_never_ready_and_says_why() {
         "{heard:?}"
     );
 }
+
+/// Launches store 1, which must fail, and returns its exit code.
+async fn failed_start(cluster: &mut Cluster) -> Option<i32> {
+    cluster.launch(0);
+    let ended = cluster.node_mut(0).wait_exit(PATIENT).await.unwrap();
+    ended.code()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_name_that_does_not_resolve_yet_is_restartable() {
+    for (flag, value) in [
+        ("--addr", "late.invalid:50051"),
+        ("--http-addr", "late.invalid:50061"),
+        ("--resp-addr", "late.invalid:6379"),
+        ("--peer", "1=late.invalid:50051"),
+    ] {
+        let mut cluster = Cluster::prepare(1, &[]);
+        // The resolver fails without sending a query.
+        let offline = ("RES_OPTIONS".to_owned(), "attempts:0".to_owned());
+        cluster.node_mut(0).set_env(vec![offline]);
+        cluster.node_mut(0).set_flag(flag, value);
+        assert_eq!(failed_start(&mut cluster).await, Some(3), "{flag}");
+        cluster.node_mut(0).add_args(&["--check-config".to_owned()]);
+        assert_eq!(failed_start(&mut cluster).await, Some(1), "{flag}");
+    }
+    let unit = include_str!("../../../deploy/systemd/flaredb.service");
+    for line in ["RestartPreventExitStatus=1 2", "StartLimitIntervalSec=0"] {
+        assert!(unit.lines().any(|it| it == line), "{line}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_port_that_a_client_socket_has_is_restartable() {
+    let mut cluster = Cluster::prepare(1, &[]);
+    let outgoing = tokio::net::TcpSocket::new_v4().unwrap();
+    outgoing.bind(cluster.addr(0)).unwrap();
+    assert_eq!(failed_start(&mut cluster).await, Some(3));
+    drop(outgoing);
+    cluster.launch(0);
+    cluster.wait_all_ready().await;
+}
