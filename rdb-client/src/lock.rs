@@ -24,6 +24,8 @@ use uuid::Uuid;
 const MIN_TTL: Duration = Duration::from_secs(1);
 /// The longest pause between looks at a held lock, and between attempts to renew.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// A rate limit refills within this time.
+const RATE_PAUSE: Duration = Duration::from_secs(1);
 
 /// Options for [`Client::lock`].
 #[derive(Clone, Debug)]
@@ -119,7 +121,14 @@ impl Client {
             }
             on_wait(error.as_ref());
             sleep(POLL_INTERVAL.mul_f64(draw())).await;
-            attempt = lease.acquire_if_free().await;
+            attempt = match error {
+                Some(error) if error.is_rate_limited() => {
+                    // Leaves the allowance to the holder's renewals, and then spends none on a read.
+                    sleep(RATE_PAUSE).await;
+                    lease.acquire(lease.is_free()).await
+                }
+                _ => lease.acquire_if_free().await,
+            };
         }
     }
 }

@@ -391,7 +391,11 @@ async fn a_waiter_rides_out_a_rate_limit() {
         .put("slow", "job", "another holder", expiring)
         .await
         .unwrap();
-    let lock = client.lock_with_progress("slow", "job", LockOptions::default(), |error| {
+    let options = LockOptions {
+        wait: Some(TIMEOUT),
+        ..LockOptions::default()
+    };
+    let lock = client.lock_with_progress("slow", "job", options, |error| {
         was_limited |= error.is_some_and(|error| error.is_rate_limited());
     });
     assert!(lock.await.unwrap().unwrap().release().await.unwrap());
