@@ -273,6 +273,40 @@ impl Client {
         .await
     }
 
+    /// Like [`Client::set_log_level`], for any store: the first endpoint relays the call. Returns `None`, with nothing
+    /// changed, if that endpoint's release cannot.
+    pub async fn set_log_level_of(
+        &self,
+        store_id: u32,
+        level: &str,
+    ) -> Result<Option<admin::SetLogLevelResponse>, ClientError> {
+        let relay = if self.is_pinned() {
+            self.clone()
+        } else {
+            self.on_endpoint(0)
+        };
+        let send = |level: &str| {
+            let call = Call::read("changing a log level", "", None);
+            let level = level.to_owned();
+            relay.admin(
+                call,
+                admin::SetLogLevelRequest { level },
+                move |mut client, mut request| async move {
+                    request
+                        .metadata_mut()
+                        .insert(rdb_proto::STORE_ID_HEADER, store_id.into());
+                    client.set_log_level(request).await
+                },
+            )
+        };
+        // An older store would change its own level.
+        match send("").await? {
+            current if current.store_id != store_id => Ok(None),
+            current if level.is_empty() => Ok(Some(current)),
+            _ => send(level).await.map(Some),
+        }
+    }
+
     /// Advances every store's timestamps to `to_unix_ms` (milliseconds since the Unix epoch). Use
     /// it when the clocks of a majority are behind. Timestamps never go back, so this cannot be
     /// undone and an earlier time has no effect.

@@ -103,3 +103,7 @@ pub const PROBE_HEADER: &str = "flaredb-probe";
 
 /// The gRPC header that marks a `Scan` which its caller cannot resume. The store keeps the snapshot longer for a slow reader.
 pub const SINGLE_SNAPSHOT_HEADER: &str = "flaredb-single-snapshot";
+
+/// The gRPC header that makes a store relay `SetLogLevel` to the store with this id. Releases up to 0.2.0 ignore it, so
+/// first read the level and check the response's store id.
+pub const STORE_ID_HEADER: &str = "flaredb-store-id";

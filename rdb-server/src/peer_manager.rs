@@ -6,6 +6,7 @@ use crate::cluster::Cluster;
 use crate::peer::{Peer, PeerContext};
 use crate::scrub::Scrubs;
 use crate::security::Security;
+use crate::store::reload::Reloader;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use rdb_proto::convert;
@@ -43,6 +44,7 @@ pub struct PeerManager {
     contacts: Arc<Contacts>,
     cluster: Arc<Cluster>,
     facts: StoreFacts,
+    reloader: Arc<Reloader>,
     mismatches: Mutex<Mismatches>,
     switches: Mutex<SwitchTimes>,
     disk: DiskWatch,
@@ -54,7 +56,12 @@ pub struct PeerManager {
 
 impl PeerManager {
     /// No peers yet.
-    pub fn new(context: PeerContext, cluster: Arc<Cluster>, facts: StoreFacts) -> Arc<PeerManager> {
+    pub fn new(
+        context: PeerContext,
+        cluster: Arc<Cluster>,
+        facts: StoreFacts,
+        reloader: Arc<Reloader>,
+    ) -> Arc<PeerManager> {
         let contacts = context.contacts.clone();
         Arc::new(PeerManager {
             context,
@@ -62,6 +69,7 @@ impl PeerManager {
             contacts,
             cluster,
             facts,
+            reloader,
             mismatches: Mutex::default(),
             switches: Mutex::default(),
             disk: DiskWatch::default(),
@@ -331,6 +339,14 @@ impl PeerHandler for PeerManager {
         if let peer_request::Body::Status(_) = request {
             let status = self.status();
             return Box::pin(async move { Ok(peer_response::Body::Status(status)) });
+        }
+        if let peer_request::Body::LogLevel(asked) = &request {
+            let mut reply = raft::LogLevelReply::default();
+            match self.reloader.set_log_level(&asked.level) {
+                Ok(levels) => (reply.before, reply.level) = levels,
+                Err(error) => reply.error = Some(error.to_wire()),
+            }
+            return Box::pin(async move { Ok(peer_response::Body::LogLevel(reply)) });
         }
         if let peer_request::Body::Scrub(poll) = &request {
             let progress = self.scrubs.poll(self, poll);

@@ -290,7 +290,7 @@ impl StoreCore {
             member,
             http_address,
         };
-        let manager = PeerManager::new(context, cluster.clone(), facts);
+        let manager = PeerManager::new(context, cluster.clone(), facts, reloader.clone());
         let namespaces = Namespaces::new(manager.clone());
         Ok(Arc::new(StoreCore {
             me,

@@ -496,6 +496,7 @@ pub fn kind(body: &peer_request::Body) -> &'static str {
         Body::Propose(_) => "propose",
         Body::Status(_) => "status",
         Body::Scrub(_) => "scrub",
+        Body::LogLevel(_) => "log_level",
         Body::PushOrigins(_) => "push-origins",
         Body::Reports(_) => "reports",
         Body::CompareRange(_) => "compare-range",

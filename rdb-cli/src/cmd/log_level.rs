@@ -1,6 +1,7 @@
 //! `flaredb log-level`: shows or changes the log level of running stores.
 //!
-//! The level is local to a store, so each store is contacted directly, without failover.
+//! The level is local to a store, so the first endpoint relays the call to each. A store that it cannot reach, or
+//! that is too old for this, is contacted directly.
 
 use crate::args::Shared;
 use crate::exit::{self, Error};
@@ -11,6 +12,7 @@ use rdb_proto::admin::{ClusterStatusResponse, SetLogLevelResponse};
 use rdb_status::view::name as name_of;
 use serde_json::json;
 use std::process::ExitCode;
+use tonic::Code;
 
 const LEVELS: &[&str] = &["STORE", "BEFORE", "LEVEL"];
 
@@ -27,13 +29,27 @@ pub(crate) struct LogLevel {
 
 impl LogLevel {
     pub(crate) async fn run(self, shared: &Shared) -> Result<ExitCode, Error> {
-        let status = shared.client()?.cluster_status().await?;
+        let client = shared.client()?;
+        let status = client.cluster_status().await?;
         let stores = self.stores(&status, &shared.endpoints)?;
         let level = self.level.as_deref().unwrap_or_default();
         let mut out = Output::list(shared.output, LEVELS);
         let mut failed: Option<Error> = None;
-        for address in stores {
-            match set(shared, &address, &status.cluster_id, level).await {
+        for (id, address) in stores {
+            let relayed = match id {
+                Some(id) => client.set_log_level_of(id, level).await,
+                None => Ok(None),
+            };
+            let direct = set(shared, &address, &status.cluster_id, level);
+            let answer = match relayed {
+                Ok(Some(answer)) => Ok(answer),
+                Ok(None) => direct.await,
+                Err(error) if error.is_unavailable() || error.code == Code::Unimplemented => direct
+                    .await
+                    .inspect_err(|_| exit::note(&format!("flaredb: {error}"))),
+                Err(error) => Err(error.into()),
+            };
+            match answer {
                 Ok(answer) => out.add(item(&answer))?,
                 // The others are asked all the same: a store that is away is no reason to know less of them.
                 Err(error) => {
@@ -50,15 +66,15 @@ impl LogLevel {
         }
     }
 
-    /// Whom to ask. A cluster that has not formed names nobody yet.
+    /// The id and address of each store to ask. A cluster that has not formed has no ids yet.
     fn stores(
         &self,
         status: &ClusterStatusResponse,
         endpoints: &[String],
-    ) -> Result<Vec<String>, Error> {
+    ) -> Result<Vec<(Option<u32>, String)>, Error> {
         if status.stores.is_empty() {
             return match self.store {
-                None => Ok(endpoints.to_vec()),
+                None => Ok(endpoints.iter().map(|it| (None, it.clone())).collect()),
                 Some(store) => Err(Error::Usage(format!(
                     "the cluster has not formed yet, so the address of store {store} is unknown; \
                      use --endpoints instead of --store"
@@ -66,9 +82,9 @@ impl LogLevel {
             };
         }
         let all = status.stores.iter().map(name_of);
-        let wanted: Vec<String> = all
+        let wanted: Vec<_> = all
             .filter(|(id, _)| self.store.is_none_or(|store| store == *id))
-            .map(|(_, address)| address.to_owned())
+            .map(|(id, address)| (Some(id), address.to_owned()))
             .collect();
         match (self.store, wanted.is_empty()) {
             (Some(store), true) => {

@@ -183,3 +183,24 @@ async fn tls_and_auth_work_under_another_name() {
         assert_eq!(ran.code, 0, "{command}: {}", ran.err);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn log_levels_are_relayed() {
+    let (mut cluster, _mesh, _ports) = hidden_cluster(3).await;
+    let at = &forward(cluster.addr(0)).await;
+    json(at, &["log-level", "warn"]);
+    json(at, &["log-level", "error", "--store", "3"]);
+    assert_eq!(run(at, &["log-level", "verbose", "--store", "2"]).code, 2);
+    assert_eq!(
+        run(at, &["log-level", "-o", "raw"]).out(),
+        "warn\nwarn\nerror\n"
+    );
+    let own = run(
+        &cluster.addr(2).to_string(),
+        &["log-level", "--store", "3", "-o", "raw"],
+    );
+    assert_eq!(own.out(), "error\n");
+    cluster.kill(1);
+    let partial = run(at, &["log-level", "-o", "raw"]);
+    assert_eq!((partial.code, partial.out()), (4, "warn\nerror\n"));
+}

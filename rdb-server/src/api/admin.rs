@@ -4,8 +4,12 @@ use super::{Api, ApiResult, Call, Operation, RequestContext};
 use crate::config::KeyChange;
 use crate::store::clocks;
 use rdb_proto::{admin, raft};
+use rdb_raft::transport::{Lane, TransportError};
 use rdb_runtime::error::Error;
-use rdb_types::{RegionId, StoreId};
+use rdb_types::{Reason, RegionId, StoreId};
+use std::time::Duration;
+
+const RELAY_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Api {
     /// Reports all stores, regions and namespaces. Uses local metadata, so it needs no quorum.
@@ -127,24 +131,64 @@ impl Api {
         self.run(context, Operation::Reload, work).await
     }
 
-    /// Sets the log filter of this process.
+    /// Sets the log filter of this process, or of `store`.
     pub(crate) async fn set_log_level(
         &self,
         context: &RequestContext,
+        store: Option<&str>,
         level: &str,
     ) -> ApiResult<admin::SetLogLevelResponse> {
         let work = |_| async move {
-            let (before, level) = self.reloader.set_log_level(level)?;
+            let store = match store {
+                Some(id) => id.parse().ok().and_then(StoreId::new),
+                None => Some(self.store_id),
+            };
+            let store = store.ok_or_else(|| Error::invalid("store_id", "it is not a store id"))?;
+            let (before, level) = match store == self.store_id {
+                true => self.reloader.set_log_level(level)?,
+                false => self.relay_log_level(store, level).await?,
+            };
             Ok(admin::SetLogLevelResponse {
-                store_id: u32::from(self.store_id.get()),
+                store_id: u32::from(store.get()),
                 before,
                 level,
             })
         };
+        let detail = match store {
+            Some(store) => format!("level={level} store={store}"),
+            None => format!("level={level}"),
+        };
         let call = Call::from(Operation::SetLogLevel)
-            .detail(format!("level={level}"))
+            .detail(detail)
             .audited_if(!level.is_empty());
         self.run(context, call, work).await
+    }
+
+    async fn relay_log_level(
+        &self,
+        store: StoreId,
+        level: &str,
+    ) -> Result<(String, String), Error> {
+        self.namespaces.tables().member(store)?;
+        let level = level.to_owned();
+        let request = raft::peer_request::Body::LogLevel(raft::LogLevelRequest { level });
+        let transport = &self.manager.context().transport;
+        match transport
+            .call(store, Lane::Control, RegionId(0), request, RELAY_TIMEOUT)
+            .await
+        {
+            Ok(raft::peer_response::Body::LogLevel(reply)) => match reply.error {
+                Some(error) => Err(Error::from_wire(error)),
+                None => Ok((reply.before, reply.level)),
+            },
+            Ok(_) | Err(TransportError::Refused(_)) => {
+                let text = format!(
+                    "store {store} does not accept a relayed log level: connect to it directly, or upgrade it"
+                );
+                Err(Error::new(Reason::Unimplemented, text))
+            }
+            Err(error) => Err(Error::new(Reason::NotReady, error.to_string())),
+        }
     }
 
     /// Advances the clock to the requested time.

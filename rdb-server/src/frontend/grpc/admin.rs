@@ -41,8 +41,14 @@ impl Admin for AdminService {
         &self,
         request: Request<admin::SetLogLevelRequest>,
     ) -> Reply<admin::SetLogLevelResponse> {
+        let store = request.metadata().get(rdb_proto::STORE_ID_HEADER).cloned();
+        let store = store.as_ref().map(|id| id.to_str().unwrap_or_default());
         let (context, request) = accept(request);
-        reply(self.api.set_log_level(&context, &request.level).await)
+        reply(
+            self.api
+                .set_log_level(&context, store, &request.level)
+                .await,
+        )
     }
 
     async fn advance_clock(
