@@ -76,7 +76,8 @@ async fn ten_thousand_slow_clients_take_bounded_memory_and_cause_no_election() {
             .unwrap();
         let mut status = [0; 12];
         client.read_exact(&mut status).await.unwrap();
-        assert_eq!(&status, b"HTTP/1.1 200");
+        // The gRPC clients may have used up the budget that all front ends share.
+        assert!(matches!(&status, b"HTTP/1.1 200" | b"HTTP/1.1 429"));
         http.push(client);
     }
     healthy.put("large", &"y".repeat(256 << 10)).await.unwrap();
