@@ -63,6 +63,13 @@ impl AuthState {
         self.by_name.get(name).filter(|token| !token.row.revoked)
     }
 
+    /// Whether the last token of this name was revoked.
+    pub fn was_revoked(&self, name: &str) -> bool {
+        self.by_name
+            .get(name)
+            .is_some_and(|token| token.row.revoked)
+    }
+
     /// The token whose current secret has this hash, or whose old one does during the overlap.
     pub fn with_hash(&self, hash: &[u8], now_ms: u64) -> Option<&Arc<Token>> {
         let token = self.by_hash.get(hash);

@@ -268,6 +268,16 @@ impl Api {
             .await
             .map_err(not_applied)?;
         tables.all_know(WIRE_MINOR_SECURITY, "use tokens")?;
+        // Checked here and not in apply, where stores of release 0.2.0 would decide differently.
+        if let Change::Create(row) = &change
+            && row.client_certificate
+            && tables.auth.was_revoked(&row.name)
+        {
+            return Err(refused(format!(
+                "a token named {} was revoked, and certificates with that name would log in again: choose another name",
+                row.name
+            )));
+        }
         let change = ChangeAuth {
             now_ms: self.router.unix_ms(),
             change: Some(change),

@@ -349,7 +349,7 @@ async fn a_certificate_logs_in_as_the_token_that_opted_in() {
         client_certificate: true,
         ..new_token("app", "read:shop")
     };
-    secure.root().create_token(request).await.unwrap();
+    secure.root().create_token(request.clone()).await.unwrap();
     let credentials = credentials_of(secure.certificate(Identity::Client("app".to_owned())));
     let app = secure.client(0, &credentials);
     assert_eq!(code(get_stale(&app, "shop", "k").await), Code::Ok);
@@ -360,6 +360,15 @@ async fn a_certificate_logs_in_as_the_token_that_opted_in() {
         Code::Unauthenticated
     );
     secure.root().revoke_token("app").await.unwrap();
+    assert_eq!(
+        code(get_stale(&app, "shop", "k").await),
+        Code::Unauthenticated
+    );
+
+    // Reusing the name must not revive the certificate.
+    let reused = secure.root().create_token(request).await.unwrap_err();
+    assert!(reused.message.contains("another name"), "{reused}");
+    secure.token("app", "read:shop").await;
     assert_eq!(
         code(get_stale(&app, "shop", "k").await),
         Code::Unauthenticated
