@@ -16,7 +16,7 @@ use std::time::Duration;
 
 /// The FlareDB command-line client.
 #[derive(Parser, Debug)]
-#[command(name = "flaredb", version, about = "The FlareDB command-line client", after_help = exit::TABLE)]
+#[command(name = "flaredb", version = rdb_server::version::FULL, about = "The FlareDB command-line client", after_help = exit::TABLE)]
 #[command(subcommand_required = true, arg_required_else_help = true)]
 pub(crate) struct Args {
     #[command(flatten)]
@@ -221,7 +221,7 @@ pub(crate) enum Command {
     /// Unlike a backup, an export has no mode, policies or conflicts. The export of a strong namespace
     /// is one point in time, or the command fails.
     Export(cmd::export::Export),
-    /// Write the records of a JSON Lines or CSV file to a namespace
+    /// Write the records of a JSON or CSV file to a namespace
     ///
     /// Overwrites existing keys. A bad record is reported with its line, and nothing is imported.
     Import(cmd::import::Import),

@@ -161,6 +161,19 @@ fn help_names_every_command_and_the_exit_codes() {
         );
     }
     assert_eq!(run("x:1", &["--version"]).code, 0);
+    let head = Command::new("git")
+        .args(["rev-parse", "--short=12", "HEAD"])
+        .output();
+    if let Some(head) = head.ok().filter(|git| git.status.success()) {
+        let (version, commit) = (
+            env!("CARGO_PKG_VERSION"),
+            String::from_utf8_lossy(&head.stdout),
+        );
+        assert_eq!(
+            run("x:1", &["--version"]).out(),
+            format!("flaredb {version} ({})\n", commit.trim())
+        );
+    }
 }
 
 #[test]

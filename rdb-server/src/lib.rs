@@ -21,10 +21,12 @@
 //! | `security` | certificates, and hashes of secrets |
 //! | `client_buffers` | the memory budget for slow clients |
 //! | [`config`] | flags, environment variables and the configuration file |
+//! | [`version`] | the version and commit of this build |
 
 pub mod config;
 pub mod server;
 pub mod service_manager;
+pub mod version;
 
 mod client_buffers;
 mod frontend;

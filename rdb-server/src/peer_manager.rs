@@ -220,7 +220,7 @@ impl PeerManager {
             member: Some(self.facts.member.clone()),
             regions: self.peers().iter().map(|peer| peer.report()).collect(),
             declared: self.declared(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: crate::version::VERSION.to_owned(),
             uptime_ms: self.started.elapsed().as_millis() as u64,
             http_address: self.facts.http_address.clone(),
             clock: Some(self.clock_status()),

@@ -84,7 +84,7 @@ impl Api {
                 backup_id: uuid::Uuid::new_v4().to_string(),
                 cluster_id: cluster.cluster_id.clone(),
                 created_at_ms,
-                server_version: env!("CARGO_PKG_VERSION").to_owned(),
+                server_version: crate::version::VERSION.to_owned(),
                 missed_stores: missed.iter().map(|store| u32::from(store.get())).collect(),
                 tokens: tables
                     .auth

@@ -382,7 +382,7 @@ impl StoreCore {
             member: Some(facts.member),
             declared: self.manager.declared(),
             wire_minor: WIRE_MINOR,
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: crate::version::VERSION.to_owned(),
             http_address: facts.http_address,
         }
     }

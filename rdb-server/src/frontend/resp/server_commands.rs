@@ -209,10 +209,7 @@ pub(super) fn config(session: &mut Session, args: &[Bytes]) -> Outcome {
 }
 
 pub(super) fn info(shared: &Shared, args: &[Bytes]) -> Outcome {
-    let (version, uptime) = (
-        env!("CARGO_PKG_VERSION"),
-        shared.started.elapsed().as_secs(),
-    );
+    let (version, uptime) = (crate::version::VERSION, shared.started.elapsed().as_secs());
     let sections = [
         (
             "Server",

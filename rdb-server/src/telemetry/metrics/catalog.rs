@@ -37,7 +37,7 @@ use Kind::{Counter, Gauge, Histogram, Info};
 
 /// All of them.
 pub const CATALOG: &[Exported] = &[
-    of("flaredb_build_info", Info, &["version"]),
+    of("flaredb_build_info", Info, &["version", "commit"]),
     of("flaredb_uptime_seconds", Gauge, &[]),
     of("flaredb_namespace_mode", Gauge, &["namespace", "mode"]),
     of("flaredb_namespace_epoch", Gauge, &["namespace"]),

@@ -70,7 +70,10 @@ impl Collector for Machine {
 }
 
 fn of_store(encoder: &mut DescriptorEncoder<'_>, manager: &Arc<PeerManager>) -> fmt::Result {
-    let info = Info::new([("version", env!("CARGO_PKG_VERSION"))]);
+    let info = Info::new([
+        ("version", crate::version::VERSION),
+        ("commit", crate::version::COMMIT),
+    ]);
     let help = "Build information";
     info.encode(encoder.encode_descriptor("build", help, None, info.metric_type())?)?;
     let uptime = std::iter::once((Vec::new(), manager.uptime()));
