@@ -323,6 +323,7 @@ impl Cluster {
             roster: None,
             starts,
             seen: None,
+            dialed: String::new(),
         };
         let configured = peers
             .iter()

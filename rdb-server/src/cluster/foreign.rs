@@ -8,13 +8,12 @@
 //!
 //! # Invariants
 //!
-//! - A caller stops a store only if its roster lists every member of that store's cluster, each with the same id and
-//!   address and another disk. A reused address or a wrong `--peer` entry alone stops nobody.
+//! - A caller stops a store only if its roster lists that store with the same id and another disk, at an address that it
+//!   advertises or at which the caller reached it. A wrong `--peer` or `--join` address alone stops nobody.
 //! - A recovered store keeps its disk, so its old cluster never stops it.
 
 use super::handshake::{End, HandshakeInfo, Verdict, refused};
 use super::roster;
-use rdb_proto::raft::Member;
 use rdb_runtime::error::Error;
 use std::collections::BTreeSet;
 
@@ -77,20 +76,18 @@ impl ForeignClusters {
         }
     }
 
-    /// Whether this store's cluster has taken the place of members of the caller's.
+    /// Whether this store has taken the place of a member of the caller's cluster.
     ///
     /// A store that has always been alone may have bootstrapped by accident, so one caller is enough. Any other cluster was
     /// formed on purpose. It yields only to a majority of the first cluster, which can acknowledge strong writes too.
     fn is_claimed(&mut self, me: &HandshakeInfo, them: &HandshakeInfo) -> bool {
-        let is_listed = |member: &Member| {
-            roster::find(them.members(), member.store_id).is_some_and(|listed| {
-                listed.address == member.address && listed.store_uuid != member.store_uuid
-            })
-        };
-        let (mine, caller) = (me.member.store_id, them.member.store_id);
-        let mut others = me.members().iter().filter(|it| it.store_id != mine);
-        // The roster may still hold this store's previous address.
-        if !is_listed(&me.member) || !others.all(is_listed) {
+        let caller = them.member.store_id;
+        let is_listed = roster::find(them.members(), me.member.store_id).is_some_and(|listed| {
+            // One socket can have several names, such as 0.0.0.0 and a host name.
+            [&me.member.address, &them.dialed].contains(&&listed.address)
+                && listed.store_uuid != me.member.store_uuid
+        });
+        if !is_listed {
             return false;
         }
         if me.members().len() == 1 && me.roster.iter().all(|it| it.removed.is_empty()) {

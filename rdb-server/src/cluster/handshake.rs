@@ -31,6 +31,8 @@ pub struct HandshakeInfo {
     pub starts: Starts,
     /// The last start of the other one of the two that it has seen.
     pub seen: Option<Start>,
+    /// The address at which a caller reached the other store. Otherwise empty.
+    pub dialed: String,
 }
 
 impl HandshakeInfo {

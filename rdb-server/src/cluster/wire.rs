@@ -37,6 +37,8 @@ impl Handshake for Cluster {
             promised: card.promised,
             starts: Some(card.starts),
             seen: card.seen,
+            // The transport knows it.
+            dialed: String::new(),
         }
     }
 
@@ -61,6 +63,7 @@ impl Handshake for Cluster {
             roster: hello.roster.clone(),
             starts: hello.starts.clone().unwrap_or_default(),
             seen: hello.seen,
+            dialed: hello.dialed.clone(),
         };
         let served = is_addressee && self.meet(&them, End::Called)?;
         let card = self.card_for(them.member.store_id);
@@ -91,6 +94,7 @@ impl Handshake for Cluster {
             roster: reply.roster.clone(),
             starts: reply.starts.clone().unwrap_or_default(),
             seen: reply.seen,
+            dialed: String::new(),
         };
         if them.member.store_id != u32::from(to.get()) {
             if let Some(error) = foreign::superseded(&self.card_for(0), &them) {

@@ -44,6 +44,19 @@ async fn a_wiped_first_store_stops_keeps_its_data_and_can_stay_separate_or_rejoi
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wiped_store_stops_although_it_advertises_another_name() {
+    let mut cluster = Cluster::start(1, &[]).await;
+    let second = join(&mut cluster, 0, &[]).await;
+    cluster.kill_all(&[0, second]);
+    std::fs::remove_dir_all(cluster.node(0).data_dir()).unwrap();
+    let name = format!("localhost:{}", cluster.addr(0).port());
+    cluster.node_mut(0).set_flag("--advertise-addr", &name);
+    cluster.restart(0).await;
+    cluster.launch(second);
+    assert!(rejection(&mut cluster, 0).await.contains("second cluster"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unrelated_store_at_a_stale_join_address_keeps_running() {
     let unrelated = Cluster::start(1, &[]).await;
     let mut cluster = Cluster::start(1, &[]).await;

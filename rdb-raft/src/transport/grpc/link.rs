@@ -9,7 +9,7 @@ use crate::transport::Handshake;
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use rdb_proto::raft::peer_client::PeerClient;
-use rdb_proto::raft::{PeerRequest, PeerResponse, peer_request, peer_response};
+use rdb_proto::raft::{Hello, PeerRequest, PeerResponse, peer_request, peer_response};
 use rdb_runtime::error::Error;
 use rdb_types::StoreId;
 use std::sync::Arc;
@@ -103,15 +103,18 @@ impl Link {
         &self,
         requests: impl Stream<Item = PeerRequest> + Send + 'static,
     ) -> Result<Streaming<PeerResponse>, NoStream> {
+        let (mut client, dialed) = self.client().map_err(NoStream::Broken)?;
+        let hello = Hello {
+            dialed,
+            ..self.handshake.hello(self.to)
+        };
         let hello = PeerRequest {
             timeout_ms: HANDSHAKE_TIMEOUT.as_millis() as u64,
-            body: Some(peer_request::Body::Hello(self.handshake.hello(self.to))),
+            body: Some(peer_request::Body::Hello(hello)),
             ..PeerRequest::default()
         };
         let outbound = futures::stream::iter([hello]).chain(requests);
-        let mut answers = self
-            .client()
-            .map_err(NoStream::Broken)?
+        let mut answers = client
             .exchange(outbound)
             .await
             .map_err(|status| NoStream::status(&status))?
@@ -145,7 +148,7 @@ impl Link {
 
     /// A client on the connection to where the store is now; a new connection if it has moved. The
     /// channel dials when it is first used, and again whenever its connection is gone.
-    fn client(&self) -> Result<PeerClient<Channel>, String> {
+    fn client(&self) -> Result<(PeerClient<Channel>, String), String> {
         let Some(address) = self.handshake.address_of(self.to) else {
             return Err("it is not a member of the cluster, its address is unknown".to_owned());
         };
@@ -154,7 +157,7 @@ impl Link {
             Some((known, channel)) if *known == address => channel.clone(),
             _ => {
                 let channel = self.channel_to(&address)?;
-                *current = Some((address, channel.clone()));
+                *current = Some((address.clone(), channel.clone()));
                 channel
             }
         };
@@ -162,9 +165,10 @@ impl Link {
             .options
             .max_message_bytes
             .saturating_add(MESSAGE_SLACK_BYTES);
-        Ok(PeerClient::new(channel)
+        let client = PeerClient::new(channel)
             .max_decoding_message_size(max_bytes)
-            .max_encoding_message_size(max_bytes))
+            .max_encoding_message_size(max_bytes);
+        Ok((client, address))
     }
 
     fn channel_to(&self, address: &str) -> Result<Channel, String> {

@@ -132,6 +132,14 @@ fn a_cluster_of_several_yields_only_to_a_majority_outside_it() {
 }
 
 #[test]
+fn a_second_cluster_that_has_grown_yields_to_a_majority() {
+    let first = Fixture::new("a", &[1, 2, 3]);
+    let grown = Fixture::new("b", &[1]).with(member(4, "b4")).store(1);
+    assert_eq!(stopped(&first.store(2), &grown), (false, false));
+    assert_eq!(stopped(&first.store(3), &grown), (false, true));
+}
+
+#[test]
 fn old_members_stop_at_a_recovered_store_and_never_stop_it() {
     let old = Fixture::new("a", &[1, 2, 3]);
     let once = old.recovered(1, "b");
