@@ -221,6 +221,8 @@ async fn release_waits_for_workers_that_outlive_the_command() {
         (Signal::TERM, "sh worker"),
         (Signal::TERM, "timeout 600 sh worker"),
         (Signal::INT, "sh worker &\nwait"),
+        (Signal::TERM, "setsid -w sh worker"),
+        (Signal::USR1, "setsid -w sh worker"),
         (Signal::USR1, "sh worker"),
         (Signal::USR2, "sh worker"),
     ] {

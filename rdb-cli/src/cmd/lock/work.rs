@@ -1,5 +1,8 @@
 //! The work under a lock: the command and its descendants, apart from daemons.
 //!
+//! A process in another session counts as a daemon only if the command finishes by itself. After an interruption it may be
+//! a worker that `setsid -w` or `sudo` was waiting for, so it gets SIGTERM and keeps the lock until it has ended.
+//!
 //! On a terminal the command stays in the holder's process group, so prompts, pipelines, Ctrl-C and Ctrl-Z work as they
 //! do without `flaredb lock`. Otherwise it gets its own.
 
@@ -18,6 +21,8 @@ pub(super) struct Work {
     /// The command's exit code, once it has ended.
     code: Option<u8>,
     has_own_group: bool,
+    /// Whether SIGTERM was passed on, or a signal ended the command.
+    interrupted: bool,
     pub(super) descendants: Descendants,
 }
 
@@ -44,6 +49,7 @@ impl Work {
             has_own_group: !has_terminal,
             command: Pid::from_child(&process.spawn()?),
             code: None,
+            interrupted: false,
             descendants,
         })
     }
@@ -54,19 +60,34 @@ impl Work {
             if pid == self.command && self.code.is_none() {
                 let by_signal = status.terminating_signal().map(|signal| 128 + signal);
                 self.code = Some(status.exit_status().or(by_signal).unwrap_or(1) as u8);
+                if by_signal.is_some() && !self.interrupted {
+                    self.terminate_daemons();
+                }
             }
         }
         self.code
     }
 
+    fn terminate_daemons(&mut self) {
+        let all = self.descendants.all().into_iter();
+        for daemon in all.filter(|process| !self.is_work(process)) {
+            let _ = kill_process(daemon.pid, Signal::TERM);
+        }
+        self.interrupted = true;
+    }
+
+    fn is_work(&self, process: &Process) -> bool {
+        self.interrupted || process.pid == self.command || !self.descendants.is_daemon(process)
+    }
+
     pub(super) fn has_processes(&self) -> bool {
-        let is_work = |process: &Process| !self.descendants.is_daemon(process);
         (self.has_own_group && test_kill_process_group(self.command).is_ok())
-            || self.descendants.all().iter().any(is_work)
+            || self.descendants.all().iter().any(|it| self.is_work(it))
     }
 
     /// Signals each process once, except those in the group `skip`. Errors are ignored, because a process may have ended.
-    pub(super) fn signal(&self, signal: Signal, skip: Option<i32>) {
+    pub(super) fn signal(&mut self, signal: Signal, skip: Option<i32>) {
+        self.interrupted |= signal == Signal::TERM;
         let own_group = self.has_own_group.then_some(self.command.as_raw_pid());
         if self.has_own_group {
             let _ = kill_process_group(self.command, signal);
@@ -74,8 +95,7 @@ impl Work {
             let _ = kill_process(self.command, signal);
         }
         for process in self.descendants.all() {
-            let is_work = process.pid == self.command || !self.descendants.is_daemon(&process);
-            if is_work && ![skip, own_group].contains(&Some(process.group)) {
+            if self.is_work(&process) && ![skip, own_group].contains(&Some(process.group)) {
                 let _ = kill_process(process.pid, signal);
             }
         }
