@@ -392,6 +392,15 @@ async fn an_unfinished_restore_can_be_aborted() {
     assert!(run(&at, &["status"]).out().contains(advice));
     assert!(run(&at, &["get", "k"]).err.contains(advice));
 
+    json(&at, &["ns", "delete", "kept", "--yes"]);
+    let backup = run(&at, &["backup", "create", "-"]);
+    assert!(
+        backup.code == 1 && backup.err.contains(advice),
+        "{}",
+        backup.err
+    );
+    put(&client, "kept", "k", "v").await;
+
     let abort = |args: &[&str]| json(&at, &[&["backup", "restore", "--abort"], args].concat());
     assert_eq!(abort(&["-n", "kept"]), json!([]));
     assert_eq!(abort(&["-n", "cart"]), json!([{ "name": "cart" }]));

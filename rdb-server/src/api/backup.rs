@@ -67,6 +67,11 @@ impl Api {
                 let by_id: BTreeMap<_, _> = by_id.collect::<Result<_, _>>()?;
                 (by_id.into_values().collect(), Vec::new())
             };
+            // An empty backup could replace a good one.
+            if rows.is_empty() {
+                let text = "every namespace has an unfinished restore, so there is nothing to back up: finish it, or run `flaredb backup restore --abort`";
+                return Err(Error::new(Reason::Refused, text));
+            }
             let ids = rows.iter().map(|row| row.id).collect();
             for peer in &peers {
                 catch_up(peer, &ids, &statuses, deadline).await?;
