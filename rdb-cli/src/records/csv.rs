@@ -100,6 +100,16 @@ impl Columns {
     }
 
     fn parse(&self, cells: &[String]) -> Result<Record, String> {
+        if cells.len() == self.names.len()
+            && cells
+                .iter()
+                .zip(&self.names)
+                .all(|(cell, name)| cell.trim().eq_ignore_ascii_case(name))
+        {
+            return Err(
+                "the row repeats the header; delete it, or import the files one by one".to_owned(),
+            );
+        }
         let is_stray = |at: usize| {
             self.names.get(at).is_none_or(String::is_empty) && !cells[at].trim().is_empty()
         };
@@ -344,6 +354,10 @@ mod tests {
     fn a_bad_row_is_reported_with_its_line() {
         for (file, error) in [
             (&b"a,b\n"[..], "no header row"),
+            (
+                b"Key,Value\na,b\nKey,Value\n",
+                "line 3: the row repeats the header",
+            ),
             (b"key,value,Key\n", "line 1: the column key appears twice"),
             (
                 b"key,value\n\"a\n\",b\n\nc\n",
