@@ -30,8 +30,6 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const EXIT_PERMANENT: u8 = 1;
 /// The exit code when a restart alone may help.
 const EXIT_RESTARTABLE: u8 = 3;
-/// How long a store keeps answering after its removal, for a `flaredb member remove` that can reach no other store.
-const REMOVAL_LINGER: Duration = Duration::from_secs(2);
 
 fn main() -> ExitCode {
     let code = run_process();
@@ -298,7 +296,7 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
     let failed = failed.filter(|_| !store.has_left());
     service_manager::stopping();
     if failed.is_none() {
-        let linger = REMOVAL_LINGER * u32::from(store.has_left());
+        let linger = rdb_server::server::REMOVAL_LINGER * u32::from(store.has_left());
         tokio::select! {
             _ = async { tokio::join!(store.leave(), tokio::time::sleep(linger)) } => {}
             // Whoever asks twice does not want to wait.

@@ -57,6 +57,10 @@ const REGION_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the last answers of the probes may take.
 const PROBE_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// How long a store's process keeps answering after its removal, for a `flaredb member remove` that can reach no other store.
+#[doc(hidden)]
+pub const REMOVAL_LINGER: Duration = Duration::from_secs(2);
+
 /// An alias of [`FrontEnds`], for compatibility with release 0.1.0.
 pub type Edges = FrontEnds;
 

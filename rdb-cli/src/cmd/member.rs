@@ -108,6 +108,7 @@ impl Remove {
             exit::note(&format!("flaredb: store {id} was removed already"));
             return show(shared, item(&member));
         }
+        let is_running = member.reachable;
         for line in consequences(&member, &plan) {
             exit::note(&format!("flaredb: {line}"));
         }
@@ -135,6 +136,10 @@ impl Remove {
             );
             return Ok(ExitCode::from(exit::UNAVAILABLE));
         };
+        if is_running {
+            // A script may go on to reuse the store's ports.
+            tokio::time::sleep(rdb_server::server::REMOVAL_LINGER).await;
+        }
         exit::note(&format!(
             "flaredb: store {id} is removed and can be switched off"
         ));
