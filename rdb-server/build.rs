@@ -1,18 +1,20 @@
-//! Records the commit that is being built in `FLAREDB_COMMIT`. A build outside a git checkout may set that variable.
+//! Records the commit that is being built in `RDB_COMMIT`. A build outside a git checkout may set that variable.
+//!
+//! The name avoids the prefix `FLAREDB_`, because cargo also passes it to a store that it runs.
 
 use std::path::Path;
 use std::process::Command;
 
 fn main() {
-    println!("cargo::rerun-if-env-changed=FLAREDB_COMMIT");
+    println!("cargo::rerun-if-env-changed=RDB_COMMIT");
     println!("cargo::rerun-if-changed=build.rs");
-    let given = std::env::var("FLAREDB_COMMIT")
+    let given = std::env::var("RDB_COMMIT")
         .ok()
         .filter(|commit| !commit.is_empty());
     let commit = given
         .or_else(checked_out)
         .unwrap_or_else(|| "unknown".to_owned());
-    println!("cargo::rustc-env=FLAREDB_COMMIT={commit}");
+    println!("cargo::rustc-env=RDB_COMMIT={commit}");
 }
 
 fn checked_out() -> Option<String> {

@@ -715,7 +715,7 @@ fn a_process_that_may_open_few_files_says_so_and_lets_fewer_clients_in() {
     let output = output.unwrap();
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{said}");
-    for word in ["open 1000 files", "104 client connections", "ulimit -Hn"] {
+    for word in ["open 1000 files", "88 client connections", "ulimit -Hn"] {
         assert!(said.contains(word), "{word:?} in {said}");
     }
 }

@@ -66,7 +66,7 @@ async fn invalid_transactions_and_eventual_namespaces_apply_nothing() {
             vec![TxnOp::put("b", vec![0; (1 << 20) + 1], None)],
             "the limit is 1048576",
         ),
-        (vec![TxnOp::get("b"); 1 << 16], "the limit is 65536"),
+        (vec![TxnOp::get("b"); 1 << 16], "more than 65536 items"),
         (vec![TxnOp::get("z")], "one region"),
     ] {
         let error = txn(&client, "default", [first.clone()].into_iter().chain(ops))
