@@ -26,10 +26,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // the signatures of streaming methods, so the other services do not use it.
     let with_defaults = out.join("defaults");
     std::fs::create_dir_all(&with_defaults)?;
-    generator()
-        .generate_default_stubs(true)
-        .out_dir(with_defaults)
-        .compile_fds(descriptors)?;
+    generator().generate_default_stubs(true).out_dir(with_defaults).compile_fds(descriptors)?;
     Ok(())
 }
 

@@ -8,12 +8,8 @@ use std::process::Command;
 fn main() {
     println!("cargo::rerun-if-env-changed=RDB_COMMIT");
     println!("cargo::rerun-if-changed=build.rs");
-    let given = std::env::var("RDB_COMMIT")
-        .ok()
-        .filter(|commit| !commit.is_empty());
-    let commit = given
-        .or_else(checked_out)
-        .unwrap_or_else(|| "unknown".to_owned());
+    let given = std::env::var("RDB_COMMIT").ok().filter(|commit| !commit.is_empty());
+    let commit = given.or_else(checked_out).unwrap_or_else(|| "unknown".to_owned());
     println!("cargo::rustc-env=RDB_COMMIT={commit}");
 }
 

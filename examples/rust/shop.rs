@@ -10,10 +10,7 @@ const RELEASE: &str =
 
 fn main() -> Result<(), Box<dyn Error>> {
     let url = std::env::args().nth(1);
-    run(
-        &url.ok_or("usage: shop redis://HOST:PORT")?,
-        &mut std::io::stdout(),
-    )
+    run(&url.ok_or("usage: shop redis://HOST:PORT")?, &mut std::io::stdout())
 }
 
 pub(crate) fn run(url: &str, out: &mut impl Write) -> Result<(), Box<dyn Error>> {
@@ -29,9 +26,7 @@ pub(crate) fn run(url: &str, out: &mut impl Write) -> Result<(), Box<dyn Error>>
     let token = acquire(&mut strong, lock)?.ok_or("another checkout is in progress")?;
     let rival = acquire(&mut strong, lock)?.map_or("rejected", |_| "acquired");
     writeln!(out, "second lock attempt: {rival}")?;
-    redis::cmd("EVAL")
-        .arg((RELEASE, 1, lock, token))
-        .exec(&mut strong)?;
+    redis::cmd("EVAL").arg((RELEASE, 1, lock, token)).exec(&mut strong)?;
 
     // Database 1 is eventual: every store accepts writes, even during a partition. The last write
     // to a key wins, so each item has its own key.
@@ -50,8 +45,7 @@ pub(crate) fn run(url: &str, out: &mut impl Write) -> Result<(), Box<dyn Error>>
 /// Returns the owner's token, or `None` if the lock is held.
 fn acquire(connection: &mut Connection, name: &str) -> RedisResult<Option<String>> {
     let token = rand::random::<u128>().to_string();
-    let is_acquired: bool = redis::cmd("SET")
-        .arg((name, &token, "NX", "EX", 30))
-        .query(connection)?;
+    let is_acquired: bool =
+        redis::cmd("SET").arg((name, &token, "NX", "EX", 30)).query(connection)?;
     Ok(is_acquired.then_some(token))
 }

@@ -82,17 +82,9 @@ pub async fn measure(args: &Args, print: impl Fn(String)) -> Result<(), Error> {
         ));
         let expected = source.client.describe_namespace("default").await?.keys;
         // Last, so that the other measurements see three stores.
-        let cost = join(
-            &mut source.cluster,
-            &args.server,
-            expected,
-            START + 10 * loaded,
-        )
-        .await?;
-        let (put_rate, rate) = (
-            keys as f64 / loaded.as_secs_f64(),
-            expected as f64 / cost.took.as_secs_f64(),
-        );
+        let cost = join(&mut source.cluster, &args.server, expected, START + 10 * loaded).await?;
+        let (put_rate, rate) =
+            (keys as f64 / loaded.as_secs_f64(), expected as f64 / cost.took.as_secs_f64());
         print(format!(
             "{keys} keys: join {:.1} s, {rate:.0} keys/s, {:.1}x the put rate; peak memory: store {} MiB, joiner {} MiB",
             cost.took.as_secs_f64(),
@@ -103,10 +95,7 @@ pub async fn measure(args: &Args, print: impl Fn(String)) -> Result<(), Error> {
         drop(source);
 
         let target = FlareDb::start(&args.server).await?;
-        target
-            .client
-            .delete("default", "ready", Default::default())
-            .await?;
+        target.client.delete("default", "ready", Default::default()).await?;
         report("restore", backup(&cli, &target, "restore", &file).await?);
         let restored = target.client.describe_namespace("default").await?.keys;
         if restored != expected {
@@ -145,9 +134,7 @@ async fn join(
         let ended = tokio::time::timeout(SAMPLE, &mut ready).await;
         let stores = others.iter().copied().filter_map(resident_bytes);
         cost.store_bytes = stores.fold(cost.store_bytes, u64::max);
-        cost.command_bytes = cost
-            .command_bytes
-            .max(pid.and_then(resident_bytes).unwrap_or(0));
+        cost.command_bytes = cost.command_bytes.max(pid.and_then(resident_bytes).unwrap_or(0));
         if let Ok(ended) = ended {
             break ended?;
         }
@@ -157,10 +144,9 @@ async fn join(
     let report = cluster.report(joiner, DATA).await.map_err(Error::Broken)?;
     match report.namespaces.iter().map(|it| it.keys).sum::<u64>() {
         held if held == keys => Ok(cost),
-        held => Err(Error::because(
-            "keys are missing",
-            format!("the new store holds {held} of {keys}"),
-        )),
+        held => {
+            Err(Error::because("keys are missing", format!("the new store holds {held} of {keys}")))
+        }
     }
 }
 
@@ -168,28 +154,14 @@ async fn backup(cli: &Path, cluster: &FlareDb, action: &str, file: &Path) -> Res
     let failed = |error| Error::because(format!("flaredb backup {action}"), error);
     let mut command = tokio::process::Command::from(clean(cli));
     let endpoints = cluster.cluster.endpoints().join(",");
-    command
-        .args([
-            "--endpoints",
-            &endpoints,
-            "--timeout",
-            "1m",
-            "backup",
-            action,
-        ])
-        .arg(file);
+    command.args(["--endpoints", &endpoints, "--timeout", "1m", "backup", action]).arg(file);
     let (began, mut cost) = (Instant::now(), Cost::default());
-    let mut child = command
-        .stdout(Stdio::null())
-        .kill_on_drop(true)
-        .spawn()
-        .map_err(failed)?;
+    let mut child = command.stdout(Stdio::null()).kill_on_drop(true).spawn().map_err(failed)?;
     let status = loop {
         let stores = cluster.cluster.resident_bytes().into_iter();
         cost.store_bytes = stores.fold(cost.store_bytes, u64::max);
-        cost.command_bytes = cost
-            .command_bytes
-            .max(child.id().and_then(resident_bytes).unwrap_or(0));
+        cost.command_bytes =
+            cost.command_bytes.max(child.id().and_then(resident_bytes).unwrap_or(0));
         if let Ok(status) = tokio::time::timeout(SAMPLE, child.wait()).await {
             break status.map_err(failed)?;
         }

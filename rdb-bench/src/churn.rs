@@ -96,9 +96,7 @@ pub async fn measure(plan: &Plan, print: impl Fn(String)) -> Result<(), Error> {
                 let pairs = ours.iter().zip(theirs);
                 let pairs: Vec<_> = pairs.map(|(a, b)| format!("{a:>7.2} /{b:>6.2}")).collect();
                 let (churn, pairs) = (format!("{churn:?}").to_lowercase(), pairs.join(" "));
-                print(format!(
-                    "{round:>5} {name:<8} {churn:<9} {left:>8.1} {recovery:>9} {pairs}"
-                ));
+                print(format!("{round:>5} {name:<8} {churn:<9} {left:>8.1} {recovery:>9} {pairs}"));
             }
         }
     }
@@ -127,10 +125,7 @@ async fn run(
         Churn::Delete => {
             put_all(client, name, "deleted", plan.keys, SMALL_BYTES, None).await?;
             for_all(plan.keys, SMALL_BYTES, |number| {
-                let options = WriteOptions {
-                    no_request_id: true,
-                    ..WriteOptions::default()
-                };
+                let options = WriteOptions { no_request_id: true, ..WriteOptions::default() };
                 client.delete(name, key("deleted", number), options)
             })
             .await
@@ -160,11 +155,7 @@ async fn put_all(
         // Random, so that it does not compress.
         let mut value = vec![0; value_bytes];
         rand::rng().fill_bytes(&mut value);
-        let options = PutOptions {
-            ttl,
-            no_request_id: true,
-            ..PutOptions::default()
-        };
+        let options = PutOptions { ttl, no_request_id: true, ..PutOptions::default() };
         client.put(namespace, key(prefix, number), Bytes::from(value), options)
     })
     .await
@@ -248,10 +239,7 @@ async fn latencies(client: &Client, plan: &Plan, namespace: &str) -> Result<[f64
         let began = Instant::now();
         client.get(namespace, key, ReadOptions::default()).await?;
         gets.push(began.elapsed());
-        let options = ScanOptions {
-            limit: 10,
-            ..ScanOptions::default()
-        };
+        let options = ScanOptions { limit: 10, ..ScanOptions::default() };
         let began = Instant::now();
         let _: Vec<_> = client.scan(namespace, options).try_collect().await?;
         scans.push(began.elapsed());

@@ -80,25 +80,14 @@ pub async fn measure(args: &Args, print: impl Fn(String)) -> Result<(), Error> {
 
 async fn fill(cluster: &Cluster, namespaces: u64, keys: u64) -> Result<(), Error> {
     let client = security::client(ClientOptions::new(cluster.endpoints()))?;
-    let largest = Namespace {
-        client: client.clone(),
-        name: NAMESPACE.into(),
-        is_eventual: false,
-    };
-    Generator::new(keys, 256)
-        .preload(vec![largest; LOADERS])
-        .await?;
+    let largest = Namespace { client: client.clone(), name: NAMESPACE.into(), is_eventual: false };
+    Generator::new(keys, 256).preload(vec![largest; LOADERS]).await?;
     let create = async |number: u64| {
         let name = format!("tenant-{number}");
         let mode = [Mode::Strong, Mode::Eventual][(number % 2) as usize];
         client.create_namespace(&name, Some(mode), None).await?;
-        client
-            .put(&name, "key", "value", PutOptions::default())
-            .await
-            .map(drop)
+        client.put(&name, "key", "value", PutOptions::default()).await.map(drop)
     };
-    let created = futures::stream::iter(1..namespaces)
-        .map(create)
-        .buffer_unordered(8);
+    let created = futures::stream::iter(1..namespaces).map(create).buffer_unordered(8);
     Ok(created.try_collect().await?)
 }

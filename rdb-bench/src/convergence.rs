@@ -52,9 +52,7 @@ impl Buckets {
     pub(crate) fn quantile(&self, part: f64) -> Option<f64> {
         let wanted = (self.count() as f64 * part).ceil() as u64;
         let found = self.0.iter().find(|(_, count)| **count >= wanted);
-        (wanted > 0)
-            .then(|| found.map(|(bound, _)| f64::from_bits(*bound)))
-            .flatten()
+        (wanted > 0).then(|| found.map(|(bound, _)| f64::from_bits(*bound))).flatten()
     }
 }
 
@@ -64,10 +62,7 @@ impl fmt::Display for Buckets {
             return f.write_str("none");
         };
         let (count, half, most) = (self.count(), half * 1e3, most * 1e3);
-        write!(
-            f,
-            "{count}, p50 within {half:.0} ms, p99 within {most:.0} ms"
-        )
+        write!(f, "{count}, p50 within {half:.0} ms, p99 within {most:.0} ms")
     }
 }
 

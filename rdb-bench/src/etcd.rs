@@ -49,9 +49,7 @@ impl Etcd {
     /// Starts the cluster and waits until it accepts writes.
     pub async fn start(program: &Path) -> Result<Etcd, Error> {
         let mut cluster = Cluster::prepare(program, NODES.len(), &[])?;
-        let endpoints = NODES
-            .map(|n| format!("http://{}", cluster.addr(n)))
-            .to_vec();
+        let endpoints = NODES.map(|n| format!("http://{}", cluster.addr(n))).to_vec();
         let peers = NODES.map(|n| format!("http://{}", cluster.http_addr(n)));
         let members = NODES.map(|n| format!("n{n}={}", peers[n])).join(",");
         for (n, node) in cluster.nodes.iter_mut().enumerate() {
@@ -72,12 +70,7 @@ impl Etcd {
         }
         let probe = async || Etcd::find_leader(&endpoints).await;
         let (leader, version) = cluster.wait_for(&NODES, "etcd is ready", probe).await?;
-        Ok(Etcd {
-            cluster,
-            endpoints,
-            leader,
-            version,
-        })
+        Ok(Etcd { cluster, endpoints, leader, version })
     }
 
     pub(crate) fn servers(&self) -> Servers {
@@ -98,12 +91,9 @@ impl Etcd {
     pub(crate) async fn find_leader(endpoints: &[String]) -> Result<(String, String), String> {
         for endpoint in endpoints {
             let channel = connect(endpoint).await?;
-            let status = MaintenanceClient::new(channel.clone())
-                .status(proto::StatusRequest {})
-                .await;
-            let status = status
-                .map_err(|status| status.message().to_owned())?
-                .into_inner();
+            let status =
+                MaintenanceClient::new(channel.clone()).status(proto::StatusRequest {}).await;
+            let status = status.map_err(|status| status.message().to_owned())?.into_inner();
             let member = status.header.map_or(0, |header| header.member_id);
             if member != 0 && member == status.leader {
                 EtcdCaller(KvClient::new(channel))
@@ -184,16 +174,9 @@ impl EtcdCaller {
         range_end: Bytes,
         keys_only: bool,
     ) -> Result<Vec<proto::KeyValue>, String> {
-        let request = proto::RangeRequest {
-            key,
-            range_end,
-            keys_only,
-        };
+        let request = proto::RangeRequest { key, range_end, keys_only };
         let answer = self.0.clone().range(request).await;
-        Ok(answer
-            .map_err(|status| status.to_string())?
-            .into_inner()
-            .kvs)
+        Ok(answer.map_err(|status| status.to_string())?.into_inner().kvs)
     }
 }
 

@@ -45,10 +45,7 @@ pub async fn measure(args: &Args) -> Result<(), Error> {
 }
 
 async fn measure_apart(args: &Args, ms: u64) -> Result<(), Error> {
-    let setup = Setup {
-        apart: Duration::from_millis(ms),
-        ..Setup::default()
-    };
+    let setup = Setup { apart: Duration::from_millis(ms), ..Setup::default() };
     let stores = FlareDb::start_with(&args.server, setup).await?;
     let target = |system: &str, servers: Servers, access| Target {
         system: system.to_owned(),
@@ -57,14 +54,8 @@ async fn measure_apart(args: &Args, ms: u64) -> Result<(), Error> {
         generator: Generator::new(KEYS, VALUE_BYTES),
     };
     let namespaces = [
-        (
-            "FlareDB relaxed",
-            stores.eventual(RELAXED, Durability::Relaxed).await?,
-        ),
-        (
-            "FlareDB eventual",
-            stores.eventual(EVENTUAL, Durability::Sync).await?,
-        ),
+        ("FlareDB relaxed", stores.eventual(RELAXED, Durability::Relaxed).await?),
+        ("FlareDB eventual", stores.eventual(EVENTUAL, Durability::Sync).await?),
         ("FlareDB strong", stores.strong(false)?),
     ];
     let ours = |(system, it)| target(system, stores.servers("FlareDB"), Access::FlareDb(it));
@@ -75,25 +66,16 @@ async fn measure_apart(args: &Args, ms: u64) -> Result<(), Error> {
         let access = Access::Valkey(it.connection.clone());
         targets.push(target("Valkey", it.servers.clone(), access));
     }
-    let load = Load {
-        workload: Workload::Put,
-        duration: args.rounds.duration(),
-        rate: None,
-    };
+    let load = Load { workload: Workload::Put, duration: args.rounds.duration(), rate: None };
     let counted = async || Ok::<_, Error>(Buckets::of(&stores.metrics().await?, EVENTUAL));
-    let mut delays = Vec::from_iter(
-        args.callers
-            .iter()
-            .map(|it| (*it as usize, Buckets::default())),
-    );
+    let mut delays =
+        Vec::from_iter(args.callers.iter().map(|it| (*it as usize, Buckets::default())));
     let mut record = Record::default();
     for round in args.rounds.each() {
         for (callers, delay) in &mut delays {
             let (before, name) = (counted().await?, label(load.workload, *callers));
             for target in &targets {
-                target
-                    .sample(&mut record, round, &name, load, *callers)
-                    .await?;
+                target.sample(&mut record, round, &name, load, *callers).await?;
             }
             // The slowest writes arrive after their own sample has ended.
             delay.add(&counted().await?.since(&before));

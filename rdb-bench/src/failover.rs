@@ -112,11 +112,7 @@ async fn flaredb(server: &Server, times: u32) -> Result<String, Error> {
         ..ClientOptions::new(cluster.endpoints())
     })?;
     let writer = registers::FlareDb::new(client.clone(), NAMESPACE);
-    let options = WorkloadOptions {
-        keys: 0,
-        pace: PAUSE,
-        ..WorkloadOptions::default()
-    };
+    let options = WorkloadOptions { keys: 0, pace: PAUSE, ..WorkloadOptions::default() };
     let load = Workload::start(vec![writer.clone(); WRITERS], options);
     let mut failovers = Failovers::default();
     for round in 1..=times {
@@ -124,9 +120,7 @@ async fn flaredb(server: &Server, times: u32) -> Result<String, Error> {
         let (leader, key) = (cluster.leader_of(DATA).await?, format!("probe/{round}"));
         let began = Instant::now();
         cluster.kill(leader);
-        client
-            .put(NAMESPACE, key.clone(), "x", PutOptions::default())
-            .await?;
+        client.put(NAMESPACE, key.clone(), "x", PutOptions::default()).await?;
         failovers.add("FlareDB", leader, began.elapsed());
         cluster.restart(leader).await?;
         let restarted = client.on_endpoint(leader);
@@ -135,9 +129,7 @@ async fn flaredb(server: &Server, times: u32) -> Result<String, Error> {
             let found = read.await.map_err(|error| error.to_string())?.found;
             ensure(found, "it lacks the latest write")
         };
-        cluster
-            .wait_for(&NODES, "the restarted store catches up", probe)
-            .await?;
+        cluster.wait_for(&NODES, "the restarted store catches up", probe).await?;
         if !load.errors().is_empty() {
             break;
         }
@@ -161,9 +153,7 @@ async fn etcd(program: &Path, times: u32) -> Result<String, Error> {
         writers.spawn(async move {
             for number in 0u64.. {
                 // Failures are expected while its node is down.
-                let _ = caller
-                    .put(format!("{writer}/{number}").into(), "x".into())
-                    .await;
+                let _ = caller.put(format!("{writer}/{number}").into(), "x".into()).await;
                 sleep(PAUSE).await;
             }
         });
@@ -172,30 +162,18 @@ async fn etcd(program: &Path, times: u32) -> Result<String, Error> {
     for _ in 0..times {
         sleep(Duration::from_millis(rand::random_range(CALM_MS))).await;
         let probe = async || Etcd::find_leader(&etcd.endpoints).await;
-        let (endpoint, _) = etcd
-            .cluster
-            .wait_for(&NODES, "etcd has a leader", probe)
-            .await?;
-        let leader = etcd
-            .endpoints
-            .iter()
-            .take_while(|it| **it != endpoint)
-            .count();
+        let (endpoint, _) = etcd.cluster.wait_for(&NODES, "etcd has a leader", probe).await?;
+        let leader = etcd.endpoints.iter().take_while(|it| **it != endpoint).count();
         let began = Instant::now();
         etcd.cluster.kill(leader);
-        timeout(
-            WRITE_TIMEOUT,
-            first_write(&callers[(leader + 1) % NODES.len()]),
-        )
-        .await
-        .map_err(|error| Error::because("etcd accepts no write", error))?;
+        timeout(WRITE_TIMEOUT, first_write(&callers[(leader + 1) % NODES.len()]))
+            .await
+            .map_err(|error| Error::because("etcd accepts no write", error))?;
         failovers.add("etcd", leader, began.elapsed());
         etcd.cluster.launch(leader)?;
         // A node answers a linearizable read only when it has caught up.
         let probe = async || callers[leader].get("probe".into()).await;
-        etcd.cluster
-            .wait_for(&NODES, "the restarted node catches up", probe)
-            .await?;
+        etcd.cluster.wait_for(&NODES, "the restarted node catches up", probe).await?;
     }
     Ok(format!("etcd {}: {failovers}", etcd.servers().version))
 }
@@ -221,19 +199,11 @@ mod tests {
     #[test]
     fn the_median_the_ninetieth_of_a_hundred_and_the_worst() {
         let failovers = |count: u64| Failovers {
-            times: (1..=count)
-                .map(|n| Duration::from_millis(n * 100))
-                .collect(),
+            times: (1..=count).map(|n| Duration::from_millis(n * 100)).collect(),
         };
         let text = failovers(20).to_string();
-        assert!(
-            text.contains("median 1000 ms, p90 1800 ms, worst 2000 ms"),
-            "{text}"
-        );
+        assert!(text.contains("median 1000 ms, p90 1800 ms, worst 2000 ms"), "{text}");
         let text = failovers(1).to_string();
-        assert!(
-            text.contains("median 100 ms, p90 100 ms, worst 100 ms"),
-            "{text}"
-        );
+        assert!(text.contains("median 100 ms, p90 100 ms, worst 100 ms"), "{text}");
     }
 }

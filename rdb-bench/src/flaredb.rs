@@ -119,11 +119,7 @@ impl FlareDb {
             batch: !unary,
             ..ClientOptions::new(self.cluster.endpoints())
         })?;
-        Ok(Namespace {
-            client,
-            name: NAMESPACE.into(),
-            is_eventual: false,
-        })
+        Ok(Namespace { client, name: NAMESPACE.into(), is_eventual: false })
     }
 
     /// Creates an eventual namespace and waits until it accepts writes.
@@ -133,19 +129,12 @@ impl FlareDb {
         durability: Durability,
     ) -> Result<Namespace, Error> {
         let client = self.client.clone();
-        let policies = Policies {
-            durability,
-            ..Policies::default()
-        };
+        let policies = Policies { durability, ..Policies::default() };
         let created = client.create_namespace(name, Some(Mode::Eventual), Some(policies));
         created.await?;
         let options = PutOptions::default();
         client.put(name, "ready", "yes", options).await?;
-        Ok(Namespace {
-            client,
-            name: name.into(),
-            is_eventual: true,
-        })
+        Ok(Namespace { client, name: name.into(), is_eventual: true })
     }
 
     /// The Redis protocol address of the leader. Needs [`Setup::resp`].

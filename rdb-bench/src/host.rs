@@ -65,11 +65,7 @@ fn cpu_ticks(stat: &str) -> Option<u32> {
 
 /// The bytes that the processes have written to storage, in whole pages.
 pub(crate) fn disk_bytes(pids: &[u32]) -> Option<u64> {
-    let written = |pid| {
-        field(&format!("/proc/{pid}/io"), "write_bytes")?
-            .parse::<u64>()
-            .ok()
-    };
+    let written = |pid| field(&format!("/proc/{pid}/io"), "write_bytes")?.parse::<u64>().ok();
     pids.iter().map(written).sum()
 }
 
@@ -91,13 +87,7 @@ pub(crate) async fn wait_idle(pids: &[u32], limit: Duration) {
 }
 
 fn kibibytes(path: &str, name: &str) -> Option<u64> {
-    Some(
-        field(path, name)?
-            .strip_suffix(" kB")?
-            .parse::<u64>()
-            .ok()?
-            << 10,
-    )
+    Some(field(path, name)?.strip_suffix(" kB")?.parse::<u64>().ok()? << 10)
 }
 
 /// The value of the first `name: value` line of a file.

@@ -1,9 +1,5 @@
 //! The `rdb-bench` command. Exit codes: 0 measured (however slow), 1 could not run, 2 usage error.
-#![allow(
-    clippy::print_stdout,
-    clippy::print_stderr,
-    reason = "a command talks to the terminal"
-)]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a command talks to the terminal")]
 
 use clap::Parser;
 use rdb_bench::{backup, churn, console, eventual, failover, memory, suite, switching};

@@ -43,29 +43,16 @@ pub async fn measure(args: &Args, print: impl Fn(String)) -> Result<(), Error> {
             bytes.map_or("unknown".to_owned(), |bytes| format!("{} MiB", bytes >> 20))
         };
         let empty = peak_mib(&cluster);
-        let namespace = Namespace {
-            client: connect(&cluster)?,
-            name: NAMESPACE.into(),
-            is_eventual: false,
-        };
+        let namespace =
+            Namespace { client: connect(&cluster)?, name: NAMESPACE.into(), is_eventual: false };
         let (generator, callers) = (Generator::new(keys, 256), vec![namespace; LOADERS]);
         generator.preload(callers.clone()).await?;
         let mut rates = Vec::new();
         for workload in [Workload::Get, Workload::Put] {
             let duration = Duration::from_secs(args.seconds.into());
-            let measured = generator
-                .measure(
-                    callers.clone(),
-                    Load {
-                        workload,
-                        duration,
-                        rate: None,
-                    },
-                )
-                .await;
-            measured
-                .error
-                .map_or(Ok(()), |error| Err(Error::Broken(error)))?;
+            let measured =
+                generator.measure(callers.clone(), Load { workload, duration, rate: None }).await;
+            measured.error.map_or(Ok(()), |error| Err(Error::Broken(error)))?;
             rates.push(measured.per_second);
         }
         let peak = peak_mib(&cluster);

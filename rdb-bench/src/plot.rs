@@ -25,9 +25,7 @@ struct Panel<'a> {
 pub(crate) fn all(lines: &[Line], caption: &str) -> Vec<(&'static str, String)> {
     let (open, closed): (Vec<_>, Vec<_>) =
         lines.iter().partition(|it| it.workload.ends_with("% load"));
-    let (ycsb, others) = closed
-        .into_iter()
-        .partition(|it| it.workload.starts_with("YCSB"));
+    let (ycsb, others) = closed.into_iter().partition(|it| it.workload.starts_with("YCSB"));
     let rates = |lines| Panel {
         title: "Operations per second (longer is better; in brackets, the first bar over this one)",
         lines,
@@ -38,10 +36,7 @@ pub(crate) fn all(lines: &[Line], caption: &str) -> Vec<(&'static str, String)> 
         lines: open,
         bar: latency,
     };
-    let plots = [
-        ("throughput", vec![rates(others)]),
-        ("ycsb", vec![rates(ycsb), latencies]),
-    ];
+    let plots = [("throughput", vec![rates(others)]), ("ycsb", vec![rates(ycsb), latencies])];
     let drawn = plots.into_iter().filter_map(|(name, mut panels)| {
         panels.retain(|panel| !panel.lines.is_empty());
         (!panels.is_empty()).then(|| (name, draw(&panels, caption)))
@@ -81,10 +76,7 @@ fn color(system: &str) -> &'static str {
 
 fn draw(panels: &[Panel], caption: &str) -> String {
     let text = |x: usize, y: usize, attributes: &str, text: &str| {
-        format!(
-            "<text x=\"{x}\" y=\"{}\"{attributes}>{text}</text>\n",
-            y + 11
-        )
+        format!("<text x=\"{x}\" y=\"{}\"{attributes}>{text}</text>\n", y + 11)
     };
     let (mut body, mut y) = (String::new(), 6);
     for panel in panels {
@@ -92,10 +84,7 @@ fn draw(panels: &[Panel], caption: &str) -> String {
         y += ROW + 8;
         for lines in panel.lines.chunk_by(|a, b| a.workload == b.workload) {
             let bars = Vec::from_iter(lines.iter().map(|line| (&line.system, (panel.bar)(line))));
-            let highest = bars
-                .iter()
-                .map(|it| it.1.0)
-                .fold(f64::MIN_POSITIVE, f64::max);
+            let highest = bars.iter().map(|it| it.1.0).fold(f64::MIN_POSITIVE, f64::max);
             body += &text(LEFT - 10, y, " text-anchor=\"end\"", &lines[0].workload);
             for (system, (value, label)) in bars {
                 let (width, fill) = ((value / highest * LONGEST).ceil() as usize, color(system));
@@ -109,12 +98,7 @@ fn draw(panels: &[Panel], caption: &str) -> String {
         }
         y += 4;
     }
-    body += &text(
-        6,
-        y,
-        "",
-        &format!("{caption}. Each workload has its own scale."),
-    );
+    body += &text(6, y, "", &format!("{caption}. Each workload has its own scale."));
     let height = y + ROW + 4;
     format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{WIDTH}\" height=\"{height}\" viewBox=\"0 0 {WIDTH} {height}\" \
@@ -130,12 +114,9 @@ mod tests {
     fn bars_are_proportional_and_labelled_and_empty_plots_are_left_out() {
         let lines = crate::summary::tests::example();
         let plots = all(&lines, "caption");
-        for part in [
-            r#"width="250""#,
-            ">FlareDB: 20,000<",
-            r#"width="50""#,
-            ">etcd: 4,000 (3.00x)<",
-        ] {
+        for part in
+            [r#"width="250""#, ">FlareDB: 20,000<", r#"width="50""#, ">etcd: 4,000 (3.00x)<"]
+        {
             assert!(plots[0].1.contains(part), "{part} in {}", plots[0].1);
         }
         assert!(plots[1].1.contains(">YCSB A<") && !plots[0].1.contains("YCSB"));

@@ -137,10 +137,7 @@ impl Record {
         });
         let peaks = pids.iter().copied().filter_map(host::peak_resident_bytes);
         self.servers.retain(|it| it.name != servers.name);
-        self.servers.push(Servers {
-            peak_resident_bytes: peaks.collect(),
-            ..servers.clone()
-        });
+        self.servers.push(Servers { peak_resident_bytes: peaks.collect(), ..servers.clone() });
         Ok(())
     }
 }

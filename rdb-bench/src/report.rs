@@ -21,18 +21,9 @@ pub(crate) fn publish(
     data: &str,
 ) -> Result<(), Error> {
     let (lines, machine) = (summary::lines(&record.samples), host::describe());
-    let method = format!(
-        "Medians of {} rounds of {} s, {data}",
-        rounds.rounds, rounds.seconds
-    );
-    println!(
-        "\n{}\n\n{method}.\n{LEGEND}\nMachine: {machine}.",
-        table(&lines)
-    );
-    record
-        .servers
-        .iter()
-        .for_each(|it| println!("{}", describe(it)));
+    let method = format!("Medians of {} rounds of {} s, {data}", rounds.rounds, rounds.seconds);
+    println!("\n{}\n\n{method}.\n{LEGEND}\nMachine: {machine}.", table(&lines));
+    record.servers.iter().for_each(|it| println!("{}", describe(it)));
     let json = json!({
         "method": method,
         "machine": machine,
@@ -53,10 +44,7 @@ pub(crate) fn publish(
         Ok(())
     };
     write().map_err(|error: io::Error| {
-        Error::because(
-            format!("cannot write results to {}", rounds.results.display()),
-            error,
-        )
+        Error::because(format!("cannot write results to {}", rounds.results.display()), error)
     })
 }
 
@@ -130,9 +118,7 @@ mod tests {
     #[test]
     fn a_peers_row_has_the_ratios() {
         let text = table(&summary::tests::example());
-        let rows = text
-            .lines()
-            .map(|row| Vec::from_iter(row.split_whitespace()).join(" "));
+        let rows = text.lines().map(|row| Vec::from_iter(row.split_whitespace()).join(" "));
         let expected = [
             "put FlareDB 20000 0.00 1.23 55 0",
             "etcd 4000 3.00x (2.00 - 5.00) 0.00 1.23 1.00x 55 0",

@@ -59,9 +59,7 @@ impl Driver {
         let mut command = tokio::process::Command::from(clean(&self.program));
         command.args(flags.split(' ')).kill_on_drop(true);
         if let Some(ca) = ca {
-            command
-                .args(["-a", ROOT_TOKEN, "--tls", "--cacert"])
-                .arg(ca);
+            command.args(["-a", ROOT_TOKEN, "--tls", "--cacert"]).arg(ca);
         }
         let what = format!("valkey-benchmark {flags}");
         let output = command.output().await;

@@ -86,10 +86,7 @@ impl Systems {
             let remedy = "install it (Debian: etcd-server), or measure --target flaredb";
             return Err(Error::because("etcd is not on the PATH", remedy));
         }
-        Ok((
-            chosen != Some(Systems::Etcd),
-            chosen != Some(Systems::Flaredb),
-        ))
+        Ok((chosen != Some(Systems::Etcd), chosen != Some(Systems::Flaredb)))
     }
 }
 
@@ -116,10 +113,7 @@ impl Suite {
             return measured.and(Err(Error::Harness("nothing was measured".to_owned())));
         }
         let mut data = format!("{} keys of {} bytes", self.keys, self.value_bytes);
-        for (is_set, text) in [
-            (self.unary, ", unary calls"),
-            (self.secure, ", TLS and auth"),
-        ] {
+        for (is_set, text) in [(self.unary, ", unary calls"), (self.secure, ", TLS and auth")] {
             data.extend(is_set.then_some(text));
         }
         report::publish("bench", &record, &self.rounds, &data).and(measured)

@@ -59,20 +59,12 @@ impl fmt::Display for Switches {
                 let worst = times.last().copied().unwrap_or_default();
                 format!("median {:.1} ms, worst {:.1} ms", ms(median), ms(worst))
             };
-            write!(
-                f,
-                " to {to}: longest client wait {}",
-                of(|switch| switch.gap)
-            )?;
+            write!(f, " to {to}: longest client wait {}", of(|switch| switch.gap))?;
             if to == Mode::Strong {
                 write!(f, "; server write pause {};", of(|switch| switch.pause))?;
             }
         }
-        write!(
-            f,
-            "; {} other writes acknowledged, none failed, none lost",
-            self.acknowledged
-        )
+        write!(f, "; {} other writes acknowledged, none failed, none lost", self.acknowledged)
     }
 }
 
@@ -173,11 +165,7 @@ async fn switches(
         }
     }
     let acknowledged = load.stop(client).await?;
-    Ok(Switches {
-        keys,
-        switches,
-        acknowledged,
-    })
+    Ok(Switches { keys, switches, acknowledged })
 }
 
 /// How long callers waited from one acknowledgement to the next.
@@ -191,11 +179,7 @@ struct Waits {
 
 impl Waits {
     fn new() -> Waits {
-        Waits {
-            began: Instant::now(),
-            longest_us: AtomicU64::new(0),
-            last_us: Default::default(),
-        }
+        Waits { began: Instant::now(), longest_us: AtomicU64::new(0), last_us: Default::default() }
     }
 
     fn begin(&self) {
@@ -247,11 +231,7 @@ impl Writers {
                 Ok((writer, count))
             });
         }
-        Writers {
-            stop,
-            waits,
-            writers,
-        }
+        Writers { stop, waits, writers }
     }
 
     /// Ends the load; the number of writes that were acknowledged. The last one of each key is there.
@@ -303,10 +283,7 @@ fn value(number: u64, bytes: usize) -> Bytes {
 }
 
 async fn put(client: &Client, key: String, value: Bytes) -> Result<(), ClientError> {
-    let options = PutOptions {
-        timeout: Some(WRITE_TIMEOUT),
-        ..PutOptions::default()
-    };
+    let options = PutOptions { timeout: Some(WRITE_TIMEOUT), ..PutOptions::default() };
     client.put(NAMESPACE, key, value, options).await.map(drop)
 }
 
@@ -336,13 +313,7 @@ mod tests {
             text.contains("to strong: longest client wait median 30.0 ms, worst 40.0 ms"),
             "{text}"
         );
-        assert!(
-            text.contains("server write pause median 14.0 ms, worst 30.0 ms"),
-            "{text}"
-        );
-        assert!(
-            text.contains("to eventual: longest client wait median 3.0 ms"),
-            "{text}"
-        );
+        assert!(text.contains("server write pause median 14.0 ms, worst 30.0 ms"), "{text}");
+        assert!(text.contains("to eventual: longest client wait median 3.0 ms"), "{text}");
     }
 }

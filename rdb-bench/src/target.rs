@@ -46,17 +46,9 @@ impl Target {
             Access::Valkey(it) => preload(&generator, vec![it.clone(); LOADERS]).await,
         };
         loaded.map_err(|error| error.within(&system))?;
-        println!(
-            "{system}: written in {:.1} s",
-            began.elapsed().as_secs_f64()
-        );
+        println!("{system}: written in {:.1} s", began.elapsed().as_secs_f64());
         host::wait_idle(&servers.pids, SETTLE_AFTER_PRELOAD.min(began.elapsed())).await;
-        Ok(Target {
-            system,
-            servers,
-            access,
-            generator,
-        })
+        Ok(Target { system, servers, access, generator })
     }
 
     /// Adds a sample of `load` to `record`, under the name `workload`.
@@ -73,9 +65,7 @@ impl Target {
             Ok(match &self.access {
                 Access::FlareDb(it) => generator.measure(vec![it.clone(); callers], load).await,
                 Access::Etcd(it) => {
-                    generator
-                        .measure(etcd::callers(it, callers).await?, load)
-                        .await
+                    generator.measure(etcd::callers(it, callers).await?, load).await
                 }
                 Access::Valkey(it) => generator.measure(vec![it.clone(); callers], load).await,
             })

@@ -49,11 +49,7 @@ pub(crate) const SYNCED_VALKEY: Flavor = Flavor {
     name: "Valkey, 1 node",
     replicas: 0,
     durability: "no replica; appendfsync always",
-    flags: &[
-        ("--save", ""),
-        ("--appendonly", "yes"),
-        ("--appendfsync", "always"),
-    ],
+    flags: &[("--save", ""), ("--appendonly", "yes"), ("--appendfsync", "always")],
     ..VALKEY
 };
 
@@ -91,17 +87,11 @@ impl Flavor {
         let probe = async || {
             for replica in &addrs[1..] {
                 let (_, info) = info(*replica).await.map_err(|error| error.to_string())?;
-                ensure(
-                    info.contains("master_link_status:up"),
-                    "a replica is not connected",
-                )?;
+                ensure(info.contains("master_link_status:up"), "a replica is not connected")?;
             }
             info(addrs[0]).await.map_err(|error| error.to_string())
         };
-        let (all, what) = (
-            Vec::from_iter(0..addrs.len()),
-            format!("{} is ready", self.name),
-        );
+        let (all, what) = (Vec::from_iter(0..addrs.len()), format!("{} is ready", self.name));
         let (connection, info) = cluster.wait_for(&all, &what, probe).await?;
         let version = info.lines().find_map(|it| it.strip_prefix(self.version));
         let version = version.unwrap_or_default().trim();

@@ -13,10 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 fn bench(args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_rdb-bench"))
-        .args(args)
-        .output()
-        .expect("rdb-bench starts")
+    Command::new(env!("CARGO_BIN_EXE_rdb-bench")).args(args).output().expect("rdb-bench starts")
 }
 
 /// The store to run against. `cargo test` of the workspace has built it; of this crate alone has not.
@@ -26,10 +23,7 @@ fn rdb_server() -> PathBuf {
         let built = Command::new(env!("CARGO"))
             .args(["build", "-p", "rdb-server", "--bin", "rdb-server"])
             .status();
-        assert!(
-            built.expect("cargo starts").success(),
-            "rdb-server does not build"
-        );
+        assert!(built.expect("cargo starts").success(), "rdb-server does not build");
     }
     program
 }
@@ -53,10 +47,7 @@ fn short_run(flags: &str, path: &OsStr) -> (String, Value, Vec<String>) {
     for sample in json["samples"].as_array().unwrap() {
         assert!(sample["operations"].as_u64().unwrap() > 0, "{sample}");
         assert_eq!(sample["errors"], 0, "{sample}");
-        assert!(
-            sample["cpu_us_per_op"].is_f64() || !cfg!(target_os = "linux"),
-            "{sample}"
-        );
+        assert!(sample["cpu_us_per_op"].is_f64() || !cfg!(target_os = "linux"), "{sample}");
     }
     let files = dir.path().read_dir().unwrap();
     let mut files = Vec::from_iter(files.map(|it| it.unwrap().file_name().into_string().unwrap()));
@@ -78,29 +69,13 @@ fn rows(json: &Value) -> Vec<String> {
 fn the_flags_of_an_experiment_select_only_puts_and_gets() {
     let flags = "--target=flaredb --callers=1,8 --server-arg=--engine=memory";
     let (out, json, _) = short_run(flags, OsStr::new(""));
-    let expected = [
-        "put, 1 caller",
-        "put, 8 callers",
-        "get, 1 caller",
-        "get, 8 callers",
-    ];
+    let expected = ["put, 1 caller", "put, 8 callers", "get, 1 caller", "get, 8 callers"];
     assert_eq!(rows(&json), expected.map(|it| format!("{it}: FlareDB")));
-    assert!(
-        out.contains("--engine=memory): peak resident memory"),
-        "{out}"
-    );
+    assert!(out.contains("--engine=memory): peak resident memory"), "{out}");
     assert!(!out.contains("skipped"), "{out}");
     if cfg!(target_os = "linux") {
-        let peaks = json["servers"][0]["peak_resident_bytes"]
-            .as_array()
-            .unwrap();
-        assert_eq!(
-            peaks
-                .iter()
-                .filter(|it| it.as_u64() > Some(1 << 20))
-                .count(),
-            3
-        );
+        let peaks = json["servers"][0]["peak_resident_bytes"].as_array().unwrap();
+        assert_eq!(peaks.iter().filter(|it| it.as_u64() > Some(1 << 20)).count(), 3);
     }
 }
 
@@ -109,10 +84,7 @@ fn missing_peers_are_named_and_the_other_sections_run() {
     let flags =
         "--sections=unary,ycsb,latency,eventual,scale --callers=4 --ops=get --scale-keys=400";
     let (out, json, files) = short_run(flags, OsStr::new(""));
-    for part in [
-        "etcd is not on the PATH (apt-get",
-        "valkey-benchmark is not on the PATH",
-    ] {
+    for part in ["etcd is not on the PATH (apt-get", "valkey-benchmark is not on the PATH"] {
         assert!(out.contains(part), "{part} is missing in\n{out}");
     }
     let mut expected = vec!["unary put, 4 callers: FlareDB".to_owned()];
@@ -130,18 +102,8 @@ fn missing_peers_are_named_and_the_other_sections_run() {
     let [peak, open] = [7, 8].map(|at| &json["samples"][at]);
     let number = |sample: &Value, name: &str| sample[name].as_f64().unwrap();
     let due = number(open, "operations") + number(open, "unsent");
-    assert!(
-        (due - 0.7 * 0.2 * number(peak, "per_second")).abs() <= 1.0,
-        "{peak} {open}"
-    );
-    assert_eq!(
-        files,
-        [
-            "bench-001-throughput.svg",
-            "bench-001-ycsb.svg",
-            "bench-001.json"
-        ]
-    );
+    assert!((due - 0.7 * 0.2 * number(peak, "per_second")).abs() <= 1.0, "{peak} {open}");
+    assert_eq!(files, ["bench-001-throughput.svg", "bench-001-ycsb.svg", "bench-001.json"]);
 }
 
 #[test]
@@ -152,21 +114,11 @@ fn every_installed_peer_gets_a_ratio() {
     for (row, programs) in [
         ("YCSB E, 4 callers: etcd*", &["etcd"][..]),
         ("relaxed SET, 4 connections: FlareDB", &["valkey-benchmark"]),
-        (
-            "relaxed SET, 4 connections: Kvrocks*",
-            &["valkey-benchmark", "kvrocks"],
-        ),
-        (
-            "eventual GET, 4 connections: Valkey*",
-            &["valkey-benchmark", "valkey-server"],
-        ),
+        ("relaxed SET, 4 connections: Kvrocks*", &["valkey-benchmark", "kvrocks"]),
+        ("eventual GET, 4 connections: Valkey*", &["valkey-benchmark", "valkey-server"]),
     ] {
         let is_installed = programs.iter().copied().all(has);
-        assert_eq!(
-            rows.contains(&row.to_owned()),
-            is_installed,
-            "{row} in {rows:?}"
-        );
+        assert_eq!(rows.contains(&row.to_owned()), is_installed, "{row} in {rows:?}");
     }
 }
 
@@ -220,10 +172,7 @@ fn the_memory_run_restarts_its_store_and_passes_on_the_budget() {
         ])
     };
     let out = String::from_utf8(run("--memory=32MiB").stdout).unwrap();
-    assert!(
-        out.starts_with("300 keys in 32MiB: ") && out.contains("after kill -9"),
-        "{out}"
-    );
+    assert!(out.starts_with("300 keys in 32MiB: ") && out.contains("after kill -9"), "{out}");
     let error = String::from_utf8(run("--memory=1MiB").stderr).unwrap();
     assert!(error.contains("--memory"), "{error}");
 }

@@ -23,10 +23,7 @@ const WRITES: usize = 600;
 const READS_WHILE_ISOLATED: usize = 6;
 
 fn options(seed: u64) -> WorkloadOptions {
-    WorkloadOptions {
-        keys: 5,
-        ..load_options(seed)
-    }
+    WorkloadOptions { keys: 5, ..load_options(seed) }
 }
 
 /// A healthy etcd passes. `None`: there is none on this machine.
@@ -63,9 +60,7 @@ pub async fn stale_reads(seed: u64, cluster: &TestbedOptions) -> Result<String, 
         ..options(seed)
     };
     let clients = FlareDb::clients(&cluster.endpoints(), &options)?;
-    let broken = clients
-        .into_iter()
-        .map(|client| client.with_reads(Consistency::Stale));
+    let broken = clients.into_iter().map(|client| client.with_reads(Consistency::Stale));
     // The pinned ones come last, one for each store.
     let roaming = options.clients as u64;
     let load = Workload::start(broken.collect(), options);
@@ -77,8 +72,7 @@ pub async fn stale_reads(seed: u64, cluster: &TestbedOptions) -> Result<String, 
     // Its own client may hang in its writes for as long as the others need for theirs. A read of it now is
     // mostly of a key that was written since the partition; a key that is new by then may not have been.
     let at_follower = roaming + follower as u64;
-    load.more_reads_of(at_follower, READS_WHILE_ISOLATED)
-        .await?;
+    load.more_reads_of(at_follower, READS_WHILE_ISOLATED).await?;
     cluster.heal()?;
     load.more(WRITES / 4).await?;
     let calls = load.stop().await?.calls()?;
@@ -106,9 +100,7 @@ pub async fn broken_transfers(seed: u64, cluster: &TestbedOptions) -> Result<Str
             let credit = TxnRequest::of(transfer.success.pop());
             vec![transfer, credit]
         }),
-        ("uncompared", |transfer| {
-            vec![TxnRequest::of(transfer.success)]
-        }),
+        ("uncompared", |transfer| vec![TxnRequest::of(transfer.success)]),
         ("repeated", |transfer| vec![transfer.clone(), transfer]),
     ];
     let (cluster, mut caught) = (Testbed::start(cluster).await?, Vec::new());
@@ -118,9 +110,7 @@ pub async fn broken_transfers(seed: u64, cluster: &TestbedOptions) -> Result<Str
         match bank.stop().await {
             Err(violation) => caught.push(format!("{bug}: {violation}")),
             Ok(summary) => {
-                return Err(Error::Broken(format!(
-                    "{bug} transfers were not caught: {summary}"
-                )));
+                return Err(Error::Broken(format!("{bug} transfers were not caught: {summary}")));
             }
         }
     }

@@ -32,17 +32,11 @@ impl Disks {
             return Err("mounting needs root".to_owned());
         }
         for (kind, mount) in [
-            (
-                "ext4 on loop devices",
-                mount_image as fn(&Path) -> Result<(), String>,
-            ),
+            ("ext4 on loop devices", mount_image as fn(&Path) -> Result<(), String>),
             ("tmpfs", mount_tmpfs),
         ] {
             // From here on dropped, and so unmounted, whatever fails.
-            let mut disks = Disks {
-                mounts: Vec::new(),
-                kind,
-            };
+            let mut disks = Disks { mounts: Vec::new(), kind };
             let mounted = dirs.iter().try_for_each(|dir| {
                 fs::create_dir_all(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
                 mount(dir)?;

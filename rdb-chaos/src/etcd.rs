@@ -47,9 +47,6 @@ impl Registers for EtcdRegisters {
         let end = format!("{}0", prefix.trim_end_matches('/'));
         let keys = self.0.keys(prefix.to_owned().into(), end.into());
         let keys = keys.await.map_err(failed)?;
-        Ok(keys
-            .iter()
-            .map(|key| String::from_utf8_lossy(key).into_owned())
-            .collect())
+        Ok(keys.iter().map(|key| String::from_utf8_lossy(key).into_owned()).collect())
     }
 }

@@ -57,10 +57,8 @@ pub struct RecoveryTargets {
 }
 
 /// The targets for a fault that leaves a quorum.
-pub(crate) const QUORUM_LEFT: RecoveryTargets = RecoveryTargets {
-    during: Some(Duration::from_secs(3)),
-    after: Duration::from_secs(3),
-};
+pub(crate) const QUORUM_LEFT: RecoveryTargets =
+    RecoveryTargets { during: Some(Duration::from_secs(3)), after: Duration::from_secs(3) };
 
 /// A fault, with all its choices made.
 pub trait Fault {

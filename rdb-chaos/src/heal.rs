@@ -99,17 +99,13 @@ async fn on_cluster(
     let sides = write(options, cluster, &clients, &mut memory, progress).await?;
 
     // What every replica has to have: all that the others accepted while they did not hear it.
-    let all = eventually(
-        TIMEOUT,
-        "every store reports its version vector",
-        async || {
-            let mut all = Vector::default();
-            for replica in replicas(cluster).await.into_iter() {
-                all.join(&replica?);
-            }
-            Ok(all)
-        },
-    )
+    let all = eventually(TIMEOUT, "every store reports its version vector", async || {
+        let mut all = Vector::default();
+        for replica in replicas(cluster).await.into_iter() {
+            all.join(&replica?);
+        }
+        Ok(all)
+    })
     .await?;
     cluster.heal()?;
     let healed = Instant::now();
@@ -121,11 +117,7 @@ async fn on_cluster(
         let (same, since) = (same(&replicas, &all), healed.elapsed().as_secs_f64());
         if same.is_ok() || since >= told * REPORT_BACKOFF {
             told = since;
-            progress(format!(
-                "{since:>7.2} s  {}  {}",
-                lags(&replicas, &all),
-                memory.now()
-            ));
+            progress(format!("{since:>7.2} s  {}  {}", lags(&replicas, &all), memory.now()));
         }
         match same {
             Ok(replica) => break replica,
@@ -182,10 +174,7 @@ fn clients(cluster: &Testbed) -> Result<Vec<Client>, Error> {
 /// Makes the namespace, and waits until every store serves it.
 async fn serve(clients: &[Client]) -> Result<(), Error> {
     let harness = |error| Error::because("no eventual namespace", error);
-    clients[0]
-        .create_namespace(NAMESPACE, Some(Mode::Eventual), None)
-        .await
-        .map_err(harness)?;
+    clients[0].create_namespace(NAMESPACE, Some(Mode::Eventual), None).await.map_err(harness)?;
     for client in clients {
         let put = client.put(NAMESPACE, "ready", "yes", PutOptions::default());
         put.await.map_err(harness)?;
@@ -354,17 +343,11 @@ async fn read(
     sides: &[Arc<Side>; 2],
 ) -> Result<u64, Error> {
     let scan = ScanOptions {
-        read: ReadOptions {
-            timeout: Some(TIMEOUT),
-            ..ReadOptions::default()
-        },
+        read: ReadOptions { timeout: Some(TIMEOUT), ..ReadOptions::default() },
         ..ScanOptions::default()
     };
     let mut entries = client.scan(NAMESPACE, scan);
-    let versions: Vec<_> = sides
-        .iter()
-        .map(|side| side.versions.lock().clone())
-        .collect();
+    let versions: Vec<_> = sides.iter().map(|side| side.versions.lock().clone()).collect();
     // In the order of keys: those of both sides, "ready", those of one, those of the other.
     let shared = (0..options.records).step_by(SHARED as usize);
     let shared = shared.map(|number| {
@@ -395,10 +378,9 @@ async fn read(
     }
     match entries.next().await {
         None => Ok(count),
-        Some(Ok(entry)) => Err(Error::Broken(format!(
-            "nobody wrote {:?}",
-            String::from_utf8_lossy(&entry.key)
-        ))),
+        Some(Ok(entry)) => {
+            Err(Error::Broken(format!("nobody wrote {:?}", String::from_utf8_lossy(&entry.key))))
+        }
         Some(Err(error)) => Err(Error::because("cannot read store 3", error)),
     }
 }

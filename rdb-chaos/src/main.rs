@@ -1,9 +1,5 @@
 //! The `rdb-chaos` command. Exit codes: 0 passed, 1 a check failed or could not run, 2 usage error.
-#![allow(
-    clippy::print_stdout,
-    clippy::print_stderr,
-    reason = "a command talks to the terminal"
-)]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a command talks to the terminal")]
 
 use clap::Parser;
 use rdb_chaos::control;
@@ -124,17 +120,12 @@ fn main() -> ExitCode {
 }
 
 async fn execute(args: Args) -> Result<bool, Error> {
-    let _certificates = args
-        .secure
-        .then(rdb_testkit::security::secure_everything)
-        .transpose()?;
+    let _certificates = args.secure.then(rdb_testkit::security::secure_everything).transpose()?;
     match args.command {
         Command::Run(args) => chaos(args).await,
-        Command::Control {
-            seed,
-            etcd_if_installed,
-            on,
-        } => controls(seed, etcd_if_installed, on).await,
+        Command::Control { seed, etcd_if_installed, on } => {
+            controls(seed, etcd_if_installed, on).await
+        }
         Command::Heal(args) => healed(args).await,
     }
 }
@@ -142,27 +133,16 @@ async fn execute(args: Args) -> Result<bool, Error> {
 impl On {
     fn options(self) -> Result<TestbedOptions, Error> {
         let program = find_server(self.rdb_server.as_deref())?;
-        Ok(TestbedOptions {
-            program,
-            parent: self.dir,
-            network: self.network,
-            own_disks: true,
-        })
+        Ok(TestbedOptions { program, parent: self.dir, network: self.network, own_disks: true })
     }
 }
 
 async fn chaos(args: Run) -> Result<bool, Error> {
-    let seed = args
-        .seed
-        .unwrap_or_else(|| u64::from(rand::random::<u32>()));
+    let seed = args.seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
     let minutes = args.minutes.or(args.rounds.is_none().then_some(10.0));
     let options = RunOptions {
         seed,
-        kinds: if args.only.is_empty() {
-            Kind::ALL.to_vec()
-        } else {
-            args.only
-        },
+        kinds: if args.only.is_empty() { Kind::ALL.to_vec() } else { args.only },
         longest: Duration::from_secs(args.longest.into()),
         time: minutes.map(|minutes| Duration::from_secs_f64(minutes * 60.0)),
         rounds: args.rounds,
@@ -202,10 +182,7 @@ async fn healed(args: Heal) -> Result<bool, Error> {
         value_bytes: args.value_bytes as usize,
         within: Duration::from_secs(args.within.into()),
         resident_mib: args.resident_mib,
-        cluster: TestbedOptions {
-            own_disks: false,
-            ..args.on.options()?
-        },
+        cluster: TestbedOptions { own_disks: false, ..args.on.options()? },
     };
     match heal(&options, &|line| println!("{line}")).await {
         Ok(healed) => {

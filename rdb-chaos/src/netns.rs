@@ -51,13 +51,9 @@ impl Namespaces {
             let (namespace, number) = (namespace(store), store + 1);
             let cable = format!("{bridge}v{number}");
             command(&format!("ip netns add {namespace}"))?;
-            command(&format!(
-                "ip link add {cable} type veth peer name eth0 netns {namespace}"
-            ))?;
+            command(&format!("ip link add {cable} type veth peer name eth0 netns {namespace}"))?;
             command(&format!("ip link set {cable} master {bridge} up"))?;
-            command(&format!(
-                "ip -n {namespace} addr add {net}.{number}/24 dev eth0"
-            ))?;
+            command(&format!("ip -n {namespace} addr add {net}.{number}/24 dev eth0"))?;
             command(&format!("ip -n {namespace} link set eth0 up"))?;
             command(&format!("ip -n {namespace} link set lo up"))?;
         }
@@ -83,10 +79,7 @@ impl Namespaces {
 
     /// What makes a process run in the namespace of a store.
     pub fn wrapper(&self, store: usize) -> Vec<String> {
-        vec![
-            "nsenter".to_owned(),
-            format!("--net=/run/netns/{}", namespace(store)),
-        ]
+        vec!["nsenter".to_owned(), format!("--net=/run/netns/{}", namespace(store))]
     }
 
     /// Packets of `from` to `to` are lost.

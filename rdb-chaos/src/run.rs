@@ -174,33 +174,20 @@ async fn on_cluster(
 ) -> Result<(), (Error, Option<PathBuf>)> {
     let started = Testbed::start(&options.cluster).await;
     let mut cluster = started.map_err(|error| (error, None))?;
-    progress(format!(
-        "a cluster of three in {}; {}",
-        cluster.dir().display(),
-        cluster.description
-    ));
+    progress(format!("a cluster of three in {}; {}", cluster.dir().display(), cluster.description));
     let loads = Loads::start(&cluster, options.seed).await;
     let loads = loads.map_err(|error| (error, None))?;
     let held = rounds(options, &mut cluster, &loads, summary, progress).await;
     // No mode changes while what was seen is checked.
     let switches = match held {
         Ok(()) => {
-            async {
-                Ok(format!(
-                    "{}\n{}",
-                    loads.switching.stop().await?,
-                    loads.bank.stop().await?
-                ))
-            }
-            .await
+            async { Ok(format!("{}\n{}", loads.switching.stop().await?, loads.bank.stop().await?)) }
+                .await
         }
         Err(error) => Err(error),
     };
-    let (strong, eventual, switched) = futures::join!(
-        loads.strong.stop(),
-        loads.eventual.stop(),
-        loads.switched.stop()
-    );
+    let (strong, eventual, switched) =
+        futures::join!(loads.strong.stop(), loads.eventual.stop(), loads.switched.stop());
     let stopped = |history: Result<_, Error>| history.map_err(|error| (error, None));
     let (strong, eventual, switched) = (stopped(strong)?, stopped(eventual)?, stopped(switched)?);
     let checked = match switches {
@@ -242,8 +229,7 @@ impl Loads {
         let options = eventual_options(namespace, seed);
         let client = cluster.client_of(0);
         let made = client.create_namespace(namespace, Some(Mode::Eventual), None);
-        made.await
-            .map_err(|error| Error::because("no eventual namespace", error))?;
+        made.await.map_err(|error| Error::because("no eventual namespace", error))?;
         Load::on(&cluster.endpoints(), options)
     }
 }
@@ -335,20 +321,14 @@ async fn one_round(
     }
     let ready = healed.elapsed();
     slow |= after > targets.after;
-    let _ = write!(
-        measured,
-        "{after:.2?} after healing; all ready {ready:.2?} after it"
-    );
+    let _ = write!(measured, "{after:.2?} after healing; all ready {ready:.2?} after it");
     if slow {
         measured.push_str("  (slower than the target)");
     }
     line(&mut report, &measured);
     if ctx.cluster.ids() != ids_before {
         let ids = ctx.cluster.ids();
-        line(
-            &mut report,
-            &format!("stores 1 to {STORES} now have the ids {ids:?}"),
-        );
+        line(&mut report, &format!("stores 1 to {STORES} now have the ids {ids:?}"));
     }
     let failed = ctx.load.errors().into_iter().filter_map(|(reason, count)| {
         let more = count - failed_before.get(&reason).copied().unwrap_or_default();
@@ -356,10 +336,7 @@ async fn one_round(
     });
     let failed: Vec<String> = failed.collect();
     if !failed.is_empty() {
-        line(
-            &mut report,
-            &format!("calls that failed meanwhile: {}", failed.join(", ")),
-        );
+        line(&mut report, &format!("calls that failed meanwhile: {}", failed.join(", ")));
     }
 
     // Whatever was acknowledged by now is at every store.
@@ -429,9 +406,7 @@ async fn final_checks(
 pub(crate) fn write_history(loaded: &History, dir: &Path) {
     let mut text = String::from("# invoked_ns returned_ns process key operation: outcome\n");
     for call in loaded.recorder.calls() {
-        let returned = call
-            .returned_ns
-            .map_or_else(|| "-".to_owned(), |it| it.to_string());
+        let returned = call.returned_ns.map_or_else(|| "-".to_owned(), |it| it.to_string());
         let _ = writeln!(
             text,
             "{} {returned} {} {} {}: {}",

@@ -32,10 +32,8 @@ impl RunDir {
             .find(|path| !path.exists())
             .unwrap_or_else(|| parent.join(DIR));
         fs::create_dir_all(&path).map_err(|error| {
-            let what = format!(
-                "cannot create {} (use --dir to choose another directory)",
-                path.display()
-            );
+            let what =
+                format!("cannot create {} (use --dir to choose another directory)", path.display());
             Error::because(what, error)
         })?;
         Ok(RunDir { path, keep: false })
@@ -95,9 +93,7 @@ fn sweep(parent: &Path) {
     // Nobody but root made any, and nobody else can remove them.
     for name in command("ip netns list").unwrap_or_default().lines() {
         let name = name.split(' ').next().unwrap_or_default();
-        let owner = name
-            .strip_prefix(NAMESPACE)
-            .and_then(|rest| rest.split('-').next());
+        let owner = name.strip_prefix(NAMESPACE).and_then(|rest| rest.split('-').next());
         if owner.is_some_and(is_dead) {
             let pids = command(&format!("ip netns pids {name}")).unwrap_or_default();
             for pid in pids.lines() {
@@ -106,11 +102,7 @@ fn sweep(parent: &Path) {
             let _ = command(&format!("ip netns del {name}"));
         }
     }
-    for link in fs::read_dir("/sys/class/net")
-        .into_iter()
-        .flatten()
-        .flatten()
-    {
+    for link in fs::read_dir("/sys/class/net").into_iter().flatten().flatten() {
         let name = link.file_name().to_string_lossy().into_owned();
         if name.strip_prefix(BRIDGE).is_some_and(is_dead) {
             let _ = command(&format!("ip link del {name}"));
@@ -136,15 +128,12 @@ pub(crate) const KEPT: &str = "WHY";
 
 /// Whether this is the directory of a run that is over.
 fn owner_is_dead(dir: &str) -> bool {
-    dir.strip_prefix(DIR)
-        .and_then(|rest| rest.split('-').next())
-        .is_some_and(is_dead)
+    dir.strip_prefix(DIR).and_then(|rest| rest.split('-').next()).is_some_and(is_dead)
 }
 
 /// Whether this is the id of a process that is gone.
 fn is_dead(pid: &str) -> bool {
-    pid.parse::<u32>()
-        .is_ok_and(|pid| !Path::new(&format!("/proc/{pid}")).exists())
+    pid.parse::<u32>().is_ok_and(|pid| !Path::new(&format!("/proc/{pid}")).exists())
 }
 
 #[cfg(test)]
@@ -176,9 +165,6 @@ mod tests {
         }
         fs::write(kept.join(KEPT), "").unwrap();
         sweep(parent.path());
-        assert_eq!(
-            [dead.exists(), kept.exists(), used.exists()],
-            [false, true, true]
-        );
+        assert_eq!([dead.exists(), kept.exists(), used.exists()], [false, true, true]);
     }
 }

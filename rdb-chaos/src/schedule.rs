@@ -17,12 +17,7 @@ pub struct Schedule {
 impl Schedule {
     /// Of these kinds (at least one), each lasting no longer than `longest` where that is open.
     pub fn new(seed: u64, kinds: &[Kind], longest: Duration) -> Schedule {
-        Schedule {
-            rng: Rng::new(seed),
-            kinds: kinds.to_vec(),
-            deck: Vec::new(),
-            longest,
-        }
+        Schedule { rng: Rng::new(seed), kinds: kinds.to_vec(), deck: Vec::new(), longest }
     }
 }
 
@@ -60,10 +55,8 @@ mod tests {
 
     #[test]
     fn every_kind_comes_before_any_comes_again() {
-        let mut kinds: Vec<Kind> = plans(9, Kind::ALL.len())
-            .into_iter()
-            .map(|(kind, _)| kind)
-            .collect();
+        let mut kinds: Vec<Kind> =
+            plans(9, Kind::ALL.len()).into_iter().map(|(kind, _)| kind).collect();
         kinds.sort();
         assert_eq!(kinds, Kind::ALL);
     }

@@ -153,10 +153,7 @@ impl Testbed {
         self.hosts.push(host);
         self.clients.push(security::client(ClientOptions {
             request_timeout: Duration::from_secs(3),
-            retry: RetryPolicy {
-                max_attempts: Some(1),
-                ..RetryPolicy::default()
-            },
+            retry: RetryPolicy { max_attempts: Some(1), ..RetryPolicy::default() },
             ..ClientOptions::new([node.addr().to_string()])
         })?);
         Ok(())
@@ -261,14 +258,10 @@ impl Testbed {
             let namespaces = report.namespaces.iter();
             Vec::from_iter(namespaces.map(|it| (it.namespace_id, it.digest.clone(), it.keys)))
         };
-        let (index, digests) = (
-            reports[0].applied_index,
-            Vec::from_iter(reports.iter().map(digests)),
-        );
+        let (index, digests) =
+            (reports[0].applied_index, Vec::from_iter(reports.iter().map(digests)));
         if digests.iter().any(|it| *it != digests[0]) {
-            return Err(Error::Broken(format!(
-                "replicas differ at index {index}: {digests:?}"
-            )));
+            return Err(Error::Broken(format!("replicas differ at index {index}: {digests:?}")));
         }
         let keys: u64 = digests[0].iter().map(|(_, _, keys)| keys).sum();
         Ok(format!("equal digests at index {index} ({keys} keys)"))

@@ -77,9 +77,7 @@ where
 {
     let mut problems = Vec::new();
     if replicas.len() < 2 {
-        problems.push(Problem::NothingToCompare {
-            replicas: replicas.len(),
-        });
+        problems.push(Problem::NothingToCompare { replicas: replicas.len() });
     }
     let mut first_digest: Option<(&str, &D)> = None;
     let mut first_scan: Option<(&str, &[(K, V)])> = None;
@@ -110,10 +108,7 @@ where
         };
         if let Some(pair) = scan.windows(2).find(|pair| pair[0].0 >= pair[1].0) {
             let key = format!("{:?}", pair[1].0);
-            problems.push(Problem::Unordered {
-                replica: name.clone(),
-                key,
-            });
+            problems.push(Problem::Unordered { replica: name.clone(), key });
             continue;
         }
         match first_scan {
@@ -121,11 +116,7 @@ where
             Some((first, expected)) => problems.extend(compare(first, expected, name, scan)),
         }
     }
-    if problems.is_empty() {
-        Ok(())
-    } else {
-        Err(problems)
-    }
+    if problems.is_empty() { Ok(()) } else { Err(problems) }
 }
 
 /// Like [`check`], with all problems joined into one message.
@@ -168,23 +159,14 @@ where
     let key = left.or(right).map(|(key, _)| format!("{key:?}"))?;
     let value = |entry: Option<&(K, V)>| entry.map(|(_, value)| format!("{value:?}"));
     let values = [value(left), value(right)];
-    Some(Problem::Scans {
-        first: first.to_owned(),
-        second: second.to_owned(),
-        keys,
-        key,
-        values,
-    })
+    Some(Problem::Scans { first: first.to_owned(), second: second.to_owned(), keys, key, values })
 }
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Problem::NothingToCompare { replicas } => {
-                write!(
-                    f,
-                    "{replicas} replicas: at least two are needed for a comparison"
-                )
+                write!(f, "{replicas} replicas: at least two are needed for a comparison")
             }
             Problem::Unreadable { replica, what, why } => {
                 write!(f, "the {what} of {replica} could not be had: {why}")
@@ -192,20 +174,10 @@ impl fmt::Display for Problem {
             Problem::Unordered { replica, key } => {
                 write!(f, "the scan of {replica} is out of order at key {key}")
             }
-            Problem::Digests {
-                first,
-                second,
-                digests: [a, b],
-            } => {
+            Problem::Digests { first, second, digests: [a, b] } => {
                 write!(f, "digests differ: {first} has {a}, {second} has {b}")
             }
-            Problem::Scans {
-                first,
-                second,
-                keys,
-                key,
-                values: [a, b],
-            } => {
+            Problem::Scans { first, second, keys, key, values: [a, b] } => {
                 let [a, b] = [a, b].map(|value| value.as_deref().unwrap_or("nothing"));
                 write!(
                     f,
@@ -224,11 +196,7 @@ mod tests {
     type Tested = Replica<u64, &'static str, u64>;
 
     fn replica(name: &str, digest: u64, scan: &[(&'static str, u64)]) -> Tested {
-        Replica {
-            name: name.to_owned(),
-            digest: Ok(digest),
-            scan: Ok(scan.to_vec()),
-        }
+        Replica { name: name.to_owned(), digest: Ok(digest), scan: Ok(scan.to_vec()) }
     }
 
     fn problems(replicas: &[Tested]) -> Vec<Problem> {
@@ -240,10 +208,7 @@ mod tests {
         let scan = [("a", 1), ("b", 2)];
         let all = ["one", "two", "three"].map(|name| replica(name, 9, &scan));
         assert_eq!(check(&all), Ok(()));
-        assert_eq!(
-            check(&[replica("one", 0, &[]), replica("two", 0, &[])]),
-            Ok(())
-        );
+        assert_eq!(check(&[replica("one", 0, &[]), replica("two", 0, &[])]), Ok(()));
     }
 
     #[test]
@@ -258,64 +223,35 @@ mod tests {
         let mut mute = replica("two", 9, &[]);
         mute.digest = Err("not reachable".to_owned());
         let found = problems(&[mute.clone(), one.clone(), one.clone()]);
-        assert!(
-            matches!(&found[..], [Problem::Unreadable { what: "digest", .. }]),
-            "{found:?}"
-        );
+        assert!(matches!(&found[..], [Problem::Unreadable { what: "digest", .. }]), "{found:?}");
 
         let mut unread = replica("two", 9, &[]);
         unread.scan = Err("NO_QUORUM".to_owned());
         let found = problems(&[one, unread]);
-        assert!(
-            matches!(&found[..], [Problem::Unreadable { what: "scan", .. }]),
-            "{found:?}"
-        );
+        assert!(matches!(&found[..], [Problem::Unreadable { what: "scan", .. }]), "{found:?}");
         assert!(found[0].to_string().contains("NO_QUORUM"));
     }
 
     #[test]
     fn digests_that_differ_are_named() {
         let scan = [("a", 1)];
-        let all = [
-            replica("one", 9, &scan),
-            replica("two", 9, &scan),
-            replica("three", 8, &scan),
-        ];
+        let all = [replica("one", 9, &scan), replica("two", 9, &scan), replica("three", 8, &scan)];
         let digests = ["9".to_owned(), "8".to_owned()];
         let (first, second) = ("one".to_owned(), "three".to_owned());
-        assert_eq!(
-            problems(&all),
-            [Problem::Digests {
-                first,
-                second,
-                digests
-            }]
-        );
+        assert_eq!(problems(&all), [Problem::Digests { first, second, digests }]);
     }
 
     #[test]
     fn scans_that_differ_under_equal_digests_are_found() {
         // left, right -> keys that differ, the smallest, what each holds there
-        type Case = (
-            &'static [(&'static str, u64)],
-            &'static [(&'static str, u64)],
-        );
+        type Case = (&'static [(&'static str, u64)], &'static [(&'static str, u64)]);
         type Expected = (usize, &'static str, [Option<&'static str>; 2]);
         let table: [(Case, Expected); 6] = [
             ((&[("a", 1)], &[]), (1, "\"a\"", [Some("1"), None])),
             ((&[], &[("a", 1)]), (1, "\"a\"", [None, Some("1")])),
-            (
-                (&[("a", 1)], &[("a", 2)]),
-                (1, "\"a\"", [Some("1"), Some("2")]),
-            ),
-            (
-                (&[("a", 1), ("b", 1)], &[("b", 1)]),
-                (1, "\"a\"", [Some("1"), None]),
-            ),
-            (
-                (&[("a", 1), ("c", 1)], &[("a", 1), ("b", 1)]),
-                (2, "\"b\"", [None, Some("1")]),
-            ),
+            ((&[("a", 1)], &[("a", 2)]), (1, "\"a\"", [Some("1"), Some("2")])),
+            ((&[("a", 1), ("b", 1)], &[("b", 1)]), (1, "\"a\"", [Some("1"), None])),
+            ((&[("a", 1), ("c", 1)], &[("a", 1), ("b", 1)]), (2, "\"b\"", [None, Some("1")])),
             ((&[("b", 1)], &[("a", 1)]), (2, "\"a\"", [None, Some("1")])),
         ];
         for ((left, right), (keys, key, values)) in table {

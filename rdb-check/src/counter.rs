@@ -25,36 +25,19 @@ pub fn check(acknowledged: u64, unknown: u64, found: u64) -> Result<(), Violatio
     if (acknowledged..=most).contains(&found) {
         Ok(())
     } else {
-        Err(Violation {
-            acknowledged,
-            unknown,
-            found,
-        })
+        Err(Violation { acknowledged, unknown, found })
     }
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Violation {
-            acknowledged,
-            unknown,
-            found,
-        } = *self;
-        write!(
-            f,
-            "the counter is at {found}, with {acknowledged} acknowledged and {unknown} of "
-        )?;
+        let Violation { acknowledged, unknown, found } = *self;
+        write!(f, "the counter is at {found}, with {acknowledged} acknowledged and {unknown} of ")?;
         match acknowledged.checked_sub(found) {
-            Some(lost) => write!(
-                f,
-                "unknown outcome: {lost} acknowledged increments are lost"
-            ),
+            Some(lost) => write!(f, "unknown outcome: {lost} acknowledged increments are lost"),
             None => {
                 let extra = found - acknowledged - unknown;
-                write!(
-                    f,
-                    "unknown outcome: {extra} increments counted that nobody made"
-                )
+                write!(f, "unknown outcome: {extra} increments counted that nobody made")
             }
         }
     }
@@ -89,14 +72,8 @@ mod tests {
     #[test]
     fn a_violation_says_which_way() {
         let lost = check(5, 2, 3).expect_err("two are missing").to_string();
-        assert!(
-            lost.contains("2 acknowledged increments are lost"),
-            "{lost}"
-        );
+        assert!(lost.contains("2 acknowledged increments are lost"), "{lost}");
         let extra = check(5, 2, 10).expect_err("three too many").to_string();
-        assert!(
-            extra.contains("3 increments counted that nobody made"),
-            "{extra}"
-        );
+        assert!(extra.contains("3 increments counted that nobody made"), "{extra}");
     }
 }

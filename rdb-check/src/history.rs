@@ -134,14 +134,7 @@ mod tests {
     use super::*;
 
     fn call(op: Op, outcome: Outcome) -> Call {
-        Call {
-            process: 0,
-            key: 0,
-            op,
-            invoked_ns: 5,
-            returned_ns: Some(9),
-            outcome,
-        }
+        Call { process: 0, key: 0, op, invoked_ns: 5, returned_ns: Some(9), outcome }
     }
 
     #[test]
@@ -163,11 +156,7 @@ mod tests {
         ];
         for (op, row) in ops.into_iter().zip(possible) {
             for (outcome, possible) in outcomes.into_iter().zip(row) {
-                assert_eq!(
-                    call(op, outcome).validate().is_ok(),
-                    possible,
-                    "{op:?} {outcome:?}"
-                );
+                assert_eq!(call(op, outcome).validate().is_ok(), possible, "{op:?} {outcome:?}");
             }
         }
     }
@@ -176,9 +165,7 @@ mod tests {
     fn nobody_returns_before_being_invoked() {
         let mut early = call(Op::Read, Outcome::Read(None));
         early.returned_ns = Some(4);
-        let why = early
-            .validate()
-            .expect_err("it returned at 4 and was invoked at 5");
+        let why = early.validate().expect_err("it returned at 4 and was invoked at 5");
         assert!(why.contains("4 ns") && why.contains("5 ns"), "{why}");
         early.returned_ns = Some(5);
         assert_eq!(early.validate(), Ok(()));

@@ -78,16 +78,10 @@ pub fn parse(file: &str, text: &str) -> Result<Vec<Call>, Error> {
                 Some(event) => apply(&mut calls, &mut open, line, &event),
                 None => Ok(()),
             })
-            .map_err(|what| Error::Line {
-                file: file.to_owned(),
-                line,
-                what,
-            })?;
+            .map_err(|what| Error::Line { file: file.to_owned(), line, what })?;
     }
     if calls.is_empty() {
-        return Err(Error::Empty {
-            file: file.to_owned(),
-        });
+        return Err(Error::Empty { file: file.to_owned() });
     }
     Ok(calls)
 }
@@ -98,12 +92,7 @@ fn apply(
     line: u64,
     event: &Event<'_>,
 ) -> Result<(), String> {
-    let Event {
-        process,
-        kind,
-        function,
-        value,
-    } = *event;
+    let Event { process, kind, function, value } = *event;
     if kind == Kind::Invoke {
         let op = invoked_op(function, value)?;
         if let Some(index) = open.insert(process, calls.len()) {
@@ -113,30 +102,18 @@ fn apply(
             ));
         }
         let outcome = Outcome::Unknown;
-        calls.push(Call {
-            process,
-            key: 0,
-            op,
-            invoked_ns: line,
-            returned_ns: None,
-            outcome,
-        });
+        calls.push(Call { process, key: 0, op, invoked_ns: line, returned_ns: None, outcome });
         return Ok(());
     }
 
     let Some(index) = open.remove(&process) else {
-        return Err(format!(
-            "process {process} completes a call but has none in flight"
-        ));
+        return Err(format!("process {process} completes a call but has none in flight"));
     };
     let call = &mut calls[index];
     let said = format!("{function} {value}");
     let invoked = || format!("\"{}\" of line {}", call.op, call.invoked_ns);
     if function != name_of(call.op) {
-        return Err(format!(
-            "process {process} completes {} as \"{said}\"",
-            invoked()
-        ));
+        return Err(format!("process {process} completes {} as \"{said}\"", invoked()));
     }
     let repeats = || invoked_op(function, value).ok() == Some(call.op);
     let outcome = match kind {
@@ -147,10 +124,7 @@ fn apply(
         Kind::Fail if repeats() || value.starts_with(':') => Outcome::NotApplied,
         Kind::Info if repeats() || value.starts_with(':') => Outcome::Unknown,
         _ => {
-            return Err(format!(
-                "process {process} completes {} with \"{said}\"",
-                invoked()
-            ));
+            return Err(format!("process {process} completes {} with \"{said}\"", invoked()));
         }
     };
     call.outcome = outcome;
@@ -177,9 +151,7 @@ enum Kind {
 
 impl<'a> Event<'a> {
     fn parse(line: &'a str) -> Result<Option<Self>, String> {
-        let event = line
-            .rsplit_once(" - ")
-            .map_or(line, |(_prefix, event)| event);
+        let event = line.rsplit_once(" - ").map_or(line, |(_prefix, event)| event);
         let mut rest = event;
         let mut field = |name: &str| {
             let trimmed = rest.trim_start();
@@ -201,9 +173,7 @@ impl<'a> Event<'a> {
         if process == ":nemesis" {
             return Ok(None);
         }
-        let process = process
-            .parse()
-            .map_err(|_| format!("{process:?} is no process number"))?;
+        let process = process.parse().map_err(|_| format!("{process:?} is no process number"))?;
         let kind = match field("type")? {
             ":invoke" => Kind::Invoke,
             ":ok" => Kind::Ok,
@@ -213,12 +183,7 @@ impl<'a> Event<'a> {
         };
         let function = field("function")?;
         let value = rest.trim();
-        Ok(Some(Event {
-            process,
-            kind,
-            function,
-            value,
-        }))
+        Ok(Some(Event { process, kind, function, value }))
     }
 }
 
@@ -240,31 +205,21 @@ fn invoked_op(function: &str, value: &str) -> Result<Op, String> {
         ":delete" => Err(format!("a delete is invoked with nil, not {value:?}")),
         ":write" => number(value).map(Op::Write),
         ":cas" => {
-            let inner = value
-                .strip_prefix('[')
-                .and_then(|value| value.strip_suffix(']'));
+            let inner = value.strip_prefix('[').and_then(|value| value.strip_suffix(']'));
             let mut parts = inner.unwrap_or_default().split_whitespace();
             let (Some(from), Some(to), None) = (parts.next(), parts.next(), parts.next()) else {
                 return Err(format!("a cas takes [FROM TO], not {value:?}"));
             };
-            Ok(Op::Cas {
-                from: content(from)?,
-                to: number(to)?,
-            })
+            Ok(Op::Cas { from: content(from)?, to: number(to)? })
         }
         other => Err(format!("unknown function {other:?}")),
     }
 }
 
 fn content(text: &str) -> Result<Option<Value>, String> {
-    if text == "nil" {
-        Ok(None)
-    } else {
-        number(text).map(Some)
-    }
+    if text == "nil" { Ok(None) } else { number(text).map(Some) }
 }
 
 fn number(text: &str) -> Result<Value, String> {
-    text.parse()
-        .map_err(|_| format!("{text:?} is no value: a number from 0 to {}", Value::MAX))
+    text.parse().map_err(|_| format!("{text:?} is no value: a number from 0 to {}", Value::MAX))
 }

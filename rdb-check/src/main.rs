@@ -45,11 +45,7 @@ enum Expected {
 }
 
 fn main() -> ExitCode {
-    let Command::Jepsen {
-        files,
-        expect,
-        explain,
-    } = Cli::parse().command;
+    let Command::Jepsen { files, expect, explain } = Cli::parse().command;
     match judge_files(&files, expect, explain) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,

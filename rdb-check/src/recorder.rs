@@ -46,30 +46,16 @@ impl Recorder {
 
     /// A recorder on another clock, which must be monotonic and in nanoseconds.
     pub fn with_clock(clock_ns: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
-        let shared = Shared {
-            clock_ns: Box::new(clock_ns),
-            log: Mutex::default(),
-        };
-        Self {
-            shared: Arc::new(shared),
-        }
+        let shared = Shared { clock_ns: Box::new(clock_ns), log: Mutex::default() };
+        Self { shared: Arc::new(shared) }
     }
 
     /// Records that `process` is about to call. Call it before anything is sent.
     pub fn invoke(&self, process: u64, key: u64, op: Op) -> Token {
         self.with_log(|log, invoked_ns| {
             let outcome = Outcome::Unknown;
-            log.calls.push(Call {
-                process,
-                key,
-                op,
-                invoked_ns,
-                returned_ns: None,
-                outcome,
-            });
-            Token {
-                index: log.calls.len() - 1,
-            }
+            log.calls.push(Call { process, key, op, invoked_ns, returned_ns: None, outcome });
+            Token { index: log.calls.len() - 1 }
         })
     }
 
@@ -95,13 +81,7 @@ impl Recorder {
     /// [`Self::calls`] for one who is done recording; without a copy if this is the last clone.
     pub fn into_calls(self) -> Vec<Call> {
         match Arc::try_unwrap(self.shared) {
-            Ok(shared) => {
-                shared
-                    .log
-                    .into_inner()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .calls
-            }
+            Ok(shared) => shared.log.into_inner().unwrap_or_else(PoisonError::into_inner).calls,
             Err(shared) => Self { shared }.calls(),
         }
     }
@@ -126,10 +106,7 @@ impl Recorder {
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Log> {
         // A panic can only come from the clock, before anything was changed: the log is whole.
-        self.shared
-            .log
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.shared.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -141,9 +118,7 @@ impl Default for Recorder {
 
 impl fmt::Debug for Recorder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Recorder")
-            .field("calls", &self.len())
-            .finish_non_exhaustive()
+        f.debug_struct("Recorder").field("calls", &self.len()).finish_non_exhaustive()
     }
 }
 
@@ -160,15 +135,9 @@ mod tests {
         let read = recorder.invoke(2, 0, Op::Read);
         recorder.complete(read, Outcome::Read(None));
         let calls = recorder.into_calls();
-        let times: Vec<_> = calls
-            .iter()
-            .map(|c| (c.invoked_ns, c.returned_ns))
-            .collect();
+        let times: Vec<_> = calls.iter().map(|c| (c.invoked_ns, c.returned_ns)).collect();
         assert_eq!(times, [(7, Some(8)), (9, Some(10))]);
-        assert!(
-            !check_linearizable(&calls).is_linearizable(),
-            "the read came after the write"
-        );
+        assert!(!check_linearizable(&calls).is_linearizable(), "the read came after the write");
     }
 
     #[test]
@@ -202,11 +171,7 @@ mod tests {
             let own: Vec<_> = calls.iter().filter(|c| c.process == process).collect();
             assert_eq!(own.len(), 250);
             for (value, call) in own.iter().enumerate() {
-                assert_eq!(
-                    call.op,
-                    Op::Write(value as u64),
-                    "each token completes its own call"
-                );
+                assert_eq!(call.op, Op::Write(value as u64), "each token completes its own call");
                 assert_eq!(call.outcome, Outcome::Done);
                 assert!(call.returned_ns > Some(call.invoked_ns));
             }

@@ -83,23 +83,11 @@ pub fn check(events: &[Seen]) -> Result<(), Vec<Violation>> {
             },
         };
         if !holds {
-            let Bound {
-                at_least,
-                own_write,
-            } = *bound;
-            violations.push(Violation {
-                index,
-                seen: *seen,
-                at_least,
-                own_write,
-            });
+            let Bound { at_least, own_write } = *bound;
+            violations.push(Violation { index, seen: *seen, at_least, own_write });
         }
     }
-    if violations.is_empty() {
-        Ok(())
-    } else {
-        Err(violations)
-    }
+    if violations.is_empty() { Ok(()) } else { Err(violations) }
 }
 
 /// The least version that a session may see from now on; 0: it has seen nothing.
@@ -112,10 +100,7 @@ struct Bound {
 impl Bound {
     fn raise(&mut self, version: u64, own_write: bool) {
         if version > self.at_least {
-            *self = Bound {
-                at_least: version,
-                own_write,
-            };
+            *self = Bound { at_least: version, own_write };
         }
     }
 }
@@ -129,10 +114,7 @@ struct Deletes {
 
 impl Deletes {
     fn among(events: &[Seen]) -> Self {
-        let mut deletes = Deletes {
-            known: BTreeMap::new(),
-            unknown: BTreeSet::new(),
-        };
+        let mut deletes = Deletes { known: BTreeMap::new(), unknown: BTreeSet::new() };
         for seen in events {
             match seen.event {
                 Event::Deleted(Some(version)) => {
@@ -148,15 +130,9 @@ impl Deletes {
     }
 
     fn earliest_from(&self, key: u64, at_least: u64) -> Option<u64> {
-        let known = self
-            .known
-            .get(&key)
-            .and_then(|known| known.range(at_least..).next().copied());
+        let known = self.known.get(&key).and_then(|known| known.range(at_least..).next().copied());
         // The delete that `at_least` stands for is known, if it is one: another one came later.
-        let unknown = self
-            .unknown
-            .contains(&key)
-            .then(|| at_least.saturating_add(1));
+        let unknown = self.unknown.contains(&key).then(|| at_least.saturating_add(1));
         match (known, unknown) {
             (Some(known), Some(unknown)) => Some(known.min(unknown)),
             (known, unknown) => known.or(unknown),
@@ -166,26 +142,12 @@ impl Deletes {
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Violation {
-            index,
-            seen:
-                Seen {
-                    session,
-                    key,
-                    event,
-                },
-            at_least,
-            own_write,
-        } = self;
+        let Violation { index, seen: Seen { session, key, event }, at_least, own_write } = self;
         let found = match event {
             Event::Found(version) => format!("version {version}"),
             _ => "nothing".to_owned(),
         };
-        let from = if *own_write {
-            "its own change to"
-        } else {
-            "having seen"
-        };
+        let from = if *own_write { "its own change to" } else { "having seen" };
         write!(
             f,
             "event {index}: session {session} read {found} of key {key} after {from} version \
@@ -199,21 +161,12 @@ mod tests {
     use super::*;
 
     const fn seen(session: u64, key: u64, event: Event) -> Seen {
-        Seen {
-            session,
-            key,
-            event,
-        }
+        Seen { session, key, event }
     }
 
     /// The indexes of the events that are violations.
     fn judge(events: &[Seen]) -> Vec<usize> {
-        check(events)
-            .err()
-            .unwrap_or_default()
-            .iter()
-            .map(|violation| violation.index)
-            .collect()
+        check(events).err().unwrap_or_default().iter().map(|violation| violation.index).collect()
     }
 
     #[test]
@@ -260,10 +213,7 @@ mod tests {
         assert_eq!(judge(&[seen(1, 1, Event::Found(8)), absent, deleted]), [1]);
         // Having seen the delete, the session must not meet what was deleted.
         let back = seen(1, 1, Event::Found(5));
-        assert_eq!(
-            judge(&[seen(1, 1, Event::Found(5)), absent, back, deleted]),
-            [2]
-        );
+        assert_eq!(judge(&[seen(1, 1, Event::Found(5)), absent, back, deleted]), [2]);
     }
 
     #[test]

@@ -34,12 +34,8 @@ pub fn check<T: Ord + Clone>(
     Report {
         acknowledged: acknowledged.len(),
         missing: acknowledged.difference(found).cloned().collect(),
-        unexpected: unacknowledged()
-            .filter(|element| !unknown.contains(element))
-            .collect(),
-        recovered: unacknowledged()
-            .filter(|element| unknown.contains(element))
-            .collect(),
+        unexpected: unacknowledged().filter(|element| !unknown.contains(element)).collect(),
+        recovered: unacknowledged().filter(|element| unknown.contains(element)).collect(),
     }
 }
 
@@ -52,17 +48,8 @@ impl<T> Report<T> {
 
 impl<T: fmt::Debug> fmt::Display for Report<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Report {
-            acknowledged,
-            missing,
-            unexpected,
-            recovered,
-        } = self;
-        write!(
-            f,
-            "{acknowledged} acknowledged, {} of them missing",
-            missing.len()
-        )?;
+        let Report { acknowledged, missing, unexpected, recovered } = self;
+        write!(f, "{acknowledged} acknowledged, {} of them missing", missing.len())?;
         some_of(f, missing)?;
         write!(f, "; {} found that nobody added", unexpected.len())?;
         some_of(f, unexpected)?;
@@ -75,11 +62,7 @@ fn some_of<T: fmt::Debug>(f: &mut fmt::Formatter<'_>, elements: &BTreeSet<T>) ->
         return Ok(());
     }
     let shown: Vec<_> = elements.iter().take(SHOWN).collect();
-    let more = if elements.len() > SHOWN {
-        ", the first ones"
-    } else {
-        ""
-    };
+    let more = if elements.len() > SHOWN { ", the first ones" } else { "" };
     write!(f, " ({shown:?}{more})")
 }
 
@@ -157,10 +140,7 @@ mod tests {
         let all: Vec<u64> = (0..50).collect();
         let text = judge(&all, &[], &[77]).to_string();
         assert!(text.contains("50 of them missing ([0, 1, 2"), "{text}");
-        assert!(
-            !text.contains("10,") && text.contains("the first ones"),
-            "{text}"
-        );
+        assert!(!text.contains("10,") && text.contains("the first ones"), "{text}");
         assert!(text.contains("1 found that nobody added ([77])"), "{text}");
     }
 }

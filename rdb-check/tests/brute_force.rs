@@ -28,10 +28,7 @@ fn op_and_outcome() -> impl Strategy<Value = (Op, Outcome)> {
 
 /// Any calls at any times: mostly nonsense, much of it overlapping.
 fn any_call() -> impl Strategy<Value = Call> {
-    let times = (
-        0..30_u64,
-        prop_oneof![3 => (0..12_u64).prop_map(Some), 1 => Just(None)],
-    );
+    let times = (0..30_u64, prop_oneof![3 => (0..12_u64).prop_map(Some), 1 => Just(None)]);
     (op_and_outcome(), times).prop_map(|((op, outcome), (invoked_ns, lasts))| Call {
         process: 0,
         key: 0,
@@ -93,10 +90,7 @@ fn nearly_right_histories_get_the_verdict_of_brute_force() {
             ..Workload::default()
         });
         let unchanged = check_linearizable(&calls);
-        assert!(
-            unchanged.is_linearizable(),
-            "seed {seed}: {unchanged}\n{calls:#?}"
-        );
+        assert!(unchanged.is_linearizable(), "seed {seed}: {unchanged}\n{calls:#?}");
 
         let mut random = Random(seed ^ 0xabcd);
         let changed = random.below(calls.len() as u64) as usize;
@@ -107,10 +101,7 @@ fn nearly_right_histories_get_the_verdict_of_brute_force() {
             Outcome::Done => Outcome::NotApplied,
             other => other,
         };
-        assert!(
-            verdicts_agree(&calls),
-            "seed {seed}, call {changed} changed: {calls:#?}"
-        );
+        assert!(verdicts_agree(&calls), "seed {seed}, call {changed} changed: {calls:#?}");
         match linearizable_by_brute_force(&calls) {
             true => right += 1,
             false => wrong += 1,
@@ -140,16 +131,10 @@ fn explanations_name_the_first_call_that_cannot_be() {
             continue;
         };
         explained += 1;
-        let end_ns = explanation
-            .stuck
-            .returned_ns
-            .expect("only certain calls can be stuck");
+        let end_ns = explanation.stuck.returned_ns.expect("only certain calls can be stuck");
         // The history as it stood at an instant: later calls are not there, open ones unknown.
         let until = |end_ns: u64| -> Vec<Call> {
-            let known = calls
-                .iter()
-                .filter(|call| call.invoked_ns <= end_ns)
-                .cloned();
+            let known = calls.iter().filter(|call| call.invoked_ns <= end_ns).cloned();
             known
                 .map(|mut call| {
                     if call.returned_ns.is_none_or(|returned| returned > end_ns) {
@@ -159,14 +144,8 @@ fn explanations_name_the_first_call_that_cannot_be() {
                 })
                 .collect()
         };
-        assert!(
-            linearizable_by_brute_force(&until(end_ns - 1)),
-            "seed {seed}: {explanation}"
-        );
-        assert!(
-            !linearizable_by_brute_force(&until(end_ns)),
-            "seed {seed}: {explanation}"
-        );
+        assert!(linearizable_by_brute_force(&until(end_ns - 1)), "seed {seed}: {explanation}");
+        assert!(!linearizable_by_brute_force(&until(end_ns)), "seed {seed}: {explanation}");
     }
     assert!(explained > 300, "only {explained} violations");
 }

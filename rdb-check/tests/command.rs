@@ -16,18 +16,12 @@ fn run(arguments: &[&str]) -> (Option<i32>, String, String) {
     let history = |read| {
         format!("0 :invoke :write 1\n0 :ok :write 1\n1 :invoke :read nil\n1 :ok :read {read}\n")
     };
-    for (name, text) in [
-        (GOOD, history("1")),
-        (BAD, history("nil")),
-        ("Cargo.toml", "[package]\n".to_owned()),
-    ] {
+    for (name, text) in
+        [(GOOD, history("1")), (BAD, history("nil")), ("Cargo.toml", "[package]\n".to_owned())]
+    {
         fs::write(dir.path().join(name), text).expect("a file");
     }
-    let Output {
-        status,
-        stdout,
-        stderr,
-    } = Command::new(env!("CARGO_BIN_EXE_rdb-check"))
+    let Output { status, stdout, stderr } = Command::new(env!("CARGO_BIN_EXE_rdb-check"))
         .args(arguments)
         .current_dir(&dir)
         .output()
@@ -40,20 +34,14 @@ fn run(arguments: &[&str]) -> (Option<i32>, String, String) {
 fn one_line_for_each_file_and_a_violation_is_a_result() {
     let (code, out, err) = run(&["jepsen", GOOD, BAD, GOOD]);
     let expected = format!("{GOOD} linearizable\n{BAD} not_linearizable\n{GOOD} linearizable\n");
-    assert_eq!(
-        (code, out.as_str(), err.as_str()),
-        (Some(0), expected.as_str(), "")
-    );
+    assert_eq!((code, out.as_str(), err.as_str()), (Some(0), expected.as_str(), ""));
 }
 
 #[test]
 fn a_file_that_cannot_be_read_fails_the_run_but_not_the_other_files() {
     let (code, out, err) = run(&["jepsen", "no/such.log", GOOD, "Cargo.toml"]);
     assert_eq!((code, out), (Some(1), format!("{GOOD} linearizable\n")));
-    assert!(
-        err.contains("rdb-check: no/such.log: cannot be read"),
-        "{err}"
-    );
+    assert!(err.contains("rdb-check: no/such.log: cannot be read"), "{err}");
     assert!(err.contains("rdb-check: Cargo.toml:1: "), "{err}");
 }
 
@@ -77,12 +65,7 @@ fn an_explanation_goes_to_standard_error() {
 
 #[test]
 fn wrong_usage_is_told_apart() {
-    for arguments in [
-        &[][..],
-        &["jepsen"],
-        &["jepsen", "--no-such-flag", GOOD],
-        &["etcd", GOOD],
-    ] {
+    for arguments in [&[][..], &["jepsen"], &["jepsen", "--no-such-flag", GOOD], &["etcd", GOOD]] {
         let (code, out, err) = run(arguments);
         assert_eq!((code, out.as_str()), (Some(2), ""), "{arguments:?}");
         assert!(err.contains("Usage"), "{arguments:?}: {err}");

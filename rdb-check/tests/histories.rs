@@ -44,16 +44,10 @@ fn generated_histories_pass_until_a_read_is_corrupted() {
         let mut log = generate(&mut random);
         assert_eq!(first_violation(&name, &log.join("\n")), None, "{name}");
 
-        let reads: Vec<_> = (0..log.len())
-            .filter(|&at| log[at].contains(":ok :read"))
-            .collect();
+        let reads: Vec<_> = (0..log.len()).filter(|&at| log[at].contains(":ok :read")).collect();
         let at = reads[random.below(reads.len() as u64) as usize];
         log[at] += "9";
-        assert_eq!(
-            first_violation(&name, &log.join("\n")),
-            Some(at + 1),
-            "{name}"
-        );
+        assert_eq!(first_violation(&name, &log.join("\n")), Some(at + 1), "{name}");
     }
 }
 
@@ -93,13 +87,7 @@ fn first_violation(name: &str, log: &str) -> Option<usize> {
         Verdict::Undecided { why } => panic!("{name}: {why}"),
     };
     let line = explanation.stuck.returned_ns.expect("a call that returned") as usize;
-    assert!(
-        check(line - 1).is_linearizable(),
-        "{name} fails before line {line}: {explanation}"
-    );
-    assert!(
-        !check(line).is_linearizable(),
-        "{name} passes through line {line}: {explanation}"
-    );
+    assert!(check(line - 1).is_linearizable(), "{name} fails before line {line}: {explanation}");
+    assert!(!check(line).is_linearizable(), "{name} passes through line {line}: {explanation}");
     Some(line)
 }

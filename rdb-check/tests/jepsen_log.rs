@@ -59,10 +59,7 @@ fn every_kind_of_event_is_understood() {
 fn a_bad_line_is_refused_with_its_place_and_the_reason() {
     let table = [
         ("hello", "\"hello\" is no process number"),
-        (
-            "INFO  jepsen.core - Running test",
-            "\"Running\" is no process number",
-        ),
+        ("INFO  jepsen.core - Running test", "\"Running\" is no process number"),
         ("-1 :invoke :read nil", "\"-1\" is no process number"),
         ("0", "no type"),
         ("INFO  jepsen.util - ", "no process"),
@@ -72,58 +69,28 @@ fn a_bad_line_is_refused_with_its_place_and_the_reason() {
         ("0 :invoke :read 3", "a read is invoked with nil, not \"3\""),
         ("0 :invoke :write", "\"\" is no value"),
         ("0 :invoke :write nil", "\"nil\" is no value"),
-        (
-            "0 :invoke :delete 1",
-            "a delete is invoked with nil, not \"1\"",
-        ),
+        ("0 :invoke :delete 1", "a delete is invoked with nil, not \"1\""),
         ("0 :invoke :write x", "\"x\" is no value"),
         ("0 :invoke :write -1", "\"-1\" is no value"),
-        (
-            "0 :invoke :write 18446744073709551616",
-            "is no value: a number from 0 to",
-        ),
+        ("0 :invoke :write 18446744073709551616", "is no value: a number from 0 to"),
         ("0 :invoke :cas 1 2", "a cas takes [FROM TO], not \"1 2\""),
         ("0 :invoke :cas [1]", "a cas takes [FROM TO]"),
         ("0 :invoke :cas [1 2 3]", "a cas takes [FROM TO]"),
         ("0 :invoke :cas [1 2", "a cas takes [FROM TO]"),
         ("0 :invoke :cas [1 nil]", "\"nil\" is no value"),
-        (
-            "0 :ok :read 1",
-            "process 0 completes a call but has none in flight",
-        ),
-        (
-            "9 :invoke :read nil",
-            "invokes a call while its call of line 1 is in flight",
-        ),
-        (
-            "9 :ok :write 1",
-            "completes \"read\" of line 1 as \":write 1\"",
-        ),
+        ("0 :ok :read 1", "process 0 completes a call but has none in flight"),
+        ("9 :invoke :read nil", "invokes a call while its call of line 1 is in flight"),
+        ("9 :ok :write 1", "completes \"read\" of line 1 as \":write 1\""),
         ("9 :ok :read :timed-out", "\":timed-out\" is no value"),
-        (
-            "8 :ok :write 5",
-            "completes \"write 4\" of line 2 with \":write 5\"",
-        ),
-        (
-            "8 :ok :write :timed-out",
-            "completes \"write 4\" of line 2 with",
-        ),
+        ("8 :ok :write 5", "completes \"write 4\" of line 2 with \":write 5\""),
+        ("8 :ok :write :timed-out", "completes \"write 4\" of line 2 with"),
         ("8 :info :write 5", "completes \"write 4\" of line 2 with"),
-        (
-            "7 :fail :cas [1 3]",
-            "completes \"cas 1 -> 2\" of line 3 with",
-        ),
-        (
-            "7 :ok :cas [2 1]",
-            "completes \"cas 1 -> 2\" of line 3 with",
-        ),
+        ("7 :fail :cas [1 3]", "completes \"cas 1 -> 2\" of line 3 with"),
+        ("7 :ok :cas [2 1]", "completes \"cas 1 -> 2\" of line 3 with"),
     ];
     let before = "9 :invoke :read nil\n8 :invoke :write 4\n7 :invoke :cas [1 2]\n";
     for (line, reason) in table {
-        let error = parse(
-            "some/x.log",
-            &format!("{before}{line}\n6 :invoke :read nil\n"),
-        );
+        let error = parse("some/x.log", &format!("{before}{line}\n6 :invoke :read nil\n"));
         let error = error.expect_err(line).to_string();
         assert!(error.starts_with("some/x.log:4: "), "{line}: {error}");
         assert!(error.contains(reason), "{line}: {error}");
@@ -135,10 +102,7 @@ fn a_log_without_events_is_no_good_history() {
     for text in ["", "\n \n", ":nemesis :info :start nil\n"] {
         let error = parse("x.log", text).expect_err("nothing in it");
         assert!(matches!(error, Error::Empty { .. }), "{error}");
-        assert!(
-            error.to_string().starts_with("x.log: holds no event"),
-            "{error}"
-        );
+        assert!(error.to_string().starts_with("x.log: holds no event"), "{error}");
     }
 }
 
@@ -147,17 +111,10 @@ fn a_file_that_is_missing_or_no_text_is_refused_by_name() {
     let directory = tempfile::tempdir().expect("a directory");
     let binary = directory.path().join("binary.log");
     std::fs::write(&binary, [0xff, 0xfe, 0x00]).expect("written");
-    for path in [
-        directory.path().join("missing.log"),
-        binary,
-        directory.path().to_owned(),
-    ] {
+    for path in [directory.path().join("missing.log"), binary, directory.path().to_owned()] {
         let error = read_file(&path).expect_err("not a log");
         assert!(matches!(error, Error::Read { .. }), "{error:?}");
-        assert!(
-            error.to_string().starts_with(&path.display().to_string()),
-            "{error}"
-        );
+        assert!(error.to_string().starts_with(&path.display().to_string()), "{error}");
     }
 }
 

@@ -52,9 +52,7 @@ fn later<'a>(
     wanted: impl Fn(&Call) -> bool + 'a,
 ) -> impl Iterator<Item = usize> + 'a {
     calls.iter().enumerate().filter_map(move |(index, b)| {
-        let after = a
-            .returned_ns
-            .is_some_and(|returned| returned < b.invoked_ns);
+        let after = a.returned_ns.is_some_and(|returned| returned < b.invoked_ns);
         (b.key == a.key && after && wanted(b)).then_some(index)
     })
 }
@@ -63,10 +61,7 @@ fn later<'a>(
 fn good_histories_pass() {
     for seed in 0..4 {
         let calls = recorded(seed);
-        let unknown = calls
-            .iter()
-            .filter(|call| call.outcome == Outcome::Unknown)
-            .count();
+        let unknown = calls.iter().filter(|call| call.outcome == Outcome::Unknown).count();
         assert!(unknown > 30, "only {unknown} unknown outcomes");
         assert_eq!(judge(&calls), Verdict::Linearizable, "seed {seed}");
     }
@@ -126,10 +121,7 @@ fn a_stale_read_is_found() {
         };
         calls[stale].outcome = Outcome::Read(Some(value));
         let explanation = violation(&calls);
-        assert_eq!(
-            explanation.stuck, calls[stale],
-            "seed {seed}: {explanation}"
-        );
+        assert_eq!(explanation.stuck, calls[stale], "seed {seed}: {explanation}");
     }
 }
 
@@ -157,10 +149,7 @@ fn two_winners_of_one_cas_are_found() {
         let mut winners: BTreeMap<(u64, Option<u64>), usize> = BTreeMap::new();
         let mut planted = None;
         for (index, call) in calls.iter().enumerate() {
-            let Op::Cas {
-                from: Some(from), ..
-            } = call.op
-            else {
+            let Op::Cas { from: Some(from), .. } = call.op else {
                 continue;
             };
             match (call.outcome, winners.get(&(call.key, Some(from)))) {
@@ -181,17 +170,11 @@ fn two_winners_of_one_cas_are_found() {
 fn a_value_from_nowhere_is_found() {
     let mut calls = recorded(9);
     let read = |call: &Call| matches!(call.outcome, Outcome::Read(_));
-    let index = calls
-        .iter()
-        .rposition(read)
-        .expect("half of them are reads");
+    let index = calls.iter().rposition(read).expect("half of them are reads");
     calls[index].outcome = Outcome::Read(Some(u64::MAX));
     let explanation = violation(&calls);
     assert_eq!(explanation.stuck, calls[index]);
     assert!(explanation.writers.is_empty());
     let text = explanation.to_string();
-    assert!(
-        text.contains("Nothing before it could have written what it saw."),
-        "{text}"
-    );
+    assert!(text.contains("Nothing before it could have written what it saw."), "{text}");
 }

@@ -56,12 +56,7 @@ pub(crate) fn path() -> impl TypedValueParser<Value = PathBuf> {
 #[derive(ClapArgs, Clone, Debug)]
 pub(crate) struct Shared {
     /// Stores to connect to, in order of preference; with a single store there is no failover
-    #[arg(
-        long,
-        global = true,
-        value_name = "HOST:PORT,...",
-        env = "FLAREDB_ENDPOINTS"
-    )]
+    #[arg(long, global = true, value_name = "HOST:PORT,...", env = "FLAREDB_ENDPOINTS")]
     #[arg(
         value_delimiter = ',',
         default_value = "127.0.0.1:50051",
@@ -272,10 +267,7 @@ impl Shared {
 
     /// Like [`Shared::client`], but batches concurrent requests.
     pub(crate) fn bulk_client(&self) -> Result<Client, Error> {
-        self.connect(ClientOptions {
-            batch: true,
-            ..self.options(self.endpoints.clone())
-        })
+        self.connect(ClientOptions { batch: true, ..self.options(self.endpoints.clone()) })
     }
 
     /// Like [`Shared::bulk_client`], but finds leaders and nearby replicas as an application's client does.
@@ -288,9 +280,7 @@ impl Shared {
     }
 
     fn options(&self, endpoints: Vec<String>) -> ClientOptions {
-        let attempts = u32::try_from(endpoints.len() * 2)
-            .unwrap_or(u32::MAX)
-            .max(5);
+        let attempts = u32::try_from(endpoints.len() * 2).unwrap_or(u32::MAX).max(5);
         ClientOptions {
             endpoints,
             request_timeout: self.timeout,
@@ -379,10 +369,7 @@ mod tests {
     fn a_tilde_that_the_shell_left_is_the_home_directory() {
         let args = Args::parse_from(["flaredb", "put", "k", "--file=~/value"]);
         let expected = std::env::home_dir().unwrap().join("value");
-        assert!(
-            format!("{args:?}").contains(&format!("{expected:?}")),
-            "{args:?}"
-        );
+        assert!(format!("{args:?}").contains(&format!("{expected:?}")), "{args:?}");
     }
 
     #[test]
@@ -398,16 +385,9 @@ mod tests {
         ] {
             assert_eq!(duration(text), Ok(Duration::from_millis(ms)));
         }
-        for bad in [
-            "",
-            "5",
-            "ms",
-            "-5s",
-            "1M",
-            "0s",
-            "99999999999999999999s",
-            "18446744073709551615d",
-        ] {
+        for bad in
+            ["", "5", "ms", "-5s", "1M", "0s", "99999999999999999999s", "18446744073709551615d"]
+        {
             assert!(duration(bad).is_err(), "{bad:?}");
         }
     }

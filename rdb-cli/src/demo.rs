@@ -141,32 +141,15 @@ impl Demo {
 
 /// The table, the explanations of what broke, and the verdict. Answers it.
 fn report_verdict(screen: &Screen, findings: &[Finding]) -> Result<bool, Error> {
-    let broken: Vec<(&Finding, &String)> = findings
-        .iter()
-        .filter_map(|finding| Some((finding, finding.broken.as_ref()?)))
-        .collect();
+    let broken: Vec<(&Finding, &String)> =
+        findings.iter().filter_map(|finding| Some((finding, finding.broken.as_ref()?))).collect();
     let rows = findings.iter().map(|finding| {
-        let word = if finding.broken.is_none() {
-            "held"
-        } else {
-            "BROKEN"
-        };
-        vec![
-            word.to_owned(),
-            finding.promise.to_owned(),
-            finding.seen.clone(),
-        ]
+        let word = if finding.broken.is_none() { "held" } else { "BROKEN" };
+        vec![word.to_owned(), finding.promise.to_owned(), finding.seen.clone()]
     });
-    screen.plain(&format!(
-        "\n{}\n",
-        output::table(&["", "PROMISE", "SEEN"], rows.collect())
-    ))?;
+    screen.plain(&format!("\n{}\n", output::table(&["", "PROMISE", "SEEN"], rows.collect())))?;
     for (finding, why) in &broken {
-        screen.plain(&format!(
-            "BROKEN: {}\n  {}\n",
-            finding.promise,
-            why.replace('\n', "\n  ")
-        ))?;
+        screen.plain(&format!("BROKEN: {}\n  {}\n", finding.promise, why.replace('\n', "\n  ")))?;
     }
     let verdict = match broken.len() {
         0 => format!("Every promise held. It took {}.", spent(screen.elapsed())),
@@ -209,25 +192,17 @@ impl DataDir {
             let made = tempfile::Builder::new().prefix("flaredb-demo-").tempdir();
             let temporary =
                 made.map_err(|error| Error::io("cannot create a directory in TMPDIR", &error))?;
-            return Ok(DataDir {
-                path: temporary.path().to_owned(),
-                temporary: Some(temporary),
-            });
+            return Ok(DataDir { path: temporary.path().to_owned(), temporary: Some(temporary) });
         };
         let refuse =
             |error: io::Error| Error::io(&format!("cannot use {}", given.display()), &error);
         fs::create_dir_all(given).map_err(refuse)?;
         if fs::read_dir(given).map_err(refuse)?.next().is_some() {
-            let text = format!(
-                "{} is not empty; the demo needs an empty --data-dir",
-                given.display()
-            );
+            let text =
+                format!("{} is not empty; the demo needs an empty --data-dir", given.display());
             return Err(Error::Usage(text));
         }
-        Ok(DataDir {
-            path: given.to_owned(),
-            temporary: None,
-        })
+        Ok(DataDir { path: given.to_owned(), temporary: None })
     }
 
     fn path(&self) -> &Path {
@@ -271,8 +246,7 @@ fn start_log(path: &Path) -> Result<(), Error> {
         .with_ansi(false)
         .with_thread_names(true)
         .with_writer(Arc::new(file));
-    log.try_init()
-        .map_err(|error| failed(format!("cannot start the log: {error}")))
+    log.try_init().map_err(|error| failed(format!("cannot start the log: {error}")))
 }
 
 impl From<rdb_testkit::Error> for Error {

@@ -87,15 +87,11 @@ impl fmt::Display for Error {
                 if let Some(outcome) = unsaid_outcome(&said, &error.metadata) {
                     write!(f, "\n  {outcome}")?;
                 }
-                let id = error
-                    .request_id
-                    .as_deref()
-                    .and_then(|id| std::str::from_utf8(id).ok());
+                let id = error.request_id.as_deref().and_then(|id| std::str::from_utf8(id).ok());
                 match id.filter(|_| error.is_repeatable()) {
-                    Some(id) => write!(
-                        f,
-                        "\n  To retry safely, repeat the command with --request-id {id}"
-                    ),
+                    Some(id) => {
+                        write!(f, "\n  To retry safely, repeat the command with --request-id {id}")
+                    }
                     None => Ok(()),
                 }
             }

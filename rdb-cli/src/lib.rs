@@ -22,21 +22,13 @@ use std::process::ExitCode;
 /// Parses the arguments, runs the command and returns its exit code.
 pub fn main() -> ExitCode {
     use cmd::lock::supervisor;
-    if std::env::args_os()
-        .next()
-        .is_some_and(|name| name == supervisor::NAME)
-    {
+    if std::env::args_os().next().is_some_and(|name| name == supervisor::NAME) {
         return supervisor::main();
     }
     let args = args::Args::of_process();
-    let runtime = match tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-    {
+    let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return exit::report(&exit::Error::io("cannot start", &error)),
     };
-    runtime
-        .block_on(cmd::run(args))
-        .unwrap_or_else(|error| exit::report(&error))
+    runtime.block_on(cmd::run(args)).unwrap_or_else(|error| exit::report(&error))
 }

@@ -29,14 +29,8 @@ impl FromStr for Location {
     fn from_str(text: &str) -> Result<Location, String> {
         match text.split_once("://") {
             // Treated as files, these would replace what the shell redirected them to.
-            None if [
-                "-",
-                "/dev/stdin",
-                "/dev/stdout",
-                "/dev/fd/1",
-                "/proc/self/fd/1",
-            ]
-            .contains(&text) =>
+            None if ["-", "/dev/stdin", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"]
+                .contains(&text) =>
             {
                 Ok(Location::Standard)
             }
@@ -47,9 +41,9 @@ impl FromStr for Location {
             Some((scheme, rest)) if scheme.eq_ignore_ascii_case("s3") => {
                 rest.parse().map(Location::S3)
             }
-            Some((scheme, _)) => Err(format!(
-                "{scheme}:// is not supported; give a path, - or s3://BUCKET/KEY"
-            )),
+            Some((scheme, _)) => {
+                Err(format!("{scheme}:// is not supported; give a path, - or s3://BUCKET/KEY"))
+            }
         }
     }
 }
@@ -74,17 +68,13 @@ impl Location {
     /// Opens the contents as a file that can be read repeatedly. Anything but a regular file is
     /// first copied to an unnamed temporary file.
     pub(crate) async fn open(&self) -> Result<File, Error> {
-        self.try_open()
-            .await
-            .map_err(|error| Error::Io(format!("cannot read {self}: {error}")))
+        self.try_open().await.map_err(|error| Error::Io(format!("cannot read {self}: {error}")))
     }
 
     async fn try_open(&self) -> io::Result<File> {
         let temporary = || {
             tempfile::tempfile().map_err(|error| {
-                io::Error::other(format!(
-                    "cannot create a temporary copy (set TMPDIR): {error}"
-                ))
+                io::Error::other(format!("cannot create a temporary copy (set TMPDIR): {error}"))
             })
         };
         let mut copy;
@@ -115,19 +105,13 @@ impl Location {
         &self,
         fill: impl AsyncFnOnce(&mut Writer<'_>) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let sink = self
-            .create()
-            .await
-            .map_err(|error| self.write_failed(&error))?;
+        let sink = self.create().await.map_err(|error| self.write_failed(&error))?;
         // A stream has nothing to clean up, and a blocked write to it must stay interruptible.
         let mut signals = match sink {
             Sink::Stream(_) => None,
             _ => Some(Signals::listen()?),
         };
-        let mut writer = Writer {
-            location: self,
-            sink,
-        };
+        let mut writer = Writer { location: self, sink };
         let failed = |error| self.write_failed(&error);
         let written = async {
             let prepare = async {
@@ -140,9 +124,9 @@ impl Location {
                 filled.ok_or_else(|| Error::Io(format!("interrupted; {self} is unchanged")))??;
             match unless_interrupted(&mut signals, writer.sink.commit()).await {
                 Some(committed) => committed.map(|()| filled).map_err(failed),
-                None => Err(Error::Io(format!(
-                    "interrupted; {self} is either unchanged or complete"
-                ))),
+                None => {
+                    Err(Error::Io(format!("interrupted; {self} is either unchanged or complete")))
+                }
             }
         };
         let written = written.await;
@@ -169,10 +153,8 @@ impl Location {
             Err(_) => std::path::absolute(path)?,
         };
         let mut builder = tempfile::Builder::new();
-        let partial = builder
-            .prefix(".flaredb-")
-            .suffix(".partial")
-            .tempfile_in(directory_of(&path))?;
+        let partial =
+            builder.prefix(".flaredb-").suffix(".partial").tempfile_in(directory_of(&path))?;
         Ok(Sink::File(BufWriter::new(partial), path))
     }
 

@@ -51,11 +51,7 @@ impl Output {
     }
 
     fn new(chosen: Option<Format>, header: &'static [&'static str], is_list: bool) -> Output {
-        let default = if io::stdout().is_terminal() {
-            Format::Table
-        } else {
-            Format::Jsonl
-        };
+        let default = if io::stdout().is_terminal() { Format::Table } else { Format::Jsonl };
         Output {
             out: BufWriter::new(io::stdout().lock()),
             format: chosen.unwrap_or(default),
@@ -93,28 +89,16 @@ impl Output {
         self.written += 1;
         let done = match self.format {
             Format::Table => {
-                self.rows
-                    .push(item.row.into_iter().map(shortened).collect());
-                if self.rows.len() == ROWS_TOGETHER {
-                    self.flush_table()
-                } else {
-                    Ok(())
-                }
+                self.rows.push(item.row.into_iter().map(shortened).collect());
+                if self.rows.len() == ROWS_TOGETHER { self.flush_table() } else { Ok(()) }
             }
             Format::Jsonl => writeln!(self.out, "{}", item.json),
             Format::Json if self.is_list => {
                 let indented = format!("{:#}", item.json).replace('\n', "\n  ");
-                write!(
-                    self.out,
-                    "{}  {indented}",
-                    if first { "[\n" } else { ",\n" }
-                )
+                write!(self.out, "{}  {indented}", if first { "[\n" } else { ",\n" })
             }
             Format::Json => writeln!(self.out, "{:#}", item.json),
-            Format::Raw => self
-                .out
-                .write_all(&item.raw)
-                .and_then(|()| self.out.write_all(b"\n")),
+            Format::Raw => self.out.write_all(&item.raw).and_then(|()| self.out.write_all(b"\n")),
         };
         done.map_err(write_failed)
     }
@@ -153,13 +137,7 @@ pub(crate) fn raw(bytes: &[u8]) -> Result<(), Error> {
     let mut out = io::stdout().lock();
     let ends_line = !out.is_terminal() || bytes.ends_with(b"\n");
     out.write_all(bytes)
-        .and_then(|()| {
-            if ends_line {
-                Ok(())
-            } else {
-                out.write_all(b"\n")
-            }
-        })
+        .and_then(|()| if ends_line { Ok(()) } else { out.write_all(b"\n") })
         .and_then(|()| out.flush())
         .map_err(write_failed)
 }
@@ -177,9 +155,7 @@ pub(crate) fn table(header: &[&str], rows: Vec<Vec<String>>) -> String {
 /// `terminal_columns`: as the terminal says; `None` off a terminal, where no line is broken.
 fn table_within(terminal_columns: Option<u16>, header: &[&str], rows: Vec<Vec<String>>) -> String {
     let mut table = Table::new();
-    table
-        .load_preset(presets::NOTHING)
-        .set_content_arrangement(ContentArrangement::Dynamic);
+    table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Dynamic);
     match terminal_columns {
         // It does not know (a container's, an editor's terminal): that is not one letter a line.
         Some(0) => drop(table.set_width(UNKNOWN_COLUMNS)),
@@ -195,11 +171,7 @@ fn table_within(terminal_columns: Option<u16>, header: &[&str], rows: Vec<Vec<St
             column.set_constraint(ColumnConstraint::ContentWidth);
         }
     }
-    table
-        .lines()
-        .map(|line| line.trim_end().to_owned())
-        .collect::<Vec<_>>()
-        .join("\n")
+    table.lines().map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join("\n")
 }
 
 /// Whether colours are welcome on stdout: a terminal, and no NO_COLOR (<https://no-color.org>).
@@ -225,9 +197,7 @@ mod tests {
     #[test]
     fn a_terminal_that_does_not_know_its_width_is_80_columns_wide() {
         let table = |columns| {
-            let row = ["region 2", &"leads ".repeat(30)]
-                .map(str::to_owned)
-                .to_vec();
+            let row = ["region 2", &"leads ".repeat(30)].map(str::to_owned).to_vec();
             table_within(columns, &["WHAT", "STATE"], vec![row])
         };
         assert_eq!(table(Some(0)), table(Some(80)));

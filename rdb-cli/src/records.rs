@@ -67,9 +67,7 @@ mod tests {
         let mut rng = StdRng::seed_from_u64(1);
         let mut bytes = |least| -> Bytes {
             let count = rng.random_range(least..5);
-            (0..count)
-                .flat_map(|_| pieces.choose(&mut rng).unwrap().to_vec())
-                .collect()
+            (0..count).flat_map(|_| pieces.choose(&mut rng).unwrap().to_vec()).collect()
         };
         let record = |number: u64| Record {
             key: bytes(1),
@@ -97,16 +95,11 @@ mod tests {
         let file = csv::encode(&awkward_records()).unwrap();
         for delimiter in *b",;\t" {
             let mut builder = ::csv::ReaderBuilder::new();
-            let builder = builder
-                .delimiter(delimiter)
-                .has_headers(false)
-                .flexible(true);
+            let builder = builder.delimiter(delimiter).has_headers(false).flexible(true);
             for row in builder.from_reader(&file[..]).records() {
                 for cell in &row.unwrap() {
                     assert!(
-                        !cell
-                            .trim_start()
-                            .starts_with(['=', '+', '-', '@', '\u{ff1d}']),
+                        !cell.trim_start().starts_with(['=', '+', '-', '@', '\u{ff1d}']),
                         "{cell:?}"
                     );
                 }

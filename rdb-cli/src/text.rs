@@ -65,10 +65,7 @@ mod tests {
         let mut object = Map::new();
         insert(&mut object, "key", "käse".as_bytes());
         insert(&mut object, "value", &[0xFF, 0x00]);
-        assert_eq!(
-            Value::from(object).to_string(),
-            r#"{"key":"käse","value_base64":"/wA="}"#
-        );
+        assert_eq!(Value::from(object).to_string(), r#"{"key":"käse","value_base64":"/wA="}"#);
         assert_eq!(cell(b"a\nb\x1b[31m"), r"a\nb\u{1b}[31m");
         assert_eq!(cell(&[0xFF]), "base64:/w==");
     }

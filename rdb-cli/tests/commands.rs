@@ -1,9 +1,6 @@
 //! Runs `flaredb` against a mock store and checks stdout, stderr and the exit code.
 
-#![allow(
-    clippy::unwrap_used,
-    reason = "a test may stop at what it did not expect"
-)]
+#![allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect")]
 
 #[path = "commands/backup.rs"]
 mod backup;
@@ -58,9 +55,7 @@ impl Ran {
 
 fn flaredb(endpoint: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_flaredb"));
-    command
-        .env_remove("NO_COLOR")
-        .env("FLAREDB_ENDPOINTS", endpoint);
+    command.env_remove("NO_COLOR").env("FLAREDB_ENDPOINTS", endpoint);
     command
 }
 
@@ -70,11 +65,7 @@ fn run(endpoint: &str, args: &[&str]) -> Ran {
 
 fn run_with_input(endpoint: &str, args: &[&str], input: &[u8]) -> Ran {
     let mut command = flaredb(endpoint);
-    command
-        .args(args)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
+    command.args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
     // A command that does not read its input has closed it.
     let _ = child.stdin.take().unwrap().write_all(input);
@@ -154,21 +145,12 @@ fn help_names_every_command_and_the_exit_codes() {
         "completion",
     ] {
         let help = run("x:1", &[command, "--help"]);
-        assert_eq!(
-            (help.code, help.out().contains("--endpoints")),
-            (0, true),
-            "{command}"
-        );
+        assert_eq!((help.code, help.out().contains("--endpoints")), (0, true), "{command}");
     }
     assert_eq!(run("x:1", &["--version"]).code, 0);
-    let head = Command::new("git")
-        .args(["rev-parse", "--short=12", "HEAD"])
-        .output();
+    let head = Command::new("git").args(["rev-parse", "--short=12", "HEAD"]).output();
     if let Some(head) = head.ok().filter(|git| git.status.success()) {
-        let (version, commit) = (
-            env!("CARGO_PKG_VERSION"),
-            String::from_utf8_lossy(&head.stdout),
-        );
+        let (version, commit) = (env!("CARGO_PKG_VERSION"), String::from_utf8_lossy(&head.stdout));
         assert_eq!(
             run("x:1", &["--version"]).out(),
             format!("flaredb {version} ({})\n", commit.trim())
@@ -219,10 +201,7 @@ fn what_is_not_well_formed_is_exit_code_2_and_nothing_on_stdout() {
 fn a_refused_flag_is_called_by_its_name() {
     let cases: &[(&[&str], &str)] = &[
         (&["put", "k", "v", "--ttl", "-5s"], "--ttl"),
-        (
-            &["ns", "create", "n", "--conflict-log", "0"],
-            "switched off",
-        ),
+        (&["ns", "create", "n", "--conflict-log", "0"], "switched off"),
         (&["get", "k", "--timeout", "-5s"], "--timeout"),
         (&["get", "k", "--timeout", "5"], "the unit is missing"),
         (&["put", "k", "v", "--ttl", "1M"], "ambiguous"),
@@ -240,13 +219,7 @@ fn a_refused_flag_is_called_by_its_name() {
 
 #[test]
 fn no_store_is_exit_code_4_at_once_with_what_to_do() {
-    for args in [
-        &["get", "k"][..],
-        &["put", "k", "v"],
-        &["scan"],
-        &["status"],
-        &["ns", "list"],
-    ] {
+    for args in [&["get", "k"][..], &["put", "k", "v"], &["scan"], &["status"], &["ns", "list"]] {
         let began = Instant::now();
         let address = nowhere();
         let ran = run(&address, args);
@@ -254,10 +227,7 @@ fn no_store_is_exit_code_4_at_once_with_what_to_do() {
         for part in [&*address, "refused", "rdb-server", "--endpoints"] {
             assert!(ran.err.contains(part), "no {part} in: {}", ran.err);
         }
-        assert!(
-            began.elapsed() < Duration::from_secs(5),
-            "it waited for the timeout"
-        );
+        assert!(began.elapsed() < Duration::from_secs(5), "it waited for the timeout");
     }
 }
 
@@ -277,28 +247,12 @@ fn a_value_comes_back_byte_by_byte() {
 
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, b"from a file").unwrap();
-    assert_eq!(
-        run(at, &["put", "k", "--file", file.path().to_str().unwrap()]).code,
-        0
-    );
+    assert_eq!(run(at, &["put", "k", "--file", file.path().to_str().unwrap()]).code, 0);
     assert_eq!(run(at, &["get", "k"]).out(), "from a file");
     assert_eq!(run(at, &["put", "k", "--file", "/no/such/file"]).code, 1);
 
     assert_eq!(
-        run(
-            at,
-            &[
-                "put",
-                "--ttl",
-                "5s",
-                "--request-id",
-                "order-1",
-                "--",
-                "k",
-                "-v"
-            ]
-        )
-        .code,
+        run(at, &["put", "--ttl", "5s", "--request-id", "order-1", "--", "k", "-v"]).code,
         0
     );
     assert_eq!(run(at, &["get", "k"]).out(), "-v");
@@ -313,11 +267,7 @@ fn an_absent_key_is_exit_code_3() {
     let running = Store::start();
     let ran = run(&running.address, &["get", "nothing", "-n", "logs"]);
     assert_eq!((ran.code, ran.out()), (3, ""));
-    assert!(
-        ran.err.contains("nothing does not exist in namespace logs"),
-        "{}",
-        ran.err
-    );
+    assert!(ran.err.contains("nothing does not exist in namespace logs"), "{}", ran.err);
     let deleted = run(&running.address, &["del", "nothing", "-o", "json"]);
     assert_eq!(deleted.code, 0, "it is gone either way");
     assert!(deleted.out().contains(r#""existed": false"#));
@@ -327,23 +277,16 @@ fn an_absent_key_is_exit_code_3() {
 fn a_lost_swap_is_exit_code_5_and_tells_the_version() {
     let running = Store::start();
     let at = &*running.address;
-    assert_eq!(
-        run(at, &["cas", "k", "0", "first", "-o", "raw"]).out(),
-        "1152921504606846977\n"
-    );
+    assert_eq!(run(at, &["cas", "k", "0", "first", "-o", "raw"]).out(), "1152921504606846977\n");
     let lost = run(at, &["cas", "k", "0", "second", "-o", "raw"]);
     assert_eq!((lost.code, lost.out()), (5, "1152921504606846977\n"));
     assert!(
-        lost.err
-            .contains("is at version 1152921504606846977, not at version 0"),
+        lost.err.contains("is at version 1152921504606846977, not at version 0"),
         "{}",
         lost.err
     );
     assert_eq!(running.net.state().entries[&b"k"[..]].value, "first");
-    assert_eq!(
-        run(at, &["cas", "k", "1152921504606846977", "--delete"]).code,
-        0
-    );
+    assert_eq!(run(at, &["cas", "k", "1152921504606846977", "--delete"]).code, 0);
     assert!(running.net.state().entries.is_empty());
 }
 
@@ -351,22 +294,13 @@ fn a_lost_swap_is_exit_code_5_and_tells_the_version() {
 fn scans_in_every_format() {
     let running = Store::start();
     let at = &*running.address;
-    for (key, value) in [
-        (&b"a"[..], &b"1"[..]),
-        (b"b", b"two\nlines"),
-        (b"b\xFF", b"\xFE"),
-        (b"c", b"3"),
-    ] {
+    for (key, value) in
+        [(&b"a"[..], &b"1"[..]), (b"b", b"two\nlines"), (b"b\xFF", b"\xFE"), (b"c", b"3")]
+    {
         running.net.state().put(key, value);
     }
-    assert_eq!(
-        run(at, &["scan", "-o", "raw", "--keys-only", "--end", "b"]).out(),
-        "a\n"
-    );
-    assert_eq!(
-        run(at, &["scan", "-o", "raw", "--reverse", "--limit", "1"]).out(),
-        "c\t3\n"
-    );
+    assert_eq!(run(at, &["scan", "-o", "raw", "--keys-only", "--end", "b"]).out(), "a\n");
+    assert_eq!(run(at, &["scan", "-o", "raw", "--reverse", "--limit", "1"]).out(), "c\t3\n");
     let lines = run(at, &["scan", "--prefix", "b"]).json();
     let lines: Vec<&str> = lines.lines().collect();
     assert_eq!(lines.len(), 2, "jsonl off a terminal");
@@ -392,10 +326,7 @@ fn scans_in_every_format() {
             && array.matches("\"version\"").count() == 4,
         "{array}"
     );
-    assert_eq!(
-        run(at, &["scan", "-o", "json", "--prefix", "x"]).json(),
-        "[]"
-    );
+    assert_eq!(run(at, &["scan", "-o", "json", "--prefix", "x"]).json(), "[]");
     let table = run(at, &["scan", "-o", "table"]);
     assert_eq!(table.out().lines().count(), 5, "{}", table.out());
     assert!(
@@ -411,10 +342,7 @@ fn a_stale_read_says_how_old_it_may_be() {
     let at = &*running.address;
     // Two pages of the test's store, the second with the greater bound.
     for number in 0..150 {
-        running
-            .net
-            .state()
-            .put(format!("k{number:03}").as_bytes(), b"v");
+        running.net.state().put(format!("k{number:03}").as_bytes(), b"v");
     }
     for format in ["table", "raw"] {
         let get = run(at, &["get", "k001", "--stale", "-o", format]);
@@ -440,42 +368,19 @@ fn a_stale_read_says_how_old_it_may_be() {
     }
     let lines = run(at, &["scan", "--stale", "-o", "jsonl"]);
     assert_eq!(lines.err, "");
-    assert_eq!(
-        lines
-            .out()
-            .matches(r#""staleness_bound_ms":"1500""#)
-            .count(),
-        100
-    );
-    assert_eq!(
-        lines
-            .out()
-            .matches(r#""staleness_bound_ms":"2500""#)
-            .count(),
-        50
-    );
-    assert!(
-        !run(at, &["scan", "-o", "jsonl"])
-            .out()
-            .contains("staleness")
-    );
+    assert_eq!(lines.out().matches(r#""staleness_bound_ms":"1500""#).count(), 100);
+    assert_eq!(lines.out().matches(r#""staleness_bound_ms":"2500""#).count(), 50);
+    assert!(!run(at, &["scan", "-o", "jsonl"]).out().contains("staleness"));
     let get = run(at, &["get", "k001", "--stale", "-o", "jsonl"]);
     assert_eq!(get.err, "");
-    assert!(
-        get.out().contains(r#""staleness_bound_ms":"1500""#),
-        "{}",
-        get.out()
-    );
+    assert!(get.out().contains(r#""staleness_bound_ms":"1500""#), "{}", get.out());
 }
 
 #[test]
 fn a_reader_that_goes_away_is_no_failure() {
     let running = Store::start();
     for key in 0..5000 {
-        running
-            .net
-            .state()
-            .put(format!("k{key:05}").as_bytes(), &[b'v'; 100]);
+        running.net.state().put(format!("k{key:05}").as_bytes(), &[b'v'; 100]);
     }
     let mut child = flaredb(&running.address)
         .args(["scan", "-o", "raw"])
@@ -498,9 +403,7 @@ fn unavailable_is_exit_code_4_within_the_timeout() {
     let ran = run(&running.address, &["get", "k", "--timeout", "300ms"]);
     assert_eq!((ran.code, ran.out()), (4, ""), "{}", ran.err);
     assert!(began.elapsed() < Duration::from_secs(5));
-    running
-        .net
-        .script(&running.address, vec![Act::Reject(no_quorum()); 50]);
+    running.net.script(&running.address, vec![Act::Reject(no_quorum()); 50]);
     let ran = run(&running.address, &["get", "k"]);
     assert_eq!((ran.code, ran.out()), (4, ""));
     for part in ["NO_QUORUM", "reaches 1 of 3", "flaredb status"] {
@@ -531,25 +434,16 @@ fn what_no_repeat_can_mend_is_not_to_be_repeated() {
     assert!(ran.err.contains("4194304 bytes") && ran.err.contains("limits.max_request"));
     assert!(!ran.err.contains("may have been applied"), "{}", ran.err);
 
-    running
-        .net
-        .script(&running.address, [Act::EndStream(Code::OutOfRange)]);
+    running.net.script(&running.address, [Act::EndStream(Code::OutOfRange)]);
     let bare = run(&running.address, &["put", "k", "v"]);
     assert_eq!((bare.code, bare.out()), (1, ""), "{}", bare.err);
     assert!(bare.err.contains("from a proxy"), "{}", bare.err);
     for ran in [ran, bare] {
         assert!(!ran.err.to_lowercase().contains("repeat"), "{}", ran.err);
     }
-    running
-        .net
-        .script(&running.address, vec![Act::EndStream(Code::Cancelled); 50]);
+    running.net.script(&running.address, vec![Act::EndStream(Code::Cancelled); 50]);
     let cancelled = run(&running.address, &["put", "k", "v"]);
-    assert_eq!(
-        (cancelled.code, cancelled.out()),
-        (4, ""),
-        "{}",
-        cancelled.err
-    );
+    assert_eq!((cancelled.code, cancelled.out()), (4, ""), "{}", cancelled.err);
     assert!(cancelled.err.contains("--request-id"), "{}", cancelled.err);
 }
 
@@ -574,16 +468,8 @@ fn the_status_begins_with_a_verdict() {
     running.quorum.store(false, SeqCst);
     let lost = run(&running.address, &["status"]);
     assert_eq!(lost.code, 4);
-    assert!(
-        lost.out()
-            .starts_with("no quorum\n- region 2 has no quorum"),
-        "{}",
-        lost.out()
-    );
-    assert_eq!(
-        run(&running.address, &["status", "-o", "raw"]).out(),
-        "no quorum\n"
-    );
+    assert!(lost.out().starts_with("no quorum\n- region 2 has no quorum"), "{}", lost.out());
+    assert_eq!(run(&running.address, &["status", "-o", "raw"]).out(), "no quorum\n");
     assert!(
         run(&running.address, &["status", "-o", "json"])
             .out()
@@ -597,11 +483,7 @@ fn what_a_store_does_not_do_yet_it_says_itself() {
     // Where nobody can be asked, the command itself is the word.
     let ran = run(&running.address, &["ns", "delete", "logs"]);
     assert_eq!((ran.code, ran.out()), (1, ""), "{}", ran.err);
-    assert!(
-        ran.err.contains("deleting a namespace failed"),
-        "{}",
-        ran.err
-    );
+    assert!(ran.err.contains("deleting a namespace failed"), "{}", ran.err);
 }
 
 #[test]
@@ -611,11 +493,7 @@ fn a_switch_is_shown_to_its_end() {
     // Off a terminal: a line for each change on stderr, the last one as the result; in JSON all of them.
     let table = ns(&["cart", "strong", "-o", "table"]);
     assert_eq!(table.code, 0, "{}", table.err);
-    assert!(
-        table.out().contains("strong") && table.out().contains("12.3 ms"),
-        "{}",
-        table.out()
-    );
+    assert!(table.out().contains("strong") && table.out().contains("12.3 ms"), "{}", table.out());
     assert!(!table.out().contains("draining"), "{}", table.out());
     let draining =
         "flaredb: draining, 1 of 2 regions done, 5 writes to be exchanged, waiting for store 3\n";
@@ -623,10 +501,7 @@ fn a_switch_is_shown_to_its_end() {
     let lines = ns(&["cart", "strong"]);
     let steps: Vec<&str> = lines.out().lines().collect();
     assert_eq!((lines.code, steps.len(), lines.err.as_str()), (0, 2, ""));
-    assert!(
-        steps[1].contains(r#""write_pause_us":"12300""#),
-        "{steps:?}"
-    );
+    assert!(steps[1].contains(r#""write_pause_us":"12300""#), "{steps:?}");
     assert_eq!(ns(&["cart", "strong", "-o", "raw"]).out(), "done\n");
     let document = ns(&["cart", "strong", "-o", "json"]);
     assert!(document.out().starts_with("[\n"), "{}", document.out());
@@ -635,10 +510,7 @@ fn a_switch_is_shown_to_its_end() {
     assert_eq!(stuck.code, 1, "{}", stuck.err);
     assert!(stuck.out().ends_with("]\n"), "{}", stuck.out());
     assert!(stuck.err.contains("was given up"), "{}", stuck.err);
-    assert_eq!(
-        ns(&["cart", "strong", "--no-wait", "-o", "raw"]).out(),
-        "recorded\n"
-    );
+    assert_eq!(ns(&["cart", "strong", "--no-wait", "-o", "raw"]).out(), "recorded\n");
     let cancelled = ns(&["cart", "--cancel", "--no-wait", "-o", "raw"]);
     assert_eq!(cancelled.out(), "undoing\n");
     for wrong in [
@@ -655,26 +527,15 @@ fn a_switch_is_shown_to_its_end() {
 #[test]
 fn a_switch_is_followed_past_the_loss_of_the_stores_that_were_asked() {
     let running = Store::start();
-    let followed = run(
-        &running.address,
-        &["ns", "set-mode", "lost", "strong", "-o", "raw"],
-    );
-    assert_eq!(
-        (followed.code, followed.out()),
-        (0, "done\n"),
-        "{}",
-        followed.err
-    );
+    let followed = run(&running.address, &["ns", "set-mode", "lost", "strong", "-o", "raw"]);
+    assert_eq!((followed.code, followed.out()), (0, "done\n"), "{}", followed.err);
 }
 
 /// What the last store that was asked did not do is no news of a switch that was recorded before.
 #[test]
 fn a_switch_that_nobody_can_be_asked_about_any_more_goes_on() {
     let running = Store::start();
-    let lost = run(
-        &running.address,
-        &["ns", "set-mode", "headless", "strong", "--timeout", "1s"],
-    );
+    let lost = run(&running.address, &["ns", "set-mode", "headless", "strong", "--timeout", "1s"]);
     assert_eq!(lost.code, 4, "{}", lost.err);
     assert!(
         lost.err.contains("was requested and continues") && !lost.err.contains("applied"),
@@ -697,12 +558,7 @@ fn a_plan_says_whether_it_would_succeed_and_so_does_the_exit_code() {
     }
     let with = plan(&["-o", "jsonl"]);
     assert_eq!(with.code, 1, "{}", with.err);
-    assert!(
-        with.out()
-            .contains(r#""obstacles":["store 3 cannot be reached"]"#),
-        "{}",
-        with.out()
-    );
+    assert!(with.out().contains(r#""obstacles":["store 3 cannot be reached"]"#), "{}", with.out());
     assert_eq!(plan(&["-o", "raw"]).out(), "no\n");
 }
 
@@ -710,13 +566,7 @@ fn a_plan_says_whether_it_would_succeed_and_so_does_the_exit_code() {
 fn modes_show_what_disagrees() {
     let running = Store::start();
     let table = run(&running.address, &["ns", "modes", "-o", "table"]);
-    for part in [
-        "logs",
-        "strong",
-        "eventual",
-        "switching",
-        "store 3 declares strong",
-    ] {
+    for part in ["logs", "strong", "eventual", "switching", "store 3 declares strong"] {
         assert!(table.out().contains(part), "no {part}: {}", table.out());
     }
     let json = run(&running.address, &["ns", "modes", "-o", "jsonl"]);
@@ -740,10 +590,7 @@ fn a_log_level_is_changed_and_told() {
     let ran = run(at, &["log-level", "debug"]);
     let document: serde_json::Value = serde_json::from_str(ran.out()).unwrap();
     assert_eq!(ran.code, 0, "{}", ran.err);
-    assert_eq!(
-        (&document["before"], &document["level"]),
-        (&"info".into(), &"debug".into())
-    );
+    assert_eq!((&document["before"], &document["level"]), (&"info".into(), &"debug".into()));
     let asked = run(at, &["log-level", "-o", "raw"]);
     assert_eq!((asked.code, asked.out()), (0, "info\n"), "{}", asked.err);
     let one = run(at, &["log-level", "warn", "--store", "1", "-o", "raw"]);
@@ -766,11 +613,7 @@ fn clocks_are_advanced_where_they_are_behind_and_only_when_asked_twice() {
     assert_eq!(shown.code, 0, "{}", shown.err);
     assert_eq!(document["hybrid_unix_ms"], "1704067200000");
     assert!(shown.err.contains("--yes"), "{}", shown.err);
-    assert_eq!(
-        running.clock_ms.load(SeqCst),
-        1_704_067_200_000,
-        "only asked"
-    );
+    assert_eq!(running.clock_ms.load(SeqCst), 1_704_067_200_000, "only asked");
 
     let done = run(at, &["advance-clock", "--yes"]);
     assert_eq!((done.code, done.err.as_str()), (0, ""));
@@ -782,17 +625,9 @@ fn clocks_are_advanced_where_they_are_behind_and_only_when_asked_twice() {
     running.clock_ms.store(4_000_000_000_000, SeqCst);
     let ahead = run(at, &["advance-clock", "--yes", "-o", "raw"]);
     assert_eq!(ahead.code, 0, "{}", ahead.err);
-    assert!(
-        ahead.out().contains("ahead of this machine"),
-        "{}",
-        ahead.out()
-    );
+    assert!(ahead.out().contains("ahead of this machine"), "{}", ahead.out());
     assert!(ahead.err.contains("nothing to advance"), "{}", ahead.err);
-    assert_eq!(
-        running.clock_ms.load(SeqCst),
-        4_000_000_000_000,
-        "nothing goes back"
-    );
+    assert_eq!(running.clock_ms.load(SeqCst), 4_000_000_000_000, "nothing goes back");
 }
 
 #[test]
@@ -800,10 +635,7 @@ fn a_reload_says_what_it_changed() {
     let running = Store::start();
     let ran = run(&running.address, &["reload", "-o", "raw"]);
     assert_eq!((ran.code, ran.err.as_str()), (0, ""));
-    assert_eq!(
-        ran.out(),
-        "namespaces.logs.mode: \"strong\" -> \"eventual\"\n"
-    );
+    assert_eq!(ran.out(), "namespaces.logs.mode: \"strong\" -> \"eventual\"\n");
 }
 
 #[test]
@@ -811,10 +643,7 @@ fn completion_scripts() {
     for shell in ["bash", "zsh", "fish"] {
         let ran = run("x:1", &["completion", shell]);
         assert_eq!((ran.code, ran.err.as_str()), (0, ""));
-        assert!(
-            ran.out().contains("flaredb") && ran.out().contains("scan"),
-            "{shell}"
-        );
+        assert!(ran.out().contains("flaredb") && ran.out().contains("scan"), "{shell}");
     }
 }
 
@@ -838,10 +667,7 @@ fn manual_pages() {
         .filter_map(|line| line.split_whitespace().next())
         .filter(|command| *command != "help")
         .collect();
-    assert!(
-        commands.len() > 10 && !commands.contains(&"man"),
-        "{commands:?}"
-    );
+    assert!(commands.len() > 10 && !commands.contains(&"man"), "{commands:?}");
     for command in commands {
         let text = page(&format!("flaredb-{command}"));
         assert!(text.contains("\\-\\-endpoints"), "{command}: {text}");
@@ -860,20 +686,13 @@ fn manual_pages() {
     std::fs::write(&file, "").unwrap();
     let ran = run("x:1", &["man", file.join("man").to_str().unwrap()]);
     assert_eq!((ran.code, ran.out()), (1, ""));
-    assert!(
-        ran.err.contains("cannot write manual pages to"),
-        "{}",
-        ran.err
-    );
+    assert!(ran.err.contains("cannot write manual pages to"), "{}", ran.err);
 }
 
 /// What bash offers for the last of these words. Called as bash calls it, in a directory with one file.
 fn bash_offers(words: &[&str]) -> Vec<String> {
     let script = run("x:1", &["completion", "bash"]);
-    let (dir, file) = (
-        tempfile::tempdir().unwrap(),
-        tempfile::NamedTempFile::new().unwrap(),
-    );
+    let (dir, file) = (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
     std::fs::write(dir.path().join("a-file"), "").unwrap();
     // `complete` exists; `compopt` works only while a person presses tab.
     let mut asked = String::from("compopt() { :; }\n");
@@ -895,22 +714,10 @@ fn bash_offers(words: &[&str]) -> Vec<String> {
 
 #[test]
 fn shells_complete_words_where_there_are_some_and_files_only_for_files() {
-    assert_eq!(
-        bash_offers(&["ns", "create", "logs", "--mode", ""]),
-        ["strong", "eventual"]
-    );
-    assert_eq!(
-        bash_offers(&["ns", "create", "logs", "--mode", "e"]),
-        ["eventual"]
-    );
-    assert_eq!(
-        bash_offers(&["ns", "update", "logs", "--durability", ""]),
-        ["sync", "relaxed"]
-    );
-    assert_eq!(
-        bash_offers(&["get", "k", "-o", ""]),
-        ["table", "json", "jsonl", "raw"]
-    );
+    assert_eq!(bash_offers(&["ns", "create", "logs", "--mode", ""]), ["strong", "eventual"]);
+    assert_eq!(bash_offers(&["ns", "create", "logs", "--mode", "e"]), ["eventual"]);
+    assert_eq!(bash_offers(&["ns", "update", "logs", "--durability", ""]), ["sync", "relaxed"]);
+    assert_eq!(bash_offers(&["get", "k", "-o", ""]), ["table", "json", "jsonl", "raw"]);
     assert_eq!(bash_offers(&["scan", "--output", "r"]), ["raw"]);
     for no_file in [
         &["get", "k", "--timeout", ""][..],
@@ -924,11 +731,7 @@ fn shells_complete_words_where_there_are_some_and_files_only_for_files() {
     assert!(bash_offers(&["ns", "set-mode", "logs", "ev"]).contains(&"eventual".to_owned()));
 
     let zsh = run("x:1", &["completion", "zsh"]);
-    assert!(
-        zsh.out().contains(":MODE:(strong eventual)"),
-        "{}",
-        zsh.out()
-    );
+    assert!(zsh.out().contains(":MODE:(strong eventual)"), "{}", zsh.out());
     assert!(!zsh.out().contains("DURATION:_default"), "{}", zsh.out());
     let fish = run("x:1", &["completion", "fish"]);
     let line = |option: &str| {
@@ -943,11 +746,7 @@ fn shells_complete_words_where_there_are_some_and_files_only_for_files() {
     ] {
         assert!(fish.out().contains(words), "no {words} in: {}", fish.out());
     }
-    for (option, files) in [
-        ("-l mode ", false),
-        ("-l timeout ", false),
-        ("-l file ", true),
-    ] {
+    for (option, files) in [("-l mode ", false), ("-l timeout ", false), ("-l file ", true)] {
         let offers_files = !line(option).contains(" -f") || line(option).contains(" -F");
         assert_eq!(offers_files, files, "{}", line(option));
     }
@@ -967,12 +766,9 @@ fn conflicts_are_listed_and_restored_in_every_format() {
         )
     );
     let table = run(&["conflicts", "cart", "-o", "table"]);
-    for part in [
-        "TO VERSION",
-        "base64:/w== (until 2027-01-15T08:00:00.000Z)",
-        "1,2",
-        "had not seen it",
-    ] {
+    for part in
+        ["TO VERSION", "base64:/w== (until 2027-01-15T08:00:00.000Z)", "1,2", "had not seen it"]
+    {
         assert!(table.out().contains(part), "no {part} in {}", table.out());
     }
     let none = run(&["conflicts", "cart", "--prefix", "x", "-o", "json"]);
@@ -981,21 +777,9 @@ fn conflicts_are_listed_and_restored_in_every_format() {
     for which in [CONFLICT, "--all"] {
         let done = run(&["conflicts", "cart", "restore", which, "-o", "raw"]);
         assert_eq!((done.code, done.out()), (0, "1\n"), "{}", done.err);
-        assert!(
-            done.err.contains("store 3 may still list it"),
-            "{}",
-            done.err
-        );
+        assert!(done.err.contains("store 3 may still list it"), "{}", done.err);
     }
-    let untouched = [
-        "conflicts",
-        "cart",
-        "restore",
-        "--all",
-        "--if-untouched",
-        "-o",
-        "jsonl",
-    ];
+    let untouched = ["conflicts", "cart", "restore", "--all", "--if-untouched", "-o", "jsonl"];
     assert_eq!(
         run(&untouched).json(),
         r#"{"restored":"1","skipped":"1","warnings":["store 3 may still list it"]}"#
@@ -1023,9 +807,7 @@ fn verify_tells_by_its_exit_code_whether_replicas_agree() {
     let equal = verify("cart");
     assert_eq!(equal.code, 0, "{}", equal.err);
     let digest = "07".repeat(16);
-    let lines: Vec<String> = (1..=3)
-        .map(|store| format!("2\t{store}\t{digest}\tequal"))
-        .collect();
+    let lines: Vec<String> = (1..=3).map(|store| format!("2\t{store}\t{digest}\tequal")).collect();
     assert_eq!(equal.json(), lines.join("\n"));
     for (name, code, word) in [
         ("different", 1, "DIFFERENT"),
@@ -1109,18 +891,10 @@ fn a_scan_says_where_to_watch_from() {
         assert!(!scan.out().contains("session"), "{}", scan.out());
     }
     let get = run(at, &["get", "k", "-o", "jsonl"]);
-    assert!(
-        get.out().contains(r#""session":"dG9rZW4=""#),
-        "{}",
-        get.out()
-    );
+    assert!(get.out().contains(r#""session":"dG9rZW4=""#), "{}", get.out());
     let gone = run(at, &["watch", "--from-revision", "1"]);
     assert_eq!(gone.code, 1, "{}", gone.err);
-    for part in [
-        "COMPACTED",
-        "flaredb scan --receipt",
-        "--from-revision 40 or --session b2xk",
-    ] {
+    for part in ["COMPACTED", "flaredb scan --receipt", "--from-revision 40 or --session b2xk"] {
         assert!(gone.err.contains(part), "no {part} in: {}", gone.err);
     }
 }

@@ -12,15 +12,8 @@ use std::process::{Command, Stdio};
 
 fn demo(temp: &Path) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_flaredb"));
-    command
-        .arg("demo")
-        .arg("--seconds=1")
-        .env("TMPDIR", temp)
-        .env_remove("FLAREDB_DEMO_LOG");
-    command
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
+    command.arg("demo").arg("--seconds=1").env("TMPDIR", temp).env_remove("FLAREDB_DEMO_LOG");
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }
 
@@ -32,10 +25,7 @@ fn is_empty(dir: &Path) -> bool {
 fn every_promise_holds_and_nothing_is_left_behind() {
     let temp = tempfile::tempdir().unwrap();
     let run = demo(temp.path()).output().unwrap();
-    let (out, err) = (
-        String::from_utf8_lossy(&run.stdout),
-        String::from_utf8_lossy(&run.stderr),
-    );
+    let (out, err) = (String::from_utf8_lossy(&run.stdout), String::from_utf8_lossy(&run.stderr));
     assert_eq!(run.status.code(), Some(0), "{out}\n{err}");
     for part in [
         "killed store",
@@ -52,10 +42,7 @@ fn every_promise_holds_and_nothing_is_left_behind() {
         assert!(out.contains(part), "{part} is missing in\n{out}");
     }
     assert!(!out.contains("BROKEN"), "{out}");
-    assert!(
-        !out.contains('\x1b'),
-        "no colours where there is no terminal:\n{out}"
-    );
+    assert!(!out.contains('\x1b'), "no colours where there is no terminal:\n{out}");
     assert_eq!(err, "");
     assert!(is_empty(temp.path()), "the data are removed");
 }
@@ -68,35 +55,23 @@ fn an_interrupt_stops_the_stores_and_leaves_nothing() {
     let mut line = String::new();
     while !line.contains("loaded") {
         line.clear();
-        assert_ne!(
-            out.read_line(&mut line).unwrap(),
-            0,
-            "it ended before the load"
-        );
+        assert_ne!(out.read_line(&mut line).unwrap(), 0, "it ended before the load");
     }
-    let interrupted = Command::new("kill")
-        .args(["-INT", &child.id().to_string()])
-        .status()
-        .unwrap();
+    let interrupted =
+        Command::new("kill").args(["-INT", &child.id().to_string()]).status().unwrap();
     assert!(interrupted.success());
     let mut rest = String::new();
     out.read_to_string(&mut rest).unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(130), "{rest}");
-    assert!(
-        !rest.contains("promise"),
-        "no verdict on half a story:\n{rest}"
-    );
+    assert!(!rest.contains("promise"), "no verdict on half a story:\n{rest}");
     assert!(is_empty(temp.path()), "the data are removed");
 }
 
 #[test]
 fn a_demo_that_nobody_reads_to_its_end_has_proved_nothing_and_says_so() {
     let temp = tempfile::tempdir().unwrap();
-    let mut child = demo(temp.path())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
+    let mut child =
+        demo(temp.path()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     drop(child.stdout.take());
     let ended = child.wait_with_output().unwrap();
     let told = String::from_utf8_lossy(&ended.stderr).into_owned();
@@ -117,22 +92,11 @@ fn kept_clusters_obey_and_given_directories_stay() {
         .spawn()
         .unwrap();
     let commands = "put k some words\nkill 2\nget k\nrestart 2\npartition 4\nget k 4\nheal\nkill 3\nkill 4\nrestart 4\nswitch bank eventual\nexplode\nquit\n";
-    child
-        .stdin
-        .take()
-        .unwrap()
-        .write_all(commands.as_bytes())
-        .unwrap();
+    child.stdin.take().unwrap().write_all(commands.as_bytes()).unwrap();
     let run = child.wait_with_output().unwrap();
-    let (out, err) = (
-        String::from_utf8_lossy(&run.stdout),
-        String::from_utf8_lossy(&run.stderr),
-    );
+    let (out, err) = (String::from_utf8_lossy(&run.stdout), String::from_utf8_lossy(&run.stderr));
     assert_eq!(run.status.code(), Some(0), "{out}\n{err}");
-    let prompt = out
-        .split("The cluster stays up")
-        .nth(1)
-        .expect("the prompt begins");
+    let prompt = out.split("The cluster stays up").nth(1).expect("the prompt begins");
     for part in [
         "/ui/  (store 4)",
         "acknowledged by a quorum",
@@ -152,11 +116,7 @@ fn kept_clusters_obey_and_given_directories_stay() {
     assert!(data.join("store-1").is_dir() && data.join("stores.log").is_file());
     assert!(data.join("store-4").is_dir() && !data.join("store-3").exists());
 
-    let again = demo(temp.path())
-        .arg("--data-dir")
-        .arg(&data)
-        .output()
-        .unwrap();
+    let again = demo(temp.path()).arg("--data-dir").arg(&data).output().unwrap();
     assert_eq!(again.status.code(), Some(2));
     assert!(String::from_utf8_lossy(&again.stderr).contains("is not empty"));
 }

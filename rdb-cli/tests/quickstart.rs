@@ -2,10 +2,7 @@
 //! They use the real programs, with their own ports and directory.
 //!
 //! Invariant: every command on those pages is run, or is listed in [`LEFT_OUT`] with the reason.
-#![allow(
-    clippy::unwrap_used,
-    reason = "a test may stop at what it did not expect"
-)]
+#![allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect")]
 
 use std::net::TcpListener;
 use std::os::unix::process::CommandExt;
@@ -17,10 +14,7 @@ use std::sync::Mutex;
 const TIMEOUT_SECONDS: &str = "300";
 
 fn repository() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .parent()
-        .unwrap()
-        .into()
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().into()
 }
 
 /// Where `flaredb` and `rdb-server` are.
@@ -90,10 +84,7 @@ fn blocks(text: &str) -> Vec<Block> {
                 panic!("{fence:?} in {heading:?}: a block is sh, bash, console, ini or text")
             }
             (Some((_, commands)), "```") => {
-                blocks.push(Block {
-                    heading: heading.clone(),
-                    commands: std::mem::take(commands),
-                });
+                blocks.push(Block { heading: heading.clone(), commands: std::mem::take(commands) });
                 open = None;
             }
             (Some((console, commands)), line) => {
@@ -135,9 +126,7 @@ fn free_ports() -> (u16, u16) {
 /// The commands that failed, as the script's trap tells of them.
 fn refused(errors: &str) -> Vec<&str> {
     let lines = errors.lines();
-    lines
-        .filter_map(|line| line.strip_prefix("failed: "))
-        .collect()
+    lines.filter_map(|line| line.strip_prefix("failed: ")).collect()
 }
 
 #[test]
@@ -183,21 +172,12 @@ const LEFT_OUT: &[(&str, &str)] = &[
         "cargo install --locked --git \"file://$PWD\" rdb-server rdb-cli",
         "compiles RocksDB and a release build",
     ),
-    (
-        "make deb",
-        "scripts/test-deb.sh, which installs what it makes in a chroot",
-    ),
-    (
-        "sudo apt install ./target/debian/flaredb_*.deb",
-        "scripts/test-deb.sh",
-    ),
+    ("make deb", "scripts/test-deb.sh, which installs what it makes in a chroot"),
+    ("sudo apt install ./target/debian/flaredb_*.deb", "scripts/test-deb.sh"),
     ("sudoedit /etc/flaredb/flaredb.toml", "scripts/test-deb.sh"),
     ("sudo systemctl enable --now flaredb", "needs systemd"),
     ("systemctl status flaredb", "needs systemd"),
-    (
-        "flaredb top",
-        "needs a terminal; rdb-cli has tests of its screen",
-    ),
+    ("flaredb top", "needs a terminal; rdb-cli has tests of its screen"),
     (
         "flaredb conflicts cart restore ID",
         "ID stands for a conflict, and there is none; rdb-cli/tests/commands.rs has one",
@@ -233,9 +213,7 @@ fn without_comment(line: &str) -> &str {
 
 #[test]
 fn every_command_of_the_manual_does_what_it_says() {
-    let text = PAGES
-        .map(|page| std::fs::read_to_string(repository().join(page)).unwrap())
-        .concat();
+    let text = PAGES.map(|page| std::fs::read_to_string(repository().join(page)).unwrap()).concat();
     for (command, why) in LEFT_OUT {
         let mut lines = text.lines();
         assert!(
@@ -270,15 +248,10 @@ fn every_command_of_the_manual_does_what_it_says() {
             script += line;
             script += "\n";
         }
-        let is_last = blocks
-            .get(at + 1)
-            .is_none_or(|next| next.heading != block.heading);
+        let is_last = blocks.get(at + 1).is_none_or(|next| next.heading != block.heading);
         for (heading, command, script_of) in IN_WORDS {
             if is_last && block.heading == *heading {
-                assert!(
-                    text.contains(&format!("`{command}`")),
-                    "{command:?} is not said"
-                );
+                assert!(text.contains(&format!("`{command}`")), "{command:?} is not said");
                 script += &format!("{}\n", repository().join(script_of).display());
             }
         }
@@ -353,12 +326,8 @@ export PATH=$PWD/bin:$PATH CURL_CA_BUNDLE=certs/ca.crt FLAREDB_TLS_CA=certs/ca.c
 /// Like [`rehearse`]. With `https`, the stores use TLS and auth, and `app.token` may read `default`.
 fn rehearse_over(scheme: &str, page: &str, steps: &[(&str, &str)]) -> String {
     let read = |page| blocks(&std::fs::read_to_string(repository().join(page)).unwrap());
-    let step = |heading: &str| {
-        steps
-            .iter()
-            .find(|step| step.0 == heading)
-            .map_or("", |step| step.1)
-    };
+    let step =
+        |heading: &str| steps.iter().find(|step| step.0 == heading).map_or("", |step| step.1);
     let mut script = "trap 'echo \"failed: $BASH_COMMAND\" >&2' ERR\n".to_owned();
     let cluster = &read("docs/cli.md")[0].commands;
     script += &match scheme {
@@ -376,11 +345,7 @@ fn rehearse_over(scheme: &str, page: &str, steps: &[(&str, &str)]) -> String {
     script += &format!("{}\nkill $(jobs -pr)\nwait\n", step(""));
     let (_, told) = run_script(&script.replace("http://", &format!("{scheme}://")));
     assert_eq!(refused(&told), [""; 0], "{told}");
-    assert_eq!(
-        told.matches("kept 100 1\n").count(),
-        read(page).len(),
-        "{told}"
-    );
+    assert_eq!(told.matches("kept 100 1\n").count(), read(page).len(), "{told}");
     told
 }
 
@@ -418,9 +383,7 @@ const APP_READS: &str = "echo \"app reads $(flaredb --token-file app.token get b
 
 fn app_reads(output: &str) -> Vec<&str> {
     let lines = output.lines();
-    lines
-        .filter_map(|line| line.strip_prefix("app reads "))
-        .collect()
+    lines.filter_map(|line| line.strip_prefix("app reads ")).collect()
 }
 
 #[test]
@@ -433,11 +396,7 @@ fn the_runbooks_recover_with_tls_and_auth() {
     let last =
         format!("{APP_READS}; flaredb backup restore recovered.backup --tokens; {APP_READS}");
     let output = rehearse_recovery("https", APP_READS, &last);
-    assert_eq!(
-        app_reads(&output),
-        ["100", "100", "UNAUTHENTICATED", "100"],
-        "{output}"
-    );
+    assert_eq!(app_reads(&output), ["100", "100", "UNAUTHENTICATED", "100"], "{output}");
 }
 
 #[test]
@@ -458,11 +417,8 @@ flaredb token create late --grant read:default --save app.token.late; flaredb ba
 mv app.token.late app.token; flaredb backup restore late.backup --tokens-only; {APP_READS}",
         new = new_cluster.replacen("1 2 3", "new", 1)
     );
-    let output = rehearse_over(
-        "https",
-        "docs/backup.md",
-        &[("Restoring", &new_cluster), ("", &last)],
-    );
+    let output =
+        rehearse_over("https", "docs/backup.md", &[("Restoring", &new_cluster), ("", &last)]);
     assert_eq!(
         app_reads(&output),
         ["UNAUTHENTICATED", "100", "UNAUTHENTICATED", "100"],
@@ -480,12 +436,9 @@ fn rehearse_recovery(scheme: &str, check: &str, last: &str) -> String {
         ("", last),
     ];
     let output = rehearse_over(scheme, "docs/recovery.md", &steps);
-    for part in [
-        "--store-id 4 --join 127.0.0.1:",
-        "--replace 3",
-        "was last heard at",
-        "What may be lost",
-    ] {
+    for part in
+        ["--store-id 4 --join 127.0.0.1:", "--replace 3", "was last heard at", "What may be lost"]
+    {
         assert!(output.contains(part), "{part}: {output}");
     }
     output

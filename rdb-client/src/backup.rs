@@ -50,24 +50,22 @@ impl Client {
         stale: bool,
     ) -> Result<BackupBlocks, ClientError> {
         let request = backup::CreateRequest { namespaces, stale };
-        self.backup(
-            Call::read(CREATING, "", None),
-            request,
-            |mut client, request| async move { client.create(request).await },
-        )
+        self.backup(Call::read(CREATING, "", None), request, |mut client, request| async move {
+            client.create(request).await
+        })
         .await
         .map(BackupBlocks)
     }
 
     /// Tells the cluster that a backup of all namespaces is safely stored.
     pub async fn confirm_backup(&self, header: &backup::Header) -> Result<(), ClientError> {
-        let request = backup::ConfirmRequest {
-            created_at_ms: header.created_at_ms,
-        };
+        let request = backup::ConfirmRequest { created_at_ms: header.created_at_ms };
         let call = Call::declaration("recording a backup", "");
-        self.backup(call, request, |mut client, request| async move {
-            client.confirm(request).await
-        })
+        self.backup(
+            call,
+            request,
+            |mut client, request| async move { client.confirm(request).await },
+        )
         .await
         .map(drop)
     }
@@ -79,9 +77,11 @@ impl Client {
     ) -> Result<backup::InspectResponse, ClientError> {
         let call = Call::read("inspecting the cluster", "", None);
         let request = backup::InspectRequest { namespaces };
-        self.backup(call, request, |mut client, request| async move {
-            client.inspect(request).await
-        })
+        self.backup(
+            call,
+            request,
+            |mut client, request| async move { client.inspect(request).await },
+        )
         .await
     }
 
@@ -92,9 +92,11 @@ impl Client {
     ) -> Result<backup::RestoreResponse, ClientError> {
         let namespace = request.namespace.clone();
         let call = Call::declaration("restoring a backup", &namespace);
-        self.backup(call, request, |mut client, request| async move {
-            client.restore(request).await
-        })
+        self.backup(
+            call,
+            request,
+            |mut client, request| async move { client.restore(request).await },
+        )
         .await
     }
 

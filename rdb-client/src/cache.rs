@@ -138,19 +138,13 @@ impl ModeCache {
         let regions = namespaces.get(namespace).map(|of| of.regions.values());
         let mut epochs = regions.into_iter().flatten().map(|region| region.epoch);
         let first = epochs.next().unwrap_or(0);
-        if epochs.all(|epoch| epoch == first) {
-            first
-        } else {
-            0
-        }
+        if epochs.all(|epoch| epoch == first) { first } else { 0 }
     }
 
     /// The namespaces that are known to be eventual.
     pub(crate) fn eventual(&self) -> Vec<String> {
         let namespaces = self.0.read();
-        let eventual = namespaces
-            .iter()
-            .filter(|(_, of)| of.mode == Some(Mode::Eventual));
+        let eventual = namespaces.iter().filter(|(_, of)| of.mode == Some(Mode::Eventual));
         eventual.map(|(name, _)| name.clone()).collect()
     }
 }
@@ -210,8 +204,7 @@ impl SessionState {
     pub(crate) fn token(&self, namespace: &str, region: Option<u64>) -> Bytes {
         let namespaces = self.0.lock();
         let of = namespaces.get(namespace);
-        of.and_then(|of| of.tokens.get(&region.unwrap_or(of.last)).cloned())
-            .unwrap_or_default()
+        of.and_then(|of| of.tokens.get(&region.unwrap_or(of.last)).cloned()).unwrap_or_default()
     }
 }
 
@@ -222,12 +215,7 @@ mod tests {
     use tonic::Code;
 
     fn receipt(mode: Mode, region_id: u64, epoch: u64) -> Receipt {
-        Receipt {
-            mode: convert::mode_to_wire(mode),
-            region_id,
-            epoch,
-            ..Default::default()
-        }
+        Receipt { mode: convert::mode_to_wire(mode), region_id, epoch, ..Default::default() }
     }
 
     fn rejection(reason: &str, metadata: &[(&str, &str)]) -> Failure {
@@ -306,10 +294,7 @@ mod tests {
     }
 
     fn answer(token: &SessionToken) -> Receipt {
-        Receipt {
-            session: token.encode(),
-            ..receipt(Mode::Eventual, 2, 1)
-        }
+        Receipt { session: token.encode(), ..receipt(Mode::Eventual, 2, 1) }
     }
 
     #[test]
@@ -343,12 +328,7 @@ mod tests {
         // A strong write later: no store has looked for the first one yet.
         seen.note("n", &answer(&token(3).at_revision(1)), b"");
         let asked = seen.token("n", None);
-        assert!(
-            SessionToken::decode(&asked)
-                .unwrap()
-                .writes(Epoch(0))
-                .is_some()
-        );
+        assert!(SessionToken::decode(&asked).unwrap().writes(Epoch(0)).is_some());
         seen.note("n", &answer(&token(3).at_revision(2)), &asked);
         assert_eq!(seen.token("n", None), token(3).at_revision(2).encode());
     }

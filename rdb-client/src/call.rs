@@ -80,10 +80,7 @@ impl<'a> Call<'a> {
 
     /// A change of the cluster's tables that may be repeated.
     pub(crate) fn declaration(operation: &'static str, namespace: &'a str) -> Call<'a> {
-        Call {
-            idempotency: Idempotency::Declaration,
-            ..Call::anonymous(operation, namespace)
-        }
+        Call { idempotency: Idempotency::Declaration, ..Call::anonymous(operation, namespace) }
     }
 
     /// A write that has no request id.
@@ -144,10 +141,7 @@ impl Client {
         attempt: &Attempt<'_>,
     ) -> Result<(), ClientError> {
         let options = self.options();
-        let timeout = call
-            .timeout
-            .unwrap_or(options.request_timeout)
-            .min(LONGEST_TIMEOUT);
+        let timeout = call.timeout.unwrap_or(options.request_timeout).min(LONGEST_TIMEOUT);
         let deadline = Instant::now() + timeout;
         let mut policy = options.retry.clone();
         policy.max_attempts = policy.max_attempts.filter(|_| !call.until_deadline);
@@ -159,9 +153,7 @@ impl Client {
                 None => self.route(call.namespace, &state.tried, began),
             };
             state.attempts += 1;
-            let params = AttemptParams {
-                only_epoch: state.only_epoch,
-            };
+            let params = AttemptParams { only_epoch: state.only_epoch };
             state.tried.push(position);
             let attempt = attempt(node.clone(), deadline, params);
             let failure = match self.watched(&call, &node, &state, deadline, attempt).await {
@@ -371,19 +363,11 @@ impl CallState {
 
     /// What the caller is told, when `failure` was the last of its attempts.
     fn error(&self, call: &Call<'_>, failure: Failure) -> ClientError {
-        let Failure {
-            kind,
-            code,
-            reason,
-            mut message,
-            mut metadata,
-            ..
-        } = self.most_informative(failure);
+        let Failure { kind, code, reason, mut message, mut metadata, .. } =
+            self.most_informative(failure);
         // What is wrong with a request was wrong with it before; but for its id, which another request was applied under.
         let is_of_id = !metadata.contains_key("limit")
-            && metadata
-                .get("field")
-                .is_some_and(|field| field == "request_id");
+            && metadata.get("field").is_some_and(|field| field == "request_id");
         let was_refused_before = reason == Some(Reason::InvalidArgument) && !is_of_id;
         let earlier = call.may_be_repeat && !was_refused_before;
         let outcome = match (call.idempotency.is_write(), self.maybe_applied.is_empty()) {
@@ -436,11 +420,7 @@ impl CallState {
                 let mut metadata = before.metadata.clone();
                 metadata.extend(failure.metadata);
                 let message = format!("{}; before that: {}", failure.message, why(before));
-                Failure {
-                    message,
-                    metadata,
-                    ..failure
-                }
+                Failure { message, metadata, ..failure }
             }
             _ => failure,
         }
@@ -451,9 +431,7 @@ impl CallState {
 fn without_verdict(message: &str) -> String {
     ["; ", " and ", ". "]
         .iter()
-        .fold(message.to_owned(), |text, joint| {
-            text.replace(&format!("{joint}{NOT_APPLIED}"), "")
-        })
+        .fold(message.to_owned(), |text, joint| text.replace(&format!("{joint}{NOT_APPLIED}"), ""))
 }
 
 /// Where the refusal names the leader and it is one of ours, the next attempt goes there.
@@ -463,9 +441,7 @@ fn follow_leader(
     failure: &Failure,
     tried: &mut Vec<usize>,
 ) {
-    let leader = failure
-        .leader_address()
-        .and_then(|address| endpoints.position_of(address));
+    let leader = failure.leader_address().and_then(|address| endpoints.position_of(address));
     if let Some(leader) = leader
         && tried.last() != Some(&leader)
     {

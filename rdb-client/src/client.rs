@@ -55,11 +55,7 @@ pub(crate) struct WeakClient(Weak<Inner>);
 
 impl WeakClient {
     pub(crate) fn upgrade(&self) -> Option<Client> {
-        Some(Client {
-            inner: self.0.upgrade()?,
-            pinned: None,
-            session: None,
-        })
+        Some(Client { inner: self.0.upgrade()?, pinned: None, session: None })
     }
 }
 
@@ -105,10 +101,7 @@ impl Client {
         }
         let mut addresses: Vec<String> = Vec::new();
         for endpoint in &options.endpoints {
-            let bare = endpoint
-                .trim()
-                .strip_prefix("https://")
-                .filter(|_| credentials.has_tls());
+            let bare = endpoint.trim().strip_prefix("https://").filter(|_| credentials.has_tls());
             let address = parse(bare.unwrap_or(endpoint))?;
             if !addresses.contains(&address) {
                 addresses.push(address);
@@ -132,11 +125,7 @@ impl Client {
             cache: ModeCache::default(),
             ageless_ids: AtomicBool::new(false),
         };
-        Ok(Client {
-            inner: Arc::new(inner),
-            pinned: None,
-            session: None,
-        })
+        Ok(Client { inner: Arc::new(inner), pinned: None, session: None })
     }
 
     /// Restricts this client and its clones to the cluster with this id, as `flaredb status` shows
@@ -149,17 +138,13 @@ impl Client {
         let id = Uuid::parse_str(cluster_id.trim()).ok();
         let id = id.and_then(|id| HeaderValue::try_from(id.to_string()).ok());
         let id = id.ok_or_else(|| {
-            usage(format!(
-                "{cluster_id:?} is not a cluster id; `flaredb status` shows it"
-            ))
+            usage(format!("{cluster_id:?} is not a cluster id; `flaredb status` shows it"))
         })?;
         if self.inner.cluster.set(&id) {
             return Ok(());
         }
         let pinned = self.cluster_id().unwrap_or_default();
-        Err(usage(format!(
-            "the client is already pinned to cluster {pinned}"
-        )))
+        Err(usage(format!("the client is already pinned to cluster {pinned}")))
     }
 
     /// The cluster that this client is pinned to, or `None` before the first response.
@@ -174,14 +159,8 @@ impl Client {
     /// If `position` is out of range.
     pub fn on_endpoint(&self, position: usize) -> Client {
         let count = self.inner.endpoints.len();
-        assert!(
-            position < count,
-            "there is no endpoint {position}: the client has {count}"
-        );
-        Client {
-            pinned: Some(position),
-            ..self.clone()
-        }
+        assert!(position < count, "there is no endpoint {position}: the client has {count}");
+        Client { pinned: Some(position), ..self.clone() }
     }
 
     /// Returns a client with a new session, which guarantees read-your-writes, monotonic reads and
@@ -194,10 +173,7 @@ impl Client {
     /// A scan over several regions has these guarantees only in the region that last served the
     /// session. A token in [`ReadOptions::session`] overrides the session's token.
     pub fn session(&self) -> Client {
-        Client {
-            session: Some(Arc::default()),
-            ..self.clone()
-        }
+        Client { session: Some(Arc::default()), ..self.clone() }
     }
 
     /// Reads a key. A missing key is not an error: `found` is false.
@@ -430,10 +406,7 @@ impl Client {
         op: Op,
         read: fn(Answer) -> Option<T>,
     ) -> Result<T, ClientError> {
-        let call = Call {
-            short: true,
-            ..call
-        };
+        let call = Call { short: true, ..call };
         self.with_usable_id(call, |call| {
             let mut op = op.clone();
             name(&mut op, &call.request_id.clone().unwrap_or_default());
@@ -546,12 +519,7 @@ impl Client {
     /// A node for a discovered address.
     pub(crate) fn new_node(&self, address: String) -> Result<Node, Failure> {
         let inner = &self.inner;
-        Node::new(
-            address,
-            &inner.options,
-            inner.dial.clone(),
-            inner.cluster.clone(),
-        )
+        Node::new(address, &inner.options, inner.dial.clone(), inner.cluster.clone())
     }
 
     pub(crate) fn downgrade(&self) -> WeakClient {
@@ -577,9 +545,8 @@ impl Client {
         tried: &[usize],
         now: Instant,
     ) -> (usize, Arc<Node>) {
-        let pinned = self
-            .pinned
-            .and_then(|at| self.inner.endpoints.node(at).map(|node| (at, node)));
+        let pinned =
+            self.pinned.and_then(|at| self.inner.endpoints.node(at).map(|node| (at, node)));
         let nearest = self.inner.cache.is_eventual(namespace);
         pinned.unwrap_or_else(|| self.inner.endpoints.pick(namespace, nearest, tried, now))
     }
@@ -632,18 +599,15 @@ fn unary(node: &Arc<Node>, op: Op, deadline: Instant) -> BoxFuture<'_, Result<An
     let answer = node.unary(deadline, async move |channel| {
         let mut client = KvClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES);
         Ok(match op {
-            Op::Get(request) => client
-                .get(with_deadline(request, deadline))
-                .await?
-                .map(Answer::Get),
-            Op::Put(request) => client
-                .put(with_deadline(request, deadline))
-                .await?
-                .map(Answer::Put),
-            Op::Delete(request) => client
-                .delete(with_deadline(request, deadline))
-                .await?
-                .map(Answer::Delete),
+            Op::Get(request) => {
+                client.get(with_deadline(request, deadline)).await?.map(Answer::Get)
+            }
+            Op::Put(request) => {
+                client.put(with_deadline(request, deadline)).await?.map(Answer::Put)
+            }
+            Op::Delete(request) => {
+                client.delete(with_deadline(request, deadline)).await?.map(Answer::Delete)
+            }
             Op::CompareAndSwap(request) => client
                 .compare_and_swap(with_deadline(request, deadline))
                 .await?

@@ -47,10 +47,7 @@ struct Shared {
 
 impl ClusterPin {
     pub(crate) fn new(token: Option<Token>) -> ClusterPin {
-        ClusterPin(Arc::new(Shared {
-            token,
-            ..Shared::default()
-        }))
+        ClusterPin(Arc::new(Shared { token, ..Shared::default() }))
     }
 
     pub(crate) fn token_file(&self) -> Option<&TokenFile> {
@@ -70,10 +67,7 @@ impl ClusterPin {
     }
 
     pub(crate) fn wrap(&self, channel: Channel) -> PinnedChannel {
-        PinnedChannel {
-            channel,
-            pin: self.clone(),
-        }
+        PinnedChannel { channel, pin: self.clone() }
     }
 }
 
@@ -95,9 +89,8 @@ impl Client {
     ) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
             let nodes = self.endpoints().all();
-            let Some((first, others)) = nodes
-                .split_first()
-                .filter(|(first, _)| first.address() != node.address())
+            let Some((first, others)) =
+                nodes.split_first().filter(|(first, _)| first.address() != node.address())
             else {
                 return Ok(());
             };
@@ -110,10 +103,7 @@ impl Client {
                     first.address()
                 )));
             }
-            self.cluster_pin()
-                .0
-                .may_fall_back
-                .fetch_or(!responses.is_empty(), Ordering::Relaxed);
+            self.cluster_pin().0.may_fall_back.fetch_or(!responses.is_empty(), Ordering::Relaxed);
             Ok(())
         })
     }
@@ -150,9 +140,7 @@ impl Service<Request<Body>> for PinnedChannel {
         let expected = pinned.unwrap_or(HeaderValue::from_static(""));
         request.headers_mut().insert(CLUSTER_ID_HEADER, expected);
         if let Some(token) = &self.pin.0.token {
-            request
-                .headers_mut()
-                .insert("authorization", token.header());
+            request.headers_mut().insert("authorization", token.header());
         }
         let response = self.channel.call(request);
         if store_checks {

@@ -32,10 +32,7 @@ impl Credentials {
     /// Uses TLS, and trusts the CA certificates in a PEM file. All files are read again for each new connection,
     /// and every second while one is in use. A connection ends when the store's certificate expires or its CA is removed.
     pub fn tls(ca: impl Into<PathBuf>) -> Credentials {
-        Credentials {
-            ca: Some(ca.into()),
-            ..Credentials::default()
-        }
+        Credentials { ca: Some(ca.into()), ..Credentials::default() }
     }
 
     /// Presents a client certificate.
@@ -53,10 +50,7 @@ impl Credentials {
     #[must_use]
     pub fn with_server_name(self, name: impl Into<String>) -> Credentials {
         let server_name = Some(name.into());
-        Credentials {
-            server_name,
-            ..self
-        }
+        Credentials { server_name, ..self }
     }
 
     /// Sends a token's secret with every request. Whitespace around it is ignored.
@@ -77,9 +71,7 @@ impl Credentials {
     /// The file cannot be read now, or holds anything but a secret.
     pub fn with_token_file(self, path: impl Into<PathBuf>) -> Result<Credentials, ClientError> {
         let token = Token::from_file(path.into());
-        let token = Some(Ok(
-            token.map_err(|text| ClientError::usage("connecting", text))?
-        ));
+        let token = Some(Ok(token.map_err(|text| ClientError::usage("connecting", text))?));
         Ok(Credentials { token, ..self })
     }
 
@@ -98,9 +90,9 @@ impl Credentials {
             let is_host = crate::endpoints::parse(&address).is_ok_and(|parsed| parsed == address);
             match (is_host, self.has_tls()) {
                 (true, true) => Ok(address),
-                (true, false) => Err(usage(
-                    "a TLS server name needs the CA too (--tls-ca)".to_owned(),
-                )),
+                (true, false) => {
+                    Err(usage("a TLS server name needs the CA too (--tls-ca)".to_owned()))
+                }
                 (false, _) => Err(usage(format!(
                     "the TLS server name {name:?} is not a host name or IP address without a port"
                 ))),

@@ -155,10 +155,7 @@ impl Client {
     /// The position of a store's address once a connection to it stands.
     pub(crate) async fn reachable(&self, address: &str, cluster: &str) -> Option<usize> {
         let deadline = Instant::now() + TIMEOUT;
-        let known = self
-            .endpoints()
-            .position_of(address)
-            .and_then(|at| self.endpoints().node(at));
+        let known = self.endpoints().position_of(address).and_then(|at| self.endpoints().node(at));
         if let Some(node) = known {
             node.connection(deadline).await.ok()?;
             return self.endpoints().learn(node);
@@ -167,10 +164,7 @@ impl Client {
         let node = Arc::new(self.new_node(address).ok()?);
         let theirs = status_of(&node, deadline).await?.cluster_id;
         if theirs != cluster {
-            tracing::debug!(
-                endpoint = node.address(),
-                "a store of another cluster answers there"
-            );
+            tracing::debug!(endpoint = node.address(), "a store of another cluster answers there");
             return None;
         }
         self.endpoints().learn(node)
@@ -219,9 +213,7 @@ async fn probe(
         .unary(deadline, async |channel| {
             let mut client = KvClient::new(channel);
             let mut request = with_deadline(request, deadline);
-            request
-                .metadata_mut()
-                .insert(rdb_proto::PROBE_HEADER, 1.into());
+            request.metadata_mut().insert(rdb_proto::PROBE_HEADER, 1.into());
             client.get(request).await
         })
         .await;
@@ -280,10 +272,7 @@ fn read(status: &ClusterStatusResponse) -> Topology {
         .filter(|row| !row.deleted)
         .filter_map(|row| Some((row.name.clone(), leader_of(row.id)?)))
         .collect();
-    Topology {
-        addresses: addresses.values().cloned().collect(),
-        leaders,
-    }
+    Topology { addresses: addresses.values().cloned().collect(), leaders }
 }
 
 #[cfg(test)]
@@ -309,10 +298,7 @@ mod tests {
                 ..Default::default()
             }),
             reachable,
-            status: reachable.then(|| StoreStatus {
-                regions,
-                ..Default::default()
-            }),
+            status: reachable.then(|| StoreStatus { regions, ..Default::default() }),
             ..Default::default()
         }
     }
@@ -325,11 +311,8 @@ mod tests {
             end: end.to_vec().into(),
             generation: 1,
         };
-        let namespace = |id, name: &str| NamespaceRow {
-            id,
-            name: name.into(),
-            ..Default::default()
-        };
+        let namespace =
+            |id, name: &str| NamespaceRow { id, name: name.into(), ..Default::default() };
         let status = ClusterStatusResponse {
             stores: vec![
                 store(1, true, &[(2, 1, 5), (3, 3, 9)]),
@@ -343,21 +326,15 @@ mod tests {
         let map = read(&status);
         assert_eq!(map.addresses, ["s1:1", "s2:1"]);
         // Region 3 is led by store 3, which cannot be reached: no preference for `logs`.
-        assert_eq!(
-            map.leaders,
-            [("default".to_owned(), "s2:1".to_owned())].into()
-        );
+        assert_eq!(map.leaders, [("default".to_owned(), "s2:1".to_owned())].into());
     }
 
     /// Regression: every three seconds all calls went back to it.
     #[tokio::test]
     async fn a_store_that_does_not_answer_is_not_as_near_as_it_was() {
         let client = Client::new(crate::ClientOptions::new(["127.0.0.1:1"])).unwrap();
-        let receipt = kv::Receipt {
-            mode: kv::Mode::Eventual as i32,
-            epoch: 1,
-            ..Default::default()
-        };
+        let receipt =
+            kv::Receipt { mode: kv::Mode::Eventual as i32, epoch: 1, ..Default::default() };
         client.cache().note("n", &receipt);
         let node = client.endpoints().node(0).unwrap();
         node.measured(Duration::from_millis(1));

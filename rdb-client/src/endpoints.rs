@@ -33,12 +33,7 @@ struct State {
 
 impl Endpoints {
     pub(crate) fn new(nodes: Vec<Arc<Node>>) -> Endpoints {
-        Endpoints {
-            state: RwLock::new(State {
-                nodes,
-                preferred: BTreeMap::new(),
-            }),
-        }
+        Endpoints { state: RwLock::new(State { nodes, preferred: BTreeMap::new() }) }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -121,21 +116,13 @@ impl Endpoints {
 
     /// The position of `host:port`, if it is known.
     pub(crate) fn position_of(&self, address: &str) -> Option<usize> {
-        self.state
-            .read()
-            .nodes
-            .iter()
-            .position(|node| node.address() == address)
+        self.state.read().nodes.iter().position(|node| node.address() == address)
     }
 
     /// Adds an endpoint that was learned; gives its position, or `None` when there are too many.
     pub(crate) fn learn(&self, node: Arc<Node>) -> Option<usize> {
         let mut state = self.state.write();
-        if let Some(at) = state
-            .nodes
-            .iter()
-            .position(|known| known.address() == node.address())
-        {
+        if let Some(at) = state.nodes.iter().position(|known| known.address() == node.address()) {
             return Some(at);
         }
         if state.nodes.len() >= MAX_ENDPOINTS {
@@ -169,14 +156,7 @@ fn pick(
     (0..count)
         .min_by_key(|&at| {
             let last = count > 1 && tried.last() == Some(&at);
-            (
-                last,
-                tried.contains(&at),
-                avoided_until(at),
-                preferred != Some(at),
-                distance(at),
-                at,
-            )
+            (last, tried.contains(&at), avoided_until(at), preferred != Some(at), distance(at), at)
         })
         .unwrap_or_default()
 }
@@ -249,25 +229,13 @@ mod tests {
             (Some(2), &[0, 1, 2][..], 0),
             (Some(1), &[1, 0, 2][..], 1),
         ] {
-            assert_eq!(
-                pick(3, preferred, tried, &healthy),
-                chosen,
-                "{preferred:?} {tried:?}"
-            );
+            assert_eq!(pick(3, preferred, tried, &healthy), chosen, "{preferred:?} {tried:?}");
         }
         assert_eq!(pick(3, Some(2), &[], &down(&[2])), 0);
         assert_eq!(pick(3, None, &[], &down(&[0, 1])), 2);
         let all_down = |at: usize| later([30, 10, 20][at]);
-        assert_eq!(
-            pick(3, Some(0), &[], &all_down),
-            1,
-            "the soonest to be trusted again"
-        );
-        assert_eq!(
-            pick(1, None, &[0], &healthy),
-            0,
-            "a single endpoint is never left"
-        );
+        assert_eq!(pick(3, Some(0), &[], &all_down), 1, "the soonest to be trusted again");
+        assert_eq!(pick(1, None, &[0], &healthy), 0, "a single endpoint is never left");
     }
 
     #[test]
@@ -276,12 +244,9 @@ mod tests {
         let healthy = |_: usize| None;
         let distance = |at: usize| [ms(9), ms(1), ms(4)][at];
         // Preferred, then by distance.
-        for (preferred, tried, chosen) in [
-            (None, &[][..], 1),
-            (None, &[1][..], 2),
-            (Some(0), &[][..], 0),
-            (Some(0), &[0][..], 1),
-        ] {
+        for (preferred, tried, chosen) in
+            [(None, &[][..], 1), (None, &[1][..], 2), (Some(0), &[][..], 0), (Some(0), &[0][..], 1)]
+        {
             assert_eq!(
                 pick(3, preferred, tried, healthy, distance),
                 chosen,

@@ -103,9 +103,7 @@ impl ClientError {
 
     /// Whether the namespace's `max_rate` was exceeded. It refills within a second.
     pub fn is_rate_limited(&self) -> bool {
-        self.metadata
-            .get("quota")
-            .is_some_and(|quota| quota == "max_rate")
+        self.metadata.get("quota").is_some_and(|quota| quota == "max_rate")
     }
 
     /// Whether TLS failed, which retrying will not change.
@@ -115,10 +113,8 @@ impl ClientError {
 
     /// Whether the error is transient, so that the same call may succeed later.
     pub fn is_unavailable(&self) -> bool {
-        matches!(
-            self.code,
-            Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled
-        ) || self.reason == Some(Reason::Overloaded)
+        matches!(self.code, Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled)
+            || self.reason == Some(Reason::Overloaded)
     }
 
     /// Whether this is a write of unknown outcome that is safe and useful to retry with its request
@@ -229,20 +225,16 @@ mod tests {
             text.starts_with("put failed after 4 attempts: NO_QUORUM: region 2 reaches 1 of 3")
         );
         assert!(text.contains("flaredb status"), "{text}");
-        let unknown = ClientError {
-            outcome: Outcome::Unknown,
-            ..error
-        };
+        let unknown = ClientError { outcome: Outcome::Unknown, ..error };
         assert!(unknown.to_string().contains("may have been applied"));
     }
 
     #[test]
     fn an_endpoint_that_is_another_port_is_suspected() {
         // What tonic makes of an HTTP server's 404, and of a connection that it breaks.
-        for (code, kind) in [
-            (Code::Unimplemented, ErrorKind::Refused),
-            (Code::Unavailable, ErrorKind::Broken),
-        ] {
+        for (code, kind) in
+            [(Code::Unimplemented, ErrorKind::Refused), (Code::Unavailable, ErrorKind::Broken)]
+        {
             let error = ClientError {
                 reason: None,
                 code,
@@ -257,10 +249,6 @@ mod tests {
     #[test]
     fn an_error_stays_small() {
         // Results carry it by value everywhere; clippy's limit for that is 128 bytes.
-        assert!(
-            size_of::<ClientError>() <= 128,
-            "{}",
-            size_of::<ClientError>()
-        );
+        assert!(size_of::<ClientError>() <= 128, "{}", size_of::<ClientError>());
     }
 }

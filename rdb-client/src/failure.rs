@@ -112,10 +112,7 @@ impl Failure {
     /// The same refusal, for an operation that is larger than the limit on its own: it was in the
     /// message that nobody read.
     pub(crate) fn for_too_large(self, address: &str, limit_bytes: usize) -> Failure {
-        Failure {
-            oversized: self.oversized,
-            ..Failure::too_large(address, Some(limit_bytes))
-        }
+        Failure { oversized: self.oversized, ..Failure::too_large(address, Some(limit_bytes)) }
     }
 
     fn too_large(address: &str, limit_bytes: Option<usize>) -> Failure {
@@ -144,10 +141,7 @@ impl Failure {
             format!("the deadline passed before the request could be sent to {address}")
         };
         let failure = Failure::local(ErrorKind::Deadline, Code::DeadlineExceeded, message, sent);
-        Failure {
-            reason: Some(Reason::DeadlineExceeded),
-            ..failure
-        }
+        Failure { reason: Some(Reason::DeadlineExceeded), ..failure }
     }
 
     /// The store answered something that fits no request.
@@ -193,28 +187,18 @@ impl Failure {
             None => {
                 let details = status.get_error_details();
                 let (reason, metadata) = match details.error_info() {
-                    Some(info) => (
-                        info.reason.parse().ok(),
-                        info.metadata.clone().into_iter().collect(),
-                    ),
+                    Some(info) => {
+                        (info.reason.parse().ok(), info.metadata.clone().into_iter().collect())
+                    }
                     None => (None, BTreeMap::new()),
                 };
                 let retry_after = details.retry_info().and_then(|info| info.retry_delay);
                 if BTreeMap::contains_key(&metadata, "expected_cluster_id") {
                     let message = format!("cannot use {address}: {}", status.message());
-                    return Failure {
-                        metadata,
-                        ..Failure::foreign(message)
-                    };
+                    return Failure { metadata, ..Failure::foreign(message) };
                 }
                 let code = status.code();
-                Failure::answered(
-                    code,
-                    reason,
-                    status.message().to_owned(),
-                    metadata,
-                    retry_after,
-                )
+                Failure::answered(code, reason, status.message().to_owned(), metadata, retry_after)
             }
         }
     }
@@ -245,13 +229,10 @@ impl Failure {
             Some(_) => true,
             None => !refuses_the_request(code, reason),
         };
-        let is_message = metadata
-            .get("field")
-            .is_some_and(|field| field == "message");
-        let oversized =
-            (reason == Some(Reason::InvalidArgument) && is_message).then(|| Oversized {
-                limit_bytes: metadata.get("limit").and_then(|limit| limit.parse().ok()),
-            });
+        let is_message = metadata.get("field").is_some_and(|field| field == "message");
+        let oversized = (reason == Some(Reason::InvalidArgument) && is_message).then(|| {
+            Oversized { limit_bytes: metadata.get("limit").and_then(|limit| limit.parse().ok()) }
+        });
         Failure {
             kind: if code == Code::DeadlineExceeded {
                 ErrorKind::Deadline
@@ -276,9 +257,7 @@ impl Failure {
 
     /// Whether a store says that it refuses for itself what every store of an eventual namespace could take.
     pub(crate) fn is_of_eventual(&self) -> bool {
-        self.metadata
-            .get(MODE)
-            .is_some_and(|mode| mode == Mode::Eventual.as_str())
+        self.metadata.get(MODE).is_some_and(|mode| mode == Mode::Eventual.as_str())
     }
 
     /// Whether the connection is at fault, not the request or the store's state.
@@ -315,17 +294,13 @@ fn refuses_the_request(code: Code, reason: Option<Reason>) -> bool {
 
 /// Codes by which a stream is turned away before it begins.
 fn refuses_the_call(code: Code) -> bool {
-    matches!(
-        code,
-        Code::Unimplemented | Code::Unauthenticated | Code::PermissionDenied
-    )
+    matches!(code, Code::Unimplemented | Code::Unauthenticated | Code::PermissionDenied)
 }
 
 /// The limit in "decoded message length too large: found 5 bytes, the limit is: 4 bytes".
 fn limit_of(text: &str) -> Option<usize> {
-    let (_, limit) = text
-        .contains("message length too large")
-        .then(|| text.split_once("the limit is: "))??;
+    let (_, limit) =
+        text.contains("message length too large").then(|| text.split_once("the limit is: "))??;
     limit.split(' ').next()?.parse().ok()
 }
 
@@ -381,10 +356,7 @@ mod tests {
         assert!(!plain(Code::InvalidArgument));
         assert!(!plain(Code::Unimplemented));
         assert!(plain(Code::Unavailable));
-        assert!(
-            plain(Code::ResourceExhausted),
-            "the transport says this of a broken connection"
-        );
+        assert!(plain(Code::ResourceExhausted), "the transport says this of a broken connection");
         assert!(plain(Code::DeadlineExceeded));
         let overloaded = kv::Failure {
             code: Code::ResourceExhausted as i32,
@@ -400,10 +372,7 @@ mod tests {
     #[test]
     fn a_store_whose_watch_was_faster_says_deadline_too() {
         let failure = Failure::from_status("a:1", &Status::cancelled("Timeout expired"));
-        assert_eq!(
-            (failure.kind, failure.code),
-            (ErrorKind::Deadline, Code::DeadlineExceeded)
-        );
+        assert_eq!((failure.kind, failure.code), (ErrorKind::Deadline, Code::DeadlineExceeded));
         assert!(failure.may_be_applied);
         let other = Failure::from_status("a:1", &Status::cancelled("by the operator"));
         assert_eq!(other.kind, ErrorKind::Refused);
@@ -415,11 +384,7 @@ mod tests {
             "Error, decoded message length too large: found 5242901 bytes, the limit is: 4194304 bytes",
         );
         let mut details = ErrorDetails::new();
-        let metadata = [
-            ("field", "message"),
-            ("limit", "4194304"),
-            ("outcome", "not_applied"),
-        ];
+        let metadata = [("field", "message"), ("limit", "4194304"), ("outcome", "not_applied")];
         let metadata = metadata.map(|(k, v)| (k.to_owned(), v.to_owned()));
         details.set_error_info("INVALID_ARGUMENT", "flaredb", metadata);
         let told = Status::with_error_details(Code::InvalidArgument, "too large", details);
@@ -445,12 +410,7 @@ mod tests {
     #[test]
     fn the_end_of_a_stream_is_no_refusal_of_what_was_on_it() {
         let end = |code| Failure::from_stream_end("a:1", &Status::new(code, "x")).may_be_applied;
-        for code in [
-            Code::OutOfRange,
-            Code::InvalidArgument,
-            Code::Cancelled,
-            Code::Internal,
-        ] {
+        for code in [Code::OutOfRange, Code::InvalidArgument, Code::Cancelled, Code::Internal] {
             assert!(end(code), "{code:?}");
         }
         assert!(!end(Code::Unimplemented), "it never began");
@@ -458,11 +418,8 @@ mod tests {
 
     #[test]
     fn a_reason_of_a_newer_store_is_kept_as_its_code() {
-        let newer = kv::Failure {
-            code: Code::Aborted as i32,
-            reason: "NEW".into(),
-            ..Default::default()
-        };
+        let newer =
+            kv::Failure { code: Code::Aborted as i32, reason: "NEW".into(), ..Default::default() };
         let failure = Failure::from_wire(newer);
         assert_eq!((failure.reason, failure.code), (None, Code::Aborted));
     }

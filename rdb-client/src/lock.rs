@@ -38,10 +38,7 @@ pub struct LockOptions {
 
 impl Default for LockOptions {
     fn default() -> LockOptions {
-        LockOptions {
-            ttl: Duration::from_secs(15),
-            wait: None,
-        }
+        LockOptions { ttl: Duration::from_secs(15), wait: None }
     }
 }
 
@@ -76,8 +73,7 @@ impl Client {
         name: impl Into<Bytes>,
         options: LockOptions,
     ) -> Result<Option<Lock>, ClientError> {
-        self.lock_with_progress(namespace, name, options, |_| {})
-            .await
+        self.lock_with_progress(namespace, name, options, |_| {}).await
     }
 
     /// Like [`Client::lock`], and calls `on_wait` before each retry: with the error, or with `None` if the lock is held.
@@ -160,9 +156,7 @@ impl Lease {
 
     /// Reads first, so that waiters add nothing to the log.
     async fn acquire_if_free(&self) -> Result<Option<Lock>, ClientError> {
-        let holder = self
-            .client
-            .get(&self.namespace, self.key.clone(), ReadOptions::default());
+        let holder = self.client.get(&self.namespace, self.key.clone(), ReadOptions::default());
         match holder.await? {
             holder if !holder.found => self.acquire(self.is_free()).await,
             // An earlier attempt was applied, and its response was lost.
@@ -175,10 +169,7 @@ impl Lease {
         let put = TxnOp::put(self.key.clone(), self.owner.clone(), Some(self.ttl));
         let request = TxnRequest::when([condition], [put]);
         let mut sent = Instant::now();
-        let response = self
-            .client
-            .txn(&self.namespace, request, WriteOptions::default())
-            .await?;
+        let response = self.client.txn(&self.namespace, request, WriteOptions::default()).await?;
         let mut is_held = response.succeeded;
         // After a slow response, such as during a failover, too little of the lease may be left.
         while is_held && sent.elapsed() > self.ttl / 3 {

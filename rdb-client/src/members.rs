@@ -80,10 +80,8 @@ impl Follower {
     /// Returns the pause before the next update.
     async fn update(&mut self, client: &Client) -> Duration {
         let mut nodes = client.endpoints().all();
-        let unknown = self
-            .addresses
-            .iter()
-            .filter(|it| client.endpoints().position_of(it).is_none());
+        let unknown =
+            self.addresses.iter().filter(|it| client.endpoints().position_of(it).is_none());
         let unknown = unknown.filter_map(|address| client.new_node(address.clone()).ok());
         nodes.extend(unknown.map(Arc::new));
         for turn in 0..nodes.len() {
@@ -108,34 +106,26 @@ impl Follower {
 
     async fn adopt(&mut self, client: &Client, list: &admin::ListMembersResponse) {
         let in_state = |states: &'static [MemberState]| {
-            list.members
-                .iter()
-                .filter(|it| states.contains(&it.state()))
+            list.members.iter().filter(|it| states.contains(&it.state()))
         };
         let serving = in_state(&[MemberState::Up]).map(|member| &member.address);
-        self.addresses = serving
-            .filter_map(|address| crate::endpoints::parse(address).ok())
-            .collect();
+        self.addresses =
+            serving.filter_map(|address| crate::endpoints::parse(address).ok()).collect();
         for gone in in_state(&[MemberState::Leaving, MemberState::Removed]) {
             if self.first_store == Some(gone.store_id) {
                 client.discovery().enable();
             }
         }
         for node in client.endpoints().all() {
-            let mut members = list
-                .members
-                .iter()
-                .filter(|member| member.address == node.address())
-                .peekable();
+            let mut members =
+                list.members.iter().filter(|member| member.address == node.address()).peekable();
             node.set_serving(
                 members.peek().is_none() || members.any(|it| it.state() == MemberState::Up),
             );
         }
         if client.discovery().is_enabled() {
-            let unknown = self
-                .addresses
-                .iter()
-                .filter(|it| client.endpoints().position_of(it).is_none());
+            let unknown =
+                self.addresses.iter().filter(|it| client.endpoints().position_of(it).is_none());
             futures::future::join_all(
                 unknown.map(|address| client.reachable(address, &list.cluster_id)),
             )
@@ -147,8 +137,7 @@ impl Follower {
 async fn list(node: &Arc<Node>) -> Result<admin::ListMembersResponse, Code> {
     let deadline = Instant::now() + TIMEOUT;
     let request = with_deadline(admin::ListMembersRequest { local: true }, deadline);
-    let listed = node.unary(deadline, async |channel| {
-        AdminClient::new(channel).list_members(request).await
-    });
+    let listed =
+        node.unary(deadline, async |channel| AdminClient::new(channel).list_members(request).await);
     listed.await.map_err(|failure| failure.code)
 }

@@ -36,9 +36,7 @@ impl PolicyChange {
             durability: self.durability.unwrap_or(policies.durability),
             max_lag_ms: self.max_lag_ms.unwrap_or(policies.max_lag_ms),
             ttl_ms: self.ttl_ms.unwrap_or(policies.ttl_ms),
-            conflict_log_bytes: self
-                .conflict_log_bytes
-                .unwrap_or(policies.conflict_log_bytes),
+            conflict_log_bytes: self.conflict_log_bytes.unwrap_or(policies.conflict_log_bytes),
         }
     }
 
@@ -99,8 +97,7 @@ impl Client {
             let text = format!("cannot read the policies of a newer store: {field}: {why}");
             ClientError::usage("updating a namespace", text)
         })?;
-        self.update_policies(name, change.apply_to(policies), only)
-            .await
+        self.update_policies(name, change.apply_to(policies), only).await
     }
 
     async fn update_policies(
@@ -125,9 +122,11 @@ impl Client {
     pub async fn set_quota(&self, request: raft::SetQuota) -> Result<raft::Namespace, ClientError> {
         let name = request.namespace.clone();
         let call = Call::declaration("setting a quota", &name);
-        self.admin(call, request, |mut client, request| async move {
-            client.set_quota(request).await
-        })
+        self.admin(
+            call,
+            request,
+            |mut client, request| async move { client.set_quota(request).await },
+        )
         .await
     }
 
@@ -139,9 +138,7 @@ impl Client {
         {
             return Err(error);
         }
-        let request = raft::DeleteNamespaceRequest {
-            name: name.to_owned(),
-        };
+        let request = raft::DeleteNamespaceRequest { name: name.to_owned() };
         let call = Call::anonymous("deleting a namespace", name);
         self.raft(call, request, |mut client, request| async move {
             client.delete_namespace(request).await
@@ -152,9 +149,7 @@ impl Client {
 
     /// Returns a namespace's mode, policies and size.
     pub async fn describe_namespace(&self, name: &str) -> Result<raft::Namespace, ClientError> {
-        let request = raft::DescribeNamespaceRequest {
-            name: name.to_owned(),
-        };
+        let request = raft::DescribeNamespaceRequest { name: name.to_owned() };
         let call = Call::read("describing a namespace", name, None);
         self.raft(call, request, |mut client, request| async move {
             client.describe_namespace(request).await
@@ -176,13 +171,13 @@ impl Client {
 
     /// Returns a namespace's mode on every store.
     pub async fn get_mode(&self, name: &str) -> Result<raft::NamespaceMode, ClientError> {
-        let request = raft::GetModeRequest {
-            namespace: name.to_owned(),
-        };
+        let request = raft::GetModeRequest { namespace: name.to_owned() };
         let call = Call::read("reading a mode", name, None);
-        self.raft(call, request, |mut client, request| async move {
-            client.get_mode(request).await
-        })
+        self.raft(
+            call,
+            request,
+            |mut client, request| async move { client.get_mode(request).await },
+        )
         .await
     }
 
@@ -203,9 +198,7 @@ impl Client {
         &self,
         name: &str,
     ) -> Result<Vec<raft::RegionStatus>, ClientError> {
-        let request = raft::ReplicationStatusRequest {
-            namespace: name.to_owned(),
-        };
+        let request = raft::ReplicationStatusRequest { namespace: name.to_owned() };
         let call = Call::read("reading the replication status", name, None);
         let response = self
             .raft(call, request, |mut client, request| async move {
@@ -231,10 +224,7 @@ impl Client {
         region_id: u64,
         to_store: u32,
     ) -> Result<Vec<u64>, ClientError> {
-        let request = admin::TransferLeaderRequest {
-            region_id,
-            to_store,
-        };
+        let request = admin::TransferLeaderRequest { region_id, to_store };
         let call = Call::anonymous("transferring a lead", "");
         let response = self
             .admin(call, request, |mut client, request| async move {
@@ -248,11 +238,9 @@ impl Client {
     pub async fn reload(&self) -> Result<admin::ReloadResponse, ClientError> {
         // Read twice it is the same: a read in the sense of repeats.
         let call = Call::read("reloading a configuration", "", None);
-        self.admin(
-            call,
-            admin::ReloadRequest {},
-            |mut client, request| async move { client.reload(request).await },
-        )
+        self.admin(call, admin::ReloadRequest {}, |mut client, request| async move {
+            client.reload(request).await
+        })
         .await
     }
 
@@ -264,9 +252,7 @@ impl Client {
     ) -> Result<admin::SetLogLevelResponse, ClientError> {
         // Done twice it is the same: a read in the sense of repeats.
         let call = Call::read("changing a log level", "", None);
-        let request = admin::SetLogLevelRequest {
-            level: level.to_owned(),
-        };
+        let request = admin::SetLogLevelRequest { level: level.to_owned() };
         self.admin(call, request, |mut client, request| async move {
             client.set_log_level(request).await
         })
@@ -280,11 +266,7 @@ impl Client {
         store_id: u32,
         level: &str,
     ) -> Result<Option<admin::SetLogLevelResponse>, ClientError> {
-        let relay = if self.is_pinned() {
-            self.clone()
-        } else {
-            self.on_endpoint(0)
-        };
+        let relay = if self.is_pinned() { self.clone() } else { self.on_endpoint(0) };
         let send = |level: &str| {
             let call = Call::read("changing a log level", "", None);
             let level = level.to_owned();
@@ -292,9 +274,7 @@ impl Client {
                 call,
                 admin::SetLogLevelRequest { level },
                 move |mut client, mut request| async move {
-                    request
-                        .metadata_mut()
-                        .insert(rdb_proto::STORE_ID_HEADER, store_id.into());
+                    request.metadata_mut().insert(rdb_proto::STORE_ID_HEADER, store_id.into());
                     client.set_log_level(request).await
                 },
             )

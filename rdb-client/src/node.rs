@@ -96,11 +96,8 @@ impl Node {
         let uri = format!("http://{address}")
             .parse::<Uri>()
             .map_err(|error| Failure::connect(&address, &error))?;
-        let (interval, timeout) = if options.endpoints.len() > 1 {
-            KEEP_ALIVE_OF_SEVERAL
-        } else {
-            KEEP_ALIVE_OF_ONE
-        };
+        let (interval, timeout) =
+            if options.endpoints.len() > 1 { KEEP_ALIVE_OF_SEVERAL } else { KEEP_ALIVE_OF_ONE };
         let endpoint = Endpoint::from(uri)
             .connect_timeout(options.connect_timeout)
             .http2_keep_alive_interval(interval)
@@ -134,10 +131,7 @@ impl Node {
     /// Until when other endpoints are better; `None`: nothing speaks against this one.
     pub(crate) fn avoided_until(&self, now: Instant) -> Option<Instant> {
         let health = self.health.lock();
-        let until = health
-            .out_of_service
-            .then(|| now + UNFIT)
-            .or(health.avoided_until);
+        let until = health.out_of_service.then(|| now + UNFIT).or(health.avoided_until);
         until.filter(|until| *until > now)
     }
 
@@ -209,9 +203,7 @@ impl Node {
             let connection = self.connect().await?;
             let request = HealthCheckRequest::default();
             // Whatever it says, it speaks.
-            let answer = HealthClient::new(connection.channel.clone())
-                .check(request)
-                .await;
+            let answer = HealthClient::new(connection.channel.clone()).check(request).await;
             match answer.map_err(|status| Failure::from_status(&self.address, &status)) {
                 Err(failure) if failure.is_network() => {
                     self.forget(&connection);
@@ -313,11 +305,7 @@ impl Node {
             }
             Err(error) => {
                 let failure = Failure::connect(&self.address, &root_cause(&error));
-                tracing::debug!(
-                    endpoint = self.address,
-                    error = failure.message,
-                    "cannot connect"
-                );
+                tracing::debug!(endpoint = self.address, error = failure.message, "cannot connect");
                 *last_failure = Some((Instant::now(), failure.clone()));
                 Err(failure)
             }
@@ -327,10 +315,7 @@ impl Node {
     /// Gives a connection up that broke; a newer one stays.
     pub(crate) fn forget(&self, broken: &Connection) {
         let mut channel = self.channel.lock();
-        if channel
-            .as_ref()
-            .is_some_and(|current| current.number == broken.number)
-        {
+        if channel.as_ref().is_some_and(|current| current.number == broken.number) {
             *channel = None;
         }
     }
@@ -351,10 +336,7 @@ impl Node {
         let of_each = self.sessions.len() / 2;
         let next = self.next_session.fetch_add(1, Ordering::Relaxed) % of_each;
         let at = next + usize::from(waits) * of_each;
-        if let Some(session) = self.sessions[at]
-            .lock()
-            .as_ref()
-            .filter(|session| session.is_open())
+        if let Some(session) = self.sessions[at].lock().as_ref().filter(|session| session.is_open())
         {
             return Ok(session.clone());
         }

@@ -42,10 +42,7 @@ impl ClientOptions {
     /// Returns the default options with these endpoints.
     pub fn new(endpoints: impl IntoIterator<Item = impl Into<String>>) -> ClientOptions {
         let endpoints = endpoints.into_iter().map(Into::into).collect();
-        ClientOptions {
-            endpoints,
-            ..ClientOptions::default()
-        }
+        ClientOptions { endpoints, ..ClientOptions::default() }
     }
 }
 
@@ -138,18 +135,12 @@ pub struct ReadOptions {
 impl ReadOptions {
     /// Options for a [`Consistency::Linearizable`] read.
     pub fn linearizable() -> ReadOptions {
-        ReadOptions {
-            consistency: Consistency::Linearizable,
-            ..ReadOptions::default()
-        }
+        ReadOptions { consistency: Consistency::Linearizable, ..ReadOptions::default() }
     }
 
     /// Options for a [`Consistency::Stale`] read.
     pub fn stale() -> ReadOptions {
-        ReadOptions {
-            consistency: Consistency::Stale,
-            ..ReadOptions::default()
-        }
+        ReadOptions { consistency: Consistency::Stale, ..ReadOptions::default() }
     }
 
     pub(crate) fn to_wire(&self) -> kv::ReadOptions {

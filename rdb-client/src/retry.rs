@@ -79,12 +79,7 @@ pub(crate) struct RetryContext<'a> {
 
 /// Decides.
 pub(crate) fn next(failure: &Failure, context: &RetryContext<'_>) -> Next {
-    let RetryContext {
-        idempotency,
-        attempts,
-        policy,
-        ..
-    } = *context;
+    let RetryContext { idempotency, attempts, policy, .. } = *context;
     let unsafe_repeat = idempotency == Idempotency::Anonymous && failure.may_be_applied;
     let outlasted = context.awaits_token || policy.outlast_switches && is_being_switched(failure);
     let exhausted = !outlasted && policy.max_attempts.is_some_and(|most| attempts >= most);
@@ -112,23 +107,13 @@ pub(crate) fn next(failure: &Failure, context: &RetryContext<'_>) -> Next {
     if let Some(told) = failure.retry_after.filter(|_| is_being_switched(failure)) {
         // That takes as long as the store says, however often it was asked; and callers who were refused
         // together do not return together.
-        let spread = if policy.jitter {
-            context.draw.clamp(0.0, 1.0)
-        } else {
-            0.0
-        };
-        return Next::Again {
-            wait: told + told.mul_f64(spread),
-            elsewhere: false,
-        };
+        let spread = if policy.jitter { context.draw.clamp(0.0, 1.0) } else { 0.0 };
+        return Next::Again { wait: told + told.mul_f64(spread), elsewhere: false };
     }
     let elsewhere = concerns_the_endpoint(failure) && context.bound == Bound::No;
     let at_once = failure.is_network() || context.eventual;
     if at_once && elsewhere && context.other_endpoint {
-        return Next::Again {
-            wait: Duration::ZERO,
-            elsewhere,
-        };
+        return Next::Again { wait: Duration::ZERO, elsewhere };
     }
     if !context.wait_for_ready && !context.other_endpoint {
         let told = match failure.kind {
@@ -146,24 +131,14 @@ pub(crate) fn next(failure: &Failure, context: &RetryContext<'_>) -> Next {
         }
     }
     let bound = bound(policy, attempts);
-    let drawn = if policy.jitter {
-        bound.mul_f64(context.draw.clamp(0.0, 1.0))
-    } else {
-        bound
-    };
-    Next::Again {
-        wait: drawn.max(failure.retry_after.unwrap_or_default()),
-        elsewhere,
-    }
+    let drawn = if policy.jitter { bound.mul_f64(context.draw.clamp(0.0, 1.0)) } else { bound };
+    Next::Again { wait: drawn.max(failure.retry_after.unwrap_or_default()), elsewhere }
 }
 
 /// The upper bound of the wait after so many attempts.
 fn bound(policy: &RetryPolicy, attempts: u32) -> Duration {
     let doublings = attempts.saturating_sub(1).min(20);
-    policy
-        .initial_backoff
-        .saturating_mul(1 << doublings)
-        .min(policy.max_backoff)
+    policy.initial_backoff.saturating_mul(1 << doublings).min(policy.max_backoff)
 }
 
 /// Whether the same request can succeed later.
@@ -181,10 +156,7 @@ fn is_transient(failure: &Failure) -> bool {
 
 /// Whether the namespace changes its mode just now: every store says so, for moments.
 pub(crate) fn is_being_switched(failure: &Failure) -> bool {
-    matches!(
-        failure.reason,
-        Some(Reason::ModeSwitching | Reason::ModeChanged)
-    )
+    matches!(failure.reason, Some(Reason::ModeSwitching | Reason::ModeChanged))
 }
 
 /// Whether another endpoint may answer where this one could not. A namespace that is being switched
@@ -195,10 +167,7 @@ fn concerns_the_endpoint(failure: &Failure) -> bool {
         None if failure.oversized.is_some() => false,
         None => true,
         // Its own limit, and not that of a region's queue.
-        Some(Reason::Overloaded) => failure
-            .metadata
-            .get("scope")
-            .is_some_and(|of| of == "store"),
+        Some(Reason::Overloaded) => failure.metadata.get("scope").is_some_and(|of| of == "store"),
         Some(reason) => matches!(
             reason,
             Reason::NoQuorum
@@ -268,10 +237,7 @@ mod tests {
     fn a_write_that_may_be_applied_needs_an_id_to_be_repeated() {
         let unknown = refused(Code::Unavailable, "OUTCOME_UNKNOWN", "unknown", 0);
         let refused = refused(Code::Unavailable, "NO_QUORUM", "not_applied", 0);
-        assert_eq!(
-            decide(&unknown, Idempotency::Anonymous, 1, true, 0.5),
-            Next::GiveUp
-        );
+        assert_eq!(decide(&unknown, Idempotency::Anonymous, 1, true, 0.5), Next::GiveUp);
         assert!(matches!(
             decide(&unknown, Idempotency::Identified, 1, true, 0.5),
             Next::Again { .. }
@@ -280,10 +246,7 @@ mod tests {
             decide(&unknown, Idempotency::Declaration, 1, true, 0.5),
             Next::Again { .. }
         ));
-        assert!(matches!(
-            decide(&unknown, Idempotency::Read, 1, true, 0.5),
-            Next::Again { .. }
-        ));
+        assert!(matches!(decide(&unknown, Idempotency::Read, 1, true, 0.5), Next::Again { .. }));
         assert!(matches!(
             decide(&refused, Idempotency::Anonymous, 1, true, 0.5),
             Next::Again { .. }
@@ -311,17 +274,8 @@ mod tests {
         }
         let damaged = refused(Code::DataLoss, "CORRUPTION", "", 0);
         let elsewhere = decide(&damaged, Idempotency::Read, 1, true, 0.0);
-        assert!(matches!(
-            elsewhere,
-            Next::Again {
-                elsewhere: true,
-                ..
-            }
-        ));
-        assert_eq!(
-            decide(&damaged, Idempotency::Read, 1, false, 0.0),
-            Next::GiveUp
-        );
+        assert!(matches!(elsewhere, Next::Again { elsewhere: true, .. }));
+        assert_eq!(decide(&damaged, Idempotency::Read, 1, false, 0.0), Next::GiveUp);
         for (code, reason, elsewhere) in [
             (Code::Unavailable, "NO_QUORUM", true),
             (Code::Unavailable, "NOT_READY", true),
@@ -332,10 +286,7 @@ mod tests {
             let next = decide(&failure, Idempotency::Identified, 1, true, 0.0);
             assert_eq!(
                 next,
-                Next::Again {
-                    wait: Duration::from_millis(10),
-                    elsewhere
-                },
+                Next::Again { wait: Duration::from_millis(10), elsewhere },
                 "{reason}"
             );
         }
@@ -347,14 +298,8 @@ mod tests {
         let waits = [1, 2, 3, 6, 7, 40]
             .map(|n| wait_ms(decide(&failure, Idempotency::Read, n, false, 1.0)));
         assert_eq!(waits, [10, 20, 40, 320, 500, 500]);
-        assert_eq!(
-            wait_ms(decide(&failure, Idempotency::Read, 3, false, 0.5)),
-            20
-        );
-        assert_eq!(
-            wait_ms(decide(&failure, Idempotency::Read, 3, false, 0.0)),
-            0
-        );
+        assert_eq!(wait_ms(decide(&failure, Idempotency::Read, 3, false, 0.5)), 20);
+        assert_eq!(wait_ms(decide(&failure, Idempotency::Read, 3, false, 0.0)), 0);
         let asks = refused(Code::Unavailable, "NO_QUORUM", "not_applied", 200);
         assert_eq!(wait_ms(decide(&asks, Idempotency::Read, 1, true, 0.0)), 200);
         assert_eq!(wait_ms(decide(&asks, Idempotency::Read, 9, true, 1.0)), 500);
@@ -363,14 +308,8 @@ mod tests {
     #[test]
     fn a_failed_connection_goes_on_at_once_while_there_is_somewhere_to_go() {
         let failure = Failure::connect("a:1", &"refused");
-        assert_eq!(
-            wait_ms(decide(&failure, Idempotency::Anonymous, 1, true, 1.0)),
-            0
-        );
-        assert_eq!(
-            wait_ms(decide(&failure, Idempotency::Anonymous, 1, false, 1.0)),
-            10
-        );
+        assert_eq!(wait_ms(decide(&failure, Idempotency::Anonymous, 1, true, 1.0)), 0);
+        assert_eq!(wait_ms(decide(&failure, Idempotency::Anonymous, 1, false, 1.0)), 10);
         let policy = RetryPolicy::default();
         let impatient = RetryContext {
             idempotency: Idempotency::Read,
@@ -389,24 +328,10 @@ mod tests {
         // Nor for a quorum that a store has waited for itself; but for one that is starting.
         for (reason, gives_up) in [("NO_QUORUM", true), ("NOT_READY", false)] {
             let said = refused(Code::Unavailable, reason, "not_applied", 0);
-            let then_away = RetryContext {
-                heard: Some(&said),
-                ..impatient
-            };
-            assert_eq!(
-                next(&said, &impatient) == Next::GiveUp,
-                gives_up,
-                "{reason}"
-            );
-            assert_eq!(
-                next(&failure, &then_away) == Next::GiveUp,
-                gives_up,
-                "{reason}"
-            );
-            let elsewhere = RetryContext {
-                other_endpoint: true,
-                ..then_away
-            };
+            let then_away = RetryContext { heard: Some(&said), ..impatient };
+            assert_eq!(next(&said, &impatient) == Next::GiveUp, gives_up, "{reason}");
+            assert_eq!(next(&failure, &then_away) == Next::GiveUp, gives_up, "{reason}");
+            let elsewhere = RetryContext { other_endpoint: true, ..then_away };
             assert_ne!(next(&said, &elsewhere), Next::GiveUp, "{reason}");
         }
     }
@@ -428,10 +353,7 @@ mod tests {
         };
         let broken = Failure::stream_ended("a:1");
         let wait = Duration::from_millis(10);
-        let there = Next::Again {
-            wait,
-            elsewhere: false,
-        };
+        let there = Next::Again { wait, elsewhere: false };
         assert_eq!(next(&broken, &context(true, Bound::Here)), there);
         let gone = Failure::connect("a:1", &"refused");
         assert_eq!(next(&gone, &context(true, Bound::Here)), Next::GiveUp);
@@ -439,10 +361,7 @@ mod tests {
         assert_eq!(next(&gone, &context(true, Bound::There)), there);
         assert_eq!(next(&broken, &context(true, Bound::Nowhere)), Next::GiveUp);
         // What certainly was not applied goes to another one, at once.
-        let at_once = Next::Again {
-            wait: Duration::ZERO,
-            elsewhere: true,
-        };
+        let at_once = Next::Again { wait: Duration::ZERO, elsewhere: true };
         let stale = refused(Code::Unavailable, "STALE_REPLICA", "not_applied", 50);
         let skewed = refused(Code::FailedPrecondition, "CLOCK_SKEW", "not_applied", 0);
         let full = refused(Code::ResourceExhausted, "NO_SPACE", "not_applied", 1000);
@@ -476,28 +395,19 @@ mod tests {
                     policy: &policy,
                     draw,
                 };
-                let again = Next::Again {
-                    wait: Duration::from_millis(wait_ms),
-                    elsewhere: false,
-                };
+                let again = Next::Again { wait: Duration::from_millis(wait_ms), elsewhere: false };
                 assert_eq!(next(&failure, &context), again, "{reason}");
             }
         }
         let unknown = refused(Code::Unavailable, "MODE_CHANGED", "unknown", 20);
-        assert_eq!(
-            decide(&unknown, Idempotency::Anonymous, 1, true, 0.0),
-            Next::GiveUp
-        );
+        assert_eq!(decide(&unknown, Idempotency::Anonymous, 1, true, 0.0), Next::GiveUp);
     }
 
     #[test]
     fn attempts_can_be_bounded() {
         let decide = |failure: &Failure, attempts, outlast_switches| {
-            let policy = RetryPolicy {
-                max_attempts: Some(2),
-                outlast_switches,
-                ..RetryPolicy::default()
-            };
+            let policy =
+                RetryPolicy { max_attempts: Some(2), outlast_switches, ..RetryPolicy::default() };
             let context = RetryContext {
                 idempotency: Idempotency::Read,
                 attempts,
@@ -518,9 +428,6 @@ mod tests {
             assert_eq!(decide(&failure, 2, false), Next::GiveUp);
         }
         assert_ne!(decide(&switching, 9, true), Next::GiveUp);
-        assert_eq!(
-            decide(&Failure::connect("a:1", &"refused"), 2, true),
-            Next::GiveUp
-        );
+        assert_eq!(decide(&Failure::connect("a:1", &"refused"), 2, true), Next::GiveUp);
     }
 }

@@ -145,9 +145,7 @@ impl Scanner {
                 }
             }
         }
-        let read = self
-            .client
-            .in_session(&self.cursor.namespace, &self.options.read, None);
+        let read = self.client.in_session(&self.cursor.namespace, &self.options.read, None);
         self.asked.clone_from(&read);
         let request = self.cursor.request(&self.options, read);
         let call = Call::read("scan", &self.cursor.namespace, Some(timeout));
@@ -162,9 +160,7 @@ impl Scanner {
                 read.seen_epoch = read.seen_epoch.max(seen);
                 let mut request = with_deadline(request, deadline);
                 if single_snapshot {
-                    request
-                        .metadata_mut()
-                        .insert(SINGLE_SNAPSHOT_HEADER, 1.into());
+                    request.metadata_mut().insert(SINGLE_SNAPSHOT_HEADER, 1.into());
                 }
                 async move {
                     let mut stream = node
@@ -189,9 +185,7 @@ impl Scanner {
                 }
             })
             .await;
-        let (stream, first) = self
-            .client
-            .not_lost(&self.cursor.namespace, &self.asked, begun)?;
+        let (stream, first) = self.client.not_lost(&self.cursor.namespace, &self.asked, begun)?;
         self.stream = Some(stream);
         Ok(self.take(first))
     }
@@ -199,8 +193,7 @@ impl Scanner {
     /// Notes what `page` gives.
     fn take(&mut self, page: Option<kv::ScanResponse>) -> Option<kv::ScanResponse> {
         if let Some(page) = &page {
-            self.client
-                .note_read(&self.cursor.namespace, page.receipt.as_ref(), &self.asked);
+            self.client.note_read(&self.cursor.namespace, page.receipt.as_ref(), &self.asked);
             let mode = page.receipt.as_ref().and_then(|it| convert::mode(it.mode));
             self.has_strong_pages |= mode != Some(Mode::Eventual);
             let newest = page.entries.iter().map(|entry| entry.version).max();
@@ -246,13 +239,7 @@ impl Cursor {
             (options.prefix.clone(), end)
         };
         let limit = (options.limit > 0).then_some(options.limit);
-        Cursor {
-            namespace: namespace.to_owned(),
-            start,
-            end,
-            limit,
-            exhausted: false,
-        }
+        Cursor { namespace: namespace.to_owned(), start, end, limit, exhausted: false }
     }
 
     fn request(&self, options: &ScanOptions, read: kv::ReadOptions) -> kv::ScanRequest {
@@ -310,11 +297,8 @@ mod tests {
 
     #[test]
     fn a_scan_goes_on_strictly_beyond_what_was_given() {
-        let options = ScanOptions {
-            prefix: Bytes::from_static(b"k"),
-            limit: 5,
-            ..ScanOptions::default()
-        };
+        let options =
+            ScanOptions { prefix: Bytes::from_static(b"k"), limit: 5, ..ScanOptions::default() };
         let mut cursor = Cursor::new("n", &options);
         cursor.advance(&entries(&["k1", "k2"]), false);
         let request = cursor.request(&options, kv::ReadOptions::default());
@@ -325,16 +309,10 @@ mod tests {
         cursor.advance(&entries(&["k3", "k4", "k5"]), false);
         assert!(cursor.is_empty());
 
-        let backward = ScanOptions {
-            reverse: true,
-            ..ScanOptions::default()
-        };
+        let backward = ScanOptions { reverse: true, ..ScanOptions::default() };
         let mut cursor = Cursor::new("n", &backward);
         cursor.advance(&entries(&["z", "y"]), true);
-        assert_eq!(
-            cursor.request(&backward, kv::ReadOptions::default()).end,
-            &b"y"[..]
-        );
+        assert_eq!(cursor.request(&backward, kv::ReadOptions::default()).end, &b"y"[..]);
         assert!(!cursor.is_empty());
         cursor.advance(&entries(&["a", ""]), true);
         assert!(cursor.is_empty(), "an empty end would begin the scan anew");

@@ -13,17 +13,12 @@ impl Client {
         namespace: &str,
         scrub_id: u64,
     ) -> Result<Vec<StoreScrub>, ClientError> {
-        let request = PollRequest {
-            namespace: namespace.to_owned(),
-            scrub_id,
-        };
+        let request = PollRequest { namespace: namespace.to_owned(), scrub_id };
         let call = Call::read("scrubbing", namespace, None);
-        let response = self.call_service(
-            call,
-            ScrubClient::new,
-            request,
-            |mut client, request| async move { client.poll(request).await },
-        );
+        let response =
+            self.call_service(call, ScrubClient::new, request, |mut client, request| async move {
+                client.poll(request).await
+            });
         Ok(response.await?.stores)
     }
 }

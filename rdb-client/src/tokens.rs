@@ -34,12 +34,7 @@ fn connect(
 impl Client {
     /// Returns whether auth is enabled, and this client's token.
     pub async fn auth_status(&self) -> Result<auth::StatusResponse, ClientError> {
-        call!(
-            self,
-            Call::read("reading the auth status", "", None),
-            status,
-            auth::StatusRequest {}
-        )
+        call!(self, Call::read("reading the auth status", "", None), status, auth::StatusRequest {})
     }
 
     /// Enables auth and creates the root token. For retries to work, this client's token must be that secret.
@@ -47,12 +42,7 @@ impl Client {
         &self,
         request: auth::EnableRequest,
     ) -> Result<TokenChange, ClientError> {
-        call!(
-            self,
-            change("enabling auth", &request.secret),
-            enable,
-            request
-        )
+        call!(self, change("enabling auth", &request.secret), enable, request)
     }
 
     /// Creates a token.
@@ -60,12 +50,7 @@ impl Client {
         &self,
         request: auth::CreateTokenRequest,
     ) -> Result<TokenChange, ClientError> {
-        call!(
-            self,
-            change("creating a token", &request.secret),
-            create_token,
-            request
-        )
+        call!(self, change("creating a token", &request.secret), create_token, request)
     }
 
     /// Gives a token a new secret.
@@ -73,36 +58,19 @@ impl Client {
         &self,
         request: auth::RotateTokenRequest,
     ) -> Result<TokenChange, ClientError> {
-        call!(
-            self,
-            change("rotating a token", &request.secret),
-            rotate_token,
-            request
-        )
+        call!(self, change("rotating a token", &request.secret), rotate_token, request)
     }
 
     /// Revokes a token, which also ends its open streams.
     pub async fn revoke_token(&self, name: &str) -> Result<TokenChange, ClientError> {
-        let request = auth::RevokeTokenRequest {
-            name: name.to_owned(),
-        };
-        call!(
-            self,
-            Call::declaration("revoking a token", ""),
-            revoke_token,
-            request
-        )
+        let request = auth::RevokeTokenRequest { name: name.to_owned() };
+        call!(self, Call::declaration("revoking a token", ""), revoke_token, request)
     }
 
     /// Adds a token from a backup's header.
     pub async fn restore_token(&self, token: TokenRow) -> Result<TokenChange, ClientError> {
         let request = auth::RestoreTokenRequest { token: Some(token) };
-        call!(
-            self,
-            Call::declaration("restoring a token", ""),
-            restore_token,
-            request
-        )
+        call!(self, Call::declaration("restoring a token", ""), restore_token, request)
     }
 
     /// Lists the tokens, without secrets.

@@ -41,30 +41,24 @@ impl Client {
             true => self.identified("transaction", namespace, options),
             false => Call::read("transaction", namespace, options.timeout),
         };
-        let response = self.with_usable_id(
-            Call {
-                short: true,
-                ..call
-            },
-            |call| {
-                let request = TxnRequest {
-                    namespace: namespace.to_owned(),
-                    request_id: call.request_id.clone().unwrap_or_default(),
-                    ..request.clone()
-                };
-                let connect =
-                    |channel| KvClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES);
-                self.call_service(
-                    call,
-                    connect,
-                    request,
-                    |mut client, mut request: tonic::Request<TxnRequest>| {
-                        request.get_mut().seen_epoch = self.cache().seen_epoch(namespace);
-                        async move { client.txn(request).await }
-                    },
-                )
-            },
-        );
+        let response = self.with_usable_id(Call { short: true, ..call }, |call| {
+            let request = TxnRequest {
+                namespace: namespace.to_owned(),
+                request_id: call.request_id.clone().unwrap_or_default(),
+                ..request.clone()
+            };
+            let connect =
+                |channel| KvClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES);
+            self.call_service(
+                call,
+                connect,
+                request,
+                |mut client, mut request: tonic::Request<TxnRequest>| {
+                    request.get_mut().seen_epoch = self.cache().seen_epoch(namespace);
+                    async move { client.txn(request).await }
+                },
+            )
+        });
         let response = response.await?;
         self.note(namespace, response.receipt.as_ref());
         self.saw(namespace, response.version);
@@ -79,13 +73,8 @@ impl Client {
         by: i64,
         options: WriteOptions,
     ) -> Result<i64, ClientError> {
-        let response = self
-            .txn(
-                namespace,
-                TxnRequest::of([TxnOp::increment(key, by)]),
-                options,
-            )
-            .await?;
+        let response =
+            self.txn(namespace, TxnRequest::of([TxnOp::increment(key, by)]), options).await?;
         Ok(response.results.first().map_or(0, |result| result.value))
     }
 
@@ -117,11 +106,9 @@ impl Client {
         while Instant::now() < deadline {
             let read = TxnRequest::of(keys.iter().cloned().map(TxnOp::get));
             let found: Vec<_> = match self.txn(namespace, read, WriteOptions::default()).await {
-                Ok(read) => read
-                    .results
-                    .into_iter()
-                    .map(|mut result| result.entries.pop())
-                    .collect(),
+                Ok(read) => {
+                    read.results.into_iter().map(|mut result| result.entries.pop()).collect()
+                }
                 Err(error) if error.reason == Some(Reason::NamespaceNotFound) => {
                     vec![None; keys.len()]
                 }
@@ -189,11 +176,7 @@ impl Client {
         }
         // The session orders each delete after the write that the scan saw.
         let session = self.session();
-        let range = ScanOptions {
-            prefix,
-            keys_only: true,
-            ..ScanOptions::default()
-        };
+        let range = ScanOptions { prefix, keys_only: true, ..ScanOptions::default() };
         let mut keys = session.scan(namespace, range.clone());
         let first = loop {
             match keys.try_next().await {
@@ -205,10 +188,7 @@ impl Client {
         };
         let keys = futures::stream::iter(first.map(Ok)).chain(keys);
         let delete = async |key: Bytes| loop {
-            match session
-                .delete(namespace, key.clone(), WriteOptions::default())
-                .await
-            {
+            match session.delete(namespace, key.clone(), WriteOptions::default()).await {
                 Err(error) if error.is_rate_limited() => sleep(RATE_PAUSE).await,
                 deleted => return deleted,
             }

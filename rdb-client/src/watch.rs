@@ -57,9 +57,10 @@ impl Client {
             begun: false,
             done: false,
         };
-        stream::unfold(watch, |mut watch| async move {
-            watch.next().await.map(|item| (item, watch))
-        })
+        stream::unfold(
+            watch,
+            |mut watch| async move { watch.next().await.map(|item| (item, watch)) },
+        )
         .boxed()
     }
 }
@@ -160,10 +161,7 @@ async fn begin_at(
     // The store is told no deadline: it would end the stream by it.
     let mut stream = node
         .unary(deadline, async |channel| {
-            KvClient::new(channel)
-                .max_decoding_message_size(MAX_ANSWER_BYTES)
-                .watch(request)
-                .await
+            KvClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES).watch(request).await
         })
         .await?;
     // The first message comes at once, and belongs to the attempt.
@@ -187,10 +185,7 @@ async fn message(
 /// Whether a watch that ended like this is asked for again. What one store does not hold, another may.
 fn is_resumable(failure: &Failure) -> bool {
     failure.is_network()
-        || matches!(
-            failure.code,
-            Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded
-        )
+        || matches!(failure.code, Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded)
         || matches!(failure.reason, Some(Reason::Overloaded | Reason::Compacted))
 }
 
@@ -227,11 +222,7 @@ impl Compacted {
         if alone || self.said.len() >= others {
             return failure;
         }
-        Failure {
-            code: Code::Unavailable,
-            reason: Some(Reason::StaleReplica),
-            ..failure
-        }
+        Failure { code: Code::Unavailable, reason: Some(Reason::StaleReplica), ..failure }
     }
 }
 
@@ -296,15 +287,9 @@ mod tests {
         let mut cursor = Cursor::new("n", options);
         assert_eq!(cursor.request().from_revision, 7);
         for token in ["one", "two"] {
-            cursor.advance(&kv::WatchResponse {
-                session: token.into(),
-                ..Default::default()
-            });
+            cursor.advance(&kv::WatchResponse { session: token.into(), ..Default::default() });
             let request = cursor.request();
-            assert_eq!(
-                (request.from_revision, &request.session[..]),
-                (0, token.as_bytes())
-            );
+            assert_eq!((request.from_revision, &request.session[..]), (0, token.as_bytes()));
             assert_eq!(&request.key[..], b"k");
         }
     }

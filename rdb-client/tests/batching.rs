@@ -6,15 +6,8 @@ use std::time::Duration;
 use tonic::Code;
 
 fn once() -> ClientOptions {
-    let retry = RetryPolicy {
-        max_attempts: Some(1),
-        ..RetryPolicy::default()
-    };
-    ClientOptions {
-        retry,
-        discover: false,
-        ..ClientOptions::default()
-    }
+    let retry = RetryPolicy { max_attempts: Some(1), ..RetryPolicy::default() };
+    ClientOptions { retry, discover: false, ..ClientOptions::default() }
 }
 
 #[tokio::test(start_paused = true)]
@@ -26,10 +19,7 @@ async fn callers_who_wait_together_travel_together() {
         tokio::spawn(async move {
             for _ in 0..10 {
                 let key = format!("k{caller}");
-                let answer = client
-                    .get("n", key.clone(), ReadOptions::default())
-                    .await
-                    .unwrap();
+                let answer = client.get("n", key.clone(), ReadOptions::default()).await.unwrap();
                 assert_eq!(answer.value, key, "the answer of another caller");
             }
         })
@@ -45,10 +35,7 @@ async fn callers_who_wait_together_travel_together() {
 
 #[tokio::test(start_paused = true)]
 async fn messages_are_bounded() {
-    let options = ClientOptions {
-        max_batch_ops: 4,
-        ..once()
-    };
+    let options = ClientOptions { max_batch_ops: 4, ..once() };
     let (net, client) = Net::with(&["a"], options);
     let calls = (0..64).map(|_| client.get("n", "k", ReadOptions::default()));
     for answer in futures::future::join_all(calls).await {
@@ -71,25 +58,15 @@ async fn messages_are_bounded() {
 #[tokio::test(start_paused = true)]
 async fn an_operation_too_large_for_a_message_travels_alone() {
     let (net, client) = Net::with(&["a"], once());
-    client
-        .put("n", "k", vec![0_u8; 2 << 20], PutOptions::default())
-        .await
-        .unwrap();
-    client
-        .put("n", "k", "small", PutOptions::default())
-        .await
-        .unwrap();
+    client.put("n", "k", vec![0_u8; 2 << 20], PutOptions::default()).await.unwrap();
+    client.put("n", "k", "small", PutOptions::default()).await.unwrap();
     let batched: Vec<bool> = net.seen().iter().map(|seen| seen.batched).collect();
     assert_eq!(batched, [false, true]);
 }
 
 /// Messages may grow beyond the 4 MiB that the scripted store reads, as tonic's servers do by default.
 fn beyond_the_limit() -> ClientOptions {
-    ClientOptions {
-        max_batch_bytes: 64 << 20,
-        discover: false,
-        ..ClientOptions::default()
-    }
+    ClientOptions { max_batch_bytes: 64 << 20, discover: false, ..ClientOptions::default() }
 }
 
 #[tokio::test(start_paused = true)]
@@ -114,10 +91,7 @@ async fn what_is_too_much_together_is_tried_alone_and_not_sent_together_again() 
 
     // Without an id nobody may repeat it.
     let (_net, client) = Net::with(&["a"], beyond_the_limit());
-    let options = PutOptions {
-        no_request_id: true,
-        ..PutOptions::default()
-    };
+    let options = PutOptions { no_request_id: true, ..PutOptions::default() };
     let calls = [1, 2].map(|_| client.put("n", "k", vec![0_u8; 3 << 20], options.clone()));
     for answer in futures::future::join_all(calls).await {
         let error = answer.unwrap_err();
@@ -127,16 +101,11 @@ async fn what_is_too_much_together_is_tried_alone_and_not_sent_together_again() 
 
 #[tokio::test(start_paused = true)]
 async fn what_is_too_large_alone_is_refused_for_good_with_the_limit() {
-    let unary = ClientOptions {
-        batch: false,
-        ..beyond_the_limit()
-    };
+    let unary = ClientOptions { batch: false, ..beyond_the_limit() };
     for options in [beyond_the_limit(), unary] {
         let (net, client) = Net::with(&["a"], options);
-        let error = client
-            .put("n", "k", vec![0_u8; 5 << 20], PutOptions::default())
-            .await
-            .unwrap_err();
+        let error =
+            client.put("n", "k", vec![0_u8; 5 << 20], PutOptions::default()).await.unwrap_err();
         assert_eq!(
             (error.code, error.outcome, error.attempts),
             (Code::InvalidArgument, Outcome::NotApplied, 1)
@@ -153,10 +122,7 @@ async fn what_is_too_large_alone_is_refused_for_good_with_the_limit() {
 async fn what_cancels_a_stream_costs_another_attempt() {
     let (net, client) = Net::with(&["a"], beyond_the_limit());
     net.script("a", [Act::EndStream(Code::Cancelled)]);
-    client
-        .put("n", "k", "v", PutOptions::default())
-        .await
-        .unwrap();
+    client.put("n", "k", "v", PutOptions::default()).await.unwrap();
     let seen = net.seen();
     assert_eq!(seen.len(), 2);
     assert_eq!(seen[0].request_id(), seen[1].request_id());
@@ -164,11 +130,7 @@ async fn what_cancels_a_stream_costs_another_attempt() {
 
 #[tokio::test(start_paused = true)]
 async fn a_full_queue_is_waited_for_until_the_deadline() {
-    let options = ClientOptions {
-        max_queued_ops: 1,
-        max_batch_ops: 1,
-        ..once()
-    };
+    let options = ClientOptions { max_queued_ops: 1, max_batch_ops: 1, ..once() };
     let (net, client) = Net::with(&["a"], options);
     let calls = (0..50).map(|_| client.put("n", "k", "v", PutOptions::default()));
     for answer in futures::future::join_all(calls).await {
@@ -186,30 +148,14 @@ async fn when_the_stream_ends_what_was_sent_is_unknown() {
         tokio::spawn(async move { client.put("n", "k", "v", PutOptions::default()).await })
     });
     tokio::time::sleep(Duration::from_millis(10)).await;
-    let error = client
-        .get("n", "k", ReadOptions::default())
-        .await
-        .unwrap_err();
-    assert_eq!(
-        (error.code, error.outcome),
-        (Code::Internal, Outcome::NotAWrite)
-    );
+    let error = client.get("n", "k", ReadOptions::default()).await.unwrap_err();
+    assert_eq!((error.code, error.outcome), (Code::Internal, Outcome::NotAWrite));
     for call in hanging {
         let error = call.await.unwrap().unwrap_err();
-        assert_eq!(
-            (error.code, error.outcome),
-            (Code::Internal, Outcome::Unknown)
-        );
+        assert_eq!((error.code, error.outcome), (Code::Internal, Outcome::Unknown));
     }
-    client
-        .put("n", "k", "v", PutOptions::default())
-        .await
-        .unwrap();
-    assert_eq!(
-        net.state().dials.len(),
-        1,
-        "a new stream, on the same connection"
-    );
+    client.put("n", "k", "v", PutOptions::default()).await.unwrap();
+    assert_eq!(net.state().dials.len(), 1, "a new stream, on the same connection");
 }
 
 #[tokio::test(start_paused = true)]
@@ -220,16 +166,9 @@ async fn a_cut_connection_fails_everyone_on_it_at_once() {
     let calls = (0..2).map(|_| client.put("n", "k", "v", PutOptions::default()));
     for answer in futures::future::join_all(calls).await {
         let error = answer.unwrap_err();
-        assert_eq!(
-            (error.kind, error.outcome),
-            (ErrorKind::Broken, Outcome::Unknown)
-        );
+        assert_eq!((error.kind, error.outcome), (ErrorKind::Broken, Outcome::Unknown));
     }
-    assert!(
-        began.elapsed() < Duration::from_millis(10),
-        "{:?}",
-        began.elapsed()
-    );
+    assert!(began.elapsed() < Duration::from_millis(10), "{:?}", began.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
@@ -239,9 +178,7 @@ async fn callers_that_go_away_do_not_disturb_the_others() {
     net.script("a", vec![Act::Hang; 3]);
     for _ in 0..3 {
         let call = client.get("n", "gone", ReadOptions::default());
-        tokio::time::timeout(Duration::from_millis(5), call)
-            .await
-            .unwrap_err();
+        tokio::time::timeout(Duration::from_millis(5), call).await.unwrap_err();
     }
     let answer = client.get("n", "k", ReadOptions::default()).await.unwrap();
     assert_eq!(&answer.value[..], b"k");

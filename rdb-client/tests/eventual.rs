@@ -1,8 +1,5 @@
 //! Routing, retries and session tokens in eventual namespaces.
-#![allow(
-    clippy::unwrap_used,
-    reason = "a test may stop at what it did not expect"
-)]
+#![allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect")]
 
 use bytes::Bytes;
 use rdb_client::proto::kv::batch_request::Op;
@@ -16,10 +13,7 @@ use tonic::Code;
 
 fn options() -> ClientOptions {
     ClientOptions {
-        retry: RetryPolicy {
-            jitter: false,
-            ..RetryPolicy::default()
-        },
+        retry: RetryPolicy { jitter: false, ..RetryPolicy::default() },
         discover: false,
         ..ClientOptions::default()
     }
@@ -38,13 +32,7 @@ fn token(region: u64, parts: &[(u64, u64)]) -> Bytes {
 }
 
 fn receipt(region_id: u64, parts: &[(u64, u64)]) -> Receipt {
-    Receipt {
-        mode: 2,
-        epoch: 3,
-        region_id,
-        session: token(region_id, parts),
-        ..Default::default()
-    }
+    Receipt { mode: 2, epoch: 3, region_id, session: token(region_id, parts), ..Default::default() }
 }
 
 /// A client that knows from an answer of `a` that the namespace is eventual.
@@ -104,14 +92,8 @@ async fn a_write_that_may_have_been_taken_is_repeated_at_the_same_store_only() {
     let error = put(&client).await.unwrap_err();
     assert_eq!(error.outcome, Outcome::Unknown);
     assert!(!error.is_repeatable(), "{error}");
-    assert!(
-        error.to_string().contains("read before deciding"),
-        "{error}"
-    );
-    assert!(
-        began.elapsed() < Duration::from_secs(5),
-        "the deadline is not waited for"
-    );
+    assert!(error.to_string().contains("read before deciding"), "{error}");
+    assert!(began.elapsed() < Duration::from_secs(5), "the deadline is not waited for");
     assert_eq!(net.asked(), ["a", "a", "a", "a"]);
 
     // What comes later goes to the other one.
@@ -187,10 +169,7 @@ async fn a_session_writes_after_the_deletions_that_it_has_read() {
     let (net, client) = told().await;
     let session = client.session();
     let hidden_version = 1 << 40;
-    net.state().receipt = Some(Receipt {
-        hidden_version,
-        ..receipt(2, &[(1, 1)])
-    });
+    net.state().receipt = Some(Receipt { hidden_version, ..receipt(2, &[(1, 1)]) });
     session.get("n", "k", ReadOptions::default()).await.unwrap();
     put(&session).await.unwrap();
     let last = net.seen().pop().unwrap().op;
@@ -210,10 +189,7 @@ async fn a_session_hands_back_all_that_its_answers_have_seen() {
     net.state().receipt = Some(receipt(2, &[(2, 7)]));
     read(session.clone()).await;
     read(session.clone()).await;
-    let asked: Vec<_> = gets(&net)
-        .into_iter()
-        .map(|get| get.read.unwrap())
-        .collect();
+    let asked: Vec<_> = gets(&net).into_iter().map(|get| get.read.unwrap()).collect();
     let tokens: Vec<&Bytes> = asked.iter().map(|read| &read.session).collect();
     let all = token(2, &[(1, 1), (2, 7)]);
     assert_eq!(tokens, [&Bytes::new(), &token(2, &[(1, 1)]), &all]);
@@ -225,10 +201,8 @@ async fn a_session_hands_back_all_that_its_answers_have_seen() {
     net.state().receipt = Some(receipt(2, &[(2, 7)]));
     read(session.clone()).await;
     let asked = gets(&net);
-    let last_two: Vec<Bytes> = asked[asked.len() - 2..]
-        .iter()
-        .map(|get| get.read.clone().unwrap().session)
-        .collect();
+    let last_two: Vec<Bytes> =
+        asked[asked.len() - 2..].iter().map(|get| get.read.clone().unwrap().session).collect();
     assert_eq!(
         last_two,
         [token(9, &[(3, 3)]), all],

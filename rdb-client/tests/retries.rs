@@ -16,15 +16,8 @@ const MS: Duration = Duration::from_millis(1);
 
 /// Waits are exactly the bound: 10 ms, 20 ms, 40 ms.
 fn exact() -> ClientOptions {
-    let retry = RetryPolicy {
-        jitter: false,
-        ..RetryPolicy::default()
-    };
-    ClientOptions {
-        retry,
-        discover: false,
-        ..ClientOptions::default()
-    }
+    let retry = RetryPolicy { jitter: false, ..RetryPolicy::default() };
+    ClientOptions { retry, discover: false, ..ClientOptions::default() }
 }
 
 fn unknown() -> Act {
@@ -36,27 +29,15 @@ fn no_quorum() -> Act {
 }
 
 fn both_ways() -> [ClientOptions; 2] {
-    [
-        exact(),
-        ClientOptions {
-            batch: false,
-            ..exact()
-        },
-    ]
+    [exact(), ClientOptions { batch: false, ..exact() }]
 }
 
 async fn put(client: &Client, options: PutOptions) -> Result<u64, ClientError> {
-    client
-        .put("n", "k", "v", options)
-        .await
-        .map(|answer| answer.version)
+    client.put("n", "k", "v", options).await.map(|answer| answer.version)
 }
 
 fn within(timeout: Duration) -> PutOptions {
-    PutOptions {
-        timeout: Some(timeout),
-        ..PutOptions::default()
-    }
+    PutOptions { timeout: Some(timeout), ..PutOptions::default() }
 }
 
 fn is_send<T: Send>(value: T) -> T {
@@ -98,10 +79,7 @@ async fn every_attempt_carries_the_same_request_id_and_the_time_that_is_left() {
 async fn a_write_without_an_id_is_repeated_only_while_nothing_can_have_been_applied() {
     for options in both_ways() {
         let (net, client) = Net::with(&["a"], options);
-        let anonymous = || PutOptions {
-            no_request_id: true,
-            ..PutOptions::default()
-        };
+        let anonymous = || PutOptions { no_request_id: true, ..PutOptions::default() };
         net.script("a", [no_quorum(), unknown()]);
         let error = put(&client, anonymous()).await.unwrap_err();
         assert_eq!(
@@ -113,34 +91,19 @@ async fn a_write_without_an_id_is_repeated_only_while_nothing_can_have_been_appl
 
         // An id of no bytes is none, for a store too.
         net.script("a", [unknown()]);
-        let given = WriteOptions {
-            no_request_id: true,
-            ..WriteOptions::default()
-        };
-        assert_eq!(
-            client.delete("n", "k", given).await.unwrap_err().outcome,
-            Outcome::Unknown
-        );
+        let given = WriteOptions { no_request_id: true, ..WriteOptions::default() };
+        assert_eq!(client.delete("n", "k", given).await.unwrap_err().outcome, Outcome::Unknown);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_callers_own_id_is_used() {
     let (net, client) = Net::with(&["a"], exact());
-    let options = PutOptions {
-        request_id: Some(Bytes::from_static(b"order-4711")),
-        ..PutOptions::default()
-    };
+    let options =
+        PutOptions { request_id: Some(Bytes::from_static(b"order-4711")), ..PutOptions::default() };
     net.script("a", [unknown()]);
-    client
-        .compare_and_swap("n", "k", 3, Change::Delete, options)
-        .await
-        .unwrap();
-    assert!(
-        net.seen()
-            .iter()
-            .all(|seen| &seen.request_id()[..] == b"order-4711")
-    );
+    client.compare_and_swap("n", "k", 3, Change::Delete, options).await.unwrap();
+    assert!(net.seen().iter().all(|seen| &seen.request_id()[..] == b"order-4711"));
 }
 
 /// Regression: a repeat that found no quorum was told "not applied", though the call before it had been applied.
@@ -163,10 +126,7 @@ async fn what_refuses_a_repeat_says_nothing_of_the_call_before_it() {
         };
         let error = put(&client, options).await.unwrap_err();
         assert_eq!(error.outcome, outcome, "{error}");
-        assert_eq!(
-            error.metadata["outcome"] == "unknown",
-            outcome == Outcome::Unknown
-        );
+        assert_eq!(error.metadata["outcome"] == "unknown", outcome == Outcome::Unknown);
     }
 }
 
@@ -186,10 +146,7 @@ async fn a_new_id_that_a_cluster_takes_for_old_is_replaced() {
 
         // The caller's own says what it says.
         net.script("a", [expired()]);
-        let options = PutOptions {
-            request_id: Some(ids[0].clone()),
-            ..PutOptions::default()
-        };
+        let options = PutOptions { request_id: Some(ids[0].clone()), ..PutOptions::default() };
         let error = put(&client, options).await.unwrap_err();
         assert_eq!(error.reason, Some(Reason::RequestIdExpired));
         assert_eq!(error.outcome, Outcome::Unknown);
@@ -203,30 +160,16 @@ async fn a_store_that_hangs_costs_the_timeout_and_no_more() {
         net.script("a", [Act::Hang, Act::Hang]);
         let began = Instant::now();
         let error = put(&client, within(700 * MS)).await.unwrap_err();
-        assert!(
-            began.elapsed() >= 700 * MS && began.elapsed() < 705 * MS,
-            "{:?}",
-            began.elapsed()
-        );
+        assert!(began.elapsed() >= 700 * MS && began.elapsed() < 705 * MS, "{:?}", began.elapsed());
         assert_eq!(
             (error.code, error.kind, error.outcome),
-            (
-                Code::DeadlineExceeded,
-                ErrorKind::Deadline,
-                Outcome::Unknown
-            )
+            (Code::DeadlineExceeded, ErrorKind::Deadline, Outcome::Unknown)
         );
         assert!(error.request_id.is_some(), "what it can be repeated under");
 
-        let read = ReadOptions {
-            timeout: Some(300 * MS),
-            ..ReadOptions::default()
-        };
+        let read = ReadOptions { timeout: Some(300 * MS), ..ReadOptions::default() };
         let error = client.get("n", "k", read).await.unwrap_err();
-        assert_eq!(
-            (error.kind, error.outcome),
-            (ErrorKind::Deadline, Outcome::NotAWrite)
-        );
+        assert_eq!((error.kind, error.outcome), (ErrorKind::Deadline, Outcome::NotAWrite));
     }
 }
 
@@ -252,10 +195,7 @@ async fn the_last_refusal_is_told_rather_than_that_the_time_was_up() {
     let began = Instant::now();
     let error = put(&client, within(1000 * MS)).await.unwrap_err();
     assert!(began.elapsed() <= 1000 * MS);
-    assert_eq!(
-        (error.reason, error.outcome),
-        (Some(Reason::NoQuorum), Outcome::NotApplied)
-    );
+    assert_eq!((error.reason, error.outcome), (Some(Reason::NoQuorum), Outcome::NotApplied));
     assert!(error.attempts >= 3, "{}", error.attempts);
 
     // Also where the time does run out in an attempt after it. What that one did is not known, so the
@@ -302,11 +242,7 @@ async fn a_store_that_stands_still_costs_a_moment_where_there_are_others() {
 #[tokio::test(start_paused = true)]
 async fn who_does_not_wait_hears_of_no_quorum_once_every_store_was_tried() {
     let net = Net::default();
-    let hasty = ClientOptions {
-        wait_for_ready: false,
-        batch: false,
-        ..exact()
-    };
+    let hasty = ClientOptions { wait_for_ready: false, batch: false, ..exact() };
     net.start("a");
     net.start("b");
     net.start("c");
@@ -318,10 +254,7 @@ async fn who_does_not_wait_hears_of_no_quorum_once_every_store_was_tried() {
     let error = put(&client, PutOptions::default()).await.unwrap_err();
     let waited = began.elapsed();
     assert!(waited <= 2500 * MS, "{waited:?}");
-    assert_eq!(
-        (error.reason, error.outcome),
-        (Some(Reason::NoQuorum), Outcome::NotApplied)
-    );
+    assert_eq!((error.reason, error.outcome), (Some(Reason::NoQuorum), Outcome::NotApplied));
 }
 
 #[tokio::test(start_paused = true)]
@@ -329,14 +262,8 @@ async fn one_unknown_attempt_makes_the_whole_call_unknown() {
     let (net, client) = Net::with(&["a"], exact());
     net.script("a", std::iter::once(unknown()).chain(vec![no_quorum(); 50]));
     let error = put(&client, within(900 * MS)).await.unwrap_err();
-    assert_eq!(
-        (error.reason, error.outcome),
-        (Some(Reason::NoQuorum), Outcome::Unknown)
-    );
-    assert_eq!(
-        error.metadata["outcome"], "unknown",
-        "the last attempt's word is not the call's"
-    );
+    assert_eq!((error.reason, error.outcome), (Some(Reason::NoQuorum), Outcome::Unknown));
+    assert_eq!(error.metadata["outcome"], "unknown", "the last attempt's word is not the call's");
 }
 
 #[tokio::test(start_paused = true)]
@@ -367,15 +294,7 @@ async fn a_refused_connection_goes_on_to_the_next_endpoint_at_once() {
         let client = net.client(&["a", "b", "c"], options);
         let began = Instant::now();
         // Also without an id: nothing was sent anywhere before.
-        put(
-            &client,
-            PutOptions {
-                no_request_id: true,
-                ..PutOptions::default()
-            },
-        )
-        .await
-        .unwrap();
+        put(&client, PutOptions { no_request_id: true, ..PutOptions::default() }).await.unwrap();
         assert!(began.elapsed() < 5 * MS, "{:?}", began.elapsed());
         assert_eq!(net.state().dials, ["a:1", "b:1", "c:1"]);
         put(&client, PutOptions::default()).await.unwrap();
@@ -406,13 +325,7 @@ async fn an_endpoint_that_says_nothing_is_left_before_a_write_is_sent() {
 #[tokio::test(start_paused = true)]
 async fn with_no_endpoint_at_all() {
     let net = Net::default();
-    let client = net.client(
-        &["a", "b"],
-        ClientOptions {
-            wait_for_ready: false,
-            ..exact()
-        },
-    );
+    let client = net.client(&["a", "b"], ClientOptions { wait_for_ready: false, ..exact() });
     let began = Instant::now();
     let error = put(&client, PutOptions::default()).await.unwrap_err();
     assert_eq!(
@@ -424,10 +337,7 @@ async fn with_no_endpoint_at_all() {
 
     let client = net.client(&["a", "b"], exact());
     let error = put(&client, within(500 * MS)).await.unwrap_err();
-    assert_eq!(
-        (error.kind, error.outcome),
-        (ErrorKind::Connect, Outcome::NotApplied)
-    );
+    assert_eq!((error.kind, error.outcome), (ErrorKind::Connect, Outcome::NotApplied));
     assert!(error.attempts > 4, "it kept trying: {}", error.attempts);
 
     // One that comes up in time is found.
@@ -453,15 +363,9 @@ async fn a_connection_that_breaks_is_replaced_and_the_write_repeated_under_its_i
 
         let (net, client) = Net::with(&["a", "b"], exact());
         net.script("a", [Act::Disconnect]);
-        let error = put(
-            &client,
-            PutOptions {
-                no_request_id: true,
-                ..PutOptions::default()
-            },
-        )
-        .await
-        .unwrap_err();
+        let error = put(&client, PutOptions { no_request_id: true, ..PutOptions::default() })
+            .await
+            .unwrap_err();
         assert_eq!(
             (error.kind, error.outcome, net.asked().len()),
             (ErrorKind::Broken, Outcome::Unknown, 1)
@@ -476,59 +380,31 @@ async fn a_store_without_a_quorum_is_left_for_one_that_may_have_it() {
     put(&client, PutOptions::default()).await.unwrap();
     put(&client, PutOptions::default()).await.unwrap();
     assert_eq!(net.asked(), ["a", "b", "b"], "and stays left");
-    client
-        .get("other", "k", ReadOptions::default())
-        .await
-        .unwrap();
-    assert_eq!(
-        net.asked()[3..],
-        ["a", "b"],
-        "another namespace may be led elsewhere"
-    );
+    client.get("other", "k", ReadOptions::default()).await.unwrap();
+    assert_eq!(net.asked()[3..], ["a", "b"], "another namespace may be led elsewhere");
 }
 
 #[tokio::test(start_paused = true)]
 async fn what_a_store_said_is_told_rather_than_that_another_is_away() {
     let net = Net::default();
     net.start("a");
-    let retry = RetryPolicy {
-        max_attempts: Some(4),
-        jitter: false,
-        ..RetryPolicy::default()
-    };
-    let client = net.client(
-        &["a", "b"],
-        ClientOptions {
-            wait_for_ready: false,
-            retry,
-            ..exact()
-        },
-    );
+    let retry = RetryPolicy { max_attempts: Some(4), jitter: false, ..RetryPolicy::default() };
+    let client = net.client(&["a", "b"], ClientOptions { wait_for_ready: false, retry, ..exact() });
     net.script("a", vec![no_quorum(); 50]);
     let error = put(&client, PutOptions::default()).await.unwrap_err();
-    assert_eq!(
-        (error.reason, error.outcome),
-        (Some(Reason::NoQuorum), Outcome::NotApplied)
-    );
+    assert_eq!((error.reason, error.outcome), (Some(Reason::NoQuorum), Outcome::NotApplied));
     assert_eq!(error.metadata["outcome"], "not_applied");
     assert_eq!(
         error.attempts, 2,
         "the store has waited for a quorum itself, and there is no other"
     );
-    assert!(
-        error.to_string().contains("cannot connect to b:1"),
-        "{error}"
-    );
+    assert!(error.to_string().contains("cannot connect to b:1"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_leader_that_a_refusal_names_is_asked_next() {
     let (net, client) = Net::with(&["a", "b", "c"], exact());
-    let metadata = [
-        ("leader", "3"),
-        ("leader_address", "c:1"),
-        ("outcome", "not_applied"),
-    ];
+    let metadata = [("leader", "3"), ("leader_address", "c:1"), ("outcome", "not_applied")];
     let error = failure(Code::Unavailable, "NOT_LEADER", &metadata, 20);
     net.script("a", [Act::Reject(error)]);
     put(&client, PutOptions::default()).await.unwrap();
@@ -542,33 +418,17 @@ async fn a_pinned_client_never_goes_elsewhere() {
     let pinned = client.on_endpoint(1);
     net.script("b", [no_quorum(), no_quorum(), Act::Disconnect]);
     put(&pinned, PutOptions::default()).await.unwrap_err();
-    assert_eq!(
-        net.asked(),
-        ["b", "b", "b"],
-        "cut off from b, it does not ask a"
-    );
+    assert_eq!(net.asked(), ["b", "b", "b"], "cut off from b, it does not ask a");
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_overloaded_store_is_given_the_time_it_asks_for() {
     let (net, client) = Net::with(&["a", "b"], exact());
-    net.script(
-        "a",
-        [reject(
-            Code::ResourceExhausted,
-            "OVERLOADED",
-            "not_applied",
-            150,
-        )],
-    );
+    net.script("a", [reject(Code::ResourceExhausted, "OVERLOADED", "not_applied", 150)]);
     let began = Instant::now();
     put(&client, PutOptions::default()).await.unwrap();
     assert!(began.elapsed() >= 150 * MS);
-    assert_eq!(
-        net.asked(),
-        ["a", "a"],
-        "no other store is less loaded: they forward"
-    );
+    assert_eq!(net.asked(), ["a", "a"], "no other store is less loaded: they forward");
 }
 
 fn reject_with(reason: &'static str, metadata: &[(&'static str, &str)]) -> Act {
@@ -593,10 +453,7 @@ async fn what_one_store_alone_refuses_is_asked_of_another() {
 
 #[tokio::test(start_paused = true)]
 async fn the_leader_is_learned_from_the_cluster() {
-    let options = ClientOptions {
-        discover: true,
-        ..exact()
-    };
+    let options = ClientOptions { discover: true, ..exact() };
     let (net, client) = Net::with(&["a", "b"], options);
     net.start("c");
     let store = |id, name: &str, reachable| admin::StoreSummary {
@@ -619,56 +476,29 @@ async fn the_leader_is_learned_from_the_cluster() {
     };
     let status = admin::ClusterStatusResponse {
         // d is nowhere: it must not be preferred, nor asked.
-        stores: vec![
-            store(1, "a", true),
-            store(3, "c", true),
-            store(4, "d", true),
-        ],
-        regions: vec![raft::RegionDescriptor {
-            id: 2,
-            ..Default::default()
-        }],
-        namespaces: vec![raft::NamespaceRow {
-            id: 1,
-            name: "n".into(),
-            ..Default::default()
-        }],
+        stores: vec![store(1, "a", true), store(3, "c", true), store(4, "d", true)],
+        regions: vec![raft::RegionDescriptor { id: 2, ..Default::default() }],
+        namespaces: vec![raft::NamespaceRow { id: 1, name: "n".into(), ..Default::default() }],
         ..Default::default()
     };
     net.on("ClusterStatus", move |()| Ok(status.clone()));
     put(&client, PutOptions::default()).await.unwrap();
     tokio::time::sleep(100 * MS).await;
     put(&client, PutOptions::default()).await.unwrap();
-    assert_eq!(
-        net.asked(),
-        ["a", "c"],
-        "an endpoint that was not configured"
-    );
+    assert_eq!(net.asked(), ["a", "c"], "an endpoint that was not configured");
 }
 
 #[tokio::test(start_paused = true)]
 async fn wrong_options_are_told_before_anything_is_sent() {
     let net = Net::default();
     let client = net.client(&["a"], exact());
-    let error = put(
-        &client,
-        PutOptions {
-            ttl: Some(Duration::ZERO),
-            ..PutOptions::default()
-        },
-    )
-    .await
-    .unwrap_err();
+    let error = put(&client, PutOptions { ttl: Some(Duration::ZERO), ..PutOptions::default() })
+        .await
+        .unwrap_err();
     assert_eq!((error.kind, error.attempts), (ErrorKind::Usage, 0));
-    let error = put(
-        &client,
-        PutOptions {
-            ttl: Some(Duration::MAX),
-            ..PutOptions::default()
-        },
-    )
-    .await
-    .unwrap_err();
+    let error = put(&client, PutOptions { ttl: Some(Duration::MAX), ..PutOptions::default() })
+        .await
+        .unwrap_err();
     assert_eq!(error.kind, ErrorKind::Usage);
     assert!(net.state().dials.is_empty());
     assert!(Client::new(ClientOptions::new(Vec::<String>::new())).is_err());
@@ -687,7 +517,5 @@ async fn calls_can_be_spawned() {
         let _ = client.cluster_status().await;
     });
     namespaces.await;
-    is_send(client.delete("n", "k", WriteOptions::default()))
-        .await
-        .unwrap();
+    is_send(client.delete("n", "k", WriteOptions::default())).await.unwrap();
 }

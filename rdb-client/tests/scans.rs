@@ -7,10 +7,7 @@ use rdb_proto::kv;
 use rdb_testkit::mock::Net;
 
 fn options() -> ClientOptions {
-    ClientOptions {
-        discover: false,
-        ..ClientOptions::default()
-    }
+    ClientOptions { discover: false, ..ClientOptions::default() }
 }
 
 async fn keys(client: &Client, options: ScanOptions) -> Result<Vec<String>, ClientError> {
@@ -25,28 +22,12 @@ async fn keys(client: &Client, options: ScanOptions) -> Result<Vec<String>, Clie
 async fn all_of_a_range_in_order() {
     let (net, client) = Net::with(&["a"], options());
     net.fill(&["a", "b", "c", "ca", "cb", "d"]);
-    assert_eq!(
-        keys(&client, ScanOptions::default())
-            .await
-            .unwrap()
-            .concat(),
-        "abccacbd"
-    );
-    let prefix = ScanOptions {
-        prefix: Bytes::from_static(b"c"),
-        ..ScanOptions::default()
-    };
+    assert_eq!(keys(&client, ScanOptions::default()).await.unwrap().concat(), "abccacbd");
+    let prefix = ScanOptions { prefix: Bytes::from_static(b"c"), ..ScanOptions::default() };
     assert_eq!(keys(&client, prefix).await.unwrap(), ["c", "ca", "cb"]);
-    let limited = ScanOptions {
-        limit: 3,
-        reverse: true,
-        ..ScanOptions::default()
-    };
+    let limited = ScanOptions { limit: 3, reverse: true, ..ScanOptions::default() };
     assert_eq!(keys(&client, limited).await.unwrap(), ["d", "cb", "ca"]);
-    let nothing = ScanOptions {
-        start: Bytes::from_static(b"x"),
-        ..ScanOptions::default()
-    };
+    let nothing = ScanOptions { start: Bytes::from_static(b"x"), ..ScanOptions::default() };
     assert!(keys(&client, nothing).await.unwrap().is_empty());
 }
 
@@ -55,28 +36,12 @@ async fn an_interrupted_scan_goes_on_where_it_was() {
     let (net, client) = Net::with(&["a"], options());
     net.fill(&["a", "b", "c", "d", "e", "f", "g"]);
     net.state().scan_breaks.extend([1, 2]);
-    assert_eq!(
-        keys(&client, ScanOptions::default())
-            .await
-            .unwrap()
-            .concat(),
-        "abcdefg"
-    );
-    let starts: Vec<_> = net
-        .state()
-        .scans
-        .clone()
-        .into_iter()
-        .map(|scan| scan.start)
-        .collect();
+    assert_eq!(keys(&client, ScanOptions::default()).await.unwrap().concat(), "abcdefg");
+    let starts: Vec<_> = net.state().scans.clone().into_iter().map(|scan| scan.start).collect();
     assert_eq!(starts, ["", "b\0", "f\0"]);
 
     net.state().scan_breaks.extend([1, 1]);
-    let backward = ScanOptions {
-        reverse: true,
-        limit: 6,
-        ..ScanOptions::default()
-    };
+    let backward = ScanOptions { reverse: true, limit: 6, ..ScanOptions::default() };
     assert_eq!(keys(&client, backward).await.unwrap().concat(), "gfedcb");
     let last = net.state().scans.clone().pop().unwrap();
     assert_eq!((&last.end[..], last.limit), (&b"d"[..], 2));
@@ -92,11 +57,9 @@ async fn a_scan_that_cannot_go_on_ends_with_its_error() {
     assert_eq!(entries.len(), 3, "two keys and the error");
     assert_eq!(entries[2].as_ref().unwrap_err().kind, ErrorKind::Deadline);
 
-    let nobody = Client::new(ClientOptions {
-        wait_for_ready: false,
-        ..ClientOptions::new(["127.0.0.1:1"])
-    })
-    .unwrap();
+    let nobody =
+        Client::new(ClientOptions { wait_for_ready: false, ..ClientOptions::new(["127.0.0.1:1"]) })
+            .unwrap();
     let entries: Vec<_> = nobody.scan("n", ScanOptions::default()).collect().await;
     assert_eq!(entries.len(), 1);
     assert_eq!(entries[0].as_ref().unwrap_err().kind, ErrorKind::Connect);
@@ -125,9 +88,6 @@ async fn a_single_snapshot_scan_resumes_only_in_an_eventual_namespace() {
                 Err(_) => seen.push(b'!'),
             }
         }
-        assert_eq!(
-            (&seen[..], scan.spans_snapshots()),
-            (expected.as_bytes(), spans)
-        );
+        assert_eq!((&seen[..], scan.spans_snapshots()), (expected.as_bytes(), spans));
     }
 }

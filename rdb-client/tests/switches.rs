@@ -1,8 +1,5 @@
 //! Retries hide a mode switch from callers and never apply a write twice.
-#![allow(
-    clippy::unwrap_used,
-    reason = "a test may stop at what it did not expect"
-)]
+#![allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect")]
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -20,30 +17,14 @@ use tonic::Code;
 
 const STORES: [&str; 3] = ["a", "b", "c"];
 
-const STRONG: Stage = Stage {
-    state: "strong",
-    epoch: 1,
-};
-const EVENTUAL: Stage = Stage {
-    state: "eventual",
-    epoch: 2,
-};
-const SEALING: Stage = Stage {
-    state: "sealing",
-    epoch: 3,
-};
-const STRONG_AGAIN: Stage = Stage {
-    state: "strong",
-    epoch: 4,
-};
+const STRONG: Stage = Stage { state: "strong", epoch: 1 };
+const EVENTUAL: Stage = Stage { state: "eventual", epoch: 2 };
+const SEALING: Stage = Stage { state: "sealing", epoch: 3 };
+const STRONG_AGAIN: Stage = Stage { state: "strong", epoch: 4 };
 
 fn options(max_attempts: Option<u32>) -> ClientOptions {
     ClientOptions {
-        retry: RetryPolicy {
-            jitter: false,
-            max_attempts,
-            ..RetryPolicy::default()
-        },
+        retry: RetryPolicy { jitter: false, max_attempts, ..RetryPolicy::default() },
         discover: false,
         ..ClientOptions::default()
     }
@@ -103,10 +84,8 @@ async fn callers_with_a_budget_do_not_notice_a_switch_there_and_back() {
                         let read = client.get("n", "k", ReadOptions::default());
                         read.await.unwrap().receipt
                     } else {
-                        let options = PutOptions {
-                            no_request_id: anonymous,
-                            ..PutOptions::default()
-                        };
+                        let options =
+                            PutOptions { no_request_id: anonymous, ..PutOptions::default() };
                         let written = client.put("n", "k", "v", options);
                         written.await.unwrap().receipt
                     };
@@ -136,12 +115,7 @@ async fn callers_with_a_budget_do_not_notice_a_switch_there_and_back() {
     let told: Vec<u64> = net.seen().iter().map(epochs_told).collect();
     assert!(told.is_sorted(), "{told:?}");
     assert_eq!(told.last(), Some(&STRONG_AGAIN.epoch));
-    let with_id = net
-        .state()
-        .applied
-        .clone()
-        .into_iter()
-        .filter(|id| !id.is_empty());
+    let with_id = net.state().applied.clone().into_iter().filter(|id| !id.is_empty());
     let times = with_id.fold(BTreeMap::<Bytes, usize>::new(), |mut times, id| {
         *times.entry(id).or_default() += 1;
         times
@@ -160,11 +134,7 @@ async fn from_strong_to_eventual_one_retry_is_enough() {
     all_at(&net, EVENTUAL);
     put(&client).await.unwrap();
     let last = net.seen().pop().unwrap();
-    assert_eq!(
-        epochs_told(&last),
-        2,
-        "what the refusal told is passed on at once"
-    );
+    assert_eq!(epochs_told(&last), 2, "what the refusal told is passed on at once");
 }
 
 #[tokio::test(start_paused = true)]
@@ -233,24 +203,16 @@ async fn an_unknown_write_of_a_strong_time_goes_anywhere() {
     net.script("a", [Act::ApplyAndDisconnect]);
     put(&client).await.unwrap();
     is_done_once(&net);
-    let Op::Put(first) = &net.seen()[1].op else {
-        panic!("no put")
-    };
-    let Some(Op::Put(last)) = net.seen().pop().map(|seen| seen.op) else {
-        panic!("no put")
-    };
+    let Op::Put(first) = &net.seen()[1].op else { panic!("no put") };
+    let Some(Op::Put(last)) = net.seen().pop().map(|seen| seen.op) else { panic!("no put") };
     assert_eq!((first.only_epoch, last.only_epoch), (0, 1));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_region_that_is_behind_another_is_asked_with_its_own_epoch() {
     let (net, client) = Net::with(&STORES, options(None));
-    net.state().receipt = Some(Receipt {
-        mode: Mode::Strong as i32,
-        epoch: 9,
-        region_id: 7,
-        ..Default::default()
-    });
+    net.state().receipt =
+        Some(Receipt { mode: Mode::Strong as i32, epoch: 9, region_id: 7, ..Default::default() });
     put(&client).await.unwrap();
     // The next key lies in a region that the client has not heard of.
     all_at(&net, STRONG_AGAIN);

@@ -80,10 +80,7 @@ impl Generator {
         Arc::new(Generator {
             keys,
             value_bytes,
-            inserts: Mutex::new(Inserts {
-                next: keys,
-                unacknowledged: BTreeSet::new(),
-            }),
+            inserts: Mutex::new(Inserts { next: keys, unacknowledged: BTreeSet::new() }),
             stop: CancellationToken::new(),
             is_stopped: AtomicBool::new(false),
         })
@@ -120,11 +117,7 @@ impl Generator {
 
     /// Runs `load` with one operation in flight per caller. Reads need preloaded keys.
     pub async fn measure<C: Caller>(self: &Arc<Self>, callers: Vec<C>, load: Load) -> Measurement {
-        let schedule = Arc::new(Schedule {
-            load,
-            began: Instant::now(),
-            taken: AtomicU64::new(0),
-        });
+        let schedule = Arc::new(Schedule { load, began: Instant::now(), taken: AtomicU64::new(0) });
         let mut tasks = JoinSet::new();
         for caller in callers {
             let (this, schedule) = (self.clone(), schedule.clone());
@@ -270,16 +263,11 @@ impl Tally {
         let Ok(latencies_us) = Histogram::new_with_max(HIGHEST_US, 2) else {
             unreachable!("the histogram's bounds are valid");
         };
-        Tally {
-            latencies_us,
-            errors: 0,
-            error: None,
-        }
+        Tally { latencies_us, errors: 0, error: None }
     }
 
     fn record(&mut self, latency: Duration, count: u64) {
-        self.latencies_us
-            .saturating_record_n(latency.as_micros() as u64, count);
+        self.latencies_us.saturating_record_n(latency.as_micros() as u64, count);
     }
 
     fn add(&mut self, other: Tally) {

@@ -76,12 +76,7 @@ impl Operations {
         let Ok(ranks) = Zipf::new(keys as f64, SKEW) else {
             unreachable!("a generator has at least one key");
         };
-        Operations {
-            workload,
-            keys,
-            ranks,
-            random,
-        }
+        Operations { workload, keys, ranks, random }
     }
 
     pub(crate) fn next(&mut self) -> Operation {

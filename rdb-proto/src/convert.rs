@@ -79,19 +79,14 @@ pub fn policies_to_wire(policies: &Policies) -> raft::Policies {
 
 /// Reads a version vector; `None` when a part names no store.
 pub fn vector(wire: &[raft::VectorPart]) -> Option<VersionVector> {
-    wire.iter()
-        .map(|part| Some((StoreId::new(u64::from(part.origin))?, part.sequence)))
-        .collect()
+    wire.iter().map(|part| Some((StoreId::new(u64::from(part.origin))?, part.sequence))).collect()
 }
 
 /// A version vector as it goes out.
 pub fn vector_to_wire(vector: &VersionVector) -> Vec<raft::VectorPart> {
     vector
         .iter()
-        .map(|(origin, sequence)| raft::VectorPart {
-            origin: u32::from(origin.get()),
-            sequence,
-        })
+        .map(|(origin, sequence)| raft::VectorPart { origin: u32::from(origin.get()), sequence })
         .collect()
 }
 
@@ -112,11 +107,7 @@ pub fn skipped(wire: &[raft::Skipped]) -> Option<Skipped> {
 pub fn skipped_to_wire(skipped: &Skipped) -> Vec<raft::Skipped> {
     skipped
         .iter()
-        .map(|(origin, first, last)| raft::Skipped {
-            origin: u32::from(origin.get()),
-            first,
-            last,
-        })
+        .map(|(origin, first, last)| raft::Skipped { origin: u32::from(origin.get()), first, last })
         .collect()
 }
 
@@ -163,21 +154,11 @@ mod tests {
         }
         assert_eq!(mode(0), None);
         assert_eq!(mode(77), None);
-        let given = Policies {
-            max_lag_ms: 5,
-            ttl_ms: 7,
-            ..Policies::default()
-        };
+        let given = Policies { max_lag_ms: 5, ttl_ms: 7, ..Policies::default() };
         assert_eq!(policies(Some(&policies_to_wire(&given))), Ok(given));
-        let bad = raft::Policies {
-            ttl_ms: -1,
-            ..Default::default()
-        };
+        let bad = raft::Policies { ttl_ms: -1, ..Default::default() };
         assert_eq!(policies(Some(&bad)).unwrap_err().0, "policies.ttl_ms");
-        let odd = raft::Policies {
-            durability: "maybe".into(),
-            ..Default::default()
-        };
+        let odd = raft::Policies { durability: "maybe".into(), ..Default::default() };
         assert_eq!(policies(Some(&odd)).unwrap_err().0, "policies.durability");
     }
 }

@@ -20,11 +20,7 @@ fn millis(ttl: Duration) -> i64 {
 
 impl Compare {
     fn equal(key: impl Into<Bytes>, target: Target) -> Compare {
-        Compare {
-            key: key.into(),
-            relation: Relation::Equal.into(),
-            target: Some(target),
-        }
+        Compare { key: key.into(), relation: Relation::Equal.into(), target: Some(target) }
     }
 
     /// The key has this version, or does not exist if that is 0.
@@ -75,12 +71,8 @@ impl TxnOp {
 
     /// Writes a key. Without `ttl`, the namespace's default applies.
     pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>, ttl: Option<Duration>) -> TxnOp {
-        Op::Put(txn_op::Put {
-            key: key.into(),
-            value: value.into(),
-            ttl_ms: ttl.map_or(0, millis),
-        })
-        .into()
+        Op::Put(txn_op::Put { key: key.into(), value: value.into(), ttl_ms: ttl.map_or(0, millis) })
+            .into()
     }
 
     /// Deletes a key.
@@ -95,20 +87,12 @@ impl TxnOp {
 
     /// Adds to a decimal integer.
     pub fn increment(key: impl Into<Bytes>, by: i64) -> TxnOp {
-        Op::Increment(txn_op::Increment {
-            key: key.into(),
-            by,
-        })
-        .into()
+        Op::Increment(txn_op::Increment { key: key.into(), by }).into()
     }
 
     /// Appends to a value.
     pub fn append(key: impl Into<Bytes>, value: impl Into<Bytes>) -> TxnOp {
-        Op::Append(txn_op::Append {
-            key: key.into(),
-            value: value.into(),
-        })
-        .into()
+        Op::Append(txn_op::Append { key: key.into(), value: value.into() }).into()
     }
 
     /// Makes a key expire after `ttl`, or never.
@@ -124,20 +108,13 @@ impl TxnOp {
 
 impl txn_op::Range {
     fn of_prefix(prefix: Bytes, limit: u32) -> txn_op::Range {
-        txn_op::Range {
-            prefix,
-            limit,
-            ..Default::default()
-        }
+        txn_op::Range { prefix, limit, ..Default::default() }
     }
 
     /// The keys that it selects.
     pub fn bounds(&self) -> Bounds {
         match self.prefix.is_empty() {
-            true => (
-                self.start.clone(),
-                Some(self.end.clone()).filter(|end| !end.is_empty()),
-            ),
+            true => (self.start.clone(), Some(self.end.clone()).filter(|end| !end.is_empty())),
             false => (self.prefix.clone(), prefix_end(&self.prefix)),
         }
     }
@@ -189,30 +166,19 @@ impl TxnRequest {
     /// Sets what runs if a compare does not hold.
     #[must_use]
     pub fn or_else(self, failure: impl IntoIterator<Item = TxnOp>) -> TxnRequest {
-        TxnRequest {
-            failure: failure.into_iter().collect(),
-            ..self
-        }
+        TxnRequest { failure: failure.into_iter().collect(), ..self }
     }
 
     /// The operations of both lists.
     pub fn ops(&self) -> impl Iterator<Item = &Op> {
-        self.success
-            .iter()
-            .chain(&self.failure)
-            .flat_map(|op| &op.op)
+        self.success.iter().chain(&self.failure).flat_map(|op| &op.op)
     }
 
     /// The smallest range that contains all its keys.
     pub fn bounds(&self) -> Bounds {
-        let all = self
-            .compare
-            .iter()
-            .map(Compare::bounds)
-            .chain(self.ops().map(Op::bounds));
+        let all = self.compare.iter().map(Compare::bounds).chain(self.ops().map(Op::bounds));
         let join = |a: Bounds, b: Bounds| (a.0.min(b.0), a.1.zip(b.1).map(|(a, b)| a.max(b)));
-        all.reduce(join)
-            .unwrap_or_else(|| bounds_of_key(&Bytes::new()))
+        all.reduce(join).unwrap_or_else(|| bounds_of_key(&Bytes::new()))
     }
 }
 

@@ -35,12 +35,7 @@ pub struct Followers {
 impl Followers {
     /// Nobody was asked yet.
     pub fn new(network: RegionNetwork) -> Followers {
-        Followers {
-            network,
-            round: 0,
-            asked: BTreeSet::new(),
-            answers: FuturesUnordered::new(),
-        }
+        Followers { network, round: 0, asked: BTreeSet::new(), answers: FuturesUnordered::new() }
     }
 
     /// Whether `me`, who leads with this vote, is still followed by a quorum of `voters` (of each of them, while membership
@@ -96,11 +91,7 @@ impl Followers {
         }
         let round = self.round;
         let answer = self.network.heartbeat(to, heartbeat, timeout);
-        let heard = answer.map(move |answer| HeartbeatResult {
-            from: id,
-            round,
-            answer,
-        });
+        let heard = answer.map(move |answer| HeartbeatResult { from: id, round, answer });
         self.answers.push(heard.boxed());
     }
 }
@@ -148,13 +139,8 @@ mod tests {
     async fn a_slow_follower_is_asked_one_thing_at_a_time() {
         let transport = Arc::new(OneIsSlow::default());
         let (quorum, settings) = (Arc::new(QuorumView::new()), NetworkSettings::default());
-        let network = RegionNetwork::new(
-            RegionId(2),
-            transport.clone(),
-            quorum,
-            settings,
-            Arc::new(|_| ()),
-        );
+        let network =
+            RegionNetwork::new(RegionId(2), transport.clone(), quorum, settings, Arc::new(|_| ()));
         let asked = |id| transport.0.lock()[&StoreId::new(id).unwrap()];
         let (vote, timeout) = (Vote::new_committed(1, 1), Duration::from_secs(1));
         let mut followers = Followers::new(network);

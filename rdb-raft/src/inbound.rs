@@ -73,9 +73,7 @@ where
 {
     /// Serves `raft`, the replica of `region`. Holds on to it, and so keeps it running.
     pub fn new(raft: RaftOf<SM>, region: RegionId, spool: Arc<dyn SnapshotSpool>) -> Inbound<SM> {
-        let snapshots = Arc::new(tokio::sync::Mutex::new(SnapshotReceiver::new(
-            region, spool,
-        )));
+        let snapshots = Arc::new(tokio::sync::Mutex::new(SnapshotReceiver::new(region, spool)));
         Inbound {
             region,
             raft,
@@ -110,10 +108,7 @@ where
 
     /// Serves a request that is Raft's own; any other comes back. It is queued when this returns, so
     /// that requests of one sender keep their order.
-    #[allow(
-        clippy::result_large_err,
-        reason = "the request that comes back is the caller's own"
-    )]
+    #[allow(clippy::result_large_err, reason = "the request that comes back is the caller's own")]
     pub fn handle(
         &self,
         from: StoreId,
@@ -124,14 +119,12 @@ where
             Request::Append(request) => self.append(from, request).map_ok(Response::Append).boxed(),
             Request::Vote(request) => self.vote(request).map_ok(Response::Vote).boxed(),
             Request::PreVote(request) => self.pre_vote(request).map_ok(Response::Vote).boxed(),
-            Request::TransferLeader(request) => self
-                .transfer_leader(request)
-                .map_ok(Response::TransferLeader)
-                .boxed(),
-            Request::SnapshotChunk(chunk) => self
-                .snapshot_chunk(chunk)
-                .map_ok(Response::SnapshotChunk)
-                .boxed(),
+            Request::TransferLeader(request) => {
+                self.transfer_leader(request).map_ok(Response::TransferLeader).boxed()
+            }
+            Request::SnapshotChunk(chunk) => {
+                self.snapshot_chunk(chunk).map_ok(Response::SnapshotChunk).boxed()
+            }
             other => return Err(other),
         })
     }
@@ -157,21 +150,15 @@ where
                 let message = format!(
                     "store {from} has {QUEUED_APPENDS} appends to region {region} waiting; send fewer at once"
                 );
-                return ready(Err(
-                    Error::new(Reason::Overloaded, message).with("region", region)
-                ));
+                return ready(Err(Error::new(Reason::Overloaded, message).with("region", region)));
             }
             // The task of a replica that stopped is gone.
             Err(mpsc::error::TrySendError::Closed(_)) => {
                 return ready(Err(stopped(region, "it was shut down")));
             }
         }
-        async move {
-            answer
-                .await
-                .unwrap_or_else(|_| Err(stopped(region, "it was shut down")))
-        }
-        .boxed()
+        async move { answer.await.unwrap_or_else(|_| Err(stopped(region, "it was shut down"))) }
+            .boxed()
     }
 
     /// A candidate asks for a vote.
@@ -179,10 +166,7 @@ where
         let (raft, region) = (self.raft.clone(), self.region);
         async move {
             let request = wire::vote_request(&request).map_err(|error| invalid("vote", &error))?;
-            let reply = raft
-                .vote(request)
-                .await
-                .map_err(|error| stopped(region, error))?;
+            let reply = raft.vote(request).await.map_err(|error| stopped(region, error))?;
             Ok(wire::vote_reply_to_wire(&reply))
         }
         .boxed()
@@ -194,10 +178,7 @@ where
         async move {
             let request =
                 wire::vote_request(&request).map_err(|error| invalid("pre_vote", &error))?;
-            let reply = raft
-                .pre_vote(request)
-                .await
-                .map_err(|error| stopped(region, error))?;
+            let reply = raft.pre_vote(request).await.map_err(|error| stopped(region, error))?;
             Ok(wire::vote_reply_to_wire(&reply))
         }
         .boxed()
@@ -216,9 +197,7 @@ where
                 .handle_transfer_leader(request)
                 .await
                 .map_err(|error| stopped(region, error))?;
-            Ok(raft::TransferLeaderReply {
-                accepted: answer.is_ok(),
-            })
+            Ok(raft::TransferLeaderReply { accepted: answer.is_ok() })
         }
         .boxed()
     }
@@ -232,12 +211,7 @@ where
         // In a task of its own: when the connection breaks during a long installation, the caller
         // drops its future, and the installation is to be finished and remembered all the same.
         let taken = TypeConfig::spawn(take_chunk(raft, region, snapshots, chunk));
-        async move {
-            taken
-                .await
-                .unwrap_or_else(|error| Err(stopped(region, error)))
-        }
-        .boxed()
+        async move { taken.await.unwrap_or_else(|error| Err(stopped(region, error))) }.boxed()
     }
 }
 
@@ -247,10 +221,7 @@ where
     SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
 {
     while let Some(first) = appends.recv().await {
-        if serve_stream(&raft, region, first, &mut appends)
-            .await
-            .is_none()
-        {
+        if serve_stream(&raft, region, first, &mut appends).await.is_none() {
             return;
         }
     }
@@ -341,11 +312,7 @@ where
     SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
 {
     let reply = |received, vote: super::Vote, installed| {
-        Ok(raft::SnapshotChunkReply {
-            received,
-            vote: Some(wire::vote_to_wire(&vote)),
-            installed,
-        })
+        Ok(raft::SnapshotChunkReply { received, vote: Some(wire::vote_to_wire(&vote)), installed })
     };
     let sender = wire::leaders_vote(chunk.vote.as_ref(), "SnapshotChunk")
         .map_err(|error| invalid("vote", &error))?;
@@ -353,26 +320,21 @@ where
     if own > sender {
         return reply(0, own, false);
     }
-    let id = chunk
-        .meta
-        .as_ref()
-        .map(|meta| meta.snapshot_id.clone())
-        .unwrap_or_default();
+    let id = chunk.meta.as_ref().map(|meta| meta.snapshot_id.clone()).unwrap_or_default();
     // A piece that is sent again while all of them are put in place is not kept waiting, with all that it holds.
     let mut receiver = tokio::time::timeout(Duration::from_secs(1), snapshots.lock_owned())
         .await
         .map_err(|_| {
-            Error::new(Reason::NotReady, "a snapshot is being installed")
-                .with("region", region)
-                .with(INSTALLING, true)
-        })?;
+        Error::new(Reason::NotReady, "a snapshot is being installed")
+            .with("region", region)
+            .with(INSTALLING, true)
+    })?;
     let write = move || {
         let received = receiver.take(chunk);
         (receiver, received)
     };
-    let (mut receiver, received) = runtime::blocking(write)
-        .await
-        .map_err(|error| stopped(region, error))?;
+    let (mut receiver, received) =
+        runtime::blocking(write).await.map_err(|error| stopped(region, error))?;
     match received? {
         Received::Next(offset) => reply(offset, sender, false),
         Received::Installed => reply(0, sender, true),

@@ -120,10 +120,7 @@ fn damage(region: RegionId, index: Option<u64>, detail: String) -> StorageError 
         Some(index) => format!("entry {index} in the log of region {region}"),
         None => format!("the log of region {region}"),
     };
-    StorageError::Corruption {
-        at: at.into(),
-        detail: detail.into(),
-    }
+    StorageError::Corruption { at: at.into(), detail: detail.into() }
 }
 
 fn index_of(region: RegionId, key: &[u8]) -> Result<u64, StorageError> {

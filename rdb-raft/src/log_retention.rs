@@ -124,11 +124,7 @@ mod tests {
     /// What is purged at each of five ticks without writes.
     fn ticks(sizes: &EntrySizes, applied: u64, replicated: Option<u64>) -> [Option<u64>; 5] {
         let mut retention = LogRetention::default();
-        let inputs = RetentionInputs {
-            applied,
-            replicated,
-            region_bytes: 0,
-        };
+        let inputs = RetentionInputs { applied, replicated, region_bytes: 0 };
         [(); 5].map(|()| Some(retention.tick(sizes, &inputs)?.through))
     }
 

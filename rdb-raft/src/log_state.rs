@@ -83,8 +83,7 @@ impl LogContents {
 
     /// What the next write has to bring along.
     pub(crate) fn take_unwritten_commit(&mut self) -> Option<LogId> {
-        self.committed
-            .filter(|_| std::mem::take(&mut self.commit_unwritten))
+        self.committed.filter(|_| std::mem::take(&mut self.commit_unwritten))
     }
 
     /// The last committed entry here, once a leader has asked for it to be removed.

@@ -47,10 +47,7 @@ pub struct LogStoreOptions {
 
 impl Default for LogStoreOptions {
     fn default() -> Self {
-        LogStoreOptions {
-            cache_bytes: 8 << 20,
-            read_bytes: 1 << 20,
-        }
+        LogStoreOptions { cache_bytes: 8 << 20, read_bytes: 1 << 20 }
     }
 }
 
@@ -95,16 +92,8 @@ impl RaftLogStore {
     ) -> Result<RaftLogStore, StorageError> {
         let stored = log_disk::load(&*engine, region)?;
         let contents = LogContents::new(stored, options.cache_bytes);
-        let shared = Shared {
-            region,
-            engine,
-            committer,
-            options,
-            contents: Mutex::new(contents),
-        };
-        Ok(RaftLogStore {
-            shared: Arc::new(shared),
-        })
+        let shared = Shared { region, engine, committer, options, contents: Mutex::new(contents) };
+        Ok(RaftLogStore { shared: Arc::new(shared) })
     }
 
     /// Says what the state machine has applied, which is committed whether or not this log was told.
@@ -125,10 +114,7 @@ impl RaftLogStore {
     /// Looks at what a leader sends before it is taken; see [`RaftLogStore::contradicted`].
     pub fn agrees(&self, append: &raft::AppendRequest) -> bool {
         let term = append.vote.as_ref().map_or(0, |vote| vote.term);
-        let entries = append
-            .entries
-            .iter()
-            .filter_map(|entry| entry.log_id.as_ref());
+        let entries = append.entries.iter().filter_map(|entry| entry.log_id.as_ref());
         let ids = append.prev.iter().chain(entries);
         let ids = ids.map(|id| log_id(id.term, id.index));
         self.shared.contents.lock().agrees(term, ids)
@@ -165,15 +151,8 @@ impl RaftLogStore {
     /// Entries that exist from `start` up to `end`, exclusive; no more once `limit_bytes` are read.
     async fn read(&self, start: u64, end: u64, limit_bytes: usize) -> io::Result<Vec<Entry>> {
         loop {
-            let ReadPlan {
-                on_disk,
-                in_memory,
-                cuts,
-            } = self
-                .shared
-                .contents
-                .lock()
-                .plan_read(start, end, limit_bytes);
+            let ReadPlan { on_disk, in_memory, cuts } =
+                self.shared.contents.lock().plan_read(start, end, limit_bytes);
             if on_disk.is_empty() {
                 return Ok(in_memory);
             }
@@ -204,11 +183,10 @@ impl RaftLogStore {
     async fn write_synced(&self, batch: WriteBatch) -> io::Result<()> {
         let (sender, receiver) = futures::channel::oneshot::channel();
         self.shared.contents.lock().begin_write()?;
-        self.shared
-            .submit(batch, Durability::Synced, None, move |_, result| {
-                // Whoever waited may be gone, together with the whole replica.
-                let _ = sender.send(result);
-            });
+        self.shared.submit(batch, Durability::Synced, None, move |_, result| {
+            // Whoever waited may be gone, together with the whole replica.
+            let _ = sender.send(result);
+        });
         match receiver.await {
             Ok(result) => result.map_err(io::Error::other),
             Err(_) => Err(io::Error::other(StorageError::Closed)),
@@ -238,8 +216,7 @@ impl Shared {
             }
             done(&shared, result);
         };
-        self.committer
-            .submit(batch, durability, Box::new(called_back));
+        self.committer.submit(batch, durability, Box::new(called_back));
         // A failure that was noticed between this call's first look and its submit has already been
         // cleaned up behind, so this batch needs a clean-up of its own.
         if self.contents.lock().has_failed() {
@@ -270,8 +247,7 @@ impl Shared {
                 tracing::error!(region = region.0, index, %error, "could not remove the log entries after a failed write");
             }
         };
-        self.committer
-            .submit(batch, Durability::Written, Box::new(done));
+        self.committer.submit(batch, Durability::Written, Box::new(done));
     }
 }
 
@@ -305,12 +281,7 @@ impl RaftLogReader<TypeConfig> for RaftLogStore {
         RB: RangeBounds<u64> + Clone + Debug + Send,
     {
         let (start, end) = bounds(&range);
-        let reader = RangeRead {
-            log: self.clone(),
-            next: start,
-            end,
-            piece: VecDeque::new(),
-        };
+        let reader = RangeRead { log: self.clone(), next: start, end, piece: VecDeque::new() };
         futures::stream::try_unfold(reader, RangeRead::next)
     }
 }
@@ -327,11 +298,7 @@ impl RangeRead {
     async fn next(mut self) -> io::Result<Option<(Entry, RangeRead)>> {
         if self.piece.is_empty() {
             let limit_bytes = self.log.shared.options.read_bytes;
-            self.piece = self
-                .log
-                .read(self.next, self.end, limit_bytes)
-                .await?
-                .into();
+            self.piece = self.log.read(self.next, self.end, limit_bytes).await?.into();
         }
         let Some(entry) = self.piece.pop_front() else {
             return Ok(None);
@@ -346,10 +313,7 @@ impl RaftLogStorage<TypeConfig> for RaftLogStore {
 
     async fn get_log_state(&mut self) -> Result<LogState, io::Error> {
         let contents = self.shared.contents.lock();
-        Ok(LogState {
-            last_purged_log_id: contents.purged,
-            last_log_id: contents.last,
-        })
+        Ok(LogState { last_purged_log_id: contents.purged, last_log_id: contents.last })
     }
 
     async fn get_log_reader(&mut self) -> RaftLogStore {
@@ -359,11 +323,7 @@ impl RaftLogStorage<TypeConfig> for RaftLogStore {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let mut batch = WriteBatch::new();
         let key = keys::state(self.shared.region, keys::VOTE);
-        batch.put(
-            Family::RaftState,
-            key,
-            wire::vote_to_wire(vote).encode_to_vec(),
-        );
+        batch.put(Family::RaftState, key, wire::vote_to_wire(vote).encode_to_vec());
         self.write_synced(batch).await?;
         self.shared.contents.lock().vote = Some(*vote);
         Ok(())
@@ -408,17 +368,12 @@ impl RaftLogStorage<TypeConfig> for RaftLogStore {
                 return Err(error);
             }
         };
-        self.shared.submit(
-            batch,
-            Durability::Synced,
-            Some(damaged_from),
-            move |shared, result| {
-                if result.is_ok() {
-                    shared.contents.lock().synced(write);
-                }
-                callback.io_completed(result.map_err(io::Error::other));
-            },
-        );
+        self.shared.submit(batch, Durability::Synced, Some(damaged_from), move |shared, result| {
+            if result.is_ok() {
+                shared.contents.lock().synced(write);
+            }
+            callback.io_completed(result.map_err(io::Error::other));
+        });
         Ok(())
     }
 
@@ -426,8 +381,7 @@ impl RaftLogStorage<TypeConfig> for RaftLogStore {
         let (from, behind_last) = self.shared.contents.lock().truncate_after(last)?;
         let mut batch = WriteBatch::new();
         delete_entries(&mut batch, self.shared.region, from, behind_last);
-        self.shared
-            .submit(batch, Durability::Written, Some(from), |_, _| ());
+        self.shared.submit(batch, Durability::Written, Some(from), |_, _| ());
         Ok(())
     }
 
@@ -444,19 +398,14 @@ impl RaftLogStorage<TypeConfig> for RaftLogStore {
         delete_entries(&mut batch, region, first, through.index + 1);
         let value = wire::log_id_to_wire(&through).encode_to_vec();
         batch.put(Family::RaftState, keys::state(region, keys::PURGED), value);
-        self.shared
-            .submit(batch, Durability::Written, damaged_from, |_, _| ());
+        self.shared.submit(batch, Durability::Written, damaged_from, |_, _| ());
         Ok(())
     }
 }
 
 /// Removes the entries from `start` up to `end`; none, if that is before.
 fn delete_entries(batch: &mut WriteBatch, region: RegionId, start: u64, end: u64) {
-    batch.delete_range(
-        Family::RaftLog,
-        keys::entry(region, start),
-        keys::entry(region, end),
-    );
+    batch.delete_range(Family::RaftLog, keys::entry(region, start), keys::entry(region, end));
 }
 
 fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {

@@ -35,12 +35,7 @@ pub(crate) struct LogTail {
 impl LogTail {
     /// Holds about `limit_bytes` of entries that are on the disk.
     pub(crate) fn new(limit_bytes: usize) -> LogTail {
-        LogTail {
-            held: VecDeque::new(),
-            size_bytes: 0,
-            limit_bytes,
-            synced: 0,
-        }
+        LogTail { held: VecDeque::new(), size_bytes: 0, limit_bytes, synced: 0 }
     }
 
     /// The index of the first entry held.
@@ -56,16 +51,10 @@ impl LogTail {
     /// Adds the next entry, which the write numbered `write` brings to the disk. Numbers grow.
     pub(crate) fn push(&mut self, entry: Entry, size_bytes: usize, write: u64) {
         debug_assert!(
-            self.held
-                .back()
-                .is_none_or(|last| last.entry.log_id.index + 1 == entry.log_id.index)
+            self.held.back().is_none_or(|last| last.entry.log_id.index + 1 == entry.log_id.index)
         );
         self.size_bytes += size_bytes + ENTRY_OVERHEAD_BYTES;
-        self.held.push_back(CachedEntry {
-            entry,
-            size_bytes,
-            write,
-        });
+        self.held.push_back(CachedEntry { entry, size_bytes, write });
         self.shrink();
     }
 
@@ -77,11 +66,7 @@ impl LogTail {
 
     /// Removes the entries from `index` on.
     pub(crate) fn truncate_from(&mut self, index: u64) {
-        while self
-            .held
-            .back()
-            .is_some_and(|last| last.entry.log_id.index >= index)
-        {
+        while self.held.back().is_some_and(|last| last.entry.log_id.index >= index) {
             self.drop_one(VecDeque::pop_back);
         }
     }
@@ -111,10 +96,7 @@ impl LogTail {
 
     fn shrink(&mut self) {
         while self.size_bytes > self.limit_bytes
-            && self
-                .held
-                .front()
-                .is_some_and(|held| held.write <= self.synced)
+            && self.held.front().is_some_and(|held| held.write <= self.synced)
         {
             self.drop_one(VecDeque::pop_front);
         }
@@ -136,10 +118,7 @@ pub(crate) struct ReadBudget {
 impl ReadBudget {
     /// Room for `limit_bytes`, and for the first entry whatever its size.
     pub(crate) fn new(limit_bytes: usize) -> ReadBudget {
-        ReadBudget {
-            left_bytes: limit_bytes,
-            first: true,
-        }
+        ReadBudget { left_bytes: limit_bytes, first: true }
     }
 
     /// Whether the next entry still fits.
@@ -165,10 +144,7 @@ mod tests {
         for index in entries {
             // One write per entry, numbered as the entry.
             tail.push(
-                Entry {
-                    log_id: log_id(1, index),
-                    payload: EntryPayload::Blank,
-                },
+                Entry { log_id: log_id(1, index), payload: EntryPayload::Blank },
                 SIZE,
                 index,
             );
@@ -177,10 +153,7 @@ mod tests {
     }
 
     fn read(tail: &LogTail, start: u64, end: u64, limit_bytes: usize) -> Vec<u64> {
-        tail.read(start, end, limit_bytes)
-            .iter()
-            .map(|entry| entry.log_id.index)
-            .collect()
+        tail.read(start, end, limit_bytes).iter().map(|entry| entry.log_id.index).collect()
     }
 
     #[test]
@@ -201,14 +174,7 @@ mod tests {
         let mut tail = tail(0, 10..13);
         tail.truncate_from(11);
         assert_eq!(tail.size_bytes(), COST);
-        tail.push(
-            Entry {
-                log_id: log_id(2, 11),
-                payload: EntryPayload::Blank,
-            },
-            SIZE,
-            13,
-        );
+        tail.push(Entry { log_id: log_id(2, 11), payload: EntryPayload::Blank }, SIZE, 13);
         tail.synced(12);
         assert_eq!(tail.first(), Some(11));
         tail.synced(13);

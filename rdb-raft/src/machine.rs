@@ -100,8 +100,6 @@ impl RaftSnapshotBuilder<TypeConfig> for Prebuilt {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        self.0
-            .take()
-            .ok_or_else(|| io::Error::other("a snapshot is built once"))?
+        self.0.take().ok_or_else(|| io::Error::other("a snapshot is built once"))?
     }
 }

@@ -154,13 +154,7 @@ impl RegionNetwork {
         on_corruption: OnCorruption,
     ) -> RegionNetwork {
         RegionNetwork {
-            outbound: Arc::new(Outbound {
-                region,
-                transport,
-                quorum,
-                settings,
-                on_corruption,
-            }),
+            outbound: Arc::new(Outbound { region, transport, quorum, settings, on_corruption }),
         }
     }
 
@@ -270,18 +264,12 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let to = self.store()?;
         let last = wire::last_of(&request);
         let timeout = self.outbound.settings.append_timeout;
-        Ok(
-            match self
-                .outbound
-                .append(to, Lane::Append, &request, timeout)
-                .await?
-            {
-                Ok(matching) if matching == last => AppendEntriesResponse::Success,
-                Ok(matching) => AppendEntriesResponse::PartialSuccess(matching),
-                Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
-                Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
-            },
-        )
+        Ok(match self.outbound.append(to, Lane::Append, &request, timeout).await? {
+            Ok(matching) if matching == last => AppendEntriesResponse::Success,
+            Ok(matching) => AppendEntriesResponse::PartialSuccess(matching),
+            Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
+            Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
+        })
     }
 
     fn stream_append<'s, S>(
@@ -306,19 +294,12 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 };
                 return futures::stream::unfold((input, heartbeats), next).boxed();
             }
-            let (timeout, window) = (
-                outbound.settings.append_timeout,
-                outbound.settings.append_window,
-            );
+            let (timeout, window) =
+                (outbound.settings.append_timeout, outbound.settings.append_window);
             let longest = timeout * window as u32;
             let send = move |request| outbound.append(to, Lane::Append, &request, longest);
-            AppendStream::new(
-                Piggyback::new(input),
-                window,
-                Some(Timeouts::new(to, timeout)),
-                send,
-            )
-            .boxed()
+            AppendStream::new(Piggyback::new(input), window, Some(Timeouts::new(to, timeout)), send)
+                .boxed()
         });
         futures::future::ready(opened).boxed()
     }
@@ -365,18 +346,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let to = self
-            .store()
-            .map_err(|error| StreamingError::Unreachable(Unreachable::new(&error)))?;
-        snapshot_sender::send(
-            &self.outbound,
-            to,
-            vote,
-            snapshot,
-            cancel,
-            option.hard_ttl(),
-        )
-        .await
+        let to =
+            self.store().map_err(|error| StreamingError::Unreachable(Unreachable::new(&error)))?;
+        snapshot_sender::send(&self.outbound, to, vote, snapshot, cancel, option.hard_ttl()).await
     }
 
     async fn transfer_leader(
@@ -390,10 +362,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             peer_response::Body::TransferLeader(_) => {
                 // Why it was not accepted does not travel: the leader goes on either way.
                 let expected = request.last_log_id().copied();
-                Ok(Err(TransferLeaderError::LogNotFlushed {
-                    expected,
-                    actual: None,
-                }))
+                Ok(Err(TransferLeaderError::LogNotFlushed { expected, actual: None }))
             }
             other => Err(unexpected("transfer of leadership", &other)),
         }
@@ -444,16 +413,9 @@ mod tests {
     #[test]
     fn pauses_double_up_to_the_longest() {
         let settings = NetworkSettings::default();
-        let pauses: Vec<u128> = settings
-            .backoff()
-            .take(6)
-            .map(|pause| pause.as_millis())
-            .collect();
+        let pauses: Vec<u128> = settings.backoff().take(6).map(|pause| pause.as_millis()).collect();
         assert_eq!(pauses, [50, 100, 200, 400, 500, 500]);
-        let settings = NetworkSettings {
-            backoff_min: Duration::from_secs(9),
-            ..settings
-        };
+        let settings = NetworkSettings { backoff_min: Duration::from_secs(9), ..settings };
         assert_eq!(settings.backoff().next(), Some(settings.backoff_max));
     }
 }

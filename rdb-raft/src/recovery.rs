@@ -50,17 +50,9 @@ pub fn reset(region: RegionId, me: StoreId, last: LogId) -> WriteBatch {
     let entries = (keys::entry(region, 0), keys::entry(region, u64::MAX));
     batch.delete_range(Family::RaftLog, entries.0, entries.1);
     for name in [keys::PURGED, keys::COMMITTED] {
-        batch.put(
-            Family::RaftState,
-            keys::state(region, name),
-            last.encode_to_vec(),
-        );
+        batch.put(Family::RaftState, keys::state(region, name), last.encode_to_vec());
     }
     let vote = wire::vote_to_wire(&Vote::new(last.term, me.get().into()));
-    batch.put(
-        Family::RaftState,
-        keys::state(region, keys::VOTE),
-        vote.encode_to_vec(),
-    );
+    batch.put(Family::RaftState, keys::state(region, keys::VOTE), vote.encode_to_vec());
     batch
 }

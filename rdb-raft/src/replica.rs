@@ -65,11 +65,7 @@ impl<M: StateMachine> Replica<M> {
             .await
             .map_err(cannot(region, "start"))?;
         let status = RaftStatus(raft.metrics());
-        Ok(Replica {
-            region,
-            raft,
-            status,
-        })
+        Ok(Replica { region, raft, status })
     }
 
     /// Forms the group with its first members. Does nothing if the group exists.
@@ -99,9 +95,7 @@ impl<M: StateMachine> Replica<M> {
             Ok(response) => Ok(response.data),
             Err(RaftError::APIError(ForwardToLeader(_))) => Err(ProposeError::NotLeader),
             Err(RaftError::APIError(LogEntryDiscarded(_))) => Err(ProposeError::Discarded),
-            Err(error) => Err(ProposeError::Stopped(cannot(self.region, "take writes")(
-                error,
-            ))),
+            Err(error) => Err(ProposeError::Stopped(cannot(self.region, "take writes")(error))),
         }
     }
 
@@ -111,11 +105,7 @@ impl<M: StateMachine> Replica<M> {
         let (me, vote, voters) = {
             let metrics = self.status.0.borrow();
             let membership = metrics.membership_config.membership();
-            (
-                metrics.id,
-                metrics.vote,
-                membership.get_joint_config().clone(),
-            )
+            (metrics.id, metrics.vote, membership.get_joint_config().clone())
         };
         // Read the index first, then confirm leadership: a replica that still leads with this vote also led when the
         // index was read. Safety does not depend on openraft's record of recent acknowledgements.
@@ -141,9 +131,7 @@ impl<M: StateMachine> Replica<M> {
             MemberChange::LeaveJoint => ChangeMembers::AddVoterIds([].into()),
         };
         let changed = self.raft.change_membership(change, true).await;
-        changed
-            .map(drop)
-            .map_err(cannot(self.region, "change its members"))
+        changed.map(drop).map_err(cannot(self.region, "change its members"))
     }
 
     /// Sets whether this replica may start elections. It votes either way.
@@ -183,19 +171,10 @@ impl<M: StateMachine> Replica<M> {
 
 impl<M: StateMachine> Clone for Replica<M> {
     fn clone(&self) -> Self {
-        Replica {
-            region: self.region,
-            raft: self.raft.clone(),
-            status: self.status.clone(),
-        }
+        Replica { region: self.region, raft: self.raft.clone(), status: self.status.clone() }
     }
 }
 
 fn cannot<E: Display>(region: RegionId, action: &'static str) -> impl FnOnce(E) -> Error {
-    move |error| {
-        Error::new(
-            Reason::NotReady,
-            format!("region {region} cannot {action}: {error}"),
-        )
-    }
+    move |error| Error::new(Reason::NotReady, format!("region {region} cannot {action}: {error}"))
 }

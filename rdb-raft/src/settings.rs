@@ -45,10 +45,7 @@ impl Default for RaftSettings {
 impl RaftSettings {
     /// The timers from which the network derives its timeouts.
     pub fn election_timers(&self) -> ElectionTimers {
-        ElectionTimers {
-            min: self.election_min,
-            max: self.election_max,
-        }
+        ElectionTimers { min: self.election_min, max: self.election_max }
     }
 }
 
@@ -109,21 +106,16 @@ pub fn raft_config(name: &str, settings: &RaftSettings) -> Result<Arc<Config>, S
         keep_after_snapshot,
         max_batch_entries,
     } = settings;
-    for (what, duration) in [
-        ("heartbeat", heartbeat),
-        ("election_min", election_min),
-        ("election_max", election_max),
-    ] {
+    for (what, duration) in
+        [("heartbeat", heartbeat), ("election_min", election_min), ("election_max", election_max)]
+    {
         if duration.as_millis() == 0 || duration.subsec_nanos() % 1_000_000 != 0 {
             return Err(SettingsError(format!(
                 "{what} is {duration:?}; it must be positive and in whole milliseconds"
             )));
         }
     }
-    for (what, number) in [
-        ("snapshot_after", snapshot_after),
-        ("max_batch", max_batch_entries),
-    ] {
+    for (what, number) in [("snapshot_after", snapshot_after), ("max_batch", max_batch_entries)] {
         if *number == 0 {
             return Err(SettingsError(format!("{what} is 0; it must be at least 1")));
         }
@@ -175,9 +167,7 @@ pub fn raft_config(name: &str, settings: &RaftSettings) -> Result<Arc<Config>, S
         backoff: "50ms, 100ms, 200ms ..500ms".to_owned(),
         ..Config::default()
     };
-    let config = config
-        .validate()
-        .map_err(|error| SettingsError(error.to_string()))?;
+    let config = config.validate().map_err(|error| SettingsError(error.to_string()))?;
     Ok(Arc::new(config))
 }
 
@@ -193,11 +183,7 @@ mod tests {
         assert_eq!(config.allow_log_reversion, Some(false));
         assert!(config.install_snapshot_timeout >= 60_000);
         assert_eq!(
-            (
-                config.heartbeat_interval,
-                config.election_timeout_min,
-                config.election_timeout_max
-            ),
+            (config.heartbeat_interval, config.election_timeout_min, config.election_timeout_max),
             (50, 150, 300)
         );
     }

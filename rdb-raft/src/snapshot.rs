@@ -186,10 +186,7 @@ impl FrozenSnapshot {
     /// Has whoever sends it say so here.
     #[must_use]
     pub fn telling(self, snapshots_in_flight: InFlightSnapshots) -> FrozenSnapshot {
-        FrozenSnapshot {
-            snapshots_in_flight,
-            ..self
-        }
+        FrozenSnapshot { snapshots_in_flight, ..self }
     }
 
     /// The same view with further ranges. Its id changes, because its bytes do.
@@ -214,11 +211,7 @@ impl FrozenSnapshot {
 
     /// A reader of its stream, at the beginning.
     pub fn reader(&self) -> SnapshotReader {
-        SnapshotReader {
-            snapshot: self.clone(),
-            at: Position::start(&self.ranges),
-            before: None,
-        }
+        SnapshotReader { snapshot: self.clone(), at: Position::start(&self.ranges), before: None }
     }
 
     fn into_records(self) -> impl Iterator<Item = Result<SnapshotItem, StorageError>> + Send {
@@ -253,17 +246,10 @@ impl FrozenSnapshot {
         mut visit: impl FnMut(SnapshotItem, u64) -> bool,
     ) -> Result<Option<Position>, StorageError> {
         while let Some((family, range)) = self.ranges.get(at.range) {
-            let rest = KeyRange {
-                start: at.key.clone(),
-                end: range.end.clone(),
-            };
+            let rest = KeyRange { start: at.key.clone(), end: range.end.clone() };
             for found in self.view.scan(*family, &rest, false) {
                 let (key, value) = found?;
-                let item = SnapshotItem {
-                    family: *family,
-                    key,
-                    value,
-                };
+                let item = SnapshotItem { family: *family, key, value };
                 at.offset += encoded_len(&item) as u64;
                 at.key = behind(&item.key);
                 if !visit(item, at.offset) {
@@ -271,11 +257,8 @@ impl FrozenSnapshot {
                 }
             }
             at.range += 1;
-            at.key = self
-                .ranges
-                .get(at.range)
-                .map(|(_, range)| range.start.clone())
-                .unwrap_or_default();
+            at.key =
+                self.ranges.get(at.range).map(|(_, range)| range.start.clone()).unwrap_or_default();
         }
         Ok(None)
     }
@@ -294,15 +277,8 @@ struct Position {
 
 impl Position {
     fn start(ranges: &[(Family, KeyRange)]) -> Position {
-        let key = ranges
-            .first()
-            .map(|(_, range)| range.start.clone())
-            .unwrap_or_default();
-        Position {
-            offset: 0,
-            range: 0,
-            key,
-        }
+        let key = ranges.first().map(|(_, range)| range.start.clone()).unwrap_or_default();
+        Position { offset: 0, range: 0, key }
     }
 }
 
@@ -343,25 +319,16 @@ impl SnapshotReader {
             data.len() < max_bytes
         })?;
         let done = next.is_none();
-        let end = Position {
-            offset: start.offset + data.len() as u64,
-            ..start.clone()
-        };
+        let end = Position { offset: start.offset + data.len() as u64, ..start.clone() };
         self.at = next.unwrap_or(end);
         self.before = Some(start);
-        Ok(Some(Chunk {
-            offset,
-            data: data.freeze(),
-            done,
-        }))
+        Ok(Some(Chunk { offset, data: data.freeze(), done }))
     }
 
     fn seek(&self, offset: u64) -> Result<Option<Position>, StorageError> {
         let known = [Some(&self.at), self.before.as_ref()];
-        if let Some(position) = known
-            .into_iter()
-            .flatten()
-            .find(|position| position.offset == offset)
+        if let Some(position) =
+            known.into_iter().flatten().find(|position| position.offset == offset)
         {
             return Ok(Some(position.clone()));
         }
@@ -402,9 +369,7 @@ pub struct ReceivedSnapshot {
 
 impl fmt::Debug for ReceivedSnapshot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ReceivedSnapshot")
-            .field("id", &self.id)
-            .finish_non_exhaustive()
+        f.debug_struct("ReceivedSnapshot").field("id", &self.id).finish_non_exhaustive()
     }
 }
 
@@ -427,9 +392,7 @@ impl ReceivedSnapshot {
             if ended {
                 return None;
             }
-            let item = read_record(&mut stream)
-                .map_err(|why| damage(&id, why))
-                .transpose();
+            let item = read_record(&mut stream).map_err(|why| damage(&id, why)).transpose();
             ended = !matches!(item, Some(Ok(_)));
             item
         })
@@ -463,21 +426,14 @@ fn read_record(stream: &mut impl Read) -> Result<Option<SnapshotItem>, String> {
         return Err(format!("a record claims to have {len} bytes"));
     }
     let mut bytes = Vec::new();
-    let read = stream
-        .take(len)
-        .read_to_end(&mut bytes)
-        .map_err(|error| error.to_string())?;
+    let read = stream.take(len).read_to_end(&mut bytes).map_err(|error| error.to_string())?;
     if (read as u64) < len {
         return Err("it ends in the middle of a record".to_owned());
     }
     let record = SnapshotRecord::decode(Bytes::from(bytes)).map_err(|error| error.to_string())?;
     let family =
         family(record.family).ok_or_else(|| format!("there is no family {}", record.family))?;
-    Ok(Some(SnapshotItem {
-        family,
-        key: record.key,
-        value: record.value,
-    }))
+    Ok(Some(SnapshotItem { family, key: record.key, value: record.value }))
 }
 
 fn read_length(stream: &mut impl Read) -> Result<Option<u64>, String> {
@@ -515,9 +471,7 @@ fn family_to_wire(family: Family) -> u32 {
 }
 
 fn family(wire: u32) -> Option<Family> {
-    Family::ALL
-        .into_iter()
-        .find(|family| family_to_wire(*family) == wire)
+    Family::ALL.into_iter().find(|family| family_to_wire(*family) == wire)
 }
 
 /// The first key behind `key`.
@@ -529,10 +483,7 @@ fn behind(key: &Bytes) -> Bytes {
 }
 
 fn damage(id: &str, why: String) -> StorageError {
-    StorageError::Corruption {
-        at: format!("snapshot {id}").into(),
-        detail: why.into(),
-    }
+    StorageError::Corruption { at: format!("snapshot {id}").into(), detail: why.into() }
 }
 
 pub(crate) fn io_error(doing: &'static str, error: &std::io::Error) -> StorageError {

@@ -89,18 +89,11 @@ impl FileSpool {
         std::fs::create_dir_all(&dir)?;
         for entry in std::fs::read_dir(&dir)? {
             let entry = entry?;
-            if entry
-                .file_name()
-                .to_string_lossy()
-                .starts_with(SPOOL_PREFIX)
-            {
+            if entry.file_name().to_string_lossy().starts_with(SPOOL_PREFIX) {
                 std::fs::remove_file(entry.path())?;
             }
         }
-        Ok(FileSpool {
-            dir,
-            created: AtomicU64::new(0),
-        })
+        Ok(FileSpool { dir, created: AtomicU64::new(0) })
     }
 
     fn finished_path(&self, region: RegionId) -> PathBuf {
@@ -184,11 +177,7 @@ pub struct MemorySpool {
 
 impl SnapshotSpool for MemorySpool {
     fn create(&self, region: RegionId) -> io::Result<Box<dyn Spooled>> {
-        Ok(Box::new(SpoolMemory {
-            region,
-            spool: self.clone(),
-            pieces: VecDeque::new(),
-        }))
+        Ok(Box::new(SpoolMemory { region, spool: self.clone(), pieces: VecDeque::new() }))
     }
 
     fn finished(&self, region: RegionId) -> io::Result<Option<SnapshotStream>> {
@@ -215,11 +204,7 @@ impl Spooled for SpoolMemory {
     }
 
     fn finish(self: Box<Self>) -> io::Result<SnapshotStream> {
-        let SpoolMemory {
-            region,
-            spool,
-            pieces,
-        } = *self;
+        let SpoolMemory { region, spool, pieces } = *self;
         spool.finished.lock().insert(region, pieces.clone());
         Ok(Box::new(MemoryStream(pieces)))
     }
@@ -279,12 +264,7 @@ struct Transfer {
 impl SnapshotReceiver {
     /// Nothing received yet.
     pub fn new(region: RegionId, spool: Arc<dyn SnapshotSpool>) -> SnapshotReceiver {
-        SnapshotReceiver {
-            region,
-            spool,
-            transfer: None,
-            installed: None,
-        }
+        SnapshotReceiver { region, spool, transfer: None, installed: None }
     }
 
     /// Takes a piece. Writes to the disk. Does not know the replica's own vote: whoever calls
@@ -315,17 +295,9 @@ impl SnapshotReceiver {
             None => {
                 self.transfer = None; // frees the place of the old one first
                 let meta = wire::snapshot_meta(meta).map_err(invalid)?;
-                let spooled = self
-                    .spool
-                    .create(self.region)
-                    .map_err(|error| spool_error(&error))?;
-                Transfer {
-                    id: id.clone(),
-                    vote,
-                    meta,
-                    received: 0,
-                    spooled,
-                }
+                let spooled =
+                    self.spool.create(self.region).map_err(|error| spool_error(&error))?;
+                Transfer { id: id.clone(), vote, meta, received: 0, spooled }
             }
         };
         transfer.vote = vote;
@@ -334,29 +306,17 @@ impl SnapshotReceiver {
             self.transfer = Some(transfer);
             return Ok(Received::Next(wanted));
         }
-        transfer
-            .spooled
-            .append(&chunk.data)
-            .map_err(|error| spool_error(&error))?;
+        transfer.spooled.append(&chunk.data).map_err(|error| spool_error(&error))?;
         transfer.received += chunk.data.len() as u64;
         if !chunk.done {
             let wanted = transfer.received;
             self.transfer = Some(transfer);
             return Ok(Received::Next(wanted));
         }
-        let Transfer {
-            id,
-            vote,
-            meta,
-            spooled,
-            ..
-        } = transfer;
+        let Transfer { id, vote, meta, spooled, .. } = transfer;
         let stream = spooled.finish().map_err(|error| spool_error(&error))?;
         let snapshot = SnapshotData::Received(ReceivedSnapshot::new(id, stream));
-        Ok(Received::Complete {
-            vote,
-            snapshot: Snapshot { meta, snapshot },
-        })
+        Ok(Received::Complete { vote, snapshot: Snapshot { meta, snapshot } })
     }
 
     /// Lets go of what has come of an unfinished snapshot. Says whether there was any.
@@ -416,12 +376,8 @@ mod tests {
     }
 
     fn complete(received: Result<Received, Error>) -> (Vote, SnapshotMeta, String) {
-        let Ok(Received::Complete { vote, snapshot }) = received else {
-            panic!("{received:?}")
-        };
-        let SnapshotData::Received(data) = snapshot.snapshot else {
-            panic!("it was received")
-        };
+        let Ok(Received::Complete { vote, snapshot }) = received else { panic!("{received:?}") };
+        let SnapshotData::Received(data) = snapshot.snapshot else { panic!("it was received") };
         let mut text = String::new();
         data.into_stream().read_to_string(&mut text).unwrap();
         (vote, snapshot.meta, text)
@@ -429,21 +385,12 @@ mod tests {
 
     /// The same through memory and through files; those of unfinished transfers go with them.
     fn each_spool(test: impl Fn(SnapshotReceiver)) {
-        test(SnapshotReceiver::new(
-            RegionId(2),
-            Arc::new(MemorySpool::default()),
-        ));
+        test(SnapshotReceiver::new(RegionId(2), Arc::new(MemorySpool::default())));
         let dir = tempfile::tempdir().unwrap();
-        test(SnapshotReceiver::new(
-            RegionId(2),
-            Arc::new(FileSpool::new(dir.path()).unwrap()),
-        ));
-        let names = std::fs::read_dir(dir.path())
-            .unwrap()
-            .map(|entry| entry.unwrap().file_name());
-        let left: Vec<_> = names
-            .filter(|name| name.to_string_lossy().starts_with(SPOOL_PREFIX))
-            .collect();
+        test(SnapshotReceiver::new(RegionId(2), Arc::new(FileSpool::new(dir.path()).unwrap())));
+        let names = std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name());
+        let left: Vec<_> =
+            names.filter(|name| name.to_string_lossy().starts_with(SPOOL_PREFIX)).collect();
         assert!(left.is_empty(), "{left:?}");
     }
 
@@ -468,10 +415,7 @@ mod tests {
             assert_eq!(next(receiver.take(chunk("a", 1, 99, "late", true))), 4);
             assert_eq!(next(receiver.take(chunk("a", 1, 4, "two ", false))), 8);
             let (vote, meta, text) = complete(receiver.take(chunk("a", 1, 8, "three", true)));
-            assert_eq!(
-                (vote, text.as_str()),
-                (Vote::new_committed(1, 1), "one two three")
-            );
+            assert_eq!((vote, text.as_str()), (Vote::new_committed(1, 1), "one two three"));
             assert_eq!(meta.last_log_id, Some(log_id(1, 10)));
 
             receiver.installed("a".to_owned());
@@ -493,10 +437,7 @@ mod tests {
             );
             // Another snapshot begins at its beginning, whatever it is asked to go on with.
             assert_eq!(next(receiver.take(chunk("c", 6, 4, "c", false))), 0);
-            assert_eq!(
-                complete(receiver.take(chunk("c", 6, 0, "ccc", true))).2,
-                "ccc"
-            );
+            assert_eq!(complete(receiver.take(chunk("c", 6, 0, "ccc", true))).2, "ccc");
         });
     }
 
@@ -504,23 +445,14 @@ mod tests {
     fn what_is_not_valid_is_refused() {
         each_spool(|mut receiver| {
             for broken in [
-                raft::SnapshotChunk {
-                    vote: None,
-                    ..chunk("a", 1, 0, "", true)
-                },
-                raft::SnapshotChunk {
-                    meta: None,
-                    ..chunk("a", 1, 0, "", true)
-                },
+                raft::SnapshotChunk { vote: None, ..chunk("a", 1, 0, "", true) },
+                raft::SnapshotChunk { meta: None, ..chunk("a", 1, 0, "", true) },
                 raft::SnapshotChunk {
                     vote: Some(wire::vote_to_wire(&Vote::new(1, 1))),
                     ..chunk("a", 1, 0, "", true)
                 },
             ] {
-                assert_eq!(
-                    receiver.take(broken).unwrap_err().reason,
-                    Reason::InvalidArgument
-                );
+                assert_eq!(receiver.take(broken).unwrap_err().reason, Reason::InvalidArgument);
             }
         });
     }
@@ -553,17 +485,11 @@ mod tests {
         }
         let mut receiver = SnapshotReceiver::new(RegionId(2), Arc::new(Full(true.into())));
         assert_eq!(
-            receiver
-                .take(chunk("a", 1, 0, "aa", false))
-                .unwrap_err()
-                .reason,
+            receiver.take(chunk("a", 1, 0, "aa", false)).unwrap_err().reason,
             Reason::NoSpace
         );
         assert_eq!(next(receiver.take(chunk("a", 1, 2, "aa", false))), 0);
-        assert_eq!(
-            complete(receiver.take(chunk("a", 1, 0, "aa", true))).2,
-            "aa"
-        );
+        assert_eq!(complete(receiver.take(chunk("a", 1, 0, "aa", true))).2, "aa");
     }
 
     #[test]
@@ -571,10 +497,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let files = || FileSpool::new(dir.path()).unwrap();
         let memory = MemorySpool::default();
-        let again: [(Arc<dyn SnapshotSpool>, Arc<dyn SnapshotSpool>); 2] = [
-            (Arc::new(files()), Arc::new(files())),
-            (Arc::new(memory.clone()), Arc::new(memory)),
-        ];
+        let again: [(Arc<dyn SnapshotSpool>, Arc<dyn SnapshotSpool>); 2] =
+            [(Arc::new(files()), Arc::new(files())), (Arc::new(memory.clone()), Arc::new(memory))];
         for (spool, reopened) in again {
             assert!(spool.finished(RegionId(2)).unwrap().is_none());
             let mut receiver = SnapshotReceiver::new(RegionId(2), spool);
@@ -586,11 +510,7 @@ mod tests {
                 Some(text)
             };
             assert_eq!(read().as_deref(), Some("aa"));
-            assert_eq!(
-                read().as_deref(),
-                Some("aa"),
-                "from the beginning each time"
-            );
+            assert_eq!(read().as_deref(), Some("aa"), "from the beginning each time");
             assert!(reopened.finished(RegionId(3)).unwrap().is_none());
             receiver.installed("a".to_owned());
             assert_eq!(read(), None);

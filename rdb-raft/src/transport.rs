@@ -28,13 +28,8 @@ pub enum Lane {
 
 impl Lane {
     /// Every lane.
-    pub const ALL: [Lane; 5] = [
-        Lane::Control,
-        Lane::Append,
-        Lane::Forward,
-        Lane::Origins,
-        Lane::Bulk,
-    ];
+    pub const ALL: [Lane; 5] =
+        [Lane::Control, Lane::Append, Lane::Forward, Lane::Origins, Lane::Bulk];
 }
 
 /// Why a call got no response.

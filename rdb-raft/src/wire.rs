@@ -44,10 +44,7 @@ impl WireError {
     }
 
     fn invalid(message: &'static str, why: impl ToString) -> WireError {
-        WireError::Invalid {
-            message,
-            why: why.to_string(),
-        }
+        WireError::Invalid { message, why: why.to_string() }
     }
 
     /// The bytes are not the protobuf message that they should be.
@@ -58,11 +55,7 @@ impl WireError {
 
 /// Writes a log id.
 pub fn log_id_to_wire(id: &LogId) -> raft::LogId {
-    raft::LogId {
-        term: id.leader_id.term,
-        node: 0,
-        index: id.index,
-    }
+    raft::LogId { term: id.leader_id.term, node: 0, index: id.index }
 }
 
 /// Reads a log id.
@@ -102,18 +95,14 @@ pub(crate) fn leaders_vote(
     let vote = required_vote(wire, message)?;
     match vote.committed {
         true => Ok(vote),
-        false => Err(WireError::invalid(
-            message,
-            format!("its sender was not elected ({vote})"),
-        )),
+        false => Err(WireError::invalid(message, format!("its sender was not elected ({vote})"))),
     }
 }
 
 /// Writes a membership.
 pub(crate) fn membership_to_wire(membership: &Membership) -> raft::Membership {
-    let voters = |config: &BTreeSet<u64>| raft::Voters {
-        store_ids: config.iter().copied().collect(),
-    };
+    let voters =
+        |config: &BTreeSet<u64>| raft::Voters { store_ids: config.iter().copied().collect() };
     let member = |(id, node): (&u64, &StoreNode)| raft::Member {
         // Ids of stores have ten bits; what has more was never accepted anywhere.
         store_id: u32::try_from(*id).unwrap_or(u32::MAX),
@@ -131,11 +120,8 @@ pub(crate) fn membership_to_wire(membership: &Membership) -> raft::Membership {
 /// # Errors
 /// A voter is no member, or a configuration has no voters.
 pub fn membership(wire: &raft::Membership) -> Result<Membership, WireError> {
-    let configs: Vec<BTreeSet<u64>> = wire
-        .configs
-        .iter()
-        .map(|config| config.store_ids.iter().copied().collect())
-        .collect();
+    let configs: Vec<BTreeSet<u64>> =
+        wire.configs.iter().map(|config| config.store_ids.iter().copied().collect()).collect();
     let nodes: BTreeMap<u64, StoreNode> = wire
         .members
         .iter()
@@ -163,16 +149,8 @@ pub fn stored_membership_to_wire(stored: &StoredMembership) -> raft::StoredMembe
 /// # Errors
 /// As [`membership`].
 pub fn stored_membership(wire: &raft::StoredMembership) -> Result<StoredMembership, WireError> {
-    let membership = wire
-        .membership
-        .as_ref()
-        .map(membership)
-        .transpose()?
-        .unwrap_or_default();
-    Ok(StoredMembership::new(
-        wire.log_id.as_ref().map(log_id),
-        membership,
-    ))
+    let membership = wire.membership.as_ref().map(membership).transpose()?.unwrap_or_default();
+    Ok(StoredMembership::new(wire.log_id.as_ref().map(log_id), membership))
 }
 
 /// Writes an entry. The command's bytes are shared, not copied.
@@ -184,10 +162,7 @@ pub fn entry_to_wire(entry: &Entry) -> raft::Entry {
             Some(Payload::Membership(membership_to_wire(membership)))
         }
     };
-    raft::Entry {
-        log_id: Some(log_id_to_wire(&entry.log_id)),
-        payload,
-    }
+    raft::Entry { log_id: Some(log_id_to_wire(&entry.log_id)), payload }
 }
 
 /// Reads an entry.
@@ -195,11 +170,7 @@ pub fn entry_to_wire(entry: &Entry) -> raft::Entry {
 /// # Errors
 /// It has no log id, or its membership is not valid.
 pub fn entry(wire: raft::Entry) -> Result<Entry, WireError> {
-    let log_id = wire
-        .log_id
-        .as_ref()
-        .map(log_id)
-        .ok_or(WireError::missing("Entry", "log_id"))?;
+    let log_id = wire.log_id.as_ref().map(log_id).ok_or(WireError::missing("Entry", "log_id"))?;
     let payload = match wire.payload {
         None => EntryPayload::Blank,
         Some(Payload::Command(bytes)) => EntryPayload::Normal(Command(bytes)),
@@ -232,11 +203,7 @@ pub fn append(wire: raft::AppendRequest) -> Result<AppendEntriesRequest<TypeConf
     const MESSAGE: &str = "AppendRequest";
     let vote = leaders_vote(wire.vote.as_ref(), MESSAGE)?;
     let prev_log_id = wire.prev.as_ref().map(log_id);
-    let entries = wire
-        .entries
-        .into_iter()
-        .map(entry)
-        .collect::<Result<Vec<_>, _>>()?;
+    let entries = wire.entries.into_iter().map(entry).collect::<Result<Vec<_>, _>>()?;
     let mut expected = prev_log_id.map_or(Some(0), |prev| prev.index.checked_add(1));
     for entry in &entries {
         if Some(entry.log_id.index) != expected {
@@ -255,11 +222,7 @@ pub fn append(wire: raft::AppendRequest) -> Result<AppendEntriesRequest<TypeConf
 
 /// The last log id that a request to append covers: what its success means.
 pub(crate) fn last_of(request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
-    request
-        .entries
-        .last()
-        .map(|entry| entry.log_id)
-        .or(request.prev_log_id)
+    request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)
 }
 
 /// Writes the answer to a request whose last log id was `last`.
@@ -279,10 +242,9 @@ pub(crate) fn append_reply_to_wire(
             ..reply(AppendResult::Partial)
         },
         Err(StreamAppendError::Conflict(_)) => reply(AppendResult::Conflict),
-        Err(StreamAppendError::HigherVote(vote)) => raft::AppendReply {
-            vote: Some(vote_to_wire(vote)),
-            ..reply(AppendResult::HigherVote)
-        },
+        Err(StreamAppendError::HigherVote(vote)) => {
+            raft::AppendReply { vote: Some(vote_to_wire(vote)), ..reply(AppendResult::HigherVote) }
+        }
     }
 }
 
@@ -312,16 +274,13 @@ pub fn append_reply(
             Ok(Ok(matching))
         }
         AppendResult::Conflict => {
-            let prev = prev.ok_or(WireError::invalid(
-                MESSAGE,
-                "a conflict with the beginning of the log",
-            ))?;
+            let prev = prev
+                .ok_or(WireError::invalid(MESSAGE, "a conflict with the beginning of the log"))?;
             Ok(Err(StreamAppendError::Conflict(prev)))
         }
-        AppendResult::HigherVote => Ok(Err(StreamAppendError::HigherVote(required_vote(
-            wire.vote.as_ref(),
-            MESSAGE,
-        )?))),
+        AppendResult::HigherVote => {
+            Ok(Err(StreamAppendError::HigherVote(required_vote(wire.vote.as_ref(), MESSAGE)?)))
+        }
     }
 }
 
@@ -341,11 +300,7 @@ pub(crate) fn vote_request_to_wire(request: &VoteRequest<TypeConfig>) -> raft::V
 pub(crate) fn vote_request(wire: &raft::VoteRequest) -> Result<VoteRequest<TypeConfig>, WireError> {
     let vote = required_vote(wire.vote.as_ref(), "VoteRequest")?;
     let last_log_id = wire.last_log_id.as_ref().map(log_id);
-    Ok(VoteRequest {
-        vote,
-        last_log_id,
-        leadership_transfer: wire.leadership_transfer,
-    })
+    Ok(VoteRequest { vote, last_log_id, leadership_transfer: wire.leadership_transfer })
 }
 
 /// Writes the answer to a request for a vote.
@@ -389,11 +344,7 @@ pub fn transfer(
     wire: &raft::TransferLeaderRequest,
 ) -> Result<TransferLeaderRequest<TypeConfig>, WireError> {
     let from = required_vote(wire.from.as_ref(), "TransferLeaderRequest")?;
-    Ok(TransferLeaderRequest::new(
-        from,
-        wire.to,
-        wire.last_log_id.as_ref().map(log_id),
-    ))
+    Ok(TransferLeaderRequest::new(from, wire.to, wire.last_log_id.as_ref().map(log_id)))
 }
 
 /// Writes what a snapshot covers. `snapshot_id` names the bytes: two with the same id are equal.
@@ -410,16 +361,9 @@ pub fn snapshot_meta_to_wire(meta: &super::SnapshotMeta, snapshot_id: &str) -> r
 /// # Errors
 /// Its membership is not valid.
 pub fn snapshot_meta(wire: &raft::SnapshotMeta) -> Result<super::SnapshotMeta, WireError> {
-    let last_membership = wire
-        .membership
-        .as_ref()
-        .map(stored_membership)
-        .transpose()?
-        .unwrap_or_default();
-    Ok(super::SnapshotMeta {
-        last_log_id: wire.last_log_id.as_ref().map(log_id),
-        last_membership,
-    })
+    let last_membership =
+        wire.membership.as_ref().map(stored_membership).transpose()?.unwrap_or_default();
+    Ok(super::SnapshotMeta { last_log_id: wire.last_log_id.as_ref().map(log_id), last_membership })
 }
 
 #[cfg(test)]

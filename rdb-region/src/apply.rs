@@ -119,14 +119,9 @@ impl<'a> Applier<'a> {
             state.changed = Some((index, self.nth + 1));
             self.touched.insert(namespace);
         }
-        let since = state
-            .as_ref()
-            .map_or(rdb_types::Epoch(0), |state| state.last_seal());
+        let since = state.as_ref().map_or(rdb_types::Epoch(0), |state| state.last_seal());
         let epoch = state.map_or(record.epoch, |state| state.epoch);
-        let at = At::Log {
-            index,
-            nth: self.nth,
-        };
+        let at = At::Log { index, nth: self.nth };
         self.nth += 1;
         let change = Change {
             revision: self.state.revision,
@@ -181,20 +176,16 @@ impl<'a> Applier<'a> {
                 self.meta(|meta| Ok((done(), meta.init_cluster(&plan))))?
             }
             Some(command::Kind::CreateNamespace(create)) => self.meta(|meta| {
-                meta.create_namespace(create)
-                    .map(|(row, rows)| (Answer::Namespace(row), rows))
+                meta.create_namespace(create).map(|(row, rows)| (Answer::Namespace(row), rows))
             })?,
             Some(command::Kind::UpdateNamespace(update)) => self.meta(|meta| {
-                meta.update_namespace(update)
-                    .map(|(row, rows)| (Answer::Namespace(row), rows))
+                meta.update_namespace(update).map(|(row, rows)| (Answer::Namespace(row), rows))
             })?,
             Some(command::Kind::DeleteNamespace(delete)) => self.meta(|meta| {
-                meta.delete_namespace(delete)
-                    .map(|(row, rows)| (Answer::Namespace(row), rows))
+                meta.delete_namespace(delete).map(|(row, rows)| (Answer::Namespace(row), rows))
             })?,
             Some(command::Kind::SettleDeletion(settle)) => self.meta(|meta| {
-                meta.settle_deletion(settle)
-                    .map(|(row, rows)| (Answer::Namespace(row), rows))
+                meta.settle_deletion(settle).map(|(row, rows)| (Answer::Namespace(row), rows))
             })?,
             Some(command::Kind::DropNamespace(drop)) => {
                 self.drop_namespace(NamespaceId(drop.namespace_id))?
@@ -203,12 +194,10 @@ impl<'a> Applier<'a> {
                 self.meta(|meta| meta.register_store(register).map(|rows| (done(), rows)))?
             }
             Some(command::Kind::SetTarget(set)) => self.meta(|meta| {
-                meta.set_target(set)
-                    .map(|(row, rows)| (Answer::Namespace(row), rows))
+                meta.set_target(set).map(|(row, rows)| (Answer::Namespace(row), rows))
             })?,
             Some(command::Kind::SettleTarget(settle)) => self.meta(|meta| {
-                meta.settle_target(settle)
-                    .map(|(row, rows)| (Answer::Namespace(row), rows))
+                meta.settle_target(settle).map(|(row, rows)| (Answer::Namespace(row), rows))
             })?,
             Some(command::Kind::SwitchStep(step)) => self.switch(step)?,
             Some(command::Kind::SetAside(told)) => self.set_aside(told)?,
@@ -240,9 +229,7 @@ impl<'a> Applier<'a> {
             None => return Err(newer("command")),
         };
         self.state.take_checkpoints(before);
-        Ok(CommandOutcome {
-            outcome: Some(answer),
-        })
+        Ok(CommandOutcome { outcome: Some(answer) })
     }
 
     fn writes(
@@ -253,14 +240,11 @@ impl<'a> Applier<'a> {
         let retention_ms = writes.request_id_retention_ms;
         let region = self.state.id();
         let now = reserved.at_least_after(self.state.last_stamp);
-        self.state
-            .ids
-            .turn_over(&mut self.batch, region, now, retention_ms);
+        self.state.ids.turn_over(&mut self.batch, region, now, retention_ms);
         self.vacant = self.vacant_range(&writes.ops);
         let row_bytes = |op: &WriteOp| op.key.len() + op.value.len() + ROW_OVERHEAD_BYTES;
         let count = writes.ops.len();
-        self.batch
-            .reserve(count, writes.ops.iter().map(row_bytes).sum());
+        self.batch.reserve(count, writes.ops.iter().map(row_bytes).sum());
         self.fresh.reserve(count);
         self.changes.reserve(count);
         let mut results = Vec::with_capacity(writes.ops.len());
@@ -274,9 +258,7 @@ impl<'a> Applier<'a> {
                 Ok(applied) => write_result::Outcome::Applied(applied),
                 Err(error) => write_result::Outcome::Error(error.to_wire()),
             };
-            results.push(WriteResult {
-                outcome: Some(outcome),
-            });
+            results.push(WriteResult { outcome: Some(outcome) });
         }
         self.vacant = None;
         // Time passes, too, where nothing took effect.
@@ -301,11 +283,7 @@ impl<'a> Applier<'a> {
             now: stamp,
         });
         if let Some(asked) = asked {
-            match self
-                .state
-                .ids
-                .look_up(self.view, &self.fresh_ids, asked, retention_ms)?
-            {
+            match self.state.ids.look_up(self.view, &self.fresh_ids, asked, retention_ms)? {
                 Ok(Known::New) => {}
                 Ok(Known::Answered(applied)) => {
                     let reserved = self.reserve_result(applied.txn.len());
@@ -344,11 +322,7 @@ impl<'a> Applier<'a> {
         let current_version = current.map_or(0, |record| record.stamp.0);
         let create_revision = current.map(|record| record.create_revision);
         let compares = matches!(kind, Kind::CasPut | Kind::CasDelete);
-        let mut applied = Applied {
-            epoch,
-            existed,
-            ..Applied::default()
-        };
+        let mut applied = Applied { epoch, existed, ..Applied::default() };
         if compares && current_version != op.expected_version {
             // Losing is an answer; it changes nothing, but a repeat must hear the same.
             applied.version = current_version;
@@ -373,33 +347,20 @@ impl<'a> Applier<'a> {
             };
             self.changed(Happened::Put, &global, &record);
             self.replace(&global, stored, Some(record));
-            applied = Applied {
-                version: stamp.0,
-                revision,
-                swapped: compares,
-                ..applied
-            };
+            applied = Applied { version: stamp.0, revision, swapped: compares, ..applied };
         } else {
             if existed {
                 self.state.revision += 1;
                 self.state.last_stamp = stamp;
                 applied.version = stamp.0;
-                let deletion = Record {
-                    tombstone: true,
-                    stamp,
-                    ..Record::default()
-                };
+                let deletion = Record { tombstone: true, stamp, ..Record::default() };
                 self.changed(Happened::Delete, &global, &deletion);
             } else if let Some(expired) = &stored {
                 // No tick has found it.
                 self.changed(Happened::Expire, &global, expired);
             }
             self.replace(&global, stored, None);
-            applied = Applied {
-                revision: self.state.revision,
-                swapped: compares,
-                ..applied
-            };
+            applied = Applied { revision: self.state.revision, swapped: compares, ..applied };
         }
         Ok(applied)
     }
@@ -499,15 +460,11 @@ impl<'a> Applier<'a> {
             self.batch.note_replaced(Family::Data, old.size_bytes(&key));
         }
         if let Some(old) = old.as_ref().filter(|old| old.expires_at_ms != 0) {
-            self.batch.delete(
-                Family::Expiry,
-                layout::expiring(region, old.expires_at_ms, global),
-            );
+            self.batch.delete(Family::Expiry, layout::expiring(region, old.expires_at_ms, global));
         }
         match &new {
             Some(new) => {
-                self.batch
-                    .put(Family::Data, global.as_bytes(), new.encode());
+                self.batch.put(Family::Data, global.as_bytes(), new.encode());
                 if new.expires_at_ms != 0 {
                     self.batch.put(
                         Family::Expiry,
@@ -570,10 +527,7 @@ impl<'a> Applier<'a> {
     fn install_namespace(&mut self, install: &raft::InstallNamespace) -> Answer {
         let namespace = NamespaceId(install.namespace_id);
         let Some(mode) = convert::mode(install.mode) else {
-            return refuse(Error::invalid(
-                "mode",
-                format!("{} is not a mode", install.mode),
-            ));
+            return refuse(Error::invalid("mode", format!("{} is not a mode", install.mode)));
         };
         if self.state.dropped.contains_key(&namespace) {
             return refuse(was_deleted(namespace));
@@ -615,10 +569,7 @@ impl<'a> Applier<'a> {
         run: impl FnOnce(&mut meta::MetaState) -> Result<(Answer, meta::Rows), Error>,
     ) -> Result<Answer, StorageError> {
         let Some(meta) = &self.state.meta else {
-            return Ok(refuse(Error::new(
-                Reason::NotReady,
-                "this region holds no cluster tables",
-            )));
+            return Ok(refuse(Error::new(Reason::NotReady, "this region holds no cluster tables")));
         };
         let mut next = meta::MetaState::clone(meta);
         match run(&mut next) {

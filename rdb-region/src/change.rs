@@ -27,10 +27,7 @@ pub struct Time {
 impl Time {
     /// The time of this mode after that seal.
     pub fn new(since: Epoch, mode: Mode) -> Time {
-        Time {
-            since,
-            eventual: mode == Mode::Eventual,
-        }
+        Time { since, eventual: mode == Mode::Eventual }
     }
 }
 
@@ -71,10 +68,7 @@ pub struct Pair {
 
 impl Pair {
     fn new(key: &[u8], value: &[u8]) -> Pair {
-        Pair {
-            joined: [key, value].concat().into(),
-            key_bytes: key.len(),
-        }
+        Pair { joined: [key, value].concat().into(), key_bytes: key.len() }
     }
 
     /// The key.
@@ -137,10 +131,7 @@ impl Change {
 
     /// In which time it happened.
     pub fn time(&self) -> Time {
-        Time {
-            since: self.since,
-            eventual: matches!(self.at, At::Own { .. }),
-        }
+        Time { since: self.since, eventual: matches!(self.at, At::Own { .. }) }
     }
 
     /// Whether one transaction made both changes.

@@ -46,10 +46,7 @@ pub(crate) fn own_ranges(
     let mut ranges = vec![
         (Family::OriginLog, own::all_entries(region, namespace)),
         (Family::Conflicts, own::all_conflicts(region, namespace)),
-        (
-            Family::Region,
-            KeyRange::prefix(&own::state(region, namespace)),
-        ),
+        (Family::Region, KeyRange::prefix(&own::state(region, namespace))),
     ];
     ranges.extend(answers(view, region, namespace)?);
     Ok(ranges)

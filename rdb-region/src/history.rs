@@ -87,10 +87,7 @@ fn opened(state: &NamespaceState) -> Own {
 }
 
 fn applied(own: &EventualState) -> Own {
-    Own {
-        vector: own.vector.clone(),
-        expired_through_ms: own.expired_through_ms,
-    }
+    Own { vector: own.vector.clone(), expired_through_ms: own.expired_through_ms }
 }
 
 /// Where a watch begins.
@@ -231,10 +228,7 @@ impl History {
                 ring.hold(inner.holds);
             }
         }
-        Hold {
-            id: inner.holds,
-            namespaces,
-        }
+        Hold { id: inner.holds, namespaces }
     }
 
     /// Ends a hold, because its batch is synced or was not written.
@@ -337,9 +331,9 @@ impl History {
         let begun = match from {
             Begin::Now => Some(ring.watch_from_now(inner.head)),
             Begin::Behind(place) => ring.watch_from(place),
-            Begin::BehindRevision(revision) => ring
-                .behind(revision)
-                .and_then(|place| ring.watch_from(place)),
+            Begin::BehindRevision(revision) => {
+                ring.behind(revision).and_then(|place| ring.watch_from(place))
+            }
         };
         begun.ok_or_else(|| {
             let oldest = ring.oldest(inner.head);

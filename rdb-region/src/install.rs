@@ -100,11 +100,7 @@ impl Installer {
 
     /// Goes on with a filling that a crash has left half-done, if there is one.
     pub(crate) async fn resume(&self) -> io::Result<Option<SnapshotMeta>> {
-        let get = |key: Bytes| {
-            self.engine
-                .get(Family::Region, &key)
-                .map_err(io::Error::other)
-        };
+        let get = |key: Bytes| self.engine.get(Family::Region, &key).map_err(io::Error::other);
         let begun = get(store_keys::installing(self.region()))?;
         let received = get(store_keys::received(self.region()))?;
         let is_begun = begun.is_some();
@@ -116,10 +112,7 @@ impl Installer {
         let mark = raft::InstallMark::decode(row).map_err(|error| wrong(error.to_string()))?;
         let meta = mark.meta.clone().unwrap_or_default();
         let meta = wire::snapshot_meta(&meta).map_err(|error| wrong(error.to_string()))?;
-        tracing::info!(
-            region = self.descriptor.id,
-            "resuming an interrupted snapshot install"
-        );
+        tracing::info!(region = self.descriptor.id, "resuming an interrupted snapshot install");
         if is_begun {
             self.replace(mark).await?;
         } else {
@@ -178,11 +171,8 @@ impl Installer {
         slot: RegionId,
         first: bool,
     ) -> io::Result<Plan> {
-        let (descriptor, engine, records) = (
-            self.descriptor.clone(),
-            self.engine.clone(),
-            self.records(slot)?,
-        );
+        let (descriptor, engine, records) =
+            (self.descriptor.clone(), self.engine.clone(), self.records(slot)?);
         let (meta, ranges) = (meta.clone(), self.ranges(&BTreeSet::new(), first));
         blocking(move || {
             let found = check(RegionId(descriptor.id), &ranges, meta.last_log_id, records)
@@ -209,23 +199,12 @@ impl Installer {
                     let strong = known.mode == Mode::Strong && state.mode == Mode::Strong;
                     strong && known.last_seal() == state.last_seal()
                 });
-                let replace = Replaced {
-                    fence,
-                    was_there,
-                    row: row.unwrap_or_default(),
-                };
+                let replace = Replaced { fence, was_there, row: row.unwrap_or_default() };
                 replaced.insert(*namespace, replace);
             }
             let known = here.namespaces.into_keys();
             let dropped = known.filter(|namespace| found.dropped.contains(namespace));
-            Ok(Plan {
-                meta,
-                slot,
-                first,
-                kept,
-                replaced,
-                dropped: dropped.collect(),
-            })
+            Ok(Plan { meta, slot, first, kept, replaced, dropped: dropped.collect() })
         })
         .await
     }
@@ -251,8 +230,7 @@ impl Installer {
             if let Some(fence) = replaced.fence {
                 let mut beyond = FenceScan::new(&self.descriptor, namespace, fence, &here);
                 // Durably, before anything goes.
-                self.walk(Durability::Synced, move |view| beyond.next_batch(view))
-                    .await?;
+                self.walk(Durability::Synced, move |view| beyond.next_batch(view)).await?;
             }
             let row = match plan.first {
                 true => replaced.row.for_new_replica(),
@@ -324,8 +302,7 @@ impl Installer {
         }
         for namespace in mark.own.keys() {
             let mut compared = SnapshotCheck::new(region, NamespaceId(*namespace));
-            self.walk(Durability::Written, move |view| compared.next_batch(view))
-                .await?;
+            self.walk(Durability::Written, move |view| compared.next_batch(view)).await?;
         }
         let mut batch = WriteBatch::new();
         for (namespace, row) in &mark.own {
@@ -421,9 +398,7 @@ fn check(
 }
 
 fn holds(ranges: &[(Family, KeyRange)], item: &SnapshotItem) -> bool {
-    ranges
-        .iter()
-        .any(|(family, range)| *family == item.family && range.contains(&item.key))
+    ranges.iter().any(|(family, range)| *family == item.family && range.contains(&item.key))
 }
 
 /// The next records that lie in the ranges, some [`FILL_BYTES`] of them; `None` after the last.

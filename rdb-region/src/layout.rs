@@ -44,10 +44,7 @@ pub fn region_namespace(region: RegionId, namespace: NamespaceId) -> Bytes {
 
 /// The namespace of a key that [`region_namespace`] made; `None` for the region's own row.
 pub fn namespace_of(key: &[u8]) -> Option<NamespaceId> {
-    key.get(8..12)?
-        .try_into()
-        .ok()
-        .map(|bytes| NamespaceId(u32::from_be_bytes(bytes)))
+    key.get(8..12)?.try_into().ok().map(|bytes| NamespaceId(u32::from_be_bytes(bytes)))
 }
 
 /// All ids of one generation of the table of request ids.
@@ -57,12 +54,7 @@ pub fn request_ids(region: RegionId, generation: u64) -> Bytes {
 
 /// One remembered request id.
 pub fn request_id(region: RegionId, generation: u64, namespace: NamespaceId, id: &[u8]) -> Bytes {
-    key(&[
-        &region.0.to_be_bytes(),
-        &generation.to_be_bytes(),
-        &namespace.0.to_be_bytes(),
-        id,
-    ])
+    key(&[&region.0.to_be_bytes(), &generation.to_be_bytes(), &namespace.0.to_be_bytes(), id])
 }
 
 const EXPIRING: u8 = 0;
@@ -162,10 +154,7 @@ pub fn data_range(descriptor: &RegionDescriptor) -> KeyRange {
     } else {
         descriptor.end.clone()
     };
-    KeyRange {
-        start: descriptor.start.clone(),
-        end: Some(end),
-    }
+    KeyRange { start: descriptor.start.clone(), end: Some(end) }
 }
 
 /// The part of a range of global keys that lies in a region.
@@ -175,10 +164,7 @@ pub fn intersect(descriptor: &RegionDescriptor, range: &KeyRange) -> KeyRange {
         (Some(a), Some(b)) => Some(a.min(b)),
         (a, b) => a.or(b),
     };
-    KeyRange {
-        start: held.start.max(range.start.clone()),
-        end,
-    }
+    KeyRange { start: held.start.max(range.start.clone()), end }
 }
 
 /// The part of a range in each of these regions, which are in the order of their keys. `None`: something of the range is in
@@ -230,10 +216,7 @@ pub(crate) fn replicated_ranges(
 /// The rows that a new replica's first snapshot has in addition: the source's own conflict logs and eventual request ids.
 pub fn local_ranges(id: RegionId) -> Vec<(Family, KeyRange)> {
     vec![
-        (
-            Family::RequestIds,
-            KeyRange::prefix(&region(own::beside(id))),
-        ),
+        (Family::RequestIds, KeyRange::prefix(&region(own::beside(id)))),
         (Family::Conflicts, KeyRange::prefix(&region(id))),
         (Family::Region, KeyRange::prefix(&own::ids(id))),
     ]
@@ -253,10 +236,7 @@ fn cut_out(whole: KeyRange, without: impl Iterator<Item = KeyRange>) -> Vec<KeyR
             }),
         };
         parts.push(before);
-        rest = gone.end.map(|end| KeyRange {
-            start: range.start.max(end),
-            end: range.end,
-        });
+        rest = gone.end.map(|end| KeyRange { start: range.start.max(end), end: range.end });
     }
     parts.extend(rest);
     parts.retain(|range| !range.is_empty());
@@ -273,11 +253,7 @@ pub fn global_range(namespace: NamespaceId, keys: &KeyRange) -> KeyRange {
     let global = |key: &Bytes| GlobalKey::new(namespace, key).into_bytes();
     KeyRange {
         start: global(&keys.start),
-        end: keys
-            .end
-            .as_ref()
-            .map(global)
-            .or_else(|| GlobalKey::namespace_end(namespace)),
+        end: keys.end.as_ref().map(global).or_else(|| GlobalKey::namespace_end(namespace)),
     }
 }
 
@@ -364,10 +340,7 @@ mod tests {
             let namespace = NamespaceId(namespace);
             let key = GlobalKey::new(namespace, b"k");
             let origin = StoreId::new(1).unwrap();
-            let dot = Dot {
-                origin,
-                sequence: 1,
-            };
+            let dot = Dot { origin, sequence: 1 };
             let ranges = replicated_ranges(&descriptor, &kept);
             [
                 (Family::Data, key.as_bytes().clone()),
@@ -377,9 +350,7 @@ mod tests {
             ]
             .map(|(of, key)| {
                 let found = ranges.iter();
-                found
-                    .filter(|(family, range)| *family == of && range.contains(&key))
-                    .count()
+                found.filter(|(family, range)| *family == of && range.contains(&key)).count()
             })
         };
         for namespace in [1, 2, 3, 4, 5] {
@@ -394,9 +365,7 @@ mod tests {
         let ranges = replicated_ranges(&descriptor, &[NamespaceId(2)].into());
         let row = region_namespace(region, NamespaceId(2));
         assert!(
-            ranges
-                .iter()
-                .any(|(family, range)| *family == Family::Region && range.contains(&row))
+            ranges.iter().any(|(family, range)| *family == Family::Region && range.contains(&row))
         );
         // So is the log's list of what was set aside, and never what a replica lists by itself.
         let lists = own::lists_after(region, NamespaceId(2), None);
@@ -417,10 +386,7 @@ mod tests {
             generation: 1,
         };
         assert!(covers(&open, b"b") && covers(&open, &[0xff; 9]) && !covers(&open, b"a"));
-        let closed = RegionDescriptor {
-            end: Bytes::from_static(b"d"),
-            ..open
-        };
+        let closed = RegionDescriptor { end: Bytes::from_static(b"d"), ..open };
         assert!(covers(&closed, b"czz") && !covers(&closed, b"d"));
     }
 }

@@ -221,10 +221,7 @@ impl RegionMachine {
         let kept = states.filter(|namespace| !replaced.contains(namespace));
         let load =
             |namespace| EventualState::load(self.state.id(), namespace, self.engine.as_ref());
-        let broken = self
-            .cell
-            .history()
-            .replace(&self.state, &kept.copied().collect(), load);
+        let broken = self.cell.history().replace(&self.state, &kept.copied().collect(), load);
         broken.map_err(io::Error::other)
     }
 
@@ -256,9 +253,9 @@ impl Decoded {
     /// The keys that its single-key writes read. A restore mostly reads none.
     fn keys(&self) -> impl Iterator<Item = GlobalKey> {
         let ops = match self {
-            Decoded::Command(raft::Command {
-                kind: Some(command::Kind::Writes(writes)),
-            }) => &writes.ops[..],
+            Decoded::Command(raft::Command { kind: Some(command::Kind::Writes(writes)) }) => {
+                &writes.ops[..]
+            }
             _ => &[],
         };
         let ops = ops.iter().filter(|op| op.restore_id == 0);
@@ -267,9 +264,9 @@ impl Decoded {
 
     fn switch_step(&self) -> Option<&SwitchStep> {
         match self {
-            Decoded::Command(raft::Command {
-                kind: Some(command::Kind::SwitchStep(step)),
-            }) => Some(step),
+            Decoded::Command(raft::Command { kind: Some(command::Kind::SwitchStep(step)) }) => {
+                Some(step)
+            }
             _ => None,
         }
     }
@@ -277,10 +274,9 @@ impl Decoded {
 
 fn decode(payload: &EntryPayload) -> io::Result<Decoded> {
     match payload {
-        EntryPayload::Normal(command) => command
-            .decode()
-            .map(Decoded::Command)
-            .map_err(io::Error::other),
+        EntryPayload::Normal(command) => {
+            command.decode().map(Decoded::Command).map_err(io::Error::other)
+        }
         EntryPayload::Blank | EntryPayload::Membership(_) => Ok(Decoded::Nothing),
     }
 }
@@ -308,11 +304,7 @@ impl StateMachine for RegionMachine {
                 },
             };
             let index = first.0.0.log_id.index;
-            if self
-                .state
-                .applied
-                .is_some_and(|applied| applied.index >= index)
-            {
+            if self.state.applied.is_some_and(|applied| applied.index >= index) {
                 // A fresh copy went beyond it. Whoever asked hears that its fate is not known.
                 if let Some(responder) = first.0.1 {
                     responder.send(Outcome::default());
@@ -371,10 +363,7 @@ impl StateMachine for RegionMachine {
                 let (batch, touched) = applier.finish().map_err(io::Error::other)?;
                 (batch, touched, changes)
             };
-            self.committer
-                .commit(batch, Durability::Written)
-                .await
-                .map_err(io::Error::other)?;
+            self.committer.commit(batch, Durability::Written).await.map_err(io::Error::other)?;
             self.cell.publish(&self.state, &touched, changes);
             drop(owner);
             for (responder, outcome) in answers {
@@ -424,11 +413,7 @@ impl StateMachine for RegionMachine {
         snapshot: SnapshotData,
     ) -> Result<(), io::Error> {
         let index = meta.last_log_id.map_or(0, |id| id.index);
-        if self
-            .state
-            .applied
-            .is_some_and(|applied| applied.index >= index)
-        {
+        if self.state.applied.is_some_and(|applied| applied.index >= index) {
             // A fresh copy went beyond it meanwhile.
             return Ok(());
         }

@@ -123,10 +123,9 @@ pub fn next(tables: &MetaState, region: &Region) -> Next {
             Ok(Some(step)) if matches!(step, Step::Retire(_)) || !region.is_sealing => {
                 next.step.get_or_insert(step);
             }
-            Ok(Some(_)) => drop(
-                next.waits
-                    .insert(*store, "a namespace is being sealed".to_owned()),
-            ),
+            Ok(Some(_)) => {
+                drop(next.waits.insert(*store, "a namespace is being sealed".to_owned()))
+            }
             Ok(None) => {}
             Err(why) => drop(next.waits.insert(*store, why)),
         }
@@ -144,19 +143,14 @@ impl Region {
             is_joint: summary.membership.membership().get_joint_config().len() > 1,
             is_sealing: states().any(|state| state.sealing.is_some()),
             retired: summary.retired.clone(),
-            fences_due: states()
-                .filter_map(|state| state.fence_due.clone())
-                .collect(),
+            fences_due: states().filter_map(|state| state.fence_due.clone()).collect(),
             data_replicas: None,
             health: BTreeMap::new(),
         }
     }
 
     fn health(&self, store: StoreId) -> Health {
-        self.health
-            .get(&store)
-            .copied()
-            .unwrap_or(Health::Unreachable)
+        self.health.get(&store).copied().unwrap_or(Health::Unreachable)
     }
 
     fn staying(&self, tables: &MetaState, store: StoreId, row: &StoreRow) -> Decision {
@@ -219,12 +213,7 @@ impl Region {
     }
 
     fn demote(&self, tables: &MetaState, store: StoreId) -> Decision {
-        let others = self
-            .members
-            .voters
-            .iter()
-            .copied()
-            .filter(|voter| *voter != store);
+        let others = self.members.voters.iter().copied().filter(|voter| *voter != store);
         self.has_quorum(others.clone())?;
         if store != self.me {
             return Ok(Some(Step::Demote(store)));
@@ -239,24 +228,14 @@ impl Region {
     /// Checks that a majority of these voters has caught up, and that one of them has intact data.
     fn has_quorum(&self, voters: impl Iterator<Item = StoreId>) -> Result<(), String> {
         let health: Vec<_> = voters.map(|voter| (voter, self.health(voter))).collect();
-        let count = |wanted| {
-            health
-                .iter()
-                .filter(|(_, health)| *health == wanted)
-                .count()
-        };
+        let count = |wanted| health.iter().filter(|(_, health)| *health == wanted).count();
         let intact = count(Health::CaughtUp);
         if intact > 0 && (intact + count(Health::Corrupt)) * 2 > health.len() {
             return Ok(());
         }
-        let unfit = health
-            .iter()
-            .filter(|(_, health)| *health != Health::CaughtUp);
+        let unfit = health.iter().filter(|(_, health)| *health != Health::CaughtUp);
         let unfit = unfit.map(|(store, health)| format!("; store {store} {health}"));
-        Err(format!(
-            "the change would leave no quorum{}",
-            unfit.collect::<String>()
-        ))
+        Err(format!("the change would leave no quorum{}", unfit.collect::<String>()))
     }
 }
 

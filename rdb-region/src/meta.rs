@@ -81,10 +81,8 @@ impl MetaState {
             Arc::make_mut(&mut self.auth).insert(raft::TokenRow::decode(value)?);
         } else if key.starts_with(STORE) {
             let row = raft::StoreRow::decode(value)?;
-            if let Some(id) = row
-                .member
-                .as_ref()
-                .and_then(|member| StoreId::new(u64::from(member.store_id)))
+            if let Some(id) =
+                row.member.as_ref().and_then(|member| StoreId::new(u64::from(member.store_id)))
             {
                 self.insert_store(id, row);
             }
@@ -94,10 +92,7 @@ impl MetaState {
 
     /// The namespace of a name, unless it was deleted.
     pub fn namespace(&self, name: &str) -> Option<&raft::NamespaceRow> {
-        self.by_name
-            .get(name)
-            .and_then(|id| self.namespaces.get(id))
-            .filter(|row| !row.deleted)
+        self.by_name.get(name).and_then(|id| self.namespaces.get(id)).filter(|row| !row.deleted)
     }
 
     fn put_namespace(&mut self, rows: &mut Rows, row: raft::NamespaceRow) {
@@ -139,10 +134,7 @@ impl MetaState {
                 self.put_store(
                     &mut rows,
                     id,
-                    raft::StoreRow {
-                        member: Some(member.clone()),
-                        ..Default::default()
-                    },
+                    raft::StoreRow { member: Some(member.clone()), ..Default::default() },
                 );
             }
         }
@@ -163,10 +155,8 @@ impl MetaState {
                 next += 1;
                 state.put_namespace(rows, row);
             };
-        let declared_default = plan
-            .namespaces
-            .iter()
-            .find(|declared| declared.name == NamespaceName::DEFAULT);
+        let declared_default =
+            plan.namespaces.iter().find(|declared| declared.name == NamespaceName::DEFAULT);
         match declared_default {
             Some(declared) => {
                 let mode = convert::mode(declared.mode).unwrap_or(default_mode);
@@ -179,29 +169,13 @@ impl MetaState {
                     false,
                 );
             }
-            None => add(
-                self,
-                &mut rows,
-                NamespaceName::DEFAULT,
-                default_mode,
-                None,
-                true,
-            ),
+            None => add(self, &mut rows, NamespaceName::DEFAULT, default_mode, None, true),
         }
-        for declared in plan
-            .namespaces
-            .iter()
-            .filter(|declared| declared.name != NamespaceName::DEFAULT)
+        for declared in
+            plan.namespaces.iter().filter(|declared| declared.name != NamespaceName::DEFAULT)
         {
             let mode = convert::mode(declared.mode).unwrap_or(default_mode);
-            add(
-                self,
-                &mut rows,
-                &declared.name,
-                mode,
-                declared.policies.clone(),
-                false,
-            );
+            add(self, &mut rows, &declared.name, mode, declared.policies.clone(), false);
         }
         let row = raft::ClusterRow {
             cluster_id: plan.cluster_id.clone(),
@@ -226,10 +200,7 @@ impl MetaState {
         let name = NamespaceName::parse(&command.name).map_err(|error| {
             Error::invalid("namespace", error.to_string()).outcome(Outcome::NotApplied)
         })?;
-        let known = self
-            .by_name
-            .get(name.as_str())
-            .and_then(|id| self.namespaces.get(id));
+        let known = self.by_name.get(name.as_str()).and_then(|id| self.namespaces.get(id));
         let mode = match convert::mode(command.mode) {
             Some(mode) => mode,
             None => convert::mode(cluster.default_mode).unwrap_or_default(),
@@ -277,10 +248,7 @@ impl MetaState {
         self.put_namespace(&mut rows, row.clone());
         self.put_cluster(
             &mut rows,
-            raft::ClusterRow {
-                next_namespace_id: cluster.next_namespace_id + 1,
-                ..cluster
-            },
+            raft::ClusterRow { next_namespace_id: cluster.next_namespace_id + 1, ..cluster },
         );
         Ok((row, rows))
     }
@@ -350,11 +318,7 @@ impl MetaState {
             error.message.push_str("; then delete it");
             return Err(error);
         }
-        let row = raft::NamespaceRow {
-            deleted: true,
-            votes: Vec::new(),
-            ..known
-        };
+        let row = raft::NamespaceRow { deleted: true, votes: Vec::new(), ..known };
         let mut rows = Rows::new();
         self.put_namespace(&mut rows, row.clone());
         Ok((row, rows))
@@ -412,10 +376,7 @@ impl MetaState {
         if known.last_epoch != 0 {
             return Ok((known, Rows::new()));
         }
-        let row = raft::NamespaceRow {
-            last_epoch: settle.last_epoch.max(1),
-            ..known
-        };
+        let row = raft::NamespaceRow { last_epoch: settle.last_epoch.max(1), ..known };
         let mut rows = Rows::new();
         self.put_namespace(&mut rows, row.clone());
         Ok((row, rows))
@@ -493,11 +454,8 @@ fn same_policies(a: Option<&raft::Policies>, b: Option<&raft::Policies>) -> bool
 
 /// Nothing is in the tables yet.
 pub fn not_initialised() -> Error {
-    Error::new(
-        Reason::NotReady,
-        "the cluster is still being initialised; try again",
-    )
-    .outcome(Outcome::NotApplied)
+    Error::new(Reason::NotReady, "the cluster is still being initialised; try again")
+        .outcome(Outcome::NotApplied)
 }
 
 /// There is no such namespace.
@@ -534,12 +492,7 @@ mod tests {
     }
 
     fn create(name: &str, from_default: bool) -> raft::CreateNamespaceCommand {
-        raft::CreateNamespaceCommand {
-            name: name.into(),
-            mode: 0,
-            policies: None,
-            from_default,
-        }
+        raft::CreateNamespaceCommand { name: name.into(), mode: 0, policies: None, from_default }
     }
 
     #[test]
@@ -549,23 +502,16 @@ mod tests {
         let before = state.clone();
         assert!(
             state
-                .init_cluster(&raft::ClusterPlan {
-                    cluster_id: "other".into(),
-                    ..plan()
-                })
+                .init_cluster(&raft::ClusterPlan { cluster_id: "other".into(), ..plan() })
                 .is_empty()
         );
         assert_eq!(state, before);
         assert_eq!(
-            state
-                .namespace("default")
-                .map(|row| (row.id, row.mode, row.from_default)),
+            state.namespace("default").map(|row| (row.id, row.mode, row.from_default)),
             Some((1, 1, true))
         );
         assert_eq!(
-            state
-                .namespace("logs")
-                .map(|row| (row.id, row.mode, row.from_default)),
+            state.namespace("logs").map(|row| (row.id, row.mode, row.from_default)),
             Some((2, 2, false))
         );
     }
@@ -574,10 +520,7 @@ mod tests {
     fn a_second_first_write_finds_what_the_first_made() {
         let mut state = MetaState::default();
         assert_eq!(
-            state
-                .create_namespace(&create("a", true))
-                .unwrap_err()
-                .reason,
+            state.create_namespace(&create("a", true)).unwrap_err().reason,
             Reason::NotReady
         );
         state.init_cluster(&plan());
@@ -585,19 +528,10 @@ mod tests {
         assert_eq!((first.id, rows.len()), (3, 2));
         let (again, rows) = state.create_namespace(&create("a", true)).unwrap();
         assert_eq!((again.id, rows.len()), (3, 0));
-        let other = raft::CreateNamespaceCommand {
-            mode: 2,
-            ..create("a", false)
-        };
+        let other = raft::CreateNamespaceCommand { mode: 2, ..create("a", false) };
+        assert_eq!(state.create_namespace(&other).unwrap_err().reason, Reason::AlreadyExists);
         assert_eq!(
-            state.create_namespace(&other).unwrap_err().reason,
-            Reason::AlreadyExists
-        );
-        assert_eq!(
-            state
-                .create_namespace(&create("A", false))
-                .unwrap_err()
-                .reason,
+            state.create_namespace(&create("A", false)).unwrap_err().reason,
             Reason::InvalidArgument
         );
     }
@@ -608,10 +542,7 @@ mod tests {
         state.init_cluster(&plan());
         let update = |name: &str, ttl_ms| raft::UpdateNamespaceCommand {
             name: name.into(),
-            policies: Some(raft::Policies {
-                ttl_ms,
-                ..Default::default()
-            }),
+            policies: Some(raft::Policies { ttl_ms, ..Default::default() }),
             only: Vec::new(),
         };
         let before = state.namespace("logs").cloned().unwrap();
@@ -619,31 +550,19 @@ mod tests {
         assert_eq!(rows.len(), 1);
         let policies = row.policies.clone().unwrap();
         assert_eq!(policies.ttl_ms, 7);
-        let restored = raft::NamespaceRow {
-            policies: None,
-            ..row
-        };
+        let restored = raft::NamespaceRow { policies: None, ..row };
         assert_eq!(restored, before);
+        assert_eq!(state.update_namespace(&update("logs", 7)).unwrap().1.len(), 0);
         assert_eq!(
-            state.update_namespace(&update("logs", 7)).unwrap().1.len(),
-            0
-        );
-        assert_eq!(
-            state
-                .update_namespace(&update("none", 7))
-                .unwrap_err()
-                .reason,
+            state.update_namespace(&update("none", 7)).unwrap_err().reason,
             Reason::NamespaceNotFound
         );
     }
 
     /// The store of the plan says what it is.
     fn runs(state: &mut MetaState, wire_minor: u32) {
-        let register = raft::RegisterStore {
-            member: plan().members.pop(),
-            wire_minor,
-            ..Default::default()
-        };
+        let register =
+            raft::RegisterStore { member: plan().members.pop(), wire_minor, ..Default::default() };
         state.register_store(&register).unwrap();
     }
 
@@ -666,10 +585,7 @@ mod tests {
 
     #[test]
     fn what_all_members_declare_is_what_a_name_gets() {
-        let ttl = |ttl_ms| raft::Policies {
-            ttl_ms,
-            ..Default::default()
-        };
+        let ttl = |ttl_ms| raft::Policies { ttl_ms, ..Default::default() };
         let declares = |mode, ttl_ms| raft::StoreRow {
             declared: vec![raft::DeclaredNamespace {
                 name: "pay".into(),
@@ -697,10 +613,7 @@ mod tests {
         let mut state = MetaState::default();
         state.init_cluster(&plan());
         let delete = |name: &str| raft::DeleteNamespaceCommand { name: name.into() };
-        let eventual = raft::CreateNamespaceCommand {
-            mode: 2,
-            ..create("logs", false)
-        };
+        let eventual = raft::CreateNamespaceCommand { mode: 2, ..create("logs", false) };
         let (deleted, rows) = state.delete_namespace(&delete("logs")).unwrap();
         assert_eq!((deleted.id, rows.len()), (2, 1));
         assert!(state.namespace("logs").is_none());
@@ -715,10 +628,7 @@ mod tests {
         let error = state.delete_namespace(&delete("logs")).unwrap_err();
         assert_eq!(error.reason, Reason::NamespaceNotFound);
 
-        let settle = |namespace_id, last_epoch| raft::SettleDeletion {
-            namespace_id,
-            last_epoch,
-        };
+        let settle = |namespace_id, last_epoch| raft::SettleDeletion { namespace_id, last_epoch };
         assert!(state.settle_deletion(&settle(1, 9)).is_err());
         assert_eq!(state.settle_deletion(&settle(2, 7)).unwrap().1.len(), 1);
         assert_eq!(state.settle_deletion(&settle(2, 9)).unwrap().1.len(), 0);
@@ -733,17 +643,12 @@ mod tests {
     fn neither_the_default_namespace_nor_one_that_is_being_switched_is_deleted() {
         let mut state = MetaState::default();
         state.init_cluster(&plan());
-        let set = raft::SetTarget {
-            name: "logs".into(),
-            mode: 1,
-            ..Default::default()
-        };
+        let set = raft::SetTarget { name: "logs".into(), mode: 1, ..Default::default() };
         state.set_target(&set).unwrap();
         let before = state.clone();
-        for (name, reason) in [
-            ("default", Reason::InvalidArgument),
-            ("logs", Reason::SwitchInProgress),
-        ] {
+        for (name, reason) in
+            [("default", Reason::InvalidArgument), ("logs", Reason::SwitchInProgress)]
+        {
             let delete = raft::DeleteNamespaceCommand { name: name.into() };
             let error = state.delete_namespace(&delete).unwrap_err();
             assert_eq!(error.reason, reason);
@@ -764,14 +669,8 @@ mod tests {
             }),
             ..Default::default()
         };
-        assert_eq!(
-            state.register_store(&register("u2", 1)).unwrap_err().reason,
-            Reason::Refused
-        );
-        assert_eq!(
-            state.register_store(&register("u1", 9)).unwrap_err().reason,
-            Reason::Refused
-        );
+        assert_eq!(state.register_store(&register("u2", 1)).unwrap_err().reason, Reason::Refused);
+        assert_eq!(state.register_store(&register("u1", 9)).unwrap_err().reason, Reason::Refused);
         assert_eq!(state.register_store(&register("u1", 1)).unwrap().len(), 1);
         assert_eq!(state.register_store(&register("u1", 1)).unwrap().len(), 0);
     }

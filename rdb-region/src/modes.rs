@@ -72,10 +72,7 @@ impl RegionView {
             self.attempt = report.attempt;
             self.sealing = report.sealing;
         }
-        let known = self
-            .progress
-            .as_ref()
-            .map_or(0, |progress| progress.attempt);
+        let known = self.progress.as_ref().map_or(0, |progress| progress.attempt);
         // A store that led the region before may still tell of an earlier attempt.
         if let Some(progress) = &report.progress
             && progress.attempt >= known
@@ -91,10 +88,8 @@ pub fn regions<'r>(
     expected: &[RegionId],
     reports: impl IntoIterator<Item = &'r RegionReport>,
 ) -> BTreeMap<RegionId, RegionView> {
-    let mut views: BTreeMap<RegionId, RegionView> = expected
-        .iter()
-        .map(|region| (*region, RegionView::default()))
-        .collect();
+    let mut views: BTreeMap<RegionId, RegionView> =
+        expected.iter().map(|region| (*region, RegionView::default())).collect();
     for report in reports {
         let Some(view) = views.get_mut(&RegionId(report.region_id)) else {
             continue;
@@ -133,13 +128,7 @@ mod tests {
     use super::*;
 
     fn report(epoch: u64, attempt: u64, mode: i32) -> NamespaceReport {
-        NamespaceReport {
-            namespace_id: 7,
-            epoch,
-            attempt,
-            mode,
-            ..Default::default()
-        }
+        NamespaceReport { namespace_id: 7, epoch, attempt, mode, ..Default::default() }
     }
 
     fn view(reports: &[NamespaceReport]) -> RegionView {
@@ -158,16 +147,12 @@ mod tests {
 
     #[test]
     fn the_newest_report_counts_whoever_brings_it() {
-        let sealing = NamespaceReport {
-            sealing: true,
-            ..report(3, 4, 2)
-        };
+        let sealing = NamespaceReport { sealing: true, ..report(3, 4, 2) };
         // Of one epoch the higher attempt is the later.
         let told = report(3, 5, 2);
-        for order in [
-            [report(2, 3, 1), sealing.clone(), told.clone()],
-            [told, report(2, 3, 1), sealing],
-        ] {
+        for order in
+            [[report(2, 3, 1), sealing.clone(), told.clone()], [told, report(2, 3, 1), sealing]]
+        {
             let view = view(&order);
             assert_eq!((view.mode, view.epoch, view.attempt), (2, 3, 5));
             assert!(!view.sealing);
@@ -177,10 +162,8 @@ mod tests {
 
     #[test]
     fn the_pause_is_of_the_last_change_and_not_of_an_earlier_one() {
-        let pause = |epoch, write_pause_us| NamespaceReport {
-            write_pause_us,
-            ..report(epoch, 1, 1)
-        };
+        let pause =
+            |epoch, write_pause_us| NamespaceReport { write_pause_us, ..report(epoch, 1, 1) };
         for order in [
             [pause(5, 10), pause(4, 900), pause(5, 30)],
             [pause(4, 900), pause(5, 30), pause(5, 10)],
@@ -192,11 +175,7 @@ mod tests {
     #[test]
     fn progress_is_of_the_newest_attempt() {
         let tells = |attempt, step: &str| NamespaceReport {
-            progress: Some(SwitchProgress {
-                step: step.into(),
-                attempt,
-                ..Default::default()
-            }),
+            progress: Some(SwitchProgress { step: step.into(), attempt, ..Default::default() }),
             ..report(3, 4, 2)
         };
         for order in [
@@ -210,24 +189,14 @@ mod tests {
 
     #[test]
     fn a_region_has_followed_when_it_is_told_is_there_and_is_not_sealing() {
-        let there = RegionView {
-            mode: 2,
-            attempt: 4,
-            ..Default::default()
-        };
+        let there = RegionView { mode: 2, attempt: 4, ..Default::default() };
         assert!(there.followed(2, 4) && there.followed(2, 3));
         assert!(!there.followed(2, 5) && !there.followed(1, 4));
-        let sealing = RegionView {
-            sealing: true,
-            ..there
-        };
+        let sealing = RegionView { sealing: true, ..there };
         assert!(!sealing.followed(2, 4));
         let of = |view: &RegionView| BTreeMap::from([(RegionId(2), view.clone())]);
         assert_eq!(state(true, &of(&sealing)), State::Sealing);
-        let still = RegionView {
-            sealing: false,
-            ..sealing
-        };
+        let still = RegionView { sealing: false, ..sealing };
         assert_eq!(state(true, &of(&still)), State::Switching);
         assert_eq!(state(false, &of(&still)), State::Stable);
     }

@@ -45,10 +45,7 @@ impl FenceScan {
         let region = RegionId(descriptor.id);
         let mut held = own.vector.clone();
         held.join(&own.partial);
-        let beyond = || {
-            held.iter()
-                .filter(|(origin, last)| *last > fence.get(*origin))
-        };
+        let beyond = || held.iter().filter(|(origin, last)| *last > fence.get(*origin));
         let mut left = Vec::new();
         // Where a log is shorter than that, or a copy brought records without one, the records tell the rest.
         if beyond().any(|(origin, _)| own.truncated.get(origin) > fence.get(origin))
@@ -66,12 +63,7 @@ impl FenceScan {
             let range = layout::entries(region, namespace, origin, first, last);
             (Family::OriginLog, range)
         }));
-        FenceScan {
-            region,
-            namespace,
-            fence,
-            left,
-        }
+        FenceScan { region, namespace, fence, left }
     }
 
     /// The next rows for the list; `None` behind the last one.
@@ -126,10 +118,7 @@ impl FenceScan {
 
     fn record(&self, key: &Bytes, stored: Bytes) -> Result<Option<ConflictRow>, StorageError> {
         let record = Record::decode(stored).map_err(|error| {
-            StorageError::corruption(
-                format!("record in region {}", self.region),
-                error.to_string(),
-            )
+            StorageError::corruption(format!("record in region {}", self.region), error.to_string())
         })?;
         let beyond = conflicts::dot(&record).is_some_and(|dot| !self.fence.has(dot));
         let global = GlobalKey::from_bytes(key.clone()).filter(|_| beyond);
@@ -138,11 +127,7 @@ impl FenceScan {
     }
 
     fn add(&self, row: ConflictRow, batch: &mut WriteBatch) {
-        let row = ConflictRow {
-            set_aside: true,
-            reason: REASON.to_owned(),
-            ..row
-        };
+        let row = ConflictRow { set_aside: true, reason: REASON.to_owned(), ..row };
         let at = layout::untold(self.region, self.namespace, Timestamp(row.stamp), &row.key);
         batch.put(Family::Conflicts, at, row.encode_to_vec());
     }
@@ -159,11 +144,7 @@ pub(crate) struct SnapshotCheck {
 impl SnapshotCheck {
     /// A look at its beginning.
     pub(crate) fn new(region: RegionId, namespace: NamespaceId) -> SnapshotCheck {
-        SnapshotCheck {
-            left: Some(layout::all_untold(region, namespace)),
-            region,
-            namespace,
-        }
+        SnapshotCheck { left: Some(layout::all_untold(region, namespace)), region, namespace }
     }
 
     /// Takes writes off the list that the copy holds under the same stamp, and notes with the others what stands in

@@ -12,9 +12,7 @@ use rdb_types::{Epoch, GlobalKey, Record, RegionId, Timestamp};
 
 /// The note of a removal.
 pub fn note((epoch, stamp): (Epoch, Timestamp)) -> Bytes {
-    [epoch.0.to_be_bytes(), stamp.0.to_be_bytes()]
-        .concat()
-        .into()
+    [epoch.0.to_be_bytes(), stamp.0.to_be_bytes()].concat().into()
 }
 
 /// The epoch in which a key was removed under which nothing counts, or the last in which it may have been, and the stamp

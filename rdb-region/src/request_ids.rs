@@ -86,9 +86,7 @@ impl IdentifiedWrite<'_> {
 impl IdTable {
     /// The generations that are remembered, the current one first.
     pub(crate) fn remembered(&self) -> impl Iterator<Item = u64> {
-        [Some(self.generation), self.generation.checked_sub(1)]
-            .into_iter()
-            .flatten()
+        [Some(self.generation), self.generation.checked_sub(1)].into_iter().flatten()
     }
 
     /// The stamp under which a request with this id was applied, of whatever kind it was; `None`: it was not,
@@ -140,9 +138,7 @@ impl IdTable {
         asked: IdentifiedWrite<'_>,
         retention_ms: u64,
     ) -> Result<Result<Known, Error>, StorageError> {
-        let IdentifiedWrite {
-            region, id, now, ..
-        } = asked;
+        let IdentifiedWrite { region, id, now, .. } = asked;
         for generation in self.remembered() {
             let key = asked.key(generation);
             let row = match fresh.get(&key) {

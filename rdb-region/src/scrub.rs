@@ -93,11 +93,7 @@ impl Scrub {
             let range = layout::intersect(descriptor, &whole);
             pending.push((Family::Data, range, Some(*namespace)));
         }
-        Scrub {
-            region,
-            pending,
-            current: None,
-        }
+        Scrub { region, pending, current: None }
     }
 
     /// Reads the next piece. Blocks on the disk.
@@ -163,11 +159,7 @@ impl Scrub {
             Some(namespace) => Recount::start(self.region, namespace, snapshot)?,
             None => None,
         };
-        self.current = Some(Cursor {
-            family,
-            range,
-            recount,
-        });
+        self.current = Some(Cursor { family, range, recount });
         Ok(Step::Read(0))
     }
 }

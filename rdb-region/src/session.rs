@@ -50,9 +50,7 @@ pub fn decode(bytes: &[u8]) -> Result<Option<Token>, Error> {
         return Ok(None);
     }
     let watch = || WatchToken::decode(bytes).map(Token::Watch);
-    let token = SessionToken::decode(bytes)
-        .map(Token::Session)
-        .or_else(watch);
+    let token = SessionToken::decode(bytes).map(Token::Session).or_else(watch);
     token.map(Some).ok_or_else(|| {
         Error::invalid(
             "session",
@@ -69,10 +67,7 @@ pub fn decode_in(cluster: ClusterTag, bytes: &[u8]) -> Result<Option<Token>, Err
     let token = decode(bytes)?;
     let foreign = match &token {
         Some(Token::Session(token)) => token.is_foreign_to(cluster),
-        Some(Token::Watch(token)) => token
-            .0
-            .iter()
-            .any(|place| place.seen.is_foreign_to(cluster)),
+        Some(Token::Watch(token)) => token.0.iter().any(|place| place.seen.is_foreign_to(cluster)),
         None => false,
     };
     if foreign {
@@ -216,11 +211,10 @@ pub fn not_seen(store: StoreId, here: LocalState<'_>, missing: &Missing) -> Erro
             let own = here.state.map_or(Epoch::FIRST, |state| state.epoch);
             refuse(format!("epoch {own}"), format!("epoch {epoch}")).with("epoch", own)
         }
-        Missing::Revision(revision) => refuse(
-            format!("revision {}", here.revision),
-            format!("revision {revision}"),
-        )
-        .with("revision", revision),
+        Missing::Revision(revision) => {
+            refuse(format!("revision {}", here.revision), format!("revision {revision}"))
+                .with("revision", revision)
+        }
         Missing::Writes(seen) => refuse(here.vector.to_string(), seen.to_string())
             .with("missing", here.vector.missing(seen)),
     }
@@ -262,10 +256,9 @@ mod tests {
     }
 
     fn state(mode: Mode, epoch: u64, fences: &[(u64, &[(u64, u64)])]) -> NamespaceState {
-        let fences = fences.iter().map(|(epoch, parts)| Fence {
-            epoch: Epoch(*epoch),
-            vector: vector(parts),
-        });
+        let fences = fences
+            .iter()
+            .map(|(epoch, parts)| Fence { epoch: Epoch(*epoch), vector: vector(parts) });
         NamespaceState {
             epoch: Epoch(epoch),
             fences: fences.collect(),
@@ -295,23 +288,15 @@ mod tests {
 
     #[test]
     fn a_replica_that_is_behind_waits_for_its_log_first() {
-        let seen = token(4)
-            .at_revision(9)
-            .with_writes(Epoch(3), &vector(&[(1, 5)]));
+        let seen = token(4).at_revision(9).with_writes(Epoch(3), &vector(&[(1, 5)]));
         let behind = state(Mode::Eventual, 2, &[]);
-        assert_eq!(
-            judged(&seen, &behind, 9, &[(1, 9)]),
-            Verdict::Wait(Missing::Epoch(Epoch(4)))
-        );
+        assert_eq!(judged(&seen, &behind, 9, &[(1, 9)]), Verdict::Wait(Missing::Epoch(Epoch(4))));
         let there = state(Mode::Eventual, 4, &[(3, &[(1, 2)])]);
         assert_eq!(
             judged(&seen, &there, 9, &[(1, 4)]),
             Verdict::Wait(Missing::Writes(vector(&[(1, 5)])))
         );
-        assert_eq!(
-            judged(&seen, &there, 8, &[(1, 5)]),
-            Verdict::Wait(Missing::Revision(9))
-        );
+        assert_eq!(judged(&seen, &there, 8, &[(1, 5)]), Verdict::Wait(Missing::Revision(9)));
         assert_eq!(judged(&seen, &there, 9, &[(1, 5)]), Verdict::Ready);
     }
 
@@ -321,9 +306,8 @@ mod tests {
         let seen = token(1).with_writes(Epoch(0), &vector(&[(1, 5)]));
         for epoch in [1, 2, 3] {
             let mut state = state(Mode::Eventual, epoch, &[]);
-            state.sealing = (epoch == 2).then(|| crate::state::Sealing {
-                participants: Default::default(),
-            });
+            state.sealing =
+                (epoch == 2).then(|| crate::state::Sealing { participants: Default::default() });
             assert_eq!(judged(&seen, &state, 0, &[(1, 5)]), Verdict::Ready);
             assert!(matches!(
                 judged(&seen, &state, 0, &[(1, 4)]),
@@ -345,17 +329,11 @@ mod tests {
             let left_out = state(mode, epoch, &[(3, leaves_out)]);
             assert_eq!(
                 judged(&seen, &left_out, 0, later),
-                Verdict::Lost {
-                    fresh: token(1),
-                    writes: Some(1)
-                }
+                Verdict::Lost { fresh: token(1), writes: Some(1) }
             );
         }
         let twice = state(Mode::Strong, 6, &[(3, leaves_out), (6, later)]);
-        assert!(matches!(
-            judged(&seen, &twice, 0, later),
-            Verdict::Lost { .. }
-        ));
+        assert!(matches!(judged(&seen, &twice, 0, later), Verdict::Lost { .. }));
         let meanwhile = token(4).with_writes(Epoch(3), &vector(&[(3, 9)]));
         assert_eq!(judged(&meanwhile, &twice, 0, later), Verdict::Ready);
     }
@@ -370,9 +348,7 @@ mod tests {
         let Verdict::Lost { fresh, .. } = judged(&seen, &left_out, 7, &[(1, 7)]) else {
             panic!("not lost");
         };
-        let rest = token(4)
-            .at_revision(7)
-            .with_writes(Epoch(3), &vector(&[(1, 8)]));
+        let rest = token(4).at_revision(7).with_writes(Epoch(3), &vector(&[(1, 8)]));
         assert_eq!(fresh, rest);
         assert!(matches!(
             judged(&fresh, &left_out, 7, &[(1, 7)]),
@@ -385,9 +361,8 @@ mod tests {
 
     #[test]
     fn an_end_that_is_not_remembered_is_told_as_a_loss_once() {
-        let ends: Vec<(u64, &[(u64, u64)])> = (1..=FENCES_KEPT as u64)
-            .map(|seal| (3 * seal, &[(1, 9)][..]))
-            .collect();
+        let ends: Vec<(u64, &[(u64, u64)])> =
+            (1..=FENCES_KEPT as u64).map(|seal| (3 * seal, &[(1, 9)][..])).collect();
         let full = state(Mode::Strong, 3 * FENCES_KEPT as u64, &ends);
         // Of the first time that is remembered nobody can tell any more which fence ended it.
         for since in [0, 1] {
@@ -426,10 +401,7 @@ mod tests {
         let other = SessionToken::new(REGION, NamespaceId(6), Epoch(9))
             .at_revision(9)
             .with_writes(Epoch(0), &vector(&[(1, 1)]));
-        assert_eq!(
-            judged(&other, &here, 8, &[]),
-            Verdict::Wait(Missing::Revision(9))
-        );
+        assert_eq!(judged(&other, &here, 8, &[]), Verdict::Wait(Missing::Revision(9)));
         assert_eq!(judged(&other, &here, 9, &[]), Verdict::Ready);
     }
 
@@ -443,10 +415,7 @@ mod tests {
             vector: &VersionVector::new(),
         };
         assert_eq!(judge(&token(1), here), Verdict::Ready);
-        assert_eq!(
-            judge(&token(2), here),
-            Verdict::Wait(Missing::Epoch(Epoch(2)))
-        );
+        assert_eq!(judge(&token(2), here), Verdict::Wait(Missing::Epoch(Epoch(2))));
     }
 
     #[test]
@@ -455,10 +424,6 @@ mod tests {
         let fresh = BASE64_STANDARD.decode(&error.metadata[FRESH]).unwrap();
         assert_eq!(decode(&fresh).unwrap(), Some(Token::Session(token(3))));
         assert_eq!(error.metadata["lost"], "2");
-        assert_eq!(
-            error.retry_after(true),
-            None,
-            "the same token is refused again"
-        );
+        assert_eq!(error.retry_after(true), None, "the same token is refused again");
     }
 }

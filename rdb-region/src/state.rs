@@ -96,10 +96,7 @@ pub(crate) const FENCES_KEPT: usize = 8;
 impl NamespaceState {
     /// A namespace that was just installed, under the first epoch that its name has there.
     pub fn installed(mode: Mode, first_epoch: u64) -> NamespaceState {
-        NamespaceState {
-            epoch: Epoch(first_epoch).max(Epoch::FIRST),
-            ..NamespaceState::new(mode)
-        }
+        NamespaceState { epoch: Epoch(first_epoch).max(Epoch::FIRST), ..NamespaceState::new(mode) }
     }
 
     /// A namespace whose name was never used before.
@@ -203,9 +200,10 @@ impl NamespaceState {
             changed_index: self.changed.map_or(0, |(index, _)| index),
             changed_next: self.changed.map_or(0, |(_, next)| next),
             restore: self.restore.clone(),
-            fence_due: self.fence_due.as_ref().map(|missing| raft::FenceDue {
-                accept_missing: stores_to_wire(missing),
-            }),
+            fence_due: self
+                .fence_due
+                .as_ref()
+                .map(|missing| raft::FenceDue { accept_missing: stores_to_wire(missing) }),
         }
     }
 
@@ -213,15 +211,12 @@ impl NamespaceState {
     pub fn from_row(row: &raft::RegionNamespaceRow) -> Option<NamespaceState> {
         let sealing = match &row.sealing {
             None => None,
-            Some(sealing) => Some(Sealing {
-                participants: stores_from_wire(&sealing.participants)?,
-            }),
+            Some(sealing) => {
+                Some(Sealing { participants: stores_from_wire(&sealing.participants)? })
+            }
         };
         let fences = row.fences.iter().map(|fence| {
-            Some(Fence {
-                epoch: Epoch(fence.epoch),
-                vector: convert::vector(&fence.vector)?,
-            })
+            Some(Fence { epoch: Epoch(fence.epoch), vector: convert::vector(&fence.vector)? })
         });
         Some(NamespaceState {
             mode: convert::mode(row.mode)?,
@@ -306,10 +301,9 @@ pub fn time_and_revision(
 ) -> Result<(Timestamp, u64), StorageError> {
     let stored = view.get(Family::Region, &layout::region(region))?;
     let row = raft::RegionRow::decode(stored.unwrap_or_default());
-    row.map(|row| (Timestamp(row.last_stamp), row.revision))
-        .map_err(|error| {
-            StorageError::corruption(format!("state of region {region}"), error.to_string())
-        })
+    row.map(|row| (Timestamp(row.last_stamp), row.revision)).map_err(|error| {
+        StorageError::corruption(format!("state of region {region}"), error.to_string())
+    })
 }
 
 impl RegionState {
@@ -343,10 +337,7 @@ impl RegionState {
         if at_ms <= before.unix_ms() {
             return;
         }
-        let strong = self
-            .namespaces
-            .iter()
-            .filter(|(_, state)| state.mode == Mode::Strong);
+        let strong = self.namespaces.iter().filter(|(_, state)| state.mode == Mode::Strong);
         let taken = strong.map(|(namespace, state)| {
             let checkpoint = Checkpoint {
                 at_ms,
@@ -386,11 +377,7 @@ impl RegionState {
             StorageError::corruption(format!("{what} of region {region}"), why)
         };
         let mut state = RegionState::empty(descriptor);
-        for item in view.scan(
-            Family::Region,
-            &KeyRange::prefix(&layout::region(region)),
-            false,
-        ) {
+        for item in view.scan(Family::Region, &KeyRange::prefix(&layout::region(region)), false) {
             let (key, value) = item?;
             match layout::namespace_of(&key) {
                 None => {
@@ -441,11 +428,7 @@ impl RegionState {
     pub(crate) fn write_namespace_row(&self, namespace: NamespaceId, batch: &mut WriteBatch) {
         let dropped = || {
             let epoch = self.dropped.get(&namespace)?.0;
-            Some(raft::RegionNamespaceRow {
-                epoch,
-                dropped: true,
-                ..Default::default()
-            })
+            Some(raft::RegionNamespaceRow { epoch, dropped: true, ..Default::default() })
         };
         let state = self.namespaces.get(&namespace);
         if let Some(row) = state.map(NamespaceState::to_row).or_else(dropped) {
@@ -467,11 +450,7 @@ impl RegionState {
             ids_forgotten_through_ms: self.ids.forgotten_through_ms,
             retired: stores_to_wire(&self.retired),
         };
-        batch.put(
-            Family::Region,
-            layout::region(self.id()),
-            row.encode_to_vec(),
-        );
+        batch.put(Family::Region, layout::region(self.id()), row.encode_to_vec());
     }
 
     /// What readers need.
@@ -501,10 +480,7 @@ fn members(stored: &StoredMembership) -> Members {
     let store = |id: u64| StoreId::new(id);
     Members {
         voters: membership.voter_ids().filter_map(store).collect(),
-        all: membership
-            .nodes()
-            .filter_map(|(id, _)| store(*id))
-            .collect(),
+        all: membership.nodes().filter_map(|(id, _)| store(*id)).collect(),
     }
 }
 

@@ -55,10 +55,7 @@ pub fn take(
     if step.attempt < state.attempt {
         return Err(stale(
             namespace,
-            format!(
-                "attempt {} was superseded by attempt {}",
-                step.attempt, state.attempt
-            ),
+            format!("attempt {} was superseded by attempt {}", step.attempt, state.attempt),
         ));
     }
     if step.expected_epoch != state.epoch.0 {
@@ -93,10 +90,9 @@ pub fn take(
             if stores_from_wire(&seal.participants).as_ref() != Some(&sealing.participants) {
                 return Err(stale(namespace, "its participants do not match".to_owned()));
             }
-            let (Some(fence), Some(digest)) = (
-                convert::vector(&seal.fence),
-                Digest::from_bytes(&seal.digest),
-            ) else {
+            let (Some(fence), Some(digest)) =
+                (convert::vector(&seal.fence), Digest::from_bytes(&seal.digest))
+            else {
                 return Err(stale(namespace, "it has no fence or digest".to_owned()));
             };
             state.mode = Mode::Strong;
@@ -104,10 +100,7 @@ pub fn take(
             state.digest = digest;
             state.buried_through_ms = state.buried_through_ms.max(seal.expiry_cut_ms);
             state.last_abort.clear();
-            state.fences.push(Fence {
-                epoch: Epoch(state.epoch.0 + 1),
-                vector: fence,
-            });
+            state.fences.push(Fence { epoch: Epoch(state.epoch.0 + 1), vector: fence });
             if state.fences.len() > FENCES_KEPT {
                 state.fences.remove(0);
             }
@@ -128,10 +121,7 @@ pub fn take(
         (Some(_), mode, _) => {
             return Err(stale(
                 namespace,
-                format!(
-                    "it does not fit a namespace that is {mode} in epoch {}",
-                    state.epoch
-                ),
+                format!("it does not fit a namespace that is {mode} in epoch {}", state.epoch),
             ));
         }
         (None, _, _) => {
@@ -158,19 +148,14 @@ pub fn may_go_on(
     seal: &raft::Seal,
     own: &EventualState,
 ) -> Result<(), String> {
-    let takes_part = state
-        .sealing
-        .as_ref()
-        .is_some_and(|sealing| sealing.participants.contains(&me));
+    let takes_part =
+        state.sealing.as_ref().is_some_and(|sealing| sealing.participants.contains(&me));
     if !takes_part {
         return Err("the namespace became strong without this store".to_owned());
     }
     let fence = convert::vector(&seal.fence).unwrap_or_default();
     if own.vector != fence {
-        return Err(format!(
-            "this replica holds {} and the fence is {fence}",
-            own.vector
-        ));
+        return Err(format!("this replica holds {} and the fence is {fence}", own.vector));
     }
     if !own.partial.is_empty() {
         return Err("an anti-entropy sync on this replica is incomplete".to_owned());
@@ -197,12 +182,9 @@ pub fn fence_after<'s>(earlier: &NamespaceState, later: &'s NamespaceState) -> O
 }
 
 fn stale(namespace: NamespaceId, why: String) -> Error {
-    Error::new(
-        Reason::StaleEpoch,
-        format!("the mode switch step was rejected: {why}"),
-    )
-    .with("namespace", namespace)
-    .outcome(Outcome::NotApplied)
+    Error::new(Reason::StaleEpoch, format!("the mode switch step was rejected: {why}"))
+        .with("namespace", namespace)
+        .outcome(Outcome::NotApplied)
 }
 
 #[cfg(test)]

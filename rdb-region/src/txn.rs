@@ -110,10 +110,7 @@ pub fn overlay<'a, E: 'a>(
 
 /// The error of a transaction whose keys are not all in one region.
 pub fn spans_regions() -> Error {
-    rejected(
-        "key",
-        "the keys of a transaction must be in one region".to_owned(),
-    )
+    rejected("key", "the keys of a transaction must be in one region".to_owned())
 }
 
 fn rejected(field: &str, text: String) -> Error {
@@ -136,21 +133,12 @@ pub fn evaluate<R: Records>(
     request: &TxnRequest,
     commit: Commit,
 ) -> Result<(TxnResponse, Writes), R::Error> {
-    let mut txn = Evaluation {
-        records,
-        commit,
-        writes: Writes::new(),
-        used: Used::default(),
-    };
+    let mut txn = Evaluation { records, commit, writes: Writes::new(), used: Used::default() };
     let mut succeeded = true;
     for compare in &request.compare {
         succeeded = succeeded && txn.holds(compare)?;
     }
-    let ops = if succeeded {
-        &request.success
-    } else {
-        &request.failure
-    };
+    let ops = if succeeded { &request.success } else { &request.failure };
     let results = ops.iter().flat_map(|op| &op.op).map(|op| txn.run(op));
     let results = results.collect::<Result<Vec<_>, _>>()?;
     let size = |(key, record): (&Bytes, &Option<Record>)| {
@@ -159,14 +147,7 @@ pub fn evaluate<R: Records>(
     if txn.writes.iter().map(size).sum::<usize>() > MAX_WRITTEN_BYTES {
         return Err(too_large("bytes written", MAX_WRITTEN_BYTES).into());
     }
-    Ok((
-        TxnResponse {
-            succeeded,
-            results,
-            ..Default::default()
-        },
-        txn.writes,
-    ))
+    Ok((TxnResponse { succeeded, results, ..Default::default() }, txn.writes))
 }
 
 struct Evaluation<'a, R> {
@@ -191,11 +172,7 @@ impl Used {
             (self.read_bytes, "bytes read", MAX_READ_BYTES),
             (self.result_bytes, "bytes of results", MAX_RESULT_BYTES),
             (self.range_keys, "keys in ranges", MAX_ITEMS),
-            (
-                self.range_key_bytes,
-                "bytes of keys in ranges",
-                MAX_WRITTEN_BYTES,
-            ),
+            (self.range_key_bytes, "bytes of keys in ranges", MAX_WRITTEN_BYTES),
         ];
         let exceeded = limits.into_iter().find(|(used, _, limit)| used > limit);
         exceeded.map_or(Ok(()), |(_, what, limit)| Err(too_large(what, limit)))
@@ -221,9 +198,7 @@ impl<R: Records> Evaluation<'_, R> {
             return Ok((entries, false));
         }
         let end = bounds.end.clone().map_or(Bound::Unbounded, Bound::Excluded);
-        let newer = self
-            .writes
-            .range((Bound::Included(bounds.start.clone()), end));
+        let newer = self.writes.range((Bound::Included(bounds.start.clone()), end));
         let newer = newer.map(|(key, record)| (key.clone(), record.clone()));
         // Counted at once, because deleted keys are skipped without being seen here.
         self.used.read_bytes += newer.clone().map(|(key, _)| key.len() + 64).sum::<usize>();
@@ -259,10 +234,7 @@ impl<R: Records> Evaluation<'_, R> {
             Some(Target::Value(value)) => self.get(key)?.map(|it| it.value.cmp(value)),
             Some(Target::Exists(exists)) => Some(self.get(key)?.is_some().cmp(exists)),
             Some(Target::Count(count)) => {
-                let range = Range {
-                    prefix: key.clone(),
-                    ..Range::default()
-                };
+                let range = Range { prefix: key.clone(), ..Range::default() };
                 Some((self.scan(&range, false)?.0.len() as u64).cmp(count))
             }
             None => None,
@@ -289,17 +261,8 @@ impl<R: Records> Evaluation<'_, R> {
             Op::Range(range) => (result.entries, result.more) = self.scan(range, true)?,
             Op::Put(put) => {
                 let old = read(self, &put.key)?;
-                let ttl_ms = if put.ttl_ms == 0 {
-                    self.commit.default_ttl_ms
-                } else {
-                    put.ttl_ms
-                };
-                self.put(
-                    &put.key,
-                    old.as_ref(),
-                    put.value.clone(),
-                    self.after(ttl_ms),
-                );
+                let ttl_ms = if put.ttl_ms == 0 { self.commit.default_ttl_ms } else { put.ttl_ms };
+                self.put(&put.key, old.as_ref(), put.value.clone(), self.after(ttl_ms));
             }
             Op::Delete(delete) => {
                 read(self, &delete.key)?;
@@ -308,17 +271,12 @@ impl<R: Records> Evaluation<'_, R> {
             Op::DeleteRange(range) => {
                 let (entries, more) = self.scan(range, false)?;
                 (result.deleted, result.more) = (entries.len() as u64, more);
-                self.writes
-                    .extend(entries.into_iter().map(|entry| (entry.key, None)));
+                self.writes.extend(entries.into_iter().map(|entry| (entry.key, None)));
             }
             Op::Increment(increment) => {
                 let old = read(self, &increment.key)?;
                 result.value = add(old.as_ref().map(|old| &*old.value), increment.by)?;
-                self.update(
-                    &increment.key,
-                    old.as_ref(),
-                    result.value.to_string().into(),
-                );
+                self.update(&increment.key, old.as_ref(), result.value.to_string().into());
             }
             Op::Append(append) => {
                 let old = read(self, &append.key)?;
@@ -329,11 +287,7 @@ impl<R: Records> Evaluation<'_, R> {
                         Error::over_limit("value", self.commit.max_value_bytes, result.length);
                     return Err(error.outcome(Outcome::NotApplied).into());
                 }
-                self.update(
-                    &append.key,
-                    old.as_ref(),
-                    [start, &append.value].concat().into(),
-                );
+                self.update(&append.key, old.as_ref(), [start, &append.value].concat().into());
             }
             Op::SetExpiry(set) => {
                 let at_ms = self.after(set.ttl_ms).max(set.expires_at_ms.unsigned_abs());
@@ -353,29 +307,19 @@ impl<R: Records> Evaluation<'_, R> {
     fn after(&self, ttl_ms: i64) -> u64 {
         match ttl_ms {
             ..=0 => 0,
-            _ => self
-                .commit
-                .stamp
-                .unix_ms()
-                .saturating_add(ttl_ms.unsigned_abs()),
+            _ => self.commit.stamp.unix_ms().saturating_add(ttl_ms.unsigned_abs()),
         }
     }
 
     /// Writes a value and keeps the key's expiry.
     fn update(&mut self, key: &Bytes, old: Option<&Record>, value: Bytes) {
-        let expires_at_ms = old.map_or(self.after(self.commit.default_ttl_ms), |old| {
-            old.expires_at_ms
-        });
+        let expires_at_ms =
+            old.map_or(self.after(self.commit.default_ttl_ms), |old| old.expires_at_ms);
         self.put(key, old, value, expires_at_ms);
     }
 
     fn put(&mut self, key: &Bytes, old: Option<&Record>, value: Bytes, expires_at_ms: u64) {
-        let Commit {
-            stamp,
-            revision,
-            epoch,
-            ..
-        } = self.commit;
+        let Commit { stamp, revision, epoch, .. } = self.commit;
         let create_revision = old.map_or(revision, |old| old.create_revision);
         let record = Record {
             stamp,
@@ -398,8 +342,7 @@ pub fn add(value: Option<&[u8]>, by: i64) -> Result<i64, Error> {
     let failed = |text: &str| rejected("increment", text.to_owned());
     let old = value.map_or(Some(0), parse_integer);
     let old = old.ok_or_else(|| failed("value is not an integer or out of range"))?;
-    old.checked_add(by)
-        .ok_or_else(|| failed("increment or decrement would overflow"))
+    old.checked_add(by).ok_or_else(|| failed("increment or decrement would overflow"))
 }
 
 fn entry(key: Bytes, record: Record) -> KeyValue {

@@ -73,17 +73,11 @@ pub struct SystemClock {
 impl SystemClock {
     /// Begins at what the wall clock shows.
     pub fn new() -> SystemClock {
-        SystemClock {
-            started: Instant::now(),
-            started_unix_ms: wall_unix_ms(),
-        }
+        SystemClock { started: Instant::now(), started_unix_ms: wall_unix_ms() }
     }
 }
 
-#[allow(
-    clippy::disallowed_methods,
-    reason = "this is the one reader of wall time"
-)]
+#[allow(clippy::disallowed_methods, reason = "this is the one reader of wall time")]
 fn wall_unix_ms() -> u64 {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
     since_epoch.unwrap_or_default().as_millis() as u64
@@ -137,11 +131,7 @@ struct Agreed {
 
 impl Agreed {
     fn to_bytes(self) -> Vec<u8> {
-        [
-            &self.run.to_be_bytes()[..],
-            &self.began_unix_ms.to_be_bytes()[..],
-        ]
-        .concat()
+        [&self.run.to_be_bytes()[..], &self.began_unix_ms.to_be_bytes()[..]].concat()
     }
 
     fn from_bytes(bytes: &[u8]) -> Option<Agreed> {
@@ -202,16 +192,12 @@ impl StoreClock {
     ) -> Result<Arc<StoreClock>, StorageError> {
         let bound_ms = match engine.get(Family::Region, &layout::row("clock"))? {
             None => 0,
-            Some(stored) => stored
-                .as_ref()
-                .try_into()
-                .map(u64::from_be_bytes)
-                .map_err(|_| {
-                    StorageError::corruption(
-                        "the clock's bound",
-                        format!("{} bytes instead of 8", stored.len()),
-                    )
-                })?,
+            Some(stored) => stored.as_ref().try_into().map(u64::from_be_bytes).map_err(|_| {
+                StorageError::corruption(
+                    "the clock's bound",
+                    format!("{} bytes instead of 8", stored.len()),
+                )
+            })?,
         };
         let max_skew_ms = max_clock_skew.as_millis() as u64;
         let agreed = engine
@@ -341,14 +327,9 @@ impl StoreClock {
         drop(compared);
         if let Some(agreed) = agreed {
             let mut batch = WriteBatch::new();
-            batch.put(
-                Family::Region,
-                layout::row("agreed-time"),
-                agreed.to_bytes(),
-            );
+            batch.put(Family::Region, layout::row("agreed-time"), agreed.to_bytes());
             // Lost, it is found out again.
-            self.committer
-                .submit(batch, Durability::Written, Box::new(drop));
+            self.committer.submit(batch, Durability::Written, Box::new(drop));
         }
         self.confirmed.notify_waiters();
     }
@@ -523,10 +504,7 @@ impl StoreClock {
             let Standing::Unconfirmed(until) = self.standing() else {
                 return;
             };
-            if timeout_at(until - (CONFIRM - at_most), woken)
-                .await
-                .is_err()
-            {
+            if timeout_at(until - (CONFIRM - at_most), woken).await.is_err() {
                 return;
             }
         }
@@ -608,8 +586,7 @@ impl StoreClock {
             }
             clock.raising.store(false, Ordering::Release);
         };
-        self.committer
-            .submit(batch, Durability::Synced, Box::new(done));
+        self.committer.submit(batch, Durability::Synced, Box::new(done));
     }
 }
 

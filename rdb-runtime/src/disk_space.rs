@@ -212,9 +212,7 @@ impl DiskLevels {
     /// What is known of another store now.
     pub fn of(&self, store: StoreId) -> Level {
         let known = self.others.lock().get(&store).copied();
-        known
-            .filter(|(_, at)| at.elapsed() < FRESH)
-            .map_or(Level::Normal, |(level, _)| level)
+        known.filter(|(_, at)| at.elapsed() < FRESH).map_or(Level::Normal, |(level, _)| level)
     }
 }
 
@@ -290,9 +288,9 @@ fn grows(op: &WriteOp) -> bool {
         write_op::Kind::Put | write_op::Kind::CasPut => true,
         write_op::Kind::Delete | write_op::Kind::CasDelete => false,
         // What a transaction reads is stored with its request id.
-        write_op::Kind::Txn => op
-            .txn()
-            .is_some_and(|txn| txn.ops().any(|op| op.stores() || !op.writes())),
+        write_op::Kind::Txn => {
+            op.txn().is_some_and(|txn| txn.ops().any(|op| op.stores() || !op.writes()))
+        }
     }
 }
 

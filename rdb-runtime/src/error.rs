@@ -87,11 +87,7 @@ impl Error {
 
     /// A refusal without metadata.
     pub fn new(reason: Reason, message: impl Into<String>) -> Error {
-        Error {
-            reason,
-            message: message.into(),
-            metadata: BTreeMap::new(),
-        }
+        Error { reason, message: message.into(), metadata: BTreeMap::new() }
     }
 
     /// A well-formed argument names something that does not exist.
@@ -121,9 +117,7 @@ impl Error {
 
     /// The reason as clients see it.
     pub fn reason_name(&self) -> &str {
-        self.metadata
-            .get(ACCESS)
-            .map_or(self.reason.as_str(), String::as_str)
+        self.metadata.get(ACCESS).map_or(self.reason.as_str(), String::as_str)
     }
 
     /// The gRPC code.
@@ -160,9 +154,7 @@ impl Error {
 
     /// Whether the write may have been applied.
     pub fn is_unknown(&self) -> bool {
-        self.metadata
-            .get("outcome")
-            .is_some_and(|outcome| outcome == Outcome::Unknown.as_str())
+        self.metadata.get("outcome").is_some_and(|outcome| outcome == Outcome::Unknown.as_str())
     }
 
     /// Whether a repeat can succeed at all.
@@ -177,11 +169,8 @@ impl Error {
 
     /// As [`Error::invalid`], where a limit was broken.
     pub fn over_limit(field: &str, limit: u64, got: u64) -> Error {
-        Error::invalid(
-            field,
-            format!("{field} has {got} bytes; the limit is {limit}"),
-        )
-        .with("limit", limit)
+        Error::invalid(field, format!("{field} has {got} bytes; the limit is {limit}"))
+            .with("limit", limit)
     }
 
     /// This store has no replica of what is asked for yet.
@@ -205,12 +194,7 @@ impl Error {
     /// `has_request_id`: the request was a write that brought one, or a read.
     pub fn retry_after(&self, has_request_id: bool) -> Option<Duration> {
         if self.reason == Reason::QuotaExceeded {
-            return self
-                .metadata
-                .get("retry_after_ms")?
-                .parse()
-                .ok()
-                .map(Duration::from_millis);
+            return self.metadata.get("retry_after_ms")?.parse().ok().map(Duration::from_millis);
         }
         // Whether there will be room is for people to see to; that a later try costs nothing is sure.
         let passes = self.is_passing() || self.reason == Reason::NoSpace;
@@ -239,10 +223,7 @@ impl Error {
         details.set_error_info(
             self.reason_name(),
             DOMAIN,
-            self.metadata
-                .clone()
-                .into_iter()
-                .collect::<std::collections::HashMap<_, _>>(),
+            self.metadata.clone().into_iter().collect::<std::collections::HashMap<_, _>>(),
         );
         if let Some(delay) = self.retry_after(has_request_id) {
             details.set_retry_info(Some(delay));
@@ -274,9 +255,7 @@ impl Error {
 
     /// As the answer to one write.
     pub fn to_write_result(&self) -> raft::WriteResult {
-        raft::WriteResult {
-            outcome: Some(raft::write_result::Outcome::Error(self.to_wire())),
-        }
+        raft::WriteResult { outcome: Some(raft::write_result::Outcome::Error(self.to_wire())) }
     }
 
     /// From another store's answer. A reason of a newer build is kept as `NOT_READY`: unavailable,
@@ -368,10 +347,9 @@ mod tests {
     #[test]
     fn whoever_is_shed_hears_when_to_come_back() {
         for reason in [Reason::Overloaded, Reason::NoSpace] {
-            for error in [
-                Error::new(reason, "x"),
-                Error::new(reason, "x").outcome(Outcome::NotApplied),
-            ] {
+            for error in
+                [Error::new(reason, "x"), Error::new(reason, "x").outcome(Outcome::NotApplied)]
+            {
                 let status = error.to_status(false);
                 assert_eq!(status.code(), Code::ResourceExhausted);
                 assert!(status.get_error_details().retry_info().is_some(), "{error}");
@@ -394,10 +372,7 @@ mod tests {
             (status.code(), info.reason.as_str(), info.domain.as_str()),
             (Code::Unavailable, "NO_QUORUM", DOMAIN)
         );
-        assert_eq!(
-            info.metadata.get("outcome").map(String::as_str),
-            Some("not_applied")
-        );
+        assert_eq!(info.metadata.get("outcome").map(String::as_str), Some("not_applied"));
         assert!(details.retry_info().is_some());
     }
 }

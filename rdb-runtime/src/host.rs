@@ -37,10 +37,7 @@ impl Process {
             // One of them is this look itself.
             (files.count() as u64).saturating_sub(1)
         });
-        Process {
-            open_files,
-            ..Process::parse(&read("status"), &read("stat"), &read("limits"))
-        }
+        Process { open_files, ..Process::parse(&read("status"), &read("stat"), &read("limits")) }
     }
 
     fn parse(status: &str, stat: &str, limits: &str) -> Process {
@@ -57,9 +54,7 @@ impl Process {
             let system: u64 = fields.next()?.parse().ok()?;
             Some((user + system) as f64 / TICKS_PER_SECOND)
         };
-        let max_files = limits
-            .lines()
-            .find_map(|line| line.strip_prefix("Max open files"));
+        let max_files = limits.lines().find_map(|line| line.strip_prefix("Max open files"));
         Process {
             resident_bytes: kib("VmRSS"),
             anonymous_bytes: kib("RssAnon"),
@@ -80,28 +75,16 @@ pub fn memory_limit_bytes() -> Option<u64> {
 
 fn memory_limit_in(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let host = read("/proc/meminfo".as_ref()).and_then(|text| {
-        let total = text
-            .lines()
-            .find_map(|line| line.strip_prefix("MemTotal:"))?;
-        total
-            .split_whitespace()
-            .next()?
-            .parse::<u64>()
-            .ok()?
-            .checked_mul(1024)
+        let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+        total.split_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)
     });
     let mut limits = Vec::from_iter(host);
-    for line in read("/proc/self/cgroup".as_ref())
-        .unwrap_or_default()
-        .lines()
-    {
+    for line in read("/proc/self/cgroup".as_ref()).unwrap_or_default().lines() {
         let (root, files, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
             [_, "", group] => ("/sys/fs/cgroup", &["memory.max", "memory.high"][..], group),
-            [_, "memory", group] => (
-                "/sys/fs/cgroup/memory",
-                &["memory.limit_in_bytes"][..],
-                group,
-            ),
+            [_, "memory", group] => {
+                ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"][..], group)
+            }
             _ => continue,
         };
         // A parent's limit applies too, and a container may see its own group as the root.
@@ -157,20 +140,12 @@ mod tests {
         };
         let host = ("/proc/meminfo", "MemTotal:    8000 kB\nMemFree: 1 kB\n");
         let v2 = ("/proc/self/cgroup", "0::/system.slice/flaredb.service\n");
-        let own = (
-            "/sys/fs/cgroup/system.slice/flaredb.service/memory.max",
-            "max\n",
-        );
+        let own = ("/sys/fs/cgroup/system.slice/flaredb.service/memory.max", "max\n");
         assert_eq!(limit(&[]), None);
         assert_eq!(limit(&[host, v2, own]), Some(8000 << 10));
         assert_eq!(limit(&[host, v2, (own.0, "5000\n")]), Some(5000));
         assert_eq!(
-            limit(&[
-                host,
-                v2,
-                own,
-                ("/sys/fs/cgroup/system.slice/memory.max", "4000\n")
-            ]),
+            limit(&[host, v2, own, ("/sys/fs/cgroup/system.slice/memory.max", "4000\n")]),
             Some(4000)
         );
         let high = "/sys/fs/cgroup/system.slice/flaredb.service/memory.high";
@@ -182,10 +157,7 @@ mod tests {
         let v1 = ("/proc/self/cgroup", "5:cpu:/docker/a\n4:memory:/docker/a\n");
         let root = "/sys/fs/cgroup/memory/memory.limit_in_bytes";
         assert_eq!(limit(&[host, v1, (root, "3000\n")]), Some(3000));
-        assert_eq!(
-            limit(&[host, v1, (root, "9223372036854771712\n")]),
-            Some(8000 << 10)
-        );
+        assert_eq!(limit(&[host, v1, (root, "9223372036854771712\n")]), Some(8000 << 10));
     }
 
     #[test]
@@ -199,10 +171,7 @@ mod tests {
         assert_eq!(process.threads, Some(17));
         assert_eq!(process.cpu_seconds, Some(3.0));
         assert_eq!(process.max_files, Some(1024));
-        assert_eq!(
-            Process::parse("", "garbage", "Max open files unlimited"),
-            Process::default()
-        );
+        assert_eq!(Process::parse("", "garbage", "Max open files unlimited"), Process::default());
     }
 
     #[test]

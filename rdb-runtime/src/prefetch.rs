@@ -33,9 +33,7 @@ pub enum Readers {
 
 /// Whether [`prefetch`] would have to wait.
 pub fn is_needed(engine: &dyn Engine, keys: impl Iterator<Item = GlobalKey>) -> bool {
-    !engine
-        .uncached(&mut keys.map(GlobalKey::into_bytes))
-        .is_empty()
+    !engine.uncached(&mut keys.map(GlobalKey::into_bytes)).is_empty()
 }
 
 /// Loads the records of `keys`. While the caches hold all that is being read, it does not even look at them.
@@ -48,10 +46,7 @@ pub fn prefetch(
     let engine = (!missing.is_empty()).then(|| engine.clone());
     async move {
         let Some(engine) = engine else { return };
-        load_in_parts(&missing, readers, move |keys, bytes| {
-            engine.load(keys, bytes)
-        })
-        .await;
+        load_in_parts(&missing, readers, move |keys, bytes| engine.load(keys, bytes)).await;
     }
 }
 

@@ -97,10 +97,7 @@ impl Tasks {
             running.handles.insert(id, None);
             id
         };
-        let listed = Listed {
-            shared: self.0.clone(),
-            id,
-        };
+        let listed = Listed { shared: self.0.clone(), id };
         // Not locked: a runtime that ends drops the task right here, and with it its place.
         let handle = tokio::spawn(STORE.scope(self.clone(), async move {
             let _listed = listed;
@@ -193,9 +190,7 @@ pub async fn blocking<T: Send + 'static>(
 ) -> io::Result<T> {
     match current().map_or(Blocking::Threads, |tasks| tasks.0.blocking) {
         Blocking::Inline => Ok(work()),
-        Blocking::Threads => tokio::task::spawn_blocking(work)
-            .await
-            .map_err(io::Error::other),
+        Blocking::Threads => tokio::task::spawn_blocking(work).await.map_err(io::Error::other),
     }
 }
 
@@ -244,9 +239,7 @@ mod tests {
     async fn inherited_tasks_belong_to_the_store() {
         let tasks = Tasks::new(1, Blocking::Inline);
         let mut set = tokio::task::JoinSet::new();
-        tasks
-            .enter(async { set.spawn(inherit(async { current().is_some() })) })
-            .await;
+        tasks.enter(async { set.spawn(inherit(async { current().is_some() })) }).await;
         assert!(set.join_next().await.unwrap().unwrap());
     }
 }

@@ -55,10 +55,7 @@ pub fn channel<T>(value: T) -> (Sender<T>, Receiver<T>) {
             waiting: BTreeMap::new(),
         }),
     });
-    let receiver = Receiver {
-        shared: shared.clone(),
-        seen: 0,
-    };
+    let receiver = Receiver { shared: shared.clone(), seen: 0 };
     (Sender(shared), receiver)
 }
 
@@ -115,10 +112,7 @@ impl<T> Sender<T> {
             turn.receivers += 1;
             turn.version
         };
-        Receiver {
-            shared: self.0.clone(),
-            seen,
-        }
+        Receiver { shared: self.0.clone(), seen }
     }
 }
 
@@ -143,10 +137,7 @@ impl<T> Receiver<T> {
     /// Waits for a value that this receiver has not seen.
     pub async fn changed(&mut self) -> Result<(), Closed> {
         let shared = self.shared.clone();
-        let mut ticket = Ticket {
-            shared: &shared,
-            number: None,
-        };
+        let mut ticket = Ticket { shared: &shared, number: None };
         poll_fn(|cx| self.poll_changed(cx, &mut ticket)).await
     }
 
@@ -186,10 +177,7 @@ impl<T> Receiver<T> {
 impl<T> Clone for Receiver<T> {
     fn clone(&self) -> Self {
         self.shared.turn.lock().receivers += 1;
-        Receiver {
-            shared: self.shared.clone(),
-            seen: self.seen,
-        }
+        Receiver { shared: self.shared.clone(), seen: self.seen }
     }
 }
 

@@ -104,12 +104,8 @@ impl Api {
             metrics: core.metrics().clone(),
             health: Health::new(core),
         });
-        if let Some(path) = api
-            .config()
-            .auth
-            .root_token_file
-            .clone()
-            .filter(|_| api.access.has_tls())
+        if let Some(path) =
+            api.config().auth.root_token_file.clone().filter(|_| api.access.has_tls())
         {
             core.tasks().spawn(api.clone().apply_root_token_file(path));
         }
@@ -118,13 +114,7 @@ impl Api {
 
     /// The deadline of a request that starts now and has no timeout of its own.
     pub(crate) fn default_deadline(&self) -> Instant {
-        Instant::now()
-            + self
-                .config
-                .load()
-                .consistency
-                .request_timeout
-                .min(MAX_TIMEOUT)
+        Instant::now() + self.config.load().consistency.request_timeout.min(MAX_TIMEOUT)
     }
 
     /// The configuration in force.
@@ -174,8 +164,7 @@ impl Api {
     /// Audits a request that the HTTP front end rejects before routing it, and returns its error.
     pub(crate) fn deny_http(&self, context: &RequestContext, detail: String, why: &str) -> Error {
         let call = Call::from(Operation::HttpRequest).detail(detail);
-        self.access
-            .deny(context, None, &call, Error::permission_denied(why))
+        self.access.deny(context, None, &call, Error::permission_denied(why))
     }
 
     /// Decides whether a call may start, and returns its caller and deadline.
@@ -225,9 +214,8 @@ impl Api {
         let call = call.into();
         let failed = |error| ApiError::new(error, call.operation.is_idempotent());
         let (principal, deadline) = self.admit(context, &call).map_err(failed)?;
-        let record = call
-            .is_audited
-            .then(|| self.access.audit.begin(context, principal.token(), &call));
+        let record =
+            call.is_audited.then(|| self.access.audit.begin(context, principal.token(), &call));
         let result = work(deadline).await;
         if let Some(record) = record {
             record.finish(result.as_ref().err());

@@ -94,9 +94,7 @@ impl ClientBuffers {
             usage: Mutex::default(),
             evicted,
         });
-        registry
-            .accounts
-            .insert(account.id, Arc::downgrade(&account));
+        registry.accounts.insert(account.id, Arc::downgrade(&account));
         account
     }
 
@@ -122,18 +120,10 @@ impl ClientBuffers {
                 return;
             }
             registry.searched = Some(now);
-            registry
-                .accounts
-                .values()
-                .filter_map(Weak::upgrade)
-                .collect()
+            registry.accounts.values().filter_map(Weak::upgrade).collect()
         };
-        let open = accounts
-            .iter()
-            .filter(|account| !account.evicted.is_cancelled());
-        let mut open: Vec<_> = open
-            .map(|account| (*account.usage.lock(), account))
-            .collect();
+        let open = accounts.iter().filter(|account| !account.evicted.is_cancelled());
+        let mut open: Vec<_> = open.map(|account| (*account.usage.lock(), account)).collect();
         open.sort_by_key(|(usage, _)| Reverse(usage.held));
         let total: usize = open.iter().map(|(usage, _)| usage.held).sum();
         let (mut rest, mut closed) = (total, 0);
@@ -179,10 +169,7 @@ struct Usage {
 impl Account {
     /// Counts `bytes` until the charge is dropped.
     pub(crate) fn charge(self: &Arc<Self>, bytes: usize) -> Charge {
-        let mut charge = Charge {
-            account: self.clone(),
-            bytes: 0,
-        };
+        let mut charge = Charge { account: self.clone(), bytes: 0 };
         charge.resize(bytes);
         charge
     }
@@ -374,10 +361,7 @@ mod tests {
         waiting.reserve(4 * MIB).unwrap();
         let soon = Instant::now() + STALL_TIMEOUT / 2;
         let error = waiting.reserve_by(5 * MIB, soon).await.unwrap_err();
-        assert_eq!(
-            (error.reason, waiting.bytes()),
-            (Reason::Overloaded, 4 * MIB)
-        );
+        assert_eq!((error.reason, waiting.bytes()), (Reason::Overloaded, 4 * MIB));
         assert!(!first.evicted.is_cancelled());
 
         let close = async {

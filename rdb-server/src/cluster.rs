@@ -193,10 +193,7 @@ impl State {
 
     fn set_roster(&mut self, roster: Roster) {
         // An unchanged entry may be older than the address from that store's last handshake.
-        let moved = roster
-            .members
-            .iter()
-            .filter(|member| !self.card.members().contains(member));
+        let moved = roster.members.iter().filter(|member| !self.card.members().contains(member));
         for member in moved.collect::<Vec<_>>() {
             self.addresses.advertises(member);
         }
@@ -216,10 +213,7 @@ impl State {
 
     /// What this store says of itself to another.
     fn card_for(&self, other: u32) -> HandshakeInfo {
-        HandshakeInfo {
-            seen: self.seen.get(&other).copied(),
-            ..self.card.clone()
-        }
+        HandshakeInfo { seen: self.seen.get(&other).copied(), ..self.card.clone() }
     }
 
     /// Takes in what a meeting came to. `Ok`: whether they may talk. The flag: whether the next step may
@@ -287,28 +281,14 @@ impl Cluster {
         kept: StoredMembership,
         persist: Persist,
     ) -> Option<Arc<Cluster>> {
-        let StoredMembership {
-            plan,
-            roster,
-            promised,
-            starts,
-            seen,
-        } = kept;
-        let Configured {
-            peers,
-            mut join,
-            separate_from,
-        } = configured;
+        let StoredMembership { plan, roster, promised, starts, seen } = kept;
+        let Configured { peers, mut join, separate_from } = configured;
         join.retain(|address| *address != me.address);
         let id = StoreId::new(u64::from(me.store_id))?;
         let peer_ids: BTreeSet<u32> = first_members(id, &peers);
         let is_planner = peer_ids.first() == Some(&me.store_id);
         let known = roster.as_ref().map(|roster| &roster.members);
-        for member in known
-            .or(plan.as_ref().map(|plan| &plan.members))
-            .into_iter()
-            .flatten()
-        {
+        for member in known.or(plan.as_ref().map(|plan| &plan.members)).into_iter().flatten() {
             let given = StoreId::new(u64::from(member.store_id)).and_then(|id| peers.get(&id));
             if let Some(given) = given.filter(|given| **given != member.address) {
                 tracing::warn!(store = member.store_id, %given, known = member.address, "a store's --peer address differs from the one that it last advertised; trying the --peer address first");
@@ -325,9 +305,7 @@ impl Cluster {
             seen: None,
             dialed: String::new(),
         };
-        let configured = peers
-            .iter()
-            .map(|(id, address)| (u32::from(id.get()), address.clone()));
+        let configured = peers.iter().map(|(id, address)| (u32::from(id.get()), address.clone()));
         let mut state = State {
             card,
             addresses: Addresses::new(configured.collect(), join),
@@ -380,12 +358,7 @@ impl Cluster {
     pub fn others(&self) -> Vec<StoreId> {
         let state = self.state.lock();
         let ids: BTreeSet<u32> = match &state.card.plan {
-            Some(_) => state
-                .card
-                .members()
-                .iter()
-                .map(|member| member.store_id)
-                .collect(),
+            Some(_) => state.card.members().iter().map(|member| member.store_id).collect(),
             None => state.card.peers.clone(),
         };
         ids.into_iter()
@@ -434,11 +407,7 @@ impl Cluster {
     /// As [`Cluster::learn`], for a roster from the local store table, whose revision grows with every metadata change.
     pub fn learn_if_changed(&self, roster: Roster) {
         let mut state = self.state.lock();
-        let removed = state
-            .card
-            .roster
-            .as_ref()
-            .map_or(&[][..], |known| &known.removed);
+        let removed = state.card.roster.as_ref().map_or(&[][..], |known| &known.removed);
         if roster.members != state.card.members() || roster.removed != removed {
             self.learn_in(&mut state, roster);
         }
@@ -551,11 +520,7 @@ impl Cluster {
 
 /// The ids of a `--peer` list, this store's included.
 pub(crate) fn first_members(me: StoreId, peers: &BTreeMap<StoreId, String>) -> BTreeSet<u32> {
-    peers
-        .keys()
-        .chain([&me])
-        .map(|store| u32::from(store.get()))
-        .collect()
+    peers.keys().chain([&me]).map(|store| u32::from(store.get())).collect()
 }
 
 #[cfg(test)]

@@ -1,9 +1,5 @@
 //! The `rdb-server` binary: loads the configuration, runs a store and handles signals.
-#![allow(
-    clippy::print_stdout,
-    clippy::print_stderr,
-    reason = "a command talks to the terminal"
-)]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a command talks to the terminal")]
 
 use clap::Parser;
 use rdb_server::config::{self, Cli, Config, Host, LogConfig, LogFormat, Origins, ThisHost};
@@ -41,25 +37,18 @@ fn main() -> ExitCode {
 fn run_process() -> ExitCode {
     let cli = Cli::parse();
     let host = LookupTracker::default();
-    let loaded = config::load_on(&host, &cli, config::process_env(), |path| {
-        std::fs::read(path)
-    });
+    let loaded = config::load_on(&host, &cli, config::process_env(), |path| std::fs::read(path));
     let (mut loaded, origins) = match loaded {
         Ok(loaded) => loaded,
         Err(errors) => {
             // The file's own word on the format is not known: it may be what is wrong.
             let format = cli.log_format.clone().or_else(|| {
                 let mut variables = config::process_env();
-                variables
-                    .find(|(name, _)| name == "FLAREDB_LOG__FORMAT")
-                    .map(|(_, value)| value)
+                variables.find(|(name, _)| name == "FLAREDB_LOG__FORMAT").map(|(_, value)| value)
             });
             let is_json = format.is_some_and(|format| format.trim().eq_ignore_ascii_case("json"));
             if is_json && !cli.check_config && !cli.print_config {
-                let log = LogConfig {
-                    format: LogFormat::Json,
-                    ..LogConfig::default()
-                };
+                let log = LogConfig { format: LogFormat::Json, ..LogConfig::default() };
                 // An error means that nobody could be told.
                 let _ = logging::start(&log);
                 for error in errors.as_slice() {
@@ -73,9 +62,7 @@ fn run_process() -> ExitCode {
         }
     };
     loaded.warnings.extend(open_files::fit(&mut loaded.config));
-    loaded
-        .warnings
-        .extend(preflight::memory_warning(&loaded.config));
+    loaded.warnings.extend(preflight::memory_warning(&loaded.config));
     let silent = loaded.config.namespaces.iter();
     let silent = silent.filter(|(_, namespace)| namespace.mode.is_none());
     let silent = silent.map(|(name, _)| {
@@ -97,10 +84,7 @@ fn run_process() -> ExitCode {
     for warning in &warnings {
         tracing::warn!("{warning}");
     }
-    let runtime = match tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-    {
+    let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return fail_with(&format!("cannot start: {error}"), true),
     };
@@ -152,14 +136,8 @@ fn is_transient(error: &StartError) -> bool {
 
 fn is_shortage(error: &io::Error) -> bool {
     use rustix::io::Errno;
-    let shortages = [
-        Errno::NOSPC,
-        Errno::DQUOT,
-        Errno::NOMEM,
-        Errno::NOBUFS,
-        Errno::NFILE,
-        Errno::AGAIN,
-    ];
+    let shortages =
+        [Errno::NOSPC, Errno::DQUOT, Errno::NOMEM, Errno::NOBUFS, Errno::NFILE, Errno::AGAIN];
     Errno::from_io_error(error).is_some_and(|errno| shortages.contains(&errno))
 }
 
@@ -243,22 +221,14 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
     // A failed sync is final: what was written since the last good one may be gone, and only a restart
     // finds out. Nothing is tried again. Damage is still there after a restart.
     options.on_fatal = Box::new(|error| {
-        let code = if error.is_corruption() {
-            EXIT_PERMANENT
-        } else {
-            EXIT_RESTARTABLE
-        };
+        let code = if error.is_corruption() { EXIT_PERMANENT } else { EXIT_RESTARTABLE };
         fail(&format!("the disk can no longer be trusted: {error}"));
         rdb_storage::end_at_once(code);
     });
     options.log_level = Some(level.clone());
     options.read_config = Some(Box::new(move || read_again(&cli, &level)));
-    let signals = [
-        SignalKind::terminate(),
-        SignalKind::interrupt(),
-        SignalKind::hangup(),
-    ]
-    .map(signal);
+    let signals =
+        [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()].map(signal);
     let [Ok(mut terminate), Ok(mut interrupt), Ok(mut hangup)] = signals else {
         return fail("cannot listen for signals");
     };
@@ -324,8 +294,5 @@ fn read_again(cli: &Cli, level: &LogLevel) -> Result<NewConfig, Vec<String>> {
     if let Err(error) = level.set(&loaded.config.log.level) {
         warnings.push(format!("the log level was not changed: {error}"));
     }
-    Ok(NewConfig {
-        config: loaded.config,
-        warnings,
-    })
+    Ok(NewConfig { config: loaded.config, warnings })
 }

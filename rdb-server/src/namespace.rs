@@ -68,10 +68,7 @@ impl Namespaces {
     /// Whether any store is being removed.
     pub(crate) fn is_store_leaving(&self) -> bool {
         let tables = self.tables();
-        tables
-            .stores
-            .values()
-            .any(|row| row.state() == MemberState::Leaving)
+        tables.stores.values().any(|row| row.state() == MemberState::Leaving)
     }
 
     /// Fails while this store is joining, and once it is leaving or must stop.
@@ -107,9 +104,7 @@ impl Namespaces {
             let order = DesiredMode {
                 target: convert::mode(row.target)?,
                 attempt: row.attempt,
-                accept_missing: missing
-                    .filter_map(|id| StoreId::new(u64::from(*id)))
-                    .collect(),
+                accept_missing: missing.filter_map(|id| StoreId::new(u64::from(*id))).collect(),
             };
             Some((*id, order))
         })
@@ -153,8 +148,7 @@ impl Namespaces {
             if tables.stores.values().all(|row| row.registered) || Instant::now() >= until {
                 return Ok(tables);
             }
-            self.changed(seen, until.saturating_duration_since(Instant::now()))
-                .await;
+            self.changed(seen, until.saturating_duration_since(Instant::now())).await;
         }
     }
 
@@ -191,10 +185,7 @@ impl Namespaces {
         if tables.cluster.is_none() {
             return Err(meta::not_initialised());
         }
-        tables
-            .namespace(name.as_str())
-            .cloned()
-            .ok_or_else(|| meta::not_found(name.as_str()))
+        tables.namespace(name.as_str()).cloned().ok_or_else(|| meta::not_found(name.as_str()))
     }
 
     /// The namespace of a read that may be stale: this store's copy alone is asked, so that it works
@@ -275,10 +266,8 @@ impl Namespaces {
         match outcome {
             command_outcome::Outcome::Namespace(row) => Ok(row),
             command_outcome::Outcome::Error(error) => Err(Error::from_wire(error)),
-            _ => Err(
-                Error::new(Reason::NotReady, "unexpected response from the meta region")
-                    .outcome(Outcome::Unknown),
-            ),
+            _ => Err(Error::new(Reason::NotReady, "unexpected response from the meta region")
+                .outcome(Outcome::Unknown)),
         }
     }
 
@@ -312,9 +301,7 @@ impl Namespaces {
                 update.only.clear();
             }
         }
-        let row = self
-            .change(command::Kind::UpdateNamespace(update), deadline)
-            .await?;
+        let row = self.change(command::Kind::UpdateNamespace(update), deadline).await?;
         tracing::info!(namespace = %row.name, id = row.id, ?policies, ?only, "namespace policies changed");
         Ok(row)
     }
@@ -353,8 +340,7 @@ impl Namespaces {
         settle: raft::SettleTarget,
         deadline: Instant,
     ) -> Result<NamespaceRow, Error> {
-        self.change(command::Kind::SettleTarget(settle), deadline)
-            .await
+        self.change(command::Kind::SettleTarget(settle), deadline).await
     }
 
     /// Creates a namespace and installs it in its regions. What the request leaves open is as all configurations declare it.
@@ -399,9 +385,7 @@ impl Namespaces {
             mode: row.mode,
             first_epoch: row.first_epoch,
         };
-        let command = raft::Command {
-            kind: Some(command::Kind::InstallNamespace(install)),
-        };
+        let command = raft::Command { kind: Some(command::Kind::InstallNamespace(install)) };
         match peer.command(command, deadline).await? {
             command_outcome::Outcome::Error(error) => Err(Error::from_wire(error).named(&row.name)),
             _ => Ok(()),
@@ -422,10 +406,9 @@ impl Namespaces {
         let meant = tables.namespace(&name).map(|row| NamespaceId(row.id));
         let delete = command::Kind::DeleteNamespace(raft::DeleteNamespaceCommand { name });
         let row = match self.change(delete, deadline).await {
-            Err(error) if error.is_unknown() => self
-                .deleted(meant, deadline)
-                .await
-                .ok_or_else(|| may_be_deleted(error))?,
+            Err(error) if error.is_unknown() => {
+                self.deleted(meant, deadline).await.ok_or_else(|| may_be_deleted(error))?
+            }
             answered => answered?,
         };
         tracing::info!(namespace = %row.name, id = row.id, mode = convert::mode(row.mode).map_or("none", Mode::as_str), "namespace deleted");
@@ -451,17 +434,10 @@ impl Namespaces {
             let peer = self.manager.peer(region).ok_or_else(|| {
                 Error::new(Reason::NotReady, format!("region {region} is not here"))
             })?;
-            let dropped = || {
-                peer.cell()
-                    .with(|summary| summary.dropped.get(&namespace).copied())
-            };
+            let dropped = || peer.cell().with(|summary| summary.dropped.get(&namespace).copied());
             if dropped().is_none() {
-                let drop = raft::DropNamespace {
-                    namespace_id: row.id,
-                };
-                let command = raft::Command {
-                    kind: Some(command::Kind::DropNamespace(drop)),
-                };
+                let drop = raft::DropNamespace { namespace_id: row.id };
+                let command = raft::Command { kind: Some(command::Kind::DropNamespace(drop)) };
                 if let command_outcome::Outcome::Error(error) =
                     peer.command(command, deadline).await?
                 {
@@ -475,13 +451,8 @@ impl Namespaces {
             })?;
             last_epoch = epoch.0.max(last_epoch);
         }
-        let settle = raft::SettleDeletion {
-            namespace_id: row.id,
-            last_epoch,
-        };
-        self.change(command::Kind::SettleDeletion(settle), deadline)
-            .await
-            .map(drop)
+        let settle = raft::SettleDeletion { namespace_id: row.id, last_epoch };
+        self.change(command::Kind::SettleDeletion(settle), deadline).await.map(drop)
     }
 
     /// Tells regions of the namespaces that they do not know yet, and has them let go of those that are
@@ -508,9 +479,7 @@ impl Namespaces {
 /// was to change a table.
 fn may_exist(mut error: Error) -> Error {
     if error.is_unknown() {
-        error
-            .message
-            .push_str("; the namespace may have been created");
+        error.message.push_str("; the namespace may have been created");
     }
     error
 }
@@ -518,9 +487,7 @@ fn may_exist(mut error: Error) -> Error {
 /// As [`may_exist`], of a deletion.
 fn may_be_deleted(mut error: Error) -> Error {
     if error.is_unknown() {
-        error
-            .message
-            .push_str("; the namespace may have been deleted: `flaredb ns list` shows it");
+        error.message.push_str("; the namespace may have been deleted: `flaredb ns list` shows it");
     }
     error
 }
@@ -556,19 +523,14 @@ mod tests {
             let error = Error::new(Reason::NoQuorum, "region 1 has no quorum").outcome(outcome);
             not_created("n", may_exist(error))
         };
-        for (error, created) in [
-            (refused(Outcome::Unknown), true),
-            (refused(Outcome::NotApplied), false),
-        ] {
+        for (error, created) in
+            [(refused(Outcome::Unknown), true), (refused(Outcome::NotApplied), false)]
+        {
             assert_eq!(error.metadata["outcome"], "not_applied");
             let says = |part: &str| error.message.contains(part);
             assert!(says("; the write was not applied"), "{error}");
             assert!(!says("whether"), "{error}");
-            assert_eq!(
-                says("the namespace may have been created"),
-                created,
-                "{error}"
-            );
+            assert_eq!(says("the namespace may have been created"), created, "{error}");
         }
     }
 }

@@ -157,16 +157,8 @@ impl Peer {
             opened.raft.shutdown().await;
             opened = Consensus::open(context, &descriptor, is_founder, &damage, &stop).await?;
         }
-        let Consensus {
-            raft,
-            cell,
-            log,
-            snapshots_in_flight,
-            view,
-            network,
-        } = opened;
-        cell.history()
-            .bound(context.config.load().limits.watch_history);
+        let Consensus { raft, cell, log, snapshots_in_flight, view, network } = opened;
+        cell.history().bound(context.config.load().limits.watch_history);
         let quorum = Arc::new(QuorumWatch::new(
             context.me,
             region,
@@ -268,11 +260,7 @@ impl Peer {
             context.fatal.clone(),
             stop.clone(),
         ));
-        tasks::spawn(keep_time(
-            Arc::downgrade(&peer),
-            context.clock.clone(),
-            stop,
-        ));
+        tasks::spawn(keep_time(Arc::downgrade(&peer), context.clock.clone(), stop));
         Ok(peer)
     }
 
@@ -423,9 +411,7 @@ impl Peer {
         // The name may have been given to another namespace meanwhile.
         let once = matches!(command.kind, Some(raft::command::Kind::DeleteNamespace(_)));
         let encoded = command.encode_to_vec().into();
-        self.queue
-            .command(encoded, once, Proposer::Any, deadline)
-            .await
+        self.queue.command(encoded, once, Proposer::Any, deadline).await
     }
 
     /// Resolves when a read here is linearizable.
@@ -455,8 +441,7 @@ impl Peer {
         timeout: Duration,
     ) -> BoxFuture<'static, Result<peer_response::Body, Error>> {
         if let peer_request::Body::Append(append) = &request {
-            self.quorum
-                .heard_leader(Duration::from_millis(append.quorum_age_ms));
+            self.quorum.heard_leader(Duration::from_millis(append.quorum_age_ms));
             if !self.log.agrees(append) {
                 // The process ends; see [`monitor`].
                 let message = format!(
@@ -502,24 +487,16 @@ impl Peer {
                 }
                 peer_request::Body::ReadIndex(_) => {
                     let index = peer.reads.barrier(true, deadline).await?;
-                    Ok(peer_response::Body::ReadIndex(raft::ReadIndexReply {
-                        index,
-                    }))
+                    Ok(peer_response::Body::ReadIndex(raft::ReadIndexReply { index }))
                 }
                 peer_request::Body::Write(write) => {
                     let results = peer.write_new(write.ops, true, deadline).await?;
-                    Ok(peer_response::Body::Write(raft::WriteForwardReply {
-                        results,
-                    }))
+                    Ok(peer_response::Body::Write(raft::WriteForwardReply { results }))
                 }
                 peer_request::Body::Propose(propose) => {
-                    let outcome = peer
-                        .queue
-                        .command(propose.command, true, Proposer::Here, deadline)
-                        .await?;
-                    let outcome = raft::CommandOutcome {
-                        outcome: Some(outcome),
-                    };
+                    let outcome =
+                        peer.queue.command(propose.command, true, Proposer::Here, deadline).await?;
+                    let outcome = raft::CommandOutcome { outcome: Some(outcome) };
                     Ok(peer_response::Body::Propose(raft::ProposeReply {
                         outcome: outcome.encode_to_vec().into(),
                     }))
@@ -533,8 +510,7 @@ impl Peer {
     }
 
     fn is_strong(&self, namespace: NamespaceId) -> bool {
-        self.namespace(namespace)
-            .is_some_and(|(mode, _)| mode == Mode::Strong)
+        self.namespace(namespace).is_some_and(|(mode, _)| mode == Mode::Strong)
     }
 
     /// Takes writes off this replica's lists, each by its owner: what was set aside is the log's, and so is all of a
@@ -556,13 +532,8 @@ impl Peer {
             }
         }
         if !rows.is_empty() {
-            let remove = raft::RemoveSetAside {
-                namespace_id: namespace.0,
-                rows,
-            };
-            let command = raft::Command {
-                kind: Some(raft::command::Kind::RemoveSetAside(remove)),
-            };
+            let remove = raft::RemoveSetAside { namespace_id: namespace.0, rows };
+            let command = raft::Command { kind: Some(raft::command::Kind::RemoveSetAside(remove)) };
             if let command_outcome::Outcome::Error(error) = self.command(command, deadline).await? {
                 return Err(Error::from_wire(error));
             }
@@ -598,10 +569,8 @@ impl Peer {
             }
         }
         let followers = self.raft.status().followers().into_iter();
-        let (voters, retired) = (
-            self.quorum.voters(),
-            self.cell.with(|summary| summary.retired.clone()),
-        );
+        let (voters, retired) =
+            (self.quorum.voters(), self.cell.with(|summary| summary.retired.clone()));
         let caught_up = followers
             .filter(|(store, _)| voters.contains(store))
             // An unreachable store may have the whole log, but cannot take over.

@@ -134,11 +134,8 @@ impl PeerManager {
 
     /// The peers of data regions, in the order of their ranges.
     pub fn data_peers(&self) -> Vec<Arc<Peer>> {
-        let mut peers: Vec<_> = self
-            .peers()
-            .into_iter()
-            .filter(|peer| peer.id() != RegionId::META)
-            .collect();
+        let mut peers: Vec<_> =
+            self.peers().into_iter().filter(|peer| peer.id() != RegionId::META).collect();
         peers.sort_by(|a, b| a.descriptor().start.cmp(&b.descriptor().start));
         peers
     }
@@ -159,11 +156,7 @@ impl PeerManager {
 
     /// The peer of the region that holds a global key.
     pub(crate) fn peer_of_key(&self, global: &[u8]) -> Option<Arc<Peer>> {
-        self.peers
-            .read()
-            .values()
-            .find(|peer| peer.covers(global))
-            .cloned()
+        self.peers.read().values().find(|peer| peer.covers(global)).cloned()
     }
 
     /// How long ago another store was heard of; of one that never was, how long this store has run.
@@ -206,15 +199,11 @@ impl PeerManager {
             let age = self.contacts.age(store)?;
             Some((u32::from(store.get()), age.as_millis() as u64))
         });
-        let tables = self
-            .peer(RegionId::META)
-            .and_then(|meta| meta.cell().with(|it| it.meta.clone()));
+        let tables =
+            self.peer(RegionId::META).and_then(|meta| meta.cell().with(|it| it.meta.clone()));
         let auth_enabled = tables.is_some_and(|tables| tables.auth.row.enabled);
         raft::StoreStatus {
-            security: Some(
-                self.security
-                    .status(&self.context.config.load(), auth_enabled),
-            ),
+            security: Some(self.security.status(&self.context.config.load(), auth_enabled)),
             contact_age_ms: contact_ages.collect(),
             round_trip_us: round_trips.collect(),
             member: Some(self.facts.member.clone()),
@@ -360,10 +349,7 @@ impl PeerHandler for PeerManager {
                 Box::pin(async move { tasks.enter(answer).await })
             }
             None => Box::pin(async move {
-                Err(Error::new(
-                    Reason::NotReady,
-                    format!("region {region} is not open here yet"),
-                ))
+                Err(Error::new(Reason::NotReady, format!("region {region} is not open here yet")))
             }),
         }
     }

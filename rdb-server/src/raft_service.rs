@@ -54,9 +54,7 @@ impl RaftService for ModeService {
     ) -> Reply<raft::ListNamespaceModesResponse> {
         let (context, _) = accept(request);
         let namespaces = self.api.list_namespace_modes(&context).await?;
-        Ok(Response::new(raft::ListNamespaceModesResponse {
-            namespaces,
-        }))
+        Ok(Response::new(raft::ListNamespaceModesResponse { namespaces }))
     }
 
     type UpdateNamespaceModeStream = ReplyStream<raft::ModeChange>;
@@ -116,10 +114,7 @@ impl RaftService for ModeService {
         request: Request<raft::ReplicationStatusRequest>,
     ) -> Reply<raft::ReplicationStatusResponse> {
         let (context, request) = accept(request);
-        let regions = self
-            .api
-            .replication_status(&context, &request.namespace)
-            .await?;
+        let regions = self.api.replication_status(&context, &request.namespace).await?;
         Ok(Response::new(raft::ReplicationStatusResponse { regions }))
     }
 

@@ -149,10 +149,7 @@ impl Router {
     /// It is not open here yet.
     pub fn peer(&self, region: RegionId) -> Result<Arc<Peer>, Error> {
         self.manager.peer(region).ok_or_else(|| {
-            Error::new(
-                Reason::NotReady,
-                format!("region {region} is not open here yet; try again"),
-            )
+            Error::new(Reason::NotReady, format!("region {region} is not open here yet; try again"))
         })
     }
 
@@ -205,11 +202,8 @@ impl Router {
             }
         };
         let key = |read: &Read| GlobalKey::new(NamespaceId(row.id), &read.key);
-        let loaded = prefetch(
-            &self.manager.context().engine,
-            &mut reads.iter().map(key),
-            Readers::One,
-        );
+        let loaded =
+            prefetch(&self.manager.context().engine, &mut reads.iter().map(key), Readers::One);
         loaded.await;
         let mut waits = Waits::until(deadline);
         let (mut answers, mut bytes) = (Vec::with_capacity(reads.len()), 0);
@@ -218,17 +212,12 @@ impl Router {
                 true => self.read_one(&row, read, &mut waits).await,
                 false => Err(too_large_together()),
             };
-            if let Ok(Found {
-                record: Some(record),
-                ..
-            }) = &answer
-            {
+            if let Ok(Found { record: Some(record), .. }) = &answer {
                 bytes += record.value.len();
             }
             answers.push(answer);
         }
-        self.or_created_again(&row, answers, without_outcome, deadline)
-            .await
+        self.or_created_again(&row, answers, without_outcome, deadline).await
     }
 
     /// What to say instead of that a namespace was deleted, where its name stands for another one by now, which this store
@@ -309,12 +298,8 @@ impl Router {
         let mut refusals = answers.iter().filter_map(|answer| answer.as_ref().err());
         let gone = refusals.any(is_gone);
         if let Some(again) = self.created_again(row, gone, deadline).await {
-            let refusals = answers
-                .iter_mut()
-                .filter_map(|answer| answer.as_mut().err());
-            refusals
-                .filter(|error| is_gone(error))
-                .for_each(|error| *error = said(again.clone()));
+            let refusals = answers.iter_mut().filter_map(|answer| answer.as_mut().err());
+            refusals.filter(|error| is_gone(error)).for_each(|error| *error = said(again.clone()));
         }
         answers
     }
@@ -402,10 +387,7 @@ impl Router {
             Mode::Strong => bound_ms(peer.staleness()),
             Mode::Eventual => bound_ms(peer.eventual().staleness(namespace)),
         };
-        Ok(ReadBarrier {
-            staleness_ms,
-            token,
-        })
+        Ok(ReadBarrier { staleness_ms, token })
     }
 
     /// Waits, boundedly, until what is written to a key here is newer than all that a session has seen. In a strong

@@ -117,10 +117,7 @@ async fn run_request(
             let mut request = request.lock();
             request.progress.read_bytes += bytes;
             if request.is_abandoned() {
-                return Err(Error::new(
-                    Reason::DeadlineExceeded,
-                    "nobody polls the scrub",
-                ));
+                return Err(Error::new(Reason::DeadlineExceeded, "nobody polls the scrub"));
             }
         }
         if let Some(found) = peer.damage().first() {
@@ -175,9 +172,8 @@ async fn scrub_store(manager: &PeerManager) -> Result<Option<u64>, Error> {
     let (engine, mut total) = (&manager.context().engine, 0);
     clear_cache(engine).await?;
     for peer in manager.peers() {
-        let namespaces = peer
-            .cell()
-            .with(|summary| Vec::from_iter(summary.namespaces.keys().copied()));
+        let namespaces =
+            peer.cell().with(|summary| Vec::from_iter(summary.namespaces.keys().copied()));
         let mut scrub = Scrub::new(peer.descriptor(), &namespaces);
         loop {
             let reading = manager.scrubs().reading.lock().await;

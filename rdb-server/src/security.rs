@@ -38,31 +38,18 @@ pub(crate) fn read_root_token(path: &Path) -> Result<[u8; 32], String> {
 
 /// Loads the configured certificates, and checks the root token file.
 pub(crate) fn load(config: &Config) -> Result<Option<Arc<Tls>>, String> {
-    let files = match (
-        config.tls.ca.clone(),
-        config.tls.cert.clone(),
-        config.tls.key.clone(),
-    ) {
-        (Some(ca), Some(cert), Some(key)) => Files {
-            ca,
-            identity: Some((cert, key)),
-        },
+    let files = match (config.tls.ca.clone(), config.tls.cert.clone(), config.tls.key.clone()) {
+        (Some(ca), Some(cert), Some(key)) => Files { ca, identity: Some((cert, key)) },
         (None, None, None) if config.auth.root_token_file.is_none() => return Ok(None),
         _ => {
             return Err(
-                "TLS needs all of tls.ca, tls.cert and tls.key, and auth needs TLS".to_owned(),
+                "TLS needs all of tls.ca, tls.cert and tls.key, and auth needs TLS".to_owned()
             );
         }
     };
-    config
-        .auth
-        .root_token_file
-        .as_deref()
-        .map(read_root_token)
-        .transpose()?;
+    config.auth.root_token_file.as_deref().map(read_root_token).transpose()?;
     let tls = Tls::for_store(files, config.store.id);
-    tls.map(Some)
-        .map_err(|error| format!("cannot use TLS: {error}"))
+    tls.map(Some).map_err(|error| format!("cannot use TLS: {error}"))
 }
 
 /// Warns of a certificate that clients and other stores would reject at the advertised address.
@@ -127,10 +114,7 @@ impl Security {
             reload_error: reload_error.unwrap_or_default(),
             trusts_removed_ca: tls.is_some_and(|tls| tls.trusts_removed_ca()),
             tls_failures: failures
-                .map(|(store_id, error)| TlsFailure {
-                    store_id: store_id.into(),
-                    error,
-                })
+                .map(|(store_id, error)| TlsFailure { store_id: store_id.into(), error })
                 .collect(),
         }
     }

@@ -137,12 +137,9 @@ impl Store {
                 listen(config.store.http_addr, "store.http_addr", "http-addr").await?,
             ),
         };
-        let addr = listener
-            .local_addr()
-            .map_err(|error| StartError::Disk(error.to_string()))?;
-        let http_addr = http_listener
-            .local_addr()
-            .map_err(|error| StartError::Disk(error.to_string()))?;
+        let addr = listener.local_addr().map_err(|error| StartError::Disk(error.to_string()))?;
+        let http_addr =
+            http_listener.local_addr().map_err(|error| StartError::Disk(error.to_string()))?;
 
         let (http_listener, probe_listener) =
             duplicate(http_listener).map_err(|error| StartError::Disk(error.to_string()))?;
@@ -156,11 +153,8 @@ impl Store {
         // Before the data directory is created.
         crate::security::load(&config).map_err(StartError::Disk)?;
         let disk = open_disk(&config, on_fatal)?;
-        let address = if config.store.addr.port() == 0 {
-            addr.to_string()
-        } else {
-            config.advertised_addr()
-        };
+        let address =
+            if config.store.addr.port() == 0 { addr.to_string() } else { config.advertised_addr() };
         let setup = StoreSetup {
             config,
             disk,
@@ -285,11 +279,7 @@ impl Store {
     async fn end(mut self) {
         self.front_ends.health().begin_shutdown();
         // Where it gave its leads away before, it may have been elected again.
-        self.front_ends
-            .core()
-            .manager()
-            .hand_over(TRANSFER_TIMEOUT)
-            .await;
+        self.front_ends.core().manager().hand_over(TRANSFER_TIMEOUT).await;
         self.life.abort();
         // Before the port's other server ends: at no moment does nobody answer.
         let (stop_probes, mut probes) = (CancellationToken::new(), JoinSet::new());
@@ -315,10 +305,7 @@ impl Store {
         self.tasks.shutdown().await;
         // A region whose disk has no room waits for its writes, and the committer gives them back only below.
         let regions = self.front_ends.core().manager().shutdown();
-        if tokio::time::timeout(REGION_STOP_TIMEOUT, regions)
-            .await
-            .is_err()
-        {
+        if tokio::time::timeout(REGION_STOP_TIMEOUT, regions).await.is_err() {
             tracing::warn!("a region is still waiting for the disk and will stop with the process");
         }
         self.front_ends.hang_up();
@@ -346,12 +333,5 @@ async fn listen(
     key: &'static str,
     flag: &'static str,
 ) -> Result<TcpListener, StartError> {
-    TcpListener::bind(addr)
-        .await
-        .map_err(|source| StartError::Listen {
-            addr,
-            key,
-            flag,
-            source,
-        })
+    TcpListener::bind(addr).await.map_err(|source| StartError::Listen { addr, key, flag, source })
 }

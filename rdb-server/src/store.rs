@@ -168,23 +168,8 @@ impl StoreCore {
         send_join: SendJoin,
         connect: impl FnOnce(StoreId, &Arc<Cluster>) -> SharedTransport,
     ) -> Result<Arc<StoreCore>, StartError> {
-        let StoreSetup {
-            config,
-            disk,
-            clock,
-            tasks,
-            address,
-            http_address,
-        } = setup;
-        let Disk {
-            engine,
-            committer,
-            spool,
-            store_uuid,
-            reserve,
-            incarnation,
-            data_dir,
-        } = disk;
+        let StoreSetup { config, disk, clock, tasks, address, http_address } = setup;
+        let Disk { engine, committer, spool, store_uuid, reserve, incarnation, data_dir } = disk;
         let me = store_id(&config)?;
         let clock = StoreClock::open(
             me,
@@ -286,10 +271,7 @@ impl StoreCore {
             orders: orders.clone(),
             counters: metrics.clone(),
         };
-        let facts = StoreFacts {
-            member,
-            http_address,
-        };
+        let facts = StoreFacts { member, http_address };
         let manager = PeerManager::new(context, cluster.clone(), facts, reloader.clone());
         let namespaces = Namespaces::new(manager.clone());
         Ok(Arc::new(StoreCore {
@@ -414,10 +396,7 @@ impl StoreCore {
         tracing::info!(cluster = %plan.cluster_id, members = self.cluster.others().len() + 1, regions = plan.regions.len(), "member of the cluster");
         // Before the regions: nothing is stamped until the clock knows that it is one of several.
         self.compare_clocks();
-        let bootstraps = self
-            .engine
-            .get(Family::Region, &layout::row("bootstraps"))?
-            .is_some();
+        let bootstraps = self.engine.get(Family::Region, &layout::row("bootstraps"))?.is_some();
         for descriptor in &plan.regions {
             let peer = self.manager.open(descriptor.clone()).await?;
             if peer.id() == RegionId::META {
@@ -462,10 +441,8 @@ impl StoreCore {
             tokio::time::sleep(Duration::from_secs(1)).await;
             // What does not work now is tried again in a second.
             if self.leads_meta()
-                && let Err(error) = self
-                    .namespaces
-                    .reconcile(Instant::now() + Duration::from_secs(5))
-                    .await
+                && let Err(error) =
+                    self.namespaces.reconcile(Instant::now() + Duration::from_secs(5)).await
             {
                 tracing::debug!(%error, "regions do not know all namespaces yet");
             }

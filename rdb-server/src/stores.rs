@@ -29,11 +29,7 @@ impl Stores {
         manager: Arc<PeerManager>,
         transport: SharedTransport,
     ) -> Stores {
-        Stores {
-            me,
-            manager,
-            transport,
-        }
+        Stores { me, manager, transport }
     }
 
     /// The status of every store of the table, or why it could not be had.
@@ -60,10 +56,7 @@ impl Stores {
 
     async fn status(&self, store: StoreId) -> Result<StoreStatus, String> {
         let request = peer_request::Body::Status(StoreStatusRequest {});
-        match self
-            .ask(store, Lane::Control, RegionId(0), request, TIMEOUT)
-            .await?
-        {
+        match self.ask(store, Lane::Control, RegionId(0), request, TIMEOUT).await? {
             peer_response::Body::Status(status) => Ok(status),
             _ => Err("unexpected response".to_owned()),
         }

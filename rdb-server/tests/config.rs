@@ -35,9 +35,7 @@ fn try_load(file: &str, env: &[(&str, &str)], flags: &[&str]) -> Result<Loaded, 
     if !file.is_empty() {
         cli.config = Some("flaredb.toml".into());
     }
-    let env = env
-        .iter()
-        .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+    let env = env.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
     load_on(&host::FakeHost::default(), &cli, env, |path| {
         assert_eq!(path, Path::new("flaredb.toml"));
         Ok(file.to_owned())
@@ -60,9 +58,7 @@ fn errors(file: &str, env: &[(&str, &str)], flags: &[&str]) -> Vec<String> {
 }
 
 fn warnings(file: &str, env: &[(&str, &str)], flags: &[&str]) -> Vec<String> {
-    try_load(file, env, flags)
-        .expect("a legal configuration")
-        .warnings
+    try_load(file, env, flags).expect("a legal configuration").warnings
 }
 
 /// Every key of the schema, as a file names it.
@@ -128,11 +124,7 @@ const ALL_KEYS: &[&str] = &[
 
 #[test]
 fn nothing_at_all_is_a_cluster_of_one_with_the_documented_defaults() {
-    let Loaded {
-        config,
-        warnings,
-        file,
-    } = try_load("", &[], &[]).expect("defaults are legal");
+    let Loaded { config, warnings, file } = try_load("", &[], &[]).expect("defaults are legal");
     assert_eq!(config, Config::default());
     assert_eq!(warnings, Vec::<String>::new());
     assert_eq!(file, None);
@@ -149,14 +141,8 @@ fn nothing_at_all_is_a_cluster_of_one_with_the_documented_defaults() {
     assert_eq!(config.consistency.switch_timeout, Duration::from_secs(10));
     assert_eq!(config.consistency.seal_timeout, Duration::from_secs(1));
     assert_eq!(config.consistency.mismatch_after, Duration::from_secs(10));
-    assert_eq!(
-        config.consistency.max_clock_skew,
-        Duration::from_millis(500)
-    );
-    assert_eq!(
-        config.consistency.request_id_retention,
-        Duration::from_secs(900)
-    );
+    assert_eq!(config.consistency.max_clock_skew, Duration::from_millis(500));
+    assert_eq!(config.consistency.request_id_retention, Duration::from_secs(900));
     assert!(config.consistency.auto_create);
     assert_eq!(config.raft.heartbeat, Duration::from_millis(50));
     assert_eq!(config.raft.election_min, Duration::from_millis(150));
@@ -175,10 +161,7 @@ fn nothing_at_all_is_a_cluster_of_one_with_the_documented_defaults() {
     assert_eq!(config.limits.watch_history, 10_000);
     assert_eq!(config.log.level, "info");
     assert_eq!(config.log.format, LogFormat::Text);
-    assert_eq!(
-        config.members(),
-        BTreeMap::from([(1, "127.0.0.1:50051".to_owned())])
-    );
+    assert_eq!(config.members(), BTreeMap::from([(1, "127.0.0.1:50051".to_owned())]));
 }
 
 const FULL: &str = r#"
@@ -276,22 +259,13 @@ fn every_key_can_be_set_in_a_file() {
     assert_eq!(config.store.id, 2);
     assert_eq!(config.store.addr.to_string(), "0.0.0.0:6000");
     assert_eq!(config.store.http_addr.to_string(), "[::1]:6001");
-    assert_eq!(
-        config.store.advertise_addr.as_deref(),
-        Some("db2.example:6000")
-    );
+    assert_eq!(config.store.advertise_addr.as_deref(), Some("db2.example:6000"));
     assert_eq!(config.store.data_dir, Path::new("/var/lib/flaredb"));
     assert_eq!(config.store.engine, EngineKind::Memory);
     assert_eq!(config.store.shutdown_delay, Duration::from_secs(20));
     assert_eq!(config.cluster.name, "prod");
-    let split = |namespace_id, key: &[u8]| SplitKey {
-        namespace_id,
-        key: key.to_vec(),
-    };
-    assert_eq!(
-        config.cluster.bootstrap_split,
-        [split(2, b"m"), split(3, b"")]
-    );
+    let split = |namespace_id, key: &[u8]| SplitKey { namespace_id, key: key.to_vec() };
+    assert_eq!(config.cluster.bootstrap_split, [split(2, b"m"), split(3, b"")]);
     assert_eq!(config.cluster.peers.len(), 3);
     assert_eq!(config.cluster.peers[&3], "[::1]:6000");
     assert_eq!(config.consistency.default_mode, Mode::Eventual);
@@ -300,22 +274,13 @@ fn every_key_can_be_set_in_a_file() {
     assert_eq!(config.consistency.switch_timeout, Duration::from_secs(20));
     assert_eq!(config.consistency.seal_timeout, Duration::from_secs(2));
     assert_eq!(config.consistency.mismatch_after, Duration::from_secs(60));
-    assert_eq!(
-        config.consistency.max_clock_skew,
-        Duration::from_millis(250)
-    );
-    assert_eq!(
-        config.consistency.request_id_retention,
-        Duration::from_secs(3600)
-    );
+    assert_eq!(config.consistency.max_clock_skew, Duration::from_millis(250));
+    assert_eq!(config.consistency.request_id_retention, Duration::from_secs(3600));
     assert!(!config.consistency.auto_create);
     assert_eq!(config.raft.heartbeat, Duration::from_millis(100));
     assert_eq!(config.raft.election_min, Duration::from_millis(300));
     assert_eq!(config.raft.election_max, Duration::from_millis(600));
-    assert_eq!(
-        (config.raft.snapshot_after, config.raft.max_batch),
-        (100, 64)
-    );
+    assert_eq!((config.raft.snapshot_after, config.raft.max_batch), (100, 64));
     assert_eq!(
         config.namespaces["logs"],
         NamespaceConfig {
@@ -329,11 +294,7 @@ fn every_key_can_be_set_in_a_file() {
     assert_eq!(config.namespaces["plain"], NamespaceConfig::default());
     assert_eq!(config.mode_of("logs"), Mode::Eventual);
     assert_eq!(config.mode_of("bank.eu-1"), Mode::Strong);
-    assert_eq!(
-        config.mode_of("plain"),
-        Mode::Eventual,
-        "the default mode of this file"
-    );
+    assert_eq!(config.mode_of("plain"), Mode::Eventual, "the default mode of this file");
     assert_eq!(config.storage.memory, ByteSize::from_mib(2048));
     assert_eq!(config.storage.reserve, ByteSize::from_mib(1024));
     assert_eq!(config.limits.max_key, ByteSize::from_kib(1));
@@ -341,14 +302,7 @@ fn every_key_can_be_set_in_a_file() {
     assert_eq!(config.limits.max_request, ByteSize::from_mib(1));
     assert_eq!(config.limits.origin_log.as_bytes(), 2 << 20);
     let limits = &config.limits;
-    assert_eq!(
-        (
-            limits.max_inflight,
-            limits.max_connections,
-            limits.watch_history
-        ),
-        (10, 20, 30)
-    );
+    assert_eq!((limits.max_inflight, limits.max_connections, limits.watch_history), (10, 20, 30));
     assert_eq!(config.log.level, "warn,rdb_server::raft=debug");
     assert_eq!(config.log.format, LogFormat::Json);
 }
@@ -388,12 +342,7 @@ fn values_are_accepted_as_people_type_them() {
 fn a_written_configuration_reads_back_as_itself() {
     for file in ["", FULL] {
         let written = config(file, &[], &[]);
-        assert_eq!(
-            config(&written.to_toml(), &[], &[]),
-            written,
-            "{}",
-            written.to_toml()
-        );
+        assert_eq!(config(&written.to_toml(), &[], &[]), written, "{}", written.to_toml());
     }
     let odd = config(
         "[store]\ndata_dir = 'C:\\a \"b\"'\n[cluster]\nname = \"caf\u{e9} \\\\ #1\"\n",
@@ -419,16 +368,7 @@ fn peers_may_leave_this_store_out() {
     let config = config(
         "",
         &[],
-        &[
-            "--store-id",
-            "3",
-            "--addr",
-            "127.0.0.1:7003",
-            "--peer",
-            "1=a:1",
-            "--peer",
-            "2=b:1",
-        ],
+        &["--store-id", "3", "--addr", "127.0.0.1:7003", "--peer", "1=a:1", "--peer", "2=b:1"],
     );
     let members =
         [(1, "a:1"), (2, "b:1"), (3, "127.0.0.1:7003")].map(|(id, addr)| (id, addr.to_owned()));
@@ -468,11 +408,7 @@ fn flags_win_over_environment_over_file() {
     assert_eq!(config.consistency.quorum_timeout, Duration::from_secs(1));
     assert_eq!(config.consistency.request_timeout, Duration::from_secs(12));
     assert_eq!(config.consistency.switch_timeout, Duration::from_secs(23));
-    assert_eq!(
-        config.consistency.seal_timeout,
-        Duration::from_secs(1),
-        "the default"
-    );
+    assert_eq!(config.consistency.seal_timeout, Duration::from_secs(1), "the default");
 }
 
 #[test]
@@ -481,31 +417,14 @@ fn peers_are_one_list() {
     let env = [("FLAREDB_CLUSTER__PEERS", "2=env:2, 3=env:3")];
     let peers = |config: Config| config.cluster.peers.into_iter().collect::<Vec<_>>();
     let list = |entries: &[(u16, &str)]| {
-        entries
-            .iter()
-            .map(|(id, addr)| (*id, (*addr).to_owned()))
-            .collect::<Vec<_>>()
+        entries.iter().map(|(id, addr)| (*id, (*addr).to_owned())).collect::<Vec<_>>()
     };
-    assert_eq!(
-        peers(config(file, &[], &[])),
-        list(&[(1, "file:1"), (2, "file:2")])
-    );
-    assert_eq!(
-        peers(config(file, &env, &[])),
-        list(&[(2, "env:2"), (3, "env:3")])
-    );
-    assert_eq!(
-        peers(config(file, &env, &["--peer", "4=flag:4"])),
-        list(&[(4, "flag:4")])
-    );
-    let one_by_one = [
-        ("FLAREDB_CLUSTER__PEERS__5", "env:5"),
-        ("FLAREDB_CLUSTER__PEERS__6", "env:6"),
-    ];
-    assert_eq!(
-        peers(config(file, &one_by_one, &[])),
-        list(&[(5, "env:5"), (6, "env:6")])
-    );
+    assert_eq!(peers(config(file, &[], &[])), list(&[(1, "file:1"), (2, "file:2")]));
+    assert_eq!(peers(config(file, &env, &[])), list(&[(2, "env:2"), (3, "env:3")]));
+    assert_eq!(peers(config(file, &env, &["--peer", "4=flag:4"])), list(&[(4, "flag:4")]));
+    let one_by_one =
+        [("FLAREDB_CLUSTER__PEERS__5", "env:5"), ("FLAREDB_CLUSTER__PEERS__6", "env:6")];
+    assert_eq!(peers(config(file, &one_by_one, &[])), list(&[(5, "env:5"), (6, "env:6")]));
 }
 
 #[test]
@@ -518,18 +437,10 @@ fn namespaces_are_laid_over_each_other_key_by_key() {
     let config = config(
         file,
         &env,
-        &[
-            "--namespace-mode",
-            "logs=eventual",
-            "--namespace-mode",
-            "x.y=strong",
-        ],
+        &["--namespace-mode", "logs=eventual", "--namespace-mode", "x.y=strong"],
     );
     let logs = &config.namespaces["logs"];
-    assert_eq!(
-        (logs.mode, logs.durability),
-        (Some(Mode::Eventual), Durability::Relaxed)
-    );
+    assert_eq!((logs.mode, logs.durability), (Some(Mode::Eventual), Durability::Relaxed));
     assert_eq!(logs.ttl, Some(Duration::from_secs(3600)));
     assert_eq!(config.namespaces["a__b"].mode, Some(Mode::Eventual));
     assert_eq!(config.namespaces["x.y"].mode, Some(Mode::Strong));
@@ -548,9 +459,7 @@ fn the_environment_can_set_every_key() {
         ("FLAREDB_CLUSTER__BOOTSTRAP_SPLIT", "2/m,3/x"),
         ("HOME", "/root"),
     ];
-    let Loaded {
-        config, warnings, ..
-    } = try_load("", &env, &[]).expect("legal variables");
+    let Loaded { config, warnings, .. } = try_load("", &env, &[]).expect("legal variables");
     assert_eq!(warnings, Vec::<String>::new());
     assert_eq!(config.store.id, 7);
     assert_eq!(config.store.engine, EngineKind::Memory);
@@ -583,9 +492,6 @@ fn the_file_may_be_named_by_the_environment() {
         (loaded.config.store.id, loaded.file.as_deref()),
         (5, Some(Path::new("from-env.toml")))
     );
-    let cli = Cli {
-        config: Some("from-flag.toml".into()),
-        ..Cli::default()
-    };
+    let cli = Cli { config: Some("from-flag.toml".into()), ..Cli::default() };
     assert_eq!(load(&cli, env(), read).expect("legal").config.store.id, 6);
 }

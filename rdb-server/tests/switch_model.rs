@@ -28,15 +28,9 @@
 //!
 //! Each test prints the number of distinct states in which it checked the properties.
 
-#![allow(
-    clippy::unwrap_used,
-    reason = "a test may stop at what it did not expect"
-)]
+#![allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect")]
 #![allow(clippy::print_stdout, reason = "what was measured is worth reading")]
-#![allow(
-    unreachable_pub,
-    reason = "the modules of a test are seen by the test alone"
-)]
+#![allow(unreachable_pub, reason = "the modules of a test are seen by the test alone")]
 
 #[path = "switch_model/gc.rs"]
 mod gc;
@@ -83,11 +77,7 @@ where
     M::Action: Clone + Debug + PartialEq,
 {
     let began = Instant::now();
-    let checker = model
-        .checker()
-        .finish_when(HasDiscoveries::AnyFailures)
-        .spawn_bfs()
-        .join();
+    let checker = model.checker().finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
     println!(
         "{} states, maximum depth {}, in {:.1?}",
         checker.unique_state_count(),
@@ -112,11 +102,7 @@ where
     M::State: ModelState,
     M::Action: Clone + Debug + PartialEq,
 {
-    let checker = model
-        .checker()
-        .finish_when(HasDiscoveries::AnyFailures)
-        .spawn_bfs()
-        .join();
+    let checker = model.checker().finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
     let found = checker.discoveries().into_iter();
     let broken = found.filter_map(|(name, path)| {
         let property = checker.model().property(name);
@@ -129,11 +115,7 @@ where
     let Some((name, told)) = broken.min_by_key(|(name, told)| (told.len(), *name)) else {
         panic!("no counterexample found with {rule:?} disabled");
     };
-    println!(
-        "{rule:?}: {} steps until \"{name}\" breaks\n{}",
-        told.len() - 1,
-        story(told)
-    );
+    println!("{rule:?}: {} steps until \"{name}\" breaks\n{}", told.len() - 1, story(told));
 }
 
 /// What happened, and where it left the replicas.

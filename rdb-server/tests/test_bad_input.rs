@@ -37,19 +37,10 @@ async fn one() -> (Cluster, Plain) {
 /// The store is unharmed: alive, ready, and it takes writes and serves reads.
 async fn assert_serves(cluster: &Cluster, after: &str) {
     let store = Plain::on(cluster, 0).await;
-    store
-        .put("alive", after)
-        .await
-        .unwrap_or_else(|status| panic!("after {after}: {status:?}"));
+    store.put("alive", after).await.unwrap_or_else(|status| panic!("after {after}: {status:?}"));
+    assert_eq!(text(&store.get("alive").await.unwrap()).as_deref(), Some(after));
     assert_eq!(
-        text(&store.get("alive").await.unwrap()).as_deref(),
-        Some(after)
-    );
-    assert_eq!(
-        http::get(cluster.http_addr(0), "/readyz")
-            .await
-            .unwrap()
-            .status,
+        http::get(cluster.http_addr(0), "/readyz").await.unwrap().status,
         200,
         "after {after}"
     );
@@ -64,21 +55,11 @@ fn assert_invalid<T: std::fmt::Debug>(
     outcome: &str,
 ) -> Refusal {
     let refusal = refused(answer);
-    refusal
-        .is(Code::InvalidArgument, "INVALID_ARGUMENT")
-        .field(field)
-        .outcome(outcome);
-    assert_eq!(
-        refusal.retry_after, None,
-        "repeating it cannot help: {refusal:?}"
-    );
+    refusal.is(Code::InvalidArgument, "INVALID_ARGUMENT").field(field).outcome(outcome);
+    assert_eq!(refusal.retry_after, None, "repeating it cannot help: {refusal:?}");
     refusal
 }
 
 fn put_request() -> kv::PutRequest {
-    kv::PutRequest {
-        key: "k".into(),
-        value: "v".into(),
-        ..Default::default()
-    }
+    kv::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() }
 }

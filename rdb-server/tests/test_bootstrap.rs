@@ -41,11 +41,7 @@ async fn assert_one_cluster(cluster: &mut Cluster) -> String {
     );
     for store in 0..cluster.len() {
         let noted = fs::read_to_string(cluster.node(store).data_dir().join("STORE")).unwrap();
-        assert!(
-            noted.contains(&ids[0]),
-            "store {} notes its cluster: {noted}",
-            store + 1
-        );
+        assert!(noted.contains(&ids[0]), "store {} notes its cluster: {noted}", store + 1);
     }
     ids.remove(0)
 }
@@ -95,24 +91,13 @@ async fn nobody_begins_a_cluster_without_all_of_the_list() {
     cluster.launch(1);
     for store in [0, 1] {
         let http = cluster.http_addr(store);
-        eventually(PATIENT, "it listens", async || {
-            http::get(http, "/livez").await
-        })
-        .await;
+        eventually(PATIENT, "it listens", async || http::get(http, "/livez").await).await;
     }
     // Two of three would be a quorum; yet nobody may know that the third is not in a cluster already.
     tokio::time::sleep(Duration::from_secs(2)).await;
     for store in [0, 1] {
-        assert_eq!(
-            http::get(cluster.http_addr(store), "/readyz")
-                .await
-                .unwrap()
-                .status,
-            503
-        );
-        cluster
-            .says(store, "waiting for the other initial members")
-            .await;
+        assert_eq!(http::get(cluster.http_addr(store), "/readyz").await.unwrap().status, 503);
+        cluster.says(store, "waiting for the other initial members").await;
         refused(Plain::on(&cluster, store).await.put("k", "v").await)
             .is(Code::Unavailable, "NOT_READY")
             .outcome("not_applied");
@@ -141,10 +126,7 @@ fn clusters_of(dirs: &[PathBuf]) -> BTreeSet<String> {
         let line = text.lines().find(|line| line.starts_with("cluster_id"))?;
         Some(line.split('"').nth(1)?.to_owned())
     };
-    dirs.iter()
-        .filter_map(noted)
-        .filter(|id| !id.is_empty())
-        .collect()
+    dirs.iter().filter_map(noted).filter(|id| !id.is_empty()).collect()
 }
 
 /// A reader's find: the list was consented to by id, not by disk, so that stores 2 and 3 agreed with any
@@ -172,9 +154,7 @@ async fn two_directories_of_the_planner_begin_one_cluster() {
         assert_eq!(ended.code(), Some(1), "{}", twin.log());
         let last = twin.log().lines().last().unwrap_or_default().to_owned();
         assert!(last.contains("has another data directory"), "{last:?}");
-        let mut dirs: Vec<_> = (0..3)
-            .map(|at| cluster.node(at).data_dir().to_owned())
-            .collect();
+        let mut dirs: Vec<_> = (0..3).map(|at| cluster.node(at).data_dir().to_owned()).collect();
         dirs.push(twin.data_dir().to_owned());
         assert_eq!(clusters_of(&dirs), BTreeSet::from([id]), "round {round}");
         let store = Plain::on(&cluster, round % 3).await;
@@ -226,9 +206,7 @@ async fn directories_of_the_planner_that_take_turns_begin_one_cluster() {
             clusters_of(&one) == clusters
         });
         cluster.kill_all(&[0, 1, 2]);
-        cluster
-            .node_mut(0)
-            .set_data_dir(known.expect("the planner began it").clone());
+        cluster.node_mut(0).set_data_dir(known.expect("the planner began it").clone());
         for store in 0..3 {
             cluster.launch(store);
         }
@@ -248,9 +226,7 @@ async fn a_planner_that_lost_its_directory_is_told_what_to_do_and_that_helps() {
     let lost = cluster.node(0).data_dir().to_owned();
     cluster.launch(0);
     cluster.launch(1);
-    cluster
-        .says(1, "waiting for it to bootstrap the cluster")
-        .await;
+    cluster.says(1, "waiting for it to bootstrap the cluster").await;
     // Killed as well, store 2 still knows whom it promised itself to.
     cluster.kill_all(&[0, 1]);
     fs::remove_dir_all(&lost).unwrap();
@@ -258,13 +234,9 @@ async fn a_planner_that_lost_its_directory_is_told_what_to_do_and_that_helps() {
         cluster.launch(store);
     }
     for store in [0, 1] {
-        cluster
-            .says(store, "store 2 has promised itself to the data directory")
-            .await;
+        cluster.says(store, "store 2 has promised itself to the data directory").await;
     }
-    cluster
-        .says(0, "remove the data directory of store 2")
-        .await;
+    cluster.says(0, "remove the data directory of store 2").await;
     // Under another list it keeps its promise, too.
     cluster.kill(1);
     let mut alone = cluster.node(1).args().to_vec();
@@ -316,10 +288,8 @@ fn fingerprint(dir: &Path) -> BTreeMap<String, (u64, Option<std::time::SystemTim
             if meta.is_dir() {
                 dirs.push(entry.path());
             } else {
-                files.insert(
-                    entry.path().display().to_string(),
-                    (meta.len(), meta.modified().ok()),
-                );
+                files
+                    .insert(entry.path().display().to_string(), (meta.len(), meta.modified().ok()));
             }
         }
     }
@@ -368,10 +338,7 @@ async fn a_wiped_directory_under_an_old_id_is_refused_and_the_cluster_goes_on() 
     fs::rename(&db_kept, &db).unwrap();
     cluster.restart(2).await;
     let back = Plain::on(&cluster, 2).await;
-    assert_eq!(
-        text(&back.get("k").await.unwrap()).as_deref(),
-        Some("goes on")
-    );
+    assert_eq!(text(&back.get("k").await.unwrap()).as_deref(), Some("goes on"));
 }
 
 /// As after a start without the disk in its place: it would begin a cluster of its own, and answer that nothing is there.
@@ -410,20 +377,11 @@ async fn what_is_in_use_or_belongs_to_another_is_refused_and_untouched() {
 
     // The directory is in use.
     let exit = run_to_exit(&elsewhere, ENDS).await;
-    assert!(
-        exit.refused().contains("in use by another process (pid "),
-        "{exit:?}"
-    );
+    assert!(exit.refused().contains("in use by another process (pid "), "{exit:?}");
     // The client port is, or the HTTP port: no directory is made.
-    for (flag, port) in [
-        ("--addr", cluster.addr(0)),
-        ("--http-addr", cluster.http_addr(0)),
-    ] {
-        let clash = with_flag(
-            &with_flag(&elsewhere, flag, &port.to_string()),
-            "--data-dir",
-            &other_dir,
-        );
+    for (flag, port) in [("--addr", cluster.addr(0)), ("--http-addr", cluster.http_addr(0))] {
+        let clash =
+            with_flag(&with_flag(&elsewhere, flag, &port.to_string()), "--data-dir", &other_dir);
         let exit = run_to_exit(&clash, ENDS).await;
         let line = exit.refused();
         assert!(
@@ -445,39 +403,22 @@ async fn what_is_in_use_or_belongs_to_another_is_refused_and_untouched() {
         "{line:?}"
     );
     // The store that runs did not notice.
-    Plain::on(&cluster, 0)
-        .await
-        .put("k", "still here")
-        .await
-        .unwrap();
+    Plain::on(&cluster, 0).await.put("k", "still here").await.unwrap();
 
     // Another id over the same directory.
     cluster.stop(0).await;
     let before = fingerprint(&data_dir);
     let exit = run_to_exit(&with_flag(&args, "--store-id", "2"), ENDS).await;
     let line = exit.refused();
-    assert!(
-        line.contains("belongs to store 1") && line.contains("not to store 2"),
-        "{line:?}"
-    );
+    assert!(line.contains("belongs to store 1") && line.contains("not to store 2"), "{line:?}");
     // A directory that holds something else.
     let foreign = cluster.dir().join("foreign");
     fs::create_dir(&foreign).unwrap();
     fs::write(foreign.join("thesis.txt"), "years of work").unwrap();
-    let exit = run_to_exit(
-        &with_flag(&args, "--data-dir", &foreign.display().to_string()),
-        ENDS,
-    )
-    .await;
-    assert!(
-        exit.refused().contains("is not a data directory"),
-        "{exit:?}"
-    );
-    assert_eq!(
-        fs::read_dir(&foreign).unwrap().count(),
-        1,
-        "nothing is touched"
-    );
+    let exit =
+        run_to_exit(&with_flag(&args, "--data-dir", &foreign.display().to_string()), ENDS).await;
+    assert!(exit.refused().contains("is not a data directory"), "{exit:?}");
+    assert_eq!(fs::read_dir(&foreign).unwrap().count(), 1, "nothing is touched");
     assert_eq!(fingerprint(&data_dir), before, "nothing is touched");
 
     // A cluster of one starts again, also without --peer, and has everything.
@@ -493,9 +434,7 @@ async fn different_peer_lists_form_no_cluster() {
     let mut cluster = Cluster::prepare(3, &[]);
     // Store 2 has never heard of store 3.
     let (first, second) = (cluster.addr(0), cluster.addr(1));
-    cluster
-        .node_mut(1)
-        .set_flag("--peer", &format!("1={first}"));
+    cluster.node_mut(1).set_flag("--peer", &format!("1={first}"));
     let args = ["--peer".to_owned(), format!("2={second}")];
     cluster.node_mut(1).add_args(&args);
     for store in 0..3 {
@@ -509,25 +448,17 @@ async fn different_peer_lists_form_no_cluster() {
     .await;
     for store in 0..3 {
         assert_ne!(
-            http::get(cluster.http_addr(store), "/readyz")
-                .await
-                .unwrap()
-                .status,
+            http::get(cluster.http_addr(store), "/readyz").await.unwrap().status,
             200,
             "store {}",
             store + 1
         );
-        assert!(
-            !cluster.log(store).contains("bootstrapping a cluster"),
-            "nobody may begin one"
-        );
+        assert!(!cluster.log(store).contains("bootstrapping a cluster"), "nobody may begin one");
     }
     // Corrected, they are one cluster.
     cluster.kill(1);
     let third = cluster.addr(2);
-    cluster
-        .node_mut(1)
-        .add_args(&["--peer".to_owned(), format!("3={third}")]);
+    cluster.node_mut(1).add_args(&["--peer".to_owned(), format!("3={third}")]);
     cluster.launch(1);
     assert_one_cluster(&mut cluster).await;
 }
@@ -553,10 +484,7 @@ async fn a_store_of_another_cluster_is_refused_and_both_go_on() {
     let exit = run_to_exit(&misled, ENDS).await;
     assert!(exit.refused().contains("belongs to cluster"), "{exit:?}");
     other.restart(0).await;
-    assert_eq!(
-        text(&Plain::on(&other, 0).await.get("k").await.unwrap()).as_deref(),
-        Some("other")
-    );
+    assert_eq!(text(&Plain::on(&other, 0).await.get("k").await.unwrap()).as_deref(), Some("other"));
     // And store 3 of the first one is sent to the other cluster instead of to store 1.
     one.kill(2);
     let (second, third) = (one.addr(1), one.addr(2));
@@ -576,15 +504,8 @@ async fn a_store_of_another_cluster_is_refused_and_both_go_on() {
     })
     .await;
     store.put("k", "one goes on").await.unwrap();
-    Plain::on(&other, 0)
-        .await
-        .put("k", "other goes on")
-        .await
-        .unwrap();
-    assert_eq!(
-        text(&store.get("k").await.unwrap()).as_deref(),
-        Some("one goes on")
-    );
+    Plain::on(&other, 0).await.put("k", "other goes on").await.unwrap();
+    assert_eq!(text(&store.get("k").await.unwrap()).as_deref(), Some("one goes on"));
     let (id, other_id) = (
         one.cluster_status(0).await.unwrap().cluster_id,
         other.cluster_status(0).await.unwrap().cluster_id,
@@ -628,11 +549,7 @@ async fn sigterm_leaves_in_order_and_hands_the_lead_over() {
     let status = cluster.stop(leader).await;
     println!("left in order after {:?}", asked.elapsed());
     assert_eq!(status.code(), Some(0), "{}", cluster.log(leader));
-    assert!(
-        asked.elapsed() < Duration::from_secs(8),
-        "leaving took {:?}",
-        asked.elapsed()
-    );
+    assert!(asked.elapsed() < Duration::from_secs(8), "leaving took {:?}", asked.elapsed());
     tokio::time::sleep(Duration::from_millis(300)).await;
     stop.cancel();
     let (longest, count) = writing.await.unwrap();
@@ -647,12 +564,7 @@ async fn sigterm_leaves_in_order_and_hands_the_lead_over() {
     cluster.restart(leader).await;
     let last = cluster.leader_of(DATA).await;
     for store in (0..3).filter(|store| *store != last).chain([last]) {
-        assert_eq!(
-            cluster.stop(store).await.code(),
-            Some(0),
-            "{}",
-            cluster.log(store)
-        );
+        assert_eq!(cluster.stop(store).await.code(), Some(0), "{}", cluster.log(store));
     }
 }
 
@@ -682,11 +594,7 @@ async fn check_config_says_what_is_wrong_and_touches_nothing() {
 
     let exit = run("[store]\nid = 7\n\n[consistency]\nquorum_timout = \"3s\"\n").await;
     assert_eq!(exit.status.code(), Some(1));
-    for word in [
-        "flaredb.toml:5",
-        "consistency.quorum_timout",
-        "quorum_timeout",
-    ] {
+    for word in ["flaredb.toml:5", "consistency.quorum_timout", "quorum_timeout"] {
         assert!(exit.stderr.contains(word), "{word:?} in {}", exit.stderr);
     }
     // The same errors keep a store from starting.
@@ -698,11 +606,7 @@ async fn check_config_says_what_is_wrong_and_touches_nothing() {
     assert_eq!(exit.status.code(), Some(1));
     assert!(exit.stderr.contains("--store-id"), "{exit:?}");
     let exit = run_to_exit(&["--no-such-flag".to_owned()], ENDS).await;
-    assert_eq!(
-        exit.status.code(),
-        Some(2),
-        "usage errors are exit 2: {exit:?}"
-    );
+    assert_eq!(exit.status.code(), Some(2), "usage errors are exit 2: {exit:?}");
     assert!(!data_dir.exists(), "nothing is touched");
 }
 

@@ -2,11 +2,7 @@
 //!
 //! Tests that need the released binaries are ignored by default. `make upgrade-check` builds the binaries and runs them.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    reason = "tests panic on unexpected results"
-)]
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests panic on unexpected results")]
 
 #[path = "test_compat/data_dirs.rs"]
 mod data_dirs;
@@ -15,12 +11,16 @@ mod data_dirs_0_2;
 #[path = "test_compat/fixture.rs"]
 mod fixture;
 #[path = "test_compat/frozen_client.rs"]
+#[rustfmt::skip]
 mod frozen_client;
 #[path = "test_compat/frozen_client_0_2.rs"]
+#[rustfmt::skip]
 mod frozen_client_0_2;
 #[path = "test_compat/frozen_embedded.rs"]
+#[rustfmt::skip]
 mod frozen_embedded;
 #[path = "test_compat/frozen_embedded_0_2.rs"]
+#[rustfmt::skip]
 mod frozen_embedded_0_2;
 mod support;
 #[path = "test_compat/upgrade.rs"]
@@ -59,9 +59,7 @@ fn released(program: &str) -> PathBuf {
 
 /// Whether the released binaries are those of 0.1.0. `--version` cannot tell: 0.2.0 prints 0.1.0 too.
 fn is_first_release() -> bool {
-    let help = std::process::Command::new(released("flaredb"))
-        .args(["txn", "--help"])
-        .output();
+    let help = std::process::Command::new(released("flaredb")).args(["txn", "--help"]).output();
     !help.unwrap().status.success()
 }
 

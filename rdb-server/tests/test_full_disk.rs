@@ -82,15 +82,10 @@ async fn put(store: &Plain, number: u64) -> Result<(), Refusal> {
 
 #[track_caller]
 fn assert_no_space(refusal: &Refusal) {
-    refusal
-        .is(Code::ResourceExhausted, "NO_SPACE")
-        .outcome("not_applied");
+    refusal.is(Code::ResourceExhausted, "NO_SPACE").outcome("not_applied");
     assert!(refusal.retry_after.is_some(), "{refusal:?}");
     assert_eq!(refusal.meta("limit"), "storage.reserve", "{refusal:?}");
-    assert!(
-        refusal.message.contains("resumes automatically"),
-        "{refusal:?}"
-    );
+    assert!(refusal.message.contains("resumes automatically"), "{refusal:?}");
 }
 
 /// Puts until it is refused for want of room; how many were taken.
@@ -147,9 +142,7 @@ async fn delete_soon(store: &Plain, number: u64) {
 async fn put_soon(store: &Plain, number: u64) {
     let began = Instant::now();
     eventually(PATIENCE, "data is taken again", async || {
-        put(store, number)
-            .await
-            .map_err(|refusal| format!("{refusal:?}"))
+        put(store, number).await.map_err(|refusal| format!("{refusal:?}"))
     })
     .await;
     println!("data is taken again after {:?}", began.elapsed());
@@ -157,9 +150,7 @@ async fn put_soon(store: &Plain, number: u64) {
 
 /// A line of `/readyz?verbose`, of a store that is ready.
 async fn disk_line(cluster: &Cluster, store: usize) -> String {
-    let answer = http::get(cluster.http_addr(store), "/readyz?verbose")
-        .await
-        .unwrap();
+    let answer = http::get(cluster.http_addr(store), "/readyz?verbose").await.unwrap();
     assert_eq!(answer.status, 200, "{}", answer.body);
     let mut lines = answer.body.lines();
     let line = lines.find(|line| line.contains("disk space"));
@@ -194,12 +185,7 @@ fn a_store_that_filled_its_disk_reads_deletes_and_goes_on_once_there_is_room() {
         .await;
         assert!(metric(&cluster, 0, "flaredb_storage_room_level").await >= 1.0);
         assert!(
-            metric(
-                &cluster,
-                0,
-                "flaredb_no_space_rejections_total{namespace=\"default\"}"
-            )
-            .await
+            metric(&cluster, 0, "flaredb_no_space_rejections_total{namespace=\"default\"}").await
                 >= 1.0
         );
         cluster.says(0, "the disk is full").await;
@@ -221,15 +207,11 @@ fn a_store_that_filled_its_disk_reads_deletes_and_goes_on_once_there_is_room() {
         }
         put_soon(&store, written).await;
         assert_alive(&mut cluster);
-        eventually(PATIENCE, "a reserve is held again", async || match metric(
-            &cluster,
-            0,
-            "flaredb_storage_reserve_held_bytes",
-        )
-        .await
-        {
-            held if held >= f64::from(4 << 20) => Ok(()),
-            held => Err(format!("{held} bytes are held")),
+        eventually(PATIENCE, "a reserve is held again", async || {
+            match metric(&cluster, 0, "flaredb_storage_reserve_held_bytes").await {
+                held if held >= f64::from(4 << 20) => Ok(()),
+                held => Err(format!("{held} bytes are held")),
+            }
         })
         .await;
 
@@ -349,10 +331,7 @@ fn a_region_goes_on_without_the_store_whose_disk_is_full() {
 
         filler.give_back();
         eventually(PATIENCE, "the full store catches up", async || {
-            let (full, other) = (
-                cluster.report(2, DATA).await?,
-                cluster.report(0, DATA).await?,
-            );
+            let (full, other) = (cluster.report(2, DATA).await?, cluster.report(0, DATA).await?);
             ensure(
                 full.applied_index >= other.commit_index,
                 format!("{} of {}", full.applied_index, other.commit_index),

@@ -50,13 +50,8 @@ async fn join(cluster: &mut Cluster, seed: usize, args: &[&str]) -> usize {
 /// Waits until a member satisfies `wanted`.
 async fn member(client: &Client, store: usize, wanted: impl Fn(&MemberInfo) -> bool) -> MemberInfo {
     eventually(START, "a member reaches the expected state", async || {
-        let members = client
-            .list_members()
-            .await
-            .map_err(|error| error.to_string())?;
-        let found = members
-            .iter()
-            .find(|it| it.store_id == store as u32 + 1 && wanted(it));
+        let members = client.list_members().await.map_err(|error| error.to_string())?;
+        let found = members.iter().find(|it| it.store_id == store as u32 + 1 && wanted(it));
         found.cloned().ok_or_else(|| format!("{members:#?}"))
     })
     .await
@@ -64,11 +59,8 @@ async fn member(client: &Client, store: usize, wanted: impl Fn(&MemberInfo) -> b
 
 /// Removes a store and waits until that is done.
 async fn remove(client: &Client, store: usize, accept_missing: bool) -> Result<(), ClientError> {
-    let request = RemoveMemberRequest {
-        store_id: store as u32 + 1,
-        accept_missing,
-        dry_run: false,
-    };
+    let request =
+        RemoveMemberRequest { store_id: store as u32 + 1, accept_missing, dry_run: false };
     client.remove_member(request).await?;
     member(client, store, |it| it.state() == MemberState::Removed).await;
     Ok(())
@@ -80,12 +72,7 @@ async fn cart(cluster: &Cluster, store: usize) -> Plain {
 
 /// Writes a key, retrying while the store is not ready for it.
 async fn put(store: &Plain, key: &str, value: &str) {
-    let put = async || {
-        store
-            .put(key, value)
-            .await
-            .map_err(|status| status.to_string())
-    };
+    let put = async || store.put(key, value).await.map_err(|status| status.to_string());
     eventually(START, "a put is acknowledged", put).await;
 }
 

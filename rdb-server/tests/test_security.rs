@@ -57,18 +57,10 @@ struct Secure {
 
 impl Secure {
     fn prepare(count: usize, args: &[&str]) -> Secure {
-        let namespaces = [
-            "--namespace-mode",
-            "shop=strong",
-            "--namespace-mode",
-            "cart=eventual",
-        ];
+        let namespaces = ["--namespace-mode", "shop=strong", "--namespace-mode", "cart=eventual"];
         let mut cluster = Cluster::prepare(count, &[&namespaces, args].concat());
         let ca = Authority::create(cluster.dir().join("certs")).unwrap();
-        cluster
-            .nodes
-            .iter_mut()
-            .for_each(|node| ca.secure(node).unwrap());
+        cluster.nodes.iter_mut().for_each(|node| ca.secure(node).unwrap());
         Secure { cluster, ca }
     }
 
@@ -80,11 +72,7 @@ impl Secure {
 
     async fn with_auth(count: usize, args: &[&str]) -> Secure {
         let mut secure = Secure::prepare(count, args);
-        secure
-            .cluster
-            .nodes
-            .iter_mut()
-            .for_each(|node| secure.ca.require_token(node));
+        secure.cluster.nodes.iter_mut().for_each(|node| secure.ca.require_token(node));
         secure.start(0..count).await;
         secure
     }
@@ -124,32 +112,21 @@ impl Secure {
 
     /// Creates a token and returns its secret.
     async fn token(&self, name: &str, grants: &str) -> String {
-        self.root()
-            .create_token(new_token(name, grants))
-            .await
-            .unwrap()
-            .secret
+        self.root().create_token(new_token(name, grants)).await.unwrap().secret
     }
 
     fn certificate(&self, identity: Identity) -> Files {
         let stem = format!("extra-{}", identity.to_string().replace(['/', ':'], "_"));
-        self.ca
-            .issue(&stem, &identity, &["127.0.0.1".to_owned()], in_a_year())
-            .unwrap()
+        self.ca.issue(&stem, &identity, &["127.0.0.1".to_owned()], in_a_year()).unwrap()
     }
 
     async fn curl(&self, store: usize, path: &str, args: &[&str]) -> http::Response {
-        http::curl(&self.ca, self.cluster.http_addr(store), path, args)
-            .await
-            .unwrap()
+        http::curl(&self.ca, self.cluster.http_addr(store), path, args).await.unwrap()
     }
 
     fn audit(&self, store: usize) -> Vec<Value> {
         let text = std::fs::read_to_string(self.cluster.node(store).data_dir().join("audit.log"));
-        text.unwrap_or_default()
-            .lines()
-            .map(|line| serde_json::from_str(line).unwrap())
-            .collect()
+        text.unwrap_or_default().lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 }
 
@@ -178,17 +155,11 @@ fn credentials_of(files: Files) -> Credentials {
 }
 
 async fn put(client: &Client, namespace: &str, key: &str) -> Result<(), ClientError> {
-    client
-        .put(namespace, key.to_owned(), "value", PutOptions::default())
-        .await
-        .map(drop)
+    client.put(namespace, key.to_owned(), "value", PutOptions::default()).await.map(drop)
 }
 
 async fn get_stale(client: &Client, namespace: &str, key: &str) -> Result<bool, ClientError> {
-    Ok(client
-        .get(namespace, key.to_owned(), ReadOptions::stale())
-        .await?
-        .found)
+    Ok(client.get(namespace, key.to_owned(), ReadOptions::stale()).await?.found)
 }
 
 fn code<T>(result: Result<T, ClientError>) -> Code {

@@ -1,9 +1,6 @@
 //! Tests transactions and locks through `rdb-client` and HTTP, with real stores.
 
-#![allow(
-    clippy::unwrap_used,
-    reason = "a test may stop at what it did not expect"
-)]
+#![allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect")]
 
 mod support;
 
@@ -29,19 +26,12 @@ async fn txn(
     namespace: &str,
     ops: impl IntoIterator<Item = TxnOp>,
 ) -> Result<TxnResponse, ClientError> {
-    client
-        .txn(namespace, TxnRequest::of(ops), WriteOptions::default())
-        .await
+    client.txn(namespace, TxnRequest::of(ops), WriteOptions::default()).await
 }
 
 async fn value(client: &Client, namespace: &str, key: &'static str) -> Option<String> {
-    let found = client
-        .get(namespace, key, ReadOptions::default())
-        .await
-        .unwrap();
-    found
-        .found
-        .then(|| String::from_utf8(found.value.into()).unwrap())
+    let found = client.get(namespace, key, ReadOptions::default()).await.unwrap();
+    found.found.then(|| String::from_utf8(found.value.into()).unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -51,85 +41,42 @@ async fn invalid_transactions_and_eventual_namespaces_apply_nothing() {
     for op in [first.clone(), TxnOp::get("a")] {
         let error = txn(&client, "cart", [op]).await.unwrap_err();
         assert_eq!(error.reason, Some(Reason::WrongMode), "{error}");
-        assert!(
-            error
-                .message
-                .contains("a transaction needs a strong namespace"),
-            "{error}"
-        );
+        assert!(error.message.contains("a transaction needs a strong namespace"), "{error}");
     }
     for (ops, part) in [
         (vec![TxnOp::default()], "empty or unknown"),
         (vec![TxnOp::get("")], "the key is empty"),
         (vec![TxnOp::delete_prefix("", 0)], "needs a prefix"),
-        (
-            vec![TxnOp::put("b", vec![0; (1 << 20) + 1], None)],
-            "the limit is 1048576",
-        ),
+        (vec![TxnOp::put("b", vec![0; (1 << 20) + 1], None)], "the limit is 1048576"),
         (vec![TxnOp::get("b"); 1 << 16], "more than 65536 items"),
         (vec![TxnOp::get("z")], "one region"),
     ] {
-        let error = txn(&client, "default", [first.clone()].into_iter().chain(ops))
-            .await
-            .unwrap_err();
-        assert!(
-            error.message.contains(part) && error.outcome == Outcome::NotApplied,
-            "{error}"
-        );
+        let error =
+            txn(&client, "default", [first.clone()].into_iter().chain(ops)).await.unwrap_err();
+        assert!(error.message.contains(part) && error.outcome == Outcome::NotApplied, "{error}");
     }
-    let error = txn(&client, "default", [TxnOp::get("a"), TxnOp::get("z")])
-        .await
-        .unwrap_err();
+    let error = txn(&client, "default", [TxnOp::get("a"), TxnOp::get("z")]).await.unwrap_err();
     assert!(error.message.contains("one region"), "{error}");
     assert_eq!(value(&client, "default", "a").await, None);
     // Only a transaction that stores something creates a namespace.
-    assert!(
-        !txn(&client, "new", [TxnOp::delete("a")])
-            .await
-            .unwrap()
-            .results[0]
-            .existed
-    );
+    assert!(!txn(&client, "new", [TxnOp::delete("a")]).await.unwrap().results[0].existed);
     assert_eq!(
         client.describe_namespace("new").await.unwrap_err().reason,
         Some(Reason::NamespaceNotFound)
     );
-    assert_eq!(
-        client
-            .increment("new", "a", 2, WriteOptions::default())
-            .await
-            .unwrap(),
-        2
-    );
+    assert_eq!(client.increment("new", "a", 2, WriteOptions::default()).await.unwrap(), 2);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_retry_is_answered_after_the_namespace_became_eventual() {
     let cluster = Cluster::start(1, &[]).await;
     let client = cluster.client();
-    let named = |id: &'static str| WriteOptions {
-        request_id: Some(id.into()),
-        ..WriteOptions::default()
-    };
-    assert_eq!(
-        client
-            .increment("shop", "n", 1, named("first"))
-            .await
-            .unwrap(),
-        1
-    );
+    let named =
+        |id: &'static str| WriteOptions { request_id: Some(id.into()), ..WriteOptions::default() };
+    assert_eq!(client.increment("shop", "n", 1, named("first")).await.unwrap(), 1);
     switch(&client, "shop", Mode::Eventual).await.unwrap();
-    assert_eq!(
-        client
-            .increment("shop", "n", 1, named("first"))
-            .await
-            .unwrap(),
-        1
-    );
-    let error = client
-        .increment("shop", "n", 1, named("second"))
-        .await
-        .unwrap_err();
+    assert_eq!(client.increment("shop", "n", 1, named("first")).await.unwrap(), 1);
+    let error = client.increment("shop", "n", 1, named("second")).await.unwrap_err();
     assert_eq!(error.reason, Some(Reason::WrongMode));
 }
 
@@ -138,28 +85,12 @@ async fn a_watch_delivers_a_large_transaction_in_one_message() {
     let cluster = Cluster::start(1, &[]).await;
     let client = cluster.client();
     let puts = || (0..4500).map(|at| TxnOp::put(format!("k{at}"), vec![0; 100], None));
-    let first = txn(&client, "default", puts())
-        .await
-        .unwrap()
-        .receipt
-        .unwrap()
-        .revision;
-    txn(&client, "default", [TxnOp::delete_prefix("k", 0)])
-        .await
-        .unwrap();
-    let mut watch = client.watch(
-        "default",
-        WatchOptions {
-            from_revision: first,
-            ..WatchOptions::default()
-        },
-    );
+    let first = txn(&client, "default", puts()).await.unwrap().receipt.unwrap().revision;
+    txn(&client, "default", [TxnOp::delete_prefix("k", 0)]).await.unwrap();
+    let mut watch =
+        client.watch("default", WatchOptions { from_revision: first, ..WatchOptions::default() });
     for revision in [first, first + 1] {
-        let message = timeout(START, watch.next())
-            .await
-            .unwrap()
-            .unwrap()
-            .unwrap();
+        let message = timeout(START, watch.next()).await.unwrap().unwrap().unwrap();
         assert_eq!((message.events.len(), message.revision), (4500, revision));
     }
 }
@@ -180,26 +111,17 @@ async fn concurrent_updates_are_not_lost_and_prefixes_are_deleted_in_both_modes(
     };
     join_all([0, 1, 2].map(update)).await;
     assert_eq!(value(&client, "default", "log").await.unwrap().len(), 30);
-    txn(
-        &client,
-        "default",
-        (0..5100).map(|at| TxnOp::put(format!("lo{at}"), "", None)),
-    )
-    .await
-    .unwrap();
+    txn(&client, "default", (0..5100).map(|at| TxnOp::put(format!("lo{at}"), "", None)))
+        .await
+        .unwrap();
     assert_eq!(client.delete_prefix("default", "lo").await.unwrap(), 5101);
     let one = client.on_endpoint(1);
     for key in ["a1", "a2", "b"] {
-        one.put("cart", key, "v", PutOptions::default())
-            .await
-            .unwrap();
+        one.put("cart", key, "v", PutOptions::default()).await.unwrap();
     }
     assert_eq!(one.delete_prefix("cart", "a").await.unwrap(), 2);
     assert_eq!(
-        (
-            value(&one, "cart", "a1").await,
-            value(&one, "cart", "b").await.is_some()
-        ),
+        (value(&one, "cart", "a1").await, value(&one, "cart", "b").await.is_some()),
         (None, true)
     );
 }
@@ -217,9 +139,7 @@ async fn the_bank_balances_through_leader_kills_and_mode_switches() {
         cluster.restart(leader).await;
     }
     switching.stop().await.unwrap();
-    switch(&cluster.client(), "bank", Mode::Strong)
-        .await
-        .unwrap();
+    switch(&cluster.client(), "bank", Mode::Strong).await.unwrap();
     bank.more(20).await.unwrap();
     bank.stop().await.unwrap();
 }
@@ -231,30 +151,13 @@ async fn a_lock_is_renewed_and_its_loss_is_known_before_the_next_holder_starts()
     let pinned =
         |store| Client::new(ClientOptions::new([cluster.addr(store).to_string()])).unwrap();
     let (holder, rival) = (pinned(follower), pinned(cluster.other_than(&[follower])));
-    let options = |wait| LockOptions {
-        ttl: Duration::from_secs(6),
-        wait,
-    };
-    let lock = holder
-        .lock("default", "job", options(None))
-        .await
-        .unwrap()
-        .unwrap();
+    let options = |wait| LockOptions { ttl: Duration::from_secs(6), wait };
+    let lock = holder.lock("default", "job", options(None)).await.unwrap().unwrap();
     let longer_than_ttl = options(Some(Duration::from_secs(7)));
-    assert!(
-        rival
-            .lock("default", "job", longer_than_ttl)
-            .await
-            .unwrap()
-            .is_none()
-    );
+    assert!(rival.lock("default", "job", longer_than_ttl).await.unwrap().is_none());
 
     cluster.mesh().isolate(follower);
-    let next = rival
-        .lock("default", "job", options(Some(START)))
-        .await
-        .unwrap()
-        .unwrap();
+    let next = rival.lock("default", "job", options(Some(START))).await.unwrap().unwrap();
     timeout(Duration::ZERO, lock.lost()).await.unwrap();
     assert!(next.fencing_token() > lock.fencing_token());
     cluster.mesh().heal();
@@ -269,19 +172,11 @@ async fn http_runs_transactions_within_the_quota() {
     let cluster = Cluster::start(1, &CART).await;
     let send = async |method, path: &str, body: Value| {
         let headers = [("content-type".to_owned(), "application/json".to_owned())];
-        let response = http::send(
-            cluster.http_addr(0),
-            method,
-            path,
-            &headers,
-            body.to_string().as_bytes(),
-        )
-        .await
-        .unwrap();
-        (
-            response.status,
-            serde_json::from_str::<Value>(&response.body).unwrap(),
-        )
+        let response =
+            http::send(cluster.http_addr(0), method, path, &headers, body.to_string().as_bytes())
+                .await
+                .unwrap();
+        (response.status, serde_json::from_str::<Value>(&response.body).unwrap())
     };
     let claim = json!({
         "compare": [{"key": "seat", "exists": false}],
@@ -291,10 +186,7 @@ async fn http_runs_transactions_within_the_quota() {
     let (status, won) = send("POST", "/v1/txn/default", claim.clone()).await;
     assert_eq!(
         (status, &won["results"]),
-        (
-            200,
-            &json!([{"existed": false}, {"existed": false, "value": "-3"}])
-        )
+        (200, &json!([{"existed": false}, {"existed": false, "value": "-3"}]))
     );
     let (_, lost) = send("POST", "/v1/txn/default", claim.clone()).await;
     let seat = &lost["results"][0]["entries"][0];
@@ -303,10 +195,7 @@ async fn http_runs_transactions_within_the_quota() {
         (&json!(false), &json!("/w=="), &won["version"])
     );
     assert_ne!(seat["expires_at_ms"], "0");
-    assert_eq!(
-        send("POST", "/v1/txn/cart", claim).await.1["reason"],
-        "WRONG_MODE"
-    );
+    assert_eq!(send("POST", "/v1/txn/cart", claim).await.1["reason"], "WRONG_MODE");
     for invalid in [
         json!({"compare": [{"key": "k"}]}),
         json!({"success": [{"put": {"key": "k"}}]}),
@@ -317,21 +206,13 @@ async fn http_runs_transactions_within_the_quota() {
         assert_eq!(send("POST", "/v1/txn/default", invalid).await.0, 400);
     }
 
-    send(
-        "PATCH",
-        "/v1/namespaces/default/quota",
-        json!({"max_keys": 2}),
-    )
-    .await;
+    send("PATCH", "/v1/namespaces/default/quota", json!({"max_keys": 2})).await;
     let increment = |key| json!({"success": [{"increment": {"key": key}}]});
     assert_eq!(
         send("POST", "/v1/txn/default", increment("third")).await.1["reason"],
         "QUOTA_EXCEEDED"
     );
-    assert_eq!(
-        send("POST", "/v1/txn/default", increment("sold")).await.0,
-        200
-    );
+    assert_eq!(send("POST", "/v1/txn/default", increment("sold")).await.0, 200);
     let unchanged = TxnRequest::when([Compare::count("", 2)], []);
     assert!(
         cluster

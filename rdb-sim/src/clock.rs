@@ -101,10 +101,7 @@ pub struct ProcessClock {
 impl PhysicalClock for ProcessClock {
     fn uptime(&self) -> Option<Uptime> {
         let state = self.machine.state.lock();
-        Some(Uptime {
-            run: state.starts,
-            ms: state.count_ms() - state.started_ms,
-        })
+        Some(Uptime { run: state.starts, ms: state.count_ms() - state.started_ms })
     }
 
     fn unix_ms(&self) -> u64 {

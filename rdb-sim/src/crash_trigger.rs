@@ -22,11 +22,7 @@ pub struct CrashTrigger {
 impl CrashTrigger {
     /// At nobody.
     pub fn new(door: ClientNetwork) -> CrashTrigger {
-        CrashTrigger {
-            door,
-            at: Mutex::default(),
-            steps: Mutex::default(),
-        }
+        CrashTrigger { door, at: Mutex::default(), steps: Mutex::default() }
     }
 
     /// The store stops right after the vote that follows the next `after` ones.

@@ -32,12 +32,8 @@ pub enum Point {
 
 impl Point {
     /// Every point, in the order in which a group of writes comes by.
-    pub const ALL: [Point; 4] = [
-        Point::BeforeWrite,
-        Point::BeforeSync,
-        Point::BeforeAnswer,
-        Point::AfterAnswer,
-    ];
+    pub const ALL: [Point; 4] =
+        [Point::BeforeWrite, Point::BeforeSync, Point::BeforeAnswer, Point::AfterAnswer];
 }
 
 /// Between two tries of a write for which there was no room.
@@ -52,10 +48,7 @@ const DISK_BYTES: u64 = 1 << 40;
 impl Reserve for SimDiskSpace {
     fn space(&self) -> Option<Space> {
         let free_bytes = if self.0.is_full() { 0 } else { DISK_BYTES };
-        Some(Space {
-            free_bytes,
-            total_bytes: DISK_BYTES,
-        })
+        Some(Space { free_bytes, total_bytes: DISK_BYTES })
     }
 
     fn held_bytes(&self) -> u64 {
@@ -85,11 +78,7 @@ pub struct DiskSettings {
 
 impl DiskSettings {
     /// A good local disk.
-    pub const HEALTHY: DiskSettings = DiskSettings {
-        write_us: 100,
-        sync_us: 900,
-        stop_at: None,
-    };
+    pub const HEALTHY: DiskSettings = DiskSettings { write_us: 100, sync_us: 900, stop_at: None };
 }
 
 /// The disk of one store, the same across its restarts.

@@ -64,11 +64,7 @@ struct Shared {
 impl EventualLedger {
     /// Nothing was seen yet.
     pub fn new(findings: Findings, trace: Trace) -> EventualLedger {
-        EventualLedger {
-            findings,
-            trace,
-            shared: Arc::default(),
-        }
+        EventualLedger { findings, trace, shared: Arc::default() }
     }
 
     /// The clock of a store jumps or drifts.
@@ -105,11 +101,7 @@ impl EventualLedger {
         let now_ms = self.trace.now_ms();
         let mut shared = self.shared.lock();
         let until_ms = shared.full_until_ms.entry(store).or_default();
-        *until_ms = if full {
-            u64::MAX
-        } else {
-            now_ms.min(*until_ms)
-        };
+        *until_ms = if full { u64::MAX } else { now_ms.min(*until_ms) };
     }
 
     /// Whether it was full at any moment since then.
@@ -206,11 +198,7 @@ impl EventualClient {
     }
 
     fn key(&mut self) -> At {
-        let namespace = if self.chance.random_bool(0.5) {
-            SYNCED
-        } else {
-            RELAXED
-        };
+        let namespace = if self.chance.random_bool(0.5) { SYNCED } else { RELAXED };
         let era = self.ledger.trace.now_ms() / ERA_MS;
         let number = era * KEYS + self.chance.random_range(0..KEYS);
         let letter = if number.is_multiple_of(2) { 'b' } else { 'y' };
@@ -258,14 +246,7 @@ impl EventualClient {
         operation: impl Fn() -> Operation<T>,
         seen: impl Fn(T) -> (u64, Option<kv::Receipt>),
     ) {
-        let (store, what) = (
-            self.store(),
-            if write.value.is_some() {
-                "put"
-            } else {
-                "delete"
-            },
-        );
+        let (store, what) = (self.store(), if write.value.is_some() { "put" } else { "delete" });
         let (again, is_deletion) = (write.clone(), write.value.is_none());
         let number = self.ledger.shared.lock().writes.began(at.clone(), write);
         let give_up = Instant::now() + RETRY_TIMEOUT;
@@ -278,12 +259,7 @@ impl EventualClient {
                 Ok(answer) => break Some(answer),
                 Err(refusal) => {
                     maybe_applied |= refusal.maybe_applied;
-                    let served = self
-                        .ledger
-                        .shared
-                        .lock()
-                        .served
-                        .contains(&(store, at.0, at.1[0]));
+                    let served = self.ledger.shared.lock().served.contains(&(store, at.0, at.1[0]));
                     let full = self.ledger.was_full(store, sent_ms);
                     let is_fenced =
                         refusal.reason == "NO_QUORUM" && self.ledger.shared.lock().may_fence;
@@ -315,10 +291,7 @@ impl EventualClient {
         self.newest = self.newest.max(version);
         {
             let mut shared = self.ledger.shared.lock();
-            let ended = Ended::Acknowledged {
-                stamp,
-                at_ms: sent_ms,
-            };
+            let ended = Ended::Acknowledged { stamp, at_ms: sent_ms };
             shared.writes.ended(at, number, ended);
             shared.served.insert((store, at.0, at.1[0]));
             *shared.by_second.entry((store, at_ms / 1_000)).or_default() += 1;
@@ -326,8 +299,7 @@ impl EventualClient {
         self.session.knows(at.clone(), stamp, is_deletion, at_ms);
         self.remember(at, receipt);
         if !id.is_empty() && self.chance.random_range(0..10) == 0 {
-            self.repeat((at, again), (store, sent_ms), version, id, operation, seen)
-                .await;
+            self.repeat((at, again), (store, sent_ms), version, id, operation, seen).await;
         }
     }
 

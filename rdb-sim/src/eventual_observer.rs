@@ -76,12 +76,7 @@ impl EventualObserver {
         trace: Trace,
         disks: BTreeMap<StoreId, Arc<Disk>>,
     ) -> EventualObserver {
-        EventualObserver {
-            findings,
-            trace,
-            disks: Arc::new(disks),
-            seen: Arc::default(),
-        }
+        EventualObserver { findings, trace, disks: Arc::new(disks), seen: Arc::default() }
     }
 
     /// How much was looked at.
@@ -151,9 +146,7 @@ impl EventualObserver {
                 self.findings.check(entries_fixed::GAPS, verdict);
                 *have = entry.sequence;
                 let place = format!("on the disk of store {store}");
-                let verdict = seen
-                    .entries
-                    .seen(log, entry.sequence, xxh3_64(&value), &place);
+                let verdict = seen.entries.seen(log, entry.sequence, xxh3_64(&value), &place);
                 self.findings.check(entries_fixed::NAME, verdict);
                 if sane {
                     let stamp = Timestamp(entry.stamp);
@@ -205,11 +198,7 @@ impl EventualObserver {
                                 place.0,
                                 known.vector,
                                 state.vector,
-                                if held.is_empty() {
-                                    ""
-                                } else {
-                                    ", a stream is held"
-                                },
+                                if held.is_empty() { "" } else { ", a stream is held" },
                                 if state.partial.is_empty() {
                                     ""
                                 } else {
@@ -296,10 +285,8 @@ impl EventualObserver {
         ledger.with_writes(|writes| {
             for (store, _) in running {
                 let here = found.keys().filter(|(of, _)| of == store);
-                let keys: BTreeSet<kept::At> = here
-                    .map(|(_, at)| at.clone())
-                    .chain(writes.keys())
-                    .collect();
+                let keys: BTreeSet<kept::At> =
+                    here.map(|(_, at)| at.clone()).chain(writes.keys()).collect();
                 for at in keys {
                     let record = found.get(&(*store, at.clone()));
                     let found = record.map(|record| (record, value_of(&record.value)));
@@ -375,9 +362,7 @@ impl EventualObserver {
             for bytes in &run.entries {
                 let Ok(entry) = decode(bytes) else { continue };
                 let place = format!("as store {} sends it", letter.from);
-                let verdict = seen
-                    .entries
-                    .seen(log, entry.sequence, xxh3_64(bytes), &place);
+                let verdict = seen.entries.seen(log, entry.sequence, xxh3_64(bytes), &place);
                 self.findings.check(entries_fixed::NAME, verdict);
                 let forgotten = entry.sequence <= state.truncated.get(origin);
                 let on_disk = forgotten || state.vector.get(origin) >= entry.sequence;
@@ -398,10 +383,7 @@ impl EventualObserver {
     ) -> Option<EventualState> {
         let written = self.disks.get(&store)?.engine.clone();
         // What was sent before a copy began may arrive in the middle of it, when the rows are partly the donor's or gone.
-        if !matches!(
-            written.get(Family::Region, &store_keys::installing(region)),
-            Ok(None)
-        ) {
+        if !matches!(written.get(Family::Region, &store_keys::installing(region)), Ok(None)) {
             return None;
         }
         let written = EventualState::load(region, namespace, written.as_ref()).ok()?;
@@ -452,10 +434,9 @@ impl EventualObserver {
         }
         for stored in &reply.records {
             let global = GlobalKey::new(NamespaceId(namespace), &stored.key);
-            let (Ok(on_disk), Ok(record)) = (
-                disk.get(Family::Data, global.as_bytes()),
-                Record::decode(stored.record.clone()),
-            ) else {
+            let (Ok(on_disk), Ok(record)) =
+                (disk.get(Family::Data, global.as_bytes()), Record::decode(stored.record.clone()))
+            else {
                 continue;
             };
             let newest = on_disk.and_then(|stored| Record::decode(stored).ok());
@@ -484,9 +465,7 @@ fn different(
     of_two: &BTreeMap<Bytes, Record>,
 ) -> String {
     let keys = of_one.keys().chain(of_two.keys());
-    let first = keys
-        .filter(|key| of_one.get(*key) != of_two.get(*key))
-        .min();
+    let first = keys.filter(|key| of_one.get(*key) != of_two.get(*key)).min();
     let shown = |records: &BTreeMap<Bytes, Record>| {
         let record = first.and_then(|key| records.get(key));
         record.map_or_else(|| "nothing".to_owned(), |record| format!("{record:?}"))

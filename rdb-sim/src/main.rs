@@ -192,13 +192,7 @@ fn main() -> ExitCode {
 
 fn command(command: Command) -> std::io::Result<ExitCode> {
     match command {
-        Command::Run {
-            seed,
-            without,
-            events,
-            logs,
-            size,
-        } => {
+        Command::Run { seed, without, events, logs, size } => {
             if logs {
                 print_logs();
             }
@@ -210,11 +204,7 @@ fn command(command: Command) -> std::io::Result<ExitCode> {
             let began = Instant::now();
             let report = run(&options)?;
             for (number, planned) in report.plan.iter().enumerate() {
-                let out = if options.without.contains(&number) {
-                    "left out "
-                } else {
-                    ""
-                };
+                let out = if options.without.contains(&number) { "left out " } else { "" };
                 println!("fault {number:>3} {out}{planned}");
             }
             print(&report, began.elapsed());
@@ -235,10 +225,7 @@ fn command(command: Command) -> std::io::Result<ExitCode> {
                 (Some(file), None) => resume_from(file)?,
                 (None, None) => 1,
             };
-            let limits = Limits {
-                seeds,
-                time: Duration::from_secs(minutes * 60),
-            };
+            let limits = Limits { seeds, time: Duration::from_secs(minutes * 60) };
             let began = Instant::now();
             let mut noted = Ok(());
             let found = search(&size.options(first), first, &limits, |report| {
@@ -289,26 +276,11 @@ fn command(command: Command) -> std::io::Result<ExitCode> {
         Command::Shrink { seed, runs, size } => {
             Ok(code(say_smallest(&size.options(seed), runs, &size)?))
         }
-        Command::Bugs {
-            seeds,
-            known,
-            only,
-            first,
-            size,
-        } => match only {
+        Command::Bugs { seeds, known, only, first, size } => match only {
             Some(bug) => one_bug(seeds, bug, first, &size),
             None => bugs(seeds, known.as_deref(), &size),
         },
-        Command::Tonic {
-            seeds,
-            first,
-            bug,
-            controls,
-            seconds,
-            rate,
-            events,
-            logs,
-        } => {
+        Command::Tonic { seeds, first, bug, controls, seconds, rate, events, logs } => {
             if logs {
                 print_logs();
             }
@@ -319,11 +291,7 @@ fn command(command: Command) -> std::io::Result<ExitCode> {
                 print: events,
                 ..tcp::Options::new(first)
             };
-            Ok(code(if controls {
-                tonic_controls(seeds, &base)
-            } else {
-                tonic(seeds, &base)
-            }))
+            Ok(code(if controls { tonic_controls(seeds, &base) } else { tonic(seeds, &base) }))
         }
     }
 }
@@ -361,10 +329,7 @@ fn print_logs() {
 fn tonic(seeds: u64, base: &tcp::Options) -> bool {
     let (mut failed, mut simulated_ms, began) = (0_u64, 0, Instant::now());
     for seed in (base.seed..).take(usize::try_from(seeds).unwrap_or(usize::MAX)) {
-        let options = tcp::Options {
-            seed,
-            ..base.clone()
-        };
+        let options = tcp::Options { seed, ..base.clone() };
         let began = Instant::now();
         let report = tcp::run(&options);
         simulated_ms += report.simulated_ms;
@@ -410,11 +375,7 @@ fn tonic_controls(seeds: u64, base: &tcp::Options) -> bool {
         let name = clap::ValueEnum::to_possible_value(bug)
             .map_or_else(String::new, |value| value.get_name().to_owned());
         let caught = (1..=seeds).find_map(|seed| {
-            let report = tcp::run(&tcp::Options {
-                seed,
-                bug: Some(*bug),
-                ..base.clone()
-            });
+            let report = tcp::run(&tcp::Options { seed, bug: Some(*bug), ..base.clone() });
             let caught: BTreeSet<_> = report.violations.iter().map(|v| v.invariant).collect();
             (!caught.is_empty()).then_some((seed, caught))
         });
@@ -500,20 +461,11 @@ fn name(bug: Bug) -> String {
 
 /// Plants one bug, in the seed `first` and then in those from 1 on, until it is caught. Without it all has to hold there.
 fn one_bug(seeds: u64, bug: Bug, first: Option<u64>, size: &Size) -> std::io::Result<ExitCode> {
-    let size = &Size {
-        members: bug.is_about_members(),
-        bank: bug.is_about_transactions(),
-        ..*size
-    };
-    let base = RunOptions {
-        bug: Some(bug),
-        ..size.options(1)
-    };
+    let size =
+        &Size { members: bug.is_about_members(), bank: bug.is_about_transactions(), ..*size };
+    let base = RunOptions { bug: Some(bug), ..size.options(1) };
     let look = |from, seeds| {
-        let limits = Limits {
-            seeds,
-            time: Duration::from_secs(3600),
-        };
+        let limits = Limits { seeds, time: Duration::from_secs(3600) };
         let found = search::search(&base, from, &limits, |report| report.violations.is_empty());
         found.map(|found| found.failed.into_iter().next())
     };
@@ -528,12 +480,9 @@ fn one_bug(seeds: u64, bug: Bug, first: Option<u64>, size: &Size) -> std::io::Re
     println!("{BUGS_HEADING}");
     // What breaks without the bug, too, has not caught it: that is a finding.
     let sound = match &caught {
-        Some(report) => run(&RunOptions {
-            bug: None,
-            ..size.options(report.seed)
-        })?
-        .violations
-        .is_empty(),
+        Some(report) => {
+            run(&RunOptions { bug: None, ..size.options(report.seed) })?.violations.is_empty()
+        }
         None => false,
     };
     match &caught {
@@ -558,21 +507,13 @@ fn one_bug(seeds: u64, bug: Bug, first: Option<u64>, size: &Size) -> std::io::Re
             let by: Vec<_> = by.into_iter().collect();
             println!("{:<28} {:>6}  {}", name(bug), report.seed, by.join(", "));
         }
-        None => println!(
-            "{:<28} {:>6}  not caught in {seeds} seeds",
-            name(bug),
-            "none"
-        ),
+        None => println!("{:<28} {:>6}  not caught in {seeds} seeds", name(bug), "none"),
     }
     Ok(code(sound))
 }
 
 fn code(good: bool) -> ExitCode {
-    if good {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    }
+    if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 fn again(seed: u64, without: &BTreeSet<usize>, size: &Size) -> String {
@@ -599,10 +540,7 @@ fn again(seed: u64, without: &BTreeSet<usize>, size: &Size) -> String {
     if size.strong {
         command.push_str(" --strong");
     }
-    if let Some(value) = size
-        .bug
-        .and_then(|bug| clap::ValueEnum::to_possible_value(&bug))
-    {
+    if let Some(value) = size.bug.and_then(|bug| clap::ValueEnum::to_possible_value(&bug)) {
         command.push_str(&format!(" --bug {}", value.get_name()));
     }
     command

@@ -134,16 +134,8 @@ pub struct Endpoint {
 }
 
 enum Event {
-    Request {
-        letter: Envelope,
-        deadline: Instant,
-        reply: Option<oneshot::Sender<Answer>>,
-    },
-    Answer {
-        letter: Envelope,
-        answer: Box<Answer>,
-        reply: Option<oneshot::Sender<Answer>>,
-    },
+    Request { letter: Envelope, deadline: Instant, reply: Option<oneshot::Sender<Answer>> },
+    Answer { letter: Envelope, answer: Box<Answer>, reply: Option<oneshot::Sender<Answer>> },
 }
 
 impl Network {
@@ -206,29 +198,20 @@ impl Network {
 
     /// The way out of one store.
     pub fn transport(&self, me: StoreId) -> Arc<SimTransport> {
-        Arc::new(SimTransport {
-            me,
-            network: self.clone(),
-        })
+        Arc::new(SimTransport { me, network: self.clone() })
     }
 
     /// How a store sends join requests. They are subject to partitions and loss.
     pub fn joiner(&self, me: StoreId) -> SendJoin {
         let network = self.clone();
         Box::new(move |address, request| {
-            let to = address
-                .trim_start_matches("store-")
-                .parse()
-                .ok()
-                .and_then(StoreId::new);
+            let to = address.trim_start_matches("store-").parse().ok().and_then(StoreId::new);
             let network = network.clone();
             Box::pin(async move {
                 let to = to.ok_or("no such address")?;
                 let endpoint = network.cross(me, to).await?;
                 let (api, context) = (endpoint.api, RequestContext::new(Caller::Local, None));
-                let reply = endpoint
-                    .tasks
-                    .spawn(async move { api.join(&context, request).await });
+                let reply = endpoint.tasks.spawn(async move { api.join(&context, request).await });
                 let reply = reply.await.map_err(|_| "the connection broke")?;
                 network.cross(to, me).await?;
                 Ok(reply)
@@ -286,10 +269,8 @@ impl Network {
             state.chance.random_range(0..1000),
         );
         let span = weather.fastest_us..=weather.slowest_us.max(weather.fastest_us);
-        let (delay, second_delay) = (
-            state.chance.random_range(span.clone()),
-            state.chance.random_range(span),
-        );
+        let (delay, second_delay) =
+            (state.chance.random_range(span.clone()), state.chance.random_range(span));
         if loss < weather.lost_permille || state.is_cut(from, to) {
             return;
         }
@@ -297,22 +278,15 @@ impl Network {
         let clogged = state.clogged.get(&(from, lane)).copied();
         let mut arrives = now + Duration::from_micros(delay) + clogged.unwrap_or_default();
         if overtakes >= weather.overtaking_permille {
-            let last = state
-                .last
-                .entry((from, to, lane, is_answer))
-                .or_insert(arrives);
+            let last = state.last.entry((from, to, lane, is_answer)).or_insert(arrives);
             arrives = arrives.max(*last);
             *last = arrives;
         }
         let repeated = match &event {
-            Event::Request {
-                letter, deadline, ..
-            } if repeats < weather.repeated_permille && letter.lane != Lane::Forward => {
-                Some(Event::Request {
-                    letter: letter.clone(),
-                    deadline: *deadline,
-                    reply: None,
-                })
+            Event::Request { letter, deadline, .. }
+                if repeats < weather.repeated_permille && letter.lane != Lane::Forward =>
+            {
+                Some(Event::Request { letter: letter.clone(), deadline: *deadline, reply: None })
             }
             _ => None,
         };
@@ -329,16 +303,10 @@ impl Network {
 
     fn arrive(&self, event: Event) {
         match event {
-            Event::Request {
-                letter,
-                deadline,
-                reply,
-            } => self.arrive_request(letter, deadline, reply),
-            Event::Answer {
-                letter,
-                answer,
-                reply,
-            } => {
+            Event::Request { letter, deadline, reply } => {
+                self.arrive_request(letter, deadline, reply)
+            }
+            Event::Answer { letter, answer, reply } => {
                 if self.0.state.lock().is_cut(letter.to, letter.from) {
                     return;
                 }
@@ -380,9 +348,7 @@ impl Network {
         }
         let left = deadline.saturating_duration_since(Instant::now());
         let handled =
-            endpoint
-                .handler
-                .handle(letter.from, letter.region, letter.body.clone(), left);
+            endpoint.handler.handle(letter.from, letter.region, letter.body.clone(), left);
         let network = self.clone();
         endpoint.tasks.spawn(async move {
             // A late answer helps nobody: the real transport drops the handler's future, too.
@@ -404,11 +370,7 @@ impl Network {
         reply: Option<oneshot::Sender<Answer>>,
     ) {
         let (from, to, lane) = (letter.to, letter.from, letter.lane);
-        let event = Event::Answer {
-            letter,
-            answer: Box::new(answer),
-            reply,
-        };
+        let event = Event::Answer { letter, answer: Box::new(answer), reply };
         self.post(event, from, to, lane, true);
     }
 
@@ -431,45 +393,25 @@ impl Network {
             }
             caller
         };
-        let refused = |error: Error| TransportError::Unreachable {
-            to,
-            why: error.to_string(),
-        };
-        let greeting = called
-            .cluster
-            .accept(&caller.cluster.hello(to))
-            .map_err(refused)?;
-        caller
-            .cluster
-            .check_reply(to, &greeting.reply)
-            .map_err(refused)?;
+        let refused = |error: Error| TransportError::Unreachable { to, why: error.to_string() };
+        let greeting = called.cluster.accept(&caller.cluster.hello(to)).map_err(refused)?;
+        caller.cluster.check_reply(to, &greeting.reply).map_err(refused)?;
         if !greeting.served {
             return Err(unreachable_store(to, "it closed the stream"));
         }
-        self.0
-            .state
-            .lock()
-            .met
-            .insert((from, to), (caller.incarnation, called.incarnation));
+        self.0.state.lock().met.insert((from, to), (caller.incarnation, called.incarnation));
         Ok(())
     }
 
     fn note(&self, what: &str, letter: &Envelope, bytes: usize) {
-        let Envelope {
-            from, to, region, ..
-        } = letter;
+        let Envelope { from, to, region, .. } = letter;
         let kind = kind(&letter.body);
-        self.0.trace.note(format_args!(
-            "{what} {from}>{to} region {region} {kind} {bytes} B"
-        ));
+        self.0.trace.note(format_args!("{what} {from}>{to} region {region} {kind} {bytes} B"));
     }
 }
 
 fn unreachable_store(to: StoreId, why: &str) -> TransportError {
-    TransportError::Unreachable {
-        to,
-        why: why.to_owned(),
-    }
+    TransportError::Unreachable { to, why: why.to_owned() }
 }
 
 fn request_size(body: &peer_request::Body) -> usize {
@@ -528,21 +470,11 @@ impl Transport for SimTransport {
     ) -> BoxFuture<'static, Answer> {
         let deadline = Instant::now() + timeout.min(Duration::from_secs(3600));
         let (reply, answer) = oneshot::channel();
-        let letter = Envelope {
-            from: self.me,
-            to,
-            lane,
-            region,
-            body,
-        };
+        let letter = Envelope { from: self.me, to, lane, region, body };
         for tap in &self.network.0.taps {
             tap.leaves(&letter);
         }
-        let event = Event::Request {
-            letter,
-            deadline,
-            reply: Some(reply),
-        };
+        let event = Event::Request { letter, deadline, reply: Some(reply) };
         self.network.post(event, self.me, to, lane, false);
         Box::pin(async move {
             if let Ok(Ok(answer)) = timeout_at(deadline, answer).await {

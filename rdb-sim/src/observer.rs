@@ -64,11 +64,7 @@ pub struct Coverage {
 impl Observer {
     /// Reports to `findings`; `trace` has the time.
     pub fn new(findings: Findings, trace: Trace) -> Observer {
-        Observer {
-            findings,
-            trace,
-            seen: Arc::default(),
-        }
+        Observer { findings, trace, seen: Arc::default() }
     }
 
     /// How much was looked at.
@@ -155,10 +151,7 @@ impl Observer {
         // left is compared again.
         let now_ms = self.trace.now_ms();
         let installs = peer.cell().with(|summary| summary.installs);
-        let known = seen
-            .installs
-            .entry((store, region))
-            .or_insert((installs, now_ms));
+        let known = seen.installs.entry((store, region)).or_insert((installs, now_ms));
         if known.0 != installs {
             *known = (installs, now_ms);
             seen.compared.remove(&(store, region));
@@ -173,8 +166,7 @@ impl Observer {
         if let Err(error) = compare(&mut seen.committed, disk, store, region, from, upto)
             .map(|verdict| self.findings.check(committed::NAME, verdict))
         {
-            self.findings
-                .report(committed::NAME, format!("store {store}: {error}"));
+            self.findings.report(committed::NAME, format!("store {store}: {error}"));
         }
         seen.compared.insert((store, region), upto);
     }
@@ -192,9 +184,7 @@ impl Observer {
                         self.findings.check(digests::NAME, verdict);
                     }
                 }
-                Err(why) => self
-                    .findings
-                    .report(digests::NAME, format!("store {store}: {why}")),
+                Err(why) => self.findings.report(digests::NAME, format!("store {store}: {why}")),
             }
         }
     }
@@ -219,11 +209,8 @@ fn compare(
     from: u64,
     upto: u64,
 ) -> Result<Result<(), String>, StorageError> {
-    let key = |index: u64| -> Bytes {
-        [region.0.to_be_bytes(), index.to_be_bytes()]
-            .concat()
-            .into()
-    };
+    let key =
+        |index: u64| -> Bytes { [region.0.to_be_bytes(), index.to_be_bytes()].concat().into() };
     if upto <= from {
         return Ok(Ok(()));
     }
@@ -268,11 +255,7 @@ impl Tap for Observer {
         if let peer_request::Body::Append(append) = &letter.body
             && let Some(vote) = &append.vote
         {
-            let verdict = self
-                .seen
-                .lock()
-                .leaders
-                .seen(letter.region, vote.term, letter.from);
+            let verdict = self.seen.lock().leaders.seen(letter.region, vote.term, letter.from);
             self.findings.check(one_leader::NAME, verdict);
         }
         None

@@ -146,13 +146,8 @@ pub enum Step {
 
 impl Step {
     /// Every step.
-    pub const ALL: [Step; 5] = [
-        Step::Asked,
-        Step::Opened,
-        Step::Begun,
-        Step::Sealed,
-        Step::Aborted,
-    ];
+    pub const ALL: [Step; 5] =
+        [Step::Asked, Step::Opened, Step::Begun, Step::Sealed, Step::Aborted];
 }
 
 /// The role that drives a switch.
@@ -306,14 +301,7 @@ fn switches(
             && missing != store
             && chance.random_bool(0.6)
         {
-            leave_out(
-                &mut chance,
-                stores,
-                (from_ms, until_ms),
-                at_ms,
-                (store, missing),
-                planned,
-            );
+            leave_out(&mut chance, stores, (from_ms, until_ms), at_ms, (store, missing), planned);
         } else if chance.random_bool(0.2) {
             // Then replicas hold different writes when the namespace is sealed.
             let clogged = one(&mut chance);
@@ -326,15 +314,9 @@ fn switches(
             }
         }
         if chance.random_bool(0.15) {
-            planned.push(Planned {
-                at_ms,
-                fault: crash_at_step(&mut chance),
-            });
+            planned.push(Planned { at_ms, fault: crash_at_step(&mut chance) });
         }
-        planned.push(Planned {
-            at_ms,
-            fault: Fault::Switch(store, ask),
-        });
+        planned.push(Planned { at_ms, fault: Fault::Switch(store, ask) });
     }
 }
 
@@ -375,20 +357,15 @@ fn declarations(
             false => order.len(),
         };
         if chance.random_bool(0.15) {
-            planned.push(Planned {
-                at_ms,
-                fault: crash_at_step(&mut chance),
-            });
+            planned.push(Planned { at_ms, fault: crash_at_step(&mut chance) });
         }
         for (number, store) in (1..).zip(&order[..voters]) {
             at_ms += chance.random_range(10..=300);
             if number == order.len() {
                 at_ms += late_ms;
             }
-            planned.push(Planned {
-                at_ms: at_ms.min(until_ms),
-                fault: Fault::Declare(*store, mode),
-            });
+            planned
+                .push(Planned { at_ms: at_ms.min(until_ms), fault: Fault::Declare(*store, mode) });
         }
     }
 }
@@ -449,50 +426,30 @@ fn fault(chance: &mut Xoshiro256PlusPlus, stores: &[StoreId]) -> Fault {
     match chance.random_range(0..100) {
         0..22 => cuts(chance, stores),
         22..30 => Fault::Weather(weather(chance)),
-        30..44 => Fault::Crash {
-            stores: vec![store],
-            down_ms,
-            keep,
-        },
+        30..44 => Fault::Crash { stores: vec![store], down_ms, keep },
         44..50 => {
             let mut two: Vec<StoreId> = stores.to_vec();
             two.retain(|other| *other != store);
-            Fault::Crash {
-                stores: two,
-                down_ms,
-                keep,
-            }
+            Fault::Crash { stores: two, down_ms, keep }
         }
-        50..56 => Fault::Crash {
-            stores: stores.to_vec(),
-            down_ms,
-            keep,
-        },
+        50..56 => Fault::Crash { stores: stores.to_vec(), down_ms, keep },
         56..72 => Fault::CrashAtSync {
             store,
             point: *Point::ALL.choose(chance).unwrap_or(&Point::BeforeSync),
             after: chance.random_range(0..40),
             down_ms,
         },
-        72..82 => Fault::CrashAfterVote {
-            store,
-            after: chance.random_range(0..2),
-            down_ms: 50,
-        },
+        72..82 => Fault::CrashAfterVote { store, after: chance.random_range(0..2), down_ms: 50 },
         82..85 => Fault::FailSync(store),
         85..87 => Fault::Full(store, true),
         87..90 => Fault::FlipBit {
             store,
-            place: *CorruptionSite::ALL
-                .choose(chance)
-                .unwrap_or(&CorruptionSite::Record),
+            place: *CorruptionSite::ALL.choose(chance).unwrap_or(&CorruptionSite::Record),
             nth: chance.random_range(0..10_000),
         },
         90..92 => Fault::SlowDisk(store, chance.random_range(5_000..=400_000)),
         92..96 => {
-            let far = *[500, 3_600_000, 10 * 365 * 86_400_000]
-                .choose(chance)
-                .unwrap_or(&500);
+            let far = *[500, 3_600_000, 10 * 365 * 86_400_000].choose(chance).unwrap_or(&500);
             let sign = if chance.random_bool(0.5) { 1 } else { -1 };
             Fault::ClockJump(store, sign * far)
         }
@@ -532,9 +489,7 @@ fn cuts(chance: &mut Xoshiro256PlusPlus, stores: &[StoreId]) -> Fault {
     let both = |cut: &mut BTreeSet<_>, a: StoreId, b: StoreId| cut.extend([(a, b), (b, a)]);
     match shape {
         Shape::Whole => {}
-        Shape::Alone => order[1..]
-            .iter()
-            .for_each(|other| both(&mut cut, first, *other)),
+        Shape::Alone => order[1..].iter().for_each(|other| both(&mut cut, first, *other)),
         Shape::Halves => {
             let (left, right) = order.split_at(order.len() / 2);
             for a in left {

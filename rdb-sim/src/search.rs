@@ -49,10 +49,7 @@ pub fn search(
     let began = Instant::now();
     let mut searched = SearchResult::default();
     while searched.seeds < limits.seeds && began.elapsed() < limits.time {
-        let options = RunOptions {
-            seed: first + searched.seeds,
-            ..base.clone()
-        };
+        let options = RunOptions { seed: first + searched.seeds, ..base.clone() };
         let report = run(&options)?;
         searched.seeds += 1;
         searched.simulated += Duration::from_millis(report.simulated_ms);
@@ -82,9 +79,8 @@ pub fn shrink(failing: &RunOptions, runs: usize) -> io::Result<RunOptions> {
     let Some(broken) = first.violations.first().map(|found| found.invariant) else {
         return Ok(failing.clone());
     };
-    let mut left: Vec<usize> = (0..first.plan.len())
-        .filter(|number| !failing.without.contains(number))
-        .collect();
+    let mut left: Vec<usize> =
+        (0..first.plan.len()).filter(|number| !failing.without.contains(number)).collect();
     let mut smallest = failing.clone();
     let mut spent = 0;
     // Halves first, then smaller pieces (delta debugging, Zeller and Hildebrandt).
@@ -92,17 +88,12 @@ pub fn shrink(failing: &RunOptions, runs: usize) -> io::Result<RunOptions> {
     while piece > 0 && spent < runs {
         let mut at = 0;
         while at < left.len() && spent < runs {
-            let removed: BTreeSet<usize> = left[at..(at + piece).min(left.len())]
-                .iter()
-                .copied()
-                .collect();
+            let removed: BTreeSet<usize> =
+                left[at..(at + piece).min(left.len())].iter().copied().collect();
             let mut candidate = smallest.clone();
             candidate.without.extend(&removed);
             spent += 1;
-            let still = run(&candidate)?
-                .violations
-                .iter()
-                .any(|found| found.invariant == broken);
+            let still = run(&candidate)?.violations.iter().any(|found| found.invariant == broken);
             if still {
                 left.retain(|number| !removed.contains(number));
                 smallest = candidate;

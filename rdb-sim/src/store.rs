@@ -132,10 +132,7 @@ impl SimStore {
     /// The export fails.
     pub fn unreplicated(&self, visit: impl FnMut(&str, ConflictRow)) -> Result<(), String> {
         let engine = self.disk.engine.clone();
-        if !engine
-            .get(Family::Region, &store_keys::row("plan"))
-            .is_ok_and(|row| row.is_some())
-        {
+        if !engine.get(Family::Region, &store_keys::row("plan")).is_ok_and(|row| row.is_some()) {
             return Ok(());
         }
         let stopped = Survivor {
@@ -167,8 +164,7 @@ impl SimStore {
     ) -> Result<(), store::StartError> {
         self.incarnation += 1;
         let tasks = Tasks::new(
-            self.seed
-                .wrapping_add(self.incarnation.wrapping_mul(0x9e37)),
+            self.seed.wrapping_add(self.incarnation.wrapping_mul(0x9e37)),
             Blocking::Inline,
         );
         let pulled = Arc::new(Mutex::new(false));
@@ -190,13 +186,9 @@ impl SimStore {
         let (fatal, at) = (stop.clone(), stop.clone());
         let (committer, driver) =
             Committer::manual(engine.clone(), Box::new(move |_| fatal(Ended::Disk)));
-        tasks.spawn(
-            self.disk
-                .clone()
-                .drive(id, driver, trace.clone(), move |point| {
-                    at(Ended::At(point));
-                }),
-        );
+        tasks.spawn(self.disk.clone().drive(id, driver, trace.clone(), move |point| {
+            at(Ended::At(point));
+        }));
         let setup = StoreSetup {
             config: self.config.lock().clone(),
             disk: store::Disk {
@@ -239,10 +231,7 @@ impl SimStore {
         core.start();
         let file = self.config.clone();
         core.reloader().reads(Box::new(move || {
-            Ok(NewConfig {
-                config: file.lock().clone(),
-                warnings: Vec::new(),
-            })
+            Ok(NewConfig { config: file.lock().clone(), warnings: Vec::new() })
         }));
         let (mut failure, failed) = (core.failure(), stop.clone());
         // Not one of the store's tasks: it outlives them to see them fail.
@@ -252,13 +241,7 @@ impl SimStore {
             }
         });
         trace.note(format_args!("store {id}: start"));
-        self.process = Some(Process {
-            core,
-            api,
-            tasks,
-            pulled,
-            stop: Arc::new(stop),
-        });
+        self.process = Some(Process { core, api, tasks, pulled, stop: Arc::new(stop) });
         Ok(())
     }
 
@@ -279,9 +262,7 @@ impl SimStore {
             tokio::task::yield_now().await;
         }
         let unsynced = self.disk.engine.unsynced_batches();
-        let keep = keep
-            .unwrap_or_else(|| self.disk.some_unsynced())
-            .min(unsynced);
+        let keep = keep.unwrap_or_else(|| self.disk.some_unsynced()).min(unsynced);
         trace.note(format_args!(
             "store {}: crash, {} of {unsynced} unsynced batches survive",
             self.id, keep

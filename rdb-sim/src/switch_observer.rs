@@ -78,21 +78,12 @@ pub struct SwitchObserver {
 impl SwitchObserver {
     /// Reports to `findings`, and tells `aim` of steps.
     pub fn new(findings: Findings, trace: Trace, aim: Arc<CrashTrigger>) -> SwitchObserver {
-        SwitchObserver {
-            findings,
-            trace,
-            aim,
-            seen: Arc::default(),
-        }
+        SwitchObserver { findings, trace, aim, seen: Arc::default() }
     }
 
     /// What `store` gets as its engine.
     pub fn engine(&self, store: StoreId, inner: Arc<dyn Engine>) -> Arc<dyn Engine> {
-        Arc::new(Watched {
-            store,
-            inner,
-            watch: self.clone(),
-        })
+        Arc::new(Watched { store, inner, watch: self.clone() })
     }
 
     /// Learns what the regions of a store hold.
@@ -100,9 +91,7 @@ impl SwitchObserver {
         let mut seen = self.seen.lock();
         for peer in process.core.manager().data_peers() {
             let regions = &mut seen.regions;
-            regions
-                .entry(peer.id())
-                .or_insert_with(|| peer.descriptor().clone());
+            regions.entry(peer.id()).or_insert_with(|| peer.descriptor().clone());
         }
     }
 
@@ -192,10 +181,7 @@ impl SwitchObserver {
             return Ok(());
         }
         let place = (region, namespace, new.epoch.0);
-        let way = one_mode::EpochMode {
-            mode: new.mode,
-            sealing: new.sealing.is_some(),
-        };
+        let way = one_mode::EpochMode { mode: new.mode, sealing: new.sealing.is_some() };
         let mut seen = self.seen.lock();
         let first = match seen.modes.seen(place, way, store) {
             Ok(first) => first,
@@ -245,9 +231,8 @@ impl SwitchObserver {
             let Some(descriptor) = seen.regions.get(&region) else {
                 return Ok(());
             };
-            let records = in_range(before, &held_range(descriptor, namespace), |record| {
-                new.counts(record)
-            })?;
+            let records =
+                in_range(before, &held_range(descriptor, namespace), |record| new.counts(record))?;
             let fence = new.fences.last().map(|fence| fence.vector.clone());
             let place = (region, namespace, new.last_seal().0);
             let sealed = seen.sealed.entry(place).or_insert_with(|| Sealed {
@@ -287,9 +272,7 @@ impl SwitchObserver {
             };
             let known = tables.stores.get(store).map(|row| &row.declared);
             if known.is_none_or(|known| *known != process.core.manager().declared()) {
-                return Some(format!(
-                    "store {store} has not reported the mode in its config file"
-                ));
+                return Some(format!("store {store} has not reported the mode in its config file"));
             }
             if row.settled_attempt != row.attempt {
                 return Some(format!(
@@ -314,11 +297,7 @@ impl SwitchObserver {
                             "store {store} has region {} as {}{} by attempt {} of {}{}",
                             peer.id(),
                             state.mode,
-                            if state.sealing.is_some() {
-                                ", sealing,"
-                            } else {
-                                ""
-                            },
+                            if state.sealing.is_some() { ", sealing," } else { "" },
                             state.attempt,
                             row.attempt,
                             summary.fresh_copy.as_deref().unwrap_or_default()
@@ -336,8 +315,7 @@ impl SwitchObserver {
     /// The last switch had ended so long after the healing; or why it had not.
     pub fn settled(&self, after_ms: u64, why: Option<&str>) {
         self.seen.lock().count.settled_ms = after_ms;
-        self.findings
-            .check(done_or_undone::NAME, done_or_undone::check(why));
+        self.findings.check(done_or_undone::NAME, done_or_undone::check(why));
     }
 
     /// Judges everything. Nothing may be going on, and all switches have ended. `sane`: no majority of the
@@ -355,11 +333,7 @@ impl SwitchObserver {
         }) else {
             return;
         };
-        let now_ms = if sane {
-            EPOCH_MS + self.trace.now_ms()
-        } else {
-            ANY_TIME_MS
-        };
+        let now_ms = if sane { EPOCH_MS + self.trace.now_ms() } else { ANY_TIME_MS };
         let mut seen = self.seen.lock();
         let mut lists = BTreeMap::new();
         for store in running.iter().map(|(store, _)| store) {
@@ -377,8 +351,7 @@ impl SwitchObserver {
                 }
             }
         }
-        self.findings
-            .check(listed_by_all::NAME, listed_by_all::check(&lists));
+        self.findings.check(listed_by_all::NAME, listed_by_all::check(&lists));
         for (place, mode, wrote, store) in ledger.receipts() {
             let place = (place.0, namespace, place.1);
             let verdict = seen.modes.served(place, mode, wrote, store);
@@ -440,9 +413,8 @@ impl SwitchObserver {
             let mut held = BTreeMap::new();
             for peer in process.core.manager().data_peers() {
                 let region = peer.id();
-                let Some(state) = peer
-                    .cell()
-                    .with(|summary| summary.namespaces.get(&namespace).cloned())
+                let Some(state) =
+                    peer.cell().with(|summary| summary.namespaces.get(&namespace).cloned())
                 else {
                     continue;
                 };
@@ -507,11 +479,7 @@ fn progress(
         .collect();
     let mut left: Vec<String> = Vec::new();
     for report in &reports {
-        for of in report
-            .namespaces
-            .iter()
-            .filter(|of| of.namespace_id == namespace.0)
-        {
+        for of in report.namespaces.iter().filter(|of| of.namespace_id == namespace.0) {
             let view = RegionView {
                 mode: of.mode,
                 attempt: of.attempt,
@@ -606,43 +574,24 @@ impl View for Watched {
 impl Engine for Watched {
     fn write(&self, batch: &WriteBatch) -> Result<(), StorageError> {
         for op in batch.ops() {
-            if let Op::Put {
-                family: Family::OriginLog,
-                key,
-                value,
-            } = op
-            {
+            if let Op::Put { family: Family::OriginLog, key, value } = op {
                 self.watch.entry(self.store, self, key, value);
             }
-            if let Op::Put {
-                family: Family::Region,
-                key,
-                value,
-            } = op
+            if let Op::Put { family: Family::Region, key, value } = op
                 && key.get(..8) == Some(&[0; 8])
                 && let Ok(mark) = InstallMark::decode(value)
                 && let Some(region) = installed(key, &mark)
             {
                 self.watch.replaced(self.store, region, self);
             }
-            if let Op::Put {
-                family: Family::Region,
-                key,
-                value,
-            } = op
+            if let Op::Put { family: Family::Region, key, value } = op
                 && key.len() == 12
                 && let (Some(region), Some(namespace)) = (region_of(key), layout::namespace_of(key))
             {
                 // A disk that is damaged on purpose is not looked at.
-                let _ = self
-                    .watch
-                    .step(self.store, (region, namespace), self, value);
+                let _ = self.watch.step(self.store, (region, namespace), self, value);
             }
-            if let Op::Put {
-                family: Family::Region,
-                key,
-                value,
-            } = op
+            if let Op::Put { family: Family::Region, key, value } = op
                 && let Some(region) = region_of(key).filter(|_| key.len() == 8)
             {
                 self.watch.members(region, value);

@@ -66,9 +66,9 @@ impl Shared {
     fn forget_misled(&mut self) {
         let rewritten = &self.rewritten;
         self.calls.retain(|served| match served.call.op {
-            Op::Cas {
-                from: Some(from), ..
-            } => served.call.outcome != Outcome::CasLost || !rewritten.contains(&from),
+            Op::Cas { from: Some(from), .. } => {
+                served.call.outcome != Outcome::CasLost || !rewritten.contains(&from)
+            }
             _ => true,
         });
     }
@@ -84,36 +84,18 @@ impl Shared {
             Op::Delete => None,
             Op::Write(value) | Op::Cas { to: value, .. } => Some(value),
         };
-        let again = Write {
-            began_ms: invoked_ns / 1_000_000,
-            ..write(value, 0)
-        };
+        let again = Write { began_ms: invoked_ns / 1_000_000, ..write(value, 0) };
         self.writes.began((SWITCHED, key.clone()), again);
         self.rewritten.extend(value);
-        let call = Call {
-            process,
-            key: 0,
-            op,
-            invoked_ns,
-            returned_ns,
-            outcome: Outcome::Unknown,
-        };
-        self.calls.push(Served {
-            key: key.clone(),
-            call,
-            place: None,
-        });
+        let call = Call { process, key: 0, op, invoked_ns, returned_ns, outcome: Outcome::Unknown };
+        self.calls.push(Served { key: key.clone(), call, place: None });
     }
 }
 
 impl SwitchedLedger {
     /// Nothing was seen yet.
     pub fn new(findings: Findings, trace: Trace) -> SwitchedLedger {
-        SwitchedLedger {
-            findings,
-            trace,
-            shared: Arc::default(),
-        }
+        SwitchedLedger { findings, trace, shared: Arc::default() }
     }
 
     /// A switch is asked for that may leave a store out: what only that holds may be set aside.
@@ -179,11 +161,7 @@ impl SwitchedLedger {
         let receipts = shared.receipts.iter();
         receipts
             .map(|(region, epoch, strong, wrote, store)| {
-                let mode = if *strong {
-                    Mode::Strong
-                } else {
-                    Mode::Eventual
-                };
+                let mode = if *strong { Mode::Strong } else { Mode::Eventual };
                 ((RegionId(*region), *epoch), mode, *wrote, *store)
             })
             .collect()
@@ -297,11 +275,7 @@ impl SwitchedClient {
     fn seen_epoch(&self, key: &Bytes) -> u64 {
         // Every other client remembers.
         let seen = self.seen.get(&key[0]).copied().unwrap_or(0);
-        if self.number.is_multiple_of(2) {
-            seen
-        } else {
-            0
-        }
+        if self.number.is_multiple_of(2) { seen } else { 0 }
     }
 
     async fn attempt<T: Send + 'static>(
@@ -351,10 +325,7 @@ impl SwitchedClient {
         let message = kv::GetRequest {
             namespace: SWITCHED.to_owned(),
             key: key.clone(),
-            read: Some(kv::ReadOptions {
-                seen_epoch: self.seen_epoch(&key),
-                ..Default::default()
-            }),
+            read: Some(kv::ReadOptions { seen_epoch: self.seen_epoch(&key), ..Default::default() }),
         };
         let invoked_ns = self.now_ns();
         let Ok(answer) = self.attempt(store, "read", get(message)).await else {
@@ -374,11 +345,7 @@ impl SwitchedClient {
                 outcome: Outcome::Read(value),
             };
             let place = Some(place);
-            self.ledger
-                .shared
-                .lock()
-                .calls
-                .push(Served { key, call, place });
+            self.ledger.shared.lock().calls.push(Served { key, call, place });
         }
     }
 
@@ -487,10 +454,7 @@ impl SwitchedClient {
         };
         let (at, expires): (At, bool) = ((SWITCHED, key.clone()), write.ttl_ms > 0);
         let invoked_ns = self.now_ns();
-        let write = Write {
-            began_ms: invoked_ns / 1_000_000,
-            ..write
-        };
+        let write = Write { began_ms: invoked_ns / 1_000_000, ..write };
         let writes = self.ledger.shared.lock().writes.began(at.clone(), write);
         let give_up = Instant::now() + RETRY_TIMEOUT;
         let mut maybe_applied = false;
@@ -524,30 +488,19 @@ impl SwitchedClient {
                 shared.writes.ended(&at, writes, Ended::Refused);
             } else if !expires {
                 let (key, call) = (key.clone(), call(Outcome::Unknown));
-                shared.calls.push(Served {
-                    key,
-                    call,
-                    place: None,
-                });
+                shared.calls.push(Served { key, call, place: None });
             }
             return None;
         };
-        let outcome = if answer.lost {
-            Outcome::CasLost
-        } else {
-            Outcome::Done
-        };
+        let outcome = if answer.lost { Outcome::CasLost } else { Outcome::Done };
         let call = call(outcome);
         let (place, mode) = self.receipt(key, &answer.receipt, !answer.lost);
         let at_ms = self.ledger.trace.now_ms();
         {
             let mut shared = self.ledger.shared.lock();
             let stamp = Timestamp(answer.version);
-            let ended = if answer.lost {
-                Ended::Refused
-            } else {
-                Ended::Acknowledged { stamp, at_ms }
-            };
+            let ended =
+                if answer.lost { Ended::Refused } else { Ended::Acknowledged { stamp, at_ms } };
             shared.writes.ended(&at, writes, ended);
             if !answer.lost && !maybe_applied && answer.version > 0 {
                 shared.acked.push(Acked {
@@ -570,8 +523,7 @@ impl SwitchedClient {
             }
         }
         if !id.is_empty() && self.chance.random_range(0..8) == 0 {
-            self.repeat((&at.1, op), store, answer.version, id, operation, seen)
-                .await;
+            self.repeat((&at.1, op), store, answer.version, id, operation, seen).await;
         }
         (!answer.lost).then_some(answer.version)
     }
@@ -611,11 +563,5 @@ impl SwitchedClient {
 }
 
 fn write(value: Option<u64>, ttl_ms: u64) -> Write {
-    Write {
-        value,
-        ttl_ms,
-        relaxed: false,
-        ended: Ended::Unknown,
-        began_ms: 0,
-    }
+    Write { value, ttl_ms, relaxed: false, ended: Ended::Unknown, began_ms: 0 }
 }

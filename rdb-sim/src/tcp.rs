@@ -70,13 +70,7 @@ pub struct Options {
 impl Options {
     /// The usual run of a seed.
     pub fn new(seed: u64) -> Options {
-        Options {
-            seed,
-            bug: None,
-            rate: 200,
-            fault_s: 30,
-            print: false,
-        }
+        Options { seed, bug: None, rate: 200, fault_s: 30, print: false }
     }
 }
 
@@ -113,10 +107,9 @@ pub fn run(options: &Options) -> Report {
     let verdict = linearizable::check(&ledger.calls());
     findings.check(linearizable::NAME, verdict);
     let mut violations = findings.all();
-    violations.extend(no_panic::heard().into_iter().map(|what| Violation {
-        invariant: no_panic::NAME,
-        what,
-    }));
+    violations.extend(
+        no_panic::heard().into_iter().map(|what| Violation { invariant: no_panic::NAME, what }),
+    );
     Report {
         seed: options.seed,
         violations,
@@ -195,9 +188,7 @@ impl World {
                 faults.next_if(|(_, planned)| planned.at_ms <= now_ms && !healed)
             {
                 let fault = &planned.fault;
-                self.common
-                    .trace
-                    .note(format_args!("fault {number}: {fault:?}"));
+                self.common.trace.note(format_args!("fault {number}: {fault:?}"));
                 self.inflict(&mut sim, fault, now_ms);
             }
             if now_ms >= until_ms && !healed {
@@ -307,20 +298,16 @@ impl World {
     }
 
     fn cable(&self) -> Dialer {
-        Dialer {
-            trace: self.common.trace.clone(),
-        }
+        Dialer { trace: self.common.trace.clone() }
     }
 
     fn inflict(&mut self, sim: &mut Sim, fault: &Fault, now_ms: u64) {
         match fault {
-            Fault::Partition(links) => links
-                .iter()
-                .for_each(|(a, b)| sim.partition(a.as_str(), b.as_str())),
+            Fault::Partition(links) => {
+                links.iter().for_each(|(a, b)| sim.partition(a.as_str(), b.as_str()))
+            }
             Fault::OneWay(from, to) => sim.partition_oneway(from.as_str(), to.as_str()),
-            Fault::Hold(links) => links
-                .iter()
-                .for_each(|(a, b)| sim.hold(a.as_str(), b.as_str())),
+            Fault::Hold(links) => links.iter().for_each(|(a, b)| sim.hold(a.as_str(), b.as_str())),
             Fault::Mend => self.mend(sim),
             Fault::Latency(most_ms) => {
                 sim.set_max_message_latency(Duration::from_millis(*most_ms));
@@ -351,10 +338,7 @@ impl World {
         let stores = self.stores.iter().enumerate();
         let stores = stores.filter(|(at, _)| *at != store);
         let stores = stores.map(|(_, store)| name_of(store.id));
-        stores
-            .chain(self.clients.iter().cloned())
-            .chain(["auditor".to_owned()])
-            .collect()
+        stores.chain(self.clients.iter().cloned()).chain(["auditor".to_owned()]).collect()
     }
 
     fn mend(&self, sim: &Sim) {
@@ -374,11 +358,7 @@ impl World {
         }
         sim.crash(name_of(host.id));
         let unsynced = host.disk.engine.unsynced_batches();
-        let keep = if everything {
-            unsynced
-        } else {
-            host.disk.some_unsynced()
-        };
+        let keep = if everything { unsynced } else { host.disk.some_unsynced() };
         self.common.trace.note(format_args!(
             "store {}: crash, {keep} of {unsynced} unsynced batches survive",
             host.id
@@ -394,12 +374,8 @@ impl World {
                 self.due_ms.insert(store, now_ms + RESTART_MS);
             }
         }
-        let due: Vec<usize> = self
-            .due_ms
-            .iter()
-            .filter(|(_, at)| **at <= now_ms)
-            .map(|(store, _)| *store)
-            .collect();
+        let due: Vec<usize> =
+            self.due_ms.iter().filter(|(_, at)| **at <= now_ms).map(|(store, _)| *store).collect();
         for store in due {
             self.due_ms.remove(&store);
             self.stores[store].clear();

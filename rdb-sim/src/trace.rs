@@ -39,11 +39,7 @@ impl Trace {
         Trace(Arc::new(Shared {
             clock: Box::new(clock),
             print,
-            state: Mutex::new(State {
-                hash: Xxh3::new(),
-                line: String::new(),
-                events: 0,
-            }),
+            state: Mutex::new(State { hash: Xxh3::new(), line: String::new(), events: 0 }),
         }))
     }
 
@@ -58,10 +54,7 @@ impl Trace {
     }
 
     /// Something happened now.
-    #[allow(
-        clippy::print_stderr,
-        reason = "printing the events is what was asked for"
-    )]
+    #[allow(clippy::print_stderr, reason = "printing the events is what was asked for")]
     pub fn note(&self, what: fmt::Arguments<'_>) {
         let now_ms = self.now_ms();
         let mut state = self.0.state.lock();

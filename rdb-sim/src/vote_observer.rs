@@ -79,16 +79,8 @@ impl VoteObserver {
     /// All files declare the namespace strong.
     pub fn new(findings: Findings, trace: Trace, stores: &[StoreId]) -> VoteObserver {
         let files = stores.iter().map(|store| (*store, vec![(0, Mode::Strong)]));
-        let seen = Seen {
-            files: files.collect(),
-            mode: Mode::Strong,
-            ..Seen::default()
-        };
-        VoteObserver {
-            findings,
-            trace,
-            seen: Arc::new(Mutex::new(seen)),
-        }
+        let seen = Seen { files: files.collect(), mode: Mode::Strong, ..Seen::default() };
+        VoteObserver { findings, trace, seen: Arc::new(Mutex::new(seen)) }
     }
 
     /// A store's file is edited.
@@ -104,10 +96,7 @@ impl VoteObserver {
         seen.numbered += 1;
         let number = seen.numbered;
         seen.open.insert(number, mode);
-        PendingSwitch {
-            ballot: self.clone(),
-            number,
-        }
+        PendingSwitch { ballot: self.clone(), number }
     }
 
     /// Switches that began by votes alone.

@@ -86,12 +86,7 @@ impl Ledger {
     pub fn new(findings: Findings, trace: Trace) -> Ledger {
         let time = trace.clone();
         let clock = move || time.now().as_nanos() as u64;
-        Ledger {
-            findings,
-            trace,
-            recorder: Recorder::with_clock(clock),
-            shared: Arc::default(),
-        }
+        Ledger { findings, trace, recorder: Recorder::with_clock(clock), shared: Arc::default() }
     }
 
     /// The calls on registers.
@@ -109,8 +104,7 @@ impl Ledger {
         let shared = self.shared.lock();
         let honest = honest_refusals::check(&shared.refused_puts, found);
         self.findings.check(honest_refusals::NAME, honest);
-        self.findings
-            .check(nothing_lost::NAME, shared.puts.check(found));
+        self.findings.check(nothing_lost::NAME, shared.puts.check(found));
     }
 
     /// A value that was never used.
@@ -128,9 +122,7 @@ impl Ledger {
         *shared.tally.by_second.entry(now_ms / 1_000).or_default() += 1;
         if let Some(receipt) = receipt {
             let region = RegionId(receipt.region_id);
-            shared
-                .freshness
-                .acknowledged(region, receipt.revision, now_ms);
+            shared.freshness.acknowledged(region, receipt.revision, now_ms);
         }
     }
 
@@ -287,10 +279,7 @@ impl Client {
             let verdict = in_time::check(what, ATTEMPT.as_millis() as u64, took_ms);
             self.ledger.findings.check(in_time::NAME, verdict);
         }
-        let (number, ended) = (
-            self.number,
-            answer.as_ref().err().map(|r| r.reason.as_str()),
-        );
+        let (number, ended) = (self.number, answer.as_ref().err().map(|r| r.reason.as_str()));
         self.ledger.trace.note(format_args!(
             "client {number}: {what} at store {store}: {}",
             ended.unwrap_or("done")
@@ -365,8 +354,7 @@ impl Client {
                 let value = value_of(&answer);
                 self.ledger.recorder.complete(token, Outcome::Read(value));
                 self.known.insert(register, (answer.version, value));
-                self.ledger
-                    .answered(answer.receipt.as_ref(), asked_ms, &session);
+                self.ledger.answered(answer.receipt.as_ref(), asked_ms, &session);
                 self.remember(answer.receipt);
             }
             // A namespace that nobody has written to yet holds nothing.
@@ -390,8 +378,7 @@ impl Client {
             }),
         };
         if let Ok(answer) = self.attempt("stale read", get(message)).await {
-            self.ledger
-                .answered(answer.receipt.as_ref(), asked_ms, &session);
+            self.ledger.answered(answer.receipt.as_ref(), asked_ms, &session);
             self.remember(answer.receipt);
         }
     }
@@ -406,16 +393,9 @@ impl Client {
             request_id: id.clone(),
             ..Default::default()
         };
-        let token = self
-            .ledger
-            .recorder
-            .invoke(self.number, register, Op::Write(value));
-        let ended = self
-            .persist("write", !id.is_empty(), || put(message.clone()))
-            .await;
-        self.ledger
-            .recorder
-            .complete(token, ended.outcome(|_| Outcome::Done));
+        let token = self.ledger.recorder.invoke(self.number, register, Op::Write(value));
+        let ended = self.persist("write", !id.is_empty(), || put(message.clone())).await;
+        self.ledger.recorder.complete(token, ended.outcome(|_| Outcome::Done));
         let Ended::Answered(answer) = ended else {
             return;
         };
@@ -425,8 +405,7 @@ impl Client {
         if !id.is_empty() {
             let show = |answer: &kv::PutResponse| format!("version {}", answer.version);
             let first = format!("version {}", answer.version);
-            self.answered_once("write again", &id, first, put(message), show)
-                .await;
+            self.answered_once("write again", &id, first, put(message), show).await;
         }
     }
 
@@ -444,23 +423,15 @@ impl Client {
         };
         let op = Op::Cas { from, to: value };
         let token = self.ledger.recorder.invoke(self.number, register, op);
-        let ended = self
-            .persist("swap", !id.is_empty(), || swap(message.clone()))
-            .await;
-        let outcome = ended.outcome(|answer| {
-            if answer.success {
-                Outcome::Done
-            } else {
-                Outcome::CasLost
-            }
-        });
+        let ended = self.persist("swap", !id.is_empty(), || swap(message.clone())).await;
+        let outcome =
+            ended.outcome(|answer| if answer.success { Outcome::Done } else { Outcome::CasLost });
         self.ledger.recorder.complete(token, outcome);
         let Ended::Answered(answer) = ended else {
             return;
         };
         if answer.success {
-            self.known
-                .insert(register, (answer.new_version, Some(value)));
+            self.known.insert(register, (answer.new_version, Some(value)));
             self.ledger.acknowledged(answer.receipt.as_ref());
         } else {
             self.known.remove(&register);
@@ -471,8 +442,7 @@ impl Client {
                 format!("{} {}", answer.success, answer.new_version)
             };
             let first = show(&answer);
-            self.answered_once("swap again", &id, first, swap(message), show)
-                .await;
+            self.answered_once("swap again", &id, first, swap(message), show).await;
         }
     }
 
@@ -485,16 +455,9 @@ impl Client {
             request_id: id.clone(),
             ..Default::default()
         };
-        let token = self
-            .ledger
-            .recorder
-            .invoke(self.number, register, Op::Delete);
-        let ended = self
-            .persist("delete", !id.is_empty(), || delete(message.clone()))
-            .await;
-        self.ledger
-            .recorder
-            .complete(token, ended.outcome(|_| Outcome::Done));
+        let token = self.ledger.recorder.invoke(self.number, register, Op::Delete);
+        let ended = self.persist("delete", !id.is_empty(), || delete(message.clone())).await;
+        self.ledger.recorder.complete(token, ended.outcome(|_| Outcome::Done));
         if let Ended::Answered(answer) = ended {
             self.known.insert(register, (0, None));
             self.ledger.acknowledged(answer.receipt.as_ref());
@@ -512,11 +475,8 @@ impl Client {
             request_id: id.clone(),
             ..Default::default()
         };
-        let ended = self
-            .persist("put", !id.is_empty(), || put(message.clone()))
-            .await;
-        self.ledger
-            .put_once(value, &ended.outcome(|_| Outcome::Done));
+        let ended = self.persist("put", !id.is_empty(), || put(message.clone())).await;
+        self.ledger.put_once(value, &ended.outcome(|_| Outcome::Done));
         if let Ended::Answered(answer) = ended {
             self.ledger.acknowledged(answer.receipt.as_ref());
             self.remember(answer.receipt);
@@ -536,18 +496,13 @@ impl Client {
             let verdict = nothing_missing(&asked, &pages, &there);
             self.ledger.findings.check(nothing_lost::NAME, verdict);
             for page in pages {
-                self.ledger
-                    .answered(page.receipt.as_ref(), asked_ms, &Bytes::new());
+                self.ledger.answered(page.receipt.as_ref(), asked_ms, &Bytes::new());
             }
         }
     }
 
     fn sometimes_id(&mut self) -> Bytes {
-        if self.chance.random_bool(0.7) {
-            self.request_id()
-        } else {
-            Bytes::new()
-        }
+        if self.chance.random_bool(0.7) { self.request_id() } else { Bytes::new() }
     }
 
     fn remember(&mut self, receipt: Option<kv::Receipt>) {
@@ -698,10 +653,7 @@ fn nothing_missing(
 }
 
 fn scan_of(namespace: &str) -> kv::ScanRequest {
-    kv::ScanRequest {
-        namespace: namespace.to_owned(),
-        ..Default::default()
-    }
+    kv::ScanRequest { namespace: namespace.to_owned(), ..Default::default() }
 }
 
 fn context() -> RequestContext {

@@ -156,23 +156,17 @@ pub struct Report {
 /// # Errors
 /// The system gives no runtime.
 pub fn run(options: &RunOptions) -> std::io::Result<Report> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_time()
-        .start_paused(true)
-        .build()?;
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
     no_panic::listen();
     let ran = AssertUnwindSafe(async { World::new(options).run().await }).catch_unwind();
     let Ok(mut report) = runtime.block_on(ran) else {
         let (seed, heard) = (options.seed, no_panic::heard().join("; "));
-        return Err(std::io::Error::other(format!(
-            "seed {seed}: the simulator panicked: {heard}"
-        )));
+        return Err(std::io::Error::other(format!("seed {seed}: the simulator panicked: {heard}")));
     };
     drop(runtime);
-    let panics = no_panic::heard().into_iter().map(|what| Violation {
-        invariant: no_panic::NAME,
-        what,
-    });
+    let panics =
+        no_panic::heard().into_iter().map(|what| Violation { invariant: no_panic::NAME, what });
     report.violations.extend(panics);
     Ok(report)
 }
@@ -222,16 +216,12 @@ impl World {
         let bugs = Bugs::new(options.bug);
         let door = ClientNetwork::new(seed ^ 0xd00);
         let aim = Arc::new(CrashTrigger::new(door.clone()));
-        let peers: BTreeMap<u16, String> = ids
-            .iter()
-            .map(|id| (id.get(), format!("store-{id}")))
-            .collect();
+        let peers: BTreeMap<u16, String> =
+            ids.iter().map(|id| (id.get(), format!("store-{id}"))).collect();
         let (says_ended, hears_ended) = mpsc::channel(64);
         let began = Instant::now();
         let spares = if options.members { members::SPARES } else { 0 };
-        let all: Vec<StoreId> = (1..=options.stores + spares)
-            .filter_map(StoreId::new)
-            .collect();
+        let all: Vec<StoreId> = (1..=options.stores + spares).filter_map(StoreId::new).collect();
         let stores = all.iter().map(|id| {
             let clock = MachineClock::new(began);
             let seed = seed ^ u64::from(id.get()).wrapping_mul(0x5702);
@@ -248,12 +238,7 @@ impl World {
         taps.push(aim.clone());
         let network = Network::new(seed ^ 0x2e7, trace.clone(), taps);
         let mut operator = members::Operator::default();
-        operator.spares.extend(
-            all[ids.len()..]
-                .iter()
-                .rev()
-                .filter_map(|id| stores.remove(id)),
-        );
+        operator.spares.extend(all[ids.len()..].iter().rev().filter_map(|id| stores.remove(id)));
         door.set_stores(ids.clone());
         World {
             operator,
@@ -288,19 +273,12 @@ impl World {
 
     async fn run(mut self) -> Report {
         let until_ms = FIRST_FAULT_MS + self.options.fault_s * 1_000;
-        let plan = self
-            .options
-            .plan
-            .take()
-            .unwrap_or_else(|| match self.options.members {
-                true => plan_with_changes(
-                    self.options.seed,
-                    self.options.stores,
-                    FIRST_FAULT_MS,
-                    until_ms,
-                ),
-                false => plan(self.options.seed, &self.ids, FIRST_FAULT_MS, until_ms),
-            });
+        let plan = self.options.plan.take().unwrap_or_else(|| match self.options.members {
+            true => {
+                plan_with_changes(self.options.seed, self.options.stores, FIRST_FAULT_MS, until_ms)
+            }
+            false => plan(self.options.seed, &self.ids, FIRST_FAULT_MS, until_ms),
+        });
         let switched = self.options.switched.0 > 0;
         let network = tokio::spawn(self.network.clone().run());
         for id in self.ids.clone() {
@@ -310,12 +288,8 @@ impl World {
         let until = self.began + Duration::from_millis(until_ms);
         let pace = Duration::from_secs(self.options.clients) / (self.options.rate.max(1) as u32);
         for number in 0..self.options.clients {
-            let client = Client::new(
-                number,
-                self.options.seed,
-                self.door.clone(),
-                self.ledger.clone(),
-            );
+            let client =
+                Client::new(number, self.options.seed, self.door.clone(), self.ledger.clone());
             match self.options.only_writes {
                 true => clients.spawn(client.only_write(until, pace)),
                 false => clients.spawn(client.run(until, pace)),
@@ -392,10 +366,7 @@ impl World {
             trace: (self.trace.hash(), self.trace.events()),
             simulated_ms: self.trace.now_ms(),
             restarts: self.restarts,
-            members: (
-                self.ids.len() as u64 + departed - self.options.stores,
-                departed,
-            ),
+            members: (self.ids.len() as u64 + departed - self.options.stores, departed),
             tally: self.ledger.tally(),
             looked: self.observer.looked(),
             eventual,
@@ -431,12 +402,8 @@ impl World {
                 }
                 next_look = now + OBSERVE_INTERVAL;
             }
-            let due: Vec<StoreId> = self
-                .due
-                .iter()
-                .filter(|(_, at)| **at <= now)
-                .map(|(id, _)| *id)
-                .collect();
+            let due: Vec<StoreId> =
+                self.due.iter().filter(|(_, at)| **at <= now).map(|(id, _)| *id).collect();
             for id in due {
                 self.due.remove(&id);
                 self.start(id).await;
@@ -485,8 +452,7 @@ impl World {
             if let Some(process) = store.process()
                 && !self.damaged.contains(id)
             {
-                self.observer
-                    .look(*id, &process.core, store.disk.engine.as_ref());
+                self.observer.look(*id, &process.core, store.disk.engine.as_ref());
                 self.eventual.look(*id, process, self.far_ahead.len() < 2);
                 self.switches.look(process);
                 self.ballot.look(&process.core);
@@ -502,13 +468,8 @@ impl World {
             return;
         }
         self.observer.restarted(id);
-        match store.start(
-            &self.network,
-            &self.bugs,
-            &self.switches,
-            &self.trace,
-            &self.says_ended,
-        ) {
+        match store.start(&self.network, &self.bugs, &self.switches, &self.trace, &self.says_ended)
+        {
             Ok(()) => {
                 if let Some(process) = store.process() {
                     self.door.open(id, process.clone());

@@ -1,8 +1,5 @@
 //! Checks that the shipped crates neither depend on the simulator nor contain a planted bug.
-#![allow(
-    clippy::unwrap_used,
-    reason = "a test may stop at what it did not expect"
-)]
+#![allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect")]
 
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,13 +12,7 @@ const SHIPPED: [&str; 3] = ["rdb-server", "rdb-cli", "rdb-client"];
 fn metadata() -> Value {
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
     let run = Command::new(cargo)
-        .args([
-            "metadata",
-            "--format-version",
-            "1",
-            "--no-deps",
-            "--offline",
-        ])
+        .args(["metadata", "--format-version", "1", "--no-deps", "--offline"])
         .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
         .output()
         .unwrap();
@@ -89,20 +80,12 @@ fn shipped_code_has_no_name_of_a_planted_bug() {
     .into();
     while let Some(path) = open.pop() {
         if path.is_dir() {
-            open.extend(
-                std::fs::read_dir(&path)
-                    .unwrap()
-                    .map(|item| item.unwrap().path()),
-            );
+            open.extend(std::fs::read_dir(&path).unwrap().map(|item| item.unwrap().path()));
             continue;
         }
         let text = std::fs::read_to_string(&path).unwrap_or_default();
         read += 1;
-        for name in names
-            .iter()
-            .map(String::as_str)
-            .chain(["rdb_sim", "turmoil"])
-        {
+        for name in names.iter().map(String::as_str).chain(["rdb_sim", "turmoil"]) {
             assert!(!text.contains(name), "{} names {name}", path.display());
         }
     }

@@ -1,10 +1,7 @@
 //! Tests that runs are deterministic, invariants hold, planted bugs are caught and failing plans shrink.
 //!
 //! These runs are short. `make sim` runs many more seeds.
-#![allow(
-    clippy::unwrap_used,
-    reason = "a test may stop at what it did not expect"
-)]
+#![allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect")]
 
 use rdb_sim::bugs::Bug;
 use rdb_sim::search::{Limits, record_next, resume_from, search, shrink};
@@ -13,10 +10,7 @@ use std::process::Command;
 use std::time::Duration;
 
 fn short(seed: u64) -> RunOptions {
-    RunOptions {
-        fault_s: 15,
-        ..RunOptions::new(seed)
-    }
+    RunOptions { fault_s: 15, ..RunOptions::new(seed) }
 }
 
 fn held(report: &Report) {
@@ -49,20 +43,9 @@ fn a_seed_is_one_run() {
 #[test]
 fn membership_changes_that_once_got_stuck_finish() {
     for seed in [217, 284, 751] {
-        let report = run(&RunOptions {
-            members: true,
-            ..short(seed)
-        })
-        .unwrap();
-        assert!(
-            report.violations.is_empty(),
-            "seed {seed}: {:#?}",
-            report.violations
-        );
-        assert!(
-            report.members.0 + report.members.1 > 0,
-            "seed {seed} changes no member"
-        );
+        let report = run(&RunOptions { members: true, ..short(seed) }).unwrap();
+        assert!(report.violations.is_empty(), "seed {seed}: {:#?}", report.violations);
+        assert!(report.members.0 + report.members.1 > 0, "seed {seed} changes no member");
     }
 }
 
@@ -75,8 +58,7 @@ fn a_seed_is_one_run_in_every_process() {
             .unwrap();
         let text = String::from_utf8(run.stdout).unwrap();
         let line = text.lines().find(|line| line.starts_with("trace: "));
-        line.unwrap_or_else(|| panic!("no trace in {text}"))
-            .to_owned()
+        line.unwrap_or_else(|| panic!("no trace in {text}")).to_owned()
     };
     assert_eq!(trace(), trace());
 }
@@ -85,30 +67,20 @@ fn a_seed_is_one_run_in_every_process() {
 fn invariants_hold_with_three_stores_and_with_five() {
     held(&run(&short(21)).unwrap());
     held(&run(&short(7)).unwrap());
-    let five = RunOptions {
-        stores: 5,
-        ..short(13)
-    };
+    let five = RunOptions { stores: 5, ..short(13) };
     held(&run(&five).unwrap());
 }
 
 #[test]
 fn the_bank_balances_under_faults() {
-    let report = run(&RunOptions {
-        bank: true,
-        ..short(21)
-    })
-    .unwrap();
+    let report = run(&RunOptions { bank: true, ..short(21) }).unwrap();
     held(&report);
     assert!(report.tally.transfers > 100, "{:?}", report.tally);
 }
 
 #[test]
 fn speed_is_measured_at_the_rate_that_it_names() {
-    let options = RunOptions {
-        fault_s: 8,
-        ..RunOptions::steady()
-    };
+    let options = RunOptions { fault_s: 8, ..RunOptions::steady() };
     let report = run(&options).unwrap();
     assert!(report.violations.is_empty(), "{:?}", report.violations);
     // Ten seconds, with the two before faults would begin.
@@ -118,10 +90,7 @@ fn speed_is_measured_at_the_rate_that_it_names() {
 
 #[test]
 fn a_broken_rule_is_caught() {
-    let limits = Limits {
-        seeds: 5,
-        time: Duration::from_secs(600),
-    };
+    let limits = Limits { seeds: 5, time: Duration::from_secs(600) };
     for bug in [
         Bug::AcknowledgeBeforeSync,
         Bug::ReadIndexSkipped,
@@ -130,10 +99,7 @@ fn a_broken_rule_is_caught() {
         Bug::TombstoneDroppedEarly,
         Bug::GapAccepted,
     ] {
-        let base = RunOptions {
-            bug: Some(bug),
-            ..RunOptions::new(1)
-        };
+        let base = RunOptions { bug: Some(bug), ..RunOptions::new(1) };
         let found = search(&base, 1, &limits, |report| report.violations.is_empty()).unwrap();
         assert!(!found.failed.is_empty(), "{bug:?} was not caught");
     }
@@ -141,19 +107,13 @@ fn a_broken_rule_is_caught() {
 
 #[test]
 fn a_failing_plan_gets_smaller_and_still_fails() {
-    let failing = RunOptions {
-        bug: Some(Bug::AcknowledgeBeforeSync),
-        ..short(1)
-    };
+    let failing = RunOptions { bug: Some(Bug::AcknowledgeBeforeSync), ..short(1) };
     let whole = run(&failing).unwrap();
     let broken = whole.violations.first().unwrap().invariant;
     let smallest = shrink(&failing, 12).unwrap();
     assert!(!smallest.without.is_empty());
     let again = run(&smallest).unwrap();
-    let still = again
-        .violations
-        .iter()
-        .any(|found| found.invariant == broken);
+    let still = again.violations.iter().any(|found| found.invariant == broken);
     assert!(still, "{broken} holds again: {:?}", again.violations);
 }
 

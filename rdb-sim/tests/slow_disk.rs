@@ -1,8 +1,5 @@
 //! Tests a store's responses in an eventual namespace while its disk lags.
-#![allow(
-    clippy::unwrap_used,
-    reason = "a test may stop at what it did not expect"
-)]
+#![allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect")]
 
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
@@ -39,10 +36,7 @@ async fn serving(seed: u64) -> (SimStore, Timestamp) {
     let (id, clock) = (StoreId::new(1).unwrap(), MachineClock::new(Instant::now()));
     let peers = [(1, "store-1".to_owned())].into();
     let mut store = SimStore::new(id, seed, clock, &peers, |config| {
-        let eventual = NamespaceConfig {
-            mode: Some(Mode::Eventual),
-            ..NamespaceConfig::default()
-        };
+        let eventual = NamespaceConfig { mode: Some(Mode::Eventual), ..NamespaceConfig::default() };
         config.namespaces.insert(CART.0.to_owned(), eventual);
     });
     let network = Network::new(seed, trace.clone(), Vec::new());
@@ -149,10 +143,7 @@ async fn a_repeated_write_is_not_acknowledged_before_the_first_is_synced() {
 async fn a_watch_delivers_a_write_only_after_its_sync() {
     let (store, now) = serving(5).await;
     let context = RequestContext::new(Caller::Local, None);
-    let request = WatchRequest {
-        namespace: CART.0.to_owned(),
-        ..WatchRequest::default()
-    };
+    let request = WatchRequest { namespace: CART.0.to_owned(), ..WatchRequest::default() };
     let api = &store.process().unwrap().api;
     let mut watch = api.watch(&context, request).await.unwrap();
     watch.next().await.unwrap().unwrap();
@@ -199,9 +190,7 @@ async fn a_comparison_that_is_asked_for_again_meanwhile_is_read_once() {
         });
         let (from, patience) = (StoreId::new(from).unwrap(), Duration::from_secs(60));
         let manager = process.core.manager();
-        process
-            .tasks
-            .enter(manager.handle(from, RegionId(2), question, patience))
+        process.tasks.enter(manager.handle(from, RegionId(2), question, patience))
     };
     let (first, again, of_another) = futures::join!(compare(2), compare(2), compare(3));
     assert_eq!(again.unwrap_err().reason, Reason::Overloaded);

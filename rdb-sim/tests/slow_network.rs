@@ -1,8 +1,5 @@
 //! Tests clusters with default timers on slow and pausing networks, on simulated time.
-#![allow(
-    clippy::unwrap_used,
-    reason = "a test may stop at what it did not expect"
-)]
+#![allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect")]
 
 use bytes::Bytes;
 use futures::future::join_all;
@@ -38,10 +35,7 @@ impl Cluster {
         let trace = Trace::new(false);
         let network = Network::new(seed, trace.clone(), Vec::new());
         tokio::spawn(network.clone().run());
-        let mut cluster = Cluster {
-            stores: Vec::new(),
-            network,
-        };
+        let mut cluster = Cluster { stores: Vec::new(), network };
         cluster.set_round_trip(round_trip_ms);
         let trigger = Arc::new(CrashTrigger::new(ClientNetwork::new(seed)));
         let switches = SwitchObserver::new(Findings::default(), trace.clone(), trigger);
@@ -50,19 +44,12 @@ impl Cluster {
         for id in 1..=u64::from(size) {
             let (store, clock) = (StoreId::new(id).unwrap(), MachineClock::new(Instant::now()));
             let mut store = SimStore::new(store, seed * 10 + id, clock, &peers, |config| {
-                let eventual = NamespaceConfig {
-                    mode: Some(Mode::Eventual),
-                    ..NamespaceConfig::default()
-                };
+                let eventual =
+                    NamespaceConfig { mode: Some(Mode::Eventual), ..NamespaceConfig::default() };
                 config.namespaces.insert(CART.0.to_owned(), eventual);
             });
-            let started = store.start(
-                &cluster.network,
-                &Bugs::new(None),
-                &switches,
-                &trace,
-                &ended,
-            );
+            let started =
+                store.start(&cluster.network, &Bugs::new(None), &switches, &trace, &ended);
             started.unwrap();
             cluster.stores.push(store);
         }
@@ -90,8 +77,7 @@ impl Cluster {
             let cell = peer.cell();
             cell.with(|summary| summary.namespaces.get(&CART.1).map(|state| state.mode))
         };
-        self.peers(DATA)
-            .all(|peer| peer.and_then(mode_at) == Some(mode))
+        self.peers(DATA).all(|peer| peer.and_then(mode_at) == Some(mode))
     }
 
     /// The term of every replica of both regions.
@@ -129,11 +115,8 @@ impl Cluster {
 
     async fn finds(&self, store: usize, namespace: &str, key: &str) -> bool {
         let process = self.stores[store].process().unwrap();
-        let request = GetRequest {
-            namespace: namespace.to_owned(),
-            key: key.to_owned().into(),
-            read: None,
-        };
+        let request =
+            GetRequest { namespace: namespace.to_owned(), key: key.to_owned().into(), read: None };
         let context = RequestContext::new(Caller::Local, None);
         let get = process.api.get(&context, request);
         process.tasks.enter(get).await.unwrap().found
@@ -187,9 +170,7 @@ async fn a_sudden_delay_or_a_short_pause_causes_no_election() {
             sleep(Duration::from_secs(1)).await;
             for store in &cluster.stores {
                 for lane in Lane::ALL {
-                    cluster
-                        .network
-                        .clog(store.id, lane, Duration::from_millis(300));
+                    cluster.network.clog(store.id, lane, Duration::from_millis(300));
                 }
             }
             sleep(Duration::from_millis(60)).await;
@@ -215,17 +196,11 @@ async fn a_dead_leader_is_replaced_in_one_term() {
             let (old, start) = (cluster.leader().await, Instant::now());
             let term = cluster.terms()[3];
             let trace = Trace::new(false);
-            cluster.stores[old]
-                .crash(&cluster.network, &trace, None)
-                .await;
+            cluster.stores[old].crash(&cluster.network, &trace, None).await;
             let new = cluster.leader().await;
             cluster.put(new, "default", "after").await.unwrap();
             outages.push(start.elapsed().as_millis());
-            assert_eq!(
-                cluster.terms()[3],
-                term + 1,
-                "{round_trip_ms} ms, seed {seed}"
-            );
+            assert_eq!(cluster.terms()[3], term + 1, "{round_trip_ms} ms, seed {seed}");
         }
         outages.sort_unstable();
         println!("{round_trip_ms} ms: {outages:?}");
@@ -260,16 +235,10 @@ async fn a_distant_cluster_switches_modes_under_load() {
     let cluster = Cluster::start(1, 3, 200).await;
     let process = cluster.stores[1].process().unwrap();
     for mode in [Mode::Strong, Mode::Eventual, Mode::Strong] {
-        let target = SetTarget {
-            name: CART.0.to_owned(),
-            mode: mode_to_wire(mode),
-            ..SetTarget::default()
-        };
+        let target =
+            SetTarget { name: CART.0.to_owned(), mode: mode_to_wire(mode), ..SetTarget::default() };
         let start = Instant::now();
-        let set = process
-            .core
-            .namespaces()
-            .set_target(target, start + Duration::from_secs(5));
+        let set = process.core.namespaces().set_target(target, start + Duration::from_secs(5));
         process.tasks.enter(set).await.unwrap();
         let writer = async |store: usize| {
             while !cluster.is_in(mode) {

@@ -1,8 +1,5 @@
 //! Regression tests for defects found by seed searches, each reduced to a minimal fault plan.
-#![allow(
-    clippy::unwrap_used,
-    reason = "a test may stop at what it did not expect"
-)]
+#![allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect")]
 
 use rdb_sim::plan::{Ask, Driving, Fault, Keep, Planned, Shape, Step};
 use rdb_sim::world::{Layout, Report, RunOptions, run};
@@ -22,14 +19,8 @@ fn tell_of(seed: u64, name: &str, seconds: u64, faults: Vec<(u64, Fault)>) -> Re
 }
 
 fn tell_to(usual: RunOptions, name: &str, seconds: u64, faults: Vec<(u64, Fault)>) -> Report {
-    let planned = faults
-        .into_iter()
-        .map(|(at_ms, fault)| Planned { at_ms, fault });
-    let options = RunOptions {
-        plan: Some(planned.collect()),
-        fault_s: seconds,
-        ..usual
-    };
+    let planned = faults.into_iter().map(|(at_ms, fault)| Planned { at_ms, fault });
+    let options = RunOptions { plan: Some(planned.collect()), fault_s: seconds, ..usual };
     let report = run(&options).unwrap();
     let found: Vec<String> = report.violations.iter().map(ToString::to_string).collect();
     assert!(found.is_empty(), "{name}: {found:#?}");
@@ -53,14 +44,9 @@ fn the_switched_namespace_lies_in_as_many_regions_as_the_layout_says() {
 #[test]
 fn a_snapshot_that_was_lost_in_a_cut_is_sent_again_after_the_heal() {
     let alone = [1, 3].into_iter();
-    let cut: BTreeSet<_> = alone
-        .flat_map(|other| [(store(2), store(other)), (store(other), store(2))])
-        .collect();
-    let down = Fault::Crash {
-        stores: vec![store(2)],
-        down_ms: 5_000,
-        keep: Keep::Some,
-    };
+    let cut: BTreeSet<_> =
+        alone.flat_map(|other| [(store(2), store(other)), (store(other), store(2))]).collect();
+    let down = Fault::Crash { stores: vec![store(2)], down_ms: 5_000, keep: Keep::Some };
     let report = tell(
         "a snapshot lost in a cut",
         25,
@@ -77,10 +63,7 @@ fn a_snapshot_that_was_lost_in_a_cut_is_sent_again_after_the_heal() {
 /// millisecond long, so this is the whole run that met it.
 #[test]
 fn a_push_in_the_middle_of_a_snapshot_is_told_nothing_unsynced() {
-    let options = RunOptions {
-        fault_s: 15,
-        ..RunOptions::new(3839)
-    };
+    let options = RunOptions { fault_s: 15, ..RunOptions::new(3839) };
     let report = run(&options).unwrap();
     assert!(report.violations.is_empty(), "{:?}", report.violations);
     assert!(report.looked.snapshots > 0);
@@ -97,12 +80,10 @@ fn a_leader_is_found_and_kept_under_every_partition() {
         let both: BTreeSet<_> = others(one)
             .flat_map(|other| [(store(one), store(other)), (store(other), store(one))])
             .collect();
-        let hears_nobody: BTreeSet<_> = others(one)
-            .map(|other| (store(other), store(one)))
-            .collect();
-        let heard_by_nobody: BTreeSet<_> = others(one)
-            .map(|other| (store(one), store(other)))
-            .collect();
+        let hears_nobody: BTreeSet<_> =
+            others(one).map(|other| (store(other), store(one))).collect();
+        let heard_by_nobody: BTreeSet<_> =
+            others(one).map(|other| (store(one), store(other))).collect();
         let (next, far) = (store(one % 3 + 1), store((one + 1) % 3 + 1));
         let bridge = BTreeSet::from([(next, far), (far, next)]);
         let one_way = BTreeSet::from([(store(one), next)]);
@@ -124,12 +105,7 @@ fn a_leader_is_found_and_kept_under_every_partition() {
             );
             // Clients that ask a store whose words are lost wait for their deadlines, so single seconds
             // may be silent.
-            let written: Vec<u64> = report
-                .tally
-                .by_second
-                .range(15..22)
-                .map(|(_, n)| *n)
-                .collect();
+            let written: Vec<u64> = report.tally.by_second.range(15..22).map(|(_, n)| *n).collect();
             println!("{name}: {written:?}, {} leaders", report.looked.leaders);
             if written.len() < 3 {
                 standing.push(name);
@@ -183,11 +159,7 @@ fn a_store_that_starts_alone_takes_eventual_writes_within_their_deadlines() {
         ];
         let starts = [8_000, 13_000, 18_000, 23_000, 28_000];
         faults.extend(starts.map(|at_ms| {
-            let crash = Fault::Crash {
-                stores: vec![store(2)],
-                down_ms: 300,
-                keep: Keep::Some,
-            };
+            let crash = Fault::Crash { stores: vec![store(2)], down_ms: 300, keep: Keep::Some };
             (at_ms, crash)
         }));
         let report = tell_of(15, "a store starts alone", 32, faults);
@@ -204,11 +176,7 @@ fn a_store_that_starts_alone_takes_eventual_writes_within_their_deadlines() {
 fn a_coordinator_that_dies_at_each_step_of_a_switch_is_replaced() {
     for whom in Driving::ALL {
         for step in Step::ALL {
-            let die = Fault::CrashAtStep {
-                step,
-                whom,
-                down_ms: 1_500,
-            };
+            let die = Fault::CrashAtStep { step, whom, down_ms: 1_500 };
             let (first, second) = match step {
                 Step::Opened => (Ask::Strong, Ask::Eventual),
                 _ => (Ask::Eventual, Ask::Strong),
@@ -242,11 +210,7 @@ fn a_coordinator_that_dies_at_each_step_of_a_switch_is_replaced() {
 /// Its stamp was reserved before it was looked up what the namespace had seen. Found by seed 30159.
 #[test]
 fn the_first_eventual_writes_after_a_switch_are_beyond_all_strong_ones() {
-    let down = Fault::Crash {
-        stores: vec![store(2)],
-        down_ms: 50,
-        keep: Keep::Everything,
-    };
+    let down = Fault::Crash { stores: vec![store(2)], down_ms: 50, keep: Keep::Everything };
     // Read anew at the start of a process.
     let mut faults = vec![(1_900, Fault::ClockJump(store(2), -400)), (2_000, down)];
     let ask = |at_ms, ask| (at_ms, Fault::Switch(store(1), ask));
@@ -255,11 +219,7 @@ fn the_first_eventual_writes_after_a_switch_are_beyond_all_strong_ones() {
         faults.push(ask(4_600 + turn * 1_200, Ask::Other));
     }
     // Nobody else's eventual writes bring the clocks together.
-    let alone = RunOptions {
-        eventual: (0, 1),
-        switched: (6, 300),
-        ..RunOptions::new(1391)
-    };
+    let alone = RunOptions { eventual: (0, 1), switched: (6, 300), ..RunOptions::new(1391) };
     let report = tell_to(alone, "first writes after a switch", 18, faults);
     assert!(report.switches.opened > 5, "{:?}", report.switches);
 }

@@ -1,20 +1,14 @@
 //! Tests that runs over simulated TCP are deterministic, satisfy the invariants and catch planted bugs.
 //!
 //! These runs are few and short. `make sim` runs two dozen seeds.
-#![allow(
-    clippy::unwrap_used,
-    reason = "a test may stop at what it did not expect"
-)]
+#![allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect")]
 
 use rdb_sim::tcp::bugs::Bug;
 use rdb_sim::tcp::{Options, Report, run};
 use std::process::Command;
 
 fn short(seed: u64) -> Options {
-    Options {
-        fault_s: 12,
-        ..Options::new(seed)
-    }
+    Options { fault_s: 12, ..Options::new(seed) }
 }
 
 fn held(report: &Report) {
@@ -50,9 +44,6 @@ fn one_seed_is_one_run_in_every_process() {
 
 #[test]
 fn an_answer_for_another_call_is_caught() {
-    let report = run(&Options {
-        bug: Some(Bug::AnswerToWrongCall),
-        ..short(1)
-    });
+    let report = run(&Options { bug: Some(Bug::AnswerToWrongCall), ..short(1) });
     assert!(!report.violations.is_empty(), "nobody noticed");
 }

@@ -165,10 +165,7 @@ fn mismatches(answer: &ClusterStatusResponse) -> BTreeMap<u32, BTreeSet<u32>> {
     let mut stores = BTreeMap::<u32, BTreeSet<u32>>::new();
     let statuses = answer.stores.iter().flat_map(|store| &store.status);
     for mismatch in statuses.flat_map(|status| &status.mismatches) {
-        stores
-            .entry(mismatch.namespace_id)
-            .or_default()
-            .insert(mismatch.store_id);
+        stores.entry(mismatch.namespace_id).or_default().insert(mismatch.store_id);
     }
     stores
 }

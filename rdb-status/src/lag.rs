@@ -44,11 +44,8 @@ fn replicas(answer: &ClusterStatusResponse, namespace: u32) -> Vec<Replica> {
         .stores
         .iter()
         .map(|store| {
-            let replica = Replica {
-                store: name(store).0,
-                reachable: store.reachable,
-                ..Replica::default()
-            };
+            let replica =
+                Replica { store: name(store).0, reachable: store.reachable, ..Replica::default() };
             (replica.store, replica)
         })
         .collect();
@@ -109,9 +106,7 @@ fn differ(one: &NamespaceReport, other: &NamespaceReport) -> bool {
 /// The namespace's objective for lag; 0: none.
 pub fn objective_ms(row: &NamespaceRow) -> u64 {
     let policies = row.policies.as_ref();
-    policies.map_or(0, |policies| {
-        u64::try_from(policies.max_lag_ms).unwrap_or(0)
-    })
+    policies.map_or(0, |policies| u64::try_from(policies.max_lag_ms).unwrap_or(0))
 }
 
 #[cfg(test)]
@@ -126,10 +121,7 @@ mod tests {
         NamespaceReport {
             namespace_id: 4,
             digest: vec![digest].into(),
-            vector: vec![VectorPart {
-                origin: 1,
-                sequence,
-            }],
+            vector: vec![VectorPart { origin: 1, sequence }],
             lags: lags
                 .iter()
                 .map(|(store_id, writes, oldest_ms)| ReplicaLag {
@@ -155,10 +147,7 @@ mod tests {
                 ..Default::default()
             });
             StoreSummary {
-                member: Some(Member {
-                    store_id,
-                    ..Default::default()
-                }),
+                member: Some(Member { store_id, ..Default::default() }),
                 reachable: status.is_some(),
                 status,
                 ..Default::default()
@@ -166,15 +155,8 @@ mod tests {
         });
         ClusterStatusResponse {
             stores: stores.collect(),
-            regions: vec![RegionDescriptor {
-                id: 2,
-                ..Default::default()
-            }],
-            namespaces: vec![NamespaceRow {
-                id: 4,
-                mode: 2,
-                ..Default::default()
-            }],
+            regions: vec![RegionDescriptor { id: 2, ..Default::default() }],
+            namespaces: vec![NamespaceRow { id: 4, mode: 2, ..Default::default() }],
             ..Default::default()
         }
     }
@@ -193,11 +175,7 @@ mod tests {
         let here = || Some(report(9, 7, &[(2, 99, 40), (3, 5, 70)]));
         assert_eq!(
             seen(vec![here(), Some(report(6, 8, &[])), None]),
-            [
-                (Some(0), 0, false),
-                (Some(3), 40, false),
-                (Some(5), 70, false)
-            ]
+            [(Some(0), 0, false), (Some(3), 40, false), (Some(5), 70, false)]
         );
         // After a restart nobody has heard of the third.
         assert_eq!(

@@ -182,10 +182,9 @@ impl Verdict {
             };
             let sealing = match &sealing(answer, region.id)[..] {
                 [] => String::new(),
-                names => format!(
-                    ", nor to {}, whose writes wait for the end of a switch",
-                    a_few(names)
-                ),
+                names => {
+                    format!(", nor to {}, whose writes wait for the end of a switch", a_few(names))
+                }
             };
             let stands_still = match RegionId(region.id) {
                 RegionId::META => "no namespace can be created, changed or switched",
@@ -232,10 +231,9 @@ impl Verdict {
         let (id, address) = name(store);
         let why = why_unreachable(store);
         let replace = match self.lost.is_empty() {
-            true => format!(
-                ". If its disk is lost, replace it: {}",
-                members::replacement(answer, id)
-            ),
+            true => {
+                format!(". If its disk is lost, replace it: {}", members::replacement(answer, id))
+            }
             false => String::new(),
         };
         self.degraded.push(format!("store {id} at {address} is unreachable ({why}): start it again, or check the network to it{replace}"));
@@ -304,17 +302,11 @@ impl Verdict {
 
     fn of_restores(&mut self, answer: &ClusterStatusResponse) {
         let statuses = answer.stores.iter().flat_map(|store| &store.status);
-        let reports = statuses
-            .flat_map(|status| &status.regions)
-            .flat_map(|region| &region.namespaces);
-        let ids: BTreeSet<u32> = reports
-            .filter(|report| report.restoring)
-            .map(|report| report.namespace_id)
-            .collect();
-        let rows = answer
-            .namespaces
-            .iter()
-            .filter(|row| !row.deleted && ids.contains(&row.id));
+        let reports =
+            statuses.flat_map(|status| &status.regions).flat_map(|region| &region.namespaces);
+        let ids: BTreeSet<u32> =
+            reports.filter(|report| report.restoring).map(|report| report.namespace_id).collect();
+        let rows = answer.namespaces.iter().filter(|row| !row.deleted && ids.contains(&row.id));
         let names: Vec<&str> = rows.map(|row| row.name.as_str()).collect();
         if !names.is_empty() {
             self.degraded.push(format!(
@@ -385,10 +377,7 @@ impl Verdict {
             return;
         }
         let (state, what) = if left < NEARLY_FULL {
-            (
-                "nearly full",
-                "free space now, because a store with a full disk rejects new data",
-            )
+            ("nearly full", "free space now, because a store with a full disk rejects new data")
         } else {
             (
                 "filling",

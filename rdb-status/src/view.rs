@@ -36,19 +36,14 @@ impl Region {
             }
             if report.applied_index >= region.applied {
                 region.applied = report.applied_index;
-                region.keys = report
-                    .namespaces
-                    .iter()
-                    .map(|namespace| namespace.keys)
-                    .sum();
+                region.keys = report.namespaces.iter().map(|namespace| namespace.keys).sum();
             }
         }
         // For a while after its loss who is left still reports the quorum it had.
         let voters = voters(answer, id);
         region.voters = voters.len();
-        region.replicas = reports(answer, id)
-            .filter(|(store, _)| voters.contains(&name(store).0))
-            .count();
+        region.replicas =
+            reports(answer, id).filter(|(store, _)| voters.contains(&name(store).0)).count();
         region.quorum &= region.replicas > region.voters / 2;
         if !region.quorum {
             region.leader = 0;
@@ -71,26 +66,18 @@ pub fn reports(
     answer: &ClusterStatusResponse,
     region: u64,
 ) -> impl Iterator<Item = (&StoreSummary, &RegionReport)> {
-    answer
-        .stores
-        .iter()
-        .filter(|store| store.reachable)
-        .flat_map(move |store| {
-            let reports = store.status.iter().flat_map(|status| &status.regions);
-            reports
-                .filter(move |report| report.region_id == region)
-                .map(move |report| (store, report))
-        })
+    answer.stores.iter().filter(|store| store.reachable).flat_map(move |store| {
+        let reports = store.status.iter().flat_map(|status| &status.regions);
+        reports.filter(move |report| report.region_id == region).map(move |report| (store, report))
+    })
 }
 
 /// The id and address of a store.
 pub fn name(store: &StoreSummary) -> (u32, &str) {
-    let member = store.member.as_ref().or_else(|| {
-        store
-            .status
-            .as_ref()
-            .and_then(|status| status.member.as_ref())
-    });
+    let member = store
+        .member
+        .as_ref()
+        .or_else(|| store.status.as_ref().and_then(|status| status.member.as_ref()));
     member.map_or((0, "?"), |member| (member.store_id, &*member.address))
 }
 
@@ -116,20 +103,13 @@ pub(crate) fn total(
     let of_region = |id| {
         reports(answer, id)
             .filter_map(|(_, report)| {
-                report
-                    .namespaces
-                    .iter()
-                    .find(|it| it.namespace_id == namespace)
+                report.namespaces.iter().find(|it| it.namespace_id == namespace)
             })
             .map(count)
             .max()
             .unwrap_or(0)
     };
-    answer
-        .regions
-        .iter()
-        .map(|region| of_region(region.id))
-        .sum()
+    answer.regions.iter().map(|region| of_region(region.id)).sum()
 }
 
 /// A switch of modes that is under way.

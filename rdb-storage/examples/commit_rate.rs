@@ -6,11 +6,7 @@
 //! durable. Callers are either threads or, as in a server, callbacks that submit the next put.
 //! Choose a directory on the disk under test: a sync on tmpfs is free.
 
-#![allow(
-    clippy::print_stdout,
-    clippy::print_stderr,
-    reason = "a command speaks to its user"
-)]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a command speaks to its user")]
 
 use std::{
     error::Error,
@@ -33,31 +29,17 @@ const KEYS: u64 = 100_000;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let mut arguments = std::env::args().skip(1);
-    let directory = arguments
-        .next()
-        .map_or_else(|| PathBuf::from("."), PathBuf::from);
+    let directory = arguments.next().map_or_else(|| PathBuf::from("."), PathBuf::from);
     let seconds: u64 = arguments.next().as_deref().unwrap_or("3").parse()?;
     let parent = tempfile::tempdir_in(directory)?;
     println!("callers                puts/s   puts/sync   mean us");
     for callers in [1, 8, 64] {
         let label = format!("{callers} threads");
-        measure(
-            &parent.path().join(&label),
-            &label,
-            seconds,
-            callers,
-            with_threads,
-        )?;
+        measure(&parent.path().join(&label), &label, seconds, callers, with_threads)?;
     }
     for callers in [8, 64, 256] {
         let label = format!("{callers} callbacks");
-        measure(
-            &parent.path().join(&label),
-            &label,
-            seconds,
-            callers,
-            with_callbacks,
-        )?;
+        measure(&parent.path().join(&label), &label, seconds, callers, with_callbacks)?;
     }
     Ok(())
 }
@@ -94,11 +76,7 @@ fn put(number: u64) -> WriteBatch {
     let mut batch = WriteBatch::new();
     // Spread over the keys without a random generator.
     let key = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) % KEYS;
-    batch.put(
-        Family::Data,
-        key.to_be_bytes(),
-        vec![number as u8; VALUE_BYTES],
-    );
+    batch.put(Family::Data, key.to_be_bytes(), vec![number as u8; VALUE_BYTES]);
     batch
 }
 

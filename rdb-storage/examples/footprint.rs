@@ -5,11 +5,7 @@
 //! The workload imitates a strong namespace: a log entry, then the record, with periodic log
 //! purges. Memory is the resident size of this process (Linux only).
 
-#![allow(
-    clippy::print_stdout,
-    clippy::print_stderr,
-    reason = "a command speaks to its user"
-)]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a command speaks to its user")]
 
 use std::{error::Error, fs, path::PathBuf, sync::Arc};
 
@@ -21,9 +17,7 @@ const RECORDS: u64 = 100_000;
 const VALUE_BYTES: usize = 256;
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let directory = std::env::args()
-        .nth(1)
-        .map_or_else(|| PathBuf::from("."), PathBuf::from);
+    let directory = std::env::args().nth(1).map_or_else(|| PathBuf::from("."), PathBuf::from);
     let parent = tempfile::tempdir_in(directory)?;
     let path = parent.path().join("db");
     println!("{:<28} resident {:>5.1} MiB", "before open", resident_mib());
@@ -32,10 +26,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     report("idle", &engine.stats());
 
     for number in 0..RECORDS {
-        let key = number
-            .wrapping_mul(0x9e37_79b9_7f4a_7c15)
-            .to_be_bytes()
-            .to_vec();
+        let key = number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes().to_vec();
         // Bytes that do not compress, so that the disk's share is honest.
         let value: Vec<u8> = (0..VALUE_BYTES as u64)
             .map(|index| ((number * 31 + index).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8)

@@ -215,10 +215,7 @@ mod tests {
         assert!(second.is_empty());
         assert_eq!(second.size_bytes(), 0);
         assert_eq!(first.size_bytes(), total);
-        let kinds: Vec<_> = first
-            .ops()
-            .map(|op| matches!(op, Op::Delete { .. }))
-            .collect();
+        let kinds: Vec<_> = first.ops().map(|op| matches!(op, Op::Delete { .. })).collect();
         assert_eq!(kinds, [false, true, false]);
 
         let mut empty = WriteBatch::new();

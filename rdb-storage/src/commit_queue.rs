@@ -53,18 +53,12 @@ impl Submission {
     /// A batch with one callback, at the given point.
     pub fn new(batch: WriteBatch, durability: Durability, done: Done) -> Self {
         match durability {
-            Durability::Written => Self {
-                batch,
-                written: Some(done),
-                synced: None,
-                defers_sync: false,
-            },
-            Durability::Synced => Self {
-                batch,
-                written: None,
-                synced: Some(done),
-                defers_sync: false,
-            },
+            Durability::Written => {
+                Self { batch, written: Some(done), synced: None, defers_sync: false }
+            }
+            Durability::Synced => {
+                Self { batch, written: None, synced: Some(done), defers_sync: false }
+            }
         }
     }
 
@@ -154,10 +148,7 @@ impl CommitQueue {
         }
         self.waiting_bytes = 0;
         self.wants_written = 0;
-        Refused {
-            submissions: std::mem::take(&mut self.waiting),
-            error: error.clone(),
-        }
+        Refused { submissions: std::mem::take(&mut self.waiting), error: error.clone() }
     }
 
     /// Whether someone waits to read what it wrote, rather than for the disk.
@@ -243,11 +234,7 @@ impl Group {
         self,
         engine: &dyn Engine,
     ) -> Result<WrittenGroup, (StorageError, Option<Box<Group>>)> {
-        let result = if self.batch.is_empty() {
-            Ok(())
-        } else {
-            engine.write(&self.batch)
-        };
+        let result = if self.batch.is_empty() { Ok(()) } else { engine.write(&self.batch) };
         match result {
             Err(error) if error.is_no_space() => Err((error, Some(Box::new(self)))),
             Err(error) => {
@@ -260,10 +247,7 @@ impl Group {
                 for done in self.written {
                     done(Ok(()));
                 }
-                Ok(WrittenGroup {
-                    synced: self.synced,
-                    is_urgent: self.is_urgent,
-                })
+                Ok(WrittenGroup { synced: self.synced, is_urgent: self.is_urgent })
             }
         }
     }
@@ -377,13 +361,11 @@ mod tests {
         durability: Durability,
         done: Done,
     ) -> Result<(), StorageError> {
-        queue
-            .push(Submission::new(batch, durability, done))
-            .map_err(|refused| {
-                let error = refused.error().clone();
-                refused.call_back();
-                error
-            })
+        queue.push(Submission::new(batch, durability, done)).map_err(|refused| {
+            let error = refused.error().clone();
+            refused.call_back();
+            error
+        })
     }
 
     #[test]
@@ -391,20 +373,8 @@ mod tests {
         let engine = MemoryEngine::new();
         let journal = Journal::default();
         let mut queue = CommitQueue::new();
-        push(
-            &mut queue,
-            put("a", 1),
-            Durability::Synced,
-            note(&journal, "a"),
-        )
-        .expect("open");
-        push(
-            &mut queue,
-            put("b", 1),
-            Durability::Written,
-            note(&journal, "b"),
-        )
-        .expect("open");
+        push(&mut queue, put("a", 1), Durability::Synced, note(&journal, "a")).expect("open");
+        push(&mut queue, put("b", 1), Durability::Written, note(&journal, "b")).expect("open");
         queue
             .push(Submission {
                 defers_sync: false,
@@ -435,26 +405,15 @@ mod tests {
         let engine = MemoryEngine::new();
         let journal = Journal::default();
         let mut queue = CommitQueue::new();
-        push(
-            &mut queue,
-            put("a", 1),
-            Durability::Written,
-            note(&journal, "a"),
-        )
-        .expect("open");
+        push(&mut queue, put("a", 1), Durability::Written, note(&journal, "a")).expect("open");
         let group = queue.take_group(1 << 20).expect("one waits");
         group.run(&engine).expect("no fault ordered");
         assert_eq!(entries(&journal), ["a ok"]);
         assert_eq!(engine.stats().syncs, 0);
 
         // An empty batch is a barrier: it syncs what was written before it.
-        push(
-            &mut queue,
-            WriteBatch::new(),
-            Durability::Synced,
-            note(&journal, "barrier"),
-        )
-        .expect("open");
+        push(&mut queue, WriteBatch::new(), Durability::Synced, note(&journal, "barrier"))
+            .expect("open");
         let group = queue.take_group(1 << 20).expect("one waits");
         group.run(&engine).expect("no fault ordered");
         assert_eq!(entries(&journal), ["barrier ok"]);
@@ -467,13 +426,8 @@ mod tests {
         let journal = Journal::default();
         let mut queue = CommitQueue::new();
         for (key, size) in [("a", 400), ("b", 400), ("c", 5000), ("d", 1)] {
-            push(
-                &mut queue,
-                put(key, size),
-                Durability::Written,
-                note(&journal, key),
-            )
-            .expect("open");
+            push(&mut queue, put(key, size), Durability::Written, note(&journal, key))
+                .expect("open");
         }
         let sizes: Vec<usize> = std::iter::from_fn(|| queue.take_group(1000))
             .map(|group| group.submissions())
@@ -487,20 +441,8 @@ mod tests {
         let engine = MemoryEngine::new();
         let journal = Journal::default();
         let mut queue = CommitQueue::new();
-        push(
-            &mut queue,
-            put("a", 1),
-            Durability::Synced,
-            note(&journal, "a"),
-        )
-        .expect("open");
-        push(
-            &mut queue,
-            put("b", 1),
-            Durability::Written,
-            note(&journal, "b"),
-        )
-        .expect("open");
+        push(&mut queue, put("a", 1), Durability::Synced, note(&journal, "a")).expect("open");
+        push(&mut queue, put("b", 1), Durability::Written, note(&journal, "b")).expect("open");
         engine.set_full(true);
         let group = queue.take_group(1 << 20).expect("two wait");
         assert!(group.run(&engine).expect_err("full").is_no_space());
@@ -509,13 +451,7 @@ mod tests {
         assert_eq!(seen, ["a no space", "b no space"]);
 
         engine.set_full(false);
-        push(
-            &mut queue,
-            put("c", 1),
-            Durability::Synced,
-            note(&journal, "c"),
-        )
-        .expect("open");
+        push(&mut queue, put("c", 1), Durability::Synced, note(&journal, "c")).expect("open");
         let group = queue.take_group(1 << 20).expect("one waits");
         group.run(&engine).expect("there is room again");
         assert_eq!(entries(&journal), ["c ok"]);
@@ -526,44 +462,19 @@ mod tests {
     fn a_failure_reaches_all_who_wait_and_all_who_come_later() {
         let journal = Journal::default();
         let mut queue = CommitQueue::new();
-        push(
-            &mut queue,
-            put("a", 1),
-            Durability::Written,
-            note(&journal, "a"),
-        )
-        .expect("open");
-        push(
-            &mut queue,
-            put("b", 1),
-            Durability::Synced,
-            note(&journal, "b"),
-        )
-        .expect("open");
-        let failure = StorageError::Io {
-            doing: "syncing",
-            detail: "x".into(),
-        };
+        push(&mut queue, put("a", 1), Durability::Written, note(&journal, "a")).expect("open");
+        push(&mut queue, put("b", 1), Durability::Synced, note(&journal, "b")).expect("open");
+        let failure = StorageError::Io { doing: "syncing", detail: "x".into() };
         queue.fail(&failure).call_back();
         assert_eq!(entries(&journal), ["a failed", "b failed"]);
-        push(
-            &mut queue,
-            put("c", 1),
-            Durability::Synced,
-            note(&journal, "c"),
-        )
-        .expect_err("failed before");
+        push(&mut queue, put("c", 1), Durability::Synced, note(&journal, "c"))
+            .expect_err("failed before");
         assert_eq!(entries(&journal), ["c failed"]);
         assert!(queue.take_group(1 << 20).is_none());
         // Closing afterwards does not hide the reason.
         queue.close();
-        push(
-            &mut queue,
-            put("d", 1),
-            Durability::Synced,
-            note(&journal, "d"),
-        )
-        .expect_err("failed before");
+        push(&mut queue, put("d", 1), Durability::Synced, note(&journal, "d"))
+            .expect_err("failed before");
         assert_eq!(entries(&journal), ["d failed"]);
     }
 
@@ -571,21 +482,10 @@ mod tests {
     fn a_closed_queue_still_gives_what_waits() {
         let journal = Journal::default();
         let mut queue = CommitQueue::new();
-        push(
-            &mut queue,
-            put("a", 1),
-            Durability::Written,
-            note(&journal, "a"),
-        )
-        .expect("open");
+        push(&mut queue, put("a", 1), Durability::Written, note(&journal, "a")).expect("open");
         queue.close();
-        push(
-            &mut queue,
-            put("b", 1),
-            Durability::Written,
-            note(&journal, "b"),
-        )
-        .expect_err("closed");
+        push(&mut queue, put("b", 1), Durability::Written, note(&journal, "b"))
+            .expect_err("closed");
         assert_eq!(entries(&journal), ["b closed"]);
         let group = queue.take_group(1 << 20).expect("a waits");
         group.run(&MemoryEngine::new()).expect("no fault ordered");

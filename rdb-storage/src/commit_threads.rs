@@ -86,9 +86,7 @@ impl WorkState {
     fn next(&mut self, now: Instant) -> Task {
         let may_sync = self.fatal.is_none() && !self.syncing && !self.written.is_empty();
         let is_urgent = self.queue.is_closed() || self.written.iter().any(|group| group.is_urgent);
-        let deferred_until = self
-            .next_sync
-            .filter(|at| may_sync && !is_urgent && now < *at);
+        let deferred_until = self.next_sync.filter(|at| may_sync && !is_urgent && now < *at);
         if may_sync && deferred_until.is_none() {
             self.next_sync = Some(now + DEFERRED_SYNC_INTERVAL);
             let mut groups = self.written.drain(..);
@@ -127,15 +125,11 @@ pub(crate) fn start(
     let on_fatal = Arc::new(on_fatal);
     let committers = (0..2).map(|_| {
         let (shared, engine, on_fatal) = (shared.clone(), engine.clone(), on_fatal.clone());
-        spawn("committer", move || {
-            guarded(&shared, engine.as_ref(), &on_fatal)
-        })
+        spawn("committer", move || guarded(&shared, engine.as_ref(), &on_fatal))
     });
     let mut threads: Vec<_> = committers.collect();
     let shared = shared.clone();
-    threads.push(spawn("maintenance", move || {
-        maintain(&shared, engine.as_ref())
-    }));
+    threads.push(spawn("maintenance", move || maintain(&shared, engine.as_ref())));
     threads
 }
 
@@ -154,9 +148,7 @@ fn maintain(shared: &Shared, engine: &dyn Engine) {
     loop {
         let mut work_state = shared.work_state.lock();
         let is_open = |state: &mut WorkState| !state.queue.is_closed();
-        shared
-            .closing
-            .wait_while_for(&mut work_state, is_open, MAINTENANCE_INTERVAL);
+        shared.closing.wait_while_for(&mut work_state, is_open, MAINTENANCE_INTERVAL);
         drop(work_state);
         if is_closed() {
             return;
@@ -256,27 +248,14 @@ mod tests {
         let due = now + DEFERRED_SYNC_INTERVAL;
         let write = |state: &mut WorkState, defers_sync| {
             let submission = Submission::new(WriteBatch::new(), Durability::Synced, Box::new(drop));
-            assert!(
-                state
-                    .queue
-                    .push(Submission {
-                        defers_sync,
-                        ..submission
-                    })
-                    .is_ok()
-            );
+            assert!(state.queue.push(Submission { defers_sync, ..submission }).is_ok());
             let group = state.queue.take_group(1).unwrap();
-            state
-                .written
-                .push(group.write(&MemoryEngine::new()).unwrap());
+            state.written.push(group.write(&MemoryEngine::new()).unwrap());
         };
         let deferring = || {
             let mut state = WorkState::default();
             write(&mut state, true);
-            assert!(
-                matches!(state.next(now), Task::Sync(_)),
-                "the first one starts at once"
-            );
+            assert!(matches!(state.next(now), Task::Sync(_)), "the first one starts at once");
             state.syncing = false;
             write(&mut state, true);
             assert!(matches!(state.next(now), Task::Wait(Some(until)) if until == due));
@@ -299,9 +278,7 @@ mod tests {
         let Task::Write(group) = work_state.next(Instant::now()) else {
             panic!("there is something to write");
         };
-        work_state
-            .written
-            .push(group.write(&engine).expect("memory"));
+        work_state.written.push(group.write(&engine).expect("memory"));
         work_state.writing = false;
         submit(&mut work_state, Durability::Written);
 

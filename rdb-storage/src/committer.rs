@@ -135,8 +135,7 @@ impl Shared {
     }
 
     fn refuse(&self, group: Group, error: &StorageError) {
-        self.queued_bytes
-            .fetch_sub(group.size_bytes(), Ordering::Relaxed);
+        self.queued_bytes.fetch_sub(group.size_bytes(), Ordering::Relaxed);
         group.refuse(error);
     }
 
@@ -163,8 +162,7 @@ impl Shared {
         let refused = {
             let mut work_state = self.work_state.lock();
             let waiting_bytes = work_state.queue.waiting_bytes();
-            self.queued_bytes
-                .fetch_sub(waiting_bytes, Ordering::Relaxed);
+            self.queued_bytes.fetch_sub(waiting_bytes, Ordering::Relaxed);
             work_state.queue.fail(error)
         };
         self.waiting.notify_all();
@@ -200,30 +198,16 @@ impl Committer {
     pub fn start(engine: Arc<dyn Engine>, on_fatal: OnFatal) -> Self {
         let shared = Arc::new(Shared::default());
         let threads = commit_threads::start(&shared, engine, on_fatal);
-        Self {
-            handle: Arc::new(Handle {
-                shared,
-                threads: Mutex::new(threads),
-            }),
-        }
+        Self { handle: Arc::new(Handle { shared, threads: Mutex::new(threads) }) }
     }
 
     /// A committer without threads, and the driver that does its work: for simulators, which
     /// run the driver as a task and decide when a group is written and when it is synced.
     pub fn manual(engine: Arc<dyn Engine>, on_fatal: OnFatal) -> (Self, CommitDriver) {
         let shared = Arc::new(Shared::default());
-        let driver = CommitDriver {
-            shared: Arc::clone(&shared),
-            engine,
-            on_fatal,
-        };
-        let handle = Handle {
-            shared,
-            threads: Mutex::default(),
-        };
-        let committer = Self {
-            handle: Arc::new(handle),
-        };
+        let driver = CommitDriver { shared: Arc::clone(&shared), engine, on_fatal };
+        let handle = Handle { shared, threads: Mutex::default() };
+        let committer = Self { handle: Arc::new(handle) };
         (committer, driver)
     }
 
@@ -345,11 +329,7 @@ pub struct CommitDriver {
 impl CommitDriver {
     /// The next group, if something waits.
     pub fn try_group(&mut self) -> Option<Group> {
-        self.shared
-            .work_state
-            .lock()
-            .queue
-            .take_group(MAX_GROUP_BYTES)
+        self.shared.work_state.lock().queue.take_group(MAX_GROUP_BYTES)
     }
 
     /// The next group, as soon as something waits. None once the committer was shut down or has

@@ -80,11 +80,7 @@ fn scan(view: &dyn View, range: &KeyRange, reverse: bool) -> String {
     view.scan(Family::Data, range, reverse)
         .map(|item| {
             let (key, value) = item.expect("scanning does not fail");
-            format!(
-                "{}={}",
-                String::from_utf8_lossy(&key),
-                String::from_utf8_lossy(&value)
-            )
+            format!("{}={}", String::from_utf8_lossy(&key), String::from_utf8_lossy(&value))
         })
         .collect::<Vec<_>>()
         .join(" ")
@@ -198,11 +194,7 @@ fn deletes_ranges(subject: &mut dyn Subject) {
         "c=4 d=5",
         "a scan passes over a deleted range"
     );
-    assert_eq!(
-        scan(&*engine, &KeyRange::new("", "c"), true),
-        "a=1",
-        "and back"
-    );
+    assert_eq!(scan(&*engine, &KeyRange::new("", "c"), true), "a=1", "and back");
     assert_eq!(get(&*before, Family::Data, b"b"), Some("2".into()));
     write(&*engine, &puts(&[("b", "6")]));
     assert_eq!(scan_all(&*engine), "a=1 b=6 c=4 d=5");
@@ -267,9 +259,7 @@ fn odd_keys_and_values(subject: &mut dyn Subject) {
     for (key, value) in &expected {
         assert_eq!(get(&*engine, Family::Data, key).as_ref(), Some(value));
     }
-    let last = engine
-        .scan(Family::Data, &KeyRange::prefix(&[0xff]), true)
-        .next();
+    let last = engine.scan(Family::Data, &KeyRange::prefix(&[0xff]), true).next();
     assert_eq!(
         last.map(|item| item.expect("scanning does not fail").0),
         Some(expected[3].0.clone())

@@ -225,11 +225,7 @@ impl DataDir {
             remove_unfinished_database(&path.join(DB_DIRECTORY))?;
         }
         write_pid(&mut lock, path)?;
-        Ok(Self {
-            path: path.to_owned(),
-            identity: Mutex::new(identity),
-            lock,
-        })
+        Ok(Self { path: path.to_owned(), identity: Mutex::new(identity), lock })
     }
 
     /// Runs the checks of [`DataDir::open`] without changing anything. Returns `None` for a
@@ -349,14 +345,8 @@ fn check(path: &Path, store_id: u32) -> Result<Option<StoreIdentity>, DataDirErr
         Err(error) => return Err(io_error("read", &file)(error)),
     };
     let identity = StoreIdentity::parse(&text).map_err(|error| match error {
-        ParseError::Older { found } => DataDirError::Older {
-            path: path.to_owned(),
-            found,
-        },
-        ParseError::Newer { found } => DataDirError::Newer {
-            path: path.to_owned(),
-            found,
-        },
+        ParseError::Older { found } => DataDirError::Older { path: path.to_owned(), found },
+        ParseError::Newer { found } => DataDirError::Newer { path: path.to_owned(), found },
         ParseError::Damaged { line, what } => DataDirError::Damaged { file, line, what },
     })?;
     if identity.store_id != store_id {
@@ -367,10 +357,7 @@ fn check(path: &Path, store_id: u32) -> Result<Option<StoreIdentity>, DataDirErr
         });
     }
     if identity.initialised && is_missing_or_empty(&path.join(DB_DIRECTORY))? {
-        return Err(DataDirError::Wiped {
-            path: path.to_owned(),
-            store_id,
-        });
+        return Err(DataDirError::Wiped { path: path.to_owned(), store_id });
     }
     Ok(Some(identity))
 }
@@ -398,12 +385,10 @@ fn check_empty(path: &Path) -> Result<(), DataDirError> {
 /// Whether an entry is one of [`VOLUME_ENTRIES`]. A store never uses or changes those.
 fn belongs_to_volume(name: &OsStr) -> bool {
     let name = name.to_string_lossy();
-    VOLUME_ENTRIES
-        .iter()
-        .any(|entry| match entry.strip_suffix('*') {
-            Some(prefix) => name.starts_with(prefix),
-            None => name == *entry,
-        })
+    VOLUME_ENTRIES.iter().any(|entry| match entry.strip_suffix('*') {
+        Some(prefix) => name.starts_with(prefix),
+        None => name == *entry,
+    })
 }
 
 fn is_missing_or_empty(path: &Path) -> Result<bool, DataDirError> {
@@ -467,10 +452,7 @@ fn locked(
                 "" => "unknown".to_owned(),
                 pid => pid.to_owned(),
             };
-            Err(DataDirError::InUse {
-                path: path.to_owned(),
-                pid,
-            })
+            Err(DataDirError::InUse { path: path.to_owned(), pid })
         }
         Err(TryLockError::Error(error)) => Err(io_error("lock", &path.join(LOCK_FILE))(error)),
     }
@@ -521,16 +503,10 @@ fn write_store_file(path: &Path, identity: &StoreIdentity) -> Result<(), DataDir
 
 /// A rename or a new file survives a power loss only once its directory is synced.
 fn sync_directory(path: &Path) -> Result<(), DataDirError> {
-    File::open(path)
-        .and_then(|directory| directory.sync_all())
-        .map_err(io_error("sync", path))
+    File::open(path).and_then(|directory| directory.sync_all()).map_err(io_error("sync", path))
 }
 
 fn io_error(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
     let path = path.to_owned();
-    move |source| DataDirError::Io {
-        doing,
-        path,
-        source,
-    }
+    move |source| DataDirError::Io { doing, path, source }
 }

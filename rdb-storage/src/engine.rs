@@ -26,34 +26,22 @@ pub struct KeyRange {
 impl KeyRange {
     /// Every key.
     pub fn all() -> Self {
-        Self {
-            start: Bytes::new(),
-            end: None,
-        }
+        Self { start: Bytes::new(), end: None }
     }
 
     /// Keys in `[start, end)`.
     pub fn new(start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
-        Self {
-            start: start.into(),
-            end: Some(end.into()),
-        }
+        Self { start: start.into(), end: Some(end.into()) }
     }
 
     /// Keys from `start` on.
     pub fn from(start: impl Into<Bytes>) -> Self {
-        Self {
-            start: start.into(),
-            end: None,
-        }
+        Self { start: start.into(), end: None }
     }
 
     /// Keys that begin with `prefix`; the empty prefix means every key.
     pub fn prefix(prefix: &[u8]) -> Self {
-        Self {
-            start: Bytes::copy_from_slice(prefix),
-            end: prefix_end(prefix),
-        }
+        Self { start: Bytes::copy_from_slice(prefix), end: prefix_end(prefix) }
     }
 
     /// Whether no key can be inside.

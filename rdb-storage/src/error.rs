@@ -73,10 +73,7 @@ impl StorageError {
 
     /// Stored bytes that are not what was written: where, and what does not fit.
     pub fn corruption(at: impl std::fmt::Display, detail: impl Into<Arc<str>>) -> Self {
-        StorageError::Corruption {
-            at: at.to_string().into(),
-            detail: detail.into(),
-        }
+        StorageError::Corruption { at: at.to_string().into(), detail: detail.into() }
     }
 
     pub(crate) fn from_io(doing: &'static str, path: &Path, error: &std::io::Error) -> Self {
@@ -115,10 +112,7 @@ impl StorageError {
             }
             // `LockFile` of RocksDB's file system names the file that it could not lock.
             ErrorKind::IOError if text.contains("lock") && text.contains("LOCK") => {
-                StorageError::Locked {
-                    at: at.display().to_string().into(),
-                    detail,
-                }
+                StorageError::Locked { at: at.display().to_string().into(), detail }
             }
             ErrorKind::IOError => StorageError::Io { doing, detail },
             ErrorKind::Corruption => StorageError::corruption(at.display(), detail),

@@ -39,10 +39,7 @@ impl Cell {
     fn read(&self, family: Family, key: &[u8]) -> Result<Bytes, StorageError> {
         if self.damaged {
             let at = format!("{} in {}", key.escape_ascii(), family.name());
-            return Err(StorageError::corruption(
-                at,
-                "corruption injected into the memory engine",
-            ));
+            return Err(StorageError::corruption(at, "corruption injected into the memory engine"));
         }
         Ok(self.value.clone())
     }
@@ -63,8 +60,7 @@ impl Families {
                 Op::Put { family, key, value } => {
                     let (value, damaged) = (Bytes::copy_from_slice(value), false);
                     let cell = Cell { value, damaged };
-                    self.map_mut(family)
-                        .insert(Bytes::copy_from_slice(key), cell);
+                    self.map_mut(family).insert(Bytes::copy_from_slice(key), cell);
                 }
                 Op::Delete { family, key } => {
                     self.map_mut(family).remove(key);
@@ -96,12 +92,7 @@ impl View for Families {
     }
 
     fn scan(&self, family: Family, range: &KeyRange, reverse: bool) -> Scan<'_> {
-        Box::new(Cursor::new(
-            family,
-            Arc::clone(self.map(family)),
-            range.clone(),
-            reverse,
-        ))
+        Box::new(Cursor::new(family, Arc::clone(self.map(family)), range.clone(), reverse))
     }
 }
 
@@ -140,11 +131,7 @@ impl Iterator for Cursor {
             .map
             .range::<Bytes, _>((self.start.as_ref(), self.end.as_ref()))
             .map(|(key, cell)| (key, cell.read(self.family, key)));
-        let found = if self.reverse {
-            rest.next_back()
-        } else {
-            rest.next()
-        };
+        let found = if self.reverse { rest.next_back() } else { rest.next() };
         let Some((key, value)) = found.map(|(key, value)| (key.clone(), value)) else {
             self.done = true;
             return None;
@@ -255,14 +242,9 @@ impl MemoryEngine {
             return false;
         }
         let key = state.current.map(family).keys().nth(nth % count).cloned();
-        let State {
-            current, durable, ..
-        } = &mut *state;
+        let State { current, durable, .. } = &mut *state;
         for families in [current, durable] {
-            if let Some(cell) = key
-                .as_ref()
-                .and_then(|key| families.map_mut(family).get_mut(key))
-            {
+            if let Some(cell) = key.as_ref().and_then(|key| families.map_mut(family).get_mut(key)) {
                 cell.damaged = true;
             }
         }
@@ -272,9 +254,7 @@ impl MemoryEngine {
     /// Flips every bit back.
     pub fn mend(&self) {
         let mut state = self.state.write();
-        let State {
-            current, durable, ..
-        } = &mut *state;
+        let State { current, durable, .. } = &mut *state;
         for families in [current, durable] {
             for family in Family::ALL {
                 for cell in families.map_mut(family).values_mut() {
@@ -465,12 +445,7 @@ mod tests {
         engine.set_full(true);
         let mut batch = WriteBatch::new();
         batch.put(Family::Data, "b", "v");
-        assert!(
-            engine
-                .write(&batch)
-                .expect_err("the disk is full")
-                .is_no_space()
-        );
+        assert!(engine.write(&batch).expect_err("the disk is full").is_no_space());
         assert_eq!(keys(&engine), ["a"]);
         engine.sync().expect("syncing needs no room");
         engine.set_full(false);

@@ -37,10 +37,7 @@ impl Space {
     pub fn of(path: &Path) -> Option<Space> {
         let stat = statvfs(path).ok()?;
         let bytes = |blocks: u64| blocks.checked_mul(stat.f_frsize);
-        let space = Space {
-            free_bytes: bytes(stat.f_bavail)?,
-            total_bytes: bytes(stat.f_blocks)?,
-        };
+        let space = Space { free_bytes: bytes(stat.f_bavail)?, total_bytes: bytes(stat.f_blocks)? };
         // Some file systems say that they have nothing at all.
         (space.total_bytes > 0).then_some(space)
     }
@@ -83,10 +80,7 @@ pub struct ReserveFile {
 impl ReserveFile {
     /// In the data directory `directory`. Touches nothing; what an earlier process held is still held.
     pub fn new(directory: &Path) -> ReserveFile {
-        ReserveFile {
-            directory: directory.to_owned(),
-            file: directory.join(RESERVE_FILE),
-        }
+        ReserveFile { directory: directory.to_owned(), file: directory.join(RESERVE_FILE) }
     }
 }
 
@@ -173,10 +167,7 @@ mod tests {
         reserve.hold(3 << 20).expect("there is room");
         assert!(reserve.held_bytes() >= 3 << 20);
         let again = ReserveFile::new(directory.path());
-        assert!(
-            again.held_bytes() >= 3 << 20,
-            "the next process finds it held"
-        );
+        assert!(again.held_bytes() >= 3 << 20, "the next process finds it held");
         again.hold(1 << 20).expect("there is room");
         assert!((1 << 20..2 << 20).contains(&again.held_bytes()));
         again.give_up().expect("it is there");

@@ -161,9 +161,7 @@ impl RocksEngine {
     /// # Errors
     /// As [`Engine::sync`].
     pub fn flush(&self) -> Result<(), StorageError> {
-        Family::ALL
-            .into_iter()
-            .try_for_each(|family| self.flush_family(family))
+        Family::ALL.into_iter().try_for_each(|family| self.flush_family(family))
     }
 
     /// [`RocksEngine::flush`] for one family.
@@ -186,10 +184,7 @@ fn refuse_remains(path: &Path) -> Result<(), StorageError> {
     for entry in entries {
         let entry = entry.map_err(|error| StorageError::from_io("listing", path, &error))?;
         let file = PathBuf::from(entry.file_name());
-        if file
-            .extension()
-            .is_some_and(|extension| extension == "sst" || extension == "log")
-        {
+        if file.extension().is_some_and(|extension| extension == "sst" || extension == "log") {
             return Err(StorageError::corruption(
                 path.display(),
                 format!("it holds {} but its CURRENT file is gone", file.display()),
@@ -202,12 +197,10 @@ fn refuse_remains(path: &Path) -> Result<(), StorageError> {
 impl Database {
     fn handle(&self, family: Family) -> Result<&ColumnFamily, StorageError> {
         // Opening would have failed without it.
-        self.db
-            .cf_handle(family.name())
-            .ok_or_else(|| StorageError::Internal {
-                doing: "looking up a family",
-                detail: family.name().into(),
-            })
+        self.db.cf_handle(family.name()).ok_or_else(|| StorageError::Internal {
+            doing: "looking up a family",
+            detail: family.name().into(),
+        })
     }
 
     fn property(&self, family: Family, name: &properties::PropName) -> u64 {
@@ -261,8 +254,7 @@ impl View for RocksEngine {
 
 impl Engine for RocksEngine {
     fn write(&self, batch: &WriteBatch) -> Result<(), StorageError> {
-        self.database
-            .has_room_for("writing a batch", batch.size_bytes())?;
+        self.database.has_room_for("writing a batch", batch.size_bytes())?;
         let mut rocks = rocksdb::WriteBatch::with_capacity_bytes(batch.size_bytes());
         // Family by family: the order matters only inside of one, and RocksDB has one table in the processor's cache at a time.
         let mut ops: Vec<Op<'_>> = batch.ops().collect();
@@ -286,9 +278,7 @@ impl Engine for RocksEngine {
             |range: &KeyRange| self.scan(Family::RequestIds, range, false).next().is_none();
         self.ids.add(ops_of(Family::RequestIds), is_empty);
         // `DB::write` uses the default options: into the log, without a sync.
-        let written = self
-            .records
-            .write(ops_of(Family::Data), || self.database.db.write(rocks));
+        let written = self.records.write(ops_of(Family::Data), || self.database.db.write(rocks));
         drop(writer);
         written.map_err(|error| self.database.error("writing a batch", &error))?;
         let maintenance = &self.database.maintenance;
@@ -299,9 +289,7 @@ impl Engine for RocksEngine {
             garbage.add(batch.replaced_bytes(family));
         }
         self.writes.fetch_add(1, Ordering::Relaxed);
-        self.database
-            .written_bytes
-            .fetch_add(batch.size_bytes() as u64, Ordering::Relaxed);
+        self.database.written_bytes.fetch_add(batch.size_bytes() as u64, Ordering::Relaxed);
         Ok(())
     }
 
@@ -342,12 +330,8 @@ impl Engine for RocksEngine {
         let mut bytes = 0;
         for key in keys {
             let read = || self.database.get_with(Family::Data, key, &self.reads.full);
-            bytes += self
-                .records
-                .get_or_read(key, read)
-                .ok()
-                .flatten()
-                .map_or(0, |value| value.len());
+            bytes +=
+                self.records.get_or_read(key, read).ok().flatten().map_or(0, |value| value.len());
             if bytes > max_bytes {
                 return;
             }
@@ -373,25 +357,9 @@ impl Engine for RocksEngine {
         let database = &self.database;
         let property = |family, name| database.property(family, name);
         // RocksDB keeps database-wide values in its default family.
-        let of_database = |name| {
-            database
-                .db
-                .property_int_value(name)
-                .ok()
-                .flatten()
-                .unwrap_or(0)
-        };
-        let report = database
-            .db
-            .property_value(properties::DBSTATS)
-            .ok()
-            .flatten();
-        let sum = |name| {
-            Family::ALL
-                .iter()
-                .map(|family| property(*family, name))
-                .sum()
-        };
+        let of_database = |name| database.db.property_int_value(name).ok().flatten().unwrap_or(0);
+        let report = database.db.property_value(properties::DBSTATS).ok().flatten();
+        let sum = |name| Family::ALL.iter().map(|family| property(*family, name)).sum();
         let space = Space::of(&database.path);
         EngineStats {
             disk_bytes: disk_bytes(&database.path),

@@ -1,9 +1,6 @@
 //! Tests the committer's callback order, sync counts and failure propagation.
 
-#![allow(
-    clippy::expect_used,
-    reason = "helpers of tests may stop at what they did not expect"
-)]
+#![allow(clippy::expect_used, reason = "helpers of tests may stop at what they did not expect")]
 
 use std::{
     future::Future,
@@ -138,8 +135,7 @@ fn report(
 }
 
 fn next(from: &mpsc::Receiver<Outcome>) -> Outcome {
-    from.recv_timeout(Duration::from_secs(20))
-        .expect("the committer calls everyone back")
+    from.recv_timeout(Duration::from_secs(20)).expect("the committer calls everyone back")
 }
 
 fn next_ok(from: &mpsc::Receiver<Outcome>) -> &'static str {
@@ -202,11 +198,7 @@ fn written_is_called_back_while_the_sync_is_under_way() {
     let committer = Committer::start(Arc::clone(&engine) as _, Fatal::default().hook());
     let (to, from) = mpsc::sync_channel(OUTCOMES);
 
-    committer.submit_submission(staged(
-        put("log"),
-        report(&to, "written"),
-        report(&to, "synced"),
-    ));
+    committer.submit_submission(staged(put("log"), report(&to, "written"), report(&to, "synced")));
     assert_eq!(next_ok(&from), "written");
     assert!(engine.get(Family::Data, b"log").expect("memory").is_some());
     engine.wait_for_sync(1);
@@ -302,16 +294,10 @@ fn batches_take_effect_in_the_order_of_submission() {
         let seen = u32::from_be_bytes(seen[..].try_into().expect("four bytes were written"));
         assert!(seen >= number, "{number} was called back and is not there");
         let last_seen = &mut visible[usize::from(writer)];
-        assert!(
-            seen >= *last_seen,
-            "{seen} became visible after {last_seen}"
-        );
+        assert!(seen >= *last_seen, "{seen} became visible after {last_seen}");
         *last_seen = seen;
         let last = called.insert((writer, durability == Durability::Synced), number);
-        assert!(
-            last.is_none_or(|last| last < number),
-            "{number} after {last:?}"
-        );
+        assert!(last.is_none_or(|last| last < number), "{number} after {last:?}");
         outcomes += 1;
     }
     assert_eq!(outcomes, 4 * PUTS);
@@ -435,11 +421,7 @@ fn nothing_is_written_behind_what_found_no_room_at_the_end() {
     let engine = Arc::new(Narrow(MemoryEngine::new()));
     let committer = Committer::start(Arc::clone(&engine) as _, Fatal::default().hook());
     let (to, from) = mpsc::sync_channel(OUTCOMES);
-    committer.submit(
-        put(vec![b'l'; 2000]),
-        Durability::Synced,
-        report(&to, "large"),
-    );
+    committer.submit(put(vec![b'l'; 2000]), Durability::Synced, report(&to, "large"));
     while !committer.is_stalled() {
         thread::sleep(Duration::from_millis(1));
     }
@@ -447,10 +429,7 @@ fn nothing_is_written_behind_what_found_no_room_at_the_end() {
     committer.shutdown();
     for _ in 0..2 {
         let (name, result) = next(&from);
-        assert!(
-            matches!(result, Err(StorageError::NoSpace { .. })),
-            "{name}"
-        );
+        assert!(matches!(result, Err(StorageError::NoSpace { .. })), "{name}");
     }
     assert_eq!(engine.get(Family::Data, b"behind").expect("memory"), None);
     assert_eq!(committer.queued_bytes(), 0);
@@ -469,10 +448,7 @@ fn shutdown_finishes_what_is_queued_and_calls_everyone() {
     engine.let_syncs_pass(100);
     committer.shutdown();
     // All were called before `shutdown` returned.
-    assert_eq!(
-        from.try_iter().filter(|(_, result)| result.is_ok()).count(),
-        101
-    );
+    assert_eq!(from.try_iter().filter(|(_, result)| result.is_ok()).count(), 101);
 
     committer.submit(put("late"), Durability::Synced, report(&to, "late"));
     let (name, result) = from.try_recv().expect("called on this thread");
@@ -530,10 +506,7 @@ fn a_panic_in_a_callback_does_not_leave_others_waiting() {
         Box::new(|_| panic!("a bug in a callback, planted by this test")),
     );
     let late = block_on(committer.commit(put("b"), Durability::Synced));
-    assert!(
-        matches!(late, Err(StorageError::Internal { .. })),
-        "{late:?}"
-    );
+    assert!(matches!(late, Err(StorageError::Internal { .. })), "{late:?}");
     committer.shutdown();
     assert_eq!(fatal.calls(), 1);
 }
@@ -547,11 +520,7 @@ fn a_driver_can_be_run_by_hand() {
     let (to, from) = mpsc::sync_channel(OUTCOMES);
     assert!(driver.try_group().is_none());
 
-    committer.submit_submission(staged(
-        put("a"),
-        report(&to, "written"),
-        report(&to, "synced"),
-    ));
+    committer.submit_submission(staged(put("a"), report(&to, "written"), report(&to, "synced")));
     let group = block_on(driver.next_group()).expect("one waits");
     assert!(from.try_recv().is_err());
     let written = driver.write(group).expect("no fault ordered");
@@ -582,10 +551,7 @@ fn a_driver_can_be_run_by_hand() {
     assert_eq!(name, "c");
     assert!(matches!(result, Err(StorageError::Closed)));
     committer.submit(put("d"), Durability::Synced, report(&to, "d"));
-    assert!(matches!(
-        from.try_recv(),
-        Ok(("d", Err(StorageError::Closed)))
-    ));
+    assert!(matches!(from.try_recv(), Ok(("d", Err(StorageError::Closed)))));
 }
 
 #[test]
@@ -640,12 +606,6 @@ fn a_deferred_sync_happens_without_further_writes() {
             ..staged(put(key), Box::new(drop), synced)
         });
         was_synced.recv().unwrap().unwrap();
-        assert!(
-            engine
-                .durable()
-                .get(Family::Data, key.as_bytes())
-                .unwrap()
-                .is_some()
-        );
+        assert!(engine.durable().get(Family::Data, key.as_bytes()).unwrap().is_some());
     }
 }

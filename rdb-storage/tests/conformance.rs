@@ -1,9 +1,6 @@
 //! Runs the conformance suite on both engines and checks random histories against a `BTreeMap`.
 
-#![allow(
-    clippy::expect_used,
-    reason = "helpers of tests may stop at what they did not expect"
-)]
+#![allow(clippy::expect_used, reason = "helpers of tests may stop at what they did not expect")]
 
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
@@ -42,10 +39,8 @@ struct Rocks {
 
 impl Rocks {
     fn new() -> Self {
-        let mut subject = Self {
-            directory: tempfile::tempdir().expect("a temporary directory"),
-            engine: None,
-        };
+        let mut subject =
+            Self { directory: tempfile::tempdir().expect("a temporary directory"), engine: None };
         subject.reopen();
         subject
     }
@@ -99,21 +94,13 @@ fn rocks_shows_what_it_takes_and_what_is_left() {
     let before = subject.rocks().stats();
     let mut batch = WriteBatch::new();
     // Incompressible enough, and more than the files of an empty database.
-    let value: Vec<u8> = (0..4_u32 << 20)
-        .map(|n| (n.wrapping_mul(n) >> 7) as u8)
-        .collect();
+    let value: Vec<u8> = (0..4_u32 << 20).map(|n| (n.wrapping_mul(n) >> 7) as u8).collect();
     batch.put(Family::Data, "key", value);
     subject.rocks().write(&batch).expect("there is room");
     let written = subject.rocks().stats();
     assert!(written.memtable_bytes >= 4 << 20, "{written:?}");
-    assert!(
-        written.disk_bytes >= before.disk_bytes + (4 << 20),
-        "{written:?}"
-    );
-    assert!(
-        written.free_disk_bytes.is_some_and(|bytes| bytes > 0),
-        "{written:?}"
-    );
+    assert!(written.disk_bytes >= before.disk_bytes + (4 << 20), "{written:?}");
+    assert!(written.free_disk_bytes.is_some_and(|bytes| bytes > 0), "{written:?}");
     subject.flush();
     let read = subject.rocks().get(Family::Data, b"key");
     assert!(read.expect("reading does not fail").is_some());
@@ -126,13 +113,9 @@ fn rocks_shows_what_it_takes_and_what_is_left() {
 fn rocks_locks_its_directory() {
     let subject = Rocks::new();
     let path = subject.directory.path().join("db");
-    let error = RocksEngine::open(&path, RocksOptions::default())
-        .err()
-        .expect("it is open already");
-    assert!(
-        matches!(error, rdb_storage::StorageError::Locked { .. }),
-        "{error:?}"
-    );
+    let error =
+        RocksEngine::open(&path, RocksOptions::default()).err().expect("it is open already");
+    assert!(matches!(error, rdb_storage::StorageError::Locked { .. }), "{error:?}");
 }
 
 /// One step of a random history.
@@ -238,9 +221,7 @@ fn play<S: Subject + Flush>(subject: &mut S, steps: &[Step]) {
                 }
                 engine.write(&batch).expect("writing does not fail");
                 for key in &written {
-                    let found = engine
-                        .get(Family::Data, key)
-                        .expect("reading does not fail");
+                    let found = engine.get(Family::Data, key).expect("reading does not fail");
                     assert_eq!(found.as_deref(), model.get(key).map(Vec::as_slice));
                 }
             }
@@ -254,10 +235,8 @@ fn play<S: Subject + Flush>(subject: &mut S, steps: &[Step]) {
             }
             Step::Flush => subject.flush(),
             Step::Scan(start, end, reverse) => {
-                let range = KeyRange {
-                    start: start.clone().into(),
-                    end: end.clone().map(Bytes::from),
-                };
+                let range =
+                    KeyRange { start: start.clone().into(), end: end.clone().map(Bytes::from) };
                 assert_eq!(
                     view_scan(&*engine, &range, *reverse),
                     model_scan(&model, &range, *reverse),
@@ -271,10 +250,7 @@ fn play<S: Subject + Flush>(subject: &mut S, steps: &[Step]) {
     for (model, view) in &frozen {
         for reverse in [false, true] {
             let all = KeyRange::all();
-            assert_eq!(
-                view_scan(&**view, &all, reverse),
-                model_scan(model, &all, reverse)
-            );
+            assert_eq!(view_scan(&**view, &all, reverse), model_scan(model, &all, reverse));
         }
         for (key, value) in model {
             let found = view.get(Family::Data, key).expect("reading does not fail");
@@ -324,10 +300,7 @@ fn play_crash(steps: &[Step], keep: usize) {
     engine.crash(keep);
     let expected = &states[keep.min(states.len() - 1)];
     let all = KeyRange::all();
-    assert_eq!(
-        view_scan(&engine, &all, false),
-        model_scan(expected, &all, false)
-    );
+    assert_eq!(view_scan(&engine, &all, false), model_scan(expected, &all, false));
 }
 
 proptest! {

@@ -1,10 +1,7 @@
 //! Tests data directory identity checks. A rejected directory gets a one-line error and is not
 //! modified.
 
-#![allow(
-    clippy::expect_used,
-    reason = "helpers of tests may stop at what they did not expect"
-)]
+#![allow(clippy::expect_used, reason = "helpers of tests may stop at what they did not expect")]
 
 use std::{
     collections::BTreeMap,
@@ -40,10 +37,7 @@ fn refused(path: &Path, store_id: u32) -> String {
     assert_eq!(contents(path), before, "{error}");
     let message = error.to_string();
     assert!(!message.contains('\n'), "one line: {message}");
-    assert!(
-        message.contains(&path.display().to_string()),
-        "names the directory: {message}"
-    );
+    assert!(message.contains(&path.display().to_string()), "names the directory: {message}");
     message
 }
 
@@ -92,10 +86,7 @@ fn the_cluster_is_noted_once() {
     data.set_cluster_id(cluster).expect("the same again");
     let before = contents(parent.path());
     let error = data.set_cluster_id(other).expect_err("another");
-    assert!(
-        matches!(error, DataDirError::OtherCluster { .. }),
-        "{error}"
-    );
+    assert!(matches!(error, DataDirError::OtherCluster { .. }), "{error}");
     assert_eq!(contents(parent.path()), before);
     assert_eq!(data.identity().cluster_id, Some(cluster));
     drop(data);
@@ -111,10 +102,7 @@ fn a_directory_in_use_is_refused() {
     let data = DataDir::open(parent.path(), 1).expect("an empty one is taken");
     let message = refused(parent.path(), 1);
     assert!(
-        message.contains(&format!(
-            "is in use by another process (pid {})",
-            std::process::id()
-        )),
+        message.contains(&format!("is in use by another process (pid {})", std::process::id())),
         "{message}"
     );
     drop(data);
@@ -125,10 +113,7 @@ fn a_directory_in_use_is_refused() {
 fn another_store_is_refused() {
     let parent = used();
     let message = refused(parent.path(), 2);
-    assert!(
-        message.contains("belongs to store 1, not to store 2"),
-        "{message}"
-    );
+    assert!(message.contains("belongs to store 1, not to store 2"), "{message}");
 }
 
 #[test]
@@ -153,10 +138,7 @@ fn a_foreign_directory_is_refused() {
     let parent = tempfile::tempdir().expect("a temporary directory");
     fs::write(parent.path().join(".bashrc"), "alias ll='ls -l'").expect("it can be written");
     let message = refused(parent.path(), 1);
-    assert!(
-        message.contains("no STORE file but contains .bashrc"),
-        "{message}"
-    );
+    assert!(message.contains("no STORE file but contains .bashrc"), "{message}");
 
     // A store that lost its identity is as foreign.
     let parent = used();
@@ -178,16 +160,10 @@ fn a_damaged_identity_is_refused_with_its_line() {
     let edited = text.replace("store_id = 1", "store_id = one");
     fs::write(&file, edited).expect("it can be written");
     let message = refused(parent.path(), 1);
-    assert!(
-        message.starts_with(&format!("{}, line 3: store_id", file.display())),
-        "{message}"
-    );
+    assert!(message.starts_with(&format!("{}, line 3: store_id", file.display())), "{message}");
 
-    fs::write(
-        &file,
-        text.replace("initialised = true", "initialised = false"),
-    )
-    .expect("it can be written");
+    fs::write(&file, text.replace("initialised = true", "initialised = false"))
+        .expect("it can be written");
     let message = refused(parent.path(), 1);
     assert!(message.contains("line 8: the checksum"), "{message}");
 
@@ -236,13 +212,7 @@ fn what_a_crash_at_the_first_start_leaves_is_taken() {
 #[test]
 fn a_fresh_volume_counts_as_empty_and_keeps_its_entries() {
     let volume = tempfile::tempdir().expect("a temporary directory");
-    let entries = [
-        ".snapshot",
-        ".zfs",
-        ".gitkeep",
-        "@eaDir",
-        "System Volume Information",
-    ];
+    let entries = [".snapshot", ".zfs", ".gitkeep", "@eaDir", "System Volume Information"];
     for name in entries {
         fs::create_dir(volume.path().join(name)).expect("it can be made");
     }

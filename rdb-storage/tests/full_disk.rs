@@ -152,10 +152,7 @@ fn a_full_disk_refuses_writes_and_recovers() {
     on_a_small_disk("a_full_disk_refuses_writes_and_recovers", 256, |disk| {
         let path = disk.join("db");
         // RocksDB itself meets the end of the disk.
-        let options = RocksOptions {
-            spare_disk_bytes: 0,
-            ..RocksOptions::default()
-        };
+        let options = RocksOptions { spare_disk_bytes: 0, ..RocksOptions::default() };
         let engine = RocksEngine::open(&path, options).expect("a new one");
         // Something else takes nearly all of the room, to be given back later.
         let free = engine.stats().free_disk_bytes.expect("it is known");
@@ -268,10 +265,7 @@ fn a_store_that_stopped_for_want_of_room_opens_again() {
 fn what_was_deleted_is_given_back_when_it_is_asked_for() {
     let name = "what_was_deleted_is_given_back_when_it_is_asked_for";
     on_a_small_disk(name, 256, |disk| {
-        let options = RocksOptions {
-            write_buffer_bytes: 8 << 20,
-            ..RocksOptions::default()
-        };
+        let options = RocksOptions { write_buffer_bytes: 8 << 20, ..RocksOptions::default() };
         let path = disk.join("db");
         let engine = RocksEngine::open(&path, options).expect("a new one");
         let free = || engine.stats().free_disk_bytes.expect("it is known");
@@ -294,12 +288,7 @@ fn what_was_deleted_is_given_back_when_it_is_asked_for() {
         engine.reclaim(&|| true).expect("nothing is done");
         let began = Instant::now();
         engine.reclaim(&|| false).expect("there is room for it");
-        println!(
-            "{} MiB free, and {} after {:?}",
-            before >> 20,
-            free() >> 20,
-            began.elapsed()
-        );
+        println!("{} MiB free, and {} after {:?}", before >> 20, free() >> 20, began.elapsed());
         assert!(free() > 160 << 20, "{} bytes are free", free());
         for number in 0..written {
             let key = number.to_be_bytes();
@@ -317,10 +306,7 @@ fn what_was_deleted_is_given_back_when_it_is_asked_for() {
 fn a_full_disk_is_left_at_once_whatever_was_tried_on_it() {
     let name = "a_full_disk_is_left_at_once_whatever_was_tried_on_it";
     on_a_small_disk(name, 64, |disk| {
-        let options = RocksOptions {
-            write_buffer_bytes: 2 << 20,
-            ..RocksOptions::default()
-        };
+        let options = RocksOptions { write_buffer_bytes: 2 << 20, ..RocksOptions::default() };
         let engine = RocksEngine::open(&disk.join("db"), options).expect("a new one");
         put(&engine, 0, 64 << 10).expect("there is room");
         engine.sync().expect("there is room");

@@ -73,13 +73,10 @@ fn write_for_ever(path: &Path) {
 
 /// One more than the last number written.
 fn next_number(engine: &dyn View) -> u64 {
-    engine
-        .scan(Family::RaftLog, &KeyRange::all(), true)
-        .next()
-        .map_or(0, |item| {
-            let (key, _) = item.expect("scanning does not fail");
-            1 + u64::from_be_bytes(key[..].try_into().expect("eight bytes were written"))
-        })
+    engine.scan(Family::RaftLog, &KeyRange::all(), true).next().map_or(0, |item| {
+        let (key, _) = item.expect("scanning does not fail");
+        1 + u64::from_be_bytes(key[..].try_into().expect("eight bytes were written"))
+    })
 }
 
 /// The state is that after some number: no gap in the log, and the other family agrees.
@@ -99,9 +96,7 @@ fn check(path: &Path, durable: Option<u64>) -> u64 {
     }
     for slot in 0..next.min(100) {
         let last = next - 1 - slot;
-        let found = engine
-            .get(Family::Data, &[(last % 100) as u8])
-            .expect("reading does not fail");
+        let found = engine.get(Family::Data, &[(last % 100) as u8]).expect("reading does not fail");
         assert_eq!(found.as_deref(), Some(&last.to_be_bytes()[..]));
     }
     next

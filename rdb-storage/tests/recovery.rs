@@ -167,9 +167,7 @@ fn a_flipped_byte_is_never_survived_with_a_loss() {
     // Each byte of the first record's header and of the last record, and some in between: RocksDB
     // trusts a header before it has checked it. Opening takes ten milliseconds, so not all.
     let length = crashed.log.len();
-    let positions = (0..80)
-        .chain((80..length - 300).step_by(47))
-        .chain(length - 300..length);
+    let positions = (0..80).chain((80..length - 300).step_by(47)).chain(length - 300..length);
     for position in positions {
         let mut log = crashed.log.clone();
         log[position] ^= 1 << (position % 8);
@@ -216,10 +214,7 @@ fn a_flipped_byte_in_a_sorted_file_is_reported_when_it_is_read() {
         engine.scan(Family::Data, &KeyRange::all(), false).collect();
     let error = outcome.expect_err("the scan meets the bad block");
     assert!(error.is_corruption(), "{error}");
-    assert!(
-        error.to_string().contains(".sst"),
-        "names the file: {error}"
-    );
+    assert!(error.to_string().contains(".sst"), "names the file: {error}");
 }
 
 #[test]
@@ -244,19 +239,13 @@ fn whole_and_torn(parent: &Path, more: u32) -> [PathBuf; 2] {
     let path = parent.join("db");
     let engine = open(&path).expect("a new one");
     let mut batch = WriteBatch::new();
-    batch.put(
-        Family::RaftState,
-        "begins the second log when it is flushed",
-        "",
-    );
+    batch.put(Family::RaftState, "begins the second log when it is flushed", "");
     engine.write(&batch).expect("writing does not fail");
     for number in 0..RECORDS {
         write(&engine, number);
     }
     // The first log is still needed by the family of the records.
-    engine
-        .flush_family(Family::RaftState)
-        .expect("flushing does not fail");
+    engine.flush_family(Family::RaftState).expect("flushing does not fail");
     for number in RECORDS..RECORDS + more {
         write(&engine, number);
     }
@@ -291,9 +280,7 @@ fn interrupted_switch(parent: &Path, lost_bytes: usize, more: u32) -> PathBuf {
     (RECORDS..2 * RECORDS).for_each(|number| write(&engine, number));
     // The flush syncs the old file and updates the manifest. The power fails before that.
     copy(&path, &image);
-    engine
-        .flush_family(Family::RaftState)
-        .expect("flushing does not fail");
+    engine.flush_family(Family::RaftState).expect("flushing does not fail");
     (2 * RECORDS..2 * RECORDS + more).for_each(|number| write(&engine, number));
     let files = logs(&path);
     assert_eq!(files.len(), 2, "{files:?}");
@@ -327,19 +314,9 @@ fn a_gap_is_refused_if_synced_lengths_were_not_recorded() {
     let image = interrupted_switch(parent.path(), 300, 5);
     for entry in fs::read_dir(&image).unwrap() {
         let file = entry.unwrap().path();
-        if file
-            .file_name()
-            .unwrap()
-            .to_str()
-            .unwrap()
-            .starts_with("OPTIONS-")
-        {
+        if file.file_name().unwrap().to_str().unwrap().starts_with("OPTIONS-") {
             let options = fs::read_to_string(&file).unwrap();
-            fs::write(
-                &file,
-                options.replace("in_manifest=true", "in_manifest=false"),
-            )
-            .unwrap();
+            fs::write(&file, options.replace("in_manifest=true", "in_manifest=false")).unwrap();
         }
     }
     let newest = logs(&image).pop().unwrap();

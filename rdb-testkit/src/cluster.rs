@@ -60,12 +60,7 @@ impl Cluster {
             let addrs: Vec<_> = nodes.iter().map(Node::addr).collect();
             nodes.iter_mut().for_each(|node| node.set_peers(&addrs));
         }
-        Ok(Cluster {
-            nodes,
-            timeout: START,
-            dir: dir.to_owned(),
-            temporary: None,
-        })
+        Ok(Cluster { nodes, timeout: START, dir: dir.to_owned(), temporary: None })
     }
 
     /// The number of stores.
@@ -175,10 +170,7 @@ impl Cluster {
 
     /// Waits until a store passes its readiness probe.
     pub async fn wait_ready(&mut self, store: usize) -> Result<(), Error> {
-        let (addr, what) = (
-            self.http_addr(store),
-            format!("store {} is ready", store + 1),
-        );
+        let (addr, what) = (self.http_addr(store), format!("store {} is ready", store + 1));
         let probe = async || {
             let response = http::get(addr, "/readyz?verbose").await?;
             ensure(response.status == 200, response.body)
@@ -292,10 +284,8 @@ impl Cluster {
             if leader == to {
                 return Ok(());
             }
-            let request = TransferLeaderRequest {
-                region_id: region,
-                to_store: self.nodes[to].id(),
-            };
+            let request =
+                TransferLeaderRequest { region_id: region, to_store: self.nodes[to].id() };
             let request = timed(request, Duration::from_secs(5));
             let response = self.admin(leader)?.transfer_leader(request).await;
             Err(format!("store {} answered {response:?}", leader + 1))
@@ -346,9 +336,7 @@ mod tests {
         let error = cluster.wait_ready(0).await.unwrap_err().to_string();
         assert!(error.contains("store 1: the process exited"), "{error}");
         assert!(error.ends_with("out\nwhy"), "{error}");
-        cluster
-            .node_mut(0)
-            .set_program(Path::new("/no/such/program"));
+        cluster.node_mut(0).set_program(Path::new("/no/such/program"));
         let error = cluster.launch(0).unwrap_err().to_string();
         assert!(error.contains("/no/such/program"), "{error}");
     }

@@ -18,12 +18,7 @@ pub async fn flip_bit(data_dir: &Path, needle: &[u8]) -> Result<(), Error> {
         Ok(false) => Err("none does".to_owned()),
         Err(error) => Err(error.to_string()),
     };
-    eventually(
-        Duration::from_secs(30),
-        "an SST file holds the bytes",
-        probe,
-    )
-    .await
+    eventually(Duration::from_secs(30), "an SST file holds the bytes", probe).await
 }
 
 fn flip_now(db: &Path, needle: &[u8]) -> io::Result<bool> {

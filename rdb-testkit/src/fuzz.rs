@@ -16,13 +16,8 @@ const MAX_INPUT_BYTES: usize = 1 << 17;
 /// If `decode` does, rejects a seed, or accepts every mutant.
 #[allow(clippy::print_stdout, reason = "a long run reports how much it tried")]
 pub fn fuzz(seeds: &[Vec<u8>], decode: impl Fn(&[u8]) -> Option<()>) {
-    assert!(
-        seeds.iter().all(|seed| decode(seed).is_some()),
-        "a seed is invalid"
-    );
-    let seconds = std::env::var("FUZZ_SECONDS")
-        .ok()
-        .and_then(|text| text.parse().ok());
+    assert!(seeds.iter().all(|seed| decode(seed).is_some()), "a seed is invalid");
+    let seconds = std::env::var("FUZZ_SECONDS").ok().and_then(|text| text.parse().ok());
     let until = Instant::now() + Duration::from_secs(seconds.unwrap_or(0));
     let (mut rng, mut corpus, mut inputs, mut accepted) = (Rng::new(1), seeds.to_vec(), 0, 0);
     while inputs < QUICK_INPUTS || Instant::now() < until {
@@ -57,16 +52,9 @@ fn mutate(input: &mut Vec<u8>, other: &[u8], below: &mut impl FnMut(usize) -> us
     let end = input.len().min(start + 1 + below(8));
     let insert = match below(7) {
         0 => return input.truncate(start),
-        1 => input[start..end]
-            .iter()
-            .map(|byte| byte ^ (1 << below(8)))
-            .collect(),
+        1 => input[start..end].iter().map(|byte| byte ^ (1 << below(8))).collect(),
         2 => {
-            return input
-                .iter_mut()
-                .skip(start)
-                .take(1)
-                .for_each(|byte| *byte = below(256) as u8);
+            return input.iter_mut().skip(start).take(1).for_each(|byte| *byte = below(256) as u8);
         }
         3 => vec![[0, 1, 0x7f, 0x80, 0xff][below(5)]; end - start],
         4 => vec![0xff; below(12)],

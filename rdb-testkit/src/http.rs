@@ -102,11 +102,8 @@ pub async fn curl(
     args: &[&str],
 ) -> Result<Response, String> {
     let mut curl = tokio::process::Command::new("curl");
-    curl.args(["-q", "-sSi", "--noproxy", "*", "--cacert"])
-        .arg(authority.path("ca.crt"));
-    curl.args(args)
-        .arg(format!("https://{addr}{path}"))
-        .kill_on_drop(true);
+    curl.args(["-q", "-sSi", "--noproxy", "*", "--cacert"]).arg(authority.path("ca.crt"));
+    curl.args(args).arg(format!("https://{addr}{path}")).kill_on_drop(true);
     within(TIMEOUT, async {
         let output = curl.output().await?;
         match output.status.success() {

@@ -30,8 +30,7 @@ impl Mesh {
                     .await
                     .map_err(|error| Error::because("cannot start a proxy", error))?;
                 let (control, blocked) = watch::channel(false);
-                mesh.tasks
-                    .spawn(proxy::serve(listener, addrs[to], Link { delay, blocked }));
+                mesh.tasks.spawn(proxy::serve(listener, addrs[to], Link { delay, blocked }));
                 peers[to] = port.addr();
                 mesh.links.insert((from, to), (port, control));
             }
@@ -63,9 +62,7 @@ impl Mesh {
 
     /// Reopens the links between two stores.
     pub fn reconnect(&self, one: usize, other: usize) {
-        self.set(false, |from, to| {
-            [(one, other), (other, one)].contains(&(from, to))
-        });
+        self.set(false, |from, to| [(one, other), (other, one)].contains(&(from, to)));
     }
 
     /// Reopens every link.

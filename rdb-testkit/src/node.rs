@@ -121,8 +121,7 @@ impl Node {
     pub fn set_peers(&mut self, peers: &[SocketAddr]) {
         self.remove_flag("--peer");
         for (store, addr) in peers.iter().enumerate() {
-            self.args
-                .extend(["--peer".to_owned(), format!("{}={addr}", store + 1)]);
+            self.args.extend(["--peer".to_owned(), format!("{}={addr}", store + 1)]);
         }
     }
 
@@ -197,11 +196,7 @@ impl Node {
         let spawn = || {
             let log = File::options().create(true).append(true).open(&self.log)?;
             let before = log.metadata()?.len() as usize;
-            let process = self
-                .command()
-                .stdout(log.try_clone()?)
-                .stderr(log)
-                .spawn()?;
+            let process = self.command().stdout(log.try_clone()?).stderr(log).spawn()?;
             Ok((before, process))
         };
         let (before, process) = spawn().map_err(|error: std::io::Error| {
@@ -222,9 +217,7 @@ impl Node {
             }
             None => clean(&self.program),
         };
-        command
-            .args(&self.args)
-            .envs(self.env.iter().map(|(name, value)| (name, value)));
+        command.args(&self.args).envs(self.env.iter().map(|(name, value)| (name, value)));
         command
     }
 
@@ -266,9 +259,8 @@ impl Node {
         let Some(process) = &mut self.process else {
             return Ok(None);
         };
-        let ended = process
-            .try_wait()
-            .map_err(|error| Error::because("cannot watch a store", error))?;
+        let ended =
+            process.try_wait().map_err(|error| Error::because("cannot watch a store", error))?;
         if ended.is_some() {
             self.process = None;
         }

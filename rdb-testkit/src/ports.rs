@@ -37,9 +37,7 @@ impl Port {
                 return Ok(Port { addr, _held: held });
             }
         }
-        Err(Error::Harness(format!(
-            "no free port between {FIRST} and {LAST}"
-        )))
+        Err(Error::Harness(format!("no free port between {FIRST} and {LAST}")))
     }
 
     /// The reserved address.

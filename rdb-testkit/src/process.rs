@@ -45,18 +45,10 @@ pub fn find_on_path(name: &str) -> Option<PathBuf> {
 /// The environment that preloads libfaketime with `settings`, or `None` if it is not installed.
 /// The monotonic clock is not affected.
 pub fn faketime_env(settings: &[(&str, &str)]) -> Option<Vec<(String, String)>> {
-    let dirs = [
-        "lib/x86_64-linux-gnu",
-        "lib/aarch64-linux-gnu",
-        "lib64",
-        "lib",
-    ];
+    let dirs = ["lib/x86_64-linux-gnu", "lib/aarch64-linux-gnu", "lib64", "lib"];
     let paths = dirs.map(|dir| format!("/usr/{dir}/faketime/libfaketimeMT.so.1"));
     let library = paths.iter().find(|path| Path::new(path).exists())?;
-    let preload = [
-        ("LD_PRELOAD", library.as_str()),
-        ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
-    ];
+    let preload = [("LD_PRELOAD", library.as_str()), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")];
     let env = preload.iter().chain(settings);
     Some(env.map(|&(k, v)| (k.into(), v.into())).collect())
 }
@@ -85,9 +77,7 @@ pub fn resident_bytes(pid: u32) -> Option<u64> {
 }
 
 fn parse_resident(status: &str) -> Option<u64> {
-    let line = status
-        .lines()
-        .find_map(|line| line.strip_prefix("VmRSS:"))?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(kib * 1024)
 }

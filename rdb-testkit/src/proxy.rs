@@ -45,10 +45,7 @@ async fn forward(inbound: TcpStream, target: SocketAddr, mut link: Link) -> std:
     outbound.set_nodelay(true)?;
     let (from_caller, to_caller) = inbound.into_split();
     let (from_target, to_target) = outbound.into_split();
-    tokio::join!(
-        pump(from_caller, to_target, link.clone()),
-        pump(from_target, to_caller, link)
-    );
+    tokio::join!(pump(from_caller, to_target, link.clone()), pump(from_target, to_caller, link));
     Ok(())
 }
 
@@ -120,14 +117,7 @@ mod tests {
         let (proxy, addr) = listener().await;
         let (blocked, watch) = watch::channel(false);
         let delay = Duration::from_millis(20);
-        tokio::spawn(serve(
-            proxy,
-            target,
-            Link {
-                delay,
-                blocked: watch,
-            },
-        ));
+        tokio::spawn(serve(proxy, target, Link { delay, blocked: watch }));
 
         let mut stream = TcpStream::connect(addr).await.unwrap();
         let sent: Vec<u8> = (0..300_000u32).map(|byte| byte as u8).collect();

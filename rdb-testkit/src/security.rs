@@ -54,9 +54,7 @@ pub fn channel(addr: SocketAddr, files: Files) -> Result<Channel, String> {
     });
     let endpoint =
         Endpoint::from_shared(format!("http://{addr}")).map_err(|error| error.to_string())?;
-    Ok(endpoint
-        .connect_timeout(Duration::from_secs(5))
-        .connect_with_connector_lazy(connector))
+    Ok(endpoint.connect_timeout(Duration::from_secs(5)).connect_with_connector_lazy(connector))
 }
 
 /// A directory like the one that `flaredb cert` fills.
@@ -88,22 +86,13 @@ impl Authority {
         expires: SystemTime,
     ) -> Result<Files, Error> {
         self.save(stem, issue::certificate(&self.0, identity, hosts, expires))?;
-        let identity = Some((
-            self.path(&format!("{stem}.crt")),
-            self.path(&format!("{stem}.key")),
-        ));
-        Ok(Files {
-            ca: self.path("ca.crt"),
-            identity,
-        })
+        let identity = Some((self.path(&format!("{stem}.crt")), self.path(&format!("{stem}.key"))));
+        Ok(Files { ca: self.path("ca.crt"), identity })
     }
 
     /// Issues a store's certificate and sets its TLS flags.
     pub fn secure(&self, node: &mut Node) -> Result<(), Error> {
-        let (stem, identity) = (
-            format!("store-{}", node.id()),
-            Identity::Store(node.id() as u16),
-        );
+        let (stem, identity) = (format!("store-{}", node.id()), Identity::Store(node.id() as u16));
         let hosts = [node.addr(), node.http_addr()].map(|addr| addr.ip().to_string());
         self.issue(
             &stem,
@@ -120,18 +109,12 @@ impl Authority {
 
     /// Makes a store start with auth enabled, and [`ROOT_TOKEN`].
     pub fn require_token(&self, node: &mut Node) {
-        node.set_flag(
-            "--root-token-file",
-            &self.path("root.token").display().to_string(),
-        );
+        node.set_flag("--root-token-file", &self.path("root.token").display().to_string());
     }
 
     /// The CA without a certificate.
     pub fn files(&self) -> Files {
-        Files {
-            ca: self.path("ca.crt"),
-            identity: None,
-        }
+        Files { ca: self.path("ca.crt"), identity: None }
     }
 
     /// TLS without a token.

@@ -17,9 +17,7 @@ pub async fn eventually<T>(
         match probe().await {
             Ok(found) => return Ok(found),
             Err(why) if started.elapsed() >= limit => {
-                return Err(Error::Broken(format!(
-                    "after {limit:?} still waiting: {what}; {why}"
-                )));
+                return Err(Error::Broken(format!("after {limit:?} still waiting: {what}; {why}")));
             }
             Err(_) => tokio::time::sleep(INTERVAL).await,
         }

@@ -154,10 +154,7 @@ impl Workload {
 
     /// Starts one task for each of the given clients, numbered from 0.
     pub fn start<R: Registers>(clients: Vec<R>, options: WorkloadOptions) -> Workload {
-        let history = Arc::new(History {
-            options,
-            ..History::default()
-        });
+        let history = Arc::new(History { options, ..History::default() });
         let clients = (0..)
             .zip(clients)
             .map(|(number, client)| worker::run(number, client, history.clone()))
@@ -173,15 +170,13 @@ impl Workload {
     /// Waits for `count` more successful reads by one client.
     pub async fn more_reads_of(&self, client: u64, count: usize) -> Result<(), Error> {
         let reads = |it: &Observed| *it.reads.get(&client).unwrap_or(&0);
-        self.progress(&format!("reads by client {client}"), count, reads)
-            .await
+        self.progress(&format!("reads by client {client}"), count, reads).await
     }
 
     /// Waits for `count` more acknowledged writes by one client.
     pub async fn more_writes_of(&self, client: u64, count: usize) -> Result<(), Error> {
         let writes = |it: &Observed| *it.writes.get(&client).unwrap_or(&0);
-        self.progress(&format!("writes by client {client}"), count, writes)
-            .await
+        self.progress(&format!("writes by client {client}"), count, writes).await
     }
 
     async fn progress(
@@ -190,10 +185,7 @@ impl Workload {
         count: usize,
         counter: impl Fn(&Observed) -> usize,
     ) -> Result<(), Error> {
-        let (what, goal) = (
-            format!("{count} more {what}"),
-            counter(&self.observed()) + count,
-        );
+        let (what, goal) = (format!("{count} more {what}"), counter(&self.observed()) + count);
         eventually(PROGRESS_TIMEOUT, &what, async || {
             let now = counter(&self.observed());
             let errors = self.errors();

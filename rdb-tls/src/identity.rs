@@ -19,11 +19,7 @@ impl Identity {
     /// Reads the URI SANs, and ignores the subject. A certificate with several FlareDB URIs has no identity.
     pub(crate) fn of(der: &[u8]) -> Option<Identity> {
         let (_, certificate) = X509Certificate::from_der(der).ok()?;
-        let names = &certificate
-            .subject_alternative_name()
-            .ok()??
-            .value
-            .general_names;
+        let names = &certificate.subject_alternative_name().ok()??.value.general_names;
         let mut uris = names.iter().filter_map(|name| match name {
             GeneralName::URI(uri) if uri.starts_with("flaredb:") => Some(*uri),
             _ => None,

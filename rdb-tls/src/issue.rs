@@ -27,20 +27,12 @@ pub struct Issued {
 pub fn authority(expires: SystemTime) -> Result<Issued, Error> {
     let key = KeyPair::generate()?;
     // CAs in one bundle need different names.
-    let unique: String = key
-        .der_bytes()
-        .iter()
-        .rev()
-        .take(4)
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
+    let unique: String =
+        key.der_bytes().iter().rev().take(4).map(|byte| format!("{byte:02x}")).collect();
     let mut params = params(&format!("FlareDB CA {unique}"), expires);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    Ok(Issued {
-        certificate: params.self_signed(&key)?.pem(),
-        key: key.serialize_pem(),
-    })
+    Ok(Issued { certificate: params.self_signed(&key)?.pem(), key: key.serialize_pem() })
 }
 
 /// Creates a certificate signed by `ca.key` in `dir`. Its `ca.crt` may be a bundle.
@@ -57,10 +49,7 @@ pub fn certificate(
             KeyPair::try_from(&key).map_err(|_| unsupported_key(&key_path))?
         }
         _ => {
-            return Err(invalid(
-                &key_path,
-                "signing needs a PKCS#8 key (BEGIN PRIVATE KEY)",
-            ));
+            return Err(invalid(&key_path, "signing needs a PKCS#8 key (BEGIN PRIVATE KEY)"));
         }
     };
     let ca = bundle.iter().find(|der| {
@@ -79,18 +68,11 @@ pub fn certificate(
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = usages;
     params.use_authority_key_identifier_extension = true;
-    params.subject_alt_names = hosts
-        .iter()
-        .map(|host| host_name(host))
-        .collect::<Result<_, _>>()?;
-    params
-        .subject_alt_names
-        .push(SanType::URI(identity.to_string().try_into()?));
+    params.subject_alt_names =
+        hosts.iter().map(|host| host_name(host)).collect::<Result<_, _>>()?;
+    params.subject_alt_names.push(SanType::URI(identity.to_string().try_into()?));
     let key = KeyPair::generate()?;
-    Ok(Issued {
-        certificate: params.signed_by(&key, &issuer)?.pem(),
-        key: key.serialize_pem(),
-    })
+    Ok(Issued { certificate: params.signed_by(&key, &issuer)?.pem(), key: key.serialize_pem() })
 }
 
 #[expect(clippy::disallowed_methods, reason = "TLS checks the real time")]

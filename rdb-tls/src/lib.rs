@@ -85,15 +85,7 @@ impl Tls {
     pub fn reload(&self, address: Option<&str>) -> Result<bool, Error> {
         let old = self.current.load_full();
         let ca = reread(&self.files.ca, &old.pem.ca)?;
-        let replace = |identity| {
-            self.replace(
-                Pem {
-                    ca: ca.clone(),
-                    identity,
-                },
-                address,
-            )
-        };
+        let replace = |identity| self.replace(Pem { ca: ca.clone(), identity }, address);
         let reloaded = old.pem.reread_identity(&self.files).and_then(replace);
         let trusts_removed_ca = reloaded.is_err()
             && replace(old.pem.identity.clone()).is_err()

@@ -51,14 +51,9 @@ pub(crate) struct Pem {
 
 impl Pem {
     pub(crate) fn read(files: &Files) -> Result<Pem, Error> {
-        let identity = files
-            .identity
-            .as_ref()
-            .map(|(cert, key)| Ok::<_, Error>((read(cert)?, read(key)?)));
-        Ok(Pem {
-            ca: read(&files.ca)?,
-            identity: identity.transpose()?,
-        })
+        let identity =
+            files.identity.as_ref().map(|(cert, key)| Ok::<_, Error>((read(cert)?, read(key)?)));
+        Ok(Pem { ca: read(&files.ca)?, identity: identity.transpose()? })
     }
 
     /// Reads the certificate and key again.
@@ -89,16 +84,12 @@ impl Material {
         let provider = Arc::new(ring::default_provider());
         let trust = Trust::parse(&files.ca, &pem.ca, provider.clone())?;
         let own = files.identity.as_ref().zip(pem.identity.as_ref());
-        let own = own
-            .map(|(paths, pem)| certified_key(paths, pem, &provider))
-            .transpose()?;
+        let own = own.map(|(paths, pem)| certified_key(paths, pem, &provider)).transpose()?;
 
         let unsupported = |error: rustls::Error| Error(error.to_string());
         let client = ClientConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions();
-        let client = client
-            .map_err(unsupported)?
-            .with_root_certificates(trust.roots.clone());
+        let client = client.map_err(unsupported)?.with_root_certificates(trust.roots.clone());
         let mut client = match &own {
             Some(own) => {
                 client.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own.clone())))
@@ -141,40 +132,28 @@ impl Material {
         let verifier = trust.client_verifier(trust.roots.clone());
         let server =
             ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-        let server = server
-            .map_err(unsupported)?
-            .with_client_cert_verifier(verifier.map_err(unsupported)?);
+        let server =
+            server.map_err(unsupported)?.with_client_cert_verifier(verifier.map_err(unsupported)?);
         let mut server = server.with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
-        material.servers = Some(
-            [&["h2"][..], &["http/1.1", "http/1.0"], &[]].map(|protocols| {
-                let mut server = server.clone();
-                server.alpn_protocols = protocols
-                    .iter()
-                    .map(|name| name.as_bytes().to_vec())
-                    .collect();
-                Arc::new(server)
-            }),
-        );
+        material.servers = Some([&["h2"][..], &["http/1.1", "http/1.0"], &[]].map(|protocols| {
+            let mut server = server.clone();
+            server.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
+            Arc::new(server)
+        }));
         Ok(material)
     }
 
     pub(crate) fn covers(&self, address: &str) -> bool {
-        let leaf = self
-            .chain
-            .first()
-            .and_then(|leaf| ParsedCertificate::try_from(leaf).ok());
+        let leaf = self.chain.first().and_then(|leaf| ParsedCertificate::try_from(leaf).ok());
         leaf.zip(host_of(address).ok())
             .is_some_and(|(leaf, host)| verify_server_name(&leaf, &host).is_ok())
     }
 
     /// Why a server would reject this side's certificate. A server may trust other CAs, so the issuer is no defect.
     pub(crate) fn own_defect(&self) -> Option<String> {
-        match self
-            .trust
-            .verify(&self.chain, Role::Client, UnixTime::now())
-        {
+        match self.trust.verify(&self.chain, Role::Client, UnixTime::now()) {
             Ok(_) | Err(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => None,
             Err(error) => Some(explain::failure(&error, "it")),
         }
@@ -195,10 +174,7 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, Error> {
     let read =
         File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
     match read.map_err(|error| Error(format!("cannot read {}: {error}", path.display())))? as u64 {
-        ..=MAX_FILE_BYTES => Ok(bytes
-            .strip_prefix(b"\xef\xbb\xbf")
-            .unwrap_or(&bytes)
-            .to_vec()),
+        ..=MAX_FILE_BYTES => Ok(bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&bytes).to_vec()),
         _ => Err(invalid(path, "a PEM file may have at most 4 MiB")),
     }
 }
@@ -214,40 +190,20 @@ pub(crate) fn reread(path: &Path, old: &[u8]) -> Result<Vec<u8>, Error> {
 /// Returns at least one certificate. Errors do not quote the file, which may hold a key.
 pub(crate) fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, Error> {
     match CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>() {
-        Ok(found) if found.is_empty() => Err(invalid(
-            path,
-            "it holds no PEM certificate (BEGIN CERTIFICATE)",
-        )),
-        Ok(found)
-            if found
-                .iter()
-                .all(|der| X509Certificate::from_der(der).is_ok()) =>
-        {
-            Ok(found)
+        Ok(found) if found.is_empty() => {
+            Err(invalid(path, "it holds no PEM certificate (BEGIN CERTIFICATE)"))
         }
-        _ => Err(invalid(
-            path,
-            "it holds an incomplete or damaged PEM certificate",
-        )),
+        Ok(found) if found.iter().all(|der| X509Certificate::from_der(der).is_ok()) => Ok(found),
+        _ => Err(invalid(path, "it holds an incomplete or damaged PEM certificate")),
     }
 }
 
 pub(crate) fn private_key(path: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'static>, Error> {
-    if pem
-        .windows(10)
-        .any(|text| text == b"ENCRYPTED " || text == b",ENCRYPTED")
-    {
-        return Err(invalid(
-            path,
-            "the private key is encrypted: remove its passphrase",
-        ));
+    if pem.windows(10).any(|text| text == b"ENCRYPTED " || text == b",ENCRYPTED") {
+        return Err(invalid(path, "the private key is encrypted: remove its passphrase"));
     }
-    PrivateKeyDer::from_pem_slice(pem).map_err(|_| {
-        invalid(
-            path,
-            "it holds no complete PEM private key (PKCS#8, PKCS#1 or SEC1)",
-        )
-    })
+    PrivateKeyDer::from_pem_slice(pem)
+        .map_err(|_| invalid(path, "it holds no complete PEM private key (PKCS#8, PKCS#1 or SEC1)"))
 }
 
 fn certified_key(
@@ -259,10 +215,7 @@ fn certified_key(
     let own = CertifiedKey::from_der(chain, key, provider).map_err(|error| match error {
         rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => invalid(
             key_path,
-            format!(
-                "the key does not match the first certificate in {}",
-                cert_path.display()
-            ),
+            format!("the key does not match the first certificate in {}", cert_path.display()),
         ),
         rustls::Error::InvalidCertificate(_) => {
             invalid(cert_path, explain::failure(&error, "the certificate"))

@@ -153,10 +153,7 @@ async fn handshake<I: AsyncRead + AsyncWrite + Unpin>(
         return Ok(State::Plain(io));
     }
     let material = tls.current.load_full();
-    let servers = material
-        .servers
-        .as_ref()
-        .ok_or(io::ErrorKind::Unsupported)?;
+    let servers = material.servers.as_ref().ok_or(io::ErrorKind::Unsupported)?;
     let acceptor = TlsAcceptor::from(servers[protocol as usize].clone());
     let (error, mut io) = match acceptor.accept(io).into_fallible().await {
         Err(failed) => failed,
@@ -199,13 +196,7 @@ impl<I> Session<I> {
         tls: Arc<Tls>,
         peer: String,
     ) -> io::Result<Box<Session<I>>> {
-        let mut session = Box::new(Session {
-            stream,
-            tls,
-            peer,
-            verified: None,
-            skip_bytes: 0,
-        });
+        let mut session = Box::new(Session { stream, tls, peer, verified: None, skip_bytes: 0 });
         session.verify().map(|()| session)
     }
 
@@ -300,11 +291,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Stream<I> {
         context: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        match parts
-            .iter()
-            .find(|part| !part.is_empty())
-            .map_or(0, |part| self.skip(part))
-        {
+        match parts.iter().find(|part| !part.is_empty()).map_or(0, |part| self.skip(part)) {
             0 => ready!(self.poll_io(context))?.poll_write_vectored(context, parts),
             skipped => Poll::Ready(Ok(skipped)),
         }

@@ -53,11 +53,7 @@ impl Trust {
             let not_after = not_after(&der);
             authorities.push(Authority { der, not_after });
         }
-        Ok(Trust {
-            authorities,
-            roots: Arc::new(roots),
-            provider,
-        })
+        Ok(Trust { authorities, roots: Arc::new(roots), provider })
     }
 
     /// Whether every trusted CA is one of `others`.
@@ -88,10 +84,9 @@ impl Trust {
             return Ok(u64::MAX);
         };
         let verify = |roots: Arc<RootCertStore>| match role {
-            Role::Client => self
-                .client_verifier(roots)?
-                .verify_client_cert(leaf, others, now)
-                .map(drop),
+            Role::Client => {
+                self.client_verifier(roots)?.verify_client_cert(leaf, others, now).map(drop)
+            }
             Role::Server => verify_server_cert_signed_by_trust_anchor(
                 &ParsedCertificate::try_from(leaf)?,
                 &roots,
@@ -109,10 +104,7 @@ impl Trust {
         }
         let ends = chain.iter().map(not_after);
         let ends = ends.chain(self.authorities.iter().map(|it| it.not_after));
-        Ok(ends
-            .filter(|end| *end >= now.as_secs())
-            .min()
-            .unwrap_or(u64::MAX))
+        Ok(ends.filter(|end| *end >= now.as_secs()).min().unwrap_or(u64::MAX))
     }
 
     pub(crate) fn expiry(&self, chain: &[CertificateDer<'_>]) -> Expiry {
@@ -134,7 +126,5 @@ fn parse<'a>(der: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
 
 /// The last second of a certificate's validity, or 0 if it cannot be parsed.
 fn not_after(der: &CertificateDer<'_>) -> u64 {
-    parse(der)
-        .and_then(|it| u64::try_from(it.validity().not_after.timestamp()).ok())
-        .unwrap_or(0)
+    parse(der).and_then(|it| u64::try_from(it.validity().not_after.timestamp()).ok()).unwrap_or(0)
 }

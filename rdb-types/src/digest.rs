@@ -58,10 +58,7 @@ impl Digest {
 
     /// Reads what [`Digest::to_bytes`] wrote; `None` for another length.
     pub fn from_bytes(bytes: &[u8]) -> Option<Digest> {
-        bytes
-            .try_into()
-            .ok()
-            .map(|array| Digest(u128::from_be_bytes(array)))
+        bytes.try_into().ok().map(|array| Digest(u128::from_be_bytes(array)))
     }
 }
 
@@ -92,20 +89,8 @@ mod tests {
         assert_ne!(base, Digest::of(b"j", &record(1, b"v")));
         assert_ne!(base, Digest::of(b"k", &record(2, b"v")));
         assert_ne!(base, Digest::of(b"k", &record(1, b"w")));
-        assert_ne!(
-            base,
-            Digest::of(
-                b"k",
-                &Record {
-                    expires_at_ms: 5,
-                    ..record(1, b"v")
-                }
-            )
-        );
-        assert_ne!(
-            Digest::of(b"ab", &record(1, b"c")),
-            Digest::of(b"a", &record(1, b"bc"))
-        );
+        assert_ne!(base, Digest::of(b"k", &Record { expires_at_ms: 5, ..record(1, b"v") }));
+        assert_ne!(Digest::of(b"ab", &record(1, b"c")), Digest::of(b"a", &record(1, b"bc")));
     }
 
     proptest! {

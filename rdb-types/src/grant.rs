@@ -9,9 +9,7 @@ const MAX_PREFIX_BYTES: usize = 1024;
 
 /// Formats random bytes as a token's secret. The prefix lets secret scanners recognize it.
 pub fn secret(random: [u8; 32]) -> String {
-    random.iter().fold("fdb_".to_owned(), |text, byte| {
-        text + &format!("{byte:02x}")
-    })
+    random.iter().fold("fdb_".to_owned(), |text, byte| text + &format!("{byte:02x}"))
 }
 
 /// A level of access to a namespace. Each includes the ones before it.
@@ -71,25 +69,21 @@ impl Grant {
         match self {
             Grant::Root => Some(&[]),
             Grant::Monitor => None,
-            Grant::Namespace {
-                level,
-                namespace,
-                prefix,
-            } => (*level >= wanted && (namespace == name || namespace == "*"))
+            Grant::Namespace { level, namespace, prefix } => (*level >= wanted
+                && (namespace == name || namespace == "*"))
                 .then_some(prefix.as_bytes()),
         }
     }
 
     /// Whether this grant gives `wanted` access to all of `keys`.
     pub fn allows(&self, wanted: Level, name: &str, keys: Keys<'_>) -> bool {
-        self.prefix_for(wanted, name)
-            .is_some_and(|prefix| match keys {
-                Keys::Prefix(asked) => asked.starts_with(prefix),
-                Keys::Range(start, end) => {
-                    start >= prefix
-                        && prefix_end(prefix).is_none_or(|limit| !end.is_empty() && *end <= *limit)
-                }
-            })
+        self.prefix_for(wanted, name).is_some_and(|prefix| match keys {
+            Keys::Prefix(asked) => asked.starts_with(prefix),
+            Keys::Range(start, end) => {
+                start >= prefix
+                    && prefix_end(prefix).is_none_or(|limit| !end.is_empty() && *end <= *limit)
+            }
+        })
     }
 }
 
@@ -98,10 +92,7 @@ impl FromStr for Grant {
 
     fn from_str(text: &str) -> Result<Grant, String> {
         let invalid = |why: &str| {
-            format!(
-                "{:?} is not a grant: {why}",
-                text.chars().take(100).collect::<String>()
-            )
+            format!("{:?} is not a grant: {why}", text.chars().take(100).collect::<String>())
         };
         let syntax = || {
             invalid(
@@ -135,23 +126,15 @@ impl FromStr for Grant {
                 .is_some_and(|(word, _)| Level::ALL.iter().any(|it| it.as_str() == word))
         };
         if prefix.split([',', ' ']).skip(1).any(is_grant) {
-            return Err(invalid(
-                "it looks like several; give each as an argument of its own",
-            ));
+            return Err(invalid("it looks like several; give each as an argument of its own"));
         }
         if prefix.ends_with('*') {
             return Err(invalid("a prefix has no wildcards; omit the *"));
         }
         if prefix.len() > MAX_PREFIX_BYTES || prefix.contains(char::is_control) {
-            return Err(invalid(
-                "a prefix has at most 1,024 bytes and no control characters",
-            ));
+            return Err(invalid("a prefix has at most 1,024 bytes and no control characters"));
         }
-        Ok(Grant::Namespace {
-            level,
-            namespace: namespace.to_owned(),
-            prefix: prefix.to_owned(),
-        })
+        Ok(Grant::Namespace { level, namespace: namespace.to_owned(), prefix: prefix.to_owned() })
     }
 }
 
@@ -160,11 +143,7 @@ impl fmt::Display for Grant {
         match self {
             Grant::Root => f.write_str("root"),
             Grant::Monitor => f.write_str("monitor"),
-            Grant::Namespace {
-                level,
-                namespace,
-                prefix,
-            } => {
+            Grant::Namespace { level, namespace, prefix } => {
                 let slash = if prefix.is_empty() { "" } else { "/" };
                 write!(f, "{}:{namespace}{slash}{prefix}", level.as_str())
             }
@@ -182,9 +161,7 @@ mod tests {
         let keys = ["", "a", "az", "b", "b\0", "bz", "c", "c\0", "d", "e"].map(str::as_bytes);
         for (at, start) in keys.iter().enumerate() {
             for end in keys[at + 1..].iter().chain([&&b""[..]]) {
-                let inside = keys[at..]
-                    .iter()
-                    .take_while(|key| end.is_empty() || **key < *end);
+                let inside = keys[at..].iter().take_while(|key| end.is_empty() || **key < *end);
                 let expected = inside.into_iter().all(|key| key.starts_with(b"b"));
                 assert_eq!(
                     grant.allows(Level::Read, "shop", Keys::Range(start, end)),
@@ -212,9 +189,6 @@ mod tests {
         ] {
             assert!(text.parse::<Grant>().is_err(), "{text}");
         }
-        assert_eq!(
-            "WRITE:*/a/b:c".parse::<Grant>().unwrap().to_string(),
-            "write:*/a/b:c"
-        );
+        assert_eq!("WRITE:*/a/b:c".parse::<Grant>().unwrap().to_string(), "write:*/a/b:c");
     }
 }

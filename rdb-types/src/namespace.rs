@@ -36,9 +36,9 @@ impl FromStr for Mode {
         match text {
             "strong" => Ok(Mode::Strong),
             "eventual" => Ok(Mode::Eventual),
-            other => Err(format!(
-                "there is no mode {other:?}; a mode is \"strong\" or \"eventual\""
-            )),
+            other => {
+                Err(format!("there is no mode {other:?}; a mode is \"strong\" or \"eventual\""))
+            }
         }
     }
 }
@@ -76,9 +76,9 @@ impl FromStr for Durability {
         match text {
             "sync" => Ok(Durability::Sync),
             "relaxed" => Ok(Durability::Relaxed),
-            other => Err(format!(
-                "there is no durability {other:?}; it is \"sync\" or \"relaxed\""
-            )),
+            other => {
+                Err(format!("there is no durability {other:?}; it is \"sync\" or \"relaxed\""))
+            }
         }
     }
 }
@@ -122,29 +122,14 @@ impl Policies {
     /// Asked where requests come in, never where committed ones are applied: those are facts.
     pub fn check(&self) -> Result<(), PolicyError> {
         [
-            (
-                "ttl_ms",
-                self.ttl_ms,
-                MAX_TTL_MS.unsigned_abs(),
-                "100 years",
-            ),
+            ("ttl_ms", self.ttl_ms, MAX_TTL_MS.unsigned_abs(), "100 years"),
             ("max_lag_ms", self.max_lag_ms, MAX_LAG_MS, "30 days"),
-            (
-                "conflict_log_bytes",
-                self.conflict_log_bytes,
-                MAX_CONFLICT_LOG_BYTES,
-                "1 TiB",
-            ),
+            ("conflict_log_bytes", self.conflict_log_bytes, MAX_CONFLICT_LOG_BYTES, "1 TiB"),
         ]
         .into_iter()
         .find(|(_, value, limit, _)| value > limit)
         .map_or(Ok(()), |(field, value, limit, limit_text)| {
-            Err(PolicyError {
-                field,
-                value,
-                limit,
-                limit_text,
-            })
+            Err(PolicyError { field, value, limit, limit_text })
         })
     }
 }
@@ -220,24 +205,11 @@ mod tests {
         for good in ["a", "default", "a-b_c.d9", &"x".repeat(64)] {
             assert_eq!(NamespaceName::parse(good).unwrap().as_str(), good);
         }
-        for bad in [
-            "",
-            "9a",
-            "-a",
-            "A",
-            "aB",
-            "a b",
-            "a/b",
-            "ä",
-            "a\n",
-            &"x".repeat(65),
-        ] {
+        for bad in ["", "9a", "-a", "A", "aB", "a b", "a/b", "ä", "a\n", &"x".repeat(65)] {
             assert!(NamespaceName::parse(bad).is_err(), "{bad:?}");
         }
         assert_eq!(NamespaceName::of_request("").unwrap().as_str(), "default");
-        let long = NamespaceName::parse(&"y".repeat(100_000))
-            .unwrap_err()
-            .to_string();
+        let long = NamespaceName::parse(&"y".repeat(100_000)).unwrap_err().to_string();
         assert!(long.len() < 300, "{} bytes", long.len());
     }
 

@@ -162,28 +162,16 @@ mod tests {
 
     #[test]
     fn a_newer_format_and_a_cut_record_are_refused() {
-        let record = Record {
-            expires_at_ms: 9,
-            value: Bytes::from_static(b"v"),
-            ..Record::default()
-        };
+        let record =
+            Record { expires_at_ms: 9, value: Bytes::from_static(b"v"), ..Record::default() };
         let good = record.encode();
         let mut newer = good.to_vec();
         newer[0] = 2;
         assert_eq!(Record::decode(newer.into()), Err(RecordError::Format(2)));
-        assert_eq!(
-            Record::decode(good.slice(..20)),
-            Err(RecordError::Short(20))
-        );
-        assert_eq!(
-            Record::decode(good.slice(..45)),
-            Err(RecordError::Short(45))
-        );
+        assert_eq!(Record::decode(good.slice(..20)), Err(RecordError::Short(20)));
+        assert_eq!(Record::decode(good.slice(..45)), Err(RecordError::Short(45)));
         let mut flagged = good.to_vec();
         flagged[1] = 0x80;
-        assert_eq!(
-            Record::decode(flagged.into()),
-            Err(RecordError::Flags(0x80))
-        );
+        assert_eq!(Record::decode(flagged.into()), Err(RecordError::Flags(0x80)));
     }
 }

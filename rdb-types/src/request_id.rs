@@ -15,14 +15,8 @@ const FIRST_UUID_V7_MS: u64 = 1_640_995_200_000;
 /// UUID of version 7, mostly one of long ago, and would be refused for its age. Those get a byte more.
 pub fn of_client(given: Bytes) -> Bytes {
     let is_by_chance = given.len() == 16
-        && RequestId(given.clone())
-            .made_at_ms()
-            .is_some_and(|made_ms| made_ms < FIRST_UUID_V7_MS);
-    if is_by_chance {
-        [&given[..], b"\0"].concat().into()
-    } else {
-        given
-    }
+        && RequestId(given.clone()).made_at_ms().is_some_and(|made_ms| made_ms < FIRST_UUID_V7_MS);
+    if is_by_chance { [&given[..], b"\0"].concat().into() } else { given }
 }
 
 /// A caller's id of one write.
@@ -32,9 +26,7 @@ pub struct RequestId(Bytes);
 impl RequestId {
     /// `None` when it is empty (the write has none) or too long (the edge refuses it first).
     pub fn new(bytes: Bytes) -> Option<RequestId> {
-        (1..=MAX_BYTES)
-            .contains(&bytes.len())
-            .then_some(RequestId(bytes))
+        (1..=MAX_BYTES).contains(&bytes.len()).then_some(RequestId(bytes))
     }
 
     /// The bytes as given.
@@ -51,11 +43,7 @@ impl RequestId {
             _ => return None,
         };
         let is_version_7 = raw[6] >> 4 == 7 && raw[8] >> 6 == 0b10;
-        is_version_7.then(|| {
-            raw[..6]
-                .iter()
-                .fold(0, |ms, byte| (ms << 8) | u64::from(*byte))
-        })
+        is_version_7.then(|| raw[..6].iter().fold(0, |ms, byte| (ms << 8) | u64::from(*byte)))
     }
 }
 
@@ -95,18 +83,8 @@ mod tests {
         );
         let mut version_4 = raw;
         version_4[6] = 0x4C;
-        assert_eq!(
-            RequestId::new(version_4.to_vec().into())
-                .unwrap()
-                .made_at_ms(),
-            None
-        );
-        assert_eq!(
-            RequestId::new(Bytes::from_static(b"order-4711"))
-                .unwrap()
-                .made_at_ms(),
-            None
-        );
+        assert_eq!(RequestId::new(version_4.to_vec().into()).unwrap().made_at_ms(), None);
+        assert_eq!(RequestId::new(Bytes::from_static(b"order-4711")).unwrap().made_at_ms(), None);
         assert_eq!(
             RequestId::new(Bytes::from_static(b"017F22E2x79B0-7CC3-98C4-DC0C0C07398F"))
                 .unwrap()
@@ -120,12 +98,7 @@ mod tests {
         let mut ancient = [9; 16];
         (ancient[0], ancient[6], ancient[8]) = (0, 0x79, 0x89);
         let given = Bytes::copy_from_slice(&ancient);
-        assert!(
-            RequestId::new(given.clone())
-                .unwrap()
-                .made_at_ms()
-                .is_some()
-        );
+        assert!(RequestId::new(given.clone()).unwrap().made_at_ms().is_some());
         let known_as = of_client(given.clone());
         assert!(known_as.starts_with(&given));
         assert_eq!(RequestId::new(known_as).unwrap().made_at_ms(), None);

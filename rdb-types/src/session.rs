@@ -148,19 +148,14 @@ impl SessionToken {
         if let (Some(since), Some(origin)) = (since, record.stamp.store())
             && record.origin_sequence > 0
         {
-            self.add(
-                since,
-                &VersionVector::from_iter([(origin, record.origin_sequence)]),
-            );
+            self.add(since, &VersionVector::from_iter([(origin, record.origin_sequence)]));
         }
     }
 
     /// Takes in what another token of the same cluster, region and namespace has seen; `false`: it is of another.
     pub fn join(&mut self, other: &SessionToken) -> bool {
         if (self.region, self.namespace) != (other.region, other.namespace)
-            || self
-                .cluster
-                .is_some_and(|cluster| other.is_foreign_to(cluster))
+            || self.cluster.is_some_and(|cluster| other.is_foreign_to(cluster))
         {
             return false;
         }
@@ -283,11 +278,7 @@ pub fn joined(known: &[u8], asked: &[u8], new: &Bytes) -> Bytes {
     if let Some(asked) = SessionToken::decode(asked) {
         known.judged(&asked, &new_token);
     }
-    if known.join(&new_token) {
-        known.encode()
-    } else {
-        new.clone()
-    }
+    if known.join(&new_token) { known.encode() } else { new.clone() }
 }
 
 #[cfg(test)]
@@ -355,12 +346,7 @@ mod tests {
         seen.saw(&record, Some(Epoch(2)));
         assert_eq!(seen, token(4).with_writes(Epoch(2), &vector(&[(3, 6)])));
         // Found right behind a seal, which this replica's readers have not been told of yet.
-        record = Record {
-            epoch: Epoch(5),
-            origin_sequence: 0,
-            revision: 9,
-            ..record
-        };
+        record = Record { epoch: Epoch(5), origin_sequence: 0, revision: 9, ..record };
         let mut seen = token(4);
         seen.saw(&record, Some(Epoch(2)));
         assert_eq!(seen, token(5).at_revision(9));
@@ -405,10 +391,9 @@ mod tests {
         let parts = prop::collection::vec((1u64..4, 0u64..5), 0..4);
         let times = prop::collection::vec((0u64..12, parts), 0..12);
         (1u64..20, 0u64..9, times).prop_map(|(epoch, revision, times)| {
-            times.into_iter().fold(
-                token(epoch).at_revision(revision),
-                |token, (since, parts)| token.with_writes(Epoch(since), &vector(&parts)),
-            )
+            times.into_iter().fold(token(epoch).at_revision(revision), |token, (since, parts)| {
+                token.with_writes(Epoch(since), &vector(&parts))
+            })
         })
     }
 

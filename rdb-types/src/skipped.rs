@@ -38,8 +38,7 @@ impl Skipped {
 
     /// Forgets the pieces that all replicas have passed.
     pub fn forget(&mut self, settled: &VersionVector) {
-        self.0
-            .retain(|(origin, _), last| *last > settled.get(*origin));
+        self.0.retain(|(origin, _), last| *last > settled.get(*origin));
     }
 
     /// How many writes there are beyond `after`, up to `through`.
@@ -77,9 +76,7 @@ impl Skipped {
 
     /// The pieces: origin, first and last number.
     pub fn iter(&self) -> impl Iterator<Item = (StoreId, u64, u64)> + '_ {
-        self.0
-            .iter()
-            .map(|((origin, first), last)| (*origin, *first, *last))
+        self.0.iter().map(|((origin, first), last)| (*origin, *first, *last))
     }
 }
 
@@ -100,13 +97,9 @@ mod tests {
         let mut skipped = Skipped::default();
         skipped.add(store(), 11, 100);
         skipped.join(&skipped.clone());
-        for (after, through, writes) in [
-            (0, 200, 110),
-            (10, 100, 0),
-            (50, 200, 100),
-            (0, 10, 10),
-            (100, 200, 100),
-        ] {
+        for (after, through, writes) in
+            [(0, 200, 110), (10, 100, 0), (50, 200, 100), (0, 10, 10), (100, 200, 100)]
+        {
             let found = skipped.writes(&at(after), &at(through));
             assert_eq!(found, writes, "{after} to {through}");
         }

@@ -73,10 +73,7 @@ impl Timestamp {
     #[must_use]
     pub fn at_unix_ms_or_later(self, unix_ms: u64) -> Timestamp {
         let ticks = unix_ms.saturating_sub(EPOCH_UNIX_MS) << COUNTER_BITS;
-        Timestamp(
-            self.0
-                .max(ticks.min(MAX_TICK) << STORE_BITS | u64::from(self.store_bits())),
-        )
+        Timestamp(self.0.max(ticks.min(MAX_TICK) << STORE_BITS | u64::from(self.store_bits())))
     }
 
     /// The next stamp of the same store: one counter step on, borrowing from the next millisecond
@@ -94,11 +91,7 @@ impl Timestamp {
             return self;
         }
         let same_tick = Timestamp((last.tick() << STORE_BITS) | u64::from(self.store_bits()));
-        if same_tick > last {
-            same_tick
-        } else {
-            same_tick.next()
-        }
+        if same_tick > last { same_tick } else { same_tick.next() }
     }
 }
 
@@ -110,13 +103,7 @@ impl fmt::Display for Timestamp {
 
 impl fmt::Debug for Timestamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{}.{}@{}",
-            self.unix_ms(),
-            self.counter(),
-            self.store_bits()
-        )
+        write!(f, "{}.{}@{}", self.unix_ms(), self.counter(), self.store_bits())
     }
 }
 
@@ -194,9 +181,7 @@ impl HybridClock {
         let borrowed_ms = last.saturating_sub(physical.max(present)) >> COUNTER_BITS;
         let allowed_ms = self.max_ahead_ms.max((last - first + 1) >> COUNTER_BITS);
         if borrowed_ms > allowed_ms {
-            return Err(ClockWait::Ahead {
-                wait_ms: borrowed_ms - allowed_ms,
-            });
+            return Err(ClockWait::Ahead { wait_ms: borrowed_ms - allowed_ms });
         }
         self.take(first, last)
     }
@@ -244,9 +229,8 @@ impl HybridClock {
 
     /// Says that `bound_ms` is durable. A lower one than before changes nothing.
     pub fn raise_bound(&mut self, bound_ms: u64) {
-        self.bound_tick = self
-            .bound_tick
-            .max(bound_ms.saturating_sub(EPOCH_UNIX_MS) << COUNTER_BITS);
+        self.bound_tick =
+            self.bound_tick.max(bound_ms.saturating_sub(EPOCH_UNIX_MS) << COUNTER_BITS);
     }
 
     /// Milliseconds of stamps that may still be given out below the bound.
@@ -274,15 +258,9 @@ mod tests {
     #[test]
     fn parts_come_back() {
         let stamp = Timestamp::pack(NOW, 4095, store(1023));
-        assert_eq!(
-            (stamp.unix_ms(), stamp.counter(), stamp.store_bits()),
-            (NOW, 4095, 1023)
-        );
+        assert_eq!((stamp.unix_ms(), stamp.counter(), stamp.store_bits()), (NOW, 4095, 1023));
         let next = stamp.next();
-        assert_eq!(
-            (next.unix_ms(), next.counter(), next.store_bits()),
-            (NOW + 1, 0, 1023)
-        );
+        assert_eq!((next.unix_ms(), next.counter(), next.store_bits()), (NOW + 1, 0, 1023));
     }
 
     #[test]
@@ -296,10 +274,7 @@ mod tests {
                 Err(wait) => break wait,
             }
         };
-        assert!(
-            matches!(wait, ClockWait::Ahead { wait_ms: 1.. }),
-            "{wait:?}"
-        );
+        assert!(matches!(wait, ClockWait::Ahead { wait_ms: 1.. }), "{wait:?}");
         assert!((250 * 4096..=252 * 4096).contains(&given), "{given}");
         assert!(clock.reserve(NOW + 10, 8192).is_ok());
     }
@@ -330,10 +305,7 @@ mod tests {
         assert_eq!(clock.reserve(NOW, 1), Err(ClockWait::Bound(at(NOW))));
         clock.raise_bound(clock.next_bound_ms(NOW, 3));
         assert_eq!(clock.reserve(NOW, 1), Ok(at(NOW).next()));
-        assert_eq!(
-            clock.reserve(NOW + 3, 1),
-            Err(ClockWait::Bound(at(NOW + 3)))
-        );
+        assert_eq!(clock.reserve(NOW + 3, 1), Err(ClockWait::Bound(at(NOW + 3))));
     }
 
     #[test]
@@ -379,10 +351,7 @@ mod tests {
         clock.reserve_next(4096 * 1000).unwrap();
         assert!(clock.reserve(NOW, 1).is_ok());
         let next = clock.last().next();
-        assert_eq!(
-            clock.reserve_next(4096 * 100_000),
-            Err(ClockWait::Bound(next))
-        );
+        assert_eq!(clock.reserve_next(4096 * 100_000), Err(ClockWait::Bound(next)));
     }
 
     #[test]
@@ -413,10 +382,7 @@ mod tests {
         // More than time gives is borrowed, from there on as from anywhere.
         clock.reserve(NOW + 99_000, 4096 * 200).unwrap();
         let wait = clock.reserve(NOW + 99_000, 4096 * 1000);
-        assert!(
-            matches!(wait, Err(ClockWait::Ahead { wait_ms: 1.. })),
-            "{wait:?}"
-        );
+        assert!(matches!(wait, Err(ClockWait::Ahead { wait_ms: 1.. })), "{wait:?}");
     }
 
     #[test]
@@ -427,10 +393,7 @@ mod tests {
         assert!(given > fast);
         assert_eq!(given.store_bits(), 1);
         let other = Timestamp::pack(NOW, 0, store(3)).at_least_after(fast);
-        assert_eq!(
-            (other.unix_ms(), other.counter(), other.store_bits()),
-            (NOW + 50, 7, 3)
-        );
+        assert_eq!((other.unix_ms(), other.counter(), other.store_bits()), (NOW + 50, 7, 3));
     }
 
     proptest! {

@@ -55,10 +55,7 @@ impl VersionVector {
 
     /// Whether everything that `other` has seen was seen here.
     pub fn covers(&self, other: &VersionVector) -> bool {
-        other
-            .0
-            .iter()
-            .all(|(origin, sequence)| self.get(*origin) >= *sequence)
+        other.0.iter().all(|(origin, sequence)| self.get(*origin) >= *sequence)
     }
 
     /// What either has seen: the least vector that covers both.
@@ -79,11 +76,7 @@ impl VersionVector {
 
     /// How many of the writes that `other` has seen were not seen here.
     pub fn missing(&self, other: &VersionVector) -> u64 {
-        other
-            .0
-            .iter()
-            .map(|(origin, sequence)| sequence.saturating_sub(self.get(*origin)))
-            .sum()
+        other.0.iter().map(|(origin, sequence)| sequence.saturating_sub(self.get(*origin))).sum()
     }
 
     /// Origins with their sequences, in the order of their ids.

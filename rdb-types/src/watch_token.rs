@@ -115,11 +115,7 @@ mod tests {
             assert_eq!(WatchToken::decode(&bytes), Some(token.clone()));
             assert_eq!(SessionToken::decode(&bytes), None);
             for cut in 0..bytes.len() {
-                assert_eq!(
-                    WatchToken::decode(&bytes[..cut]),
-                    None,
-                    "{cut} of {token:?}"
-                );
+                assert_eq!(WatchToken::decode(&bytes[..cut]), None, "{cut} of {token:?}");
             }
             assert_eq!(WatchToken::decode(&[&bytes[..], &[0]].concat()), None);
         }

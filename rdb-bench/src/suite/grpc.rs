@@ -20,12 +20,7 @@ pub(super) async fn against_etcd(
     peers: bool,
     record: &mut Record,
 ) -> Result<(), Error> {
-    let sections = [
-        Section::Strong,
-        Section::Unary,
-        Section::Ycsb,
-        Section::Latency,
-    ];
+    let sections = [Section::Strong, Section::Unary, Section::Ycsb, Section::Latency];
     if !sections.into_iter().any(|it| suite.runs(it)) {
         return Ok(());
     }
@@ -34,10 +29,7 @@ pub(super) async fn against_etcd(
     if ours {
         let stores = FlareDb::start(&suite.server).await?;
         let target = strong(suite, &stores, "FlareDB", suite.keys).await?;
-        unary.push(Target {
-            access: Access::FlareDb(stores.strong(true)?),
-            ..target.clone()
-        });
+        unary.push(Target { access: Access::FlareDb(stores.strong(true)?), ..target.clone() });
         targets.push(target);
         _stores = stores;
     }
@@ -115,11 +107,7 @@ async fn closed(
     for round in suite.rounds.each() {
         for &(workload, callers) in loads {
             let name = format!("{prefix}{}", label(workload, callers));
-            let load = Load {
-                workload,
-                duration: suite.rounds.duration(),
-                rate: None,
-            };
+            let load = Load { workload, duration: suite.rounds.duration(), rate: None };
             for target in targets {
                 target.sample(record, round, &name, load, callers).await?;
             }

@@ -30,10 +30,7 @@ pub(super) async fn measure(
             value_bytes: suite.value_bytes,
             seconds: suite.rounds.seconds.ceil() as u64,
         };
-        let setup = Setup {
-            resp: true,
-            ..Setup::default()
-        };
+        let setup = Setup { resp: true, ..Setup::default() };
         let stores = FlareDb::start_with(&suite.server, setup).await?;
         let (number, name, flavors, commands): (_, _, &[Flavor], &[_]) = match section {
             Section::Eventual => {
@@ -54,11 +51,7 @@ pub(super) async fn measure(
         let database = Database { addr, number, ca };
         let mut targets: Vec<(&str, &Servers, _)> = vec![("FlareDB", &ours, database)];
         for primary in &primaries {
-            let database = Database {
-                addr: primary.addr(),
-                number: 0,
-                ca: None,
-            };
+            let database = Database { addr: primary.addr(), number: 0, ca: None };
             targets.push((&primary.servers.name, &primary.servers, database));
         }
         for (_, servers, database) in &targets {
@@ -72,16 +65,12 @@ pub(super) async fn measure(
                 let workload = format!("{kind} {command}, {} connections", driver.connections);
                 for (system, servers, database) in &targets {
                     let measuring = driver.measure(*database, command);
-                    record
-                        .sample(round, &workload, system, servers, measuring)
-                        .await?;
+                    record.sample(round, &workload, system, servers, measuring).await?;
                 }
                 // A contended counter should keep up with writes to many keys.
                 if command == "INCR" {
                     let measuring = driver.measure(database, "SET");
-                    record
-                        .sample(round, &workload, "FlareDB SET", &ours, measuring)
-                        .await?;
+                    record.sample(round, &workload, "FlareDB SET", &ours, measuring).await?;
                 }
             }
         }

@@ -59,10 +59,7 @@ impl Clocks {
 /// `None`: it was not taken, which the load checks.
 async fn timestamp_ms(cluster: &Testbed) -> Option<i64> {
     let client = security::client(ClientOptions::new(cluster.endpoints())).ok()?;
-    let options = PutOptions {
-        timeout: Some(Duration::from_secs(3)),
-        ..PutOptions::default()
-    };
+    let options = PutOptions { timeout: Some(Duration::from_secs(3)), ..PutOptions::default() };
     let put = client.put("default", "probe", "x", options).await.ok()?;
     i64::try_from(put.version >> 22).ok()
 }
@@ -100,14 +97,9 @@ impl Fault for Clocks {
             ]);
             let at = Instant::now();
             ctx.cluster.kill(self.store);
-            ctx.cluster
-                .node_mut(self.store)
-                .set_env(env.unwrap_or_default());
+            ctx.cluster.node_mut(self.store).set_env(env.unwrap_or_default());
             ctx.cluster.launch(self.store)?;
-            Ok(Injected {
-                at,
-                description: format!("the leader was store {}", leader + 1),
-            })
+            Ok(Injected { at, description: format!("the leader was store {}", leader + 1) })
         })
     }
 
@@ -141,9 +133,7 @@ impl Fault for Clocks {
                     "{led}; timestamps drifted {beyond_ms:+} ms from real time"
                 )));
             }
-            Ok(format!(
-                "{led}; timestamps followed real time ({beyond_ms:+} ms)"
-            ))
+            Ok(format!("{led}; timestamps followed real time ({beyond_ms:+} ms)"))
         })
     }
 

@@ -73,10 +73,7 @@ impl Fault for DiskFull {
             if let Ok(disks) = ctx.cluster.disks() {
                 disks.fill(ctx.cluster.host_of(self.store))?;
             }
-            Ok(Injected {
-                at,
-                description: format!("the leader was store {}", leader + 1),
-            })
+            Ok(Injected { at, description: format!("the leader was store {}", leader + 1) })
         })
     }
 
@@ -90,10 +87,8 @@ impl Fault for DiskFull {
             while began.elapsed() < self.lasts || (written < ENOUGH && began.elapsed() < LONGEST) {
                 // A few keys: they take no more space in the end.
                 let key = format!("large/{}", written / LARGE % 8);
-                let options = PutOptions {
-                    timeout: Some(Duration::from_secs(2)),
-                    ..PutOptions::default()
-                };
+                let options =
+                    PutOptions { timeout: Some(Duration::from_secs(2)), ..PutOptions::default() };
                 let value = self.value();
                 // That writes go on is checked by the load.
                 let _ = writer.put("default", key, value, options).await;

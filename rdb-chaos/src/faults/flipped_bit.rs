@@ -79,22 +79,11 @@ impl FlippedBit {
         let offset = self.rng.below(bytes.len() as u64);
         let bit = 1 << self.rng.below(8);
         let byte = bytes[offset as usize] ^ bit;
-        let file = fs::OpenOptions::new()
-            .write(true)
-            .open(&path)
-            .map_err(cannot)?;
+        let file = fs::OpenOptions::new().write(true).open(&path).map_err(cannot)?;
         file.write_all_at(&[byte], offset).map_err(cannot)?;
-        let description = format!(
-            "bit {bit:#04x} of byte {offset} of {} in {}",
-            bytes.len(),
-            path.display()
-        );
-        self.flipped = Some(Flipped {
-            path,
-            offset,
-            byte,
-            bit,
-        });
+        let description =
+            format!("bit {bit:#04x} of byte {offset} of {} in {}", bytes.len(), path.display());
+        self.flipped = Some(Flipped { path, offset, byte, bit });
         Ok(description)
     }
 }
@@ -126,11 +115,7 @@ impl Flipped {
     /// written it anew.
     fn put_back(&self) -> std::io::Result<()> {
         let mut now = [0];
-        let file = match fs::OpenOptions::new()
-            .read(true)
-            .write(true)
-            .open(&self.path)
-        {
+        let file = match fs::OpenOptions::new().read(true).write(true).open(&self.path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
             file => file?,
         };
@@ -170,10 +155,8 @@ impl Fault for FlippedBit {
     fn watch<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, String> {
         Box::pin(async move {
             let only = ctx.cluster.node(self.store).addr().to_string();
-            let options = WorkloadOptions {
-                timeout: Duration::from_secs(2),
-                ..WorkloadOptions::default()
-            };
+            let options =
+                WorkloadOptions { timeout: Duration::from_secs(2), ..WorkloadOptions::default() };
             let reader = FlareDb::pinned(&only, &options)?;
             let until = Instant::now() + SETTLES;
             loop {
@@ -236,11 +219,8 @@ mod tests {
         for seed in 0..20 {
             let mut fault = FlippedBit::new(&mut Rng::new(seed));
             fault.flip(dir.path()).unwrap();
-            let bits: u32 = fs::read(&log)
-                .unwrap()
-                .iter()
-                .map(|byte| (byte ^ 7).count_ones())
-                .sum();
+            let bits: u32 =
+                fs::read(&log).unwrap().iter().map(|byte| (byte ^ 7).count_ones()).sum();
             let flipped = fault.flipped.unwrap();
             assert_eq!(bits, u32::from(flipped.path == log));
             flipped.put_back().unwrap();

@@ -17,10 +17,7 @@ impl Freeze {
     pub(super) fn new(rng: &mut Rng, longest: Duration) -> Freeze {
         // Most are about as long as an election and the client's time-outs; one in four is anything.
         let high = if rng.below(4) == 0 { 60_000 } else { 12_000 };
-        Freeze {
-            lasts: millis(rng, 1000, high).min(longest),
-            frozen: 0,
-        }
+        Freeze { lasts: millis(rng, 1000, high).min(longest), frozen: 0 }
     }
 }
 

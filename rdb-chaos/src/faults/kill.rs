@@ -37,11 +37,7 @@ impl Kill {
     }
 
     fn of(victim: Victim, down: Duration) -> Kill {
-        Kill {
-            victim,
-            down,
-            killed: Vec::new(),
-        }
+        Kill { victim, down, killed: Vec::new() }
     }
 }
 
@@ -57,10 +53,7 @@ impl Fault for Kill {
 
     fn targets(&self) -> RecoveryTargets {
         match self.victim {
-            Victim::All => RecoveryTargets {
-                during: None,
-                after: Duration::from_secs(15),
-            },
+            Victim::All => RecoveryTargets { during: None, after: Duration::from_secs(15) },
             _ => QUORUM_LEFT,
         }
     }
@@ -79,18 +72,13 @@ impl Fault for Kill {
             ctx.cluster.kill_all(&self.killed);
             let at = Instant::now();
             let ids: Vec<usize> = self.killed.iter().map(|store| store + 1).collect();
-            Ok(Injected {
-                at,
-                description: format!("killed {ids:?}"),
-            })
+            Ok(Injected { at, description: format!("killed {ids:?}") })
         })
     }
 
     fn heal<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, ()> {
-        Box::pin(async move {
-            self.killed
-                .drain(..)
-                .try_for_each(|store| ctx.cluster.launch(store))
-        })
+        Box::pin(
+            async move { self.killed.drain(..).try_for_each(|store| ctx.cluster.launch(store)) },
+        )
     }
 }

@@ -120,10 +120,8 @@ impl Change {
     /// Destroys the leaver's disk. Eventual writes that only the leaver holds would be lost by design,
     /// so they replicate first.
     async fn destroy_leaver(&self, ctx: &mut Context<'_>) -> Result<(), Error> {
-        let _paused = futures::join!(
-            ctx.eventual.pause(self.leaver),
-            ctx.switched.pause(self.leaver)
-        );
+        let _paused =
+            futures::join!(ctx.eventual.pause(self.leaver), ctx.switched.pause(self.leaver));
         converged(ctx.cluster, ctx.eventual).await?;
         converged(ctx.cluster, ctx.switched).await?;
         ctx.cluster.destroy(self.leaver)
@@ -149,10 +147,7 @@ impl Change {
                 Stage::JoinerLearns => report().await?.replicas.contains(&joiner),
                 Stage::JoinerVotes => report().await?.voters.contains(&joiner),
                 Stage::RemovalRequested => {
-                    let request = RemoveMemberRequest {
-                        store_id: leaver,
-                        ..Default::default()
-                    };
+                    let request = RemoveMemberRequest { store_id: leaver, ..Default::default() };
                     let requested = client.remove_member(request).await;
                     return requested.map(drop).map_err(|error| error.to_string());
                 }
@@ -163,10 +158,7 @@ impl Change {
         });
         if let Err(error) = reached.await {
             let members = client.list_members().await;
-            cluster
-                .node_mut(JOINER)
-                .check_running()
-                .map_err(|error| error.within("the joiner"))?;
+            cluster.node_mut(JOINER).check_running().map_err(|error| error.within("the joiner"))?;
             return Err(error.within(&format!("members {members:?}")));
         }
         Ok(())
@@ -180,9 +172,7 @@ impl Change {
     ) -> Result<(MemberState, Vec<String>), String> {
         let members = cluster.client_of(self.witness()).list_members().await;
         let mut members = members.map_err(|error| error.to_string())?.into_iter();
-        let member = members
-            .find(|it| it.store_id == id)
-            .ok_or("it is not listed")?;
+        let member = members.find(|it| it.store_id == id).ok_or("it is not listed")?;
         Ok((member.state(), member.pending))
     }
 
@@ -191,10 +181,7 @@ impl Change {
         let (id, limit) = (cluster.node(self.leaver).id(), cluster.timeout);
         eventually(limit, "the leaver is removed", async || {
             let (state, pending) = self.state_of(id, cluster).await?;
-            ensure(
-                state == MemberState::Removed,
-                format!("{state:?}, {pending:?}"),
-            )
+            ensure(state == MemberState::Removed, format!("{state:?}, {pending:?}"))
         })
         .await?;
         if self.replaces {
@@ -255,19 +242,13 @@ impl Fault for Change {
     }
 
     fn possible(&self, cluster: &Testbed) -> Result<(), String> {
-        ensure(
-            cluster.supports_joins(),
-            "membership changes need network namespaces",
-        )
+        ensure(cluster.supports_joins(), "membership changes need network namespaces")
     }
 
     fn targets(&self) -> RecoveryTargets {
         // With the leaver dead, the loss of a leader can leave no quorum.
         let has_quorum = !self.replaces || self.victim == Victim::Joiner;
-        RecoveryTargets {
-            during: QUORUM_LEFT.during.filter(|_| has_quorum),
-            ..QUORUM_LEFT
-        }
+        RecoveryTargets { during: QUORUM_LEFT.during.filter(|_| has_quorum), ..QUORUM_LEFT }
     }
 
     fn lasts(&self) -> Duration {

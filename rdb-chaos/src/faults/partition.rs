@@ -71,12 +71,8 @@ impl Partition {
             Shape::All => (0..STORES).collect(),
         };
         match self.shape {
-            Shape::Leader => others(leader)
-                .flat_map(|other| both(leader, other))
-                .collect(),
-            Shape::Follower => others(follower)
-                .flat_map(|other| both(follower, other))
-                .collect(),
+            Shape::Leader => others(leader).flat_map(|other| both(leader, other)).collect(),
+            Shape::Follower => others(follower).flat_map(|other| both(follower, other)).collect(),
             Shape::Pair => both(leader, follower).to_vec(),
             Shape::OneWay => others(any).map(|other| (any, other)).collect(),
             Shape::All => (0..STORES)
@@ -115,18 +111,12 @@ impl Partition {
 }
 
 async fn read(client: &Client) -> Result<(), ClientError> {
-    let options = ReadOptions {
-        timeout: Some(ASK),
-        ..ReadOptions::linearizable()
-    };
+    let options = ReadOptions { timeout: Some(ASK), ..ReadOptions::linearizable() };
     client.get("default", "probe", options).await.map(drop)
 }
 
 async fn write(client: &Client) -> Result<(), ClientError> {
-    let options = PutOptions {
-        timeout: Some(ASK),
-        ..PutOptions::default()
-    };
+    let options = PutOptions { timeout: Some(ASK), ..PutOptions::default() };
     client.put("default", "probe", "x", options).await.map(drop)
 }
 
@@ -187,10 +177,7 @@ impl Fault for Partition {
 
     fn watch<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, String> {
         Box::pin(async move {
-            let asked = self
-                .alone
-                .iter()
-                .map(|store| self.expect_no_quorum(ctx.cluster, *store));
+            let asked = self.alone.iter().map(|store| self.expect_no_quorum(ctx.cluster, *store));
             let told = futures::future::try_join_all(asked).await?;
             for store in 0..STORES as u64 {
                 ctx.eventual.more_writes_of(store, TAKEN).await?;

@@ -49,9 +49,7 @@ impl TornTail {
         match self.tail {
             Tail::HalfARecord => half_a_record(log),
             Tail::Zeros => vec![0; self.bytes as usize],
-            Tail::Garbage => (0..self.bytes.min(400))
-                .map(|_| self.rng.below(256) as u8)
-                .collect(),
+            Tail::Garbage => (0..self.bytes.min(400)).map(|_| self.rng.below(256) as u8).collect(),
         }
     }
 }
@@ -69,11 +67,7 @@ fn half_a_record(log: &[u8]) -> Vec<u8> {
         return Vec::new();
     };
     let left = BLOCK - log.len() % BLOCK;
-    let (zeros, space) = if left < HEADER {
-        (left, BLOCK)
-    } else {
-        (0, left)
-    };
+    let (zeros, space) = if left < HEADER { (left, BLOCK) } else { (0, left) };
     let length = usize::from(u16::from_le_bytes([header[4], header[5]]));
     let length = length.min(space - HEADER).min(rest.len());
     let mut tail = vec![0; zeros];
@@ -107,10 +101,7 @@ impl Fault for TornTail {
             Tail::Zeros => format!("{} zeros", self.bytes),
             Tail::Garbage => format!("{} bytes of garbage", self.bytes.min(400)),
         };
-        format!(
-            "store {} killed, {what} at the end of its write-ahead log",
-            self.store + 1
-        )
+        format!("store {} killed, {what} at the end of its write-ahead log", self.store + 1)
     }
 
     fn lasts(&self) -> Duration {
@@ -166,10 +157,8 @@ impl Fault for TornTail {
                 return Ok(());
             }
             if let Some((path, length)) = self.torn.take() {
-                let cut = File::options()
-                    .write(true)
-                    .open(&path)
-                    .and_then(|file| file.set_len(length));
+                let cut =
+                    File::options().write(true).open(&path).and_then(|file| file.set_len(length));
                 cut.map_err(|error| Error::because(path.display(), error))?;
             }
             ctx.cluster.launch(self.store)
@@ -204,19 +193,12 @@ mod tests {
             whole.extend(half_a_record(&log));
             let begin = if left < HEADER { 3 * BLOCK } else { log.len() };
             let there = whole.len() - begin;
-            assert_eq!(
-                begin / BLOCK,
-                (whole.len() - 1) / BLOCK,
-                "{left} bytes left"
-            );
+            assert_eq!(begin / BLOCK, (whole.len() - 1) / BLOCK, "{left} bytes left");
             let Some(length) = whole.get(begin + 4..begin + 6) else {
                 continue; // cut off in its header
             };
             let says = HEADER + usize::from(u16::from_le_bytes([length[0], length[1]]));
-            assert!(
-                says > there && says <= BLOCK - begin % BLOCK,
-                "{left} bytes left"
-            );
+            assert!(says > there && says <= BLOCK - begin % BLOCK, "{left} bytes left");
         }
     }
 

@@ -45,10 +45,7 @@ pub(super) fn explain(key: u64, calls: &[&Call], budget: Budget) -> Explanation 
     let call = calls[stuck];
     let prefix = prefixes.first(len);
     let model = Model::with_all_values(&prefix.iter().collect::<Vec<_>>());
-    let number = model
-        .certain
-        .iter()
-        .position(|certain| certain.origin == stuck);
+    let number = model.certain.iter().position(|certain| certain.origin == stuck);
     let arrivals = match number {
         Some(number) => search_arrivals(&model, budget, number as u32),
         None => Arrivals::default(), // Cannot be: a call that returned is certain.
@@ -94,11 +91,7 @@ pub(super) fn explain(key: u64, calls: &[&Call], budget: Budget) -> Explanation 
         Some(Op::Write(to) | Op::Cas { to, .. }) => Some(to),
         Some(Op::Delete | Op::Read) | None => None,
     };
-    let mut possible: Vec<_> = arrivals
-        .contents
-        .iter()
-        .map(|(_, step)| left_by(step))
-        .collect();
+    let mut possible: Vec<_> = arrivals.contents.iter().map(|(_, step)| left_by(step)).collect();
     possible.sort_unstable();
 
     Explanation {
@@ -107,11 +100,7 @@ pub(super) fn explain(key: u64, calls: &[&Call], budget: Budget) -> Explanation 
         is_first,
         possible,
         writers: last_invoked(writers),
-        order: arrivals
-            .tail
-            .iter()
-            .map(|step| origin_of(step).clone())
-            .collect(),
+        order: arrivals.tail.iter().map(|step| origin_of(step).clone()).collect(),
         concurrent: last_invoked(concurrent),
         unknown: last_invoked(unknown),
         calls_of_key: calls.len(),
@@ -129,10 +118,7 @@ struct Prefixes<'a> {
 impl<'a> Prefixes<'a> {
     fn of(calls: &'a [&'a Call]) -> Self {
         let certain = |index: &usize| {
-            !matches!(
-                calls[*index].outcome,
-                Outcome::Unknown | Outcome::NotApplied
-            )
+            !matches!(calls[*index].outcome, Outcome::Unknown | Outcome::NotApplied)
         };
         let mut returns: Vec<usize> = (0..calls.len()).filter(certain).collect();
         returns.sort_by_key(|index| calls[*index].returned_ns.unwrap_or(u64::MAX));
@@ -142,9 +128,7 @@ impl<'a> Prefixes<'a> {
     /// The history after `len` returns, at least one: of the other calls, those already invoked are
     /// unknown. Those not yet invoked could not help, and are left out. Indexes stay what they are.
     fn first(&self, len: usize) -> Vec<Call> {
-        let end_ns = self.calls[self.returns[len - 1]]
-            .returned_ns
-            .unwrap_or(u64::MAX);
+        let end_ns = self.calls[self.returns[len - 1]].returned_ns.unwrap_or(u64::MAX);
         let mut prefix: Vec<Call> = self.calls.iter().copied().cloned().collect();
         for later in &self.returns[len..] {
             prefix[*later].outcome = Outcome::Unknown;
@@ -159,10 +143,7 @@ impl<'a> Prefixes<'a> {
     /// The whole history cannot.
     fn shortest_impossible(&self, budget: Budget) -> (usize, bool) {
         // Some ten prefixes are tried; together they shall not cost more than the verdict did.
-        let budget = Budget {
-            steps: budget.steps / 16,
-            ..budget
-        };
+        let budget = Budget { steps: budget.steps / 16, ..budget };
         let (mut possible, mut impossible) = (0, self.returns.len());
         let mut sure = true;
         while impossible - possible > 1 {
@@ -189,11 +170,7 @@ fn last_invoked<'a>(calls: impl Iterator<Item = &'a Call>) -> Vec<Call> {
 
 impl fmt::Display for Explanation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(
-            f,
-            "key {}, {} calls. No order explains this call:",
-            self.key, self.calls_of_key
-        )?;
+        writeln!(f, "key {}, {} calls. No order explains this call:", self.key, self.calls_of_key)?;
         writeln!(f, "    {}", Line(&self.stuck))?;
         if self.is_first {
             f.write_str("  All calls that returned before it can be ordered")?;
@@ -203,11 +180,8 @@ impl fmt::Display for Explanation {
         if self.possible.is_empty() {
             f.write_str(".\n")?;
         } else {
-            let possible: Vec<String> = self
-                .possible
-                .iter()
-                .map(|held| Held(*held).to_string())
-                .collect();
+            let possible: Vec<String> =
+                self.possible.iter().map(|held| Held(*held).to_string()).collect();
             let possible = possible.join(" or ");
             write!(f, "; when its turn comes, the register holds {possible}")?;
             if !self.concurrent.is_empty() || !self.unknown.is_empty() {
@@ -217,26 +191,14 @@ impl fmt::Display for Explanation {
         }
         match (self.stuck.op, self.stuck.outcome, self.writers.is_empty()) {
             (Op::Cas { from, .. }, Outcome::CasLost, _) => {
-                writeln!(
-                    f,
-                    "  It lost, so the register cannot have held {}.",
-                    Held(from)
-                )?;
+                writeln!(f, "  It lost, so the register cannot have held {}.", Held(from))?;
             }
             (_, _, true) => writeln!(f, "  Nothing before it could have written what it saw.")?,
             (_, _, false) => section(f, "What it saw may come from", &self.writers)?,
         }
-        section(
-            f,
-            "An order that explains the calls before it ends with",
-            &self.order,
-        )?;
+        section(f, "An order that explains the calls before it ends with", &self.order)?;
         section(f, "Calls that overlap it", &self.concurrent)?;
-        section(
-            f,
-            "Calls of unknown outcome, which may apply at any time",
-            &self.unknown,
-        )
+        section(f, "Calls of unknown outcome, which may apply at any time", &self.unknown)
     }
 }
 
@@ -244,15 +206,9 @@ fn section(f: &mut fmt::Formatter<'_>, title: &str, calls: &[Call]) -> fmt::Resu
     if calls.is_empty() {
         return Ok(());
     }
-    let at_most = if calls.len() >= SHOWN {
-        " (the last ones)"
-    } else {
-        ""
-    };
+    let at_most = if calls.len() >= SHOWN { " (the last ones)" } else { "" };
     writeln!(f, "  {title}{at_most}:")?;
-    calls
-        .iter()
-        .try_for_each(|call| writeln!(f, "    {}", Line(call)))
+    calls.iter().try_for_each(|call| writeln!(f, "    {}", Line(call)))
 }
 
 /// One call on one line.
@@ -260,24 +216,13 @@ struct Line<'a>(&'a Call);
 
 impl fmt::Display for Line<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Call {
-            process,
-            op,
-            outcome,
-            invoked_ns,
-            returned_ns,
-            ..
-        } = self.0;
+        let Call { process, op, outcome, invoked_ns, returned_ns, .. } = self.0;
         let returned = match (outcome, returned_ns) {
             (Outcome::Unknown, _) | (_, None) => "?".to_owned(),
             (_, Some(returned_ns)) => At(*returned_ns).to_string(),
         };
         let what = format!("{op} {outcome}");
-        write!(
-            f,
-            "{} .. {returned}  process {process}: {what}",
-            At(*invoked_ns)
-        )
+        write!(f, "{} .. {returned}  process {process}: {what}", At(*invoked_ns))
     }
 }
 

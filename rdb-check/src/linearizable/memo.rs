@@ -19,18 +19,11 @@ pub(super) struct Scarcity {
 impl Scarcity {
     pub(super) fn of(model: &Model, wanted: Option<u32>) -> Self {
         let contents = model.producers.len();
-        let mut scarcity = Scarcity {
-            wanted_and_left: vec![(0, 0); contents],
-            ended: 0,
-        };
+        let mut scarcity = Scarcity { wanted_and_left: vec![(0, 0); contents], ended: 0 };
         for (number, call) in (0_u32..).zip(&model.certain) {
-            call.action
-                .leaves()
-                .into_iter()
-                .for_each(|content| scarcity.restock(content));
+            call.action.leaves().into_iter().for_each(|content| scarcity.restock(content));
             let sees = call.action.sees().filter(|_| wanted != Some(number));
-            sees.into_iter()
-                .for_each(|content| scarcity.demand(content));
+            sees.into_iter().for_each(|content| scarcity.demand(content));
         }
         for class in &model.classes {
             for _ in &class.invoked {
@@ -105,8 +98,7 @@ impl Known {
     ) -> bool {
         self.key.clear();
         self.key.push(u64::from(first) << 32 | u64::from(content.0));
-        self.key
-            .extend(&placed[first as usize / 64..(bound as usize).div_ceil(64)]);
+        self.key.extend(&placed[first as usize / 64..(bound as usize).div_ceil(64)]);
         let usage = self.number_of(used);
         let Some(usages) = self.states.get_mut(&self.key[..]) else {
             self.bytes += STATE_OVERHEAD_BYTES + 8 * self.key.len() as u64;

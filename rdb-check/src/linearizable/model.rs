@@ -167,12 +167,7 @@ impl Model {
                     number_of[index] = certain.len() as u32;
                     events.push(Event::Invoked(number_of[index]));
                     let (returned_at, invoked_before_return) = (u32::MAX, 0);
-                    certain.push(Certain {
-                        action,
-                        returned_at,
-                        invoked_before_return,
-                        origin,
-                    });
+                    certain.push(Certain { action, returned_at, invoked_before_return, origin });
                 }
                 Kept::Certain(_) => {
                     events.push(Event::Returned(number_of[index]));
@@ -185,21 +180,13 @@ impl Model {
         }
 
         // `Maybe::Set` sorts before `Maybe::Swap`, hence so do the producers.
-        let classes: Vec<Class> = classes
-            .into_iter()
-            .map(|(effect, invoked)| Class { effect, invoked })
-            .collect();
+        let classes: Vec<Class> =
+            classes.into_iter().map(|(effect, invoked)| Class { effect, invoked }).collect();
         let mut producers = vec![Vec::new(); contents.known.len() + 1];
         for (number, class) in (0_u32..).zip(&classes) {
             producers[class.effect.leaves().0 as usize].push(number);
         }
-        Model {
-            certain,
-            events,
-            classes,
-            producers,
-            start: contents.of(None),
-        }
+        Model { certain, events, classes, producers, start: contents.of(None) }
     }
 }
 
@@ -216,9 +203,7 @@ struct Contents {
 
 impl Contents {
     fn compared_in(calls: &[&Call]) -> Self {
-        let mut contents = Self {
-            known: BTreeMap::new(),
-        };
+        let mut contents = Self { known: BTreeMap::new() };
         for call in calls {
             match (call.op, call.outcome) {
                 (_, Outcome::Read(held)) => contents.number(held),
@@ -245,17 +230,12 @@ impl Contents {
             (_, Outcome::NotApplied) | (Op::Read, Outcome::Unknown) => None,
             (_, Outcome::Read(held)) => certain(Action::Saw(self.of(held))),
             (Op::Cas { from, .. }, Outcome::CasLost) => certain(Action::SawOther(self.of(from))),
-            (Op::Cas { from, to }, Outcome::Unknown) => (from != Some(to)).then(|| {
-                Kept::Maybe(Maybe::Swap {
-                    from: self.of(from),
-                    to: self.of(Some(to)),
-                })
-            }),
+            (Op::Cas { from, to }, Outcome::Unknown) => (from != Some(to))
+                .then(|| Kept::Maybe(Maybe::Swap { from: self.of(from), to: self.of(Some(to)) })),
             (Op::Cas { from, to }, _) if from == Some(to) => certain(Action::Saw(self.of(from))),
-            (Op::Cas { from, to }, _) => certain(Action::Swap {
-                from: self.of(from),
-                to: self.of(Some(to)),
-            }),
+            (Op::Cas { from, to }, _) => {
+                certain(Action::Swap { from: self.of(from), to: self.of(Some(to)) })
+            }
             (Op::Write(to), Outcome::Unknown) => Some(Kept::Maybe(Maybe::Set(self.of(Some(to))))),
             (Op::Delete, Outcome::Unknown) => Some(Kept::Maybe(Maybe::Set(self.of(None)))),
             (Op::Write(to), _) => certain(Action::Set(self.of(Some(to)))),

@@ -47,10 +47,7 @@ pub struct Budget {
 impl Default for Budget {
     /// Half a minute at the worst, on memory that a test machine has to spare.
     fn default() -> Self {
-        Budget {
-            steps: 200_000_000,
-            memory_bytes: 512 << 20,
-        }
+        Budget { steps: 200_000_000, memory_bytes: 512 << 20 }
     }
 }
 
@@ -124,9 +121,7 @@ fn run(search: &mut Search<'_>) -> Found {
             }
         }
         if search.exhausted() {
-            return Found::BudgetExhausted {
-                states: search.states,
-            };
+            return Found::BudgetExhausted { states: search.states };
         }
     }
     Found::NoOrder
@@ -243,10 +238,7 @@ impl<'a> Search<'a> {
         let Some(Event::Invoked(first)) = self.event_at(self.next[HEAD]) else {
             return Arrived::Complete; // Cannot be: an invocation comes before its return.
         };
-        if !self
-            .known
-            .insert(first, bound, self.content, &self.placed, &self.used)
-        {
+        if !self.known.insert(first, bound, self.content, &self.placed, &self.used) {
             return Arrived::Known;
         }
         self.states += 1;
@@ -319,11 +311,7 @@ impl<'a> Search<'a> {
 
     /// Offers to place `call` after whatever chain was pushed since the last choice.
     fn choose(&mut self, call: u32, leaves: Content) {
-        self.choices.push(Choice {
-            call,
-            leaves,
-            chain_end: self.chains.len(),
-        });
+        self.choices.push(Choice { call, leaves, chain_end: self.chains.len() });
     }
 
     /// Offers `call`, which must see `wanted`, with every chain of unknown calls that gets there.
@@ -386,10 +374,7 @@ impl<'a> Search<'a> {
     /// Whether a call of this class is left that was invoked before the first return.
     fn available(&self, class: u32, before: u32) -> bool {
         let nth = self.used[class as usize] as usize;
-        self.model.classes[class as usize]
-            .invoked
-            .get(nth)
-            .is_some_and(|(at, _)| *at < before)
+        self.model.classes[class as usize].invoked.get(nth).is_some_and(|(at, _)| *at < before)
     }
 
     fn take(&mut self, choice: usize) {
@@ -397,18 +382,13 @@ impl<'a> Search<'a> {
             0 => 0,
             later => self.choices[later - 1].chain_end,
         };
-        let Choice {
-            call,
-            leaves,
-            chain_end,
-        } = self.choices[choice];
+        let Choice { call, leaves, chain_end } = self.choices[choice];
         for link in chain_start..chain_end {
             let class = self.chains[link];
             let nth = &mut self.used[class as usize];
             self.path.push(Step::Unknown { class, nth: *nth });
             *nth += 1;
-            self.scarcity
-                .consume(self.model.classes[class as usize].effect.leaves());
+            self.scarcity.consume(self.model.classes[class as usize].effect.leaves());
         }
         self.place(call);
         self.content = leaves;
@@ -416,8 +396,7 @@ impl<'a> Search<'a> {
 
     fn forget_choices_from(&mut self, len: usize) {
         self.choices.truncate(len);
-        self.chains
-            .truncate(self.choices.last().map_or(0, |choice| choice.chain_end));
+        self.chains.truncate(self.choices.last().map_or(0, |choice| choice.chain_end));
     }
 
     fn take_back_to(&mut self, path_len: usize) {
@@ -426,8 +405,7 @@ impl<'a> Search<'a> {
                 Some(Step::Certain(call)) => self.put_back(call),
                 Some(Step::Unknown { class, .. }) => {
                     self.used[class as usize] -= 1;
-                    self.scarcity
-                        .restock(self.model.classes[class as usize].effect.leaves());
+                    self.scarcity.restock(self.model.classes[class as usize].effect.leaves());
                 }
                 None => return,
             }
@@ -444,11 +422,8 @@ impl<'a> Search<'a> {
         self.placed[call as usize / 64] |= 1 << (call % 64);
         self.path.push(Step::Certain(call));
         let (sees, leaves) = self.needs_of(call);
-        sees.into_iter()
-            .for_each(|content| self.scarcity.satisfy(content));
-        leaves
-            .into_iter()
-            .for_each(|content| self.scarcity.consume(content));
+        sees.into_iter().for_each(|content| self.scarcity.satisfy(content));
+        leaves.into_iter().for_each(|content| self.scarcity.consume(content));
     }
 
     /// The exact reverse of [`Self::place`]: entries remember their neighbours.
@@ -461,28 +436,19 @@ impl<'a> Search<'a> {
         }
         self.placed[call as usize / 64] &= !(1 << (call % 64));
         let (sees, leaves) = self.needs_of(call);
-        sees.into_iter()
-            .for_each(|content| self.scarcity.demand(content));
-        leaves
-            .into_iter()
-            .for_each(|content| self.scarcity.restock(content));
+        sees.into_iter().for_each(|content| self.scarcity.demand(content));
+        leaves.into_iter().for_each(|content| self.scarcity.restock(content));
     }
 
     /// What a call has to see (for the call that is wanted, that is not asked) and what it leaves.
     fn needs_of(&self, call: u32) -> (Option<Content>, Option<Content>) {
         let action = self.model.certain[call as usize].action;
-        (
-            action.sees().filter(|_| self.wanted != Some(call)),
-            action.leaves(),
-        )
+        (action.sees().filter(|_| self.wanted != Some(call)), action.leaves())
     }
 
     /// The event of an entry; none for the head, where the list ends.
     fn event_at(&self, entry: u32) -> Option<Event> {
-        self.model
-            .events
-            .get((entry as usize).checked_sub(1)?)
-            .copied()
+        self.model.events.get((entry as usize).checked_sub(1)?).copied()
     }
 
     /// The call whose return comes first in the list; none if the list is empty.
@@ -502,12 +468,7 @@ impl<'a> Search<'a> {
             self.arrivals.tail = self.path[from..].to_vec();
         }
         let content = self.content;
-        if !self
-            .arrivals
-            .contents
-            .iter()
-            .any(|(known, _)| *known == content)
-        {
+        if !self.arrivals.contents.iter().any(|(known, _)| *known == content) {
             let changes = |step: &&Step| match **step {
                 Step::Certain(call) => self.model.certain[call as usize].action.leaves().is_some(),
                 Step::Unknown { .. } => true,

@@ -101,11 +101,7 @@ pub(crate) fn simulate(workload: &Workload) -> Vec<Call> {
                 let op = if kind < reads {
                     Op::Read
                 } else if kind < reads + cases {
-                    let from = if random.chance(700) {
-                        held
-                    } else {
-                        Some(guess)
-                    };
+                    let from = if random.chance(700) { held } else { Some(guess) };
                     Op::Cas { from, to }
                 } else if kind < reads + cases + workload.delete_permille {
                     Op::Delete
@@ -114,14 +110,7 @@ pub(crate) fn simulate(workload: &Workload) -> Vec<Call> {
                 };
                 let call = calls.len();
                 let (outcome, returned_ns) = (Outcome::Unknown, None);
-                calls.push(Call {
-                    process,
-                    key,
-                    op,
-                    invoked_ns: now_ns,
-                    returned_ns,
-                    outcome,
-                });
+                calls.push(Call { process, key, op, invoked_ns: now_ns, returned_ns, outcome });
                 unknown.push(random.chance(workload.unknown_permille));
                 let work_ns = 1 + random.below(500);
                 if !unknown[call] {
@@ -143,10 +132,7 @@ pub(crate) fn simulate(workload: &Workload) -> Vec<Call> {
             }
             Due::Return { process, call } => {
                 calls[call].returned_ns = Some(now_ns);
-                due.push(Reverse((
-                    now_ns + 1 + random.below(200),
-                    Due::Invoke { process },
-                )));
+                due.push(Reverse((now_ns + 1 + random.below(200), Due::Invoke { process })));
             }
         }
     }

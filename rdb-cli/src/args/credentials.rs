@@ -46,16 +46,8 @@ pub(crate) struct CredentialArgs {
 impl CredentialArgs {
     /// Call it once, since the token file may be a pipe. A flag overrides a variable.
     pub(super) fn resolve(&self, matches: &ArgMatches) -> Result<Credentials, String> {
-        let mut credentials = self
-            .tls_ca
-            .as_ref()
-            .map(Credentials::tls)
-            .unwrap_or_default();
-        if let Some(name) = self
-            .tls_server_name
-            .as_ref()
-            .filter(|name| !name.is_empty())
-        {
+        let mut credentials = self.tls_ca.as_ref().map(Credentials::tls).unwrap_or_default();
+        if let Some(name) = self.tls_server_name.as_ref().filter(|name| !name.is_empty()) {
             credentials = credentials.with_server_name(name);
         }
         match (&self.tls_cert, &self.tls_key) {
@@ -64,10 +56,7 @@ impl CredentialArgs {
             _ => return Err("give both --tls-cert and --tls-key, or neither".to_owned()),
         }
         let is_flag = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
-        let token = self
-            .token
-            .clone()
-            .filter(|token| !token.is_empty() || is_flag("token"));
+        let token = self.token.clone().filter(|token| !token.is_empty() || is_flag("token"));
         match (token, &self.token_file) {
             (Some(_), Some(_)) if is_flag("token") == is_flag("token_file") => {
                 Err("give a token or a token file, not both; check FLAREDB_TOKEN and FLAREDB_TOKEN_FILE".to_owned())
@@ -97,9 +86,6 @@ impl super::Shared {
     /// The same flags with another token.
     pub(crate) fn with_token(&self, secret: &str) -> Result<super::Shared, Error> {
         let credentials = Some(Ok(self.credentials()?.with_token(secret)));
-        Ok(super::Shared {
-            credentials,
-            ..self.clone()
-        })
+        Ok(super::Shared { credentials, ..self.clone() })
     }
 }

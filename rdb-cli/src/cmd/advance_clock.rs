@@ -88,9 +88,7 @@ fn timestamps(
 
 /// The number of stores whose timestamp is before `unix_ms`.
 fn behind(status: &ClusterStatusResponse, unix_ms: u64) -> usize {
-    timestamps(status)
-        .filter(|(_, hybrid_ms, _)| hybrid_ms.is_some_and(|ms| ms < unix_ms))
-        .count()
+    timestamps(status).filter(|(_, hybrid_ms, _)| hybrid_ms.is_some_and(|ms| ms < unix_ms)).count()
 }
 
 /// What the stores say once all have followed, or time is up.

@@ -110,10 +110,8 @@ impl Bench {
         generator: &Arc<Generator>,
     ) -> (Result<Measurement, ClientError>, bool) {
         let Namespace { client, name, .. } = scratch;
-        let policies = self.durability.map(|durability| Policies {
-            durability,
-            ..Policies::default()
-        });
+        let policies =
+            self.durability.map(|durability| Policies { durability, ..Policies::default() });
         let created = client.create_namespace(name, Some(self.mode), policies);
         let measured = match created.await {
             Ok(_) => self.measure(scratch, generator).await,
@@ -155,9 +153,8 @@ impl Bench {
     }
 
     fn print(&self, shared: &Shared, measured: &Measurement) -> Result<(), Error> {
-        const HEADER: &[&str] = &[
-            "WORKLOAD", "MODE", "CALLERS", "OPS/S", "P50", "P99", "MAX", "ERRORS",
-        ];
+        const HEADER: &[&str] =
+            &["WORKLOAD", "MODE", "CALLERS", "OPS/S", "P50", "P99", "MAX", "ERRORS"];
         let ms = |us: u64| format!("{:.2} ms", us as f64 / 1e3);
         let per_second = format!("{:.0}", measured.per_second);
         let workload = self.workload.to_possible_value();

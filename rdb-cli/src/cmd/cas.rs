@@ -32,11 +32,8 @@ impl Cas {
     pub(crate) async fn run(&self, shared: &Shared) -> Result<ExitCode, Error> {
         let client = shared.client()?;
         let key = self.key.bytes()?;
-        let change = if self.delete {
-            Change::Delete
-        } else {
-            Change::Put(self.value.read().await?)
-        };
+        let change =
+            if self.delete { Change::Delete } else { Change::Put(self.value.read().await?) };
         let options = self.write.options();
         let answer = client
             .compare_and_swap(
@@ -48,11 +45,7 @@ impl Cas {
             )
             .await?;
         // Of use to whoever goes on: the version that is there now.
-        let version = if answer.success {
-            answer.new_version
-        } else {
-            answer.current_version
-        };
+        let version = if answer.success { answer.new_version } else { answer.current_version };
         let mut out = Output::one(shared.output, &["SUCCESS", "VERSION"]);
         out.add(Item {
             row: vec![answer.success.to_string(), version.to_string()],

@@ -102,18 +102,11 @@ impl Signing {
             )));
         }
         let issued = issue::certificate(&self.dir, identity, hosts, expiry(self.ttl)?);
-        save(
-            &self.dir,
-            stem,
-            &issued.map_err(|error| Error::Io(error.to_string()))?,
-        )
+        save(&self.dir, stem, &issued.map_err(|error| Error::Io(error.to_string()))?)
     }
 }
 
-#[expect(
-    clippy::disallowed_methods,
-    reason = "a command reads this machine's clock"
-)]
+#[expect(clippy::disallowed_methods, reason = "a command reads this machine's clock")]
 fn expiry(ttl: Duration) -> Result<SystemTime, Error> {
     match ttl <= MAX_TTL {
         true => Ok(SystemTime::now() + ttl),
@@ -123,10 +116,7 @@ fn expiry(ttl: Duration) -> Result<SystemTime, Error> {
 
 /// Writes both files before it renames either.
 fn save(dir: &Path, stem: &str, issued: &Issued) -> Result<ExitCode, Error> {
-    let (key, cert) = (
-        dir.join(format!("{stem}.key")),
-        dir.join(format!("{stem}.crt")),
-    );
+    let (key, cert) = (dir.join(format!("{stem}.key")), dir.join(format!("{stem}.crt")));
     let write = || -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         let written = [
@@ -134,19 +124,11 @@ fn save(dir: &Path, stem: &str, issued: &Issued) -> Result<ExitCode, Error> {
             secret_file::prepare(&cert, &issued.certificate, 0o644)?,
         ];
         for (file, path) in written {
-            if stem == "ca" {
-                file.persist_noclobber(path)
-            } else {
-                file.persist(path)
-            }?;
+            if stem == "ca" { file.persist_noclobber(path) } else { file.persist(path) }?;
         }
         Ok(())
     };
     write().map_err(|error| Error::io(&format!("cannot write to {}", dir.display()), &error))?;
-    exit::note(&format!(
-        "flaredb: wrote {} and {}",
-        cert.display(),
-        key.display()
-    ));
+    exit::note(&format!("flaredb: wrote {} and {}", cert.display(), key.display()));
     Ok(ExitCode::SUCCESS)
 }

@@ -60,15 +60,7 @@ enum Action {
     },
 }
 
-const CONFLICT: &[&str] = &[
-    "ID",
-    "KEY",
-    "LOST",
-    "VERSION",
-    "TO VERSION",
-    "STORES",
-    "WHY",
-];
+const CONFLICT: &[&str] = &["ID", "KEY", "LOST", "VERSION", "TO VERSION", "STORES", "WHY"];
 const RESTORED: &[&str] = &["RESTORED", "SKIPPED"];
 const DISMISSED: &[&str] = &["DISMISSED"];
 
@@ -76,28 +68,13 @@ impl Conflicts {
     pub(crate) async fn run(self, shared: &Shared) -> Result<ExitCode, Error> {
         match &self.action {
             None => self.list(shared).await?,
-            Some(Action::Restore {
-                id, if_untouched, ..
-            }) => {
+            Some(Action::Restore { id, if_untouched, .. }) => {
                 let (prefix, client) = (self.selected_prefix(id.is_some())?, shared.client()?);
                 let restored = match id {
-                    Some(id) => {
-                        client
-                            .restore_conflict(&self.name, id, *if_untouched)
-                            .await?
-                    }
-                    None => {
-                        client
-                            .restore_conflicts(&self.name, prefix, *if_untouched)
-                            .await?
-                    }
+                    Some(id) => client.restore_conflict(&self.name, id, *if_untouched).await?,
+                    None => client.restore_conflicts(&self.name, prefix, *if_untouched).await?,
                 };
-                show(
-                    shared,
-                    RESTORED,
-                    restored_item(&restored),
-                    &restored.warnings,
-                )?;
+                show(shared, RESTORED, restored_item(&restored), &restored.warnings)?;
                 // The one that was named.
                 if id.is_some() && restored.restored == 0 {
                     return Ok(ExitCode::from(exit::ERROR));
@@ -109,12 +86,7 @@ impl Conflicts {
                     Some(id) => client.dismiss_conflict(&self.name, id).await?,
                     None => client.dismiss_conflicts(&self.name, prefix).await?,
                 };
-                show(
-                    shared,
-                    DISMISSED,
-                    dismissed_item(&dismissed),
-                    &dismissed.warnings,
-                )?;
+                show(shared, DISMISSED, dismissed_item(&dismissed), &dismissed.warnings)?;
             }
         }
         Ok(ExitCode::SUCCESS)
@@ -169,11 +141,8 @@ impl Conflicts {
 }
 
 fn conflict_item(conflict: &Conflict) -> Item {
-    let mut lost = if conflict.deletion {
-        "(a deletion)".to_owned()
-    } else {
-        text::cell(&conflict.value)
-    };
+    let mut lost =
+        if conflict.deletion { "(a deletion)".to_owned() } else { text::cell(&conflict.value) };
     let stores: Vec<String> = conflict.stores.iter().map(u32::to_string).collect();
     let why = if conflict.set_aside {
         format!("quarantined: {}", conflict.reason)
@@ -193,10 +162,7 @@ fn conflict_item(conflict: &Conflict) -> Item {
     }
     json.insert("deletion".into(), conflict.deletion.into());
     json.insert("version".into(), conflict.version.to_string().into());
-    json.insert(
-        "winner_version".into(),
-        conflict.winner_version.to_string().into(),
-    );
+    json.insert("winner_version".into(), conflict.winner_version.to_string().into());
     json.insert("set_aside".into(), conflict.set_aside.into());
     json.insert("reason".into(), conflict.reason.clone().into());
     json.insert("stores".into(), json!(conflict.stores));
@@ -263,10 +229,7 @@ mod tests {
 
     #[test]
     fn a_write_that_never_expires_shows_no_expiry() {
-        let item = conflict_item(&Conflict {
-            value: "v".into(),
-            ..Conflict::default()
-        });
+        let item = conflict_item(&Conflict { value: "v".into(), ..Conflict::default() });
         assert_eq!(item.row[2], "v");
         assert_eq!(item.json.get("expires_at_ms"), None);
     }

@@ -33,18 +33,13 @@ impl Del {
             return self.delete_key(shared).await;
         };
         let prefix = text::argument("PREFIX", prefix, self.base64_key)?;
-        let deleted = shared
-            .bulk_client()?
-            .delete_prefix(&shared.namespace, prefix)
-            .await;
+        let deleted = shared.bulk_client()?.delete_prefix(&shared.namespace, prefix).await;
         let deleted = deleted.map_err(|mut error| {
             // One request's id does not repeat the command.
             error.request_id = None;
             error.metadata.remove("outcome");
-            error.message = format!(
-                "{} (keys deleted before this error stay deleted)",
-                error.message
-            );
+            error.message =
+                format!("{} (keys deleted before this error stay deleted)", error.message);
             error
         })?;
         let mut out = Output::one(shared.output, &["DELETED"]);
@@ -59,14 +54,8 @@ impl Del {
 
     async fn delete_key(&self, shared: &Shared) -> Result<ExitCode, Error> {
         let client = shared.client()?;
-        let key = text::argument(
-            "KEY",
-            self.key.as_deref().unwrap_or_default(),
-            self.base64_key,
-        )?;
-        let answer = client
-            .delete(&shared.namespace, key, self.id.options())
-            .await?;
+        let key = text::argument("KEY", self.key.as_deref().unwrap_or_default(), self.base64_key)?;
+        let answer = client.delete(&shared.namespace, key, self.id.options()).await?;
         let version = answer.version.to_string();
         let mut out = Output::one(shared.output, &["EXISTED", "VERSION"]);
         out.add(Item {

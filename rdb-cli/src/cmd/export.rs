@@ -77,10 +77,7 @@ impl Export {
         });
         let count = written.await?;
         if self.file != Location::Standard {
-            exit::note(&format!(
-                "flaredb: exported {count} records to {}",
-                self.file
-            ));
+            exit::note(&format!("flaredb: exported {count} records to {}", self.file));
         }
         Ok(ExitCode::SUCCESS)
     }

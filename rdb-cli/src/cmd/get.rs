@@ -50,18 +50,11 @@ impl Get {
         text::insert(&mut json, "key", &key);
         text::insert(&mut json, "value", &answer.value);
         json.insert("version".into(), answer.version.to_string().into());
-        json.insert(
-            "expires_at_ms".into(),
-            answer.expires_at_ms.to_string().into(),
-        );
+        json.insert("expires_at_ms".into(), answer.expires_at_ms.to_string().into());
         json.insert("receipt".into(), receipt::json(answer.receipt.as_ref()));
         let mut out = Output::one(shared.output, &["KEY", "VALUE", "VERSION"]);
         out.add(Item {
-            row: vec![
-                text::cell(&key),
-                text::cell(&answer.value),
-                answer.version.to_string(),
-            ],
+            row: vec![text::cell(&key), text::cell(&answer.value), answer.version.to_string()],
             json: json.into(),
             raw: answer.value.to_vec(),
         })?;

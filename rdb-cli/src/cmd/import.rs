@@ -78,30 +78,17 @@ impl Import {
         let mut counts = self.check(&file, limits.as_ref())?;
         if !self.dry_run {
             // The session orders two writes of one key, even in an eventual namespace.
-            counts = self
-                .write(
-                    &file,
-                    counts.expired_on,
-                    &client.session(),
-                    &shared.namespace,
-                )
-                .await?;
+            counts =
+                self.write(&file, counts.expired_on, &client.session(), &shared.namespace).await?;
         } else if limits.is_none() {
             exit::note("flaredb: no store reported its size limits, so they were not checked");
         }
-        self.report(
-            counts
-                .expired_lines
-                .notes("skipped, because the key has expired"),
-        );
+        self.report(counts.expired_lines.notes("skipped, because the key has expired"));
         if counts.records + counts.expired == 0 {
             self.report(["the file has no records".to_owned()]);
         }
-        let header: &[&str] = if self.dry_run {
-            &["WOULD IMPORT", "EXPIRED"]
-        } else {
-            &["IMPORTED", "EXPIRED"]
-        };
+        let header: &[&str] =
+            if self.dry_run { &["WOULD IMPORT", "EXPIRED"] } else { &["IMPORTED", "EXPIRED"] };
         let (records, expired) = (counts.records.to_string(), counts.expired.to_string());
         let mut out = Output::one(shared.output, header);
         out.add(Item {
@@ -129,9 +116,7 @@ impl Import {
         if !is_ascending {
             let lines = self.records(file, false).and_then(skipped::overwritten);
             self.report(
-                lines
-                    .map_err(invalid)?
-                    .notes("replaced by a later record of the same key"),
+                lines.map_err(invalid)?.notes("replaced by a later record of the same key"),
             );
         }
         Ok(counts)
@@ -153,10 +138,7 @@ impl Import {
         let changed =
             |why: String| Error::Io(format!("{} changed during the import: {why}", self.file));
         let mut records = self.records(file, false).map_err(changed)?.peekable();
-        let mut counts = Counts {
-            expired_on,
-            ..Counts::default()
-        };
+        let mut counts = Counts { expired_on, ..Counts::default() };
         while records.peek().is_some() {
             let (mut batch, mut bytes) = (BTreeMap::new(), 0);
             while batch.len() < BATCH_RECORDS
@@ -225,14 +207,9 @@ impl Import {
 }
 
 /// The time until the record expires, which is zero if it has. `None` if it never does.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "a command reads this machine's clock"
-)]
+#[expect(clippy::disallowed_methods, reason = "a command reads this machine's clock")]
 fn ttl_of(record: &Record) -> Option<Duration> {
-    let now = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default();
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     (record.expires_at_ms > 0)
         .then(|| Duration::from_millis(record.expires_at_ms).saturating_sub(now))
 }
@@ -255,9 +232,7 @@ fn check(record: &Record, limits: Option<&InspectResponse>) -> Result<(), String
     });
     for (what, bytes, limit) in sizes {
         if bytes as u64 > limit {
-            return Err(format!(
-                "the {what} has {bytes} bytes, and limits.max_{what} is {limit}"
-            ));
+            return Err(format!("the {what} has {bytes} bytes, and limits.max_{what} is {limit}"));
         }
     }
     Ok(())

@@ -26,15 +26,8 @@ pub(crate) struct Incr {
 impl Incr {
     pub(crate) async fn run(&self, shared: &Shared) -> Result<ExitCode, Error> {
         let request = TxnRequest::of([TxnOp::increment(self.key.bytes()?, self.amount)]);
-        let response = shared
-            .client()?
-            .txn(&shared.namespace, request, self.id.options())
-            .await?;
-        let value = response
-            .results
-            .first()
-            .map_or(0, |result| result.value)
-            .to_string();
+        let response = shared.client()?.txn(&shared.namespace, request, self.id.options()).await?;
+        let value = response.results.first().map_or(0, |result| result.value).to_string();
         let version = response.version.to_string();
         let mut out = Output::one(shared.output.or(Some(Format::Raw)), &["VALUE", "VERSION"]);
         out.add(Item {

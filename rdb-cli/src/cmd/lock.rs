@@ -56,9 +56,7 @@ impl Lock {
             Ok(Some(code)) => code,
             Ok(None) => return Ok(ExitCode::from(exit::UNAVAILABLE)),
             Err(error) => {
-                exit::note(&format!(
-                    "flaredb: cannot start the command's supervisor: {error}"
-                ));
+                exit::note(&format!("flaredb: cannot start the command's supervisor: {error}"));
                 supervisor::CANNOT_RUN
             }
         };
@@ -68,9 +66,9 @@ impl Lock {
                 exit::note("flaredb: the lock was lost before the command ended");
                 return Ok(ExitCode::from(exit::UNAVAILABLE));
             }
-            Err(error) => exit::note(&format!(
-                "flaredb: the lock was not released and will expire: {error}"
-            )),
+            Err(error) => {
+                exit::note(&format!("flaredb: the lock was not released and will expire: {error}"))
+            }
         }
         Ok(ExitCode::from(code))
     }

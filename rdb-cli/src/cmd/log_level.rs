@@ -44,9 +44,9 @@ impl LogLevel {
             let answer = match relayed {
                 Ok(Some(answer)) => Ok(answer),
                 Ok(None) => direct.await,
-                Err(error) if error.is_unavailable() || error.code == Code::Unimplemented => direct
-                    .await
-                    .inspect_err(|_| exit::note(&format!("flaredb: {error}"))),
+                Err(error) if error.is_unavailable() || error.code == Code::Unimplemented => {
+                    direct.await.inspect_err(|_| exit::note(&format!("flaredb: {error}")))
+                }
                 Err(error) => Err(error.into()),
             };
             match answer {
@@ -88,11 +88,8 @@ impl LogLevel {
             .collect();
         match (self.store, wanted.is_empty()) {
             (Some(store), true) => {
-                let known: Vec<String> = status
-                    .stores
-                    .iter()
-                    .map(|store| name_of(store).0.to_string())
-                    .collect();
+                let known: Vec<String> =
+                    status.stores.iter().map(|store| name_of(store).0.to_string()).collect();
                 Err(Error::Usage(format!(
                     "there is no store {store}; the cluster has {}",
                     known.join(", ")
@@ -120,11 +117,7 @@ async fn set(
 
 fn item(answer: &SetLogLevelResponse) -> Item {
     Item {
-        row: vec![
-            answer.store_id.to_string(),
-            answer.before.clone(),
-            answer.level.clone(),
-        ],
+        row: vec![answer.store_id.to_string(), answer.before.clone(), answer.level.clone()],
         json: json!({
             "store_id": answer.store_id,
             "before": answer.before,

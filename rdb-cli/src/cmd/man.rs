@@ -23,10 +23,7 @@ impl Man {
             Ok(())
         };
         write().map_err(|error| {
-            Error::io(
-                &format!("cannot write manual pages to {}", self.dir.display()),
-                &error,
-            )
+            Error::io(&format!("cannot write manual pages to {}", self.dir.display()), &error)
         })?;
         Ok(ExitCode::SUCCESS)
     }

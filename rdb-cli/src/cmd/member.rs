@@ -123,12 +123,7 @@ impl Remove {
             exit::note("flaredb: nothing was changed");
             return Ok(ExitCode::from(exit::ERROR));
         }
-        client
-            .remove_member(RemoveMemberRequest {
-                dry_run: false,
-                ..request
-            })
-            .await?;
+        client.remove_member(RemoveMemberRequest { dry_run: false, ..request }).await?;
         let is_removed = |member: &MemberInfo| member.state() == MemberState::Removed;
         let Some(member) = wait(shared, &client, id, is_removed).await? else {
             exit::note(
@@ -140,9 +135,7 @@ impl Remove {
             // A script may go on to reuse the store's ports.
             tokio::time::sleep(rdb_server::server::REMOVAL_LINGER).await;
         }
-        exit::note(&format!(
-            "flaredb: store {id} is removed and can be switched off"
-        ));
+        exit::note(&format!("flaredb: store {id} is removed and can be switched off"));
         show(shared, item(&member))
     }
 }
@@ -165,20 +158,13 @@ fn consequences(member: &MemberInfo, plan: &RemoveMemberResponse) -> Vec<String>
     lines.extend(plan.missing.iter().filter(|other| **other != id).map(|other| {
         format!("store {other} is missing: eventual writes that only it holds will be quarantined if it returns")
     }));
-    lines.extend(
-        plan.warnings
-            .iter()
-            .map(|warning| format!("warning: {warning}")),
-    );
+    lines.extend(plan.warnings.iter().map(|warning| format!("warning: {warning}")));
     lines
 }
 
 async fn set_role(shared: &Shared, id: u32, non_voting: bool) -> Result<ExitCode, Error> {
     let client = shared.client()?;
-    let request = SetMemberRoleRequest {
-        store_id: id,
-        non_voting,
-    };
+    let request = SetMemberRoleRequest { store_id: id, non_voting };
     for warning in client.set_member_role(request).await?.warnings {
         exit::note(&format!("flaredb: warning: {warning}"));
     }
@@ -195,9 +181,7 @@ async fn client_without(shared: &Shared, leaving: u32) -> Result<Client, Error> 
     let first = shared.client()?;
     let members = first.list_members().await?;
     let is_leaving = |endpoint: &String| {
-        members
-            .iter()
-            .any(|it| it.store_id == leaving && it.address == *endpoint)
+        members.iter().any(|it| it.store_id == leaving && it.address == *endpoint)
     };
     let (last, mut endpoints): (Vec<_>, Vec<_>) =
         shared.endpoints.iter().cloned().partition(is_leaving);
@@ -238,10 +222,7 @@ async fn wait(
             }
         };
         answered_at = Instant::now();
-        let member = members
-            .into_iter()
-            .find(|member| member.store_id == id)
-            .unwrap_or_default();
+        let member = members.into_iter().find(|member| member.store_id == id).unwrap_or_default();
         if is_done(&member) {
             return Ok(Some(member));
         }
@@ -275,20 +256,13 @@ fn item(member: &MemberInfo) -> Item {
     let state = member_state_name(member.state());
     let mut notes = member.pending.clone();
     if member.silent_since_ms > 0 {
-        notes.insert(
-            0,
-            format!("not heard since {}", utc(member.silent_since_ms)),
-        );
+        notes.insert(0, format!("not heard since {}", utc(member.silent_since_ms)));
     }
     let shown_state = match member.state() {
         MemberState::Up if !member.reachable => "unreachable",
         _ => state,
     };
-    let role = if member.non_voting {
-        "non-voting"
-    } else {
-        "voter"
-    };
+    let role = if member.non_voting { "non-voting" } else { "voter" };
     let row = [
         &member.store_id.to_string(),
         &member.address,

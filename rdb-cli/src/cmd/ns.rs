@@ -157,21 +157,12 @@ impl PolicyArgs {
         client: &Client,
         namespace: raft::Namespace,
     ) -> Result<raft::Namespace, Error> {
-        let PolicyArgs {
-            max_bytes,
-            max_keys,
-            max_rate,
-            ..
-        } = *self;
+        let PolicyArgs { max_bytes, max_keys, max_rate, .. } = *self;
         if max_bytes.or(max_keys).or(max_rate).is_none() {
             return Ok(namespace);
         }
-        let request = raft::SetQuota {
-            namespace: namespace.name.clone(),
-            max_bytes,
-            max_keys,
-            max_rate,
-        };
+        let request =
+            raft::SetQuota { namespace: namespace.name.clone(), max_bytes, max_keys, max_rate };
         let note = |_: &_| {
             exit::note(&format!(
                 "flaredb: namespace {} exists, but its quota was not set",
@@ -199,9 +190,8 @@ impl Ns {
             Ns::List => show_namespaces(shared, client.list_namespaces().await?)?,
             Ns::Create(create) => {
                 let policies = create.policies.change().apply_to(Policies::default());
-                let made = client
-                    .create_namespace(&create.name, create.mode, Some(policies))
-                    .await?;
+                let made =
+                    client.create_namespace(&create.name, create.mode, Some(policies)).await?;
                 show_namespace(shared, &create.policies.set_quota(&client, made).await?)?;
             }
             Ns::Describe { name } => {
@@ -225,17 +215,8 @@ impl Ns {
     }
 }
 
-const NAMESPACE: &[&str] = &[
-    "NAME",
-    "MODE",
-    "STATE",
-    "KEYS",
-    "BYTES",
-    "REGIONS",
-    "TTL",
-    "DURABILITY",
-    "QUOTA",
-];
+const NAMESPACE: &[&str] =
+    &["NAME", "MODE", "STATE", "KEYS", "BYTES", "REGIONS", "TTL", "DURABILITY", "QUOTA"];
 
 fn show_namespaces(shared: &Shared, namespaces: Vec<raft::Namespace>) -> Result<(), Error> {
     let mut out = Output::list(shared.output, NAMESPACE);
@@ -253,21 +234,11 @@ fn show_namespace(shared: &Shared, namespace: &raft::Namespace) -> Result<(), Er
 
 fn namespace_item(namespace: &raft::Namespace) -> Item {
     let policies = namespace.policies.clone().unwrap_or_default();
-    let raft::Quota {
-        max_bytes,
-        max_keys,
-        max_rate,
-    } = namespace.quota.unwrap_or_default();
-    let limits = [
-        (max_bytes, "bytes"),
-        (max_keys, "keys"),
-        (max_rate, "ops/s"),
-    ]
-    .into_iter()
-    .filter(|(limit, _)| *limit > 0);
-    let limits: Vec<_> = limits
-        .map(|(limit, unit)| format!("{limit} {unit}"))
-        .collect();
+    let raft::Quota { max_bytes, max_keys, max_rate } = namespace.quota.unwrap_or_default();
+    let limits = [(max_bytes, "bytes"), (max_keys, "keys"), (max_rate, "ops/s")]
+        .into_iter()
+        .filter(|(limit, _)| *limit > 0);
+    let limits: Vec<_> = limits.map(|(limit, unit)| format!("{limit} {unit}")).collect();
     let ttl = match u64::try_from(policies.ttl_ms) {
         Ok(ms @ 1..) => show_duration(Duration::from_millis(ms)),
         _ => "never expires".to_owned(),
@@ -276,22 +247,13 @@ fn namespace_item(namespace: &raft::Namespace) -> Item {
         row: vec![
             namespace.name.clone(),
             mode(namespace.mode).to_owned(),
-            if namespace.restoring {
-                "restoring"
-            } else {
-                state(namespace.state)
-            }
-            .to_owned(),
+            if namespace.restoring { "restoring" } else { state(namespace.state) }.to_owned(),
             namespace.keys.to_string(),
             namespace.bytes.to_string(),
             namespace.regions.to_string(),
             ttl,
             policies.durability.clone(),
-            if limits.is_empty() {
-                "none".to_owned()
-            } else {
-                limits.join(", ")
-            },
+            if limits.is_empty() { "none".to_owned() } else { limits.join(", ") },
         ],
         json: json!({
             "id": namespace.id,
@@ -319,10 +281,8 @@ fn namespace_item(namespace: &raft::Namespace) -> Item {
 }
 
 fn show_modes(shared: &Shared, namespaces: Vec<raft::NamespaceMode>) -> Result<(), Error> {
-    let mut out = Output::list(
-        shared.output,
-        &["NAME", "MODE", "TARGET", "EPOCH", "STATE", "MISMATCH"],
-    );
+    let mut out =
+        Output::list(shared.output, &["NAME", "MODE", "TARGET", "EPOCH", "STATE", "MISMATCH"]);
     for namespace in &namespaces {
         let stores: Vec<Value> = namespace.stores.iter().map(store_mode).collect();
         out.add(Item {

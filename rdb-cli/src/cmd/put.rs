@@ -46,27 +46,15 @@ pub(crate) struct RequestId {
 
 impl WriteArgs {
     pub(super) fn options(&self) -> PutOptions {
-        let WriteOptions {
-            request_id,
-            request_id_is_new,
-            ..
-        } = self.id.options();
-        PutOptions {
-            ttl: self.ttl,
-            request_id,
-            request_id_is_new,
-            ..PutOptions::default()
-        }
+        let WriteOptions { request_id, request_id_is_new, .. } = self.id.options();
+        PutOptions { ttl: self.ttl, request_id, request_id_is_new, ..PutOptions::default() }
     }
 }
 
 impl RequestId {
     /// Uses the caller's id, or a fresh one that can be typed: after an unknown outcome, `exit.rs` prints it.
     pub(super) fn options(&self) -> WriteOptions {
-        let id = self
-            .request_id
-            .clone()
-            .unwrap_or_else(|| Uuid::now_v7().to_string());
+        let id = self.request_id.clone().unwrap_or_else(|| Uuid::now_v7().to_string());
         WriteOptions {
             request_id: Some(id.into()),
             request_id_is_new: self.request_id.is_none(),
@@ -79,9 +67,7 @@ impl Put {
     pub(crate) async fn run(&self, shared: &Shared) -> Result<ExitCode, Error> {
         let client = shared.client()?;
         let (key, value) = (self.key.bytes()?, self.value.read().await?);
-        let answer = client
-            .put(&shared.namespace, key, value, self.write.options())
-            .await?;
+        let answer = client.put(&shared.namespace, key, value, self.write.options()).await?;
         let version = answer.version.to_string();
         let mut out = Output::one(shared.output, &["VERSION"]);
         out.add(Item {

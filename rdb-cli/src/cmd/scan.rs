@@ -58,11 +58,8 @@ impl Scan {
             keys_only: self.keys_only,
             read: self.consistency.options(),
         };
-        let header: &[&str] = if self.keys_only {
-            &["KEY", "VERSION"]
-        } else {
-            &["KEY", "VERSION", "VALUE"]
-        };
+        let header: &[&str] =
+            if self.keys_only { &["KEY", "VERSION"] } else { &["KEY", "VERSION", "VALUE"] };
         let mut pages = shared.client()?.scanner(&shared.namespace, options);
         let mut out = Output::list(shared.output, header);
         let mut oldest: Option<Receipt> = None;
@@ -118,14 +115,8 @@ impl Scan {
         }
         json.insert("version".into(), entry.version.to_string().into());
         json.insert("revision".into(), entry.revision.to_string().into());
-        json.insert(
-            "create_revision".into(),
-            entry.create_revision.to_string().into(),
-        );
-        json.insert(
-            "expires_at_ms".into(),
-            entry.expires_at_ms.to_string().into(),
-        );
+        json.insert("create_revision".into(), entry.create_revision.to_string().into());
+        json.insert("expires_at_ms".into(), entry.expires_at_ms.to_string().into());
         if let Some(receipt) = receipt {
             let bound_ms = receipt.staleness_bound_ms.to_string();
             json.insert("staleness_bound_ms".into(), bound_ms.into());
@@ -137,11 +128,7 @@ impl Scan {
             raw.push(b'\t');
             raw.extend_from_slice(&entry.value);
         }
-        Item {
-            row,
-            json: json.into(),
-            raw,
-        }
+        Item { row, json: json.into(), raw }
     }
 }
 

@@ -81,36 +81,20 @@ fn screen(answer: &ClusterStatusResponse, verdict: &Verdict, colours: bool) -> S
             .max();
         vec![
             descriptor.id.to_string(),
-            if region.leader == 0 {
-                "none".to_owned()
-            } else {
-                format!("store {}", region.leader)
-            },
+            if region.leader == 0 { "none".to_owned() } else { format!("store {}", region.leader) },
             region.term.to_string(),
-            if region.quorum {
-                "yes".to_owned()
-            } else {
-                "NO".to_owned()
-            },
+            if region.quorum { "yes".to_owned() } else { "NO".to_owned() },
             region.applied.to_string(),
             lag.unwrap_or(0).to_string(),
             region.keys.to_string(),
         ]
     });
     // Those that switch first: they are what somebody looks for.
-    let mut rows: Vec<_> = answer
-        .namespaces
-        .iter()
-        .filter(|row| !row.deleted)
-        .collect();
+    let mut rows: Vec<_> = answer.namespaces.iter().filter(|row| !row.deleted).collect();
     rows.sort_by_key(|row| (row.attempt <= row.settled_attempt, row.id));
     let further = rows.len().saturating_sub(NAMESPACES);
     let namespaces = rows.into_iter().take(NAMESPACES).map(|row| {
-        let target = if row.target == row.mode || row.target == 0 {
-            ""
-        } else {
-            mode(row.target)
-        };
+        let target = if row.target == row.mode || row.target == 0 { "" } else { mode(row.target) };
         vec![
             row.name.clone(),
             mode(row.mode).to_owned(),
@@ -144,16 +128,8 @@ fn screen(answer: &ClusterStatusResponse, verdict: &Verdict, colours: bool) -> S
             ],
             stores.collect(),
         ),
-        (
-            &[
-                "REGION", "LEADER", "TERM", "QUORUM", "APPLIED", "MAX LAG", "KEYS",
-            ],
-            regions.collect(),
-        ),
-        (
-            &["NAMESPACE", "MODE", "SWITCHING TO", "KEYS"],
-            namespaces.collect(),
-        ),
+        (&["REGION", "LEADER", "TERM", "QUORUM", "APPLIED", "MAX LAG", "KEYS"], regions.collect()),
+        (&["NAMESPACE", "MODE", "SWITCHING TO", "KEYS"], namespaces.collect()),
     ];
     for (header, rows) in tables {
         if !rows.is_empty() {
@@ -194,11 +170,7 @@ fn screen(answer: &ClusterStatusResponse, verdict: &Verdict, colours: bool) -> S
 }
 
 fn state(store: &StoreSummary) -> String {
-    let state = if store.reachable {
-        member_state_name(store.state())
-    } else {
-        "unreachable"
-    };
+    let state = if store.reachable { member_state_name(store.state()) } else { "unreachable" };
     let role = if store.non_voting { ", non-voting" } else { "" };
     format!("{state}{role}")
 }
@@ -247,9 +219,7 @@ pub(crate) fn clock(status: &StoreStatus) -> String {
     match status.clock {
         Some(clock) if clock.off => "OFF".to_owned(),
         Some(clock) if clock.unconfirmed => "not compared".to_owned(),
-        Some(clock) => clock
-            .skew_ms
-            .map_or_else(String::new, |skew| format!("{skew:+} ms")),
+        Some(clock) => clock.skew_ms.map_or_else(String::new, |skew| format!("{skew:+} ms")),
         None => String::new(),
     }
 }
@@ -271,11 +241,8 @@ fn round_trips(status: &StoreStatus) -> String {
 }
 
 fn lag_row(namespace: &str, replica: &lag::Replica) -> Vec<String> {
-    let held: Vec<String> = replica
-        .held
-        .iter()
-        .map(|held| format!("store {}", held.origin))
-        .collect();
+    let held: Vec<String> =
+        replica.held.iter().map(|held| format!("store {}", held.origin)).collect();
     let conflicts = match (replica.reachable, replica.conflicts_dropped) {
         (false, _) => String::new(),
         (true, 0) => replica.conflicts.to_string(),
@@ -292,10 +259,6 @@ fn lag_row(namespace: &str, replica: &lag::Replica) -> Vec<String> {
             _ => String::new(),
         },
         conflicts,
-        if replica.reachable && held.is_empty() {
-            "none".to_owned()
-        } else {
-            held.join(", ")
-        },
+        if replica.reachable && held.is_empty() { "none".to_owned() } else { held.join(", ") },
     ]
 }

@@ -119,11 +119,7 @@ impl Auth {
             true => shared.with_token(&secret.text)?.client()?,
             false => shared.client()?,
         };
-        let enabled = client
-            .enable_auth(EnableRequest {
-                secret: secret.text.clone(),
-            })
-            .await;
+        let enabled = client.enable_auth(EnableRequest { secret: secret.text.clone() }).await;
         if is_enabled {
             enabled?;
             exit::note(
@@ -148,13 +144,7 @@ impl Token {
     pub(crate) async fn run(self, shared: &Shared) -> Result<ExitCode, Error> {
         let client = shared.client()?;
         match self {
-            Token::Create {
-                name,
-                grant,
-                ttl,
-                client_cert,
-                save,
-            } => {
+            Token::Create { name, grant, ttl, client_cert, save } => {
                 let secret = Secret::new(save, false)?;
                 let request = CreateTokenRequest {
                     name: name.clone(),
@@ -167,11 +157,7 @@ impl Token {
                 warn_if_disabled(&client).await;
                 Ok(ExitCode::SUCCESS)
             }
-            Token::Rotate {
-                name,
-                overlap,
-                save,
-            } => {
+            Token::Rotate { name, overlap, save } => {
                 let secret = Secret::new(save, true)?;
                 let request = RotateTokenRequest {
                     name: name.clone(),
@@ -180,11 +166,7 @@ impl Token {
                 };
                 let change = secret.deliver(shared, &name, client.rotate_token(request).await)?;
                 let is_unconfirmed = overlap.is_zero() && !change.pending_stores.is_empty();
-                Ok(ExitCode::from(if is_unconfirmed {
-                    exit::UNAVAILABLE
-                } else {
-                    0
-                }))
+                Ok(ExitCode::from(if is_unconfirmed { exit::UNAVAILABLE } else { 0 }))
             }
             Token::Revoke { name } => {
                 let change = client.revoke_token(&name).await?;
@@ -208,11 +190,7 @@ impl Token {
 }
 
 pub(super) async fn warn_if_disabled(client: &rdb_client::Client) {
-    if client
-        .auth_status()
-        .await
-        .is_ok_and(|status| !status.enabled)
-    {
+    if client.auth_status().await.is_ok_and(|status| !status.enabled) {
         exit::note("flaredb: tokens are not checked until you run `flaredb auth enable`");
     }
 }
@@ -228,12 +206,8 @@ fn warn_of_pending(change: &TokenChange) {
 fn item(token: &auth::Token, secret: Option<&str>) -> Item {
     let now_ms = std::time::UNIX_EPOCH.elapsed().map_or(0, millis);
     let notes = [
-        (1..=now_ms)
-            .contains(&token.expires_at_ms)
-            .then(|| "expired".to_owned()),
-        token
-            .client_certificate
-            .then(|| "client certificate".to_owned()),
+        (1..=now_ms).contains(&token.expires_at_ms).then(|| "expired".to_owned()),
+        token.client_certificate.then(|| "client certificate".to_owned()),
         (token.old_secret_until_ms > now_ms)
             .then(|| format!("old secret valid until {}", utc(token.old_secret_until_ms))),
     ];
@@ -241,11 +215,7 @@ fn item(token: &auth::Token, secret: Option<&str>) -> Item {
         Some(token.name.clone()),
         secret.map(str::to_owned),
         Some(text::cell(token.grants.join(" ").as_bytes())),
-        Some(if token.expires_at_ms == 0 {
-            "never".to_owned()
-        } else {
-            utc(token.expires_at_ms)
-        }),
+        Some(if token.expires_at_ms == 0 { "never".to_owned() } else { utc(token.expires_at_ms) }),
         Some(notes.into_iter().flatten().collect::<Vec<_>>().join("; ")),
     ];
     let mut json = json!({

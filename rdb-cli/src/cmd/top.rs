@@ -77,12 +77,7 @@ impl Top {
         // Before the terminal is taken: what is wrong from the start is said in plain lines.
         let first = poll(shared, &client).await?;
         let mut terminal = ratatui::try_init().map_err(|error| drawing(&error))?;
-        let monitor = Monitor {
-            first,
-            shared: shared.clone(),
-            client,
-            every: self.interval,
-        };
+        let monitor = Monitor { first, shared: shared.clone(), client, every: self.interval };
         let ended = monitor.on(&mut terminal).await;
         ratatui::restore();
         ended.map(|()| ExitCode::SUCCESS)
@@ -120,10 +115,7 @@ impl Monitor {
         terminal: &mut DefaultTerminal,
         presses: &mut mpsc::Receiver<Press>,
     ) -> Result<(), Error> {
-        let mut view = ViewState {
-            plain: !output::colours(),
-            ..ViewState::default()
-        };
+        let mut view = ViewState { plain: !output::colours(), ..ViewState::default() };
         let (mut before, verdict) = self.first;
         let mut model = Model::of(None, &before, &verdict);
         // In a task of its own: a key that is held down keeps no answer from coming.
@@ -212,10 +204,7 @@ mod tests {
         let plain = |code| key(code, KeyModifiers::NONE);
         assert_eq!(plain(KeyCode::Char('q')), Some(Press::Quit));
         assert_eq!(plain(KeyCode::Esc), Some(Press::Quit));
-        assert_eq!(
-            key(KeyCode::Char('c'), KeyModifiers::CONTROL),
-            Some(Press::Quit)
-        );
+        assert_eq!(key(KeyCode::Char('c'), KeyModifiers::CONTROL), Some(Press::Quit));
         assert_eq!(plain(KeyCode::Char('c')), None);
         assert_eq!(plain(KeyCode::Down), Some(Press::Down(1)));
         assert_eq!(plain(KeyCode::PageUp), Some(Press::Up(10)));

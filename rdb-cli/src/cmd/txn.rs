@@ -43,9 +43,7 @@ impl Txn {
                     error.message
                 ))
             })?;
-        let response = client
-            .txn(&shared.namespace, request.clone(), self.id.options())
-            .await?;
+        let response = client.txn(&shared.namespace, request.clone(), self.id.options()).await?;
         let mut out = Output::one(shared.output, &["OPERATION", "KEY", "RESULT"]);
         let items = match out.is_text() {
             true => lines(&request, &response),
@@ -67,11 +65,7 @@ impl Txn {
 
 /// A line for each operation, or for each key that it found.
 fn lines(request: &TxnRequest, response: &TxnResponse) -> Vec<Item> {
-    let ops = if response.succeeded {
-        &request.success
-    } else {
-        &request.failure
-    };
+    let ops = if response.succeeded { &request.success } else { &request.failure };
     let line = |name: &str, key: &[u8], result: &[u8]| Item {
         row: vec![name.to_owned(), text::cell(key), text::cell(result)],
         json: serde_json::Value::Null,
@@ -80,12 +74,7 @@ fn lines(request: &TxnRequest, response: &TxnResponse) -> Vec<Item> {
     let mut lines = Vec::new();
     for (op, result) in ops.iter().flat_map(|op| &op.op).zip(&response.results) {
         let (name, summary) = describe(op, result);
-        lines.extend(
-            result
-                .entries
-                .iter()
-                .map(|entry| line(name, &entry.key, &entry.value)),
-        );
+        lines.extend(result.entries.iter().map(|entry| line(name, &entry.key, &entry.value)));
         if result.entries.is_empty() || result.more {
             lines.push(line(name, &op.bounds().0, summary.as_bytes()));
         }

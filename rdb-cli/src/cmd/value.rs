@@ -23,23 +23,16 @@ impl ValueArg {
     /// The contents of a file, or of standard input for `-`.
     pub(crate) fn of_path(path: &Path) -> ValueArg {
         match path == Path::new("-") {
-            true => ValueArg {
-                value: Some("-".to_owned()),
-                file: None,
-            },
-            false => ValueArg {
-                value: None,
-                file: Some(path.to_owned()),
-            },
+            true => ValueArg { value: Some("-".to_owned()), file: None },
+            false => ValueArg { value: None, file: Some(path.to_owned()) },
         }
     }
 
     pub(crate) async fn read(&self) -> Result<Bytes, Error> {
         match (&self.file, self.value.as_deref()) {
             (Some(path), _) => {
-                let file = tokio::fs::File::open(path)
-                    .await
-                    .map_err(|error| unreadable(path, &error))?;
+                let file =
+                    tokio::fs::File::open(path).await.map_err(|error| unreadable(path, &error))?;
                 bounded(file)
                     .await
                     .map_err(|error| unreadable(path, &error))?
@@ -60,9 +53,7 @@ impl ValueArg {
 /// `None`: there is more than is read.
 async fn bounded(from: impl AsyncRead + Unpin) -> std::io::Result<Option<Bytes>> {
     let mut bytes = Vec::new();
-    from.take(MAX_READ_BYTES + 1)
-        .read_to_end(&mut bytes)
-        .await?;
+    from.take(MAX_READ_BYTES + 1).read_to_end(&mut bytes).await?;
     Ok((bytes.len() as u64 <= MAX_READ_BYTES).then(|| bytes.into()))
 }
 

@@ -35,9 +35,8 @@ pub(crate) struct Verify {
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The last column appears only with `--deep`.
-const REPLICA: &[&str] = &[
-    "REGION", "STORE", "MODE", "POSITION", "KEYS", "DIGEST", "STATE", "SCRUB",
-];
+const REPLICA: &[&str] =
+    &["REGION", "STORE", "MODE", "POSITION", "KEYS", "DIGEST", "STATE", "SCRUB"];
 
 impl Verify {
     pub(crate) async fn run(self, shared: &Shared) -> Result<ExitCode, Error> {
@@ -150,9 +149,7 @@ async fn poll(client: &Client, name: &str, timeout: Duration) -> Result<Comparis
 fn report(name: &str, comparison: &Comparison, timeout: Duration) -> ExitCode {
     match comparison.outcome {
         Outcome::Equal => {
-            exit::note(&format!(
-                "flaredb: all replicas of {name} hold the same data"
-            ));
+            exit::note(&format!("flaredb: all replicas of {name} hold the same data"));
             ExitCode::SUCCESS
         }
         Outcome::Different => {

@@ -56,9 +56,7 @@ impl Watch {
                 return Err(Error::Usage(text.to_owned()));
             }
             Some(token) => STANDARD.decode(token).map_err(|error| {
-                Error::Usage(format!(
-                    "--session is not base64: {error}; give it as it was printed"
-                ))
+                Error::Usage(format!("--session is not base64: {error}; give it as it was printed"))
             })?,
             None => Vec::new(),
         };
@@ -144,10 +142,7 @@ async fn reader_gone() {
 /// A refusal, with how to go on where what was asked for is not held any more.
 fn refused(mut error: ClientError) -> Error {
     if error.reason == Some(Reason::Compacted) {
-        let held = [
-            ("oldest_revision", "--from-revision"),
-            ("oldest_session", "--session"),
-        ];
+        let held = [("oldest_revision", "--from-revision"), ("oldest_session", "--session")];
         let held = held
             .into_iter()
             .filter_map(|(name, flag)| Some(format!("{flag} {}", error.metadata.get(name)?)));
@@ -174,10 +169,7 @@ fn close(mut out: Output) -> Result<(), Error> {
 /// Says how to go on where this ended.
 fn going_on(token: &[u8]) {
     if !token.is_empty() {
-        exit::note(&format!(
-            "flaredb: to resume: --session {}",
-            STANDARD.encode(token)
-        ));
+        exit::note(&format!("flaredb: to resume: --session {}", STANDARD.encode(token)));
     }
 }
 
@@ -185,9 +177,7 @@ fn going_on(token: &[u8]) {
 fn line(cells: &[&str]) -> String {
     let widths = [6, 24, 19, 0];
     let cells = cells.iter().zip(widths);
-    let padded: Vec<String> = cells
-        .map(|(cell, width)| format!("{cell:width$}"))
-        .collect();
+    let padded: Vec<String> = cells.map(|(cell, width)| format!("{cell:width$}")).collect();
     padded.join("  ").trim_end().to_owned()
 }
 

@@ -61,16 +61,12 @@ pub(super) struct Side {
 
 /// Creates the namespace and makes sure that every store serves it.
 pub(super) async fn open(cluster: &Cluster, client: &Client) -> Result<(), Error> {
-    client
-        .create_namespace(NAMESPACE, Some(Mode::Eventual), None)
-        .await?;
+    client.create_namespace(NAMESPACE, Some(Mode::Eventual), None).await?;
     for store in cluster.ids() {
         // A store that has not heard of the namespace yet would need the others for its first write.
         let there = cluster.client_of(&[store])?;
         let key = format!("open/{store}");
-        there
-            .put(NAMESPACE, key, "open", PutOptions::default())
-            .await?;
+        there.put(NAMESPACE, key, "open", PutOptions::default()).await?;
     }
     Ok(())
 }
@@ -123,12 +119,7 @@ async fn write(
     until: Instant,
     key: impl Fn(u64) -> String,
 ) -> Side {
-    let mut side = Side {
-        store,
-        acknowledged: BTreeMap::new(),
-        writes: 0,
-        rejected: None,
-    };
+    let mut side = Side { store, acknowledged: BTreeMap::new(), writes: 0, rejected: None };
     for number in 0u64.. {
         // Every contested key once, however short the time is.
         if number >= 2 * CONTESTED && Instant::now() > until {
@@ -161,10 +152,7 @@ pub(super) async fn converge(client: &Client, healed: Instant) -> Result<Duratio
         if comparison.outcome == compare::Outcome::Equal {
             return Ok(healed.elapsed());
         }
-        let behind = comparison
-            .regions
-            .iter()
-            .flat_map(|region| &region.replicas);
+        let behind = comparison.regions.iter().flat_map(|region| &region.replicas);
         let behind: u64 = behind.map(|replica| replica.lag_writes).sum();
         Err(format!("{} writes are not replicated", grouped(behind)))
     });
@@ -195,11 +183,7 @@ pub(super) async fn gather(
             let digest = hexadecimal(&replica.digest);
             Some((region.id, region.position_of(replica), digest))
         });
-        replicas.push(
-            cluster
-                .replica(store, NAMESPACE, Ok(digests.collect()))
-                .await?,
-        );
+        replicas.push(cluster.replica(store, NAMESPACE, Ok(digests.collect())).await?);
     }
     let shown = conflicts.iter().take(SHOWN).map(|(key, value)| {
         let (key, value) = (String::from_utf8_lossy(key), String::from_utf8_lossy(value));
@@ -210,13 +194,7 @@ pub(super) async fn gather(
         conflicts.len(),
         shown.collect::<Vec<_>>().join(", ")
     ))?;
-    Ok(Cart {
-        leaderless,
-        sides,
-        converged,
-        conflicts,
-        replicas,
-    })
+    Ok(Cart { leaderless, sides, converged, conflicts, replicas })
 }
 
 /// Says what the sides wrote.
@@ -237,10 +215,9 @@ pub(super) fn report_converged(
     converged: &Result<Duration, String>,
 ) -> Result<(), Error> {
     match converged {
-        Ok(after) => screen.say(format!(
-            "{NAMESPACE}: all stores converged {} after healing",
-            spent(*after)
-        )),
+        Ok(after) => {
+            screen.say(format!("{NAMESPACE}: all stores converged {} after healing", spent(*after)))
+        }
         Err(why) => screen.say(format!("{NAMESPACE}: the stores did not converge: {why}")),
     }
 }

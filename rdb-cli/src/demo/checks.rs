@@ -76,18 +76,11 @@ pub(super) fn check(evidence: &Evidence) -> Vec<Finding> {
     let eventual = cart::check(&evidence.cart);
     let switches = switching::check(&evidence.switched);
     let findings = strong.into_iter().chain(eventual);
-    findings
-        .chain(switches)
-        .chain([replaced(&evidence.replaced)])
-        .collect()
+    findings.chain(switches).chain([replaced(&evidence.replaced)]).collect()
 }
 
 fn finding(promise: &'static str, seen: String, broken: Option<String>) -> Finding {
-    Finding {
-        promise,
-        seen,
-        broken,
-    }
+    Finding { promise, seen, broken }
 }
 
 fn registers(promise: &'static str, calls: &[Call]) -> Finding {
@@ -131,11 +124,9 @@ fn total(bank: &Ledger, balances: &[Option<u64>]) -> Finding {
 fn leader_lost(pause: Option<Duration>) -> Finding {
     const PROMISE: &str = "a failed leader is replaced automatically";
     match pause {
-        Some(pause) => finding(
-            PROMISE,
-            format!("{} without an acknowledged write", spent(pause)),
-            None,
-        ),
+        Some(pause) => {
+            finding(PROMISE, format!("{} without an acknowledged write", spent(pause)), None)
+        }
         None => finding(
             PROMISE,
             "writes did not resume".to_owned(),
@@ -200,23 +191,13 @@ fn fresh_reads(isolated: &Isolated) -> Finding {
         grouped(isolated.reads_refused),
         grouped(isolated.reads_outdated)
     );
-    finding(
-        "an isolated store serves no outdated linearizable read",
-        seen,
-        broken,
-    )
+    finding("an isolated store serves no outdated linearizable read", seen, broken)
 }
 
 fn stale_reads(isolated: &Isolated) -> Finding {
-    let oldest = isolated
-        .stale_reads
-        .iter()
-        .filter(|read| !read.age.is_zero())
-        .max_by_key(|read| read.age);
-    let understated = isolated
-        .stale_reads
-        .iter()
-        .find(|read| read.bound < read.age);
+    let oldest =
+        isolated.stale_reads.iter().filter(|read| !read.age.is_zero()).max_by_key(|read| read.age);
+    let understated = isolated.stale_reads.iter().find(|read| read.bound < read.age);
     let broken = match (&isolated.stale_failed, understated, oldest) {
         (Some(error), ..) => Some(format!("a stale read failed: {error}")),
         (_, Some(read), _) => {
@@ -247,11 +228,9 @@ fn stale_reads(isolated: &Isolated) -> Finding {
 fn others_went_on(isolated: &Isolated) -> Finding {
     const PROMISE: &str = "the majority stays available";
     match &isolated.others_wrote_after {
-        Ok(after) => finding(
-            PROMISE,
-            format!("writes resumed {} after the partition", spent(*after)),
-            None,
-        ),
+        Ok(after) => {
+            finding(PROMISE, format!("writes resumed {} after the partition", spent(*after)), None)
+        }
         Err(error) => {
             let why =
                 format!("the two stores that still reached each other took no write: {error}");
@@ -261,15 +240,9 @@ fn others_went_on(isolated: &Isolated) -> Finding {
 }
 
 fn replaced(replaced: &Replaced) -> Finding {
-    let (strong, eventual) = (
-        replaced.acknowledged.len(),
-        replaced.carts[0].scan.as_ref().map_or(0, Vec::len),
-    );
-    let broken = match replaced
-        .found
-        .as_ref()
-        .map(|found| &replaced.acknowledged - found)
-    {
+    let (strong, eventual) =
+        (replaced.acknowledged.len(), replaced.carts[0].scan.as_ref().map_or(0, Vec::len));
+    let broken = match replaced.found.as_ref().map(|found| &replaced.acknowledged - found) {
         Err(why) => Some(format!("the new store could not be read: {why}")),
         Ok(missing) if !missing.is_empty() => Some(format!(
             "the new store lacks {} acknowledged writes, first {:?}",
@@ -289,11 +262,7 @@ fn replaced(replaced: &Replaced) -> Finding {
         grouped(strong),
         grouped(eventual)
     );
-    finding(
-        "a replacement for a lost disk has all the data",
-        seen,
-        broken.or(idle),
-    )
+    finding("a replacement for a lost disk has all the data", seen, broken.or(idle))
 }
 
 fn replicas(replicas: &[Replica<Digests, Bytes, Bytes>]) -> Finding {

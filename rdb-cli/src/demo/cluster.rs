@@ -37,15 +37,8 @@ impl Cluster {
         let nodes = ids
             .map(|id| Node::reserve(id, dir.join(format!("store-{id}"))))
             .collect::<Result<Vec<_>, _>>()?;
-        let peers = nodes
-            .iter()
-            .map(|node| (node.id().get(), node.addr().to_string()))
-            .collect();
-        Ok(Cluster {
-            nodes,
-            peers,
-            faults: Faults::new(SEED),
-        })
+        let peers = nodes.iter().map(|node| (node.id().get(), node.addr().to_string())).collect();
+        Ok(Cluster { nodes, peers, faults: Faults::new(SEED) })
     }
 
     /// Every store, in the order of the endpoints.
@@ -65,9 +58,7 @@ impl Cluster {
     }
 
     pub(super) fn is_running(&self, store: StoreId) -> bool {
-        self.nodes
-            .iter()
-            .any(|node| node.id() == store && node.is_running())
+        self.nodes.iter().any(|node| node.id() == store && node.is_running())
     }
 
     /// Starts those that do not run, and waits until all say that they are ready.
@@ -101,9 +92,8 @@ impl Cluster {
         let newest = self.ids().into_iter().max();
         let next = newest.and_then(|id| StoreId::new(u64::from(id.get()) + 1));
         let node = self.nodes.iter_mut().find(|node| node.id() == store);
-        let (node, next) = node
-            .zip(next)
-            .ok_or_else(|| failed(format!("cannot replace store {store}")))?;
+        let (node, next) =
+            node.zip(next).ok_or_else(|| failed(format!("cannot replace store {store}")))?;
         node.destroy(next).await?;
         Ok(next)
     }
@@ -120,10 +110,7 @@ impl Cluster {
 
     /// The other stores that this one cannot talk to because of a partition.
     pub(super) fn partitioned_from(&self, store: StoreId) -> Vec<StoreId> {
-        self.ids()
-            .into_iter()
-            .filter(|&other| self.faults.is_cut(store, other))
-            .collect()
+        self.ids().into_iter().filter(|&other| self.faults.is_cut(store, other)).collect()
     }
 
     /// Stops those that run, in order.
@@ -133,10 +120,7 @@ impl Cluster {
 
     /// A client of the whole cluster, as a program would have one.
     pub(super) fn client(&self) -> Result<Client, ClientError> {
-        Client::new(ClientOptions {
-            discover: true,
-            ..self.options(&self.ids())
-        })
+        Client::new(ClientOptions { discover: true, ..self.options(&self.ids()) })
     }
 
     /// A client that knows these stores only, and learns of no others.
@@ -151,10 +135,7 @@ impl Cluster {
         namespace: &str,
         digest: Result<D, String>,
     ) -> Result<Replica<D, Bytes, Bytes>, ClientError> {
-        let options = ScanOptions {
-            read: ReadOptions::stale(),
-            ..ScanOptions::default()
-        };
+        let options = ScanOptions { read: ReadOptions::stale(), ..ScanOptions::default() };
         let scan = self.probe(store)?.scan(namespace, options);
         let scan = scan.map_ok(|it| (it.key, it.value)).try_collect().await;
         Ok(Replica {
@@ -180,10 +161,7 @@ impl Cluster {
         Client::new(ClientOptions {
             request_timeout: Duration::from_secs(10),
             connect_timeout: Duration::from_millis(500),
-            retry: RetryPolicy {
-                max_attempts: Some(1),
-                ..RetryPolicy::default()
-            },
+            retry: RetryPolicy { max_attempts: Some(1), ..RetryPolicy::default() },
             wait_for_ready: false,
             discover: false,
             ..ClientOptions::new([self.addr(store)])

@@ -77,9 +77,7 @@ impl Node {
 
     /// Whether it says that it can serve requests.
     pub(super) fn is_ready(&self) -> bool {
-        self.running
-            .as_ref()
-            .is_some_and(|running| running.store.ready())
+        self.running.as_ref().is_some_and(|running| running.store.ready())
     }
 
     /// Starts it on its data directory. Joining the cluster goes on afterwards.
@@ -107,10 +105,7 @@ impl Node {
                     sleep(Duration::from_millis(20)).await;
                 }
                 Err(error) => {
-                    return Err(failed(format!(
-                        "store {} failed to start: {error}",
-                        self.id
-                    )));
+                    return Err(failed(format!("store {} failed to start: {error}", self.id)));
                 }
             }
         }
@@ -142,9 +137,8 @@ impl Node {
         // On the store's runtime, so that all it spawns lives and dies there.
         let started = runtime.spawn(async move {
             let mut options = StoreOptions::new(config);
-            options.wrap_transport = Some(Box::new(move |me, inner| {
-                FaultyTransport::new(me, inner, faults)
-            }));
+            options.wrap_transport =
+                Some(Box::new(move |me, inner| FaultyTransport::new(me, inner, faults)));
             Store::start(options).await
         });
         let store = started
@@ -167,12 +161,7 @@ impl Node {
             let lock = File::open(dir.join("LOCK")).map_err(|it| it.to_string())?;
             lock.try_lock().map_err(|it| it.to_string())
         };
-        eventually(
-            RELEASE_TIMEOUT,
-            "the killed store unlocks its data",
-            unlocked,
-        )
-        .await?;
+        eventually(RELEASE_TIMEOUT, "the killed store unlocks its data", unlocked).await?;
         let deleted = async || fs::remove_dir_all(dir).map_err(|it| it.to_string());
         eventually(RELEASE_TIMEOUT, "its data is deleted", deleted).await?;
         self.data_dir.set_file_name(format!("store-{id}"));
@@ -202,11 +191,8 @@ impl OwnRuntime {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         // Three stores share the machine with their clients; two threads keep a slow disk from
         // stopping heartbeats.
-        let runtime = builder
-            .worker_threads(2)
-            .thread_name(format!("store-{store}"))
-            .enable_all()
-            .build()?;
+        let runtime =
+            builder.worker_threads(2).thread_name(format!("store-{store}")).enable_all().build()?;
         Ok(OwnRuntime(Some(runtime)))
     }
 

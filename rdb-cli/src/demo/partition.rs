@@ -66,37 +66,25 @@ pub(super) async fn observe(
     store: StoreId,
     how_long: Duration,
 ) -> Result<Isolated, Error> {
-    let others: Vec<StoreId> = cluster
-        .ids()
-        .into_iter()
-        .filter(|&other| other != store)
-        .collect();
+    let others: Vec<StoreId> = cluster.ids().into_iter().filter(|&other| other != store).collect();
     let there = cluster.probe(store)?;
     let elsewhere = cluster.client_of(&others)?;
-    elsewhere
-        .put(NAMESPACE, MARKER, BEFORE, PutOptions::default())
-        .await?;
+    elsewhere.put(NAMESPACE, MARKER, BEFORE, PutOptions::default()).await?;
     // Linearizable, so that the store is known to have it.
-    there
-        .get(NAMESPACE, MARKER, ReadOptions::linearizable())
-        .await?;
+    there.get(NAMESPACE, MARKER, ReadOptions::linearizable()).await?;
 
     cluster.isolate(store);
     let cut = Instant::now();
     let until = cut + how_long;
     let reads = async {
-        let written = elsewhere
-            .put(NAMESPACE, MARKER, AFTER, PutOptions::default())
-            .await;
+        let written = elsewhere.put(NAMESPACE, MARKER, AFTER, PutOptions::default()).await;
         let overwritten = Instant::now();
         if let Err(error) = written {
             // Nothing is known to be old now: there is nothing to ask.
             return (Err(error.to_string()), (0, 0), (Vec::new(), None));
         }
-        let (fresh, stale) = tokio::join!(
-            read_fresh(&there, until),
-            read_stale(&there, overwritten, until)
-        );
+        let (fresh, stale) =
+            tokio::join!(read_fresh(&there, until), read_stale(&there, overwritten, until));
         (Ok(overwritten - cut), fresh, stale)
     };
     let ((rejection, wrote_alone), (others_wrote_after, fresh, stale)) =
@@ -120,9 +108,7 @@ async fn write_alone(history: &History, there: &Client, cut: Instant) -> (Option
     for number in 0u64.. {
         let began = Instant::now();
         let key = format!("{}isolated/{number:06}", history.options.unique_prefix());
-        let result = there
-            .put(NAMESPACE, key.clone(), "x", PutOptions::default())
-            .await;
+        let result = there.put(NAMESPACE, key.clone(), "x", PutOptions::default()).await;
         let outcome = match &result {
             Ok(_) => rdb_check::Outcome::Done,
             Err(error) if error.outcome == Outcome::Unknown => rdb_check::Outcome::Unknown,
@@ -132,13 +118,8 @@ async fn write_alone(history: &History, there: &Client, cut: Instant) -> (Option
         match result {
             Ok(_) => acknowledged += 1,
             Err(error) if error.reason == Some(Reason::NoQuorum) => {
-                let metadata = |name| {
-                    error
-                        .metadata
-                        .get(name)
-                        .cloned()
-                        .unwrap_or_else(|| "?".to_owned())
-                };
+                let metadata =
+                    |name| error.metadata.get(name).cloned().unwrap_or_else(|| "?".to_owned());
                 let (reached, needed) = (metadata("reached"), metadata("needed"));
                 let rejection = Rejection {
                     after: cut.elapsed(),
@@ -165,10 +146,7 @@ async fn read_fresh(there: &Client, until: Instant) -> (u64, u64) {
     let (mut rejected, mut outdated) = (0, 0);
     // At least one, however late the others were.
     loop {
-        match there
-            .get(NAMESPACE, MARKER, ReadOptions::linearizable())
-            .await
-        {
+        match there.get(NAMESPACE, MARKER, ReadOptions::linearizable()).await {
             Ok(answer) if answer.value != AFTER.as_bytes() => outdated += 1,
             Ok(_) => {}
             Err(_) => rejected += 1,
@@ -202,14 +180,8 @@ async fn read_stale(
 
 async fn read_once(there: &Client, age: Duration) -> Result<StaleRead, ClientError> {
     let answer = there.get(NAMESPACE, MARKER, ReadOptions::stale()).await?;
-    let bound = Duration::from_millis(
-        answer
-            .receipt
-            .map_or(0, |receipt| receipt.staleness_bound_ms),
-    );
+    let bound =
+        Duration::from_millis(answer.receipt.map_or(0, |receipt| receipt.staleness_bound_ms));
     let is_current = answer.value == AFTER.as_bytes();
-    Ok(StaleRead {
-        age: if is_current { Duration::ZERO } else { age },
-        bound,
-    })
+    Ok(StaleRead { age: if is_current { Duration::ZERO } else { age }, bound })
 }

@@ -45,11 +45,8 @@ enum Command<'a> {
 /// Reads and obeys until `quit`.
 pub(super) async fn run(cluster: &mut Cluster) -> Result<(), Error> {
     let client = cluster.client()?;
-    let endpoints: Vec<String> = cluster
-        .ids()
-        .into_iter()
-        .map(|store| cluster.addr(store))
-        .collect();
+    let endpoints: Vec<String> =
+        cluster.ids().into_iter().map(|store| cluster.addr(store)).collect();
     output::line(&format!(
         "The cluster stays up, with stores {}. Type help, or use another terminal:\n  flaredb --endpoints {} -n {NAMESPACE} status\n",
         listed(&cluster.ids()),
@@ -73,9 +70,9 @@ pub(super) async fn run(cluster: &mut Cluster) -> Result<(), Error> {
             Err(why) => why,
             Ok(Command::Quit) => return Ok(()),
             Ok(Command::Nothing) => continue,
-            Ok(command) => obey(command, cluster, &client)
-                .await
-                .unwrap_or_else(|error| error.to_string()),
+            Ok(command) => {
+                obey(command, cluster, &client).await.unwrap_or_else(|error| error.to_string())
+            }
         };
         output::line(&answer)?;
     }
@@ -90,12 +87,7 @@ async fn obey(
     Ok(match command {
         Command::Put(key, value) => {
             let answer = client
-                .put(
-                    NAMESPACE,
-                    key.to_owned(),
-                    value.to_owned(),
-                    PutOptions::default(),
-                )
+                .put(NAMESPACE, key.to_owned(), value.to_owned(), PutOptions::default())
                 .await?;
             format!(
                 "version {}, acknowledged by a quorum after {}",
@@ -105,11 +97,7 @@ async fn obey(
         }
         Command::Get(key, store) => {
             let answer = match store {
-                None => {
-                    client
-                        .get(NAMESPACE, key.to_owned(), ReadOptions::linearizable())
-                        .await?
-                }
+                None => client.get(NAMESPACE, key.to_owned(), ReadOptions::linearizable()).await?,
                 Some(store) => {
                     cluster
                         .probe(store)?
@@ -149,11 +137,8 @@ async fn obey(
         }
         Command::Partition(store) => {
             cluster.isolate(store);
-            let others: Vec<String> = cluster
-                .partitioned_from(store)
-                .iter()
-                .map(ToString::to_string)
-                .collect();
+            let others: Vec<String> =
+                cluster.partitioned_from(store).iter().map(ToString::to_string).collect();
             format!(
                 "store {store} is partitioned from stores {}; clients reach all of them",
                 others.join(" and ")
@@ -181,11 +166,7 @@ fn parse<'a>(line: &'a str, stores: &[StoreId]) -> Result<Command<'a>, String> {
     let (word, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
     let rest = rest.trim();
     let store = |text: &str| {
-        let id = text
-            .parse()
-            .ok()
-            .and_then(StoreId::new)
-            .filter(|id| stores.contains(id));
+        let id = text.parse().ok().and_then(StoreId::new).filter(|id| stores.contains(id));
         id.ok_or_else(|| format!("{text:?} is not a store; the stores are {}", listed(stores)))
     };
     Ok(match word.to_ascii_lowercase().as_str() {

@@ -36,10 +36,7 @@ pub(super) async fn replace_a_store(
     cluster: &mut Cluster,
     load: &Workload,
 ) -> Result<Replaced, Error> {
-    let old = cluster
-        .ids()
-        .pop()
-        .ok_or_else(|| failed("the cluster has no store"))?;
+    let old = cluster.ids().pop().ok_or_else(|| failed("the cluster has no store"))?;
     let old_cart = cluster.replica(old, cart::NAMESPACE, Ok(())).await?;
     let acknowledged = load.observed().unique.acknowledged.clone();
     let began = Instant::now();
@@ -60,11 +57,5 @@ pub(super) async fn replace_a_store(
         grouped(seen.count),
         spent(seen.longest_pause)
     ))?;
-    Ok(Replaced {
-        took,
-        writes: seen.count,
-        acknowledged,
-        found,
-        carts: [old_cart, new_cart],
-    })
+    Ok(Replaced { took, writes: seen.count, acknowledged, found, carts: [old_cart, new_cart] })
 }

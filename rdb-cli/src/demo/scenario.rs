@@ -81,14 +81,9 @@ pub(super) async fn run(
 }
 
 async fn begin(screen: &Screen, cluster: &mut Cluster) -> Result<Client, Error> {
-    let stores = cluster
-        .ids()
-        .into_iter()
-        .map(|store| format!("{store} at {}", cluster.addr(store)));
-    screen.say(format!(
-        "starting stores {}",
-        stores.collect::<Vec<_>>().join(", ")
-    ))?;
+    let stores =
+        cluster.ids().into_iter().map(|store| format!("{store} at {}", cluster.addr(store)));
+    screen.say(format!("starting stores {}", stores.collect::<Vec<_>>().join(", ")))?;
     screen.doing("waiting for the stores to form a cluster");
     let began = Instant::now();
     cluster.start().await?;
@@ -99,9 +94,7 @@ async fn begin(screen: &Screen, cluster: &mut Cluster) -> Result<Client, Error> 
         spent(began.elapsed())
     ))?;
 
-    client
-        .create_namespace(NAMESPACE, Some(Mode::Strong), None)
-        .await?;
+    client.create_namespace(NAMESPACE, Some(Mode::Strong), None).await?;
 
     cart::open(cluster, &client).await?;
     screen.say(format!(
@@ -119,9 +112,7 @@ async fn fill(screen: &Screen, client: &Client) -> Result<u64, Error> {
         let client = client.clone();
         async move {
             let key = format!("{RECORD_PREFIX}{number:08}");
-            client
-                .put(NAMESPACE, key, record(number), PutOptions::default())
-                .await
+            client.put(NAMESPACE, key, record(number), PutOptions::default()).await
         }
     });
     let mut writes = writes.buffer_unordered(LOADERS);
@@ -207,10 +198,8 @@ async fn kill_the_leader(
     let goal = committed(client).await?;
     cluster.start().await?;
     catch_up(client, victim, &goal).await?;
-    screen.say(format!(
-        "restarted store {victim}: it caught up after {}",
-        spent(began.elapsed())
-    ))?;
+    screen
+        .say(format!("restarted store {victim}: it caught up after {}", spent(began.elapsed())))?;
     Ok((Some(seen.longest_pause), leaderless))
 }
 
@@ -223,11 +212,7 @@ async fn isolate_the_leader(
     leaderless: Side,
 ) -> Result<(Isolated, Cart), Error> {
     let victim = leader(client).await?;
-    let others: Vec<StoreId> = cluster
-        .ids()
-        .into_iter()
-        .filter(|&store| store != victim)
-        .collect();
+    let others: Vec<StoreId> = cluster.ids().into_iter().filter(|&store| store != victim).collect();
     let errors = failed_calls(load);
     screen.say(format!(
         "partitioning store {victim}, the leader, from the others; clients still reach all three"

@@ -67,9 +67,7 @@ pub(super) async fn there_and_back(
     let items = start("item/", 0);
     sleep(phase / 3).await;
     let registers = eventually(TIMEOUT, "a write gets a strong receipt", async || {
-        let put = client
-            .put(NAMESPACE, "probe", "", PutOptions::default())
-            .await;
+        let put = client.put(NAMESPACE, "probe", "", PutOptions::default()).await;
         let receipt = put.map_err(|error| error.to_string())?.receipt;
         let mode = receipt.and_then(|receipt| convert::mode(receipt.mode));
         ensure(mode == Some(Mode::Strong), "still eventual")?;
@@ -100,13 +98,7 @@ pub(super) async fn there_and_back(
         "{NAMESPACE}: {} writes were acknowledged before, between and after the two switches",
         grouped(items.acknowledged.len())
     ))?;
-    Ok(Switched {
-        switches: [to_strong, back],
-        calls,
-        items,
-        missing_when_strong,
-        found,
-    })
+    Ok(Switched { switches: [to_strong, back], calls, items, missing_when_strong, found })
 }
 
 async fn measure(
@@ -127,10 +119,5 @@ async fn measure(
     sleep(phase).await;
     let stats = load.observed().acks.between(began, Instant::now());
     screen.say(format!("switched {NAMESPACE} to {to} under load in {}: writes paused for {}, longest gap between acknowledgements {}", spent(took), spent(paused), spent(stats.longest_pause)))?;
-    Ok(Ok(Switch {
-        took,
-        paused,
-        longest_pause: stats.longest_pause,
-        writes: stats.count,
-    }))
+    Ok(Ok(Switch { took, paused, longest_pause: stats.longest_pause, writes: stats.count }))
 }

@@ -61,14 +61,9 @@ impl View {
         store: StoreId,
         namespace: &str,
     ) -> Result<Vec<(u64, u64, String)>, String> {
-        let row = self
-            .0
-            .namespaces
-            .iter()
-            .find(|row| row.name == namespace && !row.deleted);
-        let id = row
-            .ok_or_else(|| format!("the cluster does not know the namespace {namespace}"))?
-            .id;
+        let row = self.0.namespaces.iter().find(|row| row.name == namespace && !row.deleted);
+        let id =
+            row.ok_or_else(|| format!("the cluster does not know the namespace {namespace}"))?.id;
         let of_store = self.reports().filter(|(of, _)| *of == store);
         let digests: Vec<_> = of_store
             .filter_map(|(_, report)| {
@@ -88,15 +83,10 @@ impl View {
     /// Whether every store answers and has applied the same.
     pub(super) fn is_caught_up(&self, cluster: &Cluster) -> bool {
         let committed = self.committed();
-        let all_last = self
-            .reports()
-            .all(|(_, report)| report.last_index == report.applied_index);
+        let all_last = self.reports().all(|(_, report)| report.last_index == report.applied_index);
         !committed.is_empty()
             && all_last
-            && cluster
-                .ids()
-                .into_iter()
-                .all(|store| self.has_applied(store, &committed))
+            && cluster.ids().into_iter().all(|store| self.has_applied(store, &committed))
     }
 
     /// The reports on data regions, of all stores that answered.
@@ -108,10 +98,7 @@ impl View {
             .filter_map(|store| Some((store.member.as_ref()?, store.status.as_ref()?)));
         stores.flat_map(|(member, status)| {
             let id = StoreId::new(member.store_id.into());
-            let data = status
-                .regions
-                .iter()
-                .filter(|report| report.region_id != RegionId::META.0);
+            let data = status.regions.iter().filter(|report| report.region_id != RegionId::META.0);
             data.filter_map(move |report| Some((id?, report)))
         })
     }

@@ -73,9 +73,7 @@ impl Object {
             let response = client.get_opts(&self.key, options).await?;
             let meta = first.get_or_insert_with(|| response.meta.clone());
             if *meta != response.meta {
-                return Err(io::Error::other(
-                    "it was replaced during the download; try again",
-                ));
+                return Err(io::Error::other("it was replaced during the download; try again"));
             }
             let mut chunks = response.into_stream();
             while received < meta.size {

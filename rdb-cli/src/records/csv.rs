@@ -14,16 +14,8 @@ use std::io::{self, BufRead, Cursor, Read};
 pub(crate) const HEADER: &[u8] = b"key,value,expires_at,encoded\n";
 
 /// The characters that start a formula, and their full-width forms.
-const FORMULA: [char; 8] = [
-    '=', '+', '-', '@', '\u{ff1d}', '\u{ff0b}', '\u{ff0d}', '\u{ff20}',
-];
-const ESCAPED: &AsciiSet = &CONTROLS
-    .add(b'%')
-    .add(b'=')
-    .add(b'+')
-    .add(b'-')
-    .add(b'@')
-    .add(b' ');
+const FORMULA: [char; 8] = ['=', '+', '-', '@', '\u{ff1d}', '\u{ff0b}', '\u{ff0d}', '\u{ff20}'];
+const ESCAPED: &AsciiSet = &CONTROLS.add(b'%').add(b'=').add(b'+').add(b'-').add(b'@').add(b' ');
 const DELIMITERS: &[u8] = b",;\t|";
 /// The header row must lie within this many bytes.
 const HEAD_BYTES: u64 = 64 << 10;
@@ -81,12 +73,8 @@ struct Columns {
 impl Columns {
     /// Returns `None` if the row is not a header.
     fn of(row: &[String]) -> Option<Columns> {
-        let name = |cell: &String| {
-            cell.trim()
-                .trim_matches('"')
-                .to_lowercase()
-                .replace([' ', '-'], "_")
-        };
+        let name =
+            |cell: &String| cell.trim().trim_matches('"').to_lowercase().replace([' ', '-'], "_");
         let names: Vec<String> = row.iter().map(name).collect();
         let position = |wanted: &str| names.iter().position(|name| name == wanted);
         Some(Columns {
@@ -107,7 +95,7 @@ impl Columns {
                 .all(|(cell, name)| cell.trim().eq_ignore_ascii_case(name))
         {
             return Err(
-                "the row repeats the header; delete it, or import the files one by one".to_owned(),
+                "the row repeats the header; delete it, or import the files one by one".to_owned()
             );
         }
         let is_stray = |at: usize| {
@@ -117,15 +105,10 @@ impl Columns {
         if (self.key.max(self.value)..cells.len()).any(is_stray) {
             return Err("the row has more cells than the header; put quotes around cells that contain the delimiter".to_owned());
         }
-        let optional = |at: Option<usize>| {
-            at.and_then(|at| cells.get(at))
-                .map_or("", |cell| cell.trim())
-        };
+        let optional =
+            |at: Option<usize>| at.and_then(|at| cells.get(at)).map_or("", |cell| cell.trim());
         let encoded = optional(self.encoded).to_lowercase();
-        if !encoded
-            .split_whitespace()
-            .all(|word| word == "key" || word == "value")
-        {
+        if !encoded.split_whitespace().all(|word| word == "key" || word == "value") {
             return Err(format!(
                 "the encoded column holds {encoded:?}; it can only name key, value or both"
             ));
@@ -176,10 +159,7 @@ impl Columns {
                     lines.len() + 1
                 ));
             }
-            notes.push(format!(
-                "line {}: skipped, because {shown:?} is above the header",
-                at + 1
-            ));
+            notes.push(format!("line {}: skipped, because {shown:?} is above the header", at + 1));
         }
         notes.reverse();
         Ok(notes)
@@ -234,18 +214,11 @@ impl<R: BufRead> Reader<R> {
         }
         let mut notes = columns.titles(&lines[..line - 1], delimiter)?;
         notes.extend(columns.ignored());
-        if lines[line - 1]
-            .windows(2)
-            .any(|pair| pair == [delimiter, b' '])
-        {
+        if lines[line - 1].windows(2).any(|pair| pair == [delimiter, b' ']) {
             notes.push("the header has spaces after its delimiters; in other rows, such spaces become part of the key or value".to_owned());
         }
         let rest = Cursor::new(lines[line..].concat()).chain(input);
-        Ok(Reader {
-            rows: Rows::new(rest, delimiter, line as u64 + 1),
-            columns,
-            notes,
-        })
+        Ok(Reader { rows: Rows::new(rest, delimiter, line as u64 + 1), columns, notes })
     }
 }
 
@@ -282,16 +255,8 @@ mod tests {
         for (file, line, record) in [
             ("key,value\na,b", 2, "a|b|0"),
             ("\u{feff}Key;VALUE\r\na;\"1,5\"\r\n", 2, "a|1,5|0"),
-            (
-                "sep=;\nPrices, \"2030;\n\n Value ; Key ;\n;;\n\nb;a;\n;;\n",
-                7,
-                "a|b|0",
-            ),
-            (
-                "key\tvalue\tnote\r\n\r\na\t\"x\r\ny\"\tignored\r\n",
-                3,
-                "a|x\r\ny|0",
-            ),
+            ("sep=;\nPrices, \"2030;\n\n Value ; Key ;\n;;\n\nb;a;\n;;\n", 7, "a|b|0"),
+            ("key\tvalue\tnote\r\n\r\na\t\"x\r\ny\"\tignored\r\n", 3, "a|x\r\ny|0"),
             ("key,value\r\ra,5\" disk\r", 3, "a|5\" disk|0"),
             (
                 "key,value,expires_at_ms\na,\"say \"\"hi\"\"\",700000000000",
@@ -301,17 +266,9 @@ mod tests {
             (",key,value\n0,a,\n", 2, "a||0"),
             ("key,value\n%41, '=1%2B1\n", 2, "%41| '=1%2B1|0"),
             ("key,value,encoded\n%41,%41,value\n", 2, "%41|A|0"),
-            (
-                "key,value,Expires At\na,b,2001-09-09 01:46:40Z\n",
-                2,
-                "a|b|1000000000000",
-            ),
+            ("key,value,Expires At\na,b,2001-09-09 01:46:40Z\n", 2, "a|b|1000000000000"),
         ] {
-            assert_eq!(
-                read(file.as_bytes()),
-                Ok(vec![(line, record.to_owned())]),
-                "{file:?}"
-            );
+            assert_eq!(read(file.as_bytes()), Ok(vec![(line, record.to_owned())]), "{file:?}");
         }
     }
 
@@ -320,10 +277,7 @@ mod tests {
         for (file, line) in [
             ("a,1\nb,2\nkey,value\nc,3\n", 2),
             ("a,1\n\nkey,value\n", 1),
-            (
-                "a b,,2036-01-31T23:59:00Z,\nkey,value,expires_at,encoded\n",
-                1,
-            ),
+            ("a b,,2036-01-31T23:59:00Z,\nkey,value,expires_at,encoded\n", 1),
             ("Stock list,,,\nempty,,,\nkey,value,expires_at,encoded\n", 2),
             ("a,\"two\nlines\"\nkey,value\n", 1),
             ("1;a\rvalue;key\r", 1),
@@ -354,37 +308,19 @@ mod tests {
     fn a_bad_row_is_reported_with_its_line() {
         for (file, error) in [
             (&b"a,b\n"[..], "no header row"),
-            (
-                b"Key,Value\na,b\nKey,Value\n",
-                "line 3: the row repeats the header",
-            ),
+            (b"Key,Value\na,b\nKey,Value\n", "line 3: the row repeats the header"),
             (b"key,value,Key\n", "line 1: the column key appears twice"),
-            (
-                b"key,value\n\"a\n\",b\n\nc\n",
-                "line 5: the row has no value cell",
-            ),
-            (
-                b"key,value\r\na,b\r\nc,1,5\r\n",
-                "line 3: the row has more cells",
-            ),
-            (
-                b"key,value\na,b\nc,\"d\ne,f\n",
-                "line 3: a quote is never closed",
-            ),
+            (b"key,value\n\"a\n\",b\n\nc\n", "line 5: the row has no value cell"),
+            (b"key,value\r\na,b\r\nc,1,5\r\n", "line 3: the row has more cells"),
+            (b"key,value\na,b\nc,\"d\ne,f\n", "line 3: a quote is never closed"),
             (b"key,value\na,caf\xE9\n", "line 2: the text is not UTF-8"),
             (b"\xFF\xFEk\0", "not UTF-8"),
             (
                 b"key,value\na,\"one\nb,two\nc,\"three\"\n",
                 "line 2: text follows a closing quote on line 4",
             ),
-            (
-                b"key,value,expires_at\na,b,01/02/2030\n",
-                "line 2: expires_at is \"01/02/2030\"",
-            ),
-            (
-                b"key,value,encoded\na,b,yes\n",
-                "line 2: the encoded column",
-            ),
+            (b"key,value,expires_at\na,b,01/02/2030\n", "line 2: expires_at is \"01/02/2030\""),
+            (b"key,value,encoded\na,b,yes\n", "line 2: the encoded column"),
         ] {
             let found = read(file).unwrap_err();
             assert!(found.contains(error), "{found}");

@@ -32,10 +32,7 @@ pub(crate) fn encode(records: &[Record]) -> Vec<u8> {
         text::insert(&mut object, "key", &record.key);
         text::insert(&mut object, "value", &record.value);
         if record.expires_at_ms > 0 {
-            object.insert(
-                "expires_at_ms".into(),
-                record.expires_at_ms.to_string().into(),
-            );
+            object.insert("expires_at_ms".into(), record.expires_at_ms.to_string().into());
         }
         format!("{}\n", Value::from(object))
     });
@@ -44,11 +41,7 @@ pub(crate) fn encode(records: &[Record]) -> Vec<u8> {
 
 /// Reads records. The caller must stop at the first error.
 pub(crate) fn read(input: impl BufRead) -> impl Iterator<Item = Parsed> {
-    let mut reader = Reader {
-        input,
-        line: 1,
-        position: Position::Outside,
-    };
+    let mut reader = Reader { input, line: 1, position: Position::Outside };
     std::iter::from_fn(move || {
         let record = reader.next_record();
         let located = record.map_err(|why| format!("line {}: {why}", reader.line));
@@ -115,9 +108,7 @@ impl<R: BufRead> Reader<R> {
             Ok(_) => String::from_utf8(copying.1).map_err(|_| not_utf8()),
             Err(error) if error.is_io() => Err(error.to_string()),
             Err(_) if copying.0.limit() == 0 => Err(too_long()),
-            Err(error) => Err(format!(
-                "the record is not valid JSON ({error} of the record)"
-            )),
+            Err(error) => Err(format!("the record is not valid JSON ({error} of the record)")),
         }
     }
 }
@@ -239,10 +230,7 @@ mod tests {
             r#"{"b": 1.0, "a": [null]}"#,
         ] {
             let file = format!(r#"{{"key": 7, "value": {value} }}"#);
-            assert_eq!(
-                read_all(file.as_bytes()).unwrap(),
-                [format!("1: 7={value}")]
-            );
+            assert_eq!(read_all(file.as_bytes()).unwrap(), [format!("1: 7={value}")]);
         }
     }
 
@@ -251,15 +239,9 @@ mod tests {
         for (line, why) in [
             (&br#"{"key":"a"}"#[..], "either value or"),
             (br#"{"key":"a","value":null}"#, "not null"),
-            (
-                br#"{"key":"a","value":"","ttl":5}"#,
-                "unknown field \"ttl\"",
-            ),
+            (br#"{"key":"a","value":"","ttl":5}"#, "unknown field \"ttl\""),
             (br#"{"key":"a","value":"1","value":"2"}"#, "appears twice"),
-            (
-                br#"{"key":"a","value":"","expires_at_ms":-1}"#,
-                "whole number",
-            ),
+            (br#"{"key":"a","value":"","expires_at_ms":-1}"#, "whole number"),
             (br#"{"key_base64":"?","value":""}"#, "not base64"),
             (br#"{"key":"a","value":"\ud800"}"#, "not a character"),
             (b"{\"key\":\"a\",\"value\":\"caf\xE9\"}", "not UTF-8"),
@@ -272,10 +254,7 @@ mod tests {
         ] {
             let good = "\u{feff}{\"key\":\"k\",\"value\":\"v\",\"version\":\"7\"}\r\n\r\n";
             let error = read_all(&[good.as_bytes(), line].concat()).unwrap_err();
-            assert!(
-                error.starts_with("line 3: ") && error.contains(why),
-                "{error}"
-            );
+            assert!(error.starts_with("line 3: ") && error.contains(why), "{error}");
         }
     }
 }

@@ -28,11 +28,7 @@ enum State {
 
 impl<R: BufRead> Rows<R> {
     pub(super) fn new(input: R, delimiter: u8, line: u64) -> Rows<R> {
-        Rows {
-            input: input.bytes().peekable(),
-            delimiter,
-            line,
-        }
+        Rows { input: input.bytes().peekable(), delimiter, line }
     }
 
     /// Returns the cells of the next row, or `None` at the end. A line ends in LF, CRLF or CR.
@@ -42,11 +38,7 @@ impl<R: BufRead> Rows<R> {
         }
         let (mut cells, mut cell, mut state) = (Vec::new(), Vec::new(), State::CellStart);
         for _ in 0..MAX_TEXT_BYTES {
-            let byte = self
-                .input
-                .next()
-                .transpose()
-                .map_err(|error| error.to_string())?;
+            let byte = self.input.next().transpose().map_err(|error| error.to_string())?;
             let before_lf = byte == Some(b'\r') && matches!(self.input.peek(), Some(Ok(b'\n')));
             let ends_line = matches!(byte, None | Some(b'\n' | b'\r')) && !before_lf;
             self.line += u64::from(ends_line);

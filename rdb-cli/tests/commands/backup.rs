@@ -30,10 +30,7 @@ async fn put(
     key: &'static str,
     value: &str,
 ) -> rdb_client::PutResponse {
-    client
-        .put(namespace, key, value.to_owned(), PutOptions::default())
-        .await
-        .unwrap()
+    client.put(namespace, key, value.to_owned(), PutOptions::default()).await.unwrap()
 }
 
 /// The listed conflicts, without the stores that hold them.
@@ -57,59 +54,33 @@ async fn a_backup_restores_everything_into_a_cluster_of_another_size() {
     json(&from, &["put", "expiring", "v", "--ttl", "1h"]);
     // Records from before this keep having no expiry.
     json(&from, &["ns", "update", "bank", "--ttl", "7d"]);
-    json(
-        &from,
-        &[
-            "ns",
-            "update",
-            "cart",
-            "--durability",
-            "relaxed",
-            "--max-lag",
-            "5s",
-        ],
-    );
+    json(&from, &["ns", "update", "cart", "--durability", "relaxed", "--max-lag", "5s"]);
     for store in 0..2 {
         put(&source.on_endpoint(store), "cart", "deleted", "v").await;
     }
     mesh.isolate(1);
     put(&source.on_endpoint(0), "cart", "both", "one side").await;
     put(&source.on_endpoint(1), "cart", "both", "other side").await;
-    source
-        .delete("cart", "deleted", Default::default())
-        .await
-        .unwrap();
+    source.delete("cart", "deleted", Default::default()).await.unwrap();
     mesh.heal();
     let converged = async || {
         let verified = run(&from, &["verify", "cart"]);
         ensure(verified.code == 0, verified.err)
     };
-    eventually(TIMEOUT, "the replicas are equal", converged)
-        .await
-        .unwrap();
+    eventually(TIMEOUT, "the replicas are equal", converged).await.unwrap();
 
     let file = path(&old, "all.backup");
     let created = json(&from, &["backup", "create", &file]);
     assert_eq!(created["missed_stores"], json!([]));
     assert_eq!(json("127.0.0.1:1", &["backup", "verify", &file]), created);
-    assert_eq!(
-        json(&from, &["status"])["last_backup_ms"],
-        created["created_at_ms"]
-    );
+    assert_eq!(json(&from, &["status"])["last_backup_ms"], created["created_at_ms"]);
     let metric = async || {
-        let seconds = old
-            .metric(1, "flaredb_last_backup_timestamp_seconds")
-            .await?;
+        let seconds = old.metric(1, "flaredb_last_backup_timestamp_seconds").await?;
         let created_at_ms: u64 = created["created_at_ms"].as_str().unwrap().parse().unwrap();
         ensure(seconds as u64 == created_at_ms / 1000, seconds.to_string())
     };
-    eventually(TIMEOUT, "every store exports the time", metric)
-        .await
-        .unwrap();
-    assert!(
-        fs::metadata(&file).unwrap().len() < 200_000,
-        "it is not compressed"
-    );
+    eventually(TIMEOUT, "every store exports the time", metric).await.unwrap();
+    assert!(fs::metadata(&file).unwrap().len() < 200_000, "it is not compressed");
 
     let new = start(3, &EVENTUAL_CART).await;
     let (target, to) = (client(&new), endpoints(&new));
@@ -117,10 +88,7 @@ async fn a_backup_restores_everything_into_a_cluster_of_another_size() {
     for namespace in ["default", "bank", "cart", "empty"] {
         let expected = records(&source, namespace).await;
         for store in 0..3 {
-            assert_eq!(
-                records(&target.on_endpoint(store), namespace).await,
-                expected
-            );
+            assert_eq!(records(&target.on_endpoint(store), namespace).await, expected);
         }
         let [before, after] = [&from, &to].map(|at| json(at, &["ns", "describe", namespace]));
         for field in ["mode", "policies", "keys", "state", "restoring"] {
@@ -131,22 +99,12 @@ async fn a_backup_restores_everything_into_a_cluster_of_another_size() {
     let listed = conflicts(&new);
     assert_eq!(listed, conflicts(&old));
     let lost = listed.iter().find(|row| row["key"] == "both").unwrap();
-    json(
-        &to,
-        &["conflicts", "cart", "restore", lost["id"].as_str().unwrap()],
-    );
-    assert_eq!(
-        json(&to, &["-n", "cart", "get", "both"])["value"],
-        lost["value"]
-    );
+    json(&to, &["conflicts", "cart", "restore", lost["id"].as_str().unwrap()]);
+    assert_eq!(json(&to, &["-n", "cart", "get", "both"])["value"], lost["value"]);
 
     let again = run(&to, &["backup", "restore", &file]);
     assert_eq!(again.code, 1);
-    assert!(
-        again.err.contains("hold data: default, cart, bank"),
-        "{}",
-        again.err
-    );
+    assert!(again.err.contains("hold data: default, cart, bank"), "{}", again.err);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -164,13 +122,7 @@ async fn a_backup_under_load_is_one_point_in_time_and_names_missed_stores() {
             for namespace in ["default", "later"] {
                 put(&client, namespace, "counter", &u64::to_string(&number)).await;
             }
-            put(
-                &client.on_endpoint(2),
-                "cart",
-                "counter",
-                &number.to_string(),
-            )
-            .await;
+            put(&client.on_endpoint(2), "cart", "counter", &number.to_string()).await;
             acknowledged.store(number, SeqCst);
         }
     };
@@ -179,43 +131,22 @@ async fn a_backup_under_load_is_one_point_in_time_and_names_missed_stores() {
         let running = async || ensure(acknowledged.load(SeqCst) > 3, "no load");
         eventually(TIMEOUT, "the load runs", running).await.unwrap();
         let (before, at, file) = (acknowledged.load(SeqCst), at.clone(), file.clone());
-        tokio::task::spawn_blocking(move || json(&at, &["backup", "create", &file]))
-            .await
-            .unwrap();
+        tokio::task::spawn_blocking(move || json(&at, &["backup", "create", &file])).await.unwrap();
         stop.store(true, SeqCst);
         before
     };
     let ((), before) = tokio::join!(load, backup);
     let counters = ["default", "later", "cart"].map(|namespace| {
         let copy = format!("{namespace}-copy");
-        json(
-            &at,
-            &["backup", "restore", &file, "-n", namespace, "--as", &copy],
-        );
-        run(&at, &["-n", &copy, "get", "counter"])
-            .out()
-            .parse::<u64>()
-            .unwrap()
+        json(&at, &["backup", "restore", &file, "-n", namespace, "--as", &copy]);
+        run(&at, &["-n", &copy, "get", "counter"]).out().parse::<u64>().unwrap()
     });
-    assert!(
-        counters.iter().all(|counter| *counter >= before),
-        "{counters:?} < {before}"
-    );
-    assert!(
-        (counters[1]..=counters[1] + 1).contains(&counters[0]),
-        "{counters:?}"
-    );
+    assert!(counters.iter().all(|counter| *counter >= before), "{counters:?} < {before}");
+    assert!((counters[1]..=counters[1] + 1).contains(&counters[0]), "{counters:?}");
 
     cluster.kill(2);
-    let partial = run(
-        &at,
-        &["backup", "create", &file, "-n", "cart", "-o", "json"],
-    );
-    assert!(
-        partial.err.contains("store 3 was unreachable"),
-        "{}",
-        partial.err
-    );
+    let partial = run(&at, &["backup", "create", &file, "-n", "cart", "-o", "json"]);
+    assert!(partial.err.contains("store 3 was unreachable"), "{}", partial.err);
     let listed = json(&at, &["backup", "verify", &file]);
     assert_eq!(listed["missed_stores"], json!([3]));
     assert_eq!(listed["namespaces"].as_array().unwrap().len(), 1);
@@ -224,18 +155,14 @@ async fn a_backup_under_load_is_one_point_in_time_and_names_missed_stores() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_waits_for_eventual_writes_that_have_not_arrived() {
     let mut cluster = prepare(3, &EVENTUAL_CART);
-    let _mesh = Mesh::between(&mut cluster.nodes, Duration::from_millis(20))
-        .await
-        .unwrap();
+    let _mesh = Mesh::between(&mut cluster.nodes, Duration::from_millis(20)).await.unwrap();
     cluster.start_all().await.unwrap();
     let client = client(&cluster);
     put(&client.on_endpoint(2), "cart", "first", "v").await;
     // Megabytes take many round trips to replicate, and a status request only one.
     put_all(&client.on_endpoint(2), "cart", numbered(24, 500_000)).await;
-    let created = json(
-        &cluster.addr(0).to_string(),
-        &["backup", "create", "/dev/null", "-n", "cart"],
-    );
+    let created =
+        json(&cluster.addr(0).to_string(), &["backup", "create", "/dev/null", "-n", "cart"]);
     assert_eq!(created["namespaces"][0]["records"], "25");
 }
 
@@ -245,29 +172,16 @@ async fn old_versions_and_watch_positions_are_rejected_after_a_restore() {
     let (source, target) = (client(&old), client(&new));
     let version = put(&source, "default", "k", "v").await.version;
     let backup = run(&endpoints(&old), &["backup", "create", "-"]);
-    let later = put(&source, "default", "k", "lost")
-        .await
-        .receipt
-        .unwrap()
-        .revision;
+    let later = put(&source, "default", "k", "lost").await.receipt.unwrap().revision;
     let mut open = target.watch("default", WatchOptions::default());
     let token = open.next().await.unwrap().unwrap().session;
     let restored = run_with_input(&endpoints(&new), &["backup", "restore", "-"], &backup.out);
     assert_eq!(restored.code, 0, "{}", restored.err);
 
-    let swap = target.compare_and_swap(
-        "default",
-        "k",
-        version,
-        Change::Delete,
-        PutOptions::default(),
-    );
+    let swap =
+        target.compare_and_swap("default", "k", version, Change::Delete, PutOptions::default());
     assert!(!swap.await.unwrap().success);
-    let ended = open
-        .filter_map(async |message| message.err())
-        .boxed()
-        .next()
-        .await;
+    let ended = open.filter_map(async |message| message.err()).boxed().next().await;
     assert_eq!(ended.unwrap().reason, Some(Reason::Compacted));
     for restart in [false, true] {
         if restart {
@@ -275,11 +189,7 @@ async fn old_versions_and_watch_positions_are_rejected_after_a_restore() {
             new.restart(0).await.unwrap();
         }
         for (from_revision, session) in [(later, Default::default()), (0, token.clone())] {
-            let options = WatchOptions {
-                from_revision,
-                session,
-                ..WatchOptions::default()
-            };
+            let options = WatchOptions { from_revision, session, ..WatchOptions::default() };
             let first = target.watch("default", options).next().await.unwrap();
             assert_eq!(first.unwrap_err().reason, Some(Reason::Compacted));
         }
@@ -287,11 +197,7 @@ async fn old_versions_and_watch_positions_are_rejected_after_a_restore() {
     let mut fresh = target.watch("default", WatchOptions::default());
     fresh.next().await.unwrap().unwrap();
     put(&target, "default", "k", "new").await;
-    assert!(
-        fresh
-            .any(async |message| !message.unwrap().events.is_empty())
-            .await
-    );
+    assert!(fresh.any(async |message| !message.unwrap().events.is_empty()).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -318,20 +224,14 @@ async fn an_interrupted_restore_is_not_served_and_can_be_run_again() {
         value: value.into(),
         ..Record::default()
     });
-    let leftovers = Step::Records(Records {
-        records: leftovers.collect(),
-    });
+    let leftovers = Step::Records(Records { records: leftovers.collect() });
     step(Step::Begin(Begin::default())).await.unwrap();
     step(leftovers.clone()).await.unwrap();
     new.kill(0);
     new.restart(0).await.unwrap();
-    for command in [
-        &["get", "k"][..],
-        &["get", "k", "--stale"],
-        &["scan"],
-        &["put", "k", "x"],
-        &["watch"],
-    ] {
+    for command in
+        [&["get", "k"][..], &["get", "k", "--stale"], &["scan"], &["put", "k", "x"], &["watch"]]
+    {
         let ran = run(&to, &[command, &["-n", "cart"]].concat());
         assert_eq!((ran.code, ran.out()), (4, ""), "{command:?}");
         assert!(ran.err.contains("being restored"), "{}", ran.err);
@@ -341,21 +241,9 @@ async fn an_interrupted_restore_is_not_served_and_can_be_run_again() {
     assert_eq!(meanwhile["skipped_namespaces"], json!(["cart"]));
 
     json(&to, &["backup", "restore", &file]);
-    assert_eq!(
-        records(&target, "cart").await,
-        records(&source, "cart").await
-    );
-    assert!(
-        target
-            .get("default", "k", ReadOptions::default())
-            .await
-            .unwrap()
-            .found
-    );
-    assert_eq!(
-        step(leftovers).await.unwrap_err().reason,
-        Some(Reason::AlreadyExists)
-    );
+    assert_eq!(records(&target, "cart").await, records(&source, "cart").await);
+    assert!(target.get("default", "k", ReadOptions::default()).await.unwrap().found);
+    assert_eq!(step(leftovers).await.unwrap_err().reason, Some(Reason::AlreadyExists));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -377,13 +265,9 @@ async fn an_unfinished_restore_can_be_aborted() {
         value: value.into(),
         ..Record::default()
     });
-    let loaded = Step::Records(Records {
-        records: loaded.collect(),
-    });
+    let loaded = Step::Records(Records { records: loaded.collect() });
     for namespace in ["default", "cart"] {
-        step(namespace, Step::Begin(Begin::default()))
-            .await
-            .unwrap();
+        step(namespace, Step::Begin(Begin::default())).await.unwrap();
         step(namespace, loaded.clone()).await.unwrap();
     }
     // This one stopped just before its last step.
@@ -394,11 +278,7 @@ async fn an_unfinished_restore_can_be_aborted() {
 
     json(&at, &["ns", "delete", "kept", "--yes"]);
     let backup = run(&at, &["backup", "create", "-"]);
-    assert!(
-        backup.code == 1 && backup.err.contains(advice),
-        "{}",
-        backup.err
-    );
+    assert!(backup.code == 1 && backup.err.contains(advice), "{}", backup.err);
     put(&client, "kept", "k", "v").await;
 
     let abort = |args: &[&str]| json(&at, &[&["backup", "restore", "--abort"], args].concat());
@@ -436,35 +316,18 @@ async fn a_survivor_without_a_quorum_gives_a_stale_backup_and_export() {
         let ran = run(&at, &["backup", "create", &file]);
         ensure(ran.err.contains("NO_QUORUM"), ran.err)
     };
-    eventually(TIMEOUT, "it has no quorum", refused)
-        .await
-        .unwrap();
+    eventually(TIMEOUT, "it has no quorum", refused).await.unwrap();
     assert_eq!(run(&at, &["export"]).code, 4);
     let exported = run(&at, &["export", "--stale"]);
-    assert_eq!(
-        exported.json(),
-        r#"{"key":"k","value":"v"}"#,
-        "{}",
-        exported.err
-    );
+    assert_eq!(exported.json(), r#"{"key":"k","value":"v"}"#, "{}", exported.err);
     assert!(exported.err.contains("store 1"), "{}", exported.err);
     let created = json(&at, &["backup", "create", "--stale", &file]);
-    assert_eq!(
-        (&created["stale"], &created["missed_stores"]),
-        (&json!(true), &json!([2]))
-    );
+    assert_eq!((&created["stale"], &created["missed_stores"]), (&json!(true), &json!([2])));
 
     let restored = run(&endpoints(&new), &["backup", "restore", &file]);
-    assert!(
-        restored.err.contains("stale backup of store 1"),
-        "{}",
-        restored.err
-    );
+    assert!(restored.err.contains("stale backup of store 1"), "{}", restored.err);
     for namespace in ["default", "cart"] {
-        assert_eq!(
-            records(&client(&new), namespace).await,
-            [("k".into(), "v".into(), 0)]
-        );
+        assert_eq!(records(&client(&new), namespace).await, [("k".into(), "v".into(), 0)]);
     }
 }
 
@@ -488,10 +351,7 @@ async fn an_unusable_backup_changes_nothing() {
         assert!(ran.err.contains(why), "{}", ran.err);
     }
     let namespaces = json(&to, &["ns", "list"]);
-    assert_eq!(
-        (namespaces.as_array().unwrap().len(), &namespaces[0]["keys"]),
-        (1, &json!("0"))
-    );
+    assert_eq!((namespaces.as_array().unwrap().len(), &namespaces[0]["keys"]), (1, &json!("0")));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -513,18 +373,12 @@ async fn an_interrupted_backup_leaves_the_previous_one() {
     // The store is frozen, so the command cannot finish.
     cluster.node(0).signal("STOP").unwrap();
     for interrupts_command in [true, false] {
-        let mut backup = flaredb(&at)
-            .args(["backup", "create", &file, "--timeout", "1m"])
-            .spawn()
-            .unwrap();
+        let mut backup =
+            flaredb(&at).args(["backup", "create", &file, "--timeout", "1m"]).spawn().unwrap();
         let begun = async || ensure(files() == 2, "no partial file");
-        eventually(TIMEOUT, "the backup has begun", begun)
-            .await
-            .unwrap();
+        eventually(TIMEOUT, "the backup has begun", begun).await.unwrap();
         if interrupts_command {
-            let kill = std::process::Command::new("kill")
-                .arg(backup.id().to_string())
-                .status();
+            let kill = std::process::Command::new("kill").arg(backup.id().to_string()).status();
             assert!(kill.unwrap().success());
         } else {
             cluster.kill(0);
@@ -548,10 +402,7 @@ async fn a_file_of_format_1_restores() {
     };
     assert_eq!((&key[..], &value[..]), (&b"lease"[..], &b"held"[..]));
     assert!(*expires_at_ms > 4_000_000_000_000);
-    assert_eq!(
-        (&binary_key[..], &binary_value[..]),
-        (&[0xFF, 0][..], &[0, 0xFE][..])
-    );
+    assert_eq!((&binary_key[..], &binary_value[..]), (&[0xFF, 0][..], &[0, 0xFE][..]));
     let cart = json(&at, &["ns", "describe", "cart"]);
     assert_eq!(
         (&cart["mode"], &cart["policies"]["durability"]),

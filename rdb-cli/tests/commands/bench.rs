@@ -23,10 +23,7 @@ async fn a_run_reports_and_leaves_the_cluster_as_it_was() {
     json(&at, &["put", "key/0000000000", "mine"]);
     let before = records(&client, "default").await;
     let short = "bench --keys 50 --callers 4 --duration 300ms";
-    for flags in [
-        "--workload E",
-        "--workload d --mode eventual --durability relaxed",
-    ] {
+    for flags in ["--workload E", "--workload d --mode eventual --durability relaxed"] {
         let result = json(&at, &words(&format!("{short} {flags}")));
         assert_eq!(result["errors"], "0", "{result}");
         assert!(result["per_second"].as_f64().unwrap() > 0.0, "{result}");
@@ -97,11 +94,7 @@ async fn a_missing_grant_is_named() {
     let bench = "bench --keys 10 --duration 100ms";
     let denied = with(&token("writer --grant write:*").await, bench);
     assert_eq!((denied.code, denied.out()), (1, ""));
-    assert!(
-        denied.err.contains("needs the grant admin:*"),
-        "{}",
-        denied.err
-    );
+    assert!(denied.err.contains("needs the grant admin:*"), "{}", denied.err);
     assert!(!denied.err.contains("may remain"), "{}", denied.err);
     let allowed = with(&token("admin --grant admin:*").await, bench);
     assert_eq!(allowed.code, 0, "{}", allowed.err);
@@ -134,10 +127,8 @@ fn bad_input_is_rejected_before_connecting() {
 async fn under_nohup_a_hangup_is_ignored() {
     let mut cluster = prepare(1, &[]);
     cluster.start_all().await.unwrap();
-    let line = format!(
-        "--endpoints {} bench --keys 10 --rate 10 --duration 2s",
-        endpoints(&cluster)
-    );
+    let line =
+        format!("--endpoints {} bench --keys 10 --rate 10 --duration 2s", endpoints(&cluster));
     let mut child = Command::new("nohup")
         .arg(env!("CARGO_BIN_EXE_flaredb"))
         .args(words(&line))
@@ -147,9 +138,6 @@ async fn under_nohup_a_hangup_is_ignored() {
         .unwrap();
     let mut notes = std::io::BufRead::lines(std::io::BufReader::new(child.stderr.take().unwrap()));
     assert!(notes.any(|line| line.unwrap().contains("scratch namespace")));
-    Command::new("kill")
-        .args(["-HUP", &child.id().to_string()])
-        .status()
-        .unwrap();
+    Command::new("kill").args(["-HUP", &child.id().to_string()]).status().unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(0));
 }

@@ -35,14 +35,7 @@ async fn a_watch_and_a_locked_job_survive_a_rotation_that_keeps_the_files_owner(
     let command = |token: &str, line: &str| {
         let mut command = Command::from(flaredb(&endpoints(&cluster)));
         command.current_dir(authority.path("")).kill_on_drop(true);
-        command.args([
-            "--tls-ca",
-            "ca.crt",
-            "--timeout",
-            "30s",
-            "--token-file",
-            token,
-        ]);
+        command.args(["--tls-ca", "ca.crt", "--timeout", "30s", "--token-file", token]);
         command.args(line.split(' '));
         command
     };
@@ -51,36 +44,23 @@ async fn a_watch_and_a_locked_job_survive_a_rotation_that_keeps_the_files_owner(
         ensure(output.status.success(), format!("{output:?}"))
     };
     let create = async || as_root("token create app --grant write:default --save app.token").await;
-    eventually(TIMEOUT, "the store serves", create)
-        .await
-        .unwrap();
+    eventually(TIMEOUT, "the store serves", create).await.unwrap();
     let (token, seen) = (authority.path("app.token"), authority.path("seen"));
     assert_eq!(access(&token).2, 0o600);
     let (before, old_secret) = (share(&token), fs::read(&token).unwrap());
 
     let output = fs::File::create(&seen).unwrap();
-    let _watch = command("app.token", "watch --from-revision 1")
-        .stdout(output)
-        .spawn()
-        .unwrap();
+    let _watch = command("app.token", "watch --from-revision 1").stdout(output).spawn().unwrap();
     let mut job = command("app.token", "lock job --ttl 6s -- cat");
-    let mut job = job
-        .stdin(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
+    let mut job = job.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let lines = |key: &str| fs::read_to_string(&seen).unwrap().matches(key).count();
     let shows = async |key: &str, count: usize| {
         let shown = async || ensure(lines(key) >= count, fs::read_to_string(&seen).unwrap());
-        eventually(TIMEOUT, "the watch shows it", shown)
-            .await
-            .unwrap();
+        eventually(TIMEOUT, "the watch shows it", shown).await.unwrap();
     };
     shows("job", 1).await;
 
-    as_root("token rotate app --overlap 0 --save app.token")
-        .await
-        .unwrap();
+    as_root("token rotate app --overlap 0 --save app.token").await.unwrap();
     assert_ne!(fs::read(&token).unwrap(), old_secret);
     assert_eq!(access(&token), before);
     as_root("put late 1").await.unwrap();
@@ -96,10 +76,7 @@ async fn a_watch_and_a_locked_job_survive_a_rotation_that_keeps_the_files_owner(
 fn a_renewed_certificate_keeps_its_owner_mode_and_link() {
     let dir = tempfile::tempdir().unwrap();
     let cert = |args: &[&str]| {
-        let ran = run(
-            "x:1",
-            &[&["cert"], args, &["--dir", dir.path().to_str().unwrap()]].concat(),
-        );
+        let ran = run("x:1", &[&["cert"], args, &["--dir", dir.path().to_str().unwrap()]].concat());
         assert_eq!(ran.code, 0, "{}", ran.err);
     };
     cert(&["init"]);
@@ -123,33 +100,19 @@ async fn unusable_certificates_get_a_plain_message() {
           openssl req -new -newkey ec -pkeyopt ec_paramgen_curve:$curve -nodes -keyout $curve.key -subj /CN=db |
             openssl x509 -req -CA ca.crt -CAkey ca.key -set_serial 1 -sha512 -extfile <(echo subjectAltName=IP:127.0.0.1) -out $curve.crt
         done";
-    let created = Command::new("bash")
-        .args(["-c", script])
-        .current_dir(&dir)
-        .output()
-        .await;
+    let created = Command::new("bash").args(["-c", script]).current_dir(&dir).output().await;
     assert!(created.unwrap().status.success());
     let says = async |endpoint: &str, line: &str, cause: &str| {
         let mut command = Command::from(flaredb(endpoint));
-        let output = command
-            .args(line.split(' '))
-            .current_dir(&dir)
-            .output()
-            .await
-            .unwrap();
+        let output = command.args(line.split(' ')).current_dir(&dir).output().await.unwrap();
         let text = String::from_utf8(output.stderr).unwrap();
-        ensure(
-            !output.status.success() && text.contains(cause) && !text.contains('{'),
-            text,
-        )
+        ensure(!output.status.success() && text.contains(cause) && !text.contains('{'), text)
     };
     for line in [
         "cert client app --dir .",
         "--tls-ca ca.crt --tls-cert P-521.crt --tls-key P-521.key get k",
     ] {
-        says("127.0.0.1:1", line, "unsupported key: use RSA")
-            .await
-            .unwrap();
+        says("127.0.0.1:1", line, "unsupported key: use RSA").await.unwrap();
     }
     for (curve, cause) in [
         ("P-256", "is signed with ECDSA and SHA-512"),
@@ -160,14 +123,9 @@ async fn unusable_certificates_get_a_plain_message() {
         let args =
             format!("s_server -quiet -www -accept {address} -cert {curve}.crt -key {curve}.key");
         let mut server = Command::new("openssl");
-        server
-            .args(args.split(' '))
-            .current_dir(&dir)
-            .stderr(Stdio::null());
+        server.args(args.split(' ')).current_dir(&dir).stderr(Stdio::null());
         let _server = server.kill_on_drop(true).spawn().unwrap();
         let explains = async || says(&address, "--tls-ca ca.crt get k", cause).await;
-        eventually(TIMEOUT, "the CLI explains it", explains)
-            .await
-            .unwrap();
+        eventually(TIMEOUT, "the CLI explains it", explains).await.unwrap();
     }
 }

@@ -41,11 +41,6 @@ fn an_export_selects_a_prefix() {
     let store = store_with_pages();
     for (args, count) in [(&["a"][..], 3), (&["Yg==", "--base64-key"], 1), (&["c"], 0)] {
         let ran = run(&store.address, &[&["export", "--prefix"], args].concat());
-        assert_eq!(
-            (ran.code, ran.out().lines().count()),
-            (0, count),
-            "{}",
-            ran.err
-        );
+        assert_eq!((ran.code, ran.out().lines().count()), (0, count), "{}", ran.err);
     }
 }

@@ -19,10 +19,7 @@ use tokio::sync::watch;
 async fn forward(target: SocketAddr) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let link = Link {
-        delay: Duration::from_millis(2),
-        blocked: watch::channel(false).1,
-    };
+    let link = Link { delay: Duration::from_millis(2), blocked: watch::channel(false).1 };
     tokio::spawn(proxy::serve(listener, target, link));
     address
 }
@@ -30,19 +27,11 @@ async fn forward(target: SocketAddr) -> String {
 /// Stores that reach each other through a mesh, and advertise ports where nothing listens.
 async fn hidden_cluster(count: usize) -> (Cluster, Mesh, Vec<Port>) {
     let mut cluster = prepare(count, &[]);
-    let mesh = Mesh::between(&mut cluster.nodes, Duration::ZERO)
-        .await
-        .unwrap();
+    let mesh = Mesh::between(&mut cluster.nodes, Duration::ZERO).await.unwrap();
     let ports: Vec<Port> = (0..count).map(|_| Port::take().unwrap()).collect();
     for (node, port) in cluster.nodes.iter_mut().zip(&ports) {
-        let (own, hidden) = (
-            format!("{}={}", node.id(), node.addr()),
-            port.addr().to_string(),
-        );
-        let peers = node
-            .args()
-            .windows(2)
-            .filter(|pair| pair[0] == "--peer" && pair[1] != own);
+        let (own, hidden) = (format!("{}={}", node.id(), node.addr()), port.addr().to_string());
+        let peers = node.args().windows(2).filter(|pair| pair[0] == "--peer" && pair[1] != own);
         let mut peers = peers.flatten().cloned().collect::<Vec<_>>();
         peers.extend(["--peer".to_owned(), format!("{}={hidden}", node.id())]);
         node.remove_flag("--peer");
@@ -95,10 +84,8 @@ async fn every_command_works() {
         member promote 2"
     );
     for command in commands.lines().chain(["status"]) {
-        let args: Vec<_> = ["--timeout", "30s"]
-            .into_iter()
-            .chain(command.split_whitespace())
-            .collect();
+        let args: Vec<_> =
+            ["--timeout", "30s"].into_iter().chain(command.split_whitespace()).collect();
         let ran = run(at, &args);
         assert_eq!(ran.code, 0, "{command}: {}", ran.err);
     }
@@ -145,26 +132,11 @@ async fn tls_and_auth_work_under_another_name() {
         node.launch().unwrap();
     }
     // The certificates name only 127.0.0.1.
-    let at = &forward(cluster.addr(0))
-        .await
-        .replace("127.0.0.1", "localhost");
+    let at = &forward(cluster.addr(0)).await.replace("127.0.0.1", "localhost");
     let ca = authority.path("ca.crt").display().to_string();
     let run_as = |name: &str, command: &str| {
-        let flags = [
-            "--tls-ca",
-            &ca,
-            "--token",
-            ROOT_TOKEN,
-            "--tls-server-name",
-            name,
-        ];
-        run(
-            at,
-            &flags
-                .into_iter()
-                .chain(command.split(' '))
-                .collect::<Vec<_>>(),
-        )
+        let flags = ["--tls-ca", &ca, "--token", ROOT_TOKEN, "--tls-server-name", name];
+        run(at, &flags.into_iter().chain(command.split(' ')).collect::<Vec<_>>())
     };
     let serving = eventually(START, "both stores are members", async || {
         let ran = run_as("127.0.0.1", "token create app --grant read:default");
@@ -174,11 +146,7 @@ async fn tls_and_auth_work_under_another_name() {
     for (name, code) in [("", 4), ("other.example", 4), ("127.0.0.1:50051", 2)] {
         assert_eq!(run_as(name, "token list").code, code, "{name}");
     }
-    for command in [
-        "token rotate app",
-        "token revoke app",
-        "member remove 1 --timeout 30s",
-    ] {
+    for command in ["token rotate app", "token revoke app", "member remove 1 --timeout 30s"] {
         let ran = run_as("127.0.0.1", command);
         assert_eq!(ran.code, 0, "{command}: {}", ran.err);
     }
@@ -191,14 +159,8 @@ async fn log_levels_are_relayed() {
     json(at, &["log-level", "warn"]);
     json(at, &["log-level", "error", "--store", "3"]);
     assert_eq!(run(at, &["log-level", "verbose", "--store", "2"]).code, 2);
-    assert_eq!(
-        run(at, &["log-level", "-o", "raw"]).out(),
-        "warn\nwarn\nerror\n"
-    );
-    let own = run(
-        &cluster.addr(2).to_string(),
-        &["log-level", "--store", "3", "-o", "raw"],
-    );
+    assert_eq!(run(at, &["log-level", "-o", "raw"]).out(), "warn\nwarn\nerror\n");
+    let own = run(&cluster.addr(2).to_string(), &["log-level", "--store", "3", "-o", "raw"]);
     assert_eq!(own.out(), "error\n");
     cluster.kill(1);
     let partial = run(at, &["log-level", "-o", "raw"]);

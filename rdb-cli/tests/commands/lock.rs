@@ -34,19 +34,12 @@ impl Scene {
     fn new(cluster: &Cluster) -> Scene {
         let dir = TempDir::new().unwrap();
         fs::write(dir.path().join("worker"), WORKER).unwrap();
-        Scene {
-            dir,
-            endpoints: endpoints(cluster),
-        }
+        Scene { dir, endpoints: endpoints(cluster) }
     }
 
     fn spawn(&self, command: &mut Command) -> Holder {
         let errors = File::create(self.dir.path().join("stderr")).unwrap();
-        command
-            .current_dir(&self.dir)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(errors);
+        command.current_dir(&self.dir).stdin(Stdio::null()).stdout(Stdio::null()).stderr(errors);
         Holder(in_new_session(command).spawn().unwrap())
     }
 
@@ -79,21 +72,13 @@ impl Scene {
     }
 
     fn is_held(&self, name: &str) -> bool {
-        run(
-            &self.endpoints,
-            &["lock", name, "--wait", "0", "--", "true"],
-        )
-        .code
-            == 5
+        run(&self.endpoints, &["lock", name, "--wait", "0", "--", "true"]).code == 5
     }
 
     /// Takes the lock next, and checks that the worker is gone by then.
     fn assert_no_overlap(&self, name: &str, worker: Pid) {
         let check = format!("! kill -0 {worker}");
-        let next = run(
-            &self.endpoints,
-            &["lock", name, "--wait", "30s", "--", "sh", "-c", &check],
-        );
+        let next = run(&self.endpoints, &["lock", name, "--wait", "30s", "--", "sh", "-c", &check]);
         assert_eq!(next.code, 0, "{}", next.err);
     }
 }
@@ -105,10 +90,7 @@ impl Holder {
 
     async fn exit_code(&mut self) -> Option<i32> {
         let ended = eventually(TIMEOUT, "the holder exits", async || {
-            self.0
-                .try_wait()
-                .unwrap()
-                .ok_or_else(|| "it runs".to_owned())
+            self.0.try_wait().unwrap().ok_or_else(|| "it runs".to_owned())
         });
         ended.await.unwrap().code()
     }
@@ -125,10 +107,7 @@ impl Drop for Holder {
 async fn ended(pid: Pid) {
     let gone = eventually(TIMEOUT, "the process ends", async || {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        ensure(
-            test_kill_process(pid).is_err() || stat.contains(") Z "),
-            stat,
-        )
+        ensure(test_kill_process(pid).is_err() || stat.contains(") Z "), stat)
     });
     gone.await.unwrap();
 }
@@ -137,30 +116,13 @@ async fn ended(pid: Pid) {
 async fn it_excludes_others_and_ends_the_work_when_it_is_lost() {
     let cluster = start(1, &[]).await;
     let (scene, at) = (Scene::new(&cluster), &endpoints(&cluster));
-    let first = run(
-        at,
-        &[
-            "lock",
-            "job",
-            "--",
-            "sh",
-            "-c",
-            "echo $FLAREDB_FENCING_TOKEN; exit 7",
-        ],
-    );
+    let first = run(at, &["lock", "job", "--", "sh", "-c", "echo $FLAREDB_FENCING_TOKEN; exit 7"]);
     assert_eq!(first.code, 7, "{}", first.err);
     for (program, code) in [("no-such-program", 127), ("/dev/null", 126)] {
-        assert_eq!(
-            run(at, &["lock", "job", "--wait", "0", "--", program]).code,
-            code
-        );
+        assert_eq!(run(at, &["lock", "job", "--wait", "0", "--", program]).code, code);
     }
 
-    let mut holder = scene.hold(
-        "job",
-        "6s",
-        "echo $FLAREDB_FENCING_TOKEN >token; . ./worker",
-    );
+    let mut holder = scene.hold("job", "6s", "echo $FLAREDB_FENCING_TOKEN >token; . ./worker");
     let worker = scene.pid("worker").await;
     let token = scene.read("token", "\n").await;
     assert!(token.trim().parse::<u64>().unwrap() > first.out().trim().parse().unwrap());
@@ -227,11 +189,7 @@ async fn release_waits_for_workers_that_outlive_the_command() {
         (Signal::USR2, "sh worker"),
     ] {
         let scene = Scene::new(&cluster);
-        let mut holder = scene.hold(
-            "job",
-            LONG,
-            &format!("echo $$ >command.pid; {worker}; true"),
-        );
+        let mut holder = scene.hold("job", LONG, &format!("echo $$ >command.pid; {worker}; true"));
         scene.pid("worker").await;
         holder.signal(signal);
         ended(scene.pid("command").await).await;
@@ -259,15 +217,7 @@ async fn nohup_protects_the_holder_and_the_command() {
     let script = "echo $$ >command.pid; until [ -e finish ]; do sleep 0.05; done";
     let mut holder = scene.spawn(
         Command::new("nohup")
-            .args([
-                env!("CARGO_BIN_EXE_flaredb"),
-                "lock",
-                "job",
-                "--",
-                "sh",
-                "-c",
-                script,
-            ])
+            .args([env!("CARGO_BIN_EXE_flaredb"), "lock", "job", "--", "sh", "-c", script])
             .env("FLAREDB_ENDPOINTS", &scene.endpoints),
     );
     kill_process(scene.pid("command").await, Signal::HUP).unwrap();
@@ -284,9 +234,7 @@ async fn a_command_can_use_the_terminal() {
     let mut terminal = scene.terminal();
     for input in ["", "</dev/null"] {
         let prompt = "echo ask$((1))ing; read answer </dev/tty; echo got-$answer";
-        terminal.press(&format!(
-            "flaredb lock job --ttl {LONG} -- sh -c '{prompt}' {input}\n"
-        ));
+        terminal.press(&format!("flaredb lock job --ttl {LONG} -- sh -c '{prompt}' {input}\n"));
         terminal.expect("ask1ing").await;
         terminal.press("\x1a");
         terminal.expect("Stopped").await;
@@ -330,9 +278,8 @@ async fn suspended_work_never_runs_beside_the_next_holder() {
     for input in ["", "</dev/null"] {
         let scene = Scene::new(&cluster);
         let mut terminal = scene.terminal();
-        terminal.press(&format!(
-            "flaredb lock job --ttl {SHORT} -- sh -c 'sh worker; true' {input}\n"
-        ));
+        terminal
+            .press(&format!("flaredb lock job --ttl {SHORT} -- sh -c 'sh worker; true' {input}\n"));
         let worker = scene.pid("worker").await;
         terminal.press("\x1a");
         terminal.expect("Stopped").await;
@@ -345,11 +292,8 @@ async fn suspended_work_never_runs_beside_the_next_holder() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn holders_and_waiters_ride_out_a_restart() {
     let mut cluster = start(1, &[]).await;
-    let (holding, waiting, late) = (
-        Scene::new(&cluster),
-        Scene::new(&cluster),
-        Scene::new(&cluster),
-    );
+    let (holding, waiting, late) =
+        (Scene::new(&cluster), Scene::new(&cluster), Scene::new(&cluster));
     let mut holder = holding.hold("job", LONG, "sh worker");
     let worker = holding.pid("worker").await;
     let mut waiter = waiting.hold("job", LONG, "true");
@@ -369,10 +313,7 @@ async fn holders_and_waiters_ride_out_a_restart() {
     }
 
     for wait in [&[][..], &["--wait", "100ms"]] {
-        let unreachable = run(
-            &nowhere(),
-            &[&["lock", "job"], wait, &["--", "true"]].concat(),
-        );
+        let unreachable = run(&nowhere(), &[&["lock", "job"], wait, &["--", "true"]].concat());
         assert_eq!(unreachable.code, 4, "{}", unreachable.err);
     }
 }
@@ -380,23 +321,11 @@ async fn holders_and_waiters_ride_out_a_restart() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiter_rides_out_a_rate_limit() {
     let cluster = start(1, &[]).await;
-    json(
-        &endpoints(&cluster),
-        &["ns", "create", "slow", "--max-rate", "2"],
-    );
+    json(&endpoints(&cluster), &["ns", "create", "slow", "--max-rate", "2"]);
     let (client, mut was_limited) = (client(&cluster), false);
-    let expiring = PutOptions {
-        ttl: Some(Duration::from_secs(2)),
-        ..PutOptions::default()
-    };
-    client
-        .put("slow", "job", "another holder", expiring)
-        .await
-        .unwrap();
-    let options = LockOptions {
-        wait: Some(TIMEOUT),
-        ..LockOptions::default()
-    };
+    let expiring = PutOptions { ttl: Some(Duration::from_secs(2)), ..PutOptions::default() };
+    client.put("slow", "job", "another holder", expiring).await.unwrap();
+    let options = LockOptions { wait: Some(TIMEOUT), ..LockOptions::default() };
     let lock = client.lock_with_progress("slow", "job", options, |error| {
         was_limited |= error.is_some_and(|error| error.is_rate_limited());
     });
@@ -412,16 +341,10 @@ async fn a_waiter_recognizes_a_lock_whose_response_was_lost() {
         ..ClientOptions::new(cluster.endpoints())
     };
     let client = Client::new(options).unwrap();
-    client
-        .put("default", "warm", "up", PutOptions::default())
-        .await
-        .unwrap();
+    client.put("default", "warm", "up", PutOptions::default()).await.unwrap();
     // The request waits in the frozen store's socket. If it is applied, its key blocks the lock for an hour.
     cluster.node(0).signal("STOP").unwrap();
-    let options = LockOptions {
-        ttl: Duration::from_secs(3600),
-        wait: Some(TIMEOUT),
-    };
+    let options = LockOptions { ttl: Duration::from_secs(3600), wait: Some(TIMEOUT) };
     let lock = client.lock_with_progress("default", "job", options, |_| {
         cluster.node(0).signal("CONT").unwrap();
     });
@@ -431,27 +354,15 @@ async fn a_waiter_recognizes_a_lock_whose_response_was_lost() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_holder_renews_through_another_store_when_its_own_is_cut_off() {
     let mut cluster = prepare(3, &[]);
-    let mesh = Mesh::between(&mut cluster.nodes, Duration::ZERO)
-        .await
-        .unwrap();
+    let mesh = Mesh::between(&mut cluster.nodes, Duration::ZERO).await.unwrap();
     cluster.start_all().await.unwrap();
     let follower = (cluster.leader_of(DATA).await.unwrap() + 1) % 3;
     let mut stores = cluster.endpoints();
     stores.swap(0, follower);
-    let client = Client::new(ClientOptions {
-        discover: false,
-        ..ClientOptions::new(stores)
-    })
-    .unwrap();
-    let options = LockOptions {
-        ttl: Duration::from_secs(4),
-        wait: None,
-    };
-    let lock = client
-        .lock("default", "job", options)
-        .await
-        .unwrap()
-        .unwrap();
+    let client =
+        Client::new(ClientOptions { discover: false, ..ClientOptions::new(stores) }).unwrap();
+    let options = LockOptions { ttl: Duration::from_secs(4), wait: None };
+    let lock = client.lock("default", "job", options).await.unwrap().unwrap();
     mesh.isolate(follower);
     let beyond = lock.held_until() + Duration::from_secs(2);
     assert!(lock.renewed_beyond(beyond).await.is_some());

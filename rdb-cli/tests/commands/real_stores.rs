@@ -39,10 +39,7 @@ pub(super) fn client(cluster: &Cluster) -> Client {
 
 /// Runs a command that must succeed, and returns its JSON output.
 pub(super) fn json(endpoints: &str, args: &[&str]) -> Value {
-    let ran = run(
-        endpoints,
-        &[args, &["-o", "json", "--timeout", "30s"]].concat(),
-    );
+    let ran = run(endpoints, &[args, &["-o", "json", "--timeout", "30s"]].concat());
     assert_eq!(ran.code, 0, "{args:?}: {}", ran.err);
     serde_json::from_str(ran.out()).unwrap()
 }
@@ -62,10 +59,7 @@ pub(super) async fn put_all(
 /// The key, value and expiry time of every record.
 pub(super) async fn records(client: &Client, namespace: &str) -> Vec<(Bytes, Bytes, i64)> {
     let scan = client.scan(namespace, ScanOptions::default());
-    scan.map_ok(|it| (it.key, it.value, it.expires_at_ms))
-        .try_collect()
-        .await
-        .unwrap()
+    scan.map_ok(|it| (it.key, it.value, it.expires_at_ms)).try_collect().await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -101,19 +95,13 @@ async fn status_names_the_endpoints_of_another_cluster() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_shows_the_view_of_its_endpoints_and_never_replaces_one() {
     let mut cluster = prepare(3, &[]);
-    let mesh = Mesh::between(&mut cluster.nodes, Duration::ZERO)
-        .await
-        .unwrap();
+    let mesh = Mesh::between(&mut cluster.nodes, Duration::ZERO).await.unwrap();
     cluster.start_all().await.unwrap();
     let forwarded = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let tunnel = forwarded.local_addr().unwrap().to_string();
     let (_open, blocked) = tokio::sync::watch::channel(false);
     let delay = Duration::ZERO;
-    tokio::spawn(proxy::serve(
-        forwarded,
-        cluster.addr(2),
-        proxy::Link { delay, blocked },
-    ));
+    tokio::spawn(proxy::serve(forwarded, cluster.addr(2), proxy::Link { delay, blocked }));
     mesh.isolate(2);
 
     let (first, third) = (cluster.addr(0), cluster.addr(2).to_string());
@@ -129,10 +117,7 @@ async fn status_shows_the_view_of_its_endpoints_and_never_replaces_one() {
             let status: Value = serde_json::from_str(ran.out()).map_err(|_| ran.err.clone())?;
             let findings = status["findings"].to_string();
             let is_right = findings.contains(finding) && !findings.contains("--replace 3");
-            ensure(
-                is_right && ran.code == code && status["answered_by"] == store,
-                ran.out(),
-            )
+            ensure(is_right && ran.code == code && status["answered_by"] == store, ran.out())
         });
         shown.await.unwrap();
     }
@@ -148,10 +133,7 @@ async fn status_shows_round_trips() {
     let measured = eventually(TIMEOUT, "both stores have measured", async || {
         let stores = &json(&endpoint, &["status"])["stores"];
         let times = [(0, "2"), (1, "1")].map(|(at, to)| stores[at]["round_trip_us"][to].as_u64());
-        ensure(
-            times.iter().all(|us| *us >= Some(20_000)),
-            format!("{times:?}"),
-        )
+        ensure(times.iter().all(|us| *us >= Some(20_000)), format!("{times:?}"))
     });
     measured.await.unwrap();
     assert!(run(&endpoint, &["status"]).out().contains("RTT"));
@@ -161,21 +143,11 @@ async fn status_shows_round_trips() {
 async fn a_cancel_and_a_dismissal_say_when_there_was_nothing_to_do() {
     let cluster = start(1, &[]).await;
     let endpoint = cluster.addr(0).to_string();
-    let cancel = run(
-        &endpoint,
-        &["ns", "set-mode", "default", "--cancel", "-o", "raw"],
-    );
+    let cancel = run(&endpoint, &["ns", "set-mode", "default", "--cancel", "-o", "raw"]);
     assert_eq!((cancel.code, cancel.out().trim()), (0, "nothing to cancel"));
     let dismissed = json(&endpoint, &["conflicts", "default", "dismiss", "--all"]);
     assert_eq!(dismissed["dismissed"], "0");
-    let unlisted = run(
-        &endpoint,
-        &["conflicts", "default", "dismiss", "2-0000000000000001-6b"],
-    );
+    let unlisted = run(&endpoint, &["conflicts", "default", "dismiss", "2-0000000000000001-6b"]);
     assert_eq!(unlisted.code, 2, "{}", unlisted.err);
-    assert!(
-        unlisted.err.contains("no reachable replica lists"),
-        "{}",
-        unlisted.err
-    );
+    assert!(unlisted.err.contains("no reachable replica lists"), "{}", unlisted.err);
 }

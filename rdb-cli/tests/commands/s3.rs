@@ -35,9 +35,8 @@ impl Seaweed {
         std::fs::write(dir.join("s3.json"), identities.to_string()).unwrap();
         let ports = [(); 8].map(|()| Port::take().unwrap());
         let names = ["master", "volume", "filer", "s3"];
-        let flags = names
-            .iter()
-            .flat_map(|name| [format!("-{name}.port"), format!("-{name}.port.grpc")]);
+        let flags =
+            names.iter().flat_map(|name| [format!("-{name}.port"), format!("-{name}.port.grpc")]);
         let process = Command::new(weed)
             .args([
                 "server",
@@ -58,11 +57,7 @@ impl Seaweed {
                 "-s3.localSocket=s3.sock",
                 "-volume.minFreeSpace=0",
             ])
-            .args(
-                flags
-                    .zip(&ports)
-                    .map(|(flag, port)| format!("{flag}={}", port.addr().port())),
-            )
+            .args(flags.zip(&ports).map(|(flag, port)| format!("{flag}={}", port.addr().port())))
             .current_dir(dir)
             .env_clear()
             .env("TMPDIR", dir)
@@ -77,23 +72,15 @@ impl Seaweed {
             http::get(ports[6].addr(), "/status").await?;
             ensure(stored.status < 300, stored.body)
         };
-        eventually(Duration::from_secs(120), "SeaweedFS is ready", ready)
-            .await
-            .unwrap();
-        Seaweed {
-            ports,
-            _process: process.unwrap(),
-        }
+        eventually(Duration::from_secs(120), "SeaweedFS is ready", ready).await.unwrap();
+        Seaweed { ports, _process: process.unwrap() }
     }
 
     async fn flaredb(&self, stores: &str, secret: &str, args: &[&str]) -> Output {
         let mut command = Command::new(env!("CARGO_BIN_EXE_flaredb"));
         command
             .env_clear()
-            .env(
-                "AWS_ENDPOINT_URL",
-                format!("http://{}", self.ports[6].addr()),
-            )
+            .env("AWS_ENDPOINT_URL", format!("http://{}", self.ports[6].addr()))
             .env("AWS_ACCESS_KEY_ID", "test")
             .env("AWS_SECRET_ACCESS_KEY", secret)
             .args(["--endpoints", stores, "--timeout", "30s", "backup"]);
@@ -126,16 +113,8 @@ async fn a_backup_goes_to_s3_and_back() {
         // Neither failure replaces the good backup.
         (SECRET, &["create", url, "-n", "missing"], "no namespace"),
         ("wrong", &["create", url], "SignatureDoesNotMatch"),
-        (
-            SECRET,
-            &["verify", "s3://backups/absent"],
-            "cannot read s3://backups/absent",
-        ),
-        (
-            SECRET,
-            &["restore", url, "-n", "default", "--as", "copy"],
-            "",
-        ),
+        (SECRET, &["verify", "s3://backups/absent"], "cannot read s3://backups/absent"),
+        (SECRET, &["restore", url, "-n", "default", "--as", "copy"], ""),
     ] {
         let ran = s3.flaredb(&at, secret, args).await;
         let stderr = String::from_utf8_lossy(&ran.stderr);

@@ -82,43 +82,23 @@ async fn deep_verify_finds_a_flipped_bit_that_the_digests_and_the_block_cache_hi
 async fn the_advice_of_status_repairs_a_corrupt_store() {
     let mut cluster = start(3, &["--namespace-mode", "cart=eventual"]).await;
     let value = fill(&cluster).await;
-    put_all(
-        &client(&cluster).on_endpoint(1),
-        "cart",
-        [(b"item".to_vec(), b"1".to_vec())],
-    )
-    .await;
+    put_all(&client(&cluster).on_endpoint(1), "cart", [(b"item".to_vec(), b"1".to_vec())]).await;
     let before = records(&client(&cluster), "default").await;
     settle(&cluster, 1).await;
-    flip_bit(cluster.node(1).data_dir(), &value[4000..4016])
-        .await
-        .unwrap();
+    flip_bit(cluster.node(1).data_dir(), &value[4000..4016]).await.unwrap();
     assert_eq!(deep(&cluster, "30s").0.code, 1);
 
     let status = run(&endpoints(&cluster), &["status"]);
-    let advice = status
-        .out()
-        .split_whitespace()
-        .collect::<Vec<_>>()
-        .join(" ");
+    let advice = status.out().split_whitespace().collect::<Vec<_>>().join(" ");
     // Other findings may come first, for example if the test machine's disk is filling.
     let (_, advice) = advice.split_once(" is corrupt ").expect(&advice);
     let command = |program: &str| {
-        let found = advice
-            .split('`')
-            .find_map(|part| part.strip_prefix(program));
+        let found = advice.split('`').find_map(|part| part.strip_prefix(program));
         found.expect(advice).split(' ').collect::<Vec<_>>()
     };
     let removed = run(&endpoints(&cluster), &command("flaredb "));
     assert_eq!(removed.code, 0, "{}", removed.err);
-    assert!(
-        cluster
-            .node_mut(1)
-            .wait_exit(TIMEOUT)
-            .await
-            .unwrap()
-            .success()
-    );
+    assert!(cluster.node_mut(1).wait_exit(TIMEOUT).await.unwrap().success());
     let seed = cluster.addr(0).to_string();
     assert_eq!(command("rdb-server "), ["--store-id", "4", "--join", &seed]);
     let new = cluster.join(0, &[]).unwrap();
@@ -137,9 +117,7 @@ async fn the_advice_of_status_repairs_a_corrupt_store() {
             status.out(),
         )
     };
-    eventually(TIMEOUT, "the cluster is healthy", healthy)
-        .await
-        .unwrap();
+    eventually(TIMEOUT, "the cluster is healthy", healthy).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -149,10 +127,7 @@ async fn deep_verify_names_an_unreachable_store_and_an_unknown_namespace() {
     assert_eq!(unknown.code, 3, "{}", unknown.err);
     cluster.stop(2).await.unwrap();
     let (ran, states) = deep(&cluster, "3s");
-    assert_eq!(
-        (ran.code, states.join(" ")),
-        (4, "ok ok unreachable".into())
-    );
+    assert_eq!((ran.code, states.join(" ")), (4, "ok ok unreachable".into()));
     assert!(ran.err.contains("store 3 was not scrubbed"), "{}", ran.err);
 }
 

@@ -31,21 +31,11 @@ impl Terminal {
     /// Starts bash with job control in `dir`. `flaredb` is on its PATH and uses `endpoints`.
     pub(super) fn open(dir: &Path, endpoints: &str) -> Terminal {
         let (mut master, mut slave) = (0, 0);
-        let mut size = libc::winsize {
-            ws_row: 40,
-            ws_col: 160,
-            ws_xpixel: 0,
-            ws_ypixel: 0,
-        };
+        let mut size = libc::winsize { ws_row: 40, ws_col: 160, ws_xpixel: 0, ws_ypixel: 0 };
         // SAFETY: the pointers are valid or null, and on success both descriptors are new.
         let [keyboard, device] = unsafe {
-            let opened = libc::openpty(
-                &mut master,
-                &mut slave,
-                null_mut(),
-                null_mut(),
-                &raw mut size,
-            );
+            let opened =
+                libc::openpty(&mut master, &mut slave, null_mut(), null_mut(), &raw mut size);
             assert_eq!(opened, 0);
             [master, slave].map(|fd| File::from_raw_fd(fd))
         };
@@ -58,11 +48,7 @@ impl Terminal {
         shell
             .args(["--norc", "--noprofile", "--noediting", "-i"])
             .current_dir(dir)
-            .envs([
-                ("PATH", &*path),
-                ("FLAREDB_ENDPOINTS", endpoints),
-                ("HISTFILE", ""),
-            ])
+            .envs([("PATH", &*path), ("FLAREDB_ENDPOINTS", endpoints), ("HISTFILE", "")])
             .stdin(device.try_clone().unwrap())
             .stdout(device.try_clone().unwrap())
             .stderr(device);
@@ -85,11 +71,7 @@ impl Terminal {
                 *shown.lock().unwrap() += &String::from_utf8_lossy(&bytes[..count]);
             }
         });
-        Terminal {
-            keyboard,
-            screen,
-            shell: shell.spawn().unwrap(),
-        }
+        Terminal { keyboard, screen, shell: shell.spawn().unwrap() }
     }
 
     pub(super) fn press(&mut self, keys: &str) {

@@ -8,43 +8,21 @@ async fn an_export_imports_without_loss() {
     let cluster = start(1, &[]).await;
     let (client, at) = (client(&cluster), endpoints(&cluster));
     let bytes = (0..=255u8).map(|byte| (vec![byte, b'k'], vec![byte]));
-    let text = [
-        ("=SUM(A1)", "+1"),
-        ("key", "value"),
-        ("empty", ""),
-        ("lines", "a\r\n\"b\",c"),
-    ];
-    put_all(
-        &client,
-        "default",
-        bytes.chain(text.map(|(key, value)| (key.into(), value.into()))),
-    )
-    .await;
+    let text = [("=SUM(A1)", "+1"), ("key", "value"), ("empty", ""), ("lines", "a\r\n\"b\",c")];
+    put_all(&client, "default", bytes.chain(text.map(|(key, value)| (key.into(), value.into()))))
+        .await;
     json(&at, &["put", "expiring", "v", "--ttl", "1h"]);
     let expected = records(&client, "default").await;
     for format in ["csv", "jsonl"] {
-        let file = cluster
-            .dir()
-            .join(format!("export.{format}"))
-            .display()
-            .to_string();
+        let file = cluster.dir().join(format!("export.{format}")).display().to_string();
         assert_eq!(run(&at, &["export", &file]).code, 0);
-        assert_eq!(
-            std::fs::read(&file).unwrap(),
-            run(&at, &["export", "--format", format]).out
-        );
-        assert_eq!(
-            json(&at, &["import", &file, "-n", format])["records"],
-            "261"
-        );
+        assert_eq!(std::fs::read(&file).unwrap(), run(&at, &["export", "--format", format]).out);
+        assert_eq!(json(&at, &["import", &file, "-n", format])["records"], "261");
         let imported = records(&client, format).await;
         assert_eq!(imported.len(), expected.len());
         for (imported, expected) in imported.iter().zip(&expected) {
             assert_eq!((&imported.0, &imported.1), (&expected.0, &expected.1));
-            assert!(
-                (imported.2 - expected.2).abs() < 30_000,
-                "{imported:?}, {expected:?}"
-            );
+            assert!((imported.2 - expected.2).abs() < 30_000, "{imported:?}, {expected:?}");
         }
     }
 }
@@ -59,35 +37,20 @@ async fn a_bad_file_and_a_dry_run_write_nothing() {
     };
 
     let dry = import(&["--dry-run"], good);
-    assert_eq!(
-        dry.json(),
-        r#"{"dry_run":true,"expired":"1","records":"2"}"#
-    );
-    assert!(
-        dry.err.contains("column \"note\" is not imported"),
-        "{}",
-        dry.err
-    );
-    for (row, why) in [
-        (";v".to_owned(), "key is empty"),
-        (format!("k;{}", "v".repeat(1025)), "max_value"),
-    ] {
+    assert_eq!(dry.json(), r#"{"dry_run":true,"expired":"1","records":"2"}"#);
+    assert!(dry.err.contains("column \"note\" is not imported"), "{}", dry.err);
+    for (row, why) in
+        [(";v".to_owned(), "key is empty"), (format!("k;{}", "v".repeat(1025)), "max_value")]
+    {
         let bad = import(&[], &format!("{good}{row}"));
         assert_eq!(bad.code, 1);
-        assert!(
-            bad.err.contains("line 7: ") && bad.err.contains(why),
-            "{}",
-            bad.err
-        );
+        assert!(bad.err.contains("line 7: ") && bad.err.contains(why), "{}", bad.err);
     }
     assert_eq!(records(&client, "default").await, []);
 
     let superseded = format!("{good}b;stale\r\nb;new;2020-01-01T00:00:00Z\r\n");
     assert_eq!(import(&[], &superseded).code, 0);
-    assert_eq!(
-        records(&client, "default").await,
-        [("a".into(), "=last".into(), 0)]
-    );
+    assert_eq!(records(&client, "default").await, [("a".into(), "=last".into(), 0)]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -99,18 +62,11 @@ async fn import_refuses_or_reports_whatever_it_would_drop() {
     for (file, why) in [
         ("a,1\nb,2\nkey,value\nc,3\n", "above the header on line 3"),
         ("key,value,expires_at_ms\na,1,2085429540\n", "seconds"),
-        (
-            r#"{"key":"a","value":"1","expires_at_ms":2085429540}"#,
-            "seconds",
-        ),
+        (r#"{"key":"a","value":"1","expires_at_ms":2085429540}"#, "seconds"),
         (r#"[{"key":"a","flags":0,"value":"MQ=="}]"#, "Consul"),
     ] {
         let refused = import(file);
-        assert!(
-            refused.code == 1 && refused.err.contains(why),
-            "{}",
-            refused.err
-        );
+        assert!(refused.code == 1 && refused.err.contains(why), "{}", refused.err);
     }
     assert_eq!(records(&client, "default").await, []);
 
@@ -120,10 +76,7 @@ async fn import_refuses_or_reports_whatever_it_would_drop() {
     for note in ["line 1: skipped", "line 3: replaced", "line 4: skipped"] {
         assert!(imported.err.contains(note), "{}", imported.err);
     }
-    assert_eq!(
-        import(r#"[{"key":"a","value":"1"},{"key":"b","value":12.50}]"#).err,
-        ""
-    );
+    assert_eq!(import(r#"[{"key":"a","value":"1"},{"key":"b","value":12.50}]"#).err, "");
     let expected =
         [("a", "1"), ("b", "12.50"), ("c", "2")].map(|(key, value)| (key.into(), value.into(), 0));
     assert_eq!(records(&client, "default").await, expected);
@@ -141,11 +94,8 @@ async fn the_exports_of_release_0_2_0_import() {
         assert_eq!((ran.code, ran.err.as_str()), (0, ""));
         let imported = records(&client, namespace).await;
         // The expiry time moves by the latency of the write, so its last digits are ignored.
-        let imported = Vec::from_iter(
-            imported
-                .iter()
-                .map(|it| (&it.0[..], &it.1[..], it.2 / 1_000_000)),
-        );
+        let imported =
+            Vec::from_iter(imported.iter().map(|it| (&it.0[..], &it.1[..], it.2 / 1_000_000)));
         let expected = [
             (&b"=SUM(A1)"[..], &b"12.50"[..], 0),
             (b"binary", b"\xFF\0", 0),

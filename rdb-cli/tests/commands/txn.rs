@@ -9,42 +9,21 @@ async fn transactions_counters_and_prefix_deletes() {
     let at = &endpoints(&cluster);
     assert_eq!(run(at, &["incr", "a/n"]).out(), "1\n");
     for _ in 0..2 {
-        assert_eq!(
-            run(at, &["incr", "a/n", "-5", "--request-id", "once"]).out(),
-            "-4\n"
-        );
+        assert_eq!(run(at, &["incr", "a/n", "-5", "--request-id", "once"]).out(), "-4\n");
     }
     let claim = "\u{feff}{\"compare\": [{\"key\": \"a/seat\", \"version\": 0}],\r\n\
         \"success\": [{\"put\": {\"key\": \"a/seat\", \"value\": \"ada\"}}], \"failure\": [{\"range\": {\"prefix\": \"a/\"}}]}";
     let won = run_with_input(at, &["txn"], claim.as_bytes());
-    assert!(
-        won.code == 0 && won.out().contains(r#""succeeded":true"#),
-        "{}",
-        won.err
-    );
+    assert!(won.code == 0 && won.out().contains(r#""succeeded":true"#), "{}", won.err);
     let lost = run_with_input(at, &["txn", "-o", "raw"], claim.as_bytes());
-    assert_eq!(
-        (lost.code, lost.out()),
-        (5, "range\ta/n\t-4\nrange\ta/seat\tada\n")
-    );
+    assert_eq!((lost.code, lost.out()), (5, "range\ta/n\t-4\nrange\ta/seat\tada\n"));
     let invalid = run_with_input(at, &["txn"], b"{\n\"success\": [{\"set\": {}}]}");
-    assert!(
-        invalid.code == 2 && invalid.err.contains("line 2"),
-        "{}",
-        invalid.err
-    );
+    assert!(invalid.code == 2 && invalid.err.contains("line 2"), "{}", invalid.err);
     assert_eq!(run(at, &["incr", "a/seat"]).code, 2);
-    assert!(
-        run(at, &["-n", "cart", "incr", "n"])
-            .err
-            .contains("WRONG_MODE")
-    );
+    assert!(run(at, &["-n", "cart", "incr", "n"]).err.contains("WRONG_MODE"));
 
     assert_eq!(run(at, &["del", "--prefix", ""]).code, 2);
     assert_eq!(json(at, &["del", "--prefix", "a/"])["deleted"], "2");
     json(at, &["-n", "cart", "put", "a/item", "1"]);
-    assert_eq!(
-        json(at, &["-n", "cart", "del", "--prefix", "a/"])["deleted"],
-        "1"
-    );
+    assert_eq!(json(at, &["-n", "cart", "del", "--prefix", "a/"])["deleted"], "1");
 }

@@ -84,16 +84,7 @@ impl Session {
             taken: Vec::new(),
             paused: false,
         };
-        (
-            Session {
-                address,
-                queue,
-                outstanding,
-                next_id: AtomicU64::new(1),
-            },
-            batcher,
-            end,
-        )
+        (Session { address, queue, outstanding, next_id: AtomicU64::new(1) }, batcher, end)
     }
 
     pub(crate) fn is_open(&self) -> bool {
@@ -125,11 +116,7 @@ impl Session {
             deadline,
             reply,
         });
-        let mut ticket = Ticket {
-            outstanding: &self.outstanding,
-            id,
-            answer,
-        };
+        let mut ticket = Ticket { outstanding: &self.outstanding, id, answer };
         let answered = loop {
             let until = deadline.min(Instant::now() + LIVENESS_INTERVAL);
             let answered = timeout_at(until, &mut ticket.answer).await;
@@ -211,8 +198,7 @@ struct Closer {
 
 impl Drop for Closer {
     fn drop(&mut self) {
-        self.outstanding
-            .close(&Failure::stream_ended(&self.address));
+        self.outstanding.close(&Failure::stream_ended(&self.address));
     }
 }
 
@@ -253,10 +239,7 @@ mod tests {
     use std::time::Duration;
 
     fn put(value: &'static [u8]) -> kv::batch_request::Op {
-        kv::batch_request::Op::Put(kv::PutRequest {
-            value: value.into(),
-            ..Default::default()
-        })
+        kv::batch_request::Op::Put(kv::PutRequest { value: value.into(), ..Default::default() })
     }
 
     fn soon() -> Instant {
@@ -291,13 +274,7 @@ mod tests {
             assert!(sent.unwrap_err().may_be_applied);
         }
         assert!(!third.await.unwrap_err().may_be_applied);
-        assert!(
-            !session
-                .call(put(b"4"), soon())
-                .await
-                .unwrap_err()
-                .may_be_applied
-        );
+        assert!(!session.call(put(b"4"), soon()).await.unwrap_err().may_be_applied);
         assert!(!session.is_open());
     }
 
@@ -312,14 +289,8 @@ mod tests {
         let mut unsent = pin!(session.call(put(b"2"), soon()));
         assert!(poll!(&mut unsent).is_pending());
         let (sent, unsent) = (sent.await.unwrap_err(), unsent.await.unwrap_err());
-        assert_eq!(
-            (sent.kind, sent.may_be_applied),
-            (ErrorKind::Deadline, true)
-        );
-        assert_eq!(
-            (unsent.kind, unsent.may_be_applied),
-            (ErrorKind::Deadline, false)
-        );
+        assert_eq!((sent.kind, sent.may_be_applied), (ErrorKind::Deadline, true));
+        assert_eq!((unsent.kind, unsent.may_be_applied), (ErrorKind::Deadline, false));
         assert_eq!(session.outstanding.len(), 0);
         // The late one is not sent to be answered to nobody.
         let mut last = pin!(session.call(put(b"3"), soon()));
@@ -345,10 +316,8 @@ mod tests {
     async fn a_caller_that_goes_away_leaves_nothing_behind() {
         let (session, mut batcher, _end) =
             Session::parts("a:1", &ClientOptions::default(), 1 << 20);
-        let (mut sent, mut stays) = (
-            Box::pin(session.call(put(b"1"), soon())),
-            Box::pin(session.call(put(b"2"), soon())),
-        );
+        let (mut sent, mut stays) =
+            (Box::pin(session.call(put(b"1"), soon())), Box::pin(session.call(put(b"2"), soon())));
         assert!(poll!(&mut sent).is_pending() && poll!(&mut stays).is_pending());
         let message = batcher.next().await.unwrap();
         assert_eq!(session.outstanding.len(), 2);
@@ -371,11 +340,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn messages_close_before_they_grow_too_large() {
-        let options = ClientOptions {
-            max_batch_bytes: 250,
-            max_batch_ops: 3,
-            ..ClientOptions::default()
-        };
+        let options =
+            ClientOptions { max_batch_bytes: 250, max_batch_ops: 3, ..ClientOptions::default() };
         let (session, mut batcher, _end) = Session::parts("a:1", &options, options.max_batch_bytes);
         let large: &'static [u8] = &[7; 100];
         let calls = [large, large, b"3", b"4", b"5", b"6", b"7"]

@@ -36,13 +36,8 @@ impl Token {
         if !path.is_file() {
             return Ok(Token::Fixed(header));
         }
-        let state = State {
-            header,
-            version: 0,
-            read_at: Instant::now(),
-            error: None,
-            grace_ends: None,
-        };
+        let state =
+            State { header, version: 0, read_at: Instant::now(), error: None, grace_ends: None };
         Ok(Token::File(Arc::new(TokenFile {
             path,
             state: Mutex::new(state),
@@ -130,21 +125,16 @@ fn read(path: &Path) -> Result<HeaderValue, String> {
     let unusable = |why: &str| {
         // The path may be a secret that was given to the wrong flag.
         let name = Some(path.display().to_string()).filter(|name| !name.starts_with("fdb_"));
-        format!(
-            "cannot use the token file {}: {why}",
-            name.unwrap_or_default()
-        )
+        format!("cannot use the token file {}: {why}", name.unwrap_or_default())
     };
     let mut text = String::new();
     let read = std::fs::File::open(path).and_then(|file| file.take(4096).read_to_string(&mut text));
     read.map_err(|error| unusable(&error.to_string()))?;
     match text.trim_start_matches('\u{feff}').trim() {
         "" => Err(unusable("it is empty")),
-        secret => bearer(secret)
-            .filter(|_| !secret.starts_with('{'))
-            .ok_or_else(|| {
-                unusable("it must hold only the secret, as --save or `-o raw` writes it")
-            }),
+        secret => bearer(secret).filter(|_| !secret.starts_with('{')).ok_or_else(|| {
+            unusable("it must hold only the secret, as --save or `-o raw` writes it")
+        }),
     }
 }
 
@@ -180,9 +170,6 @@ mod tests {
         }
         fs::remove_file(&path).unwrap();
         advance(REREAD_INTERVAL).await;
-        assert_eq!(
-            (token.header(), file.version()),
-            (bearer("newer").unwrap(), 2)
-        );
+        assert_eq!((token.header(), file.version()), (bearer("newer").unwrap(), 2));
     }
 }

@@ -49,11 +49,7 @@ impl Caller for Arc<Map> {
 }
 
 fn load(workload: Workload, seconds: u64, rate: Option<f64>) -> Load {
-    Load {
-        workload,
-        duration: Duration::from_secs(seconds),
-        rate,
-    }
+    Load { workload, duration: Duration::from_secs(seconds), rate }
 }
 
 async fn puts(map: Map, callers: usize, seconds: u64, rate: Option<f64>) -> Measurement {
@@ -71,10 +67,7 @@ async fn a_closed_loop_keeps_every_caller_busy() {
 
 #[tokio::test(start_paused = true)]
 async fn only_an_open_loop_counts_the_requests_that_a_stall_delays() {
-    let stalling = || Map {
-        stalling: 5,
-        ..Map::default()
-    };
+    let stalling = || Map { stalling: 5, ..Map::default() };
     let closed = puts(stalling(), 1, 10, None).await;
     assert_eq!(closed.p99_us / 1000, 10);
     let open = puts(stalling(), 1, 10, Some(50.0)).await;
@@ -92,10 +85,7 @@ async fn an_unattainable_rate_ends_on_time_and_counts_what_was_not_sent() {
 
 #[tokio::test(start_paused = true)]
 async fn failed_calls_and_missing_keys_are_errors() {
-    let failing = Map {
-        failing: 3,
-        ..Map::default()
-    };
+    let failing = Map { failing: 3, ..Map::default() };
     let found = puts(failing, 1, 1, None).await;
     assert_eq!((found.operations, found.errors), (98, 1));
     assert_eq!(found.error.as_deref(), Some("no"));
@@ -124,17 +114,10 @@ async fn inserts_add_keys_and_the_latest_are_read_only_once_they_exist() {
 
 #[tokio::test(start_paused = true)]
 async fn an_error_or_a_stop_leaves_no_call_in_flight() {
-    let map = Arc::new(Map {
-        stalling: 1,
-        failing: 2,
-        ..Map::default()
-    });
+    let map = Arc::new(Map { stalling: 1, failing: 2, ..Map::default() });
     let failed = Generator::new(1000, 16).preload(vec![map.clone(); 2]).await;
     assert_eq!(failed, Err("no"));
-    assert_eq!(
-        [&map.calls, &map.in_flight].map(|it| it.load(Relaxed)),
-        [2, 0]
-    );
+    assert_eq!([&map.calls, &map.in_flight].map(|it| it.load(Relaxed)), [2, 0]);
 
     let (generator, began) = (Generator::new(10, 16), Instant::now());
     let slow = generator.measure(vec![map.clone(); 8], load(Workload::Put, 60, Some(1.0)));

@@ -173,8 +173,7 @@ mod tests {
         let sent = sent.clone();
         move |request| {
             let (answer, answered) = oneshot::channel();
-            sent.lock()
-                .push((request.prev_log_id.unwrap().index, Some(answer)));
+            sent.lock().push((request.prev_log_id.unwrap().index, Some(answer)));
             answered.map(Result::unwrap).boxed()
         }
     }
@@ -241,10 +240,7 @@ mod tests {
             let mut stream = AppendStream::new(requests, 2, None, sender(&sent));
             assert!(stream.next().now_or_never().is_none());
             answer(&sent, 0, Err(refusal.clone()));
-            assert_eq!(
-                stream.next().now_or_never().unwrap().unwrap().unwrap(),
-                Err(refusal)
-            );
+            assert_eq!(stream.next().now_or_never().unwrap().unwrap().unwrap(), Err(refusal));
             assert!(stream.next().now_or_never().unwrap().is_none());
             assert_eq!(sent_indexes(&sent), [0, 1]);
         }

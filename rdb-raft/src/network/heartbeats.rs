@@ -38,11 +38,7 @@ pub(super) struct Heartbeats {
 
 impl Heartbeats {
     pub(super) fn new() -> Heartbeats {
-        Heartbeats {
-            elected: Instant::now(),
-            latest: 0,
-            in_flight: FuturesUnordered::new(),
-        }
+        Heartbeats { elected: Instant::now(), latest: 0, in_flight: FuturesUnordered::new() }
     }
 
     /// Sends a heartbeat and returns its response. After `prefer_own`, the response to an earlier
@@ -111,14 +107,9 @@ mod tests {
     #[test]
     fn a_leader_without_a_quorum_alternates_between_silence_and_probing() {
         let timers = RaftSettings::default().election_timers();
-        for (age_ms, silent) in [
-            (0, false),
-            (449, false),
-            (450, true),
-            (1049, true),
-            (1050, false),
-            (1650, true),
-        ] {
+        for (age_ms, silent) in
+            [(0, false), (449, false), (450, true), (1049, true), (1050, false), (1650, true)]
+        {
             let age = Duration::from_millis(age_ms);
             assert_eq!(is_silent(timers, age), silent, "{age:?}");
         }

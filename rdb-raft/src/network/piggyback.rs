@@ -54,11 +54,7 @@ impl<S: Stream<Item = Request> + Unpin> Stream for Piggyback<S> {
             if !request.entries.is_empty() {
                 if let Some(at) = self.notified_at.take() {
                     let is_close = self.held.take().is_some() || now - at <= HOLD;
-                    self.streak = if is_close {
-                        STREAK.min(self.streak + 1)
-                    } else {
-                        0
-                    };
+                    self.streak = if is_close { STREAK.min(self.streak + 1) } else { 0 };
                 }
                 return Poll::Ready(Some(request));
             }
@@ -85,10 +81,7 @@ mod tests {
     use futures::FutureExt;
     use futures::channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
 
-    struct Leader(
-        UnboundedSender<Request>,
-        Piggyback<UnboundedReceiver<Request>>,
-    );
+    struct Leader(UnboundedSender<Request>, Piggyback<UnboundedReceiver<Request>>);
 
     impl Leader {
         fn new() -> Leader {
@@ -98,10 +91,7 @@ mod tests {
 
         /// Whether the request went out at once.
         fn sends(&mut self, entries: u64, committed: u64) -> bool {
-            let entry = |index| Entry {
-                log_id: log_id(1, index),
-                payload: EntryPayload::Blank,
-            };
+            let entry = |index| Entry { log_id: log_id(1, index), payload: EntryPayload::Blank };
             let request = Request {
                 vote: Vote::new_committed(1, 1),
                 prev_log_id: None,
@@ -142,15 +132,9 @@ mod tests {
         assert!(!leader.sends(0, 200));
         tokio::time::advance(HOLD / 2).await;
         assert!(!leader.sends(0, 201));
-        assert_eq!(
-            leader.1.next().await.unwrap().leader_commit,
-            Some(log_id(1, 201))
-        );
+        assert_eq!(leader.1.next().await.unwrap().leader_commit, Some(log_id(1, 201)));
         assert_eq!(began.elapsed(), HOLD);
-        assert!(
-            leader.sends(1, 201) && leader.sends(0, 202),
-            "the streak has ended"
-        );
+        assert!(leader.sends(1, 201) && leader.sends(0, 202), "the streak has ended");
     }
 
     #[tokio::test(start_paused = true)]

@@ -46,13 +46,7 @@ pub(crate) async fn send(
     cancel: impl Future<Output = ReplicationClosed>,
     install_timeout: Duration,
 ) -> Result<SnapshotResponse<TypeConfig>, Failure> {
-    let transfer = Transfer {
-        outbound,
-        to,
-        vote,
-        meta: snapshot.meta,
-        install_timeout,
-    };
+    let transfer = Transfer { outbound, to, vote, meta: snapshot.meta, install_timeout };
     // In this order: a leader that is none any more should not send another piece.
     match select(pin!(cancel), pin!(transfer.run(snapshot.snapshot))).await {
         Either::Left((closed, _)) => Err(StreamingError::Closed(closed)),
@@ -88,9 +82,7 @@ impl Transfer<'_> {
         let (region, term) = (self.outbound.region.0, self.meta_term());
         let mut announced = false;
         loop {
-            let (back, piece) = reader
-                .read_async(offset, settings.snapshot_chunk_bytes)
-                .await;
+            let (back, piece) = reader.read_async(offset, settings.snapshot_chunk_bytes).await;
             let piece = match piece {
                 Ok(piece) => piece,
                 // This replica gives up its lead, and the next leader sends what it holds itself.
@@ -147,10 +139,8 @@ impl Transfer<'_> {
                     }
                     // It began anew, or did not take the piece.
                     began_anew |= offset == 0;
-                    let why = format!(
-                        "store {} wants offset {offset} after it was sent {end}",
-                        self.to
-                    );
+                    let why =
+                        format!("store {} wants offset {offset} after it was sent {end}", self.to);
                     StreamingError::Network(NetworkError::from_string(why))
                 }
                 Err(error) => {
@@ -194,12 +184,7 @@ impl Transfer<'_> {
         };
         match self
             .outbound
-            .call(
-                self.to,
-                Lane::Bulk,
-                peer_request::Body::SnapshotChunk(chunk),
-                timeout,
-            )
+            .call(self.to, Lane::Bulk, peer_request::Body::SnapshotChunk(chunk), timeout)
             .await?
         {
             peer_response::Body::SnapshotChunk(reply) => Ok(reply),

@@ -49,10 +49,7 @@ fn received(stream: Vec<u8>) -> Vec<Result<SnapshotItem, StorageError>> {
 
 #[test]
 fn what_is_sent_in_pieces_is_what_was_frozen() {
-    let own: Vec<_> = SnapshotData::Frozen(frozen())
-        .into_records()
-        .map(Result::unwrap)
-        .collect();
+    let own: Vec<_> = SnapshotData::Frozen(frozen()).into_records().map(Result::unwrap).collect();
     assert_eq!(own.len(), 110);
     assert_eq!(
         own.first().map(|item| (item.family, item.key.to_vec())),
@@ -78,14 +75,8 @@ fn a_transfer_goes_on_at_any_offset_it_had_reached() {
     for (nth, piece) in whole.iter().enumerate() {
         // Another reader, as after a restart of the sender; then a lost piece; then onwards.
         let mut reader = frozen().reader();
-        assert_eq!(
-            reader.read(piece.offset, 300).unwrap().as_ref(),
-            Some(piece)
-        );
-        assert_eq!(
-            reader.read(piece.offset, 300).unwrap().as_ref(),
-            Some(piece)
-        );
+        assert_eq!(reader.read(piece.offset, 300).unwrap().as_ref(), Some(piece));
+        assert_eq!(reader.read(piece.offset, 300).unwrap().as_ref(), Some(piece));
         let next = piece.offset + piece.data.len() as u64;
         if !piece.done {
             assert_eq!(pieces(&mut reader, next, 300), whole[nth + 1..]);
@@ -102,24 +93,14 @@ fn an_empty_snapshot_is_one_empty_piece() {
     for ranges in [vec![], vec![(Family::Data, KeyRange::all())]] {
         let snapshot = FrozenSnapshot::new("s", engine.snapshot(), ranges);
         let sent = pieces(&mut snapshot.reader(), 0, 100);
-        assert_eq!(
-            sent,
-            [Chunk {
-                offset: 0,
-                data: Bytes::new(),
-                done: true
-            }]
-        );
+        assert_eq!(sent, [Chunk { offset: 0, data: Bytes::new(), done: true }]);
     }
     assert_eq!(received(vec![]).len(), 0);
 }
 
 #[test]
 fn a_damaged_stream_is_an_error_and_then_the_end() {
-    let whole: Vec<u8> = pieces(&mut frozen().reader(), 0, 1 << 20)
-        .remove(0)
-        .data
-        .to_vec();
+    let whole: Vec<u8> = pieces(&mut frozen().reader(), 0, 1 << 20).remove(0).data.to_vec();
     let cut = received(whole[..whole.len() - 1].to_vec());
     assert_eq!(cut.len(), 110);
     assert!(cut.last().unwrap().as_ref().unwrap_err().is_corruption());
@@ -127,18 +108,9 @@ fn a_damaged_stream_is_an_error_and_then_the_end() {
 
     let huge = received(vec![0xff; 30]);
     assert!(huge[0].as_ref().unwrap_err().is_corruption());
-    let no_family = SnapshotRecord {
-        family: 99,
-        ..Default::default()
-    }
-    .encode_length_delimited_to_vec();
-    assert!(
-        received(no_family)[0]
-            .as_ref()
-            .unwrap_err()
-            .to_string()
-            .contains("99")
-    );
+    let no_family =
+        SnapshotRecord { family: 99, ..Default::default() }.encode_length_delimited_to_vec();
+    assert!(received(no_family)[0].as_ref().unwrap_err().to_string().contains("99"));
 }
 
 #[test]

@@ -69,10 +69,7 @@ impl Faults {
             reorder: false,
             generators: BTreeMap::new(),
         };
-        Arc::new(Faults {
-            seed,
-            state: Mutex::new(state),
-        })
+        Arc::new(Faults { seed, state: Mutex::new(state) })
     }
 
     /// Nothing passes between `a` and `b`.
@@ -95,10 +92,7 @@ impl Faults {
 
     /// Takes `a`'s and `b`'s cut back, in both directions.
     pub fn mend(&self, a: StoreId, b: StoreId) {
-        self.state
-            .lock()
-            .cut
-            .retain(|&link| link != (a, b) && link != (b, a));
+        self.state.lock().cut.retain(|&link| link != (a, b) && link != (b, a));
     }
 
     /// Takes every cut back. Delay, loss and reordering stay.
@@ -138,12 +132,7 @@ impl Faults {
     /// Draws what becomes of a call.
     fn fate(&self, from: StoreId, to: StoreId, lane: Lane) -> CallFaults {
         let mut state = self.state.lock();
-        let State {
-            delay,
-            loss_percent,
-            generators,
-            ..
-        } = &mut *state;
+        let State { delay, loss_percent, generators, .. } = &mut *state;
         let generator = generators
             .entry((from, to, lane))
             .or_insert_with(|| SplitMix64::for_lane(self.seed, from, to, lane));
@@ -151,18 +140,11 @@ impl Faults {
         let mut passage = || {
             let (loss, fraction) = (generator.below(100), generator.below(1 << 20));
             let spread = delay.end().saturating_sub(*delay.start());
-            let delay = delay
-                .start()
-                .saturating_add(spread.mul_f64(fraction as f64 / f64::from(1 << 20)));
-            MessageFaults {
-                lost: loss < u64::from(*loss_percent),
-                delay: delay.min(MAX_WAIT),
-            }
+            let delay =
+                delay.start().saturating_add(spread.mul_f64(fraction as f64 / f64::from(1 << 20)));
+            MessageFaults { lost: loss < u64::from(*loss_percent), delay: delay.min(MAX_WAIT) }
         };
-        CallFaults {
-            request: passage(),
-            answer: passage(),
-        }
+        CallFaults { request: passage(), answer: passage() }
     }
 }
 
@@ -198,12 +180,7 @@ struct Delayed {
 impl FaultyTransport {
     /// Wraps the transport of the store `me`.
     pub fn new(me: StoreId, inner: SharedTransport, faults: Arc<Faults>) -> Arc<FaultyTransport> {
-        Arc::new(FaultyTransport {
-            me,
-            inner,
-            faults,
-            queues: Mutex::default(),
-        })
+        Arc::new(FaultyTransport { me, inner, faults, queues: Mutex::default() })
     }
 
     /// Hands a request over at its time, or a little later where an earlier one of its lane is.
@@ -235,12 +212,7 @@ impl FaultyTransport {
                     count.fetch_sub(1, Ordering::Release);
                 }
             });
-            Queue {
-                requests,
-                task: task.abort_handle(),
-                last: Instant::now(),
-                under_way,
-            }
+            Queue { requests, task: task.abort_handle(), last: Instant::now(), under_way }
         });
         queue.last = queue.last.max(delayed.arrives);
         delayed.arrives = queue.last;
@@ -264,9 +236,7 @@ impl Delayed {
     fn hand_over(self, inner: &SharedTransport) {
         let left = self.deadline.saturating_duration_since(Instant::now());
         // Its caller may have given the answer up; the request is sent all the same.
-        let _ = self
-            .sent
-            .send(inner.call(self.to, self.lane, self.region, self.request, left));
+        let _ = self.sent.send(inner.call(self.to, self.lane, self.region, self.request, left));
     }
 }
 
@@ -285,15 +255,7 @@ impl Transport for FaultyTransport {
         let (sent, answer) = oneshot::channel();
         if !fate.request.lost && !self.faults.is_cut(self.me, to) {
             let arrives = now + fate.request.delay;
-            self.send(Delayed {
-                arrives,
-                to,
-                lane,
-                region,
-                request,
-                deadline,
-                sent,
-            });
+            self.send(Delayed { arrives, to, lane, region, request, deadline, sent });
         }
         let (me, faults) = (self.me, Arc::clone(&self.faults));
         Box::pin(async move {

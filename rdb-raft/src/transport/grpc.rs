@@ -145,13 +145,7 @@ impl GrpcTransport {
         options: GrpcOptions,
         dial: Arc<dyn Dial>,
     ) -> Arc<GrpcTransport> {
-        Arc::new(GrpcTransport {
-            me,
-            handshake,
-            options,
-            dial,
-            routes: RwLock::default(),
-        })
+        Arc::new(GrpcTransport { me, handshake, options, dial, routes: RwLock::default() })
     }
 
     /// Ends every stream and its task. Outstanding calls fail, and so does every later one.
@@ -187,9 +181,8 @@ impl GrpcTransport {
             let (handshake, dial) = (Arc::clone(&self.handshake), Arc::clone(&self.dial));
             Link::new(to, handshake, self.options.clone(), dial)
         });
-        let line = lines
-            .entry((to, lane))
-            .or_insert_with(|| LaneClient::new(lane, Arc::clone(link)));
+        let line =
+            lines.entry((to, lane)).or_insert_with(|| LaneClient::new(lane, Arc::clone(link)));
         Some(Arc::clone(line))
     }
 }

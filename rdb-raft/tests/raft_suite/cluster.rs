@@ -153,10 +153,8 @@ impl Transport for NetTransport {
                     let answer = answered.await;
                     sleep(latency).await;
                     if breaks {
-                        let _ = sender.send(Err(TransportError::NoAnswer {
-                            to,
-                            why: "it broke".to_owned(),
-                        }));
+                        let _ = sender
+                            .send(Err(TransportError::NoAnswer { to, why: "it broke".to_owned() }));
                     } else if net.is_cut(to, me) {
                         sleep_until(deadline).await;
                     } else {
@@ -165,10 +163,7 @@ impl Transport for NetTransport {
                 });
             }
         };
-        #[allow(
-            clippy::disallowed_methods,
-            reason = "a test's network; who sends has a window"
-        )]
+        #[allow(clippy::disallowed_methods, reason = "a test's network; who sends has a window")]
         let new_lane = || {
             let (queue, mut messages) = mpsc::unbounded_channel::<Delivery>();
             tokio::spawn(async move {
@@ -275,9 +270,7 @@ impl Cluster {
         network: NetworkSettings,
         spool: Arc<dyn SnapshotSpool>,
     ) -> Cluster {
-        let disks = (1..=3)
-            .map(|id| (id, Arc::new(MemoryEngine::new())))
-            .collect();
+        let disks = (1..=3).map(|id| (id, Arc::new(MemoryEngine::new()))).collect();
         let mut cluster = Cluster {
             net: Arc::default(),
             disks,
@@ -341,32 +334,15 @@ impl Cluster {
             REGION,
             Arc::new(transport),
             view.clone(),
-            NetworkSettings {
-                election: self.settings.election_timers(),
-                ..self.network.clone()
-            },
+            NetworkSettings { election: self.settings.election_timers(), ..self.network.clone() },
             Arc::new(|_| ()),
         );
         let config = raft_config("test", &self.settings).unwrap();
-        let raft = RaftOf::new(id, config, network.clone(), log, Adapter(machine))
-            .await
-            .unwrap();
+        let raft = RaftOf::new(id, config, network.clone(), log, Adapter(machine)).await.unwrap();
         tokio::spawn(monitor_quorum(raft.metrics(), view, dead.clone()));
         let handler = Handler(Inbound::new(raft.clone(), REGION, self.spool.clone()));
-        self.net
-            .state
-            .lock()
-            .handlers
-            .insert(store_id(id), Arc::new(handler));
-        self.stores.insert(
-            id,
-            Store {
-                raft,
-                network,
-                disk: writer,
-                dead,
-            },
-        );
+        self.net.state.lock().handlers.insert(store_id(id), Arc::new(handler));
+        self.stores.insert(id, Store { raft, network, disk: writer, dead });
     }
 
     /// The process dies: what its disk had not synced is lost.
@@ -390,17 +366,11 @@ impl Cluster {
     /// Waits until one of `among` leads and the others follow it.
     pub(crate) async fn leader(&self, among: &[u64]) -> u64 {
         eventually("a leader", || {
-            let leader = self
-                .metrics(among[0])
-                .current_leader
-                .filter(|leader| among.contains(leader))?;
-            let terms: BTreeSet<u64> = among
-                .iter()
-                .map(|id| self.metrics(*id).current_term)
-                .collect();
-            let agreed = among
-                .iter()
-                .all(|id| self.metrics(*id).current_leader == Some(leader));
+            let leader =
+                self.metrics(among[0]).current_leader.filter(|leader| among.contains(leader))?;
+            let terms: BTreeSet<u64> =
+                among.iter().map(|id| self.metrics(*id).current_term).collect();
+            let agreed = among.iter().all(|id| self.metrics(*id).current_leader == Some(leader));
             (agreed && terms.len() == 1 && self.metrics(leader).state.is_leader()).then_some(leader)
         })
         .await
@@ -417,54 +387,32 @@ impl Cluster {
         let writes = keys.into_iter().map(|key| async move {
             let write = async {
                 // A leader refuses writes until a quorum has followed it; then nothing was written.
-                while raft
-                    .client_write(Command(key.clone().into()))
-                    .await
-                    .is_err()
-                {
+                while raft.client_write(Command(key.clone().into())).await.is_err() {
                     sleep(Duration::from_millis(5)).await;
                 }
             };
-            tokio::time::timeout(within, write)
-                .await
-                .ok()
-                .map(|()| key.clone())
+            tokio::time::timeout(within, write).await.ok().map(|()| key.clone())
         });
-        futures::future::join_all(writes)
-            .await
-            .into_iter()
-            .flatten()
-            .collect()
+        futures::future::join_all(writes).await.into_iter().flatten().collect()
     }
 
     /// Writes all of `keys` through whoever leads among `among`.
     pub(crate) async fn write_all(&self, among: &[u64], keys: Vec<String>) {
         let leader = self.leader(among).await;
-        let acknowledged = self
-            .write(leader, keys.clone(), Duration::from_secs(5))
-            .await;
-        assert_eq!(
-            acknowledged.len(),
-            keys.len(),
-            "writes were lost although nothing was broken"
-        );
+        let acknowledged = self.write(leader, keys.clone(), Duration::from_secs(5)).await;
+        assert_eq!(acknowledged.len(), keys.len(), "writes were lost although nothing was broken");
     }
 
     /// Waits until all stores have applied all that is in any log, and hold the same.
     pub(crate) async fn converged(&self) -> Vec<(bytes::Bytes, u64)> {
         // After all were down, what is committed shows only once a leader has an entry of its own in.
-        self.leader(&self.stores.keys().copied().collect::<Vec<_>>())
-            .await;
+        self.leader(&self.stores.keys().copied().collect::<Vec<_>>()).await;
         eventually("all stores to be equal", || {
             let metrics = self.stores.keys().map(|id| self.metrics(*id));
-            let at: BTreeSet<_> = metrics
-                .map(|m| (m.last_applied.map(|id| id.index), m.last_log_index))
-                .collect();
-            let contents: BTreeSet<_> = self
-                .stores
-                .keys()
-                .map(|id| contents(&*self.disks[id], REGION))
-                .collect();
+            let at: BTreeSet<_> =
+                metrics.map(|m| (m.last_applied.map(|id| id.index), m.last_log_index)).collect();
+            let contents: BTreeSet<_> =
+                self.stores.keys().map(|id| contents(&*self.disks[id], REGION)).collect();
             let all_applied = at.len() == 1 && at.iter().all(|(applied, last)| applied == last);
             (all_applied && contents.len() == 1).then(|| contents.into_iter().next().unwrap())
         })

@@ -53,10 +53,7 @@ impl StoreBuilder<TypeConfig, RaftLogStore, Adapter<TestMachine>, ()> for Uncach
     ) -> Result<((), RaftLogStore, Adapter<TestMachine>), StorageError<TypeConfig>> {
         let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
         let committer = Committer::start(engine.clone(), never_fatal());
-        let options = LogStoreOptions {
-            cache_bytes: 0,
-            read_bytes: 1,
-        };
+        let options = LogStoreOptions { cache_bytes: 0, read_bytes: 1 };
         let log = RaftLogStore::open_with(engine.clone(), committer, REGION, options).unwrap();
         Ok(((), log, TestMachine::new(REGION, 1, engine).lenient()))
     }
@@ -83,12 +80,7 @@ impl Bench {
     fn over(engine: Arc<MemoryEngine>) -> Bench {
         let (committer, driver) = Committer::manual(engine.clone(), Box::new(|_| ()));
         let log = RaftLogStore::open(engine.clone(), committer.clone(), REGION).unwrap();
-        Bench {
-            engine,
-            committer,
-            driver,
-            log,
-        }
+        Bench { engine, committer, driver, log }
     }
 
     /// Power is lost; of what was written and not synced, `keep` batches survive.
@@ -135,8 +127,7 @@ impl Bench {
 
     async fn save_vote(&mut self, vote: Vote) {
         let mut log = self.log.clone();
-        self.with_disk(async move { log.save_vote(&vote).await.unwrap() })
-            .await;
+        self.with_disk(async move { log.save_vote(&vote).await.unwrap() }).await;
     }
 }
 
@@ -147,9 +138,7 @@ type Flushed = <<<TypeConfig as RaftTypeConfig>::AsyncRuntime as openraft::Async
 async fn append(log: &mut RaftLogStore, term: u64, indexes: Range<u64>) -> Flushed {
     let (sender, flushed) = TypeConfig::oneshot();
     let entries: Vec<Entry> = indexes.map(|index| entry(term, index)).collect();
-    log.append(entries, IOFlushed::signal(sender))
-        .await
-        .unwrap();
+    log.append(entries, IOFlushed::signal(sender)).await.unwrap();
     flushed
 }
 
@@ -158,17 +147,11 @@ fn entry(term: u64, index: u64) -> Entry {
         0 => EntryPayload::Blank,
         _ => EntryPayload::Normal(Command(vec![term as u8; 100].into())),
     };
-    Entry {
-        log_id: log_id(term, index),
-        payload,
-    }
+    Entry { log_id: log_id(term, index), payload }
 }
 
 fn ids(entries: &[Entry]) -> Vec<(u64, u64)> {
-    entries
-        .iter()
-        .map(|entry| (entry.log_id.leader_id.term, entry.log_id.index))
-        .collect()
+    entries.iter().map(|entry| (entry.log_id.leader_id.term, entry.log_id.index)).collect()
 }
 
 fn id(term: u64, index: u64) -> Option<LogId> {
@@ -180,17 +163,11 @@ async fn entries_are_readable_before_they_are_synced_and_acknowledged_only_after
     let mut bench = Bench::new();
     let mut flushed = bench.append(1, 0..3).await;
     assert_eq!(bench.indexes().await, [(1, 0), (1, 1), (1, 2)]);
-    assert_eq!(
-        bench.log.get_log_state().await.unwrap().last_log_id,
-        id(1, 2)
-    );
+    assert_eq!(bench.log.get_log_state().await.unwrap().last_log_id, id(1, 2));
     assert_eq!(bench.engine.stats().writes, 0);
     assert!(futures::poll!(&mut flushed).is_pending());
     bench.run_disk();
-    assert_eq!(
-        (bench.engine.stats().writes, bench.engine.stats().syncs),
-        (1, 1)
-    );
+    assert_eq!((bench.engine.stats().writes, bench.engine.stats().syncs), (1, 1));
     flushed.await.unwrap().unwrap();
 }
 
@@ -199,20 +176,14 @@ async fn entries_and_votes_of_two_regions_share_one_sync() {
     let mut bench = Bench::new();
     let mut other =
         RaftLogStore::open(bench.engine.clone(), bench.committer.clone(), RegionId(8)).unwrap();
-    let flushed = [
-        bench.append(1, 0..5).await,
-        append(&mut other, 3, 0..2).await,
-    ];
+    let flushed = [bench.append(1, 0..5).await, append(&mut other, 3, 0..2).await];
     bench.run_disk();
     assert_eq!(bench.engine.stats().syncs, 1);
     for flushed in flushed {
         flushed.await.unwrap().unwrap();
     }
     assert_eq!(bench.indexes().await.len(), 5);
-    assert_eq!(
-        ids(&other.try_get_log_entries(..).await.unwrap()),
-        [(3, 0), (3, 1)]
-    );
+    assert_eq!(ids(&other.try_get_log_entries(..).await.unwrap()), [(3, 0), (3, 1)]);
 }
 
 #[tokio::test]
@@ -292,12 +263,7 @@ async fn whatever_prefix_of_the_writes_survives_is_a_log() {
             _ => (&all[..0], id(3, 9), id(3, 9), id(1, 2)),
         };
         assert_eq!(
-            (
-                &found[..],
-                state.last_purged_log_id,
-                state.last_log_id,
-                committed
-            ),
+            (&found[..], state.last_purged_log_id, state.last_log_id, committed),
             expected,
             "{keep} writes"
         );
@@ -326,24 +292,13 @@ async fn a_full_disk_ends_the_log_and_leaves_no_gap_behind() {
     bench.engine.set_full(true);
     assert!(bench.driver.write(group).is_none());
     bench.engine.set_full(false);
-    assert!(
-        refused
-            .await
-            .unwrap()
-            .unwrap_err()
-            .to_string()
-            .contains("full")
-    );
+    assert!(refused.await.unwrap().unwrap_err().to_string().contains("full"));
     bench.run_disk();
     let _ = slipped_in.await;
 
     // Nothing is taken any more, and the first error is the reason.
     let (sender, after) = TypeConfig::oneshot();
-    let error = bench
-        .log
-        .append(vec![entry(1, 7)], IOFlushed::signal(sender))
-        .await
-        .unwrap_err();
+    let error = bench.log.append(vec![entry(1, 7)], IOFlushed::signal(sender)).await.unwrap_err();
     assert!(error.to_string().contains("full"));
     assert!(after.await.unwrap().is_err());
     assert!(bench.log.save_committed(id(1, 2)).await.is_err());
@@ -387,11 +342,9 @@ async fn what_is_missing_or_damaged_is_named_and_never_skipped() {
         bench.engine.write(&damage).unwrap();
         let (committer, _driver) = Committer::manual(bench.engine.clone(), Box::new(|_| ()));
         match RaftLogStore::open(bench.engine.clone(), committer, REGION) {
-            Ok(mut log) => log
-                .try_get_log_entries(..)
-                .await
-                .map(|_| ())
-                .map_err(|error| error.to_string()),
+            Ok(mut log) => {
+                log.try_get_log_entries(..).await.map(|_| ()).map_err(|error| error.to_string())
+            }
             Err(error @ EngineError::Corruption { .. }) => Err(error.to_string()),
             Err(error) => panic!("{error}"),
         }
@@ -407,10 +360,7 @@ async fn what_is_missing_or_damaged_is_named_and_never_skipped() {
         damaged(&|batch| batch.delete(Family::RaftLog, entry_key(2))).await,
         &["entry 2", "region 7"],
     );
-    says(
-        damaged(&|batch| batch.delete(Family::RaftLog, entry_key(1))).await,
-        &["region 7", "2"],
-    );
+    says(damaged(&|batch| batch.delete(Family::RaftLog, entry_key(1))).await, &["region 7", "2"]);
     says(
         damaged(&|batch| batch.put(Family::RaftLog, entry_key(3), "\u{7f}")).await,
         &["entry 3", "region 7"],
@@ -435,17 +385,10 @@ async fn what_is_missing_or_damaged_is_named_and_never_skipped() {
 async fn reads_for_a_follower_are_bounded_and_the_cache_is() {
     let mut bench = Bench::new();
     let one = wire::entry_to_wire(&entry(1, 5)).encoded_len();
-    let options = LogStoreOptions {
-        cache_bytes: 1000,
-        read_bytes: 3 * one,
-    };
-    bench.log = RaftLogStore::open_with(
-        bench.engine.clone(),
-        bench.committer.clone(),
-        REGION,
-        options,
-    )
-    .unwrap();
+    let options = LogStoreOptions { cache_bytes: 1000, read_bytes: 3 * one };
+    bench.log =
+        RaftLogStore::open_with(bench.engine.clone(), bench.committer.clone(), REGION, options)
+            .unwrap();
 
     // What is not on the disk is held, whatever the bound.
     let flushed = bench.append(1, 0..100).await;
@@ -465,10 +408,7 @@ async fn reads_for_a_follower_are_bounded_and_the_cache_is() {
     assert_eq!(limited(10, 12).await, [(1, 10), (1, 11)]);
     // From the last ones on the disk into the cached ones, and within those.
     for start in 85..98 {
-        assert_eq!(
-            limited(start, 100).await,
-            [(1, start), (1, start + 1), (1, start + 2)]
-        );
+        assert_eq!(limited(start, 100).await, [(1, start), (1, start + 1), (1, start + 2)]);
     }
     assert_eq!(limited(99, 100).await, [(1, 99)]);
 
@@ -489,20 +429,11 @@ async fn a_log_is_found_again_after_a_restart() {
     let before = bench.log.get_log_state().await.unwrap();
     let mut bench = Bench::over(bench.engine);
     assert_eq!(bench.log.get_log_state().await.unwrap(), before);
-    assert_eq!(
-        (before.last_purged_log_id, before.last_log_id),
-        (id(3, 4), id(3, 9))
-    );
+    assert_eq!((before.last_purged_log_id, before.last_log_id), (id(3, 4), id(3, 9)));
     assert_eq!(bench.log.read_vote().await.unwrap(), Some(Vote::new(3, 2)));
     assert_eq!(bench.log.read_committed().await.unwrap(), id(3, 8));
-    assert_eq!(
-        bench.indexes().await,
-        (5..10).map(|index| (3, index)).collect::<Vec<_>>()
-    );
-    let all = bench
-        .engine
-        .scan(Family::RaftLog, &KeyRange::all(), false)
-        .count();
+    assert_eq!(bench.indexes().await, (5..10).map(|index| (3, index)).collect::<Vec<_>>());
+    let all = bench.engine.scan(Family::RaftLog, &KeyRange::all(), false).count();
     assert_eq!(all, 5);
 }
 
@@ -537,12 +468,7 @@ async fn a_leader_whose_log_contradicts_what_is_committed_is_noticed() {
         (3, (2, 4), true, "the committed entry"),
         (3, (2, 3), true, "one before it"),
         (3, (3, 5), true, "one that is not committed here"),
-        (
-            3,
-            (3, 4),
-            false,
-            "another one in the place of the committed one",
-        ),
+        (3, (3, 4), false, "another one in the place of the committed one"),
         (3, (1, 4), false, "an older one in that place"),
         (3, (3, 3), false, "one of a later term before it"),
         (1, (1, 4), true, "the leader was deposed long ago"),
@@ -554,20 +480,10 @@ async fn a_leader_whose_log_contradicts_what_is_committed_is_noticed() {
         bench.log.save_committed(id(2, 4)).await.unwrap();
         let sent = Some(wire::log_id_to_wire(&log_id(term, index)));
         let vote = Some(wire::vote_to_wire(&Vote::new_committed(leader, 3)));
-        let as_prev = rdb_proto::raft::AppendRequest {
-            vote,
-            prev: sent,
-            ..Default::default()
-        };
-        let entry = rdb_proto::raft::Entry {
-            log_id: sent,
-            ..Default::default()
-        };
-        let as_entry = rdb_proto::raft::AppendRequest {
-            vote,
-            entries: vec![entry],
-            ..Default::default()
-        };
+        let as_prev = rdb_proto::raft::AppendRequest { vote, prev: sent, ..Default::default() };
+        let entry = rdb_proto::raft::Entry { log_id: sent, ..Default::default() };
+        let as_entry =
+            rdb_proto::raft::AppendRequest { vote, entries: vec![entry], ..Default::default() };
         assert_eq!(bench.log.contradicted(), None);
         assert_eq!(bench.log.agrees(&as_prev), agrees, "{what}");
         assert_eq!(bench.log.contradicted().is_none(), agrees, "{what}");
@@ -583,13 +499,6 @@ async fn an_append_that_waits_is_answered_when_the_store_shuts_down() {
     bench.run_disk();
     flushed.await.unwrap().unwrap();
     let after = bench.append(1, 3..4).await;
-    assert!(
-        after
-            .await
-            .unwrap()
-            .unwrap_err()
-            .to_string()
-            .contains("shutting down")
-    );
+    assert!(after.await.unwrap().unwrap_err().to_string().contains("shutting down"));
     assert!(bench.log.blocking_append([entry(1, 4)]).await.is_err());
 }

@@ -38,12 +38,7 @@ pub(crate) fn contents(engine: &dyn Engine, region: RegionId) -> Vec<(Bytes, u64
     engine
         .scan(Family::Data, &KeyRange::prefix(&prefix(region)), false)
         .map(|found| found.unwrap())
-        .map(|(key, value)| {
-            (
-                key.slice(8..),
-                u64::from_be_bytes(value[..8].try_into().unwrap()),
-            )
-        })
+        .map(|(key, value)| (key.slice(8..), u64::from_be_bytes(value[..8].try_into().unwrap())))
         .collect()
 }
 
@@ -60,10 +55,7 @@ impl TestMachine {
     }
 
     pub(crate) fn lenient(self) -> Adapter<TestMachine> {
-        Adapter(TestMachine {
-            strict: false,
-            ..self
-        })
+        Adapter(TestMachine { strict: false, ..self })
     }
 
     fn row_key(&self) -> Bytes {
@@ -75,14 +67,8 @@ impl TestMachine {
             return Default::default();
         };
         let row = raft::RegionRow::decode(row).unwrap();
-        let membership = row
-            .membership
-            .as_ref()
-            .map(|wire| wire::stored_membership(wire).unwrap());
-        (
-            row.applied.as_ref().map(wire::log_id),
-            membership.unwrap_or_default(),
-        )
+        let membership = row.membership.as_ref().map(|wire| wire::stored_membership(wire).unwrap());
+        (row.applied.as_ref().map(wire::log_id), membership.unwrap_or_default())
     }
 
     fn put_row(
@@ -116,16 +102,9 @@ impl StateMachine for TestMachine {
     ) -> io::Result<()> {
         let (mut applied, mut membership) = self.row();
         while let Some((entry, responder)) = entries.try_next().await? {
-            assert!(
-                applied < Some(entry.log_id),
-                "{} is applied again",
-                entry.log_id
-            );
+            assert!(applied < Some(entry.log_id), "{} is applied again", entry.log_id);
             let expected = applied.map_or(0, |id| id.index + 1);
-            assert!(
-                !self.strict || expected == entry.log_id.index,
-                "{expected} is skipped"
-            );
+            assert!(!self.strict || expected == entry.log_id.index, "{expected} is skipped");
             applied = Some(entry.log_id);
             let mut batch = WriteBatch::new();
             match entry.payload {
@@ -157,10 +136,7 @@ impl StateMachine for TestMachine {
         let id = format!("{}-{}-{last_log_id:?}", self.store, self.region);
         let frozen = FrozenSnapshot::new(id, self.engine.snapshot(), self.ranges());
         Ok(Snapshot {
-            meta: SnapshotMeta {
-                last_log_id,
-                last_membership,
-            },
+            meta: SnapshotMeta { last_log_id, last_membership },
             snapshot: SnapshotData::Frozen(frozen),
         })
     }

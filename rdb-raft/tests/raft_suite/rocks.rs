@@ -42,10 +42,7 @@ impl StoreBuilder<TypeConfig, RaftLogStore, Adapter<TestMachine>, Held> for OnDi
     ) -> Result<(Held, RaftLogStore, Adapter<TestMachine>), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let (engine, committer, log) = open(dir.path());
-        let held = Held {
-            committer,
-            _dir: dir,
-        };
+        let held = Held { committer, _dir: dir };
         Ok((held, log, TestMachine::new(REGION, 1, engine).lenient()))
     }
 }
@@ -60,10 +57,7 @@ async fn a_log_is_found_again_when_the_database_is_opened_again() {
     let dir = tempfile::tempdir().unwrap();
     let entry = |index| {
         let payload = EntryPayload::Normal(Command(format!("command {index}").into()));
-        Entry {
-            log_id: log_id(2, index),
-            payload,
-        }
+        Entry { log_id: log_id(2, index), payload }
     };
     let (engine, committer, mut log) = open(dir.path());
     log.save_vote(&Vote::new_committed(2, 1)).await.unwrap();
@@ -75,10 +69,7 @@ async fn a_log_is_found_again_when_the_database_is_opened_again() {
     drop((engine, committer, log));
 
     let (_engine, committer, mut log) = open(dir.path());
-    assert_eq!(
-        log.read_vote().await.unwrap(),
-        Some(Vote::new_committed(2, 1))
-    );
+    assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new_committed(2, 1)));
     let entries = log.try_get_log_entries(..).await.unwrap();
     assert_eq!(entries, (100..=950).map(entry).collect::<Vec<_>>());
     committer.shutdown();

@@ -23,17 +23,11 @@ use tonic::Code;
 
 fn hello(from: u32, to: u32) -> PeerRequest {
     let hello = Hello {
-        from: Some(Member {
-            store_id: from,
-            ..Member::default()
-        }),
+        from: Some(Member { store_id: from, ..Member::default() }),
         to_store: to,
         ..Hello::default()
     };
-    PeerRequest {
-        body: Some(peer_request::Body::Hello(hello)),
-        ..PeerRequest::default()
-    }
+    PeerRequest { body: Some(peer_request::Body::Hello(hello)), ..PeerRequest::default() }
 }
 
 /// A stream of requests written by hand.
@@ -43,16 +37,9 @@ async fn connect(
     mpsc::Sender<PeerRequest>,
     impl Future<Output = Result<tonic::Streaming<PeerResponse>, tonic::Status>>,
 ) {
-    let mut client = PeerClient::connect(format!("http://{address}"))
-        .await
-        .unwrap();
+    let mut client = PeerClient::connect(format!("http://{address}")).await.unwrap();
     let (sender, receiver) = mpsc::channel(16);
-    (sender, async move {
-        Ok(client
-            .exchange(ReceiverStream::new(receiver))
-            .await?
-            .into_inner())
-    })
+    (sender, async move { Ok(client.exchange(ReceiverStream::new(receiver)).await?.into_inner()) })
 }
 
 #[tokio::test]
@@ -82,10 +69,7 @@ async fn a_store_that_answers_as_somebody_else_gets_nothing() {
             &self,
             hello: &Hello,
         ) -> Result<rdb_raft::transport::Greeting, rdb_runtime::error::Error> {
-            self.0.accept(&Hello {
-                to_store: 3,
-                ..hello.clone()
-            })
+            self.0.accept(&Hello { to_store: 3, ..hello.clone() })
         }
         fn check_reply(
             &self,
@@ -127,10 +111,7 @@ async fn a_stream_without_hello_is_let_go() {
     let server = Server::start(2).await;
     let (sender, stream) = connect(&server.address).await;
     let started = Instant::now();
-    let status = tokio::time::timeout(HANDSHAKE_TIMEOUT * 4, stream)
-        .await
-        .unwrap()
-        .unwrap_err();
+    let status = tokio::time::timeout(HANDSHAKE_TIMEOUT * 4, stream).await.unwrap().unwrap_err();
     assert_eq!(status.code(), Code::DeadlineExceeded, "{status:?}");
     assert!(status.message().contains("Hello"), "{status:?}");
     assert!(started.elapsed() >= HANDSHAKE_TIMEOUT - Duration::from_millis(50));
@@ -138,11 +119,7 @@ async fn a_stream_without_hello_is_let_go() {
 
     let (sender, stream) = connect(&server.address).await;
     sender
-        .send(PeerRequest {
-            id: 1,
-            body: Some(request("echo")),
-            ..PeerRequest::default()
-        })
+        .send(PeerRequest { id: 1, body: Some(request("echo")), ..PeerRequest::default() })
         .await
         .unwrap();
     let status = stream.await.unwrap_err();
@@ -151,21 +128,13 @@ async fn a_stream_without_hello_is_let_go() {
     let (sender, stream) = connect(&server.address).await;
     sender.send(hello(0, 2)).await.unwrap();
     let mut answers = stream.await.unwrap();
-    match answers
-        .message()
-        .await
-        .unwrap()
-        .and_then(|answer| answer.body)
-    {
+    match answers.message().await.unwrap().and_then(|answer| answer.body) {
         Some(peer_response::Body::Error(error)) => {
             assert!(error.message.contains("0 is not a store id"), "{error:?}")
         }
         other => panic!("{other:?}"),
     }
-    assert!(
-        answers.message().await.unwrap().is_none(),
-        "the stream goes on after a refusal"
-    );
+    assert!(answers.message().await.unwrap().is_none(), "the stream goes on after a refusal");
     assert!(server.seen().is_empty());
 }
 
@@ -174,19 +143,12 @@ async fn who_is_only_told_who_answers_is_served_nothing() {
     let server = Server::start(2).await;
     let (sender, stream) = connect(&server.address).await;
     sender.send(hello(PARTED, 2)).await.unwrap();
-    let behind = PeerRequest {
-        id: 1,
-        body: Some(request("echo")),
-        ..PeerRequest::default()
-    };
+    let behind = PeerRequest { id: 1, body: Some(request("echo")), ..PeerRequest::default() };
     sender.send(behind).await.unwrap();
     let mut answers = stream.await.unwrap();
     assert!(matches!(
         answers.next().await,
-        Some(Ok(PeerResponse {
-            body: Some(peer_response::Body::Hello(_)),
-            ..
-        }))
+        Some(Ok(PeerResponse { body: Some(peer_response::Body::Hello(_)), .. }))
     ));
     assert!(answers.message().await.unwrap().is_none());
     assert!(server.seen().is_empty());
@@ -200,20 +162,11 @@ async fn requests_that_make_no_sense_are_answered_and_the_stream_goes_on() {
     let mut answers = stream.await.unwrap();
     assert!(matches!(
         answers.next().await,
-        Some(Ok(PeerResponse {
-            body: Some(peer_response::Body::Hello(_)),
-            ..
-        }))
+        Some(Ok(PeerResponse { body: Some(peer_response::Body::Hello(_)), .. }))
     ));
     let senseless = [
-        PeerRequest {
-            id: 7,
-            ..PeerRequest::default()
-        },
-        PeerRequest {
-            id: 8,
-            ..hello(1, 2)
-        },
+        PeerRequest { id: 7, ..PeerRequest::default() },
+        PeerRequest { id: 8, ..hello(1, 2) },
         PeerRequest {
             id: 9,
             timeout_ms: u64::MAX,
@@ -255,13 +208,7 @@ async fn requests_that_make_no_sense_are_answered_and_the_stream_goes_on() {
         .unwrap();
     let answer = answers.message().await.unwrap().unwrap();
     assert!(
-        matches!(
-            answer,
-            PeerResponse {
-                id: 11,
-                body: Some(peer_response::Body::Propose(_))
-            }
-        ),
+        matches!(answer, PeerResponse { id: 11, body: Some(peer_response::Body::Propose(_)) }),
         "{answer:?}"
     );
 }
@@ -273,20 +220,14 @@ async fn garbage_on_the_port_harms_nobody() {
     ask(&*transport, store(2), "echo", PATIENT).await.unwrap();
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
-    let noise: Vec<u8> = (0..4096u32)
-        .map(|n| (n.wrapping_mul(2_654_435_761) >> 13) as u8)
-        .collect();
+    let noise: Vec<u8> =
+        (0..4096u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
     let garbage: [Vec<u8>; 6] = [
         noise.clone(),
         b"GET / HTTP/1.1\r\nhost: x\r\n\r\n".to_vec(),
         [&preface[..], &noise].concat(),
         [&preface[..], &settings, &noise].concat(),
-        [
-            &preface[..],
-            &settings,
-            &[0xff, 0xff, 0xff, 0, 0, 0, 0, 0, 1],
-        ]
-        .concat(), // a frame of 16 MiB
+        [&preface[..], &settings, &[0xff, 0xff, 0xff, 0, 0, 0, 0, 0, 1]].concat(), // a frame of 16 MiB
         preface[..10].to_vec(),
     ];
     for bytes in &garbage {
@@ -299,12 +240,7 @@ async fn garbage_on_the_port_harms_nobody() {
             .await
             .expect("the connection is held open");
     }
-    assert_eq!(
-        ask(&*transport, store(2), "echo still", PATIENT)
-            .await
-            .unwrap(),
-        "echo still"
-    );
+    assert_eq!(ask(&*transport, store(2), "echo still", PATIENT).await.unwrap(), "echo still");
 }
 
 #[tokio::test]
@@ -343,19 +279,11 @@ async fn there_are_so_many_connections_and_no_more() {
         "not closed at once, but after {:?}",
         started.elapsed()
     );
-    assert_eq!(
-        ask(&*transport, store(2), "echo still", PATIENT)
-            .await
-            .unwrap(),
-        "echo still"
-    );
+    assert_eq!(ask(&*transport, store(2), "echo still", PATIENT).await.unwrap(), "echo still");
     // A place that becomes free is free.
     drop(others);
     let other = dialler(&server.address);
-    assert_eq!(
-        ask_until_answered(&*other, store(2), "echo other").await,
-        "echo other"
-    );
+    assert_eq!(ask_until_answered(&*other, store(2), "echo other").await, "echo other");
 }
 
 #[tokio::test]
@@ -387,12 +315,7 @@ async fn garbage_in_a_stream_ends_that_stream_alone() {
         "{status:?}"
     );
 
-    assert_eq!(
-        ask(&*transport, store(2), "echo still", PATIENT)
-            .await
-            .unwrap(),
-        "echo still"
-    );
+    assert_eq!(ask(&*transport, store(2), "echo still", PATIENT).await.unwrap(), "echo still");
 }
 
 /// Messages that are whatever bytes they are.
@@ -445,30 +368,18 @@ async fn a_message_over_the_receivers_limit_breaks_the_stream_and_not_the_pair()
     let server = Server::start_with(
         2,
         "127.0.0.1:0",
-        &GrpcOptions {
-            max_message_bytes: 64 << 10,
-            ..GrpcOptions::default()
-        },
+        &GrpcOptions { max_message_bytes: 64 << 10, ..GrpcOptions::default() },
     )
     .await;
     let transport = dialler(&server.address);
     let large = transport
-        .call(
-            store(2),
-            Lane::Control,
-            RegionId(1),
-            request(vec![b'x'; 1 << 20]),
-            PATIENT,
-        )
+        .call(store(2), Lane::Control, RegionId(1), request(vec![b'x'; 1 << 20]), PATIENT)
         .await;
     match large {
         Err(TransportError::NoAnswer { why, .. }) => assert!(why.contains("limit"), "{why}"),
         other => panic!("{other:?}"),
     }
-    assert_eq!(
-        ask_until_answered(&*transport, store(2), "echo after").await,
-        "echo after"
-    );
+    assert_eq!(ask_until_answered(&*transport, store(2), "echo after").await, "echo after");
     assert_eq!(server.seen(), ["echo after"]);
 }
 
@@ -477,30 +388,18 @@ async fn a_closed_service_ends_its_streams_and_lets_the_server_stop() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let options = GrpcOptions::default();
-    let service = PeerService::new(
-        Arc::new(Scripted::default()),
-        Identity::new(store(2)),
-        &options,
-    );
+    let service =
+        PeerService::new(Arc::new(Scripted::default()), Identity::new(store(2)), &options);
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let serving = tokio::spawn(
-        options
-            .server()
-            .add_service(service.server())
-            .serve_with_incoming_shutdown(
-                Incoming::new(listener, Permits::new(MAX_CONNECTIONS)),
-                async move { drop(stopped.await) },
-            ),
-    );
+    let serving =
+        tokio::spawn(options.server().add_service(service.server()).serve_with_incoming_shutdown(
+            Incoming::new(listener, Permits::new(MAX_CONNECTIONS)),
+            async move { drop(stopped.await) },
+        ));
     let transport = dialler(&address);
     ask(&*transport, store(2), "echo", PATIENT).await.unwrap();
-    let outstanding = transport.call(
-        store(2),
-        Lane::Control,
-        RegionId(1),
-        request("never"),
-        PATIENT,
-    );
+    let outstanding =
+        transport.call(store(2), Lane::Control, RegionId(1), request("never"), PATIENT);
     tokio::time::sleep(Duration::from_millis(50)).await;
     service.close();
     stop.send(()).unwrap();

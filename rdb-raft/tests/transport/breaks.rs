@@ -13,12 +13,7 @@ use tokio::net::{TcpListener, TcpStream};
 #[tokio::test]
 async fn a_store_that_is_not_there_is_unreachable_at_once() {
     // Bound and let go: nobody listens there.
-    let address = TcpListener::bind("127.0.0.1:0")
-        .await
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .to_string();
+    let address = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
     let transport = dialler(&address);
     for _ in 0..20 {
         let started = Instant::now();
@@ -28,10 +23,7 @@ async fn a_store_that_is_not_there_is_unreachable_at_once() {
             }
             other => panic!("{other:?}"),
         }
-        assert!(
-            started.elapsed() < Duration::from_secs(5),
-            "queued instead of refused"
-        );
+        assert!(started.elapsed() < Duration::from_secs(5), "queued instead of refused");
     }
 }
 
@@ -42,30 +34,17 @@ async fn a_store_that_comes_back_is_found_again() {
     let transport = dialler(&address);
     for round in 0..3 {
         let command = format!("echo {round}");
-        assert_eq!(
-            ask_until_answered(&*transport, store(2), &command).await,
-            command
-        );
-        let outstanding = transport.call(
-            store(2),
-            Lane::Control,
-            RegionId(1),
-            request("never"),
-            PATIENT,
-        );
+        assert_eq!(ask_until_answered(&*transport, store(2), &command).await, command);
+        let outstanding =
+            transport.call(store(2), Lane::Control, RegionId(1), request("never"), PATIENT);
         while server.seen().len() < 2 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         server.kill();
         let error = outstanding.await.unwrap_err();
         assert!(matches!(error, TransportError::NoAnswer { .. }), "{error}");
-        let error = ask(&*transport, store(2), "echo", PATIENT)
-            .await
-            .unwrap_err();
-        assert!(
-            matches!(error, TransportError::Unreachable { .. }),
-            "{error}"
-        );
+        let error = ask(&*transport, store(2), "echo", PATIENT).await.unwrap_err();
+        assert!(matches!(error, TransportError::Unreachable { .. }), "{error}");
         server = Server::start_with(2, &address, &GrpcOptions::default()).await;
     }
 }
@@ -73,20 +52,11 @@ async fn a_store_that_comes_back_is_found_again() {
 #[tokio::test]
 async fn what_had_left_is_unknown_and_what_had_not_is_unreachable() {
     // One request at a time, and the first is never answered: HTTP/2's window fills, the rest queues.
-    let options = GrpcOptions {
-        max_in_flight: 1,
-        ..GrpcOptions::default()
-    };
+    let options = GrpcOptions { max_in_flight: 1, ..GrpcOptions::default() };
     let server = Server::start_with(2, "127.0.0.1:0", &options).await;
     let transport = dialler(&server.address);
     let call = |command: Vec<u8>| {
-        tokio::spawn(transport.call(
-            store(2),
-            Lane::Append,
-            RegionId(1),
-            request(command),
-            PATIENT,
-        ))
+        tokio::spawn(transport.call(store(2), Lane::Append, RegionId(1), request(command), PATIENT))
     };
     let mut calls = vec![call(b"never".to_vec())];
     calls.extend((0..24).map(|_| call(vec![b'x'; 1 << 20])));
@@ -106,10 +76,7 @@ async fn what_had_left_is_unknown_and_what_had_not_is_unreachable() {
     }
     assert!(left[0], "the request that was served had left for certain");
     assert!(!left[24], "25 MiB do not fit a window of 4");
-    assert!(
-        left.is_sorted_by(|a, b| a >= b),
-        "they leave in order: {left:?}"
-    );
+    assert!(left.is_sorted_by(|a, b| a >= b), "they leave in order: {left:?}");
 }
 
 #[tokio::test]
@@ -121,15 +88,10 @@ async fn a_new_address_is_picked_up_when_the_connection_is_made_anew() {
         Arc::clone(&identity) as _,
         GrpcOptions::default(),
     );
-    ask(&*transport, store(2), "echo one", PATIENT)
-        .await
-        .unwrap();
+    ask(&*transport, store(2), "echo one", PATIENT).await.unwrap();
     identity.moved(store(2), &second.address);
     first.kill();
-    assert_eq!(
-        ask_until_answered(&*transport, store(2), "echo two").await,
-        "echo two"
-    );
+    assert_eq!(ask_until_answered(&*transport, store(2), "echo two").await, "echo two");
     assert_eq!(second.seen(), ["echo two"]);
 }
 
@@ -177,21 +139,13 @@ async fn a_silent_partition_breaks_the_connection_and_heals() {
 
     hold.store(true, Ordering::Relaxed);
     let started = Instant::now();
-    let error = ask(&*transport, store(2), "echo", PATIENT)
-        .await
-        .unwrap_err();
+    let error = ask(&*transport, store(2), "echo", PATIENT).await.unwrap_err();
     assert!(matches!(error, TransportError::NoAnswer { .. }), "{error}");
     let waited = started.elapsed();
-    assert!(
-        waited < Duration::from_secs(10),
-        "only the timeout ended it, after {waited:?}"
-    );
+    assert!(waited < Duration::from_secs(10), "only the timeout ended it, after {waited:?}");
 
     hold.store(false, Ordering::Relaxed);
-    assert_eq!(
-        ask_until_answered(&*transport, store(2), "echo healed").await,
-        "echo healed"
-    );
+    assert_eq!(ask_until_answered(&*transport, store(2), "echo healed").await, "echo healed");
 }
 
 #[tokio::test]
@@ -209,24 +163,16 @@ async fn a_peer_that_accepts_and_says_nothing_fails_the_calls() {
     });
     let transport = dialler(&address);
     // Within the caller's own time where that is short ...
-    let short = ask(&*transport, store(2), "echo", Duration::from_millis(100))
-        .await
-        .unwrap_err();
+    let short = ask(&*transport, store(2), "echo", Duration::from_millis(100)).await.unwrap_err();
     assert!(
         matches!(short, TransportError::Unreachable { .. }),
         "nothing was sent before the handshake: {short}"
     );
     // ... and within that of the keep-alive or the handshake where it is long.
     let started = Instant::now();
-    let long = ask(&*transport, store(2), "echo", PATIENT)
-        .await
-        .unwrap_err();
+    let long = ask(&*transport, store(2), "echo", PATIENT).await.unwrap_err();
     assert!(matches!(long, TransportError::Unreachable { .. }), "{long}");
-    assert!(
-        started.elapsed() < Duration::from_secs(15),
-        "{:?}",
-        started.elapsed()
-    );
+    assert!(started.elapsed() < Duration::from_secs(15), "{:?}", started.elapsed());
     assert!(dialled.load(Ordering::Relaxed) > 0);
 }
 
@@ -245,13 +191,8 @@ async fn a_store_that_hangs_up_is_not_dialled_without_rest() {
     let transport = dialler(&address);
     let (started, mut calls) = (Instant::now(), 0);
     while started.elapsed() < Duration::from_millis(1500) {
-        let error = ask(&*transport, store(2), "echo", PATIENT)
-            .await
-            .unwrap_err();
-        assert!(
-            matches!(error, TransportError::Unreachable { .. }),
-            "{error}"
-        );
+        let error = ask(&*transport, store(2), "echo", PATIENT).await.unwrap_err();
+        assert!(matches!(error, TransportError::Unreachable { .. }), "{error}");
         calls += 1;
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
@@ -266,31 +207,18 @@ async fn a_store_that_hangs_up_is_not_dialled_without_rest() {
 #[tokio::test]
 async fn after_a_shutdown_no_task_is_left_and_calls_fail() {
     let server = Server::start(2).await;
-    let tasks = || {
-        tokio::runtime::Handle::current()
-            .metrics()
-            .num_alive_tasks()
-    };
+    let tasks = || tokio::runtime::Handle::current().metrics().num_alive_tasks();
     let before = tasks();
     for by_drop in [false, true] {
         let transport = dialler(&server.address);
         for lane in Lane::ALL {
-            text(
-                transport
-                    .call(store(2), lane, RegionId(1), request("echo"), PATIENT)
-                    .await,
-            )
-            .unwrap();
+            text(transport.call(store(2), lane, RegionId(1), request("echo"), PATIENT).await)
+                .unwrap();
         }
         // One that dials for ever, too.
         let _ = ask(&*transport, store(3), "echo", PATIENT).await;
-        let outstanding = transport.call(
-            store(2),
-            Lane::Control,
-            RegionId(1),
-            request("never"),
-            PATIENT,
-        );
+        let outstanding =
+            transport.call(store(2), Lane::Control, RegionId(1), request("never"), PATIENT);
         while !server.seen().iter().any(|command| command == "never") {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -300,13 +228,8 @@ async fn after_a_shutdown_no_task_is_left_and_calls_fail() {
             drop(transport);
         } else {
             transport.shutdown();
-            let later = ask(&*transport, store(2), "echo", PATIENT)
-                .await
-                .unwrap_err();
-            assert!(
-                matches!(later, TransportError::Unreachable { .. }),
-                "{later}"
-            );
+            let later = ask(&*transport, store(2), "echo", PATIENT).await.unwrap_err();
+            assert!(matches!(later, TransportError::Unreachable { .. }), "{later}");
         }
         let error = outstanding.await.unwrap_err();
         assert!(matches!(error, TransportError::NoAnswer { .. }), "{error}");

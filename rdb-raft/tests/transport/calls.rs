@@ -16,22 +16,13 @@ async fn requests_of_a_lane_arrive_in_the_order_of_their_calls() {
     let calls: Vec<_> = commands
         .iter()
         .map(|command| {
-            transport.call(
-                store(2),
-                Lane::Append,
-                RegionId(1),
-                request(command.clone()),
-                PATIENT,
-            )
+            transport.call(store(2), Lane::Append, RegionId(1), request(command.clone()), PATIENT)
         })
         .collect();
     // Awaited last to first: the order is that of the calls, not of the polling.
     let mut answers = join_all(calls.into_iter().rev()).await;
     answers.reverse();
-    let answers: Vec<String> = answers
-        .into_iter()
-        .map(|answer| text(answer).unwrap())
-        .collect();
+    let answers: Vec<String> = answers.into_iter().map(|answer| text(answer).unwrap()).collect();
     assert_eq!(answers, commands);
     assert_eq!(server.seen(), commands);
 }
@@ -45,12 +36,7 @@ async fn answers_find_their_calls_in_whatever_order_they_come() {
         .map(|ms| {
             let transport = &transport;
             async move {
-                (
-                    ms,
-                    ask(&**transport, store(2), &format!("sleep {ms}"), PATIENT)
-                        .await
-                        .unwrap(),
-                )
+                (ms, ask(&**transport, store(2), &format!("sleep {ms}"), PATIENT).await.unwrap())
             }
         })
         .collect();
@@ -61,11 +47,7 @@ async fn answers_find_their_calls_in_whatever_order_they_come() {
     }
     assert_eq!(finished, [0, 300, 600]);
     let seen = server.seen();
-    assert_eq!(
-        seen,
-        ["sleep 600", "sleep 300", "sleep 0"],
-        "handed over in order all the same"
-    );
+    assert_eq!(seen, ["sleep 600", "sleep 300", "sleep 0"], "handed over in order all the same");
 }
 
 #[tokio::test]
@@ -75,29 +57,16 @@ async fn a_call_that_is_not_answered_ends_at_its_timeout() {
     ask(&*transport, store(2), "echo", PATIENT).await.unwrap();
 
     let started = Instant::now();
-    let error = ask(&*transport, store(2), "never", Duration::from_millis(200))
-        .await
-        .unwrap_err();
+    let error = ask(&*transport, store(2), "never", Duration::from_millis(200)).await.unwrap_err();
     assert!(matches!(error, TransportError::NoAnswer { .. }), "{error}");
     assert!(started.elapsed() >= Duration::from_millis(200));
     assert!(started.elapsed() < Duration::from_secs(5));
 
     // Its answer comes after the timeout, and must not be taken for that of another call.
-    let late = ask(
-        &*transport,
-        store(2),
-        "sleep 300 late",
-        Duration::from_millis(100),
-    )
-    .await
-    .unwrap_err();
+    let late =
+        ask(&*transport, store(2), "sleep 300 late", Duration::from_millis(100)).await.unwrap_err();
     assert!(matches!(late, TransportError::NoAnswer { .. }), "{late}");
-    assert_eq!(
-        ask(&*transport, store(2), "sleep 500", PATIENT)
-            .await
-            .unwrap(),
-        "sleep 500"
-    );
+    assert_eq!(ask(&*transport, store(2), "sleep 500", PATIENT).await.unwrap(), "sleep 500");
 }
 
 #[tokio::test]
@@ -106,10 +75,7 @@ async fn a_refusal_reaches_the_caller_unchanged() {
     let transport = dialler(&server.address);
     match ask(&*transport, store(2), "refuse", PATIENT).await {
         Err(TransportError::Refused(error)) => {
-            assert_eq!(
-                (error.reason, error.message.as_str()),
-                (Reason::NotLeader, "ask store 3")
-            );
+            assert_eq!((error.reason, error.message.as_str()), (Reason::NotLeader, "ask store 3"));
             assert_eq!(error.metadata.get("leader").map(String::as_str), Some("3"));
         }
         other => panic!("{other:?}"),
@@ -119,29 +85,16 @@ async fn a_refusal_reaches_the_caller_unchanged() {
 #[tokio::test]
 async fn dropping_a_call_gives_up_the_answer_and_not_the_request() {
     let server = Server::start(2).await;
-    let transport = dialler_with(
-        &server.address,
-        GrpcOptions {
-            max_in_flight: 4,
-            ..GrpcOptions::default()
-        },
-    );
-    drop(transport.call(
-        store(2),
-        Lane::Control,
-        RegionId(1),
-        request("echo dropped"),
-        PATIENT,
-    ));
+    let transport =
+        dialler_with(&server.address, GrpcOptions { max_in_flight: 4, ..GrpcOptions::default() });
+    drop(transport.call(store(2), Lane::Control, RegionId(1), request("echo dropped"), PATIENT));
     ask(&*transport, store(2), "echo", PATIENT).await.unwrap();
     assert_eq!(server.seen(), ["echo dropped", "echo"]);
     // Nor does a dropped call keep its place: more of them than there are places, one after another.
     for n in 0..12 {
         let call = ask(&*transport, store(2), "never", PATIENT);
         assert!(
-            tokio::time::timeout(Duration::from_millis(20), call)
-                .await
-                .is_err(),
+            tokio::time::timeout(Duration::from_millis(20), call).await.is_err(),
             "call {n} was refused"
         );
     }
@@ -150,13 +103,8 @@ async fn dropping_a_call_gives_up_the_answer_and_not_the_request() {
 #[tokio::test]
 async fn a_lane_takes_so_many_calls_and_no_more() {
     let server = Server::start(2).await;
-    let transport = dialler_with(
-        &server.address,
-        GrpcOptions {
-            max_in_flight: 3,
-            ..GrpcOptions::default()
-        },
-    );
+    let transport =
+        dialler_with(&server.address, GrpcOptions { max_in_flight: 3, ..GrpcOptions::default() });
     ask(&*transport, store(2), "echo", PATIENT).await.unwrap();
     let call = |command: &'static str, lane| {
         transport.call(store(2), lane, RegionId(1), request(command), PATIENT)
@@ -168,48 +116,31 @@ async fn a_lane_takes_so_many_calls_and_no_more() {
         }
         other => panic!("{other:?}"),
     }
-    assert_eq!(
-        text(call("echo other lane", Lane::Append).await).unwrap(),
-        "echo other lane"
-    );
+    assert_eq!(text(call("echo other lane", Lane::Append).await).unwrap(), "echo other lane");
     for answer in join_all(waiting).await {
         answer.unwrap();
     }
-    assert_eq!(
-        text(call("echo again", Lane::Control).await).unwrap(),
-        "echo again"
-    );
+    assert_eq!(text(call("echo again", Lane::Control).await).unwrap(), "echo again");
 }
 
 #[tokio::test]
 async fn a_message_at_the_limit_passes_and_one_over_it_is_refused_in_words() {
-    let options = GrpcOptions {
-        max_message_bytes: 2 << 20,
-        ..GrpcOptions::default()
-    };
+    let options = GrpcOptions { max_message_bytes: 2 << 20, ..GrpcOptions::default() };
     let server = Server::start_with(2, "127.0.0.1:0", &options).await;
     let transport = dialler_with(&server.address, options.clone());
     let call = |bytes: usize| {
-        transport.call(
-            store(2),
-            Lane::Bulk,
-            RegionId(1),
-            request(vec![b'x'; bytes]),
-            PATIENT,
-        )
+        transport.call(store(2), Lane::Bulk, RegionId(1), request(vec![b'x'; bytes]), PATIENT)
     };
 
     // The frame's own fields take a few bytes: id and timeout are not counted, region and lengths are.
-    let largest = (1..40)
-        .map(|fields| options.max_message_bytes - fields)
-        .find(|&bytes| {
-            let body = rdb_proto::raft::PeerRequest {
-                region_id: 1,
-                body: Some(request(vec![b'x'; bytes])),
-                ..Default::default()
-            };
-            prost::Message::encoded_len(&body) <= options.max_message_bytes
-        });
+    let largest = (1..40).map(|fields| options.max_message_bytes - fields).find(|&bytes| {
+        let body = rdb_proto::raft::PeerRequest {
+            region_id: 1,
+            body: Some(request(vec![b'x'; bytes])),
+            ..Default::default()
+        };
+        prost::Message::encoded_len(&body) <= options.max_message_bytes
+    });
     let largest = largest.unwrap();
     // It is echoed: the answer is at its limit, too, or just over it because of its id.
     match call(largest - 16).await.unwrap() {
@@ -231,24 +162,13 @@ async fn a_message_at_the_limit_passes_and_one_over_it_is_refused_in_words() {
     match call(largest + 1).await {
         Err(TransportError::Refused(error)) => {
             assert_eq!(error.reason, Reason::InvalidArgument);
-            assert_eq!(
-                error.metadata.get("limit"),
-                Some(&options.max_message_bytes.to_string())
-            );
+            assert_eq!(error.metadata.get("limit"), Some(&options.max_message_bytes.to_string()));
             assert!(error.message.contains("request"), "{error}");
         }
         other => panic!("{other:?}"),
     }
     match text(
-        transport
-            .call(
-                store(2),
-                Lane::Bulk,
-                RegionId(1),
-                request("large 2097153"),
-                PATIENT,
-            )
-            .await,
+        transport.call(store(2), Lane::Bulk, RegionId(1), request("large 2097153"), PATIENT).await,
     ) {
         Err(TransportError::Refused(error)) => assert!(error.message.contains("answer"), "{error}"),
         other => panic!("{other:?}"),
@@ -260,10 +180,7 @@ async fn a_message_at_the_limit_passes_and_one_over_it_is_refused_in_words() {
 #[tokio::test]
 async fn lanes_that_stand_still_do_not_hold_up_another() {
     // The receiver takes one request at a time and never finishes the first: the lane fills up.
-    let options = GrpcOptions {
-        max_in_flight: 1,
-        ..GrpcOptions::default()
-    };
+    let options = GrpcOptions { max_in_flight: 1, ..GrpcOptions::default() };
     let server = Server::start_with(2, "127.0.0.1:0", &options).await;
     let transport = dialler(&server.address);
     let mut stuck = Vec::new();
@@ -280,10 +197,7 @@ async fn lanes_that_stand_still_do_not_hold_up_another() {
     tokio::time::sleep(Duration::from_millis(500)).await;
     for n in 0..20 {
         let command = format!("echo {n}");
-        assert_eq!(
-            ask(&*transport, store(2), &command, PATIENT).await.unwrap(),
-            command
-        );
+        assert_eq!(ask(&*transport, store(2), &command, PATIENT).await.unwrap(), command);
     }
     drop(stuck);
 }

@@ -43,11 +43,7 @@ impl Net {
         let stores = (1..=3)
             .map(|id| FaultyTransport::new(store(id), Arc::clone(&inner), Arc::clone(&faults)))
             .collect();
-        Net {
-            faults,
-            handler,
-            stores,
-        }
+        Net { faults, handler, stores }
     }
 
     fn call(
@@ -87,10 +83,7 @@ async fn a_cut_is_silent_until_the_timeout_and_ends_with_the_heal() {
     net.faults.cut(store(1), store(2));
     let started = Instant::now();
     assert!(!net.passes(1, 2).await);
-    assert!(
-        started.elapsed() >= SHORT,
-        "an immediate error is not what a partition looks like"
-    );
+    assert!(started.elapsed() >= SHORT, "an immediate error is not what a partition looks like");
     assert!(!net.passes(2, 1).await);
     assert!(net.passes(1, 3).await && net.passes(3, 2).await);
     assert_eq!(net.seen(), 3, "requests over a cut link were delivered");
@@ -113,8 +106,7 @@ async fn a_one_way_cut_drops_requests_one_way_and_answers_the_other() {
 #[tokio::test]
 async fn isolation_cuts_one_store_off_from_all() {
     let net = Net::new(1);
-    net.faults
-        .isolate(store(2), &[store(1), store(2), store(3)]);
+    net.faults.isolate(store(2), &[store(1), store(2), store(3)]);
     assert!(
         !net.passes(1, 2).await
             && !net.passes(2, 1).await
@@ -138,8 +130,7 @@ async fn what_is_on_its_way_when_the_link_is_cut_is_dropped() {
 
     // A request that is delayed.
     net.faults.heal();
-    net.faults
-        .delay(Duration::from_millis(300)..=Duration::from_millis(300));
+    net.faults.delay(Duration::from_millis(300)..=Duration::from_millis(300));
     let call = net.call(1, 2, "echo", Duration::from_secs(1));
     net.faults.cut(store(1), store(2));
     let error = call.await.unwrap_err();
@@ -150,13 +141,9 @@ async fn what_is_on_its_way_when_the_link_is_cut_is_dropped() {
 #[tokio::test]
 async fn delay_takes_its_time_and_keeps_the_order() {
     let net = Net::new(7);
-    net.faults
-        .delay(Duration::from_millis(1)..=Duration::from_millis(80));
+    net.faults.delay(Duration::from_millis(1)..=Duration::from_millis(80));
     let commands: Vec<String> = (0..200).map(|n| format!("echo {n}")).collect();
-    let calls: Vec<_> = commands
-        .iter()
-        .map(|command| net.call(1, 2, command, PATIENT))
-        .collect();
+    let calls: Vec<_> = commands.iter().map(|command| net.call(1, 2, command, PATIENT)).collect();
     // The delay is taken off while later requests are already sent without one: they must not overtake.
     net.faults.delay(Duration::ZERO..=Duration::ZERO);
     let last = net.call(1, 2, "echo last", PATIENT);
@@ -168,8 +155,7 @@ async fn delay_takes_its_time_and_keeps_the_order() {
     expected.push("echo last".to_owned());
     assert_eq!(*net.handler.seen.lock(), expected);
 
-    net.faults
-        .delay(Duration::from_millis(60)..=Duration::from_millis(60));
+    net.faults.delay(Duration::from_millis(60)..=Duration::from_millis(60));
     let started = Instant::now();
     net.call(1, 2, "echo", PATIENT).await.unwrap();
     assert!(
@@ -188,13 +174,9 @@ async fn delay_takes_its_time_and_keeps_the_order() {
 async fn requests_overtake_each_other_only_where_it_is_asked_for() {
     let net = Net::new(7);
     net.faults.reorder(true);
-    net.faults
-        .delay(Duration::from_millis(1)..=Duration::from_millis(200));
+    net.faults.delay(Duration::from_millis(1)..=Duration::from_millis(200));
     let commands: Vec<String> = (0..50).map(|n| format!("echo {n}")).collect();
-    let calls: Vec<_> = commands
-        .iter()
-        .map(|command| net.call(1, 2, command, PATIENT))
-        .collect();
+    let calls: Vec<_> = commands.iter().map(|command| net.call(1, 2, command, PATIENT)).collect();
     for (answer, command) in join_all(calls).await.into_iter().zip(&commands) {
         assert_eq!(answer.unwrap(), *command);
     }
@@ -215,12 +197,7 @@ async fn loss_falls_where_the_seed_says() {
             .map(|n| net.call(1, 2, &format!("echo {n}"), Duration::from_millis(500)))
             .collect();
         let answers = join_all(calls).await;
-        answers
-            .iter()
-            .enumerate()
-            .filter(|(_, answer)| answer.is_ok())
-            .map(|(n, _)| n)
-            .collect()
+        answers.iter().enumerate().filter(|(_, answer)| answer.is_ok()).map(|(n, _)| n).collect()
     }
     let first = survivors(42).await;
     // Both the request and its answer have to make it: 0.7 * 0.7 of 200 is 98.

@@ -33,9 +33,7 @@ pub(crate) fn store(id: u64) -> StoreId {
 /// A request whose command tells the handler what to do: `echo...`, `sleep MS...`, `never...`,
 /// `large BYTES`, `refuse...`.
 pub(crate) fn request(command: impl Into<Bytes>) -> peer_request::Body {
-    peer_request::Body::Propose(Propose {
-        command: command.into(),
-    })
+    peer_request::Body::Propose(Propose { command: command.into() })
 }
 
 /// The outcome of a call as text.
@@ -55,17 +53,7 @@ pub(crate) async fn ask(
     command: &str,
     timeout: Duration,
 ) -> Result<String, TransportError> {
-    text(
-        transport
-            .call(
-                to,
-                Lane::Control,
-                RegionId(1),
-                request(command.to_owned()),
-                timeout,
-            )
-            .await,
-    )
+    text(transport.call(to, Lane::Control, RegionId(1), request(command.to_owned()), timeout).await)
 }
 
 /// Calls again and again until an answer comes.
@@ -109,10 +97,7 @@ impl PeerHandler for Scripted {
             let words = String::from_utf8_lossy(&command[..command.len().min(64)]).into_owned();
             let mut words = words.split(' ');
             let verb = words.next().unwrap_or_default();
-            let number = words
-                .next()
-                .and_then(|word| word.parse::<u64>().ok())
-                .unwrap_or_default();
+            let number = words.next().and_then(|word| word.parse::<u64>().ok()).unwrap_or_default();
             let outcome = match verb {
                 "sleep" => {
                     tokio::time::sleep(Duration::from_millis(number)).await;
@@ -139,10 +124,7 @@ pub(crate) struct Identity {
 
 impl Identity {
     pub(crate) fn new(me: StoreId) -> Arc<Identity> {
-        Arc::new(Identity {
-            me,
-            addresses: Mutex::default(),
-        })
+        Arc::new(Identity { me, addresses: Mutex::default() })
     }
 
     pub(crate) fn knows(me: StoreId, other: StoreId, address: &str) -> Arc<Identity> {
@@ -156,20 +138,13 @@ impl Identity {
     }
 
     fn member(&self) -> Option<Member> {
-        Some(Member {
-            store_id: u32::from(self.me.get()),
-            ..Member::default()
-        })
+        Some(Member { store_id: u32::from(self.me.get()), ..Member::default() })
     }
 }
 
 impl Handshake for Identity {
     fn hello(&self, to: StoreId) -> Hello {
-        Hello {
-            from: self.member(),
-            to_store: u32::from(to.get()),
-            ..Hello::default()
-        }
+        Hello { from: self.member(), to_store: u32::from(to.get()), ..Hello::default() }
     }
 
     fn accept(&self, hello: &Hello) -> Result<Greeting, Error> {
@@ -180,10 +155,7 @@ impl Handshake for Identity {
             ));
         }
         Ok(Greeting {
-            reply: HelloReply {
-                me: self.member(),
-                ..HelloReply::default()
-            },
+            reply: HelloReply { me: self.member(), ..HelloReply::default() },
             // An id far out is that of a store which is only told who is here.
             served: hello.from.as_ref().map_or(0, |from| from.store_id) != PARTED,
         })
@@ -192,10 +164,7 @@ impl Handshake for Identity {
     fn check_reply(&self, to: StoreId, reply: &HelloReply) -> Result<(), Error> {
         match reply.me.as_ref().map_or(0, |member| member.store_id) {
             id if id == u32::from(to.get()) => Ok(()),
-            id => Err(Error::new(
-                Reason::Refused,
-                format!("dialled store {to}, found {id}"),
-            )),
+            id => Err(Error::new(Reason::Refused, format!("dialled store {to}, found {id}"))),
         }
     }
 
@@ -241,11 +210,7 @@ impl Server {
                 .unwrap();
         });
         let address = bound.await.unwrap().to_string();
-        Server {
-            address,
-            handler,
-            runtime: Some(runtime),
-        }
+        Server { address, handler, runtime: Some(runtime) }
     }
 
     /// Dies as a killed process does: its sockets are closed, nothing is said.
@@ -294,9 +259,5 @@ pub(crate) fn dialler(address: &str) -> Arc<GrpcTransport> {
 }
 
 pub(crate) fn dialler_with(address: &str, options: GrpcOptions) -> Arc<GrpcTransport> {
-    GrpcTransport::new(
-        store(1),
-        Identity::knows(store(1), store(2), address),
-        options,
-    )
+    GrpcTransport::new(store(1), Identity::knows(store(1), store(2), address), options)
 }

@@ -29,10 +29,7 @@ impl Applier<'_> {
             if new.contains_key(&at) || self.view.get(Family::Conflicts, &at)?.is_some() {
                 continue;
             }
-            let row = ConflictRow {
-                set_aside: row.set_aside || !row.from_backup,
-                ..row.clone()
-            };
+            let row = ConflictRow { set_aside: row.set_aside || !row.from_backup, ..row.clone() };
             let row = Bytes::from(row.encode_to_vec());
             list.rows += 1;
             list.bytes += row.len() as u64;
@@ -114,8 +111,7 @@ impl Applier<'_> {
         let rows = self.conflicts.of_key(self.view, region, namespace, key)?;
         for row in rows.iter().filter(|row| row.stamp == stamp) {
             if let Some(own) = self.own.get_mut(&namespace) {
-                self.conflicts
-                    .remove(region, namespace, row, own, &mut self.batch);
+                self.conflicts.remove(region, namespace, row, own, &mut self.batch);
             }
         }
         Ok(())

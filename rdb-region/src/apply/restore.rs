@@ -80,19 +80,14 @@ impl Applier<'_> {
         let Some(state) = self.state.namespaces.get_mut(&namespace) else {
             return Ok(refuse(self.not_here(namespace)));
         };
-        let same = state
-            .restore
-            .as_ref()
-            .filter(|restore| restore.id == begin.restore_id);
+        let same = state.restore.as_ref().filter(|restore| restore.id == begin.restore_id);
         let cleared_through = match same {
             Some(restore) if restore.phase() != Phase::Clearing => return Ok(done()),
             same => same.map(|restore| restore.cleared_through.clone()),
         };
         if state.mode != Mode::Strong {
             let text = "a namespace must be strong while it is restored, and this one is eventual";
-            return Ok(refuse(
-                Error::new(Reason::WrongMode, text).outcome(Outcome::NotApplied),
-            ));
+            return Ok(refuse(Error::new(Reason::WrongMode, text).outcome(Outcome::NotApplied)));
         }
         if state.keys > 0 && !state.is_restoring() {
             let error = Error::new(Reason::AlreadyExists, "the namespace holds data");

@@ -200,11 +200,8 @@ impl Applier<'_> {
                 continue;
             }
             let range = layout::all_dead(region, namespace);
-            let rows: Result<Vec<_>, _> = self
-                .view
-                .scan(Family::Expiry, &range, false)
-                .take(room)
-                .collect();
+            let rows: Result<Vec<_>, _> =
+                self.view.scan(Family::Expiry, &range, false).take(room).collect();
             let rows = rows?;
             let (found, mut bytes) = (rows.len(), 0);
             for (row, global) in rows {

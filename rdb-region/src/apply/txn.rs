@@ -47,38 +47,22 @@ impl Records for Current<'_> {
 
     fn get(&self, key: &[u8]) -> Result<Option<Record>, Stop> {
         let stored = self.applier.standing(&GlobalKey::new(self.namespace, key));
-        Ok(stored
-            .map_err(Stop::Storage)?
-            .filter(|record| self.is_live(record)))
+        Ok(stored.map_err(Stop::Storage)?.filter(|record| self.is_live(record)))
     }
 
     fn scan(&self, range: &KeyRange) -> Entries<'_, Stop> {
         let range = layout::global_range(self.namespace, range);
-        let fresh = self
-            .applier
-            .fresh
-            .iter()
-            .filter(|(key, _)| range.contains(key.as_bytes()));
-        let fresh: BTreeMap<_, _> = fresh
-            .map(|(key, record)| (key.user_key(), record.clone()))
-            .collect();
-        let stored = self
-            .applier
-            .view
-            .scan(Family::Data, &range, false)
-            .map(|row| {
-                let (key, value) = row?;
-                let key = GlobalKey::from_bytes(key).map_or_else(Bytes::new, |key| key.user_key());
-                Ok((key, self.applier.decode(value)?))
-            });
-        let all = txn::overlay(
-            Box::new(stored.map(|row| row.map_err(Stop::Storage))),
-            fresh.into_iter(),
-        );
-        Box::new(all.filter(|row| {
-            row.as_ref()
-                .map_or(true, |(_, record)| self.is_live(record))
-        }))
+        let fresh = self.applier.fresh.iter().filter(|(key, _)| range.contains(key.as_bytes()));
+        let fresh: BTreeMap<_, _> =
+            fresh.map(|(key, record)| (key.user_key(), record.clone())).collect();
+        let stored = self.applier.view.scan(Family::Data, &range, false).map(|row| {
+            let (key, value) = row?;
+            let key = GlobalKey::from_bytes(key).map_or_else(Bytes::new, |key| key.user_key());
+            Ok((key, self.applier.decode(value)?))
+        });
+        let all =
+            txn::overlay(Box::new(stored.map(|row| row.map_err(Stop::Storage))), fresh.into_iter());
+        Box::new(all.filter(|row| row.as_ref().map_or(true, |(_, record)| self.is_live(record))))
     }
 }
 
@@ -105,11 +89,7 @@ impl Applier<'_> {
             default_ttl_ms: op.ttl_ms,
             max_value_bytes: op.max_value_bytes,
         };
-        let current = Current {
-            applier: self,
-            namespace,
-            time,
-        };
+        let current = Current { applier: self, namespace, time };
         let (mut response, writes) = match txn::evaluate(&current, &request, commit) {
             Ok(evaluated) => evaluated,
             Err(Stop::Rejected(error)) => return Ok(Err(error)),
@@ -134,11 +114,7 @@ impl Applier<'_> {
             self.state.last_stamp = stamp;
             response.version = stamp.0;
         }
-        let deletion = Record {
-            tombstone: true,
-            stamp,
-            ..Record::default()
-        };
+        let deletion = Record { tombstone: true, stamp, ..Record::default() };
         for (global, old, new, is_visible) in rows {
             match &new {
                 Some(record) => self.changed(Happened::Put, &global, record),

@@ -163,8 +163,7 @@ impl<'a> EventualApplier<'a> {
     pub fn expect(&mut self, writes: usize, bytes: usize) {
         let writes = writes.min(EXPECTED_WRITES);
         // An entry, a record and an answer; the first two hold key and value.
-        self.batch
-            .reserve(3 * writes, 2 * bytes + writes * ROWS_BYTES);
+        self.batch.reserve(3 * writes, 2 * bytes + writes * ROWS_BYTES);
         self.fresh.reserve(writes);
         self.fresh_ids.reserve(writes);
         self.fresh_entries.reserve(writes);
@@ -224,20 +223,14 @@ impl<'a> EventualApplier<'a> {
         });
         if let Some(asked) = asked {
             self.turn_ids(stamp, retention_ms);
-            match self
-                .ids
-                .look_up(self.view, &self.fresh_ids, asked, retention_ms)?
-            {
+            match self.ids.look_up(self.view, &self.fresh_ids, asked, retention_ms)? {
                 Ok(Known::New) => {}
                 Ok(Known::Answered(applied)) => return Ok(Ok(applied)),
                 Err(error) => return Ok(Err(error)),
             }
             // It may have been asked for when the namespace was strong.
             if let Some(log_ids) = self.log_ids.filter(|_| epoch > Epoch::FIRST) {
-                let of_log = IdentifiedWrite {
-                    region: self.region,
-                    ..asked
-                };
+                let of_log = IdentifiedWrite { region: self.region, ..asked };
                 let found = log_ids.look_up(self.view, &FreshIds::default(), of_log, u64::MAX)?;
                 match found {
                     Ok(Known::New) => {}
@@ -297,11 +290,7 @@ impl<'a> EventualApplier<'a> {
             stamp: stamp.0,
             epoch: epoch.0,
             key: op.key.clone(),
-            value: if deletion {
-                Bytes::new()
-            } else {
-                op.value.clone()
-            },
+            value: if deletion { Bytes::new() } else { op.value.clone() },
             deletion,
             expires_at_ms,
             seen: vector_to_wire(&seen),
@@ -309,13 +298,9 @@ impl<'a> EventualApplier<'a> {
             fingerprint: print,
             existed,
         };
-        let dot = Dot {
-            origin: self.me,
-            sequence,
-        };
+        let dot = Dot { origin: self.me, sequence };
         let record = record_of(&entry);
-        self.checkpoints
-            .write(&global, state, current.as_ref(), (dot, &record));
+        self.checkpoints.write(&global, state, current.as_ref(), (dot, &record));
         self.log(namespace, dot, entry.encode_to_vec().into());
         self.largest = self.largest.max(stamp);
         if let Some(state) = self.change(namespace) {
@@ -329,8 +314,7 @@ impl<'a> EventualApplier<'a> {
         self.reserve(namespace, 0);
         let applied = answer(&entry);
         if let Some(asked) = asked {
-            self.ids
-                .remember(&mut self.batch, &mut self.fresh_ids, asked, applied.clone());
+            self.ids.remember(&mut self.batch, &mut self.fresh_ids, asked, applied.clone());
         }
         Ok(Ok(applied))
     }
@@ -362,10 +346,7 @@ impl<'a> EventualApplier<'a> {
         if first > have + 1 {
             return Ok(Merged::Gap);
         }
-        let dot = Dot {
-            origin,
-            sequence: entry.sequence,
-        };
+        let dot = Dot { origin, sequence: entry.sequence };
         if entry.filler_from > 0 {
             self.log(namespace, dot, encoded);
             self.skip(namespace, origin, (first, entry.sequence));
@@ -373,8 +354,7 @@ impl<'a> EventualApplier<'a> {
         }
         let (global, record) = (GlobalKey::new(namespace, &entry.key), record_of(entry));
         let current = self.record(&global)?;
-        self.checkpoints
-            .write(&global, state, current.as_ref(), (dot, &record));
+        self.checkpoints.write(&global, state, current.as_ref(), (dot, &record));
         self.log(namespace, dot, encoded);
         self.largest = self.largest.max(record.stamp);
         let mut now = record.stamp;
@@ -393,20 +373,14 @@ impl<'a> EventualApplier<'a> {
                 id: &id,
                 now: record.stamp,
             };
-            self.ids
-                .remember(&mut self.batch, &mut self.fresh_ids, asked, answer(entry));
+            self.ids.remember(&mut self.batch, &mut self.fresh_ids, asked, answer(entry));
         }
         // Whoever restored it may have asked this replica to take it off the list when it was not on it yet.
         if let Some(restored) = conflicts::restored_by(&entry.request_id) {
             self.remove_conflict(namespace, &entry.key, restored)?;
         }
         let seen = vector(&entry.seen).unwrap_or_default();
-        self.merge_record(
-            (global, current),
-            &entry.key,
-            record,
-            Source::Entry { seen: &seen },
-        )?;
+        self.merge_record((global, current), &entry.key, record, Source::Entry { seen: &seen })?;
         Ok(Merged::Applied)
     }
 
@@ -422,15 +396,8 @@ impl<'a> EventualApplier<'a> {
         if last <= have {
             return;
         }
-        let entry = OriginEntry {
-            sequence: last,
-            filler_from: have + 1,
-            ..OriginEntry::default()
-        };
-        let dot = Dot {
-            origin: me,
-            sequence: last,
-        };
+        let entry = OriginEntry { sequence: last, filler_from: have + 1, ..OriginEntry::default() };
+        let dot = Dot { origin: me, sequence: last };
         self.log(namespace, dot, entry.encode_to_vec().into());
         self.skip(namespace, me, (have + 1, last));
     }
@@ -453,14 +420,7 @@ impl<'a> EventualApplier<'a> {
     }
 
     fn skip(&mut self, namespace: NamespaceId, origin: StoreId, (first, last): (u64, u64)) {
-        self.checkpoints.skip(
-            namespace,
-            Dot {
-                origin,
-                sequence: first,
-            },
-            last,
-        );
+        self.checkpoints.skip(namespace, Dot { origin, sequence: first }, last);
         if let Some(state) = self.change(namespace) {
             state.skipped.add(origin, first, last);
         }
@@ -482,8 +442,7 @@ impl<'a> EventualApplier<'a> {
         // Also where nothing turns: the batch of a repeated request is not empty, so its answer waits for a sync as the first does.
         self.ids_changed = true;
         let region = layout::beside(self.region);
-        self.ids
-            .turn_over(&mut self.batch, region, now, retention_ms);
+        self.ids.turn_over(&mut self.batch, region, now, retention_ms);
     }
 
     fn merge_record(
@@ -496,16 +455,12 @@ impl<'a> EventualApplier<'a> {
         let namespace = global.namespace();
         // It expired here, and was dropped, as it will be where it comes from.
         let is_over = conflicts::dot(&incoming).is_none()
-            && self
-                .states
-                .get(&namespace)
-                .is_some_and(|state| !state.is_live(&incoming));
+            && self.states.get(&namespace).is_some_and(|state| !state.is_live(&incoming));
         if is_over {
             return Ok(());
         }
-        let unseen = current
-            .as_ref()
-            .filter(|current| !self.incoming_saw(current, &incoming, &source));
+        let unseen =
+            current.as_ref().filter(|current| !self.incoming_saw(current, &incoming, &source));
         let won = winner(current.as_ref(), &incoming);
         if unseen.is_some() || (current.is_some() && won != Winner::Incoming) {
             self.supersede(namespace, key, &incoming, &source)?;
@@ -556,10 +511,7 @@ impl<'a> EventualApplier<'a> {
             _ => None,
         };
         if let Some((happened, record)) = happened {
-            let at = At::Own {
-                dot: conflicts::dot(record),
-                buried_ms: 0,
-            };
+            let at = At::Own { dot: conflicts::dot(record), buried_ms: 0 };
             let change = Change::new(happened, key, record, state.last_seal, at);
             self.changes.push((namespace, change));
         }
@@ -576,10 +528,7 @@ impl<'a> EventualApplier<'a> {
                 state.bytes = state.bytes.saturating_sub(record.size_bytes(key));
             }
             let index = if live && record.expires_at_ms > 0 {
-                Some((
-                    rows::expiring(region, record.expires_at_ms, &global),
-                    Bytes::new(),
-                ))
+                Some((rows::expiring(region, record.expires_at_ms, &global), Bytes::new()))
             } else if live {
                 None
             } else {
@@ -598,9 +547,7 @@ impl<'a> EventualApplier<'a> {
             self.batch.note_replaced(Family::Data, old.size_bytes(key));
         }
         match &new {
-            Some(new) => self
-                .batch
-                .put(Family::Data, global.as_bytes(), new.encode()),
+            Some(new) => self.batch.put(Family::Data, global.as_bytes(), new.encode()),
             None => self.batch.delete(Family::Data, global.as_bytes()),
         }
         self.fresh.insert(global, new);
@@ -609,8 +556,7 @@ impl<'a> EventualApplier<'a> {
     /// Ends the batch.
     pub fn finish(mut self) -> AppliedBatch {
         let touched = std::mem::take(&mut self.touched);
-        self.states
-            .retain(|namespace, _| touched.contains(namespace));
+        self.states.retain(|namespace, _| touched.contains(namespace));
         for (namespace, state) in &mut self.states {
             if let Some(checkpoint) = self.checkpoints.of(*namespace) {
                 state.checkpoint = Some(checkpoint.clone());

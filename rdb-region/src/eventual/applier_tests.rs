@@ -31,10 +31,7 @@ struct Replica {
 
 impl Replica {
     fn new(me: u64) -> Replica {
-        Replica {
-            me: store(me),
-            engine: MemoryEngine::new(),
-        }
+        Replica { me: store(me), engine: MemoryEngine::new() }
     }
 
     fn state(&self) -> EventualState {
@@ -107,12 +104,8 @@ fn merge(fold: &mut EventualApplier<'_>, of: u64, sequence: u64, key: &'static s
 #[test]
 fn what_overwrites_a_record_that_came_by_a_copy_has_seen_it() {
     let (taking, other) = (Replica::new(1), Replica::new(3));
-    let copied = Record {
-        stamp: stamp(0, 2),
-        origin_sequence: 1,
-        epoch: Epoch(1),
-        ..Record::default()
-    };
+    let copied =
+        Record { stamp: stamp(0, 2), origin_sequence: 1, epoch: Epoch(1), ..Record::default() };
     let of = VersionVector::from_iter([(store(2), 1)]);
     taking.batch(|fold| {
         let records = [(Bytes::from_static(b"k"), copied)];
@@ -123,10 +116,7 @@ fn what_overwrites_a_record_that_came_by_a_copy_has_seen_it() {
     taking.batch(|fold| accept(fold, &put("k", 0), stamp(10, 1)));
 
     other.batch(|fold| merge(fold, 2, 1, "k", 0));
-    let dot = Dot {
-        origin: store(1),
-        sequence: 1,
-    };
+    let dot = Dot { origin: store(1), sequence: 1 };
     let key = layout::entry(REGION, NAMESPACE, dot);
     let encoded = taking.engine.get(Family::OriginLog, &key).unwrap().unwrap();
     let entry = OriginEntry::decode(encoded.clone()).unwrap();
@@ -169,11 +159,8 @@ fn what_overwrites_a_write_has_seen_what_that_had_replaced() {
 /// forgot the answers of the last minute.
 #[test]
 fn old_writes_that_come_late_make_no_answers_old() {
-    let mut ids = IdTable {
-        started_ms: NOW_MS,
-        count: MAX_IDS_PER_GENERATION,
-        ..IdTable::default()
-    };
+    let mut ids =
+        IdTable { started_ms: NOW_MS, count: MAX_IDS_PER_GENERATION, ..IdTable::default() };
     let mut turn = |ms_ago| {
         let now = Timestamp::pack(NOW_MS - ms_ago, 0, store(1));
         ids.turn_over(&mut WriteBatch::new(), REGION, now, RETENTION_MS);
@@ -239,10 +226,7 @@ fn a_copy_from_before_a_tombstone_was_dropped_is_refused() {
     let replica = Replica::new(1);
     replica.batch(|fold| merge(fold, 2, 1, "k", 0));
     let old = replica.record("k").unwrap();
-    let delete = WriteOp {
-        kind: Kind::Delete as i32,
-        ..put("k", 0)
-    };
+    let delete = WriteOp { kind: Kind::Delete as i32, ..put("k", 0) };
     replica.batch(|fold| accept(fold, &delete, stamp(10, 1)));
     assert!(replica.record("k").unwrap().tombstone);
     let (before, all) = (vector(&[(2, 1)]), vector(&[(1, 1), (2, 1)]));
@@ -250,14 +234,9 @@ fn a_copy_from_before_a_tombstone_was_dropped_is_refused() {
         assert!(fold.forget(NAMESPACE, &all).unwrap());
         let copy = [(Bytes::from_static(b"k"), old)];
         assert!(
-            !fold
-                .merge_copied(NAMESPACE, copy, &before, &rdb_types::VersionVector::new())
-                .unwrap()
+            !fold.merge_copied(NAMESPACE, copy, &before, &rdb_types::VersionVector::new()).unwrap()
         );
-        assert!(
-            fold.merge_copied(NAMESPACE, [], &all, &rdb_types::VersionVector::new())
-                .unwrap()
-        );
+        assert!(fold.merge_copied(NAMESPACE, [], &all, &rdb_types::VersionVector::new()).unwrap());
     });
     assert_eq!(replica.record("k"), None);
 }
@@ -268,18 +247,14 @@ fn a_copy_from_before_a_tombstone_was_dropped_is_refused() {
 fn a_log_keeps_its_bound_when_writes_grow() {
     let replica = Replica::new(1);
     let bytes_of_log = || -> u64 {
-        let entries = replica
-            .engine
-            .scan(Family::OriginLog, &KeyRange::all(), false);
+        let entries = replica.engine.scan(Family::OriginLog, &KeyRange::all(), false);
         let sizes = entries.map(|entry| entry.map(|(key, value)| key.len() + value.len()));
         sizes.map(|size| size.unwrap() as u64).sum()
     };
     let bound = 50_000;
     for at in 0..400 {
-        let large = WriteOp {
-            value: vec![7; if at < 300 { 10 } else { 10_000 }].into(),
-            ..put("k", 0)
-        };
+        let large =
+            WriteOp { value: vec![7; if at < 300 { 10 } else { 10_000 }].into(), ..put("k", 0) };
         replica.batch(|fold| accept(fold, &large, stamp(at, 1)));
         replica.batch(|fold| assert!(fold.shorten(NAMESPACE, bound).unwrap()));
         let (state, held) = (replica.state(), bytes_of_log());
@@ -344,11 +319,7 @@ fn of_many_conflicts_at_once_the_newest_stay() {
     bring(400);
     let state = replica.state();
     assert!(state.conflict_bytes <= BOUND_BYTES);
-    let rows = replica.engine.scan(
-        Family::Conflicts,
-        &layout::conflicts(REGION, NAMESPACE),
-        false,
-    );
+    let rows = replica.engine.scan(Family::Conflicts, &layout::conflicts(REGION, NAMESPACE), false);
     let rows = rows.map(|row| conflicts::decode(REGION, row.unwrap().1).unwrap());
     let oldest = rows.map(|row| Timestamp(row.stamp)).min().unwrap();
     assert_eq!(oldest, stamp(800 - state.conflicts, 2));
@@ -365,10 +336,7 @@ fn what_was_skipped_is_known_until_all_have_passed_it() {
     replica.batch(|fold| assert!(fold.shorten(NAMESPACE, 0).unwrap()));
     let state = replica.state();
     assert_eq!(state.truncated, state.vector);
-    assert_eq!(
-        state.skipped.writes(&VersionVector::new(), &state.vector),
-        1
-    );
+    assert_eq!(state.skipped.writes(&VersionVector::new(), &state.vector), 1);
     replica.batch(|fold| assert!(fold.forget(NAMESPACE, &state.vector).unwrap()));
     assert_eq!(replica.state().skipped.iter().count(), 0);
 }
@@ -420,8 +388,7 @@ fn a_conflict_of_a_donor_is_taken_over_unless_it_is_judged_here() {
         });
         let rows = [conflicts::row(&"k".into(), &loser, &winner, "")];
         replica.batch(|fold| {
-            fold.adopt_conflicts(NAMESPACE, &rows, &vector(had), &vector(brought))
-                .unwrap()
+            fold.adopt_conflicts(NAMESPACE, &rows, &vector(had), &vector(brought)).unwrap()
         });
         assert_eq!(replica.state().conflicts, listed, "{story}");
     }

@@ -35,11 +35,7 @@ impl KeyVersion {
         if is_live {
             digest.add(&global.as_bytes()[PREFIX_BYTES..], record);
         }
-        KeyVersion {
-            stamp: record.stamp,
-            is_live,
-            digest,
-        }
+        KeyVersion { stamp: record.stamp, is_live, digest }
     }
 }
 
@@ -153,10 +149,7 @@ impl Checkpoints {
 
     /// All that expires up to this time (Unix) is buried. Answers whether that completes a checkpoint.
     pub fn buried(&mut self, namespace: NamespaceId, through_ms: u64) -> bool {
-        let open = self
-            .open
-            .get_mut(&namespace)
-            .filter(|_| through_ms >= self.at_ms);
+        let open = self.open.get_mut(&namespace).filter(|_| through_ms >= self.at_ms);
         open.is_some_and(|open| !std::mem::replace(&mut open.is_buried, true))
     }
 

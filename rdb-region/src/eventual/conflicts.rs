@@ -47,10 +47,7 @@ pub(crate) fn restored_by(request_id: &[u8]) -> Option<Timestamp> {
 /// The number that a record's origin gave it; `None` for one that came through a log.
 pub fn dot(record: &Record) -> Option<Dot> {
     let origin = record.stamp.store()?;
-    (record.origin_sequence > 0).then_some(Dot {
-        origin,
-        sequence: record.origin_sequence,
-    })
+    (record.origin_sequence > 0).then_some(Dot { origin, sequence: record.origin_sequence })
 }
 
 /// The row of a write that lost.
@@ -78,25 +75,17 @@ pub fn row(key: &Bytes, loser: &Record, winner: &Record, reason: &str) -> Confli
 
 /// The write that a row holds.
 pub fn loser(row: &ConflictRow) -> Option<Dot> {
-    Some(Dot {
-        origin: StoreId::new(u64::from(row.origin))?,
-        sequence: row.sequence,
-    })
+    Some(Dot { origin: StoreId::new(u64::from(row.origin))?, sequence: row.sequence })
 }
 
 /// The write that it lost to.
 pub(crate) fn victor(row: &ConflictRow) -> Option<Dot> {
-    Some(Dot {
-        origin: StoreId::new(u64::from(row.winner_origin))?,
-        sequence: row.winner_sequence,
-    })
+    Some(Dot { origin: StoreId::new(u64::from(row.winner_origin))?, sequence: row.winner_sequence })
 }
 
 /// Whether a vector has both writes of a row: the one that lost, and the one that it lost to.
 pub fn is_within(row: &ConflictRow, vector: &VersionVector) -> bool {
-    [loser(row), victor(row)]
-        .iter()
-        .all(|write| write.is_some_and(|dot| vector.has(dot)))
+    [loser(row), victor(row)].iter().all(|write| write.is_some_and(|dot| vector.has(dot)))
 }
 
 /// A batch's pending changes to the conflict logs, overlaid on the stored rows.
@@ -160,11 +149,7 @@ impl ConflictChanges {
         let encoded = row.encode_to_vec();
         state.conflicts += 1;
         state.conflict_bytes += encoded.len() as u64;
-        batch.put(
-            Family::Conflicts,
-            layout::conflict(region, namespace, stamp, &key),
-            encoded,
-        );
+        batch.put(Family::Conflicts, layout::conflict(region, namespace, stamp, &key), encoded);
         batch.put(
             Family::Conflicts,
             layout::conflict_of_key(region, namespace, &key, stamp),
@@ -185,17 +170,9 @@ impl ConflictChanges {
     ) {
         let (stamp, key) = (Timestamp(row.stamp), row.key.clone());
         state.conflicts = state.conflicts.saturating_sub(1);
-        state.conflict_bytes = state
-            .conflict_bytes
-            .saturating_sub(row.encoded_len() as u64);
-        batch.delete(
-            Family::Conflicts,
-            layout::conflict(region, namespace, stamp, &key),
-        );
-        batch.delete(
-            Family::Conflicts,
-            layout::conflict_of_key(region, namespace, &key, stamp),
-        );
+        state.conflict_bytes = state.conflict_bytes.saturating_sub(row.encoded_len() as u64);
+        batch.delete(Family::Conflicts, layout::conflict(region, namespace, stamp, &key));
+        batch.delete(Family::Conflicts, layout::conflict_of_key(region, namespace, &key, stamp));
         self.rows.insert((namespace, key, stamp), None);
     }
 
@@ -248,20 +225,14 @@ pub fn read(
     stamp: Timestamp,
     key: &[u8],
 ) -> Result<Option<ConflictRow>, StorageError> {
-    view.get(
-        Family::Conflicts,
-        &layout::conflict(region, namespace, stamp, key),
-    )?
-    .map(|stored| decode(region, stored))
-    .transpose()
+    view.get(Family::Conflicts, &layout::conflict(region, namespace, stamp, key))?
+        .map(|stored| decode(region, stored))
+        .transpose()
 }
 
 /// Reads a stored row.
 pub fn decode(region: RegionId, stored: Bytes) -> Result<ConflictRow, StorageError> {
     ConflictRow::decode(stored).map_err(|error| {
-        StorageError::corruption(
-            format!("the conflict log of region {region}"),
-            error.to_string(),
-        )
+        StorageError::corruption(format!("the conflict log of region {region}"), error.to_string())
     })
 }

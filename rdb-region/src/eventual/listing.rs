@@ -56,17 +56,14 @@ mod tests {
     #[test]
     fn the_lists_of_a_replica_come_as_one_in_order() {
         let (engine, mut batch) = (MemoryEngine::new(), WriteBatch::new());
-        let mut put =
-            |list: fn(RegionId, NamespaceId, Timestamp, &[u8]) -> _, stamp, reason: &str| {
-                let row = ConflictRow {
-                    key: "k".into(),
-                    stamp,
-                    reason: reason.into(),
-                    ..Default::default()
-                };
-                let at = list(REGION, NAMESPACE, Timestamp(stamp), b"k");
-                batch.put(Family::Conflicts, at, row.encode_to_vec());
-            };
+        let mut put = |list: fn(RegionId, NamespaceId, Timestamp, &[u8]) -> _,
+                       stamp,
+                       reason: &str| {
+            let row =
+                ConflictRow { key: "k".into(), stamp, reason: reason.into(), ..Default::default() };
+            let at = list(REGION, NAMESPACE, Timestamp(stamp), b"k");
+            batch.put(Family::Conflicts, at, row.encode_to_vec());
+        };
         put(layout::conflict, 1, "found");
         put(layout::set_aside, 2, "told");
         put(layout::untold, 2, "not known to be told yet");
@@ -81,14 +78,9 @@ mod tests {
             let rows = rows.map(|row| row.map(|row| (row.stamp, row.reason)).unwrap());
             rows.collect::<Vec<_>>()
         };
-        let expected = [
-            (1, "found"),
-            (2, "told"),
-            (3, "untold"),
-            (4, "of an earlier build"),
-            (5, "told"),
-        ]
-        .map(|(stamp, reason)| (stamp, reason.to_owned()));
+        let expected =
+            [(1, "found"), (2, "told"), (3, "untold"), (4, "of an earlier build"), (5, "told")]
+                .map(|(stamp, reason)| (stamp, reason.to_owned()));
         assert_eq!(all(None), expected);
         assert_eq!(all(Some((Timestamp(2), b"k"))), expected[2..]);
     }

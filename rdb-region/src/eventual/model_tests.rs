@@ -31,19 +31,9 @@ fn store(number: usize) -> StoreId {
 #[derive(Clone, Debug)]
 enum Step {
     /// A client writes or deletes one of four keys; a time to live of up to two steps.
-    Write {
-        at: usize,
-        key: u8,
-        delete: bool,
-        ttl: u8,
-    },
+    Write { at: usize, key: u8, delete: bool, ttl: u8 },
     /// Up to so many entries of an origin's log go from one replica to another.
-    Push {
-        from: usize,
-        to: usize,
-        origin: usize,
-        count: u8,
-    },
+    Push { from: usize, to: usize, origin: usize, count: u8 },
     /// A replica takes over all records of another.
     Copy { from: usize, to: usize },
     /// It gets so many of them, and then the other cannot be reached any more.
@@ -182,18 +172,8 @@ impl World {
         // Time passes with every step, so that stamps of different replicas interleave.
         self.now_ms += 100;
         match *step {
-            Step::Write {
-                at,
-                key,
-                delete,
-                ttl,
-            } => self.write(at, key, delete, ttl),
-            Step::Push {
-                from,
-                to,
-                origin,
-                count,
-            } => {
+            Step::Write { at, key, delete, ttl } => self.write(at, key, delete, ttl),
+            Step::Push { from, to, origin, count } => {
                 self.push(from, to, store(origin), usize::from(count));
             }
             Step::Copy { from, to } => self.copy(from, to, None),
@@ -217,11 +197,7 @@ impl World {
         let op = WriteOp {
             namespace_id: NAMESPACE.0,
             epoch: 1,
-            kind: if delete {
-                write_op::Kind::Delete as i32
-            } else {
-                write_op::Kind::Put as i32
-            },
+            kind: if delete { write_op::Kind::Delete as i32 } else { write_op::Kind::Put as i32 },
             key: vec![key].into(),
             value: format!("{}", self.now_ms).into(),
             ttl_ms: i64::from(ttl) * 150,
@@ -230,9 +206,8 @@ impl World {
         let stamp = Timestamp::pack(self.now_ms, 0, replica.me);
         let applied = replica.fold(|fold| fold.accept(&op, Epoch(1), (stamp, 0), 60_000).unwrap());
         assert_eq!(applied.unwrap().version, stamp.0);
-        let (entry, _) = replica
-            .entries(replica.me, replica.state.vector.get(replica.me))
-            .remove(0);
+        let (entry, _) =
+            replica.entries(replica.me, replica.state.vector.get(replica.me)).remove(0);
         self.accepted.entry(key).or_default().insert(stamp, entry);
     }
 
@@ -241,9 +216,7 @@ impl World {
         let entries = self.replicas[from].entries(origin, first);
         self.replicas[to].fold(|fold| {
             for (entry, encoded) in entries.into_iter().take(count) {
-                let merged = fold
-                    .merge(NAMESPACE, origin, &entry, encoded, 60_000)
-                    .unwrap();
+                let merged = fold.merge(NAMESPACE, origin, &entry, encoded, 60_000).unwrap();
                 if merged == Merged::Gap {
                     break;
                 }
@@ -261,17 +234,13 @@ impl World {
         // Own writes that are missing at the other end survive, and what was forgotten here does not come back.
         let records = self.replicas[from].records().into_iter();
         let records = records.take(broken.unwrap_or(usize::MAX));
-        let (rows, had) = (
-            self.replicas[from].conflicts(),
-            self.replicas[to].state.vector.clone(),
-        );
+        let (rows, had) = (self.replicas[from].conflicts(), self.replicas[to].state.vector.clone());
         let mut brought = of.clone();
         brought.join(&beyond);
         self.replicas[to].fold(|fold| {
             let merged = fold.merge_copied(NAMESPACE, records, &of, &beyond);
             if merged.unwrap() && broken.is_none() {
-                fold.adopt_conflicts(NAMESPACE, &rows, &had, &brought)
-                    .unwrap();
+                fold.adopt_conflicts(NAMESPACE, &rows, &had, &brought).unwrap();
                 fold.copied(NAMESPACE, &of);
             }
         });
@@ -282,16 +251,12 @@ impl World {
             return;
         }
         let (report, at) = (self.replicas[from].report(), self.instant());
-        self.replicas[to]
-            .reports
-            .heard(NAMESPACE, store(from), report, 0, at);
+        self.replicas[to].reports.heard(NAMESPACE, store(from), report, 0, at);
     }
 
     fn forget(&mut self, at: usize) {
-        let others: BTreeSet<StoreId> = (0..REPLICAS)
-            .filter(|other| *other != at)
-            .map(store)
-            .collect();
+        let others: BTreeSet<StoreId> =
+            (0..REPLICAS).filter(|other| *other != at).map(store).collect();
         let replica = &mut self.replicas[at];
         let own = replica.report();
         let settled = replica.reports.settled(NAMESPACE, &own, 0, &others);
@@ -302,11 +267,7 @@ impl World {
 
     /// The checkpoint of these writes at this time, from what was accepted alone.
     fn checkpoint(&self, at_ms: u64, vector: &VersionVector) -> Checkpoint {
-        let mut checkpoint = Checkpoint {
-            at_ms,
-            vector: vector.clone(),
-            ..Checkpoint::default()
-        };
+        let mut checkpoint = Checkpoint { at_ms, vector: vector.clone(), ..Checkpoint::default() };
         for writes in self.accepted.values() {
             let newest = writes
                 .iter()
@@ -515,12 +476,7 @@ fn replicas_that_never_hold_the_same_meet_at_a_checkpoint() {
     let mut world = World::new();
     let all_write = |world: &mut World, key| {
         for at in 0..REPLICAS {
-            world.step(&Step::Write {
-                at,
-                key,
-                delete: false,
-                ttl: 0,
-            });
+            world.step(&Step::Write { at, key, delete: false, ttl: 0 });
         }
     };
     // Six rounds before the checkpoint and one write, and two behind it; nobody has heard anybody.
@@ -534,10 +490,7 @@ fn replicas_that_never_hold_the_same_meet_at_a_checkpoint() {
     }
     let before = [(store(0), 7), (store(1), 6), (store(2), 6)];
     let expected = world.checkpoint(due_ms(world.now_ms), &before.into_iter().collect());
-    assert_ne!(
-        world.replicas[0].state.vector,
-        world.replicas[1].state.vector
-    );
+    assert_ne!(world.replicas[0].state.vector, world.replicas[1].state.vector);
     for replica in &world.replicas {
         assert_eq!(replica.state.checkpoint.as_ref(), Some(&expected));
     }

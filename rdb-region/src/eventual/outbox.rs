@@ -150,10 +150,7 @@ mod tests {
 
     impl Held {
         fn look(&self) -> super::Held<'_> {
-            super::Held {
-                vector: &self.vector,
-                truncated: &self.truncated,
-            }
+            super::Held { vector: &self.vector, truncated: &self.truncated }
         }
     }
 
@@ -176,14 +173,8 @@ mod tests {
     #[test]
     fn own_entries_go_out_and_others_only_as_a_relay() {
         let mut outbox = Outbox::new();
-        let held = Held {
-            vector: vector(&[(1, 5), (2, 3)]),
-            truncated: VersionVector::new(),
-        };
-        assert!(
-            runs(&outbox, &held, true).is_empty(),
-            "what it has is not known"
-        );
+        let held = Held { vector: vector(&[(1, 5), (2, 3)]), truncated: VersionVector::new() };
+        assert!(runs(&outbox, &held, true).is_empty(), "what it has is not known");
         outbox.acknowledged(NAMESPACE, &vector(&[(1, 2)]));
         assert_eq!(runs(&outbox, &held, false), [(1, 3, 5)]);
         assert_eq!(runs(&outbox, &held, true), [(1, 3, 5), (2, 1, 3)]);
@@ -199,10 +190,7 @@ mod tests {
     }
 
     fn up_to(last: u64) -> Held {
-        Held {
-            vector: vector(&[(1, last)]),
-            truncated: VersionVector::new(),
-        }
+        Held { vector: vector(&[(1, last)]), truncated: VersionVector::new() }
     }
 
     #[test]
@@ -241,11 +229,7 @@ mod tests {
             }
             assert!(outbox.is_open());
             assert_eq!(runs(&outbox, &held, false), [(1, 1, 5)], "{first_answer}");
-            assert!(
-                outbox
-                    .runs(other, store(1), held.look(), |_| false)
-                    .is_empty()
-            );
+            assert!(outbox.runs(other, store(1), held.look(), |_| false).is_empty());
         }
     }
 
@@ -255,9 +239,8 @@ mod tests {
     fn after_a_loss_everything_waits_for_the_last_answer() {
         let mut outbox = Outbox::new();
         outbox.acknowledged(NAMESPACE, &VersionVector::new());
-        let pushes: Vec<_> = (1..=WINDOW as u64)
-            .map(|last| push(&mut outbox, &up_to(last), NAMESPACE))
-            .collect();
+        let pushes: Vec<_> =
+            (1..=WINDOW as u64).map(|last| push(&mut outbox, &up_to(last), NAMESPACE)).collect();
         let held = up_to(99);
         assert!(!outbox.is_open(), "the window is full");
         for (answered, lost) in pushes.iter().enumerate() {
@@ -298,10 +281,7 @@ mod tests {
     fn what_the_log_no_longer_has_is_not_promised() {
         let mut outbox = Outbox::new();
         outbox.acknowledged(NAMESPACE, &vector(&[(1, 2)]));
-        let held = Held {
-            vector: vector(&[(1, 5)]),
-            truncated: vector(&[(1, 3)]),
-        };
+        let held = Held { vector: vector(&[(1, 5)]), truncated: vector(&[(1, 3)]) };
         assert!(runs(&outbox, &held, false).is_empty());
     }
 }

@@ -210,11 +210,7 @@ impl Reports {
             return Some(own.vector.clone());
         }
         let of = self.0.get_mut(&namespace)?;
-        if of
-            .round
-            .as_ref()
-            .is_none_or(|round| round.of != *others || round.epoch != own.epoch)
-        {
+        if of.round.as_ref().is_none_or(|round| round.of != *others || round.epoch != own.epoch) {
             of.round = None;
             let mut round: Option<Round> = None;
             for store in others {
@@ -294,11 +290,7 @@ impl Reports {
 
     /// Whether this replica has, at some time, held all that each responsive replica reported.
     pub fn has_caught_up(&self, namespace: NamespaceId, now: Instant) -> bool {
-        let heard = self
-            .0
-            .get(&namespace)
-            .into_iter()
-            .flat_map(|of| of.heard.values());
+        let heard = self.0.get(&namespace).into_iter().flat_map(|of| of.heard.values());
         let mut recent = heard.filter(|heard| now.saturating_duration_since(heard.at) < RECENT);
         recent.clone().next().is_some() && recent.all(|heard| heard.fresh_as_of.is_some())
     }
@@ -318,9 +310,7 @@ impl Reports {
         });
         let recent: BTreeMap<_, _> = recent.collect();
         required.iter().all(|store| recent.contains_key(store))
-            && recent
-                .values()
-                .all(|heard| heard.report.vector.get(dot.origin) <= dot.sequence)
+            && recent.values().all(|heard| heard.report.vector.get(dot.origin) <= dot.sequence)
     }
 
     /// Forgets the reports of stores that are no longer replicas.
@@ -370,10 +360,7 @@ impl Reports {
                 .map(|(store, heard)| (*store, &heard.report))
                 .filter(|(_, report)| report.epoch == own.epoch)
         };
-        if !is_lost(
-            &own.vector,
-            reports().map(|(_, report)| (&report.vector, &report.truncated)),
-        ) {
+        if !is_lost(&own.vector, reports().map(|(_, report)| (&report.vector, &report.truncated))) {
             return None;
         }
         // One that takes a copy itself only where nobody else is left: replicas that were apart for long all begin one at
@@ -481,18 +468,11 @@ mod tests {
     }
 
     fn report(parts: &[(u64, u64)]) -> Report {
-        Report {
-            epoch: Epoch(1),
-            vector: vector(parts),
-            ..Report::default()
-        }
+        Report { epoch: Epoch(1), vector: vector(parts), ..Report::default() }
     }
 
     fn holding(vector: &VersionVector) -> EventualState {
-        EventualState {
-            vector: vector.clone(),
-            ..EventualState::default()
-        }
+        EventualState { vector: vector.clone(), ..EventualState::default() }
     }
 
     fn others() -> BTreeSet<StoreId> {
@@ -533,10 +513,7 @@ mod tests {
         reports.heard(NAMESPACE, store(2), report(&[(1, 5)]), 7, now);
         reports.heard(NAMESPACE, store(3), report(&[(1, 5)]), 10, now);
         assert_eq!(reports.settled(NAMESPACE, &own, 9, &others()), None);
-        let older = Report {
-            epoch: Epoch(0),
-            ..report(&[(1, 5)])
-        };
+        let older = Report { epoch: Epoch(0), ..report(&[(1, 5)]) };
         reports.heard(NAMESPACE, store(3), older, 9, now);
         assert_eq!(reports.settled(NAMESPACE, &own, 9, &others()), None);
     }
@@ -581,15 +558,9 @@ mod tests {
     #[test]
     fn who_never_reported_has_what_was_settled_and_its_own_however_short_the_logs_are() {
         let all = vector(&[(1, 105), (3, 30)]);
-        let own = EventualState {
-            settled: vector(&[(1, 5)]),
-            truncated: all.clone(),
-            ..holding(&all)
-        };
-        assert_eq!(
-            Reports::default().lag(NAMESPACE, store(3), &own).writes,
-            100
-        );
+        let own =
+            EventualState { settled: vector(&[(1, 5)]), truncated: all.clone(), ..holding(&all) };
+        assert_eq!(Reports::default().lag(NAMESPACE, store(3), &own).writes, 100);
     }
 
     #[test]
@@ -598,10 +569,7 @@ mod tests {
         let mut restarted = report(&[(3, 1002)]);
         restarted.skipped.add(store(3), 1, 1000);
         reports.heard(NAMESPACE, store(3), restarted, 0, now);
-        let later = Report {
-            epoch: Epoch(4),
-            ..report(&[])
-        };
+        let later = Report { epoch: Epoch(4), ..report(&[]) };
         reports.heard(NAMESPACE, store(2), later, 0, now);
         let lag = |reports: &Reports| {
             let lag = reports.lag(NAMESPACE, store(2), &EventualState::default());
@@ -641,10 +609,7 @@ mod tests {
     fn what_expired_elsewhere_counts_here_unless_a_clock_is_ahead() {
         let (mut reports, now) = (Reports::default(), Instant::now());
         for (of, expired_through_ms) in [(2, 50), (3, 900)] {
-            let report = Report {
-                expired_through_ms,
-                ..report(&[(1, 5)])
-            };
+            let report = Report { expired_through_ms, ..report(&[(1, 5)]) };
             reports.heard(NAMESPACE, store(of), report, 0, now);
         }
         let through = |epoch, now_ms| reports.expired_through_ms(NAMESPACE, epoch, now_ms);
@@ -657,10 +622,7 @@ mod tests {
     fn what_was_acted_on_asks_for_nothing_more_and_counts_for_lag() {
         let (mut reports, now) = (Reports::default(), Instant::now());
         let own = report(&[(1, 5)]);
-        let differs = Report {
-            digest: Digest(9),
-            ..own.clone()
-        };
+        let differs = Report { digest: Digest(9), ..own.clone() };
         reports.heard(NAMESPACE, store(2), differs.clone(), 0, now);
         assert_eq!(reports.differing(NAMESPACE, &own), Some(store(2)));
         reports.acted_on(NAMESPACE, store(2), 0);
@@ -695,10 +657,7 @@ mod tests {
     fn a_copy_is_needed_only_when_nobodys_log_has_it() {
         let (mut reports, now) = (Reports::default(), Instant::now());
         let (own, floor) = (report(&[(1, 1)]), VersionVector::new());
-        let truncated = |to| Report {
-            truncated: vector(&[(1, to)]),
-            ..report(&[(1, 9)])
-        };
+        let truncated = |to| Report { truncated: vector(&[(1, to)]), ..report(&[(1, 9)]) };
         reports.heard(NAMESPACE, store(2), truncated(1), 0, now);
         reports.heard(NAMESPACE, store(3), truncated(5), 0, now);
         assert_eq!(reports.copy_from(NAMESPACE, &own, &floor, now), None);
@@ -722,10 +681,7 @@ mod tests {
             }),
             ..report(&[(1, 9)])
         };
-        let own = Report {
-            vector: vector(&[(1, 8)]),
-            ..at(2000, 5, 7)
-        };
+        let own = Report { vector: vector(&[(1, 8)]), ..at(2000, 5, 7) };
         let differs = |reports: &mut Reports, theirs| {
             reports.heard(NAMESPACE, store(2), theirs, 0, now);
             reports.differing(NAMESPACE, &own).is_some()
@@ -742,19 +698,10 @@ mod tests {
     fn only_equal_cuts_are_compared() {
         let (mut reports, now) = (Reports::default(), Instant::now());
         let own = report(&[(1, 5)]);
-        let other = Report {
-            digest: Digest(9),
-            ..own.clone()
-        };
+        let other = Report { digest: Digest(9), ..own.clone() };
         for same in [
-            Report {
-                expired_through_ms: 4,
-                ..other.clone()
-            },
-            Report {
-                partial: true,
-                ..other.clone()
-            },
+            Report { expired_through_ms: 4, ..other.clone() },
+            Report { partial: true, ..other.clone() },
             report(&[(1, 6)]),
             own.clone(),
         ] {

@@ -117,12 +117,7 @@ impl EventualState {
     /// The state of a new replica whose first snapshot came with this one, and with the source's conflicts and request ids.
     #[must_use]
     pub(crate) fn for_new_replica(self) -> EventualState {
-        EventualState {
-            truncated: self.vector.clone(),
-            log_bytes: 0,
-            sequence_bound: 0,
-            ..self
-        }
+        EventualState { truncated: self.vector.clone(), log_bytes: 0, sequence_bound: 0, ..self }
     }
 
     /// Entries in all logs.
@@ -222,9 +217,7 @@ impl EventualState {
             epoch: self.epoch.0,
             vector: vector_to_wire(&self.vector),
             truncated: vector_to_wire(&self.truncated),
-            settled: Some(raft::Settled {
-                vector: vector_to_wire(&self.settled),
-            }),
+            settled: Some(raft::Settled { vector: vector_to_wire(&self.settled) }),
             digest: Bytes::copy_from_slice(&self.digest.to_bytes()),
             keys: self.keys,
             bytes: self.bytes,
@@ -250,10 +243,7 @@ pub fn load_ids(region: RegionId, view: &dyn View) -> Result<IdTable, StorageErr
         return Ok(IdTable::default());
     };
     let row = raft::EventualIdsRow::decode(row).map_err(|error| {
-        StorageError::corruption(
-            format!("the request ids of region {region}"),
-            error.to_string(),
-        )
+        StorageError::corruption(format!("the request ids of region {region}"), error.to_string())
     })?;
     Ok(IdTable {
         generation: row.generation,

@@ -21,10 +21,7 @@ pub struct Window {
 impl Default for Window {
     /// As wide as it gets.
     fn default() -> Window {
-        Window {
-            bytes: WINDOW_BYTES.1,
-            under_way_bytes: 0,
-        }
+        Window { bytes: WINDOW_BYTES.1, under_way_bytes: 0 }
     }
 }
 

@@ -97,9 +97,7 @@ impl Position {
         first: Epoch,
     ) -> Option<Position> {
         let before = state.fences.iter().rev();
-        let seal = before
-            .map(|fence| fence.epoch)
-            .find(|epoch| *epoch <= token.epoch());
+        let seal = before.map(|fence| fence.epoch).find(|epoch| *epoch <= token.epoch());
         let since = match seal {
             Some(since) => since,
             None if state.fences.len() < FENCES_KEPT => Epoch(0),
@@ -165,9 +163,7 @@ impl Position {
             (At::Log { .. }, LogPosition::After(revision)) => change.revision > revision,
             (At::Own { dot, buried_ms: 0 }, _) => dot.is_none_or(|dot| !self.vector.has(dot)),
             (At::Own { dot, buried_ms }, _) => {
-                let told = self
-                    .expired_through_ms
-                    .is_some_and(|told| buried_ms <= told);
+                let told = self.expired_through_ms.is_some_and(|told| buried_ms <= told);
                 !told || dot.is_some_and(|dot| !self.vector.has(dot))
             }
         }

@@ -226,12 +226,8 @@ impl Ring {
         match &mut self.lost {
             Some(lost) => lost.add(&change),
             none => {
-                let mut lost = Evicted {
-                    time: change.time(),
-                    next: (0, 0),
-                    revision: 0,
-                    own: Own::default(),
-                };
+                let mut lost =
+                    Evicted { time: change.time(), next: (0, 0), revision: 0, own: Own::default() };
                 lost.add(&change);
                 *none = Some(lost);
             }
@@ -261,9 +257,7 @@ impl Ring {
                 |change: &&Change| !change.time().eventual && change.revision <= revision;
             let last = self.changes.iter().rev().find(is_covered);
             let known = last.or(self.changes.front());
-            known.map_or((self.time, self.epoch), |change| {
-                (change.time(), change.epoch)
-            })
+            known.map_or((self.time, self.epoch), |change| (change.time(), change.epoch))
         };
         Some(Position::after(time, epoch, revision))
     }
@@ -293,13 +287,7 @@ impl Ring {
                 if told.contains(change.pair.key()) {
                     cursor.overtaken.insert(number);
                 }
-            } else if matches!(
-                change.at,
-                At::Own {
-                    dot: Some(_),
-                    buried_ms: 0
-                }
-            ) {
+            } else if matches!(change.at, At::Own { dot: Some(_), buried_ms: 0 }) {
                 told.insert(change.pair.key());
             }
         }
@@ -380,10 +368,7 @@ impl Ring {
             cursor.turns = self.turns;
             piece.more = true;
         } else if piece.changes.is_empty() {
-            return Err(Ended::Turned {
-                time: self.time,
-                epoch: self.epoch,
-            });
+            return Err(Ended::Turned { time: self.time, epoch: self.epoch });
         } else {
             piece.more = true;
         }
@@ -393,10 +378,9 @@ impl Ring {
     /// The oldest place from which a watch can go on here.
     pub fn oldest(&self, head: Head) -> Position {
         match &self.lost {
-            None => Position {
-                vector: Default::default(),
-                ..Position::after(self.time, self.epoch, 0)
-            },
+            None => {
+                Position { vector: Default::default(), ..Position::after(self.time, self.epoch, 0) }
+            }
             Some(lost) if lost.time.eventual => Position {
                 vector: lost.own.vector.clone(),
                 expired_through_ms: Some(lost.own.expired_through_ms),

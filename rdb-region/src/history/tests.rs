@@ -17,14 +17,8 @@ use std::collections::BTreeMap;
 
 const NAMESPACE: NamespaceId = NamespaceId(5);
 const REGION: RegionId = RegionId(2);
-const STRONG: Time = Time {
-    since: Epoch(0),
-    eventual: false,
-};
-const EVENTUAL: Time = Time {
-    since: Epoch(0),
-    eventual: true,
-};
+const STRONG: Time = Time { since: Epoch(0), eventual: false };
+const EVENTUAL: Time = Time { since: Epoch(0), eventual: true };
 
 fn all() -> Keys {
     Keys::Prefix(Bytes::new())
@@ -46,10 +40,7 @@ fn logged(kind: Kind, index: u64, nth: u32, revision: u64) -> Change {
         value: Bytes::from_static(b"v"),
         ..Record::default()
     };
-    Change {
-        revision,
-        ..Change::new(kind, b"k", &record, Epoch(0), At::Log { index, nth })
-    }
+    Change { revision, ..Change::new(kind, b"k", &record, Epoch(0), At::Log { index, nth }) }
 }
 
 fn own(key: &str, origin: u64, sequence: u64, stamp: u64) -> Change {
@@ -59,19 +50,13 @@ fn own(key: &str, origin: u64, sequence: u64, stamp: u64) -> Change {
         epoch: Epoch(2),
         ..Record::default()
     };
-    let dot = Some(Dot {
-        origin: store(origin),
-        sequence,
-    });
+    let dot = Some(Dot { origin: store(origin), sequence });
     let at = At::Own { dot, buried_ms: 0 };
     Change::new(Kind::Put, key.as_bytes(), &record, Epoch(0), at)
 }
 
 fn head(next_index: u64, revision: u64) -> Head {
-    Head {
-        next_index,
-        revision,
-    }
+    Head { next_index, revision }
 }
 
 fn told(ring: &Ring, cursor: &mut Cursor, head: Head) -> Result<Vec<u64>, Ended> {
@@ -101,9 +86,7 @@ fn a_revision_is_followed_by_what_expired_behind_it() {
     ]);
     let head = head(6, 3);
     for (after, wanted) in [(0, &[1, 2, 2, 3][..]), (2, &[2, 3]), (3, &[])] {
-        let mut cursor = ring
-            .watch_from(Position::after(STRONG, Epoch(1), after))
-            .unwrap();
+        let mut cursor = ring.watch_from(Position::after(STRONG, Epoch(1), after)).unwrap();
         assert_eq!(told(&ring, &mut cursor, head).unwrap(), wanted, "{after}");
         assert_eq!(cursor.place.log, LogPosition::Next(6, 0));
     }
@@ -112,17 +95,12 @@ fn a_revision_is_followed_by_what_expired_behind_it() {
 #[test]
 fn what_was_let_go_is_compacted_and_a_reader_that_stood_there_overrun() {
     let mut ring = strong((1..=4).map(|at| logged(Kind::Put, at, 0, at)));
-    let mut slow = ring
-        .watch_from(Position::after(STRONG, Epoch(1), 0))
-        .unwrap();
+    let mut slow = ring.watch_from(Position::after(STRONG, Epoch(1), 0)).unwrap();
     assert!(ring.forget_one() && ring.forget_one());
     assert_eq!(told(&ring, &mut slow, head(5, 4)), Err(Ended::Overrun));
     let from = |after| ring.watch_from(Position::after(STRONG, Epoch(1), after));
     assert!(from(1).is_none());
-    assert_eq!(
-        told(&ring, &mut from(2).unwrap(), head(5, 4)).unwrap(),
-        [3, 4]
-    );
+    assert_eq!(told(&ring, &mut from(2).unwrap(), head(5, 4)).unwrap(), [3, 4]);
     let oldest = ring.oldest(head(5, 4));
     assert_eq!((oldest.revision, oldest.log), (2, LogPosition::Next(2, 1)));
     assert!(ring.watch_from(oldest).is_some());
@@ -150,10 +128,7 @@ fn a_watch_begins_at_what_is_next_and_ends_with_the_mode_after_all_that_came_bef
 /// what lay in between.
 #[test]
 fn a_revision_of_before_a_switch_is_followed_by_all_that_came_since() {
-    const AGAIN: Time = Time {
-        since: Epoch(3),
-        eventual: false,
-    };
+    const AGAIN: Time = Time { since: Epoch(3), eventual: false };
     let mut ring = strong([logged(Kind::Put, 1, 0, 1), logged(Kind::Put, 2, 0, 2)]);
     ring.is_in(EVENTUAL, Epoch(2), 2, Own::default);
     ring.push(own("k", 1, 1, 3));
@@ -186,19 +161,11 @@ fn a_snapshot_ends_watches_and_only_what_comes_behind_it_is_held() {
     let mut ring = strong([logged(Kind::Put, 1, 0, 1)]);
     let mut cursor = ring.watch_from_now(head(2, 1));
     let before = cursor.place.clone();
-    let lost = Evicted {
-        time: STRONG,
-        next: (9, 0),
-        revision: 8,
-        own: Own::default(),
-    };
+    let lost = Evicted { time: STRONG, next: (9, 0), revision: 8, own: Own::default() };
     ring.replace(STRONG, Epoch(1), Own::default(), lost);
     assert_eq!(told(&ring, &mut cursor, head(9, 8)), Err(Ended::Replaced));
     assert!(ring.watch_from(before).is_none());
-    assert!(
-        ring.watch_from(Position::after(STRONG, Epoch(1), 8))
-            .is_some()
-    );
+    assert!(ring.watch_from(Position::after(STRONG, Epoch(1), 8)).is_some());
 }
 
 #[test]
@@ -207,10 +174,7 @@ fn an_eventual_watch_is_not_told_older_than_what_it_was_told_of_a_key() {
     for change in [own("k", 1, 1, 1), own("k", 2, 1, 2), own("other", 1, 2, 3)] {
         ring.push(change);
     }
-    let seen = |vector| Position {
-        vector,
-        ..Position::after(EVENTUAL, Epoch(2), 0)
-    };
+    let seen = |vector| Position { vector, ..Position::after(EVENTUAL, Epoch(2), 0) };
     // It was told of the second, which came elsewhere before the first.
     let mut cursor = ring.watch_from(seen(vector(&[(2, 1)]))).unwrap();
     assert_eq!(told(&ring, &mut cursor, head(0, 0)).unwrap(), [3]);
@@ -241,11 +205,7 @@ fn expiries_of_an_eventual_time_are_told_unless_they_were() {
         (seen(0, Some(200)), &[7]),
     ] {
         let mut cursor = ring.watch_from(place.clone()).unwrap();
-        assert_eq!(
-            told(&ring, &mut cursor, head(0, 0)).unwrap(),
-            wanted,
-            "{place:?}"
-        );
+        assert_eq!(told(&ring, &mut cursor, head(0, 0)).unwrap(), wanted, "{place:?}");
     }
     assert!(ring.forget_one());
     assert!(ring.watch_from(seen(1, Some(99))).is_none());
@@ -255,19 +215,14 @@ fn expiries_of_an_eventual_time_are_told_unless_they_were() {
 
 #[test]
 fn a_session_token_says_in_which_time_it_was() {
-    let fence = |epoch| Fence {
-        epoch: Epoch(epoch),
-        vector: VersionVector::new(),
-    };
+    let fence = |epoch| Fence { epoch: Epoch(epoch), vector: VersionVector::new() };
     let state = NamespaceState {
         epoch: Epoch(9),
         fences: vec![fence(4), fence(8)],
         ..NamespaceState::new(Mode::Eventual)
     };
     let time_since = |first, token: &SessionToken, state: &NamespaceState| {
-        let time = Position::of_session(token, state, Epoch(first))
-            .unwrap()
-            .time;
+        let time = Position::of_session(token, state, Epoch(first)).unwrap().time;
         (time.since.0, time.eventual)
     };
     let time = |token: &SessionToken, state: &NamespaceState| time_since(1, token, state);
@@ -300,38 +255,25 @@ fn a_session_token_says_in_which_time_it_was() {
 
 #[test]
 fn a_restart_loses_no_place_behind_the_last_change() {
-    let mut region = RegionState::empty(raft::RegionDescriptor {
-        id: REGION.0,
-        ..Default::default()
-    });
+    let mut region =
+        RegionState::empty(raft::RegionDescriptor { id: REGION.0, ..Default::default() });
     region.applied = Some(log_id(1, 9));
     let held = |region: &RegionState, index, nth| {
         let none = |_| Err("no eventual namespace is here");
         let history = History::open(region, none).unwrap();
-        let place = Position {
-            log: LogPosition::Next(index, nth),
-            ..Position::after(STRONG, Epoch(1), 0)
-        };
+        let place =
+            Position { log: LogPosition::Next(index, nth), ..Position::after(STRONG, Epoch(1), 0) };
         let begun = history.watch(NAMESPACE, Mode::Strong, Begin::Behind(place));
         begun.is_ok()
     };
     for (changed, places) in [
-        (
-            Some((5, 2)),
-            [((5, 1), false), ((5, 2), true), ((6, 0), true)],
-        ),
+        (Some((5, 2)), [((5, 1), false), ((5, 2), true), ((6, 0), true)]),
         // Nothing has changed yet.
-        (
-            Some((1, 0)),
-            [((0, 0), false), ((1, 0), true), ((6, 0), true)],
-        ),
+        (Some((1, 0)), [((0, 0), false), ((1, 0), true), ((6, 0), true)]),
         // Nobody knows.
         (None, [((5, 2), false), ((9, 1), false), ((10, 0), true)]),
     ] {
-        let state = NamespaceState {
-            changed,
-            ..NamespaceState::new(Mode::Strong)
-        };
+        let state = NamespaceState { changed, ..NamespaceState::new(Mode::Strong) };
         let stored = NamespaceState::from_row(&state.to_row()).unwrap();
         region.namespaces.insert(NAMESPACE, stored);
         for ((index, nth), expected) in places {
@@ -344,10 +286,8 @@ fn a_restart_loses_no_place_behind_the_last_change() {
 /// Regression: a scan's token does not name what a restart skipped, and a watch from there was told that it came too late.
 #[test]
 fn a_watch_from_a_scan_misses_nothing_of_what_a_restart_skipped() {
-    let mut own = crate::eventual::EventualState {
-        vector: vector(&[(1, 65_600)]),
-        ..Default::default()
-    };
+    let mut own =
+        crate::eventual::EventualState { vector: vector(&[(1, 65_600)]), ..Default::default() };
     own.skipped.add(store(1), 101, 65_600);
     let state = NamespaceState::new(Mode::Eventual);
     let lost = super::all(&state, Some(&own), head(1, 0));
@@ -361,20 +301,13 @@ fn memory_is_bounded_whatever_is_written() {
     let state = NamespaceState::new(Mode::Strong);
     let states = |from| [(NamespaceId(from), &state), (NamespaceId(from + 1), &state)];
     let big = |index| {
-        let record = Record {
-            value: vec![0; 4 << 20].into(),
-            ..Record::default()
-        };
+        let record = Record { value: vec![0; 4 << 20].into(), ..Record::default() };
         let at = At::Log { index, nth: 0 };
         Change::new(Kind::Put, b"k", &record, Epoch(0), at)
     };
     for index in 1..40 {
         let changes = [7, 8].map(|namespace| (NamespaceId(namespace), big(index)));
-        history.applied(
-            head(index + 1, index),
-            states(7).into_iter(),
-            changes.into(),
-        );
+        history.applied(head(index + 1, index), states(7).into_iter(), changes.into());
         assert!(history.bytes() <= HISTORY_BYTES);
     }
     for index in 40..100 {
@@ -510,10 +443,7 @@ proptest! {
 
 #[test]
 fn a_held_batch_is_neither_delivered_nor_covered_by_the_position() {
-    let applied = |sequence| Own {
-        vector: vector(&[(1, sequence)]),
-        expired_through_ms: 0,
-    };
+    let applied = |sequence| Own { vector: vector(&[(1, sequence)]), expired_through_ms: 0 };
     let mut ring = Ring::new(EVENTUAL, Epoch(2), Own::default(), None);
     let mut cursor = ring.watch_from_now(head(1, 0));
     for batch in 1..=3 {

@@ -42,32 +42,21 @@ fn region(records: u8, filled_with: u8, last: LogId) -> Arc<MemoryEngine> {
     let mut batch = WriteBatch::new();
     for number in 0..records {
         let key = GlobalKey::new(NamespaceId::DEFAULT, &[number, filled_with]);
-        batch.put(
-            Family::Data,
-            key.as_bytes().clone(),
-            vec![filled_with; 1 << 20],
-        );
+        batch.put(Family::Data, key.as_bytes().clone(), vec![filled_with; 1 << 20]);
     }
     let row = raft::RegionRow {
         applied: Some(wire::log_id_to_wire(&last)),
         membership: Some(wire::stored_membership_to_wire(&Default::default())),
         ..Default::default()
     };
-    batch.put(
-        Family::Region,
-        layout::region(RegionId(2)),
-        row.encode_to_vec(),
-    );
+    batch.put(Family::Region, layout::region(RegionId(2)), row.encode_to_vec());
     engine.write(&batch).unwrap();
     engine.sync().unwrap();
     engine
 }
 
 fn meta(last: LogId) -> SnapshotMeta {
-    SnapshotMeta {
-        last_log_id: Some(last),
-        last_membership: Default::default(),
-    }
+    SnapshotMeta { last_log_id: Some(last), last_membership: Default::default() }
 }
 
 fn frozen(engine: &MemoryEngine) -> SnapshotData {
@@ -105,9 +94,7 @@ async fn an_accepted_snapshot_is_installed_despite_a_crash_at_any_moment() {
         let old = rows(engine.as_ref());
         let spool = MemorySpool::default();
         let mut machine = open(&engine, &spool).await.unwrap();
-        let accepted = machine
-            .install_snapshot(&meta(log_id(2, 90)), frozen(&source))
-            .await;
+        let accepted = machine.install_snapshot(&meta(log_id(2, 90)), frozen(&source)).await;
         accepted.unwrap();
         // The last sync fails, so that nothing of the filling is safe; the crash keeps what it likes.
         engine.fail_next_sync();
@@ -131,10 +118,7 @@ async fn an_accepted_snapshot_is_installed_despite_a_crash_at_any_moment() {
             (machine.cell().applied_index(), now) == expected,
             "after {after_batches} of {batches} batches"
         );
-        assert!(
-            spool.finished(RegionId(2)).unwrap().is_none(),
-            "it is not needed any more"
-        );
+        assert!(spool.finished(RegionId(2)).unwrap().is_none(), "it is not needed any more");
         if after_batches == batches {
             break;
         }
@@ -164,11 +148,7 @@ async fn a_snapshot_that_is_none_of_this_region_changes_nothing() {
         })
         .unwrap();
     let foreign = SnapshotData::Frozen(FrozenSnapshot::new("f", source.snapshot(), ranges));
-    assert!(
-        install(&mut machine, &meta(log_id(2, 90)), foreign)
-            .await
-            .is_err()
-    );
+    assert!(install(&mut machine, &meta(log_id(2, 90)), foreign).await.is_err());
     assert!(rows(engine.as_ref()) == old);
 }
 
@@ -183,38 +163,21 @@ async fn what_this_replica_held_of_a_namespace_that_was_deleted_goes_with_it() {
         batch
     };
     let source = region(0, b'n', log_id(2, 90));
-    let dropped = raft::RegionNamespaceRow {
-        epoch: 4,
-        dropped: true,
-        ..Default::default()
-    };
+    let dropped = raft::RegionNamespaceRow { epoch: 4, dropped: true, ..Default::default() };
     source.write(&row(dropped)).unwrap();
     let here = || {
         let engine = region(2, b'o', log_id(1, 7));
         let mut batch = row(NamespaceState::new(Mode::Eventual).to_row());
         let own_rows = [
-            (
-                Family::OriginLog,
-                own::all_entries(RegionId(2), namespace).start,
-            ),
-            (
-                Family::Conflicts,
-                own::all_conflicts(RegionId(2), namespace).start,
-            ),
-            (
-                Family::RequestIds,
-                layout::request_id(own::beside(RegionId(2)), 0, namespace, b"id"),
-            ),
+            (Family::OriginLog, own::all_entries(RegionId(2), namespace).start),
+            (Family::Conflicts, own::all_conflicts(RegionId(2), namespace).start),
+            (Family::RequestIds, layout::request_id(own::beside(RegionId(2)), 0, namespace, b"id")),
         ];
         for (family, key) in own_rows {
             batch.put(family, [&key[..], b"row"].concat(), &b"x"[..]);
         }
         let state = own::state(RegionId(2), namespace);
-        batch.put(
-            Family::Region,
-            state,
-            EventualState::default().to_row().encode_to_vec(),
-        );
+        batch.put(Family::Region, state, EventualState::default().to_row().encode_to_vec());
         engine.write(&batch).unwrap();
         engine.sync().unwrap();
         engine
@@ -236,16 +199,8 @@ async fn what_this_replica_held_of_a_namespace_that_was_deleted_goes_with_it() {
         }
         let known = machine.cell().with(|summary| summary.dropped.clone());
         assert_eq!(known, BTreeMap::from([(namespace, rdb_types::Epoch(4))]));
-        let whole = KeyRange {
-            start: Bytes::new(),
-            end: None,
-        };
-        for family in [
-            Family::Data,
-            Family::OriginLog,
-            Family::Conflicts,
-            Family::RequestIds,
-        ] {
+        let whole = KeyRange { start: Bytes::new(), end: None };
+        for family in [Family::Data, Family::OriginLog, Family::Conflicts, Family::RequestIds] {
             let left = engine.scan(family, &whole, false).count();
             assert_eq!(left, 0, "{family}");
         }
@@ -259,14 +214,9 @@ async fn what_this_replica_held_of_a_namespace_that_was_deleted_goes_with_it() {
 #[tokio::test]
 async fn answers_stay_good_where_nothing_was_set_aside() {
     let namespace = NamespaceId::DEFAULT;
-    let fence = |epoch| Fence {
-        epoch: rdb_types::Epoch(epoch),
-        vector: VersionVector::new(),
-    };
-    let sealed = |fences: Vec<Fence>| NamespaceState {
-        fences,
-        ..NamespaceState::new(Mode::Strong)
-    };
+    let fence = |epoch| Fence { epoch: rdb_types::Epoch(epoch), vector: VersionVector::new() };
+    let sealed =
+        |fences: Vec<Fence>| NamespaceState { fences, ..NamespaceState::new(Mode::Strong) };
     let write = |engine: &MemoryEngine, state: &NamespaceState, own: &EventualState| {
         let mut batch = WriteBatch::new();
         let key = layout::region_namespace(RegionId(2), namespace);
@@ -288,27 +238,16 @@ async fn answers_stay_good_where_nothing_was_set_aside() {
         // It has slept through the eventual time.
         (sealed(vec![]), 1, donor.last_stamp.unix_ms()),
         // It was left out of the seal.
-        (
-            NamespaceState::new(Mode::Eventual),
-            0,
-            donor.last_stamp.unix_ms(),
-        ),
+        (NamespaceState::new(Mode::Eventual), 0, donor.last_stamp.unix_ms()),
     ] {
         let engine = region(2, b'o', log_id(1, 7));
         write(&engine, &here, &EventualState::default());
         let mut machine = open(&engine, &MemorySpool::default()).await.unwrap();
         let installed = install(&mut machine, &meta(log_id(2, 90)), frozen(&source)).await;
         installed.unwrap();
-        let ids = KeyRange::prefix(&layout::request_id(
-            own::beside(RegionId(2)),
-            0,
-            namespace,
-            b"",
-        ));
-        assert_eq!(
-            engine.scan(Family::RequestIds, &ids, false).count(),
-            answers
-        );
+        let ids =
+            KeyRange::prefix(&layout::request_id(own::beside(RegionId(2)), 0, namespace, b""));
+        assert_eq!(engine.scan(Family::RequestIds, &ids, false).count(), answers);
         let own = EventualState::load(RegionId(2), namespace, engine.as_ref()).unwrap();
         assert_eq!(own.unanswered_through_ms, unanswered_ms);
     }
@@ -323,17 +262,8 @@ async fn a_half_filled_region_whose_snapshot_is_gone_does_not_open() {
         slot: 2,
         ..Default::default()
     };
-    batch.put(
-        Family::Region,
-        store_keys::installing(RegionId(2)),
-        row.encode_to_vec(),
-    );
+    batch.put(Family::Region, store_keys::installing(RegionId(2)), row.encode_to_vec());
     engine.write(&batch).unwrap();
-    let Err(error) = open(&engine, &MemorySpool::default()).await else {
-        panic!("it opened")
-    };
-    assert!(
-        error.to_string().contains("Never use an older copy"),
-        "{error}"
-    );
+    let Err(error) = open(&engine, &MemorySpool::default()).await else { panic!("it opened") };
+    assert!(error.to_string().contains("Never use an older copy"), "{error}");
 }

@@ -102,10 +102,7 @@ pub fn entry_of(key: &[u8]) -> Option<(RegionId, NamespaceId, Dot)> {
     let region = key.get(..8)?.try_into().ok().map(u64::from_be_bytes)?;
     let namespace = key.get(8..12)?.try_into().ok().map(u32::from_be_bytes)?;
     let origin = key.get(12..14)?.try_into().ok().map(u16::from_be_bytes)?;
-    let dot = Dot {
-        origin: StoreId::new(u64::from(origin))?,
-        sequence: sequence_of(key)?,
-    };
+    let dot = Dot { origin: StoreId::new(u64::from(origin))?, sequence: sequence_of(key)? };
     Some((RegionId(region), NamespaceId(namespace), dot))
 }
 
@@ -192,10 +189,7 @@ pub(crate) fn conflicts_of_key(
 /// The stamp at the end of an index row's key.
 pub(crate) fn stamp_of(key: &[u8]) -> Option<Timestamp> {
     let at = key.len().checked_sub(8)?;
-    key.get(at..)?
-        .try_into()
-        .ok()
-        .map(|bytes| Timestamp(u64::from_be_bytes(bytes)))
+    key.get(at..)?.try_into().ok().map(|bytes| Timestamp(u64::from_be_bytes(bytes)))
 }
 
 /// A write that was set aside, as the region's log says.
@@ -265,10 +259,7 @@ mod tests {
     #[test]
     fn keys_come_apart_again() {
         let origin = StoreId::new(3).unwrap();
-        let dot = Dot {
-            origin,
-            sequence: 300,
-        };
+        let dot = Dot { origin, sequence: 300 };
         let key = entry(REGION, NAMESPACE, dot);
         assert_eq!(sequence_of(&key), Some(300));
         assert_eq!(entry_of(&key), Some((REGION, NAMESPACE, dot)));
@@ -278,10 +269,7 @@ mod tests {
         let mark = untold(REGION, NAMESPACE, Timestamp(5), b"k");
         assert!(all_untold(REGION, NAMESPACE).contains(&mark));
         assert!(!conflicts(REGION, NAMESPACE).contains(&mark));
-        assert_eq!(
-            parse_untold(&mark),
-            Some((Timestamp(5), Bytes::from_static(b"k")))
-        );
+        assert_eq!(parse_untold(&mark), Some((Timestamp(5), Bytes::from_static(b"k"))));
     }
 
     #[test]
@@ -295,12 +283,7 @@ mod tests {
             assert!(all_entries(REGION, NAMESPACE).contains(&key));
         }
         let range = conflicts_of_key(REGION, NAMESPACE, b"k");
-        assert!(range.contains(&conflict_of_key(
-            REGION,
-            NAMESPACE,
-            b"k",
-            Timestamp(u64::MAX)
-        )));
+        assert!(range.contains(&conflict_of_key(REGION, NAMESPACE, b"k", Timestamp(u64::MAX))));
         assert!(!range.contains(&conflict_of_key(REGION, NAMESPACE, b"kk", Timestamp(1))));
     }
 
@@ -317,10 +300,7 @@ mod tests {
                 (at_list(5, b"k\0"), true),
                 (at_list(5, b"l"), true),
                 (at_list(6, b"a"), true),
-                (
-                    conflict_of_key(REGION, NAMESPACE, b"k", Timestamp(9)),
-                    false,
-                ),
+                (conflict_of_key(REGION, NAMESPACE, b"k", Timestamp(9)), false),
             ] {
                 assert_eq!(lists[at].contains(&row), inside, "{at} {row:?}");
             }

@@ -113,9 +113,7 @@ impl SummaryCell {
                 } else if let Some(namespace_state) = state.namespaces.get(namespace) {
                     let refuses = namespace_state.sealing.is_some();
                     note_pause(&mut summary, *namespace, refuses);
-                    summary
-                        .namespaces
-                        .insert(*namespace, namespace_state.clone());
+                    summary.namespaces.insert(*namespace, namespace_state.clone());
                 }
             }
             summary.meta.clone_from(&state.meta);
@@ -123,8 +121,7 @@ impl SummaryCell {
         }
         // Last, so that a watch which began before this is told.
         let gone = touched.iter();
-        self.history
-            .forget(gone.filter(|namespace| state.dropped.contains_key(namespace)));
+        self.history.forget(gone.filter(|namespace| state.dropped.contains_key(namespace)));
         self.announce(state);
     }
 
@@ -145,11 +142,7 @@ impl SummaryCell {
         let mut summary = self.summary.write();
         let installs = summary.installs + 1;
         let pauses = std::mem::take(&mut summary.pauses);
-        *summary = Summary {
-            installs,
-            pauses,
-            ..state.summary()
-        };
+        *summary = Summary { installs, pauses, ..state.summary() };
         for (namespace, namespace_state) in &state.namespaces {
             note_pause(&mut summary, *namespace, namespace_state.sealing.is_some());
         }
@@ -159,8 +152,7 @@ impl SummaryCell {
 
     fn announce(&self, state: &RegionState) {
         let index = state.applied.map_or(0, |id| id.index);
-        self.applied
-            .send_if_modified(|applied| std::mem::replace(applied, index) != index);
+        self.applied.send_if_modified(|applied| std::mem::replace(applied, index) != index);
     }
 }
 
@@ -168,14 +160,8 @@ impl SummaryCell {
 fn note_pause(summary: &mut Summary, namespace: NamespaceId, refuses: bool) {
     let known = summary.pauses.get(&namespace).copied().unwrap_or_default();
     let pause = match (known.since, refuses) {
-        (None, true) => Pause {
-            since: Some(Instant::now()),
-            ..known
-        },
-        (Some(since), false) => Pause {
-            since: None,
-            last: since.elapsed(),
-        },
+        (None, true) => Pause { since: Some(Instant::now()), ..known },
+        (Some(since), false) => Pause { since: None, last: since.elapsed() },
         _ => return,
     };
     summary.pauses.insert(namespace, pause);

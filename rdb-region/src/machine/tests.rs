@@ -35,9 +35,7 @@ async fn a_seal_that_is_under_way_at_a_start_is_waited_for_from_then_on() {
     let engine = Arc::new(MemoryEngine::new());
     use crate::state::{NamespaceState, Sealing};
     let state = |sealing: bool| NamespaceState {
-        sealing: sealing.then(|| Sealing {
-            participants: [store(1)].into(),
-        }),
+        sealing: sealing.then(|| Sealing { participants: [store(1)].into() }),
         ..NamespaceState::new(rdb_types::Mode::Eventual)
     };
     let mut batch = rdb_storage::WriteBatch::new();
@@ -71,10 +69,8 @@ async fn the_members_are_those_as_of_the_applied_index() {
         let nodes = all.iter().map(|id| (*id, StoreNode::default()));
         // The first one votes, the others learn.
         let members = Membership::new(vec![[1].into()], nodes.collect::<BTreeMap<_, _>>());
-        let entry = Entry {
-            log_id: log_id(1, index),
-            payload: EntryPayload::Membership(members.unwrap()),
-        };
+        let entry =
+            Entry { log_id: log_id(1, index), payload: EntryPayload::Membership(members.unwrap()) };
         let entries = futures::stream::iter([Ok((entry, None))]);
         machine.apply(entries).await.unwrap();
         assert_eq!(seen(), (index, all.iter().copied().map(store).collect()));

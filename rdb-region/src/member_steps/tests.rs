@@ -16,10 +16,7 @@ fn three() -> (MetaState, Region) {
     let region = Region {
         me: id(1),
         health: ids.iter().map(|id| (*id, Health::CaughtUp)).collect(),
-        members: Members {
-            voters: ids.clone(),
-            all: ids,
-        },
+        members: Members { voters: ids.clone(), all: ids },
         is_joint: false,
         is_sealing: false,
         retired: BTreeSet::new(),
@@ -48,12 +45,7 @@ fn a_learner_is_promoted_only_once_it_has_caught_up() {
     set(&mut tables, 4, MemberState::Joining);
     assert_eq!(next(&tables, &region).step, Some(Step::AddLearner(id(4))));
     region.members.all.insert(id(4));
-    for health in [
-        Health::Unreachable,
-        Health::Resyncing,
-        Health::Behind(1),
-        Health::Corrupt,
-    ] {
+    for health in [Health::Unreachable, Health::Resyncing, Health::Behind(1), Health::Corrupt] {
         region.health.insert(id(4), health);
         assert_eq!(wait(&tables, &region, 4), format!("store 4 {health}"));
     }
@@ -90,10 +82,7 @@ fn a_store_leaves_only_after_the_fences_and_its_quarantined_writes() {
     region.health.insert(id(3), Health::CaughtUp);
     assert_eq!(next(&tables, &region).step, Some(Step::Demote(id(3))));
     region.members.voters.remove(&id(3));
-    assert_eq!(
-        next(&tables, &region).step,
-        Some(Step::RemoveLearner(id(3)))
-    );
+    assert_eq!(next(&tables, &region).step, Some(Step::RemoveLearner(id(3))));
 }
 
 #[test]
@@ -103,10 +92,7 @@ fn a_voter_stays_while_the_others_would_have_no_quorum() {
     region.health.insert(id(2), Health::Unreachable);
     assert!(wait(&tables, &region, 1).contains("no quorum; store 2 does not respond"));
     region.health.insert(id(2), Health::Corrupt);
-    assert_eq!(
-        next(&tables, &region).step,
-        Some(Step::TransferLeader(id(3)))
-    );
+    assert_eq!(next(&tables, &region).step, Some(Step::TransferLeader(id(3))));
 }
 
 #[test]
@@ -116,8 +102,5 @@ fn a_leaving_store_hands_over_the_meta_region_without_waiting_for_the_data_regio
     set(&mut tables, 3, MemberState::Leaving);
     assert!(wait(&tables, &region, 3).contains("data regions"));
     set(&mut tables, 1, MemberState::Leaving);
-    assert_eq!(
-        next(&tables, &region).step,
-        Some(Step::TransferLeader(id(2)))
-    );
+    assert_eq!(next(&tables, &region).step, Some(Step::TransferLeader(id(2))));
 }

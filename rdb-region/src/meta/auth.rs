@@ -65,9 +65,7 @@ impl AuthState {
 
     /// Whether the last token of this name was revoked.
     pub fn was_revoked(&self, name: &str) -> bool {
-        self.by_name
-            .get(name)
-            .is_some_and(|token| token.row.revoked)
+        self.by_name.get(name).is_some_and(|token| token.row.revoked)
     }
 
     /// The token whose current secret has this hash, or whose old one does during the overlap.
@@ -77,19 +75,14 @@ impl AuthState {
     }
 
     pub(super) fn insert(&mut self, row: TokenRow) {
-        let grants = row
-            .grants
-            .iter()
-            .filter_map(|grant| grant.parse().ok())
-            .collect();
+        let grants = row.grants.iter().filter_map(|grant| grant.parse().ok()).collect();
         let token = Arc::new(Token { row, grants });
         if let Some(old) = self.by_name.insert(token.row.name.clone(), token.clone()) {
             self.by_hash.remove(&old.row.hash);
             self.by_hash.remove(&old.row.old_hash);
         }
         for hash in [&token.row.hash, &token.row.old_hash] {
-            self.by_hash
-                .extend((!hash.is_empty()).then(|| (hash.clone(), token.clone())));
+            self.by_hash.extend((!hash.is_empty()).then(|| (hash.clone(), token.clone())));
         }
     }
 
@@ -110,44 +103,25 @@ impl AuthState {
                     Ok(None)
                 }
                 Some(known) if !known.row.revoked || matches!(change, Change::Restore(_)) => {
-                    let state = if known.row.revoked {
-                        "was revoked"
-                    } else {
-                        "already exists"
-                    };
-                    Err(Error::new(
-                        Reason::AlreadyExists,
-                        format!("token {} {state}", row.name),
-                    ))
+                    let state = if known.row.revoked { "was revoked" } else { "already exists" };
+                    Err(Error::new(Reason::AlreadyExists, format!("token {} {state}", row.name)))
                 }
                 _ if self.tokens().count() >= MAX_TOKENS => Err(refused(format!(
                     "a cluster has at most {MAX_TOKENS} tokens: revoke some first"
                 ))),
                 _ => Ok(Some(row.clone())),
             },
-            Change::Rotate(Rotate {
-                name,
-                hash,
-                overlap_ms,
-            }) => {
+            Change::Rotate(Rotate { name, hash, overlap_ms }) => {
                 let row = &self.named(name).ok_or_else(|| unknown(name))?.row;
                 let overlap_ends = now_ms.saturating_add(*overlap_ms);
                 let expires = |ttl_ms| {
-                    if ttl_ms == 0 {
-                        0
-                    } else {
-                        now_ms.saturating_add(ttl_ms)
-                    }
+                    if ttl_ms == 0 { 0 } else { now_ms.saturating_add(ttl_ms) }
                 };
                 Ok((row.hash != *hash).then(|| TokenRow {
                     hash: hash.clone(),
                     expires_at_ms: expires(row.ttl_ms),
                     // Without an overlap, no store's clock can keep the old secret valid.
-                    old_hash: if *overlap_ms == 0 {
-                        Bytes::new()
-                    } else {
-                        row.hash.clone()
-                    },
+                    old_hash: if *overlap_ms == 0 { Bytes::new() } else { row.hash.clone() },
                     old_until_ms: if row.expires_at_ms == 0 {
                         overlap_ends
                     } else {
@@ -198,11 +172,8 @@ impl AuthState {
                 format!("a token has 1 to {MAX_GRANTS} grants, of {MAX_GRANT_BYTES} bytes in all"),
             ));
         }
-        let is_taken = |hash| {
-            self.by_hash
-                .get(hash)
-                .is_some_and(|owner| owner.row.name != row.name)
-        };
+        let is_taken =
+            |hash| self.by_hash.get(hash).is_some_and(|owner| owner.row.name != row.name);
         if row.hash.len() != 32
             || ![0, 32].contains(&row.old_hash.len())
             || is_taken(&row.hash)
@@ -219,26 +190,17 @@ impl AuthState {
 
 fn unknown(name: &str) -> Error {
     let name: String = name.chars().take(100).collect();
-    Error::invalid(
-        "name",
-        format!("there is no token {name:?}; see `flaredb token list`"),
-    )
+    Error::invalid("name", format!("there is no token {name:?}; see `flaredb token list`"))
 }
 
 impl MetaState {
     /// Applies a change of the auth state.
     pub fn change_auth(&mut self, command: &ChangeAuth) -> Result<Rows, Error> {
         self.cluster.as_ref().ok_or_else(not_initialised)?;
-        let change = command
-            .change
-            .as_ref()
-            .ok_or_else(|| Error::invalid("change", "it is empty"))?;
+        let change =
+            command.change.as_ref().ok_or_else(|| Error::invalid("change", "it is empty"))?;
         let not_applied = |error: Error| error.outcome(Outcome::NotApplied);
-        let Some(row) = self
-            .auth
-            .changed(change, command.now_ms)
-            .map_err(not_applied)?
-        else {
+        let Some(row) = self.auth.changed(change, command.now_ms).map_err(not_applied)? else {
             return Ok(Rows::new());
         };
         self.auth.validate(&row).map_err(not_applied)?;
@@ -250,10 +212,7 @@ impl MetaState {
         }
         let rows = vec![
             (Bytes::from_static(AUTH), auth.row.encode_to_vec().into()),
-            (
-                [TOKEN, row.name.as_bytes()].concat().into(),
-                row.encode_to_vec().into(),
-            ),
+            ([TOKEN, row.name.as_bytes()].concat().into(), row.encode_to_vec().into()),
         ];
         auth.insert(row);
         Ok(rows)

@@ -64,11 +64,7 @@ impl MetaState {
             drained: row.never_served || !is_abandoned(*id, row),
             kept: row.kept.clone(),
         });
-        raft::Roster {
-            revision,
-            members: members.collect(),
-            removed: removed.collect(),
-        }
+        raft::Roster { revision, members: members.collect(), removed: removed.collect() }
     }
 
     /// Applies a change of one member. Every change is idempotent. After an error the tables must be discarded.
@@ -218,10 +214,7 @@ impl MetaState {
             let id = store_id(member.store_id)?;
             if self.member(id).is_err() {
                 let member = Some(member.clone());
-                let row = StoreRow {
-                    member,
-                    ..StoreRow::default()
-                };
+                let row = StoreRow { member, ..StoreRow::default() };
                 self.stores.insert(id, row);
             }
         }

@@ -144,10 +144,7 @@ impl MetaState {
             waiting_for,
         };
         let mode = row.mode;
-        let row = NamespaceRow {
-            last_switch: Some(end),
-            ..row
-        };
+        let row = NamespaceRow { last_switch: Some(end), ..row };
         self.begin(row, mode, BTreeSet::new())
     }
 
@@ -183,11 +180,7 @@ impl MetaState {
             ..SwitchEnd::default()
         };
         Ok(self.replace(NamespaceRow {
-            last_switch: if row.mode == row.target {
-                row.last_switch
-            } else {
-                Some(done)
-            },
+            last_switch: if row.mode == row.target { row.last_switch } else { Some(done) },
             mode: row.target,
             settled_attempt: row.attempt,
             accept_missing: Vec::new(),

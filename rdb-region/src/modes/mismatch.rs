@@ -38,10 +38,7 @@ impl ObservedMode {
         reports: &[RegionReport],
         newest: &BTreeMap<RegionId, RegionView>,
     ) -> ObservedMode {
-        let mut has = ObservedMode {
-            declared,
-            ..ObservedMode::default()
-        };
+        let mut has = ObservedMode { declared, ..ObservedMode::default() };
         for report in reports {
             let region = RegionId(report.region_id);
             let Some(newest) = newest.get(&region) else {
@@ -95,11 +92,8 @@ impl ObservedMode {
 
     /// What it applies that is not the cluster's, in words.
     pub fn applies(&self) -> String {
-        let copy = if self.fresh_copy_needed {
-            ", and is waiting for a snapshot resync"
-        } else {
-            ""
-        };
+        let copy =
+            if self.fresh_copy_needed { ", and is waiting for a snapshot resync" } else { "" };
         match self.behind {
             Some((region, epoch, newest)) => format!(
                 "applies {} (epoch {epoch} of region {region}, where the cluster is at {newest}){copy}",
@@ -171,11 +165,7 @@ impl Mismatches {
             applies: String::new(),
         });
         since.has = has.clone();
-        since.applies = if has.applies_another(row) {
-            has.applies()
-        } else {
-            String::new()
-        };
+        since.applies = if has.applies_another(row) { has.applies() } else { String::new() };
         let counts = declares || now.saturating_duration_since(since.at) >= mismatch_after;
         if since.told || !counts {
             return None;
@@ -187,8 +177,7 @@ impl Mismatches {
     /// Forgets all that is not said to be worth keeping: namespaces that are gone, stores that somebody
     /// else looks after.
     pub fn retain(&mut self, keep: impl Fn(NamespaceId, StoreId) -> bool) {
-        self.0
-            .retain(|(namespace, store), _| keep(*namespace, *store));
+        self.0.retain(|(namespace, store), _| keep(*namespace, *store));
     }
 
     /// Those that count, for other stores.
@@ -260,16 +249,7 @@ mod tests {
             (&settled, EVENTUAL, says(STRONG, 5), true, false),
             (&settled, 0, says(EVENTUAL, 4), false, true),
             (&settled, 0, says(EVENTUAL, 5), false, true),
-            (
-                &settled,
-                0,
-                RegionReport {
-                    region_id: 2,
-                    ..Default::default()
-                },
-                false,
-                true,
-            ),
+            (&settled, 0, RegionReport { region_id: 2, ..Default::default() }, false, true),
             // On the way there either mode is applied somewhere, and either may be declared.
             (&switching, EVENTUAL, says(EVENTUAL, 5), false, false),
             (&switching, STRONG, says(STRONG, 5), false, false),
@@ -296,17 +276,9 @@ mod tests {
             let change = kept.observe(&row, store(2), has, now, AFTER);
             (change.map(|change| change.began), kept.to_wire())
         };
-        let declares = ObservedMode {
-            declared: EVENTUAL,
-            ..ObservedMode::default()
-        };
+        let declares = ObservedMode { declared: EVENTUAL, ..ObservedMode::default() };
         let mismatch = |since_ms| {
-            vec![ModeMismatch {
-                namespace_id: 7,
-                store_id: 2,
-                since_ms,
-                ..Default::default()
-            }]
+            vec![ModeMismatch { namespace_id: 7, store_id: 2, since_ms, ..Default::default() }]
         };
         let lags = |since_ms| {
             vec![ModeMismatch {
@@ -342,10 +314,7 @@ mod tests {
         let row = row(STRONG, STRONG);
         let now = (Instant::now(), 1);
         for id in 1..=3 {
-            let has = ObservedMode {
-                declared: EVENTUAL,
-                ..ObservedMode::default()
-            };
+            let has = ObservedMode { declared: EVENTUAL, ..ObservedMode::default() };
             kept.observe(&row, store(id), has, now, AFTER);
         }
         assert_eq!(kept.namespaces(), [NamespaceId(7)].into());

@@ -43,17 +43,11 @@ pub fn next(
     if !under_way(row) {
         return Next::Wait;
     }
-    let mut left = regions
-        .iter()
-        .filter(|(_, region)| !region.followed(row.target, row.attempt))
-        .peekable();
+    let mut left =
+        regions.iter().filter(|(_, region)| !region.followed(row.target, row.attempt)).peekable();
     if left.peek().is_none() {
         // No region at all: the map of regions is not known here yet.
-        return if regions.is_empty() {
-            Next::Wait
-        } else {
-            Next::Settle
-        };
+        return if regions.is_empty() { Next::Wait } else { Next::Settle };
     }
     if being_undone(row) || seen_for < switch_timeout {
         return Next::Wait;
@@ -63,9 +57,7 @@ pub fn next(
         .filter_map(|(_, region)| progress_of(region, row.attempt))
         .flat_map(|progress| progress.waiting_for.iter().copied())
         .collect();
-    let reasons: Vec<String> = left
-        .map(|(id, region)| reason(*id, region, row.attempt))
-        .collect();
+    let reasons: Vec<String> = left.map(|(id, region)| reason(*id, region, row.attempt)).collect();
     Next::GiveUp {
         why: format!(
             "it was not {} within {} ms: {}",
@@ -128,29 +120,15 @@ mod tests {
     const LIMIT: Duration = Duration::from_secs(10);
 
     fn row(mode: i32, target: i32, attempt: u64, settled_attempt: u64) -> NamespaceRow {
-        NamespaceRow {
-            mode,
-            target,
-            attempt,
-            settled_attempt,
-            ..Default::default()
-        }
+        NamespaceRow { mode, target, attempt, settled_attempt, ..Default::default() }
     }
 
     fn at(mode: i32, attempt: u64) -> RegionView {
-        RegionView {
-            mode,
-            attempt,
-            replicas: 3,
-            ..Default::default()
-        }
+        RegionView { mode, attempt, replicas: 3, ..Default::default() }
     }
 
     fn sealing(attempt: u64) -> RegionView {
-        RegionView {
-            sealing: true,
-            ..at(EVENTUAL, attempt)
-        }
+        RegionView { sealing: true, ..at(EVENTUAL, attempt) }
     }
 
     fn of(views: &[RegionView]) -> BTreeMap<RegionId, RegionView> {

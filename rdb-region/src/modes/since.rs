@@ -28,13 +28,9 @@ impl SwitchTimes {
         let mut before = std::mem::take(&mut self.0);
         for row in rows.filter(|row| !row.deleted && under_way(row)) {
             let id = NamespaceId(row.id);
-            let known = before
-                .remove(&id)
-                .filter(|begun| begun.settled_attempt == row.settled_attempt);
-            let begun = known.unwrap_or(Begun {
-                settled_attempt: row.settled_attempt,
-                at: now,
-            });
+            let known =
+                before.remove(&id).filter(|begun| begun.settled_attempt == row.settled_attempt);
+            let begun = known.unwrap_or(Begun { settled_attempt: row.settled_attempt, at: now });
             self.0.insert(id, begun);
         }
     }
@@ -42,9 +38,7 @@ impl SwitchTimes {
     /// What is under way, and for how long.
     pub fn under_way(&self, now: Instant) -> BTreeMap<NamespaceId, Duration> {
         let begun = self.0.iter();
-        begun
-            .map(|(id, begun)| (*id, now.saturating_duration_since(begun.at)))
-            .collect()
+        begun.map(|(id, begun)| (*id, now.saturating_duration_since(begun.at))).collect()
     }
 }
 
@@ -53,12 +47,7 @@ mod tests {
     use super::*;
 
     fn row(attempt: u64, settled_attempt: u64) -> [NamespaceRow; 1] {
-        [NamespaceRow {
-            id: 4,
-            attempt,
-            settled_attempt,
-            ..Default::default()
-        }]
+        [NamespaceRow { id: 4, attempt, settled_attempt, ..Default::default() }]
     }
 
     #[test]

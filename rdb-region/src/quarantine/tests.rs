@@ -52,10 +52,7 @@ fn replica() -> MemoryEngine {
                 value,
                 ..OriginEntry::default()
             };
-            let dot = Dot {
-                origin: origin(),
-                sequence,
-            };
+            let dot = Dot { origin: origin(), sequence };
             batch.put(
                 Family::OriginLog,
                 layout::entry(REGION, NAMESPACE, dot),
@@ -66,11 +63,7 @@ fn replica() -> MemoryEngine {
     let mut state = EventualState::default();
     state.vector.raise(origin(), WRITES);
     state.truncated.raise(origin(), TRUNCATED);
-    batch.put(
-        Family::Region,
-        layout::state(REGION, NAMESPACE),
-        state.to_row().encode_to_vec(),
-    );
+    batch.put(Family::Region, layout::state(REGION, NAMESPACE), state.to_row().encode_to_vec());
     engine.write(&batch).unwrap();
     engine.sync().unwrap();
     engine
@@ -100,8 +93,7 @@ fn finish(
 fn untold(engine: &MemoryEngine) -> Vec<ConflictRow> {
     let list = layout::all_untold(REGION, NAMESPACE);
     let rows = engine.scan(Family::Conflicts, &list, false);
-    rows.map(|row| conflicts::decode(REGION, row.unwrap().1).unwrap())
-        .collect()
+    rows.map(|row| conflicts::decode(REGION, row.unwrap().1).unwrap()).collect()
 }
 
 #[test]
@@ -138,10 +130,8 @@ fn what_the_fresh_copy_holds_all_the_same_is_not_set_aside() {
     let mut batch = WriteBatch::new();
     for sequence in 1..=WRITES {
         let global = GlobalKey::new(NAMESPACE, format!("key {sequence:02}").as_bytes());
-        let record = Record {
-            stamp: stamp(if sequence == held { held } else { 100 }),
-            ..Record::default()
-        };
+        let record =
+            Record { stamp: stamp(if sequence == held { held } else { 100 }), ..Record::default() };
         match [held, overwritten].contains(&sequence) {
             true => batch.put(Family::Data, global.as_bytes().clone(), record.encode()),
             false => batch.delete(Family::Data, global.as_bytes().clone()),
@@ -158,12 +148,13 @@ fn what_the_fresh_copy_holds_all_the_same_is_not_set_aside() {
         assert!(batches > 3, "{batches} batches");
         let listed = untold(&engine);
         let winners = listed.iter().map(|row| (row.sequence, row.winner_stamp));
-        let expected = (FENCE + 1..=WRITES)
-            .filter(|sequence| *sequence != held)
-            .map(|sequence| match sequence == overwritten {
-                true => (sequence, stamp(100).0),
-                false => (sequence, 0),
-            });
+        let expected =
+            (FENCE + 1..=WRITES).filter(|sequence| *sequence != held).map(
+                |sequence| match sequence == overwritten {
+                    true => (sequence, stamp(100).0),
+                    false => (sequence, 0),
+                },
+            );
         assert_eq!(winners.collect::<Vec<_>>(), expected.collect::<Vec<_>>());
     }
 }

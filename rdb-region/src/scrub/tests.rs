@@ -7,11 +7,7 @@ const NAMESPACE: NamespaceId = NamespaceId(1);
 const EXPIRED_MS: u64 = 1000;
 
 fn record(value_bytes: usize, expires_at_ms: u64) -> Record {
-    Record {
-        value: vec![7; value_bytes].into(),
-        expires_at_ms,
-        ..Record::default()
-    }
+    Record { value: vec![7; value_bytes].into(), expires_at_ms, ..Record::default() }
 }
 
 fn key(name: &str) -> Bytes {
@@ -33,10 +29,7 @@ fn replica(mode: Mode) -> MemoryEngine {
         digest.add(name.as_bytes(), &live);
         put(&engine, Family::Data, key(name), live.encode());
     }
-    let tombstone = Record {
-        tombstone: true,
-        ..Record::default()
-    };
+    let tombstone = Record { tombstone: true, ..Record::default() };
     for (name, dead) in [("d", tombstone), ("e", record(1, EXPIRED_MS))] {
         put(&engine, Family::Data, key(name), dead.encode());
     }
@@ -94,10 +87,7 @@ fn started(engine: &MemoryEngine) -> Scrub {
 fn only_live_records_count_and_any_change_to_them_is_found() {
     for mode in [Mode::Strong, Mode::Eventual] {
         let (bytes, findings) = finish(scrub(), &replica(mode));
-        assert!(
-            bytes > 3 * PIECE_BYTES && findings.is_empty(),
-            "{findings:?}"
-        );
+        assert!(bytes > 3 * PIECE_BYTES && findings.is_empty(), "{findings:?}");
         for (name, stored, finding) in [
             ("b", record(1, 0).encode(), "holds 3 keys"),
             ("b", record(1, EXPIRED_MS).encode(), "holds 2 keys"),

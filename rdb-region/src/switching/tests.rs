@@ -10,10 +10,7 @@ fn store(id: u64) -> StoreId {
 
 fn members() -> Members {
     let three: BTreeSet<StoreId> = [1, 2, 3].map(store).into();
-    Members {
-        voters: three.clone(),
-        all: three,
-    }
+    Members { voters: three.clone(), all: three }
 }
 
 fn vector(parts: &[(u64, u64)]) -> VersionVector {
@@ -21,18 +18,11 @@ fn vector(parts: &[(u64, u64)]) -> VersionVector {
 }
 
 fn step(attempt: u64, expected_epoch: u64, step: Step) -> SwitchStep {
-    SwitchStep {
-        namespace_id: 7,
-        attempt,
-        expected_epoch,
-        step: Some(step),
-    }
+    SwitchStep { namespace_id: 7, attempt, expected_epoch, step: Some(step) }
 }
 
 fn begin(missing: &[u32]) -> Step {
-    Step::BeginSeal(BeginSeal {
-        accept_missing: missing.to_vec(),
-    })
+    Step::BeginSeal(BeginSeal { accept_missing: missing.to_vec() })
 }
 
 fn seal(participants: &[u32]) -> Step {
@@ -67,15 +57,8 @@ fn story(state: &mut NamespaceState, steps: Vec<SwitchStep>) -> Vec<String> {
                 "-".to_owned()
             }
         };
-        let sealing = if state.sealing.is_some() {
-            "sealing"
-        } else {
-            state.mode.as_str()
-        };
-        told.push(format!(
-            "{change} {sealing}({}) attempt {}",
-            state.epoch, state.attempt
-        ));
+        let sealing = if state.sealing.is_some() { "sealing" } else { state.mode.as_str() };
+        told.push(format!("{change} {sealing}({}) attempt {}", state.epoch, state.attempt));
     }
     told
 }
@@ -106,13 +89,7 @@ fn there_and_back() {
         ]
     );
     let fence = vector(&[(1, 5), (2, 3)]);
-    assert_eq!(
-        state.fences,
-        [Fence {
-            epoch: Epoch(6),
-            vector: fence
-        }]
-    );
+    assert_eq!(state.fences, [Fence { epoch: Epoch(6), vector: fence }]);
     assert_eq!((state.digest, state.buried_through_ms), (Digest(9), 70));
     assert_eq!(state.last_abort, "");
 }
@@ -179,41 +156,21 @@ fn participants_are_a_quorum_and_the_same_to_the_end() {
 fn a_replica_goes_on_only_with_just_what_was_sealed() {
     let mut state = NamespaceState::new(Mode::Eventual);
     story(&mut state, vec![step(1, 1, begin(&[3]))]);
-    let Step::Seal(seal) = seal(&[1, 2]) else {
-        unreachable!()
-    };
+    let Step::Seal(seal) = seal(&[1, 2]) else { unreachable!() };
     let own = EventualState {
         vector: vector(&[(1, 5), (2, 3)]),
         digest: Digest(9),
         ..EventualState::default()
     };
     assert_eq!(may_go_on(&state, store(1), &seal, &own), Ok(()));
-    assert!(
-        may_go_on(&state, store(3), &seal, &own).is_err(),
-        "no participant"
-    );
+    assert!(may_go_on(&state, store(3), &seal, &own).is_err(), "no participant");
     for wrong in [
-        EventualState {
-            vector: vector(&[(1, 5)]),
-            ..own.clone()
-        },
-        EventualState {
-            vector: vector(&[(1, 5), (2, 4)]),
-            ..own.clone()
-        },
-        EventualState {
-            digest: Digest(8),
-            ..own.clone()
-        },
-        EventualState {
-            partial: vector(&[(2, 9)]),
-            ..own.clone()
-        },
+        EventualState { vector: vector(&[(1, 5)]), ..own.clone() },
+        EventualState { vector: vector(&[(1, 5), (2, 4)]), ..own.clone() },
+        EventualState { digest: Digest(8), ..own.clone() },
+        EventualState { partial: vector(&[(2, 9)]), ..own.clone() },
     ] {
-        assert!(
-            may_go_on(&state, store(1), &seal, &wrong).is_err(),
-            "{wrong:?}"
-        );
+        assert!(may_go_on(&state, store(1), &seal, &wrong).is_err(), "{wrong:?}");
     }
 }
 

@@ -73,11 +73,7 @@ impl Readings {
 
     /// No readings yet, in a cluster of `stores` (this one counts).
     pub fn new(stores: usize, max_skew_ms: u64) -> Readings {
-        Readings {
-            stores: stores.max(1),
-            max_skew_ms,
-            latest: BTreeMap::new(),
-        }
+        Readings { stores: stores.max(1), max_skew_ms, latest: BTreeMap::new() }
     }
 
     /// How far clocks may be apart, in milliseconds.
@@ -139,9 +135,7 @@ impl Readings {
     /// included; `None`: nobody was. Of two in the middle, the nearer one counts.
     pub fn skew(&self, now_ms: u64, offset_ms: i64) -> Option<Skew> {
         let others = self.fresh(now_ms);
-        let mut leads: Vec<i64> = others
-            .map(|it| it.offset_ms.saturating_sub(offset_ms))
-            .collect();
+        let mut leads: Vec<i64> = others.map(|it| it.offset_ms.saturating_sub(offset_ms)).collect();
         if leads.is_empty() {
             return None;
         }
@@ -153,9 +147,7 @@ impl Readings {
     }
 
     fn fresh(&self, now_ms: u64) -> impl Iterator<Item = &Reading> {
-        self.latest
-            .values()
-            .filter(move |reading| now_ms.saturating_sub(reading.at_ms) <= FRESH_MS)
+        self.latest.values().filter(move |reading| now_ms.saturating_sub(reading.at_ms) <= FRESH_MS)
     }
 
     /// Stores that make a majority of all.
@@ -199,48 +191,18 @@ mod tests {
             (1, &[], Verdict::Fine, "alone"),
             (2, &[HOUR], Verdict::Fine, "one of two cannot be told"),
             (3, &[], Verdict::Unknown, "nobody heard of"),
-            (
-                3,
-                &[3],
-                Verdict::Fine,
-                "one agrees, the third cannot outvote them",
-            ),
+            (3, &[3], Verdict::Fine, "one agrees, the third cannot outvote them"),
             (3, &[HOUR], Verdict::Unknown, "one disagrees: which one?"),
             (3, &[HOUR, 4], Verdict::Fine, "the other is off"),
             (3, &[HOUR, HOUR + 5], off(-HOUR), "both say it is behind"),
-            (
-                3,
-                &[-HOUR, -HOUR + 5],
-                off(HOUR - 5),
-                "both say it is ahead",
-            ),
-            (
-                3,
-                &[600, 90_000],
-                off(-600),
-                "on one side, though far apart",
-            ),
+            (3, &[-HOUR, -HOUR + 5], off(HOUR - 5), "both say it is ahead"),
+            (3, &[600, 90_000], off(-600), "on one side, though far apart"),
             (3, &[600, -600], Verdict::Fine, "in the middle"),
-            (
-                3,
-                &[500, 501],
-                Verdict::Fine,
-                "within the bound and the error",
-            ),
+            (3, &[500, 501], Verdict::Fine, "within the bound and the error"),
             (3, &[502, 502], off(-502), "just beyond"),
-            (
-                5,
-                &[HOUR, HOUR],
-                Verdict::Unknown,
-                "two of five are no majority",
-            ),
+            (5, &[HOUR, HOUR], Verdict::Unknown, "two of five are no majority"),
             (5, &[HOUR, HOUR, HOUR], off(-HOUR), "three of five are"),
-            (
-                5,
-                &[HOUR, HOUR, 0, 0],
-                Verdict::Fine,
-                "three of five agree, it included",
-            ),
+            (5, &[HOUR, HOUR, 0, 0], Verdict::Fine, "three of five agree, it included"),
             (5, &[HOUR, HOUR, 0], Verdict::Unknown, "the fifth decides"),
             (4, &[HOUR, HOUR, 0], Verdict::Fine, "two against two"),
             (4, &[HOUR, HOUR, HOUR], off(-HOUR), "three of four"),
@@ -279,13 +241,7 @@ mod tests {
             (3, &[0, 3], HOUR, false, "away from the others"),
             (3, &[HOUR, HOUR], HOUR, true, "to the others"),
             (3, &[HOUR], HOUR, true, "two of three agree with the wall"),
-            (
-                3,
-                &[HOUR, 0],
-                HOUR,
-                false,
-                "two of three agree with what is",
-            ),
+            (3, &[HOUR, 0], HOUR, false, "two of three agree with what is"),
             (3, &[], HOUR, false, "nobody says anything"),
             (3, &[HOUR, HOUR], 2 * HOUR, false, "past the others"),
             (2, &[HOUR], HOUR, true, "both agree then"),

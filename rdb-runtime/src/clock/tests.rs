@@ -21,10 +21,7 @@ struct ManualClock {
 
 impl PhysicalClock for ManualClock {
     fn uptime(&self) -> Option<Uptime> {
-        Some(Uptime {
-            run: self.run,
-            ms: self.unix_ms().saturating_add_signed(self.up_ms),
-        })
+        Some(Uptime { run: self.run, ms: self.unix_ms().saturating_add_signed(self.up_ms) })
     }
 
     fn unix_ms(&self) -> u64 {
@@ -54,20 +51,13 @@ fn clock_on(engine: Arc<MemoryEngine>, began_ms: u64) -> Place {
 
 /// As [`clock_on`], on a machine that has run for so long, in this run of it.
 fn clock_of(engine: Arc<MemoryEngine>, began_ms: u64, run: u128, up_ms: i64) -> Place {
-    let hands = Arc::new(ManualClock {
-        up_ms: up_ms - began_ms as i64,
-        run,
-        ..ManualClock::default()
-    });
+    let hands =
+        Arc::new(ManualClock { up_ms: up_ms - began_ms as i64, run, ..ManualClock::default() });
     hands.monotonic_ms.store(began_ms, Ordering::Relaxed);
     let committer = Committer::start(engine.clone(), Box::new(|error| panic!("{error}")));
     let skew = Duration::from_millis(500);
     let clock = StoreClock::open(store(1), hands.clone(), engine.as_ref(), committer, skew);
-    Place {
-        hands,
-        engine,
-        clock: clock.unwrap(),
-    }
+    Place { hands, engine, clock: clock.unwrap() }
 }
 
 fn clock_at(began_ms: u64) -> Place {
@@ -78,8 +68,7 @@ impl Place {
     /// Stores 2, 3, ... say that they are at these times.
     fn hear(&self, times_ms: &[u64]) {
         for (id, at_ms) in (2..).zip(times_ms) {
-            self.clock
-                .heard(store(id), self.clock.monotonic_ms(), *at_ms);
+            self.clock.heard(store(id), self.clock.monotonic_ms(), *at_ms);
         }
         self.clock.compare();
     }
@@ -109,17 +98,11 @@ async fn a_stamp_waits_for_one_sync_however_long_that_takes() {
     let clock =
         StoreClock::open(store(1), hands.clone(), engine.as_ref(), committer, skew).unwrap();
     clock.joined(1);
-    let place = Place {
-        hands,
-        engine,
-        clock,
-    };
+    let place = Place { hands, engine, clock };
     let mut stamp = std::pin::pin!(place.clock.stamp_writes(1));
     assert!(futures::poll!(&mut stamp).is_pending());
     place.hands.monotonic_ms.fetch_add(2_000, Ordering::Relaxed);
-    place
-        .clock
-        .observe(Timestamp::pack(NOW + 2_000, 0, store(2)));
+    place.clock.observe(Timestamp::pack(NOW + 2_000, 0, store(2)));
     let group = disk.try_group().unwrap();
     disk.run(group);
     let stamp = futures::FutureExt::now_or_never(stamp).unwrap().unwrap();
@@ -193,14 +176,8 @@ async fn the_wait_for_a_majority_is_bounded() {
     assert_eq!((eventual.unix_ms(), eventual.counter()), (NOW - 70, 6));
     assert_eq!(place.clock.reserve(1).await.unwrap(), eventual.next());
     assert!(began.elapsed() >= CONFIRM && began.elapsed() < 2 * CONFIRM);
-    place
-        .hands
-        .monotonic_ms
-        .fetch_add(60_000, Ordering::Relaxed);
-    assert_eq!(
-        place.clock.reserve(1).await.unwrap(),
-        eventual.next().next()
-    );
+    place.hands.monotonic_ms.fetch_add(60_000, Ordering::Relaxed);
+    assert_eq!(place.clock.reserve(1).await.unwrap(), eventual.next().next());
     // One more that agrees makes two of three.
     place.hear(&[ahead(60_000)]);
     let confirmed = place.clock.reserve(1).await.unwrap();
@@ -293,12 +270,7 @@ async fn a_store_that_restarts_alone_goes_on_from_the_time_that_was_agreed_to() 
     before.clock.joined(3);
     before.hear(&[NOW, NOW]);
     let given = before.clock.stamp_writes(1).await.unwrap();
-    let later = |place: &Place| {
-        place
-            .hands
-            .monotonic_ms
-            .fetch_add(10_000, Ordering::Relaxed)
-    };
+    let later = |place: &Place| place.hands.monotonic_ms.fetch_add(10_000, Ordering::Relaxed);
 
     // A minute later, and somebody has set the machine's clock wrong.
     let again = clock_of(before.engine.clone(), ahead(HOUR), 1, 65_000);
@@ -307,10 +279,7 @@ async fn a_store_that_restarts_alone_goes_on_from_the_time_that_was_agreed_to() 
     assert_eq!(alone.unix_ms(), NOW + 60_000);
     later(&again);
     assert_eq!(again.clock.stamping_ms(), NOW + 70_000);
-    assert_eq!(
-        again.clock.reserve(1).await.unwrap().unix_ms(),
-        NOW + 70_000
-    );
+    assert_eq!(again.clock.reserve(1).await.unwrap().unix_ms(), NOW + 70_000);
 
     // After a start of the machine, or of a container that counts by itself, nobody knows how long it was away: time
     // goes on from the last stamps.
@@ -319,10 +288,7 @@ async fn a_store_that_restarts_alone_goes_on_from_the_time_that_was_agreed_to() 
         let rebooted = clock_of(before.engine.clone(), ahead(HOUR), run, 1_000);
         rebooted.clock.joined(3);
         let alone = rebooted.clock.stamp_writes(1).await.unwrap();
-        assert!(
-            alone > last && alone.unix_ms() < NOW + 90_000,
-            "{alone:?} after {last:?}"
-        );
+        assert!(alone > last && alone.unix_ms() < NOW + 90_000, "{alone:?} after {last:?}");
         later(&rebooted);
         last = rebooted.clock.stamp_writes(1).await.unwrap();
         assert_eq!(last.unix_ms(), alone.unix_ms() + 10_000);
@@ -333,9 +299,7 @@ async fn a_store_that_restarts_alone_goes_on_from_the_time_that_was_agreed_to() 
 #[tokio::test(start_paused = true)]
 async fn restarts_take_a_clock_that_is_ahead_no_further() {
     let mut place = clock_at(NOW);
-    place
-        .clock
-        .observe(Timestamp::pack(ahead(HOUR), 0, store(2)));
+    place.clock.observe(Timestamp::pack(ahead(HOUR), 0, store(2)));
     let mut last = place.clock.reserve(300_000).await.unwrap();
     for _ in 0..20 {
         place = clock_on(place.engine.clone(), NOW);

@@ -7,10 +7,7 @@ const MIB: u64 = 1 << 20;
 const RESERVE: u64 = 256 * MIB;
 
 fn look(judge: &mut SpaceMonitor, free_mib: u64, held_mib: u64) -> (Level, Action) {
-    let space = Space {
-        free_bytes: free_mib * MIB,
-        total_bytes: 100_000 * MIB,
-    };
+    let space = Space { free_bytes: free_mib * MIB, total_bytes: 100_000 * MIB };
     judge.look(Some(space), held_mib * MIB, false, RESERVE)
 }
 
@@ -36,35 +33,22 @@ fn a_disk_fills_and_empties_with_a_step_between_entering_and_leaving() {
         (319, 0, Level::AlmostFull, Action::Keep),
         (320, 0, Level::Normal, Action::Hold(64 * MIB)),
     ] {
-        assert_eq!(
-            look(&mut judge, free, held),
-            (level, act),
-            "{free} free, {held} held"
-        );
+        assert_eq!(look(&mut judge, free, held), (level, act), "{free} free, {held} held");
     }
 }
 
 #[test]
 fn a_write_that_found_no_room_gets_the_reserve_at_once() {
     let mut judge = SpaceMonitor::default();
-    let space = Space {
-        free_bytes: 5_000 * MIB,
-        total_bytes: 100_000 * MIB,
-    };
+    let space = Space { free_bytes: 5_000 * MIB, total_bytes: 100_000 * MIB };
     // A quota, say, of which the file system does not tell.
     let found = judge.look(Some(space), 64 * MIB, true, RESERVE);
     assert_eq!(found, (Level::Full, Action::GiveUp));
     let found = judge.look(Some(space), 0, false, RESERVE);
     assert_eq!(found, (Level::Normal, Action::Hold(64 * MIB)));
     // Nobody knows how much room there is.
-    assert_eq!(
-        judge.look(None, 0, true, RESERVE),
-        (Level::Full, Action::Keep)
-    );
-    assert_eq!(
-        judge.look(None, 0, false, RESERVE),
-        (Level::Normal, Action::Keep)
-    );
+    assert_eq!(judge.look(None, 0, true, RESERVE), (Level::Full, Action::Keep));
+    assert_eq!(judge.look(None, 0, false, RESERVE), (Level::Normal, Action::Keep));
 }
 
 #[test]
@@ -72,26 +56,12 @@ fn a_small_file_system_keeps_a_tenth_and_none_keeps_none() {
     assert_eq!(kept_bytes(RESERVE, 1000 * MIB), 100 * MIB);
     assert_eq!(kept_bytes(RESERVE, 100_000 * MIB), RESERVE);
     let mut judge = SpaceMonitor::default();
-    let small = |free_mib| {
-        Some(Space {
-            free_bytes: free_mib * MIB,
-            total_bytes: 100 * MIB,
-        })
-    };
+    let small = |free_mib| Some(Space { free_bytes: free_mib * MIB, total_bytes: 100 * MIB });
     assert_eq!(judge.look(small(9), 0, false, RESERVE).0, Level::AlmostFull);
-    assert_eq!(
-        judge.look(small(0), 0, false, 0),
-        (Level::Normal, Action::Keep)
-    );
-    assert_eq!(
-        judge.look(small(0), 0, true, 0),
-        (Level::Full, Action::Keep)
-    );
+    assert_eq!(judge.look(small(0), 0, false, 0), (Level::Normal, Action::Keep));
+    assert_eq!(judge.look(small(0), 0, true, 0), (Level::Full, Action::Keep));
     // What another configuration held is given back with the next look that finds room.
-    assert_eq!(
-        judge.look(small(50), MIB, false, 0),
-        (Level::Normal, Action::Hold(0))
-    );
+    assert_eq!(judge.look(small(50), MIB, false, 0), (Level::Normal, Action::Hold(0)));
 }
 
 #[test]
@@ -117,20 +87,12 @@ fn a_region_takes_data_while_a_quorum_has_room() {
 }
 
 fn op(kind: write_op::Kind) -> WriteOp {
-    WriteOp {
-        kind: kind.into(),
-        ..Default::default()
-    }
+    WriteOp { kind: kind.into(), ..Default::default() }
 }
 
 fn applied(version: u64) -> WriteResult {
-    let applied = write_result::Applied {
-        version,
-        ..Default::default()
-    };
-    WriteResult {
-        outcome: Some(write_result::Outcome::Applied(applied)),
-    }
+    let applied = write_result::Applied { version, ..Default::default() };
+    WriteResult { outcome: Some(write_result::Outcome::Applied(applied)) }
 }
 
 #[test]

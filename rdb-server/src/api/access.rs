@@ -47,22 +47,17 @@ impl Principal {
             return true;
         };
         let name = call.name();
-        token
-            .grants
-            .iter()
-            .any(|grant| match call.operation.need() {
-                Need::Nothing | Need::AnyToken => true,
-                Need::Store => false,
-                Need::AnyGrant => {
-                    *grant == Grant::Monitor || grant.prefix_for(Level::Read, name).is_some()
-                }
-                Need::Keys(level) => {
-                    call.namespace.is_some() && grant.allows(level, name, call.keys)
-                }
-                Need::AdminOfAll => grant.allows(Level::Admin, "*", Keys::Prefix(&[])),
-                Need::Monitor => matches!(grant, Grant::Monitor | Grant::Root),
-                Need::Root => *grant == Grant::Root,
-            })
+        token.grants.iter().any(|grant| match call.operation.need() {
+            Need::Nothing | Need::AnyToken => true,
+            Need::Store => false,
+            Need::AnyGrant => {
+                *grant == Grant::Monitor || grant.prefix_for(Level::Read, name).is_some()
+            }
+            Need::Keys(level) => call.namespace.is_some() && grant.allows(level, name, call.keys),
+            Need::AdminOfAll => grant.allows(Level::Admin, "*", Keys::Prefix(&[])),
+            Need::Monitor => matches!(grant, Grant::Monitor | Grant::Root),
+            Need::Root => *grant == Grant::Root,
+        })
     }
 
     /// Whether listings show this namespace to the caller.
@@ -162,14 +157,7 @@ impl Access {
     /// Whether auth is on, or is about to be.
     pub(super) fn is_required(&self) -> bool {
         self.namespaces.tables().auth.row.enabled
-            || self
-                .manager
-                .context()
-                .config
-                .load()
-                .auth
-                .root_token_file
-                .is_some()
+            || self.manager.context().config.load().auth.root_token_file.is_some()
     }
 
     /// Finds out who the caller is.
@@ -181,10 +169,7 @@ impl Access {
         if context.caller == Caller::Local {
             return Ok(Principal::Unrestricted);
         }
-        let (tables, config) = (
-            self.namespaces.tables(),
-            self.manager.context().config.load(),
-        );
+        let (tables, config) = (self.namespaces.tables(), self.manager.context().config.load());
         if !tables.auth.row.enabled {
             if self.has_tls() && (tables.cluster.is_none() || config.auth.root_token_file.is_some())
             {
@@ -192,17 +177,10 @@ impl Access {
             }
             return Ok(Principal::Unrestricted);
         }
-        let token = find_token(
-            &tables.auth,
-            context,
-            self.manager.context().clock.unix_ms(),
-        )?;
+        let token = find_token(&tables.auth, context, self.manager.context().clock.unix_ms())?;
         // Monitoring must work in an outage.
         if operation.need() != Need::Monitor && !config.auth.max_grant_age.is_zero() {
-            let age = self
-                .manager
-                .peer(RegionId::META)
-                .and_then(|meta| meta.staleness());
+            let age = self.manager.peer(RegionId::META).and_then(|meta| meta.staleness());
             if age.is_none_or(|age| age > config.auth.max_grant_age) {
                 let text = "this store has not confirmed its tokens with a quorum within auth.max_grant_age; use another store";
                 return Err(Error::new(Reason::NotReady, text).outcome(Outcome::NotApplied));
@@ -232,11 +210,7 @@ impl Access {
     pub(super) async fn confirm_tokens(self: Arc<Self>) {
         loop {
             let max_age = self.manager.context().config.load().auth.max_grant_age;
-            if let Some(meta) = self
-                .manager
-                .peer(RegionId::META)
-                .filter(|_| !max_age.is_zero())
-            {
+            if let Some(meta) = self.manager.peer(RegionId::META).filter(|_| !max_age.is_zero()) {
                 meta.staleness();
             }
             tokio::time::sleep(RECHECK_INTERVAL / 2).await;
@@ -300,13 +274,10 @@ fn find_token(
     context: &RequestContext,
     now_ms: u64,
 ) -> Result<Arc<Token>, Error> {
-    let token = match (
-        &context.credentials.secret_hash,
-        context.credentials.identity(),
-    ) {
-        (Some(hash), _) => auth
-            .with_hash(hash, now_ms)
-            .ok_or("the token is unknown or revoked, or was rotated"),
+    let token = match (&context.credentials.secret_hash, context.credentials.identity()) {
+        (Some(hash), _) => {
+            auth.with_hash(hash, now_ms).ok_or("the token is unknown or revoked, or was rotated")
+        }
         (None, Some(Identity::Client(name))) => auth
             .named(name)
             .filter(|token| token.row.client_certificate)
@@ -317,10 +288,7 @@ fn find_token(
     };
     let token = token.map_err(Error::unauthenticated)?;
     match token.has_expired(now_ms) {
-        true => Err(Error::unauthenticated(format!(
-            "token {} has expired",
-            token.row.name
-        ))),
+        true => Err(Error::unauthenticated(format!("token {} has expired", token.row.name))),
         false => Ok(token.clone()),
     }
 }

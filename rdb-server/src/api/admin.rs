@@ -41,22 +41,18 @@ impl Api {
                 .collect();
             let cluster = tables.cluster.clone().unwrap_or_default();
             let tokens = tables.auth.tokens().map(|token| &token.row);
-            let expiries = tokens
-                .filter(|row| row.expires_at_ms > 0 && !routing_only)
-                .map(|row| admin::TokenExpiry {
+            let expiries = tokens.filter(|row| row.expires_at_ms > 0 && !routing_only).map(|row| {
+                admin::TokenExpiry {
                     name: row.name.clone(),
                     expires_at_ms: row.expires_at_ms,
                     ttl_ms: row.ttl_ms,
-                });
+                }
+            });
             Ok(admin::ClusterStatusResponse {
                 token_expiries: expiries.collect(),
                 cluster_id: cluster.cluster_id,
                 stores,
-                removed_stores: tables
-                    .removed
-                    .keys()
-                    .map(|id| u32::from(id.get()))
-                    .collect(),
+                removed_stores: tables.removed.keys().map(|id| u32::from(id.get())).collect(),
                 last_backup_ms: cluster.last_backup_ms,
                 regions: cluster.regions,
                 namespaces: tables.namespaces.values().cloned().collect(),
@@ -67,9 +63,7 @@ impl Api {
             return self.run(context, Operation::ClusterStatus, work).await;
         }
         let (caller, mut status) = self.run_as(context, Operation::Routing, work).await?;
-        status
-            .namespaces
-            .retain(|row| !row.deleted && caller.sees(&row.name));
+        status.namespaces.retain(|row| !row.deleted && caller.sees(&row.name));
         Ok(routes_of(status))
     }
 
@@ -106,10 +100,8 @@ impl Api {
             }
             Ok(admin::TransferLeaderResponse { regions })
         };
-        let call = Call::from(Operation::TransferLeader).detail(format!(
-            "region={} to_store={}",
-            request.region_id, request.to_store
-        ));
+        let call = Call::from(Operation::TransferLeader)
+            .detail(format!("region={} to_store={}", request.region_id, request.to_store));
         self.run(context, call, work).await
     }
 
@@ -148,19 +140,13 @@ impl Api {
                 true => self.reloader.set_log_level(level)?,
                 false => self.relay_log_level(store, level).await?,
             };
-            Ok(admin::SetLogLevelResponse {
-                store_id: u32::from(store.get()),
-                before,
-                level,
-            })
+            Ok(admin::SetLogLevelResponse { store_id: u32::from(store.get()), before, level })
         };
         let detail = match store {
             Some(store) => format!("level={level} store={store}"),
             None => format!("level={level}"),
         };
-        let call = Call::from(Operation::SetLogLevel)
-            .detail(detail)
-            .audited_if(!level.is_empty());
+        let call = Call::from(Operation::SetLogLevel).detail(detail).audited_if(!level.is_empty());
         self.run(context, call, work).await
     }
 
@@ -173,10 +159,7 @@ impl Api {
         let level = level.to_owned();
         let request = raft::peer_request::Body::LogLevel(raft::LogLevelRequest { level });
         let transport = &self.manager.context().transport;
-        match transport
-            .call(store, Lane::Control, RegionId(0), request, RELAY_TIMEOUT)
-            .await
-        {
+        match transport.call(store, Lane::Control, RegionId(0), request, RELAY_TIMEOUT).await {
             Ok(raft::peer_response::Body::LogLevel(reply)) => match reply.error {
                 Some(error) => Err(Error::from_wire(error)),
                 None => Ok((reply.before, reply.level)),

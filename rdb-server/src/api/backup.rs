@@ -43,11 +43,7 @@ impl Api {
         let work = |deadline| async move {
             let created_at_ms = self.router.unix_ms();
             let (tables, statuses, consistency) = if stale {
-                (
-                    self.namespaces.tables(),
-                    BTreeMap::new(),
-                    kv::Consistency::Stale,
-                )
+                (self.namespaces.tables(), BTreeMap::new(), kv::Consistency::Stale)
             } else {
                 let tables = self.namespaces.refresh(deadline).await?;
                 let statuses = self.stores.statuses(&tables).await;
@@ -76,10 +72,7 @@ impl Api {
             for peer in &peers {
                 catch_up(peer, &ids, &statuses, deadline).await?;
             }
-            let pages = self
-                .router
-                .scan_all(&rows, consistency, READER_TIMEOUT, deadline)
-                .await?;
+            let pages = self.router.scan_all(&rows, consistency, READER_TIMEOUT, deadline).await?;
             let is_missed = |store: &StoreId| match statuses.get(store) {
                 Some(status) => status.is_err(),
                 None => *store != self.store_id,
@@ -100,9 +93,7 @@ impl Api {
                 skipped_namespaces: skipped.into_iter().map(|row| row.name).collect(),
                 stale_store: if stale { self.store_id.get().into() } else { 0 },
             };
-            let revisions = peers
-                .iter()
-                .map(|peer| peer.cell().with(|summary| summary.revision));
+            let revisions = peers.iter().map(|peer| peer.cell().with(|summary| summary.revision));
             let revision = revisions.max().unwrap_or(0);
             let namespaces = rows.into_iter().map(|row| {
                 let namespace = backup::Namespace {
@@ -115,30 +106,20 @@ impl Api {
                 (namespace, self.conflict_logs_of(row))
             });
             let (blocks, receiver) = mpsc::channel(1);
-            let sender = Sender {
-                blocks,
-                missed,
-                totals: backup::Trailer::default(),
-            };
+            let sender = Sender { blocks, missed, totals: backup::Trailer::default() };
             tasks::spawn(sender.run(header, namespaces.collect(), pages));
             Ok(ReceiverStream::new(receiver).boxed())
         };
-        let mut calls: Vec<_> = names
-            .iter()
-            .map(|name| Operation::BackUpNamespace.on(name))
-            .collect();
-        let call = calls.pop().map_or(Operation::CreateBackup.into(), |call| {
-            call.detail(names.join(" "))
-        });
+        let mut calls: Vec<_> =
+            names.iter().map(|name| Operation::BackUpNamespace.on(name)).collect();
+        let call =
+            calls.pop().map_or(Operation::CreateBackup.into(), |call| call.detail(names.join(" ")));
         for other in &calls {
             self.admit(context, other).map_err(ApiError::idempotent)?;
         }
         let operation = call.operation;
         let (caller, blocks) = self.run_as(context, call, work).await?;
-        Ok(self
-            .access
-            .guard(context, (operation, caller), blocks)
-            .boxed())
+        Ok(self.access.guard(context, (operation, caller), blocks).boxed())
     }
 
     /// Records that a backup of all namespaces was stored.
@@ -165,16 +146,11 @@ pub(super) async fn propose(
     kind: command::Kind,
     deadline: Instant,
 ) -> Result<(), Error> {
-    match peer
-        .command(raft::Command { kind: Some(kind) }, deadline)
-        .await?
-    {
+    match peer.command(raft::Command { kind: Some(kind) }, deadline).await? {
         raft::command_outcome::Outcome::Error(error) => Err(Error::from_wire(error)),
-        _ => peer
-            .barrier(deadline)
-            .await
-            .map(drop)
-            .map_err(|error| error.outcome(Outcome::Unknown)),
+        _ => {
+            peer.barrier(deadline).await.map(drop).map_err(|error| error.outcome(Outcome::Unknown))
+        }
     }
 }
 
@@ -291,8 +267,7 @@ impl Sender {
             }
             if !conflicts.is_empty() {
                 self.totals.conflicts += conflicts.len() as u64;
-                self.send(Kind::Conflicts(backup::Conflicts { conflicts }))
-                    .await?;
+                self.send(Kind::Conflicts(backup::Conflicts { conflicts })).await?;
             }
             if bytes < BLOCK_BYTES {
                 return Ok(());

@@ -50,16 +50,9 @@ impl Api {
             });
             Ok((rows.take(limit).boxed(), missing))
         };
-        let call = Operation::ListConflicts
-            .on(&request.namespace)
-            .prefix(&request.prefix);
+        let call = Operation::ListConflicts.on(&request.namespace).prefix(&request.prefix);
         let (caller, (rows, missing)) = self.run_as(context, call, work).await?;
-        Ok((
-            self.access
-                .guard(context, (Operation::ListConflicts, caller), rows)
-                .boxed(),
-            missing,
-        ))
+        Ok((self.access.guard(context, (Operation::ListConflicts, caller), rows).boxed(), missing))
     }
 
     /// Writes the selected conflicts again as new writes.
@@ -69,21 +62,15 @@ impl Api {
         request: &raft::RestoreConflictRequest,
     ) -> ApiResult<raft::RestoreConflictResponse> {
         let selection = Selection::parse(&request.id, request.all, &request.prefix);
-        let prefix = selection
-            .as_ref()
-            .map_or(request.prefix.clone(), Selection::prefix);
+        let prefix = selection.as_ref().map_or(request.prefix.clone(), Selection::prefix);
         let work = |deadline| async move {
             let selection = selection?;
             let logs = self.conflict_logs(&request.namespace, deadline).await?;
-            logs.restore(&self.router, &selection, request.if_untouched, deadline)
-                .await
+            logs.restore(&self.router, &selection, request.if_untouched, deadline).await
         };
         let call = Operation::RestoreConflict
             .on(&request.namespace)
-            .detail(format!(
-                "id={} all={} prefix={:?}",
-                request.id, request.all, request.prefix
-            ))
+            .detail(format!("id={} all={} prefix={:?}", request.id, request.all, request.prefix))
             .prefix(&prefix);
         self.run(context, call, work).await
     }
@@ -95,9 +82,7 @@ impl Api {
         request: &raft::DismissConflictsRequest,
     ) -> ApiResult<raft::DismissConflictsResponse> {
         let selection = Selection::parse(&request.id, request.all, &request.prefix);
-        let prefix = selection
-            .as_ref()
-            .map_or(request.prefix.clone(), Selection::prefix);
+        let prefix = selection.as_ref().map_or(request.prefix.clone(), Selection::prefix);
         let work = |deadline| async move {
             let selection = selection?;
             let logs = self.conflict_logs(&request.namespace, deadline).await?;
@@ -105,10 +90,7 @@ impl Api {
         };
         let call = Operation::DismissConflicts
             .on(&request.namespace)
-            .detail(format!(
-                "id={} all={} prefix={:?}",
-                request.id, request.all, request.prefix
-            ))
+            .detail(format!("id={} all={} prefix={:?}", request.id, request.all, request.prefix))
             .prefix(&prefix);
         self.run(context, call, work).await
     }
@@ -192,9 +174,6 @@ fn to_wire(row: MergedRow) -> raft::Conflict {
         expires_at_ms: row.expires_at_ms,
         set_aside: row.set_aside,
         reason: row.reason,
-        stores: stores
-            .into_iter()
-            .map(|store| u32::from(store.get()))
-            .collect(),
+        stores: stores.into_iter().map(|store| u32::from(store.get())).collect(),
     }
 }

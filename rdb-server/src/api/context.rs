@@ -40,10 +40,7 @@ impl Credentials {
         let parts = authorization.and_then(|value| value.split_at_checked("Bearer ".len()));
         let secret = parts.filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"Bearer "));
         let secret_hash = secret.map(|(_, secret)| crate::security::hash(secret.trim_ascii()));
-        Credentials {
-            origin,
-            secret_hash,
-        }
+        Credentials { origin, secret_hash }
     }
 
     /// The same connection with this token.
@@ -113,10 +110,7 @@ impl RequestContext {
     }
 
     pub(crate) fn with_credentials(self, credentials: Credentials) -> RequestContext {
-        RequestContext {
-            credentials,
-            ..self
-        }
+        RequestContext { credentials, ..self }
     }
 
     pub(crate) fn with_probe(self, is_probe: bool) -> RequestContext {

@@ -27,11 +27,7 @@ impl Api {
             let health = self.health.clone();
             let (checks, mut notes) = (health.checks(), health.warnings());
             let disk = tokio::task::spawn_blocking(move || {
-                let mut notes = if verbose {
-                    health.storage()
-                } else {
-                    Vec::new()
-                };
+                let mut notes = if verbose { health.storage() } else { Vec::new() };
                 notes.push(health.disk_space());
                 notes
             });
@@ -94,11 +90,7 @@ pub(crate) struct Check {
 
 impl Check {
     fn new(name: impl Into<String>, problem: Option<String>) -> Check {
-        Check {
-            name: name.into(),
-            problem,
-            eventual: true,
-        }
+        Check { name: name.into(), problem, eventual: true }
     }
 }
 
@@ -110,9 +102,9 @@ fn clock_warning(clock: &StoreClock) -> Option<String> {
         Standing::Unconfirmed(_) => {
             Some("not yet compared with a majority of the stores".to_owned())
         }
-        Standing::Off(skew) => Some(format!(
-            "{skew}: eventual writes are rejected; correct the machine's clock (NTP)"
-        )),
+        Standing::Off(skew) => {
+            Some(format!("{skew}: eventual writes are rejected; correct the machine's clock (NTP)"))
+        }
     }
 }
 
@@ -203,11 +195,7 @@ impl Health {
             } else {
                 peer.behind()
             };
-            checks.push(Check {
-                name: format!("region {}", peer.id()),
-                problem,
-                eventual,
-            });
+            checks.push(Check { name: format!("region {}", peer.id()), problem, eventual });
         }
         checks
     }
@@ -255,16 +243,7 @@ impl Health {
             None => Ok(String::new()),
             Some(warning) => Err(warning),
         };
-        vec![
-            Note {
-                name: "clock",
-                text: clock,
-            },
-            Note {
-                name: "modes",
-                text: self.mismatches(),
-            },
-        ]
+        vec![Note { name: "clock", text: clock }, Note { name: "modes", text: self.mismatches() }]
     }
 
     /// Which stores disagree with the cluster about modes, as far as this one looks after them.
@@ -297,19 +276,17 @@ impl Health {
                 "{errors} background errors in the storage engine since startup; see the log"
             )),
         };
-        vec![Note {
-            name: "storage",
-            text: storage,
-        }]
+        vec![Note { name: "storage", text: storage }]
     }
 
     /// The free disk space. Blocks on disk I/O.
     fn disk_space(&self) -> Note {
         let context = self.manager.context();
         let text = match context.reserve.space() {
-            None => Ok(
-                "no known limit: the data is in memory, or the file system reports none".to_owned(),
-            ),
+            None => {
+                Ok("no known limit: the data is in memory, or the file system reports none"
+                    .to_owned())
+            }
             Some(space) => {
                 let kept = kept_bytes(context.reserve_bytes, space.total_bytes);
                 // What the reserve file holds is free to the store: it gives it up when it needs it.
@@ -333,9 +310,6 @@ impl Health {
                 }
             }
         };
-        Note {
-            name: "disk space",
-            text,
-        }
+        Note { name: "disk space", text }
     }
 }

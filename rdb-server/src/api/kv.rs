@@ -60,8 +60,7 @@ impl Api {
         context: &RequestContext,
         request: kv::PutRequest,
     ) -> ApiResult<kv::PutResponse> {
-        self.wait_for_session(context, Operation::Put, &request.namespace, &request.key)
-            .await?;
+        self.wait_for_session(context, Operation::Put, &request.namespace, &request.key).await?;
         match self.execute_one(context, Op::Put(request)).await? {
             Response::Put(response) => Ok(response),
             _ => unreachable!("a response has the kind of its request"),
@@ -74,8 +73,7 @@ impl Api {
         context: &RequestContext,
         request: kv::DeleteRequest,
     ) -> ApiResult<kv::DeleteResponse> {
-        self.wait_for_session(context, Operation::Delete, &request.namespace, &request.key)
-            .await?;
+        self.wait_for_session(context, Operation::Delete, &request.namespace, &request.key).await?;
         match self.execute_one(context, Op::Delete(request)).await? {
             Response::Delete(response) => Ok(response),
             _ => unreachable!("a response has the kind of its request"),
@@ -88,10 +86,7 @@ impl Api {
         context: &RequestContext,
         request: kv::CompareAndSwapRequest,
     ) -> ApiResult<kv::CompareAndSwapResponse> {
-        match self
-            .execute_one(context, Op::CompareAndSwap(request))
-            .await?
-        {
+        match self.execute_one(context, Op::CompareAndSwap(request)).await? {
             Response::CompareAndSwap(response) => Ok(response),
             _ => unreachable!("a response has the kind of its request"),
         }
@@ -134,14 +129,9 @@ impl Api {
             key: request.key.clone(),
             read: None,
         };
-        let call = Operation::CompareAndSwap
-            .on(&request.namespace)
-            .prefix(&request.key);
+        let call = Operation::CompareAndSwap.on(&request.namespace).prefix(&request.key);
         self.admit(context, &call).map_err(ApiError::idempotent)?;
-        let sessionless = RequestContext {
-            session: Default::default(),
-            ..context.clone()
-        };
+        let sessionless = RequestContext { session: Default::default(), ..context.clone() };
         let is_strong = |receipt: &kv::Receipt| receipt.mode == kv::Mode::Strong as i32;
         match self.get(&sessionless, get).await {
             Ok(found) if found.receipt.as_ref().is_some_and(is_strong) => {
@@ -177,11 +167,8 @@ impl Api {
         inherit_session(context, &mut request.read);
         let namespace = std::mem::take(&mut request.namespace);
         let name = namespace.as_str();
-        let (start, end, prefix) = (
-            request.start.clone(),
-            request.end.clone(),
-            request.prefix.clone(),
-        );
+        let (start, end, prefix) =
+            (request.start.clone(), request.end.clone(), request.prefix.clone());
         let call = Operation::Scan.on(name).range(&prefix, &start, &end);
         let open = |deadline| async move {
             let spec = self.validate_scan(request, page_timeout)?;
@@ -207,10 +194,7 @@ impl Api {
             }
             Some((page?.map_err(ApiError::idempotent), state))
         });
-        Ok(self
-            .access
-            .guard(context, (Operation::Scan, caller), pages.boxed())
-            .boxed())
+        Ok(self.access.guard(context, (Operation::Scan, caller), pages.boxed()).boxed())
     }
 
     /// Streams changes to a key or prefix, until the context's deadline if it has one.
@@ -222,32 +206,20 @@ impl Api {
         let namespace = std::mem::take(&mut request.namespace);
         let name = namespace.as_str();
         let timed = Timed::start(&self.metrics, Operation::Watch.name(), name);
-        let prefix = if request.key.is_empty() {
-            &request.prefix
-        } else {
-            &request.key
-        }
-        .clone();
+        let prefix = if request.key.is_empty() { &request.prefix } else { &request.key }.clone();
         let open = |deadline: Instant| async move {
             let open_by = deadline.min(self.default_deadline());
             let spec = self.validate_watch(request)?;
             self.check_rate(name)?;
-            self.router
-                .watch(name, spec, open_by, context.deadline)
-                .await
+            self.router.watch(name, spec, open_by, context.deadline).await
         };
-        let watch = self
-            .run_as(context, Operation::Watch.on(name).prefix(&prefix), open)
-            .await;
+        let watch = self.run_as(context, Operation::Watch.on(name).prefix(&prefix), open).await;
         timed.done(watch.as_ref().err().map(|failed| &failed.error));
         let (caller, watch) = watch?;
         let events = stream::unfold(watch, |mut watch| async move {
             Some((watch.next().await?.map_err(ApiError::idempotent), watch))
         });
-        Ok(self
-            .access
-            .guard(context, (Operation::Watch, caller), events.boxed())
-            .boxed())
+        Ok(self.access.guard(context, (Operation::Watch, caller), events.boxed()).boxed())
     }
 
     /// Waits until this replica has seen the session's writes. The last writer wins in an eventual
@@ -263,15 +235,10 @@ impl Api {
             return Ok(());
         }
         let wait = |deadline| async move {
-            let waited = self
-                .router
-                .behind_session(namespace, key, &context.session, deadline);
-            waited
-                .await
-                .map_err(|error| error.outcome(Outcome::NotApplied))
+            let waited = self.router.behind_session(namespace, key, &context.session, deadline);
+            waited.await.map_err(|error| error.outcome(Outcome::NotApplied))
         };
-        self.run(context, operation.on(namespace).prefix(key), wait)
-            .await
+        self.run(context, operation.on(namespace).prefix(key), wait).await
     }
 
     async fn execute_one(&self, context: &RequestContext, op: Op) -> ApiResult<Response> {
@@ -279,17 +246,12 @@ impl Api {
         let timed = Timed::start(&self.metrics, call.operation.name(), call.name());
         let admitted = self.admit(context, &call);
         let result = match admitted.and_then(|admitted| Ok((self.validate(op)?, admitted))) {
-            Ok((op, (caller, deadline))) => match self
-                .execute(context, &caller, op.into_group(), deadline)
-                .await
-                .pop()
-            {
-                Some((_, result)) => result.map(Done::into_response),
-                None => Err(ApiError::idempotent(Error::new(
-                    Reason::NotReady,
-                    "no response",
-                ))),
-            },
+            Ok((op, (caller, deadline))) => {
+                match self.execute(context, &caller, op.into_group(), deadline).await.pop() {
+                    Some((_, result)) => result.map(Done::into_response),
+                    None => Err(ApiError::idempotent(Error::new(Reason::NotReady, "no response"))),
+                }
+            }
             Err(error) => Err(ApiError::new(error, false)),
         };
         timed.done(result.as_ref().err().map(|failed| &failed.error));
@@ -332,21 +294,11 @@ impl Api {
         deadline: Instant,
     ) -> Vec<OpResult> {
         let name = name_of(group.namespace()).to_owned();
-        let call = Operation::CreateNamespace
-            .on(&name)
-            .detail("by its first write".to_owned());
+        let call = Operation::CreateNamespace.on(&name).detail("by its first write".to_owned());
         if caller.may(&call) {
             let results = group.execute(&self.router, deadline).await;
-            if self
-                .namespaces
-                .tables()
-                .namespace(&name)
-                .is_some_and(|row| row.from_default)
-            {
-                self.access
-                    .audit
-                    .begin(context, caller.token(), &call)
-                    .finish(None);
+            if self.namespaces.tables().namespace(&name).is_some_and(|row| row.from_default) {
+                self.access.audit.begin(context, caller.token(), &call).finish(None);
             }
             return results;
         }
@@ -359,20 +311,11 @@ impl Api {
                 let text = format!(
                     "there is no namespace {name}, and creating it needs the grant admin:{name}"
                 );
-                self.access.deny(
-                    context,
-                    caller.token(),
-                    &call,
-                    Error::permission_denied(text),
-                )
+                self.access.deny(context, caller.token(), &call, Error::permission_denied(text))
             }
             Err(error) => error.outcome(Outcome::NotApplied),
         };
-        group
-            .ids()
-            .iter()
-            .map(|id| (*id, Err(ApiError::new(error.clone(), false))))
-            .collect()
+        group.ids().iter().map(|id| (*id, Err(ApiError::new(error.clone(), false)))).collect()
     }
 }
 

@@ -25,19 +25,13 @@ impl Api {
         context: &RequestContext,
         request: raft::JoinRequest,
     ) -> raft::JoinReply {
-        let member = request
-            .store
-            .as_ref()
-            .and_then(|store| store.member.clone());
+        let member = request.store.as_ref().and_then(|store| store.member.clone());
         let member = member.unwrap_or_default();
         let detail = format!(
             "store={} address={} replace={}",
             member.store_id, member.address, request.replace
         );
-        let call = Call {
-            store_id: member.store_id,
-            ..Call::from(Operation::Join).detail(detail)
-        };
+        let call = Call { store_id: member.store_id, ..Call::from(Operation::Join).detail(detail) };
         let work = |deadline| async move {
             if request.wire_major != WIRE_MAJOR {
                 return Err(refused(
@@ -55,8 +49,7 @@ impl Api {
                 };
                 let request = Some(request);
                 let change = Change::Add(Add { request, replaced });
-                self.change_member(&view.tables, member.store_id, change, Some(deadline))
-                    .await?;
+                self.change_member(&view.tables, member.store_id, change, Some(deadline)).await?;
             }
             let meta = self.router.peer(RegionId::META)?;
             meta.barrier(deadline).await?;
@@ -105,11 +98,7 @@ impl Api {
                 answered_by: me,
             })
         };
-        let operation = if request.local {
-            Operation::Routing
-        } else {
-            Operation::ListMembers
-        };
+        let operation = if request.local { Operation::Routing } else { Operation::ListMembers };
         self.run(context, operation, work).await
     }
 
@@ -139,10 +128,7 @@ impl Api {
             Ok(response)
         };
         let call = Call::from(Operation::RemoveMember)
-            .detail(format!(
-                "store={} accept_missing={}",
-                request.store_id, request.accept_missing
-            ))
+            .detail(format!("store={} accept_missing={}", request.store_id, request.accept_missing))
             .audited_if(!request.dry_run);
         self.run(context, call, work).await
     }
@@ -172,10 +158,8 @@ impl Api {
             let warnings = warnings(&after.await?);
             Ok(admin::SetMemberRoleResponse { warnings })
         };
-        let call = Call::from(Operation::SetMemberRole).detail(format!(
-            "store={} non_voting={}",
-            request.store_id, request.non_voting
-        ));
+        let call = Call::from(Operation::SetMemberRole)
+            .detail(format!("store={} non_voting={}", request.store_id, request.non_voting));
         self.run(context, call, work).await
     }
 
@@ -210,10 +194,7 @@ impl Api {
         change: Change,
         commit: Option<Instant>,
     ) -> Result<MetaState, Error> {
-        let change = raft::ChangeMember {
-            store_id,
-            change: Some(change),
-        };
+        let change = raft::ChangeMember { store_id, change: Some(change) };
         let mut after = tables.clone();
         after.change_member(&change)?;
         after.all_know(WIRE_MINOR_MEMBERSHIP, "change the members")?;

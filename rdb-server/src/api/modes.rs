@@ -37,13 +37,9 @@ impl Api {
             let statuses = self.stores.statuses(&tables).await;
             let now_ms = self.router.unix_ms();
             let rows = tables.namespaces.values().filter(|row| !row.deleted);
-            Ok(rows
-                .map(|row| listing::of(row, &tables, &statuses, now_ms))
-                .collect::<Vec<_>>())
+            Ok(rows.map(|row| listing::of(row, &tables, &statuses, now_ms)).collect::<Vec<_>>())
         };
-        let (caller, mut modes) = self
-            .run_as(context, Operation::ListNamespaceModes, work)
-            .await?;
+        let (caller, mut modes) = self.run_as(context, Operation::ListNamespaceModes, work).await?;
         modes.retain(|mode| caller.sees(&mode.namespace));
         Ok(modes)
     }
@@ -63,14 +59,8 @@ impl Api {
             request.cancel,
             request.accept_missing
         );
-        let call = operation
-            .on(&request.namespace)
-            .detail(detail)
-            .audited_if(!request.dry_run);
+        let call = operation.on(&request.namespace).detail(detail).audited_if(!request.dry_run);
         let (caller, changes) = self.run_as(context, call, work).await?;
-        Ok(self
-            .access
-            .guard(context, (operation, caller), changes)
-            .boxed())
+        Ok(self.access.guard(context, (operation, caller), changes).boxed())
     }
 }

@@ -54,17 +54,10 @@ impl Api {
         context: &RequestContext,
         request: &raft::UpdateNamespaceRequest,
     ) -> ApiResult<raft::Namespace> {
-        let raft::UpdateNamespaceRequest {
-            name,
-            policies,
-            only,
-        } = request;
+        let raft::UpdateNamespaceRequest { name, policies, only } = request;
         let work = |deadline| async move {
             let policies = policies_of(policies.as_ref()).map_err(not_applied)?;
-            let row = self
-                .namespaces
-                .update(name, &policies, only, deadline)
-                .await?;
+            let row = self.namespaces.update(name, &policies, only, deadline).await?;
             Ok(self.describe(&row))
         };
         let call = Operation::UpdateNamespace.on(name).detail(format!(
@@ -87,16 +80,11 @@ impl Api {
             ("max_keys", request.max_keys),
             ("max_rate", request.max_rate),
         ];
-        let limits = limits
-            .into_iter()
-            .filter_map(|(name, limit)| Some(format!("{name}={}", limit?)));
+        let limits =
+            limits.into_iter().filter_map(|(name, limit)| Some(format!("{name}={}", limit?)));
         let work = |deadline| async move {
             explicit_name(name)?;
-            let tables = self
-                .namespaces
-                .refresh_versions(deadline)
-                .await
-                .map_err(not_applied)?;
+            let tables = self.namespaces.refresh_versions(deadline).await.map_err(not_applied)?;
             tables.all_know(rdb_proto::WIRE_MINOR_SECURITY, "set a quota")?;
             let command = raft::command::Kind::SetQuota(request.clone());
             super::backup::propose(&*self.router.peer(RegionId::META)?, command, deadline).await?;
@@ -104,9 +92,7 @@ impl Api {
         };
         self.run(
             context,
-            Operation::SetQuota
-                .on(name)
-                .detail(limits.collect::<Vec<_>>().join(" ")),
+            Operation::SetQuota.on(name).detail(limits.collect::<Vec<_>>().join(" ")),
             work,
         )
         .await
@@ -123,8 +109,7 @@ impl Api {
             self.namespaces.delete(name, deadline).await?;
             Ok(())
         };
-        self.run(context, Operation::DeleteNamespace.on(name), work)
-            .await
+        self.run(context, Operation::DeleteNamespace.on(name), work).await
     }
 
     /// Describes a namespace from up-to-date metadata.
@@ -137,8 +122,7 @@ impl Api {
             let tables = self.namespaces.refresh(deadline).await?;
             Ok(self.describe(find_row(&tables, name)?))
         };
-        self.run(context, Operation::DescribeNamespace.on(name), work)
-            .await
+        self.run(context, Operation::DescribeNamespace.on(name), work).await
     }
 
     /// Describes all namespaces from up-to-date metadata.
@@ -151,9 +135,8 @@ impl Api {
             let rows = tables.namespaces.values().filter(|row| !row.deleted);
             Ok(rows.map(|row| self.describe(row)).collect::<Vec<_>>())
         };
-        let (caller, mut namespaces) = self
-            .run_as(context, Operation::ListNamespaces, work)
-            .await?;
+        let (caller, mut namespaces) =
+            self.run_as(context, Operation::ListNamespaces, work).await?;
         namespaces.retain(|namespace| caller.sees(&namespace.name));
         Ok(namespaces)
     }
@@ -172,8 +155,7 @@ impl Api {
             let age = |store| self.stores.contact_age(store);
             Ok(replication::of(&row, &cluster.regions, &statuses, age))
         };
-        self.run(context, Operation::ReplicationStatus.on(name), work)
-            .await
+        self.run(context, Operation::ReplicationStatus.on(name), work).await
     }
 
     /// The keys, bytes and regions of a namespace on this store.
@@ -286,12 +268,8 @@ fn policies_of(wire: Option<&raft::Policies>) -> Result<Policies, Error> {
 
 /// Formats policies for the audit log.
 fn show(policies: Option<&raft::Policies>) -> String {
-    let raft::Policies {
-        durability,
-        max_lag_ms,
-        ttl_ms,
-        conflict_log_bytes,
-    } = policies.cloned().unwrap_or_default();
+    let raft::Policies { durability, max_lag_ms, ttl_ms, conflict_log_bytes } =
+        policies.cloned().unwrap_or_default();
     format!(
         "durability={durability} max_lag_ms={max_lag_ms} ttl_ms={ttl_ms} conflict_log_bytes={conflict_log_bytes}"
     )

@@ -132,28 +132,19 @@ impl<'a> Call<'a> {
 
     /// Narrows the call to a key, or to the keys with a prefix.
     pub(super) fn prefix(self, prefix: &'a [u8]) -> Self {
-        Call {
-            keys: Keys::Prefix(prefix),
-            ..self
-        }
+        Call { keys: Keys::Prefix(prefix), ..self }
     }
 
     /// Narrows the call to the keys with a prefix, or else to those from `start` to `end`.
     pub(super) fn range(self, prefix: &'a [u8], start: &'a [u8], end: &'a [u8]) -> Self {
         match (prefix, start, end) {
-            ([], [_, ..], _) | ([], _, [_, ..]) => Call {
-                keys: Keys::Range(start, end),
-                ..self
-            },
+            ([], [_, ..], _) | ([], _, [_, ..]) => Call { keys: Keys::Range(start, end), ..self },
             _ => self.prefix(prefix),
         }
     }
 
     pub(super) fn detail(self, detail: String) -> Self {
-        Call {
-            detail: Some(detail),
-            ..self
-        }
+        Call { detail: Some(detail), ..self }
     }
 
     /// Leaves a call that changes nothing, such as a dry run, out of the audit log.
@@ -164,20 +155,13 @@ impl<'a> Call<'a> {
 
 /// The empty name means `default`.
 pub(super) fn name_of(namespace: &str) -> &str {
-    if namespace.is_empty() {
-        NamespaceName::DEFAULT
-    } else {
-        namespace
-    }
+    if namespace.is_empty() { NamespaceName::DEFAULT } else { namespace }
 }
 
 impl Operation {
     /// This operation on a whole namespace.
     pub(super) fn on(self, namespace: &str) -> Call<'_> {
-        Call {
-            namespace: Some(namespace),
-            ..self.into()
-        }
+        Call { namespace: Some(namespace), ..self.into() }
     }
 
     /// Whether this is a key-value operation.

@@ -44,9 +44,8 @@ struct Region<'s> {
 
 impl<'s> Region<'s> {
     fn of(row: &NamespaceRow, id: u64, statuses: &'s Statuses) -> Region<'s> {
-        let answered = statuses
-            .iter()
-            .filter_map(|(store, status)| Some((*store, status.as_ref().ok()?)));
+        let answered =
+            statuses.iter().filter_map(|(store, status)| Some((*store, status.as_ref().ok()?)));
         let reports: BTreeMap<_, _> = answered
             .filter_map(|(store, status)| {
                 let mut regions = status.regions.iter();
@@ -64,11 +63,7 @@ impl<'s> Region<'s> {
         Region {
             id,
             mode: newest.map_or(row.mode, |report| report.mode),
-            commit_index: reports
-                .values()
-                .map(|report| report.commit_index)
-                .max()
-                .unwrap_or(0),
+            commit_index: reports.values().map(|report| report.commit_index).max().unwrap_or(0),
             known: known(namespaces.values().copied()),
             reports,
             namespaces,
@@ -84,9 +79,7 @@ impl<'s> Region<'s> {
         let leading = self.reports.values().filter(|report| report.leader != 0);
         RegionStatus {
             region_id: self.id,
-            leader: leading
-                .max_by_key(|report| report.term)
-                .map_or(0, |report| report.leader),
+            leader: leading.max_by_key(|report| report.term).map_or(0, |report| report.leader),
             quorum: self.reports.values().any(|report| report.quorum),
             mode: self.mode,
             replicas: statuses
@@ -99,9 +92,7 @@ impl<'s> Region<'s> {
     fn replica(&self, store: StoreId, contact_age: Option<Duration>) -> ReplicaStatus {
         let report = self.reports.get(&store);
         let namespace = self.namespaces.get(&store).copied();
-        let own = namespace
-            .and_then(|namespace| vector(&namespace.vector))
-            .unwrap_or_default();
+        let own = namespace.and_then(|namespace| vector(&namespace.vector)).unwrap_or_default();
         // As the other replicas see this one.
         let seen = self
             .namespaces
@@ -125,11 +116,8 @@ impl<'s> Region<'s> {
             (None, true) => seen.clone().map(|lag| lag.writes).min().unwrap_or(0),
             (None, false) => seen.clone().map(|lag| lag.writes).max().unwrap_or(0),
         };
-        let lag_ms = if lag_writes == 0 {
-            0
-        } else {
-            seen.map(|lag| lag.oldest_ms).max().unwrap_or(0)
-        };
+        let lag_ms =
+            if lag_writes == 0 { 0 } else { seen.map(|lag| lag.oldest_ms).max().unwrap_or(0) };
         let namespace = namespace.cloned().unwrap_or_default();
         ReplicaStatus {
             store_id: u32::from(store.get()),
@@ -169,18 +157,11 @@ mod tests {
     }
 
     fn row() -> NamespaceRow {
-        NamespaceRow {
-            id: 7,
-            mode: convert::mode_to_wire(Mode::Eventual),
-            ..Default::default()
-        }
+        NamespaceRow { id: 7, mode: convert::mode_to_wire(Mode::Eventual), ..Default::default() }
     }
 
     fn regions() -> Vec<RegionDescriptor> {
-        let region = |id| RegionDescriptor {
-            id,
-            ..Default::default()
-        };
+        let region = |id| RegionDescriptor { id, ..Default::default() };
         vec![region(RegionId::META.0), region(2)]
     }
 
@@ -191,10 +172,7 @@ mod tests {
             epoch: 1,
             vector: parts
                 .iter()
-                .map(|(origin, sequence)| VectorPart {
-                    origin: *origin,
-                    sequence: *sequence,
-                })
+                .map(|(origin, sequence)| VectorPart { origin: *origin, sequence: *sequence })
                 .collect(),
             lags: lags
                 .iter()
@@ -226,55 +204,29 @@ mod tests {
     fn each_replica_is_measured_against_all_that_any_of_them_has() {
         let statuses: Statuses = [
             // Both sides of a cut wrote; the third store does not answer.
-            (
-                store(1),
-                says(
-                    eventual(&[(1, 10), (2, 3)], &[(2, 1, 5, 1), (3, 9, 700, 80)]),
-                    4,
-                    4,
-                ),
-            ),
-            (
-                store(2),
-                says(
-                    eventual(&[(1, 7), (2, 4)], &[(1, 1, 8, 2), (3, 5, 900, 60)]),
-                    4,
-                    4,
-                ),
-            ),
+            (store(1), says(eventual(&[(1, 10), (2, 3)], &[(2, 1, 5, 1), (3, 9, 700, 80)]), 4, 4)),
+            (store(2), says(eventual(&[(1, 7), (2, 4)], &[(1, 1, 8, 2), (3, 5, 900, 60)]), 4, 4)),
             (store(3), Err("gone".to_owned())),
         ]
         .into();
-        let regions = of(&row(), &regions(), &statuses, |of| {
-            (of == store(1)).then_some(Duration::ZERO)
-        });
+        let regions =
+            of(&row(), &regions(), &statuses, |of| (of == store(1)).then_some(Duration::ZERO));
         assert_eq!(regions.len(), 1, "the tables are no namespace's");
         let seen: Vec<_> = regions[0]
             .replicas
             .iter()
             .map(|replica| {
-                (
-                    replica.reachable,
-                    replica.lag_writes,
-                    replica.lag_ms,
-                    replica.last_contact_ms,
-                )
+                (replica.reachable, replica.lag_writes, replica.lag_ms, replica.last_contact_ms)
             })
             .collect();
-        assert_eq!(
-            seen,
-            [(true, 1, 8, 0), (true, 3, 5, 1), (false, 5, 900, 60)]
-        );
+        assert_eq!(seen, [(true, 1, 8, 0), (true, 3, 5, 1), (false, 5, 900, 60)]);
         assert_eq!(regions[0].replicas[1].vector, [(1, 7), (2, 4)].into());
     }
 
     #[test]
     fn a_store_that_nobody_ever_heard_of_says_so() {
-        let statuses: Statuses = [
-            (store(1), says(eventual(&[], &[]), 1, 1)),
-            (store(2), Err("gone".to_owned())),
-        ]
-        .into();
+        let statuses: Statuses =
+            [(store(1), says(eventual(&[], &[]), 1, 1)), (store(2), Err("gone".to_owned()))].into();
         let regions = of(&row(), &regions(), &statuses, |_| None);
         assert_eq!(regions[0].replicas[1].last_contact_ms, -1);
         assert!(!regions[0].replicas[1].reachable);
@@ -288,21 +240,11 @@ mod tests {
             epoch: 1,
             ..Default::default()
         };
-        let statuses: Statuses = [
-            (store(1), says(strong(), 20, 20)),
-            (store(2), says(strong(), 17, 18)),
-        ]
-        .into();
-        let row = NamespaceRow {
-            mode: convert::mode_to_wire(Mode::Strong),
-            ..row()
-        };
+        let statuses: Statuses =
+            [(store(1), says(strong(), 20, 20)), (store(2), says(strong(), 17, 18))].into();
+        let row = NamespaceRow { mode: convert::mode_to_wire(Mode::Strong), ..row() };
         let regions = of(&row, &regions(), &statuses, |_| None);
-        let lags: Vec<_> = regions[0]
-            .replicas
-            .iter()
-            .map(|replica| replica.lag_writes)
-            .collect();
+        let lags: Vec<_> = regions[0].replicas.iter().map(|replica| replica.lag_writes).collect();
         assert_eq!(lags, [0, 3]);
     }
 }

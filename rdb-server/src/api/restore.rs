@@ -57,11 +57,8 @@ impl Api {
                 max_request_bytes: config.limits.max_request.as_bytes(),
             })
         };
-        let operation = if names.is_empty() {
-            Operation::ReadLimits
-        } else {
-            Operation::InspectRestore
-        };
+        let operation =
+            if names.is_empty() { Operation::ReadLimits } else { Operation::InspectRestore };
         self.run(context, operation, work).await
     }
 
@@ -133,10 +130,7 @@ impl RestoreStep<'_> {
         let mut leftover = 0;
         for peer in self.api.manager.data_peers() {
             if state_in(&peer, self.row).is_none() {
-                self.api
-                    .namespaces
-                    .install(&peer, self.row, self.deadline)
-                    .await?;
+                self.api.namespaces.install(&peer, self.row, self.deadline).await?;
             }
             let command = command::Kind::BeginRestore(raft::BeginRestore {
                 namespace_id: self.row.id,
@@ -173,9 +167,8 @@ impl RestoreStep<'_> {
             });
             let mut ops = ops.peekable();
             while ops.peek().is_some() {
-                for result in peer
-                    .write(ops.by_ref().take(per_entry).collect(), self.deadline)
-                    .await?
+                for result in
+                    peer.write(ops.by_ref().take(per_entry).collect(), self.deadline).await?
                 {
                     result_of(result).map_err(|error| error.named(&self.row.name))?;
                 }
@@ -204,11 +197,7 @@ impl RestoreStep<'_> {
             let command = command::Kind::SetAside(raft::SetAside {
                 namespace_id: self.row.id,
                 rows: rows.collect(),
-                bound_bytes: self
-                    .row
-                    .policies
-                    .as_ref()
-                    .map_or(0, |it| it.conflict_log_bytes),
+                bound_bytes: self.row.policies.as_ref().map_or(0, |it| it.conflict_log_bytes),
             });
             propose(&peer, command, self.deadline).await?;
         }
@@ -235,15 +224,8 @@ impl RestoreStep<'_> {
     }
 
     async fn is_closed_somewhere(&self) -> bool {
-        let statuses = self
-            .api
-            .stores
-            .statuses(&self.api.namespaces.tables())
-            .await;
-        let regions = statuses
-            .into_values()
-            .flatten()
-            .flat_map(|status| status.regions);
+        let statuses = self.api.stores.statuses(&self.api.namespaces.tables()).await;
+        let regions = statuses.into_values().flatten().flat_map(|status| status.regions);
         let mut reports = regions.flat_map(|region| region.namespaces);
         reports.any(|report| report.namespace_id == self.row.id && report.restoring)
     }
@@ -270,19 +252,14 @@ impl RestoreStep<'_> {
             let global = GlobalKey::new(NamespaceId(self.row.id), key);
             let peer = self.api.manager.peer_of_key(global.as_bytes());
             let peer = peer.ok_or_else(Error::joining)?;
-            regions
-                .entry(peer.id())
-                .or_insert((peer, Vec::new()))
-                .1
-                .push(item);
+            regions.entry(peer.id()).or_insert((peer, Vec::new())).1.push(item);
         }
         Ok(regions.into_values())
     }
 }
 
 fn state_in(peer: &Peer, row: &NamespaceRow) -> Option<NamespaceState> {
-    peer.cell()
-        .with(|summary| summary.namespaces.get(&NamespaceId(row.id)).cloned())
+    peer.cell().with(|summary| summary.namespaces.get(&NamespaceId(row.id)).cloned())
 }
 
 fn invalid(field: &str, text: &str) -> Error {

@@ -29,12 +29,9 @@ impl Api {
             let tables = self.namespaces.tables();
             let stores = tables.stores.keys();
             let polls = stores.map(|store| self.poll_store(*store, poll, timeout));
-            Ok(PollResponse {
-                stores: join_all(polls).await,
-            })
+            Ok(PollResponse { stores: join_all(polls).await })
         };
-        self.run(context, Operation::Scrub.on(&request.namespace), work)
-            .await
+        self.run(context, Operation::Scrub.on(&request.namespace), work).await
     }
 
     async fn poll_store(&self, store: StoreId, poll: PollScrub, timeout: Duration) -> StoreScrub {
@@ -47,10 +44,7 @@ impl Api {
             let response = transport.call(store, Lane::Control, region, request, timeout);
             response.await
         };
-        let mut scrub = StoreScrub {
-            store_id: u32::from(store.get()),
-            ..StoreScrub::default()
-        };
+        let mut scrub = StoreScrub { store_id: u32::from(store.get()), ..StoreScrub::default() };
         match response {
             Ok(peer_response::Body::Scrub(progress)) => scrub.progress = Some(progress),
             Ok(_) => scrub.error = "unexpected response".to_owned(),

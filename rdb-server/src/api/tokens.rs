@@ -33,9 +33,7 @@ impl Api {
         &self,
         context: &RequestContext,
     ) -> ApiResult<auth::StatusResponse> {
-        let (caller, ()) = self
-            .run_as(context, Operation::AuthStatus, async |_| Ok(()))
-            .await?;
+        let (caller, ()) = self.run_as(context, Operation::AuthStatus, async |_| Ok(())).await?;
         Ok(auth::StatusResponse {
             enabled: self.namespaces.tables().auth.row.enabled,
             caller: caller.token().map(|token| public(&token.row)),
@@ -54,11 +52,7 @@ impl Api {
                 let text = "auth needs TLS, or anyone could pose as a store: restart all stores with --tls-ca, --tls-cert and --tls-key";
                 return Err(refused(text.to_owned()));
             }
-            let tables = self
-                .namespaces
-                .refresh_versions(deadline)
-                .await
-                .map_err(not_applied)?;
+            let tables = self.namespaces.refresh_versions(deadline).await.map_err(not_applied)?;
             let mut unsecured = self.security_statuses().await;
             unsecured.retain(|_, status| !status.as_ref().is_some_and(|status| status.tls));
             if !tables.auth.row.enabled && !unsecured.is_empty() {
@@ -67,11 +61,8 @@ impl Api {
                     "auth must reach every member, but stores {stores:?} do not respond over TLS: start or remove them first"
                 )));
             }
-            self.commit_auth(Change::Enable(hash.clone()), deadline)
-                .await?;
-            let change = self
-                .confirmed(ROOT, Some((secret, hash)), deadline, true)
-                .await;
+            self.commit_auth(Change::Enable(hash.clone()), deadline).await?;
+            let change = self.confirmed(ROOT, Some((secret, hash)), deadline, true).await;
             if change.pending_stores.is_empty() {
                 return Ok(change);
             }
@@ -90,21 +81,14 @@ impl Api {
         context: &RequestContext,
         request: auth::CreateTokenRequest,
     ) -> ApiResult<TokenChange> {
-        let auth::CreateTokenRequest {
-            name,
-            grants,
-            ttl_ms,
-            client_certificate,
-            secret,
-        } = request;
+        let auth::CreateTokenRequest { name, grants, ttl_ms, client_certificate, secret } = request;
         let detail = format!(
             "name={name} grants={grants:?} ttl_ms={ttl_ms} client_certificate={client_certificate}"
         );
         let work = |deadline| async move {
             let ((secret, hash), now_ms) = (secret_of(secret)?, self.router.unix_ms());
-            let grants = grants
-                .iter()
-                .map(|grant| grant.parse().map(|grant: Grant| grant.to_string()));
+            let grants =
+                grants.iter().map(|grant| grant.parse().map(|grant: Grant| grant.to_string()));
             let row = TokenRow {
                 name: name.clone(),
                 grants: grants
@@ -118,16 +102,9 @@ impl Api {
                 ..TokenRow::default()
             };
             self.commit_auth(Change::Create(row), deadline).await?;
-            Ok(self
-                .confirmed(&name, Some((secret, hash)), deadline, false)
-                .await)
+            Ok(self.confirmed(&name, Some((secret, hash)), deadline, false).await)
         };
-        self.run(
-            context,
-            Call::from(Operation::CreateToken).detail(detail),
-            work,
-        )
-        .await
+        self.run(context, Call::from(Operation::CreateToken).detail(detail), work).await
     }
 
     /// Gives a token a new secret.
@@ -136,11 +113,7 @@ impl Api {
         context: &RequestContext,
         request: auth::RotateTokenRequest,
     ) -> ApiResult<TokenChange> {
-        let auth::RotateTokenRequest {
-            name,
-            overlap_ms,
-            secret,
-        } = request;
+        let auth::RotateTokenRequest { name, overlap_ms, secret } = request;
         let call = Call::from(Operation::RotateToken)
             .detail(format!("name={name} overlap_ms={overlap_ms}"));
         let work = |deadline| async move {
@@ -151,9 +124,7 @@ impl Api {
                 overlap_ms: bounded("overlap_ms", overlap_ms)?,
             };
             self.commit_auth(Change::Rotate(rotate), deadline).await?;
-            Ok(self
-                .confirmed(&name, Some((secret, hash)), deadline, false)
-                .await)
+            Ok(self.confirmed(&name, Some((secret, hash)), deadline, false).await)
         };
         self.run(context, call, work).await
     }
@@ -165,16 +136,11 @@ impl Api {
         name: &str,
     ) -> ApiResult<TokenChange> {
         let work = |deadline| async move {
-            self.commit_auth(Change::Revoke(name.to_owned()), deadline)
-                .await?;
+            self.commit_auth(Change::Revoke(name.to_owned()), deadline).await?;
             Ok(self.confirmed(name, None, deadline, false).await)
         };
-        self.run(
-            context,
-            Call::from(Operation::RevokeToken).detail(format!("name={name}")),
-            work,
-        )
-        .await
+        self.run(context, Call::from(Operation::RevokeToken).detail(format!("name={name}")), work)
+            .await
     }
 
     /// Adds a token from a backup.
@@ -187,14 +153,7 @@ impl Api {
             .detail(format!("name={} grants={:?}", row.name, row.grants));
         let work = |deadline| async move {
             let name = row.name.clone();
-            self.commit_auth(
-                Change::Restore(TokenRow {
-                    revoked: false,
-                    ..row
-                }),
-                deadline,
-            )
-            .await?;
+            self.commit_auth(Change::Restore(TokenRow { revoked: false, ..row }), deadline).await?;
             Ok(self.confirmed(&name, None, deadline, false).await)
         };
         self.run(context, call, work).await
@@ -207,11 +166,7 @@ impl Api {
     ) -> ApiResult<auth::ListTokensResponse> {
         let work = |deadline| async move {
             let tables = self.namespaces.refresh(deadline).await?;
-            let tokens = tables
-                .auth
-                .tokens()
-                .map(|token| public(&token.row))
-                .collect();
+            let tokens = tables.auth.tokens().map(|token| public(&token.row)).collect();
             Ok(auth::ListTokensResponse { tokens })
         };
         self.run(context, Operation::ListTokens, work).await
@@ -224,10 +179,7 @@ impl Api {
             Err(error) => return tracing::error!(error, "cannot apply the root token file"),
         };
         while !self.namespaces.tables().auth.row.root_files.contains(&hash) {
-            match self
-                .commit_auth(Change::RootFile(hash.clone()), self.default_deadline())
-                .await
-            {
+            match self.commit_auth(Change::RootFile(hash.clone()), self.default_deadline()).await {
                 Ok(()) => {
                     let call = Call::from(Operation::EnableAuth)
                         .detail(format!("root_token_file={}", path.display()));
@@ -245,13 +197,7 @@ impl Api {
                 }
             }
         }
-        match self
-            .namespaces
-            .tables()
-            .auth
-            .named(ROOT)
-            .is_some_and(|root| root.row.hash == hash)
-        {
+        match self.namespaces.tables().auth.named(ROOT).is_some_and(|root| root.row.hash == hash) {
             true => {
                 tracing::info!(file = %path.display(), "auth is enabled with the root token from a file")
             }
@@ -262,11 +208,7 @@ impl Api {
     }
 
     async fn commit_auth(&self, change: Change, deadline: Instant) -> Result<(), Error> {
-        let tables = self
-            .namespaces
-            .refresh_versions(deadline)
-            .await
-            .map_err(not_applied)?;
+        let tables = self.namespaces.refresh_versions(deadline).await.map_err(not_applied)?;
         tables.all_know(WIRE_MINOR_SECURITY, "use tokens")?;
         // Checked here and not in apply, where stores of release 0.2.0 would decide differently.
         if let Change::Create(row) = &change
@@ -278,18 +220,11 @@ impl Api {
                 row.name
             )));
         }
-        let change = ChangeAuth {
-            now_ms: self.router.unix_ms(),
-            change: Some(change),
-        };
+        let change = ChangeAuth { now_ms: self.router.unix_ms(), change: Some(change) };
         // Keeps an invalid or oversized change out of the log.
         (*tables).clone().change_auth(&change)?;
-        propose(
-            &*self.router.peer(RegionId::META)?,
-            command::Kind::ChangeAuth(change),
-            deadline,
-        )
-        .await
+        propose(&*self.router.peer(RegionId::META)?, command::Kind::ChangeAuth(change), deadline)
+            .await
     }
 
     /// Waits until the stores have synced this store's auth state: all of them, or those that respond.
@@ -301,11 +236,8 @@ impl Api {
         needs_all: bool,
     ) -> TokenChange {
         let tables = self.namespaces.tables();
-        let deadline = if needs_all {
-            deadline
-        } else {
-            deadline.min(Instant::now() + APPLY_TIMEOUT)
-        };
+        let deadline =
+            if needs_all { deadline } else { deadline.min(Instant::now() + APPLY_TIMEOUT) };
         let mut pending: Vec<u32> = tables.stores.keys().map(|id| u32::from(id.get())).collect();
         let wait = async {
             loop {
@@ -317,10 +249,7 @@ impl Api {
                         .get(store)
                         .is_some_and(|status| !status.as_ref().is_some_and(has_synced))
                 });
-                if !pending
-                    .iter()
-                    .any(|store| needs_all || statuses[store].is_some())
-                {
+                if !pending.iter().any(|store| needs_all || statuses[store].is_some()) {
                     return;
                 }
                 sleep(POLL_INTERVAL).await;
@@ -338,17 +267,10 @@ impl Api {
 
     /// By store id; `None` for a store that does not respond.
     async fn security_statuses(&self) -> BTreeMap<u32, Option<SecurityStatus>> {
-        let statuses = self
-            .stores
-            .statuses(&self.namespaces.tables())
-            .await
-            .into_iter();
+        let statuses = self.stores.statuses(&self.namespaces.tables()).await.into_iter();
         statuses
             .map(|(id, status)| {
-                (
-                    u32::from(id.get()),
-                    status.ok().map(|it| it.security.unwrap_or_default()),
-                )
+                (u32::from(id.get()), status.ok().map(|it| it.security.unwrap_or_default()))
             })
             .collect()
     }
@@ -356,11 +278,7 @@ impl Api {
 
 /// The chosen secret, or a new one, with its hash.
 fn secret_of(chosen: String) -> Result<(String, Bytes), Error> {
-    let secret = if chosen.is_empty() {
-        rdb_types::grant::secret(rand::random())
-    } else {
-        chosen
-    };
+    let secret = if chosen.is_empty() { rdb_types::grant::secret(rand::random()) } else { chosen };
     let hash = hash_chosen(&secret).map_err(|why| not_applied(Error::invalid("secret", why)))?;
     Ok((secret, Bytes::copy_from_slice(&hash)))
 }
@@ -368,10 +286,7 @@ fn secret_of(chosen: String) -> Result<(String, Bytes), Error> {
 fn bounded(field: &str, ms: u64) -> Result<u64, Error> {
     match ms {
         ..=MAX_TTL_MS => Ok(ms),
-        _ => Err(not_applied(Error::invalid(
-            field,
-            format!("{field} is at most 100 years"),
-        ))),
+        _ => Err(not_applied(Error::invalid(field, format!("{field} is at most 100 years")))),
     }
 }
 
@@ -381,11 +296,7 @@ fn public(row: &TokenRow) -> auth::Token {
         grants: row.grants.clone(),
         created_at_ms: row.created_at_ms,
         expires_at_ms: row.expires_at_ms,
-        old_secret_until_ms: if row.old_hash.is_empty() {
-            0
-        } else {
-            row.old_until_ms
-        },
+        old_secret_until_ms: if row.old_hash.is_empty() { 0 } else { row.old_until_ms },
         client_certificate: row.client_certificate,
     }
 }

@@ -20,18 +20,12 @@ pub(crate) struct ReceiveBudget {
 impl ReceiveBudget {
     /// Allows `limit` bytes at a time, or one request of any size.
     pub(crate) fn new(limit: usize) -> ReceiveBudget {
-        ReceiveBudget {
-            total: Arc::default(),
-            limit,
-        }
+        ReceiveBudget { total: Arc::default(), limit }
     }
 
     /// Starts counting a request.
     pub(crate) fn open(&self) -> Received {
-        Received {
-            budget: self.clone(),
-            bytes: AtomicUsize::new(0),
-        }
+        Received { budget: self.clone(), bytes: AtomicUsize::new(0) }
     }
 }
 

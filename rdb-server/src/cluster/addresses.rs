@@ -22,18 +22,13 @@ pub(super) struct Addresses {
 
 impl Addresses {
     pub(super) fn new(configured: BTreeMap<u32, String>, join: Vec<String>) -> Addresses {
-        Addresses {
-            configured,
-            join,
-            ..Addresses::default()
-        }
+        Addresses { configured, join, ..Addresses::default() }
     }
 
     /// Records the addresses of the bootstrap config.
     pub(super) fn bootstrapped(&mut self, plan: &ClusterPlan) {
         for member in &plan.members {
-            self.bootstrap
-                .insert(member.store_id, member.address.clone());
+            self.bootstrap.insert(member.store_id, member.address.clone());
             self.advertises(member);
         }
     }
@@ -60,10 +55,8 @@ impl Addresses {
     pub(super) fn moved(&self, members: &[Member]) -> Vec<Member> {
         let moved = members.iter().filter_map(|member| {
             let address = self.advertised.get(&member.store_id)?;
-            (*address != member.address).then(|| Member {
-                address: address.clone(),
-                ..member.clone()
-            })
+            (*address != member.address)
+                .then(|| Member { address: address.clone(), ..member.clone() })
         });
         moved.collect()
     }
@@ -116,11 +109,7 @@ mod tests {
     use super::*;
 
     fn member(store_id: u32, address: &str) -> Member {
-        Member {
-            store_id,
-            address: address.to_owned(),
-            ..Member::default()
-        }
+        Member { store_id, address: address.to_owned(), ..Member::default() }
     }
 
     fn addresses(peer: Option<&str>, join: &[&str]) -> Addresses {

@@ -49,10 +49,7 @@ pub(super) struct ForeignClusters {
 
 impl ForeignClusters {
     pub(super) fn new(separate_from: Vec<String>) -> ForeignClusters {
-        ForeignClusters {
-            separate_from,
-            ..ForeignClusters::default()
-        }
+        ForeignClusters { separate_from, ..ForeignClusters::default() }
     }
 
     /// Revises a verdict on a store of another cluster. Other verdicts pass unchanged.

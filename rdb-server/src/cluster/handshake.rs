@@ -134,11 +134,7 @@ pub fn judge(me: &HandshakeInfo, them: &HandshakeInfo, end: End) -> Verdict {
             )))
         }
         (Some(plan), Some(_)) => {
-            let newer = if them.revision() > me.revision() {
-                them
-            } else {
-                me
-            };
+            let newer = if them.revision() > me.revision() { them } else { me };
             let removal = |id| roster::removal(newer.roster.as_ref()?, id);
             if let Some(error) = removal(mine) {
                 return Verdict::Outdated(error);
@@ -215,11 +211,7 @@ fn same_disk(a: &Member, b: &Member) -> bool {
 /// The list is about to be begun with two data directories of the planner.
 fn two_planners(me: &HandshakeInfo, mine: &Member, them: &HandshakeInfo, theirs: &Member) -> Error {
     // The planner is bound to its own directory; the other one of the two has promised itself.
-    let (bound, to) = if me.is_planner() {
-        (them, theirs)
-    } else {
-        (me, mine)
-    };
+    let (bound, to) = if me.is_planner() { (them, theirs) } else { (me, mine) };
     let other = if me.is_planner() { mine } else { theirs };
     refused(format!(
         "store {} has promised itself to the data directory {} of store {} (at {}), but found another directory {} of that store (at {}): only one of the two may bootstrap the cluster. Run store {} with the directory that the promise was given to; if that one is permanently lost and no cluster was bootstrapped with it, remove the data directory of store {} as well (it holds nothing yet) and start both again",
@@ -275,11 +267,7 @@ mod tests {
     use super::*;
 
     fn member(id: u32, uuid: &str) -> Member {
-        Member {
-            store_id: id,
-            store_uuid: uuid.into(),
-            address: format!("host{id}:1"),
-        }
+        Member { store_id: id, store_uuid: uuid.into(), address: format!("host{id}:1") }
     }
 
     fn plan(cluster: &str, members: &[(u32, &str)]) -> ClusterPlan {
@@ -302,10 +290,7 @@ mod tests {
     }
 
     fn in_cluster(id: u32, uuid: &str, plan: ClusterPlan) -> HandshakeInfo {
-        HandshakeInfo {
-            plan: Some(plan),
-            ..first(id, uuid, None)
-        }
+        HandshakeInfo { plan: Some(plan), ..first(id, uuid, None) }
     }
 
     #[track_caller]
@@ -318,11 +303,7 @@ mod tests {
             panic!("{verdict:?}");
         };
         for part in parts {
-            assert!(
-                error.message.contains(part),
-                "{part:?} in {}",
-                error.message
-            );
+            assert!(error.message.contains(part), "{part:?} in {}", error.message);
         }
     }
 
@@ -392,21 +373,12 @@ mod tests {
             in_cluster(1, "u1", one.clone()),
             first(1, "twin", Some("twin")),
         ];
-        for (me, them) in mine
-            .iter()
-            .flat_map(|me| cards.iter().map(move |them| (me, them)))
-        {
+        for (me, them) in mine.iter().flat_map(|me| cards.iter().map(move |them| (me, them))) {
             for end in [End::Caller, End::Called] {
-                assert!(
-                    !matches!(judge(me, them, end), Verdict::Member),
-                    "{me:?} {them:?}"
-                );
+                assert!(!matches!(judge(me, them, end), Verdict::Member), "{me:?} {them:?}");
             }
         }
-        let (me, them) = (
-            in_cluster(1, "u1", one.clone()),
-            in_cluster(2, "u2", one.clone()),
-        );
+        let (me, them) = (in_cluster(1, "u1", one.clone()), in_cluster(2, "u2", one.clone()));
         assert!(matches!(judge(&me, &them, End::Called), Verdict::Member));
         // One that has not joined yet does so by the plan that it is shown.
         let new = first(2, "u2", Some("u1"));
@@ -421,14 +393,8 @@ mod tests {
     fn who_has_no_place_in_the_cluster_is_shown_it_and_ends() {
         let known = in_cluster(2, "u2", plan("c", &[(1, "u1"), (2, "u2")]));
         let wiped = first(1, "new", Some("new"));
-        let fourth = HandshakeInfo {
-            peers: BTreeSet::from([1, 2, 4]),
-            ..first(4, "u4", None)
-        };
-        for (card, part) in [
-            (&wiped, "was wiped"),
-            (&fourth, "not a member of cluster c"),
-        ] {
+        let fourth = HandshakeInfo { peers: BTreeSet::from([1, 2, 4]), ..first(4, "u4", None) };
+        for (card, part) in [(&wiped, "was wiped"), (&fourth, "not a member of cluster c")] {
             let verdict = judge(&known, card, End::Called);
             assert!(matches!(verdict, Verdict::Stranger(_)), "{verdict:?}");
             let verdict = judge(card, &known, End::Caller);
@@ -446,10 +412,7 @@ mod tests {
             ..Starts::default()
         };
         let seen = |count, incarnation| Some(Start { count, incarnation });
-        let met = |seen| HandshakeInfo {
-            seen,
-            ..in_cluster(1, "u1", one_plan.clone())
-        };
+        let met = |seen| HandshakeInfo { seen, ..in_cluster(1, "u1", one_plan.clone()) };
         let cases = [
             // What store 1 has seen of store 2; the starts of store 2; whether that is an older copy.
             (None, starts(1, &[7]), false),
@@ -467,10 +430,8 @@ mod tests {
                     plan: joined.then(|| one_plan.clone()),
                     ..in_cluster(2, "u2", one_plan.clone())
                 };
-                let (here, there) = (
-                    judge(&met(seen), &copy, End::Called),
-                    judge(&copy, &met(seen), End::Caller),
-                );
+                let (here, there) =
+                    (judge(&met(seen), &copy, End::Called), judge(&copy, &met(seen), End::Caller));
                 let what = format!("{seen:?} {starts:?} joined {joined}: {here:?} {there:?}");
                 let stranger = matches!(here, Verdict::Stranger(_));
                 let outdated = matches!(there, Verdict::Outdated(_));
@@ -489,28 +450,16 @@ mod tests {
     fn strangers_are_refused() {
         let mine = in_cluster(1, "u1", plan("a", &[(1, "u1"), (2, "u2")]));
         let cases = [
-            (
-                in_cluster(2, "u2", plan("b", &[(2, "u2")])),
-                "belongs to cluster b",
-            ),
+            (in_cluster(2, "u2", plan("b", &[(2, "u2")])), "belongs to cluster b"),
             (first(9, "u9", None), "not a member"),
             (first(1, "u1", None), "both ends"),
-            (
-                HandshakeInfo {
-                    wire_major: 2,
-                    ..first(2, "u2", None)
-                },
-                "wire version",
-            ),
+            (HandshakeInfo { wire_major: 2, ..first(2, "u2", None) }, "wire version"),
         ];
         for (them, part) in cases {
             refuses(judge(&mine, &them, End::Called), &[part]);
         }
         let me = first(1, "u1", Some("u1"));
-        let other_list = HandshakeInfo {
-            peers: BTreeSet::from([2, 3]),
-            ..first(2, "u2", None)
-        };
+        let other_list = HandshakeInfo { peers: BTreeSet::from([2, 3]), ..first(2, "u2", None) };
         for them in [other_list, first(9, "u9", None)] {
             refuses(judge(&me, &them, End::Caller), &["the same --peer list"]);
         }

@@ -32,10 +32,7 @@ pub fn started(before: Starts, incarnation: u64) -> Starts {
 /// The start that a directory is in. `None`: its store does not count them.
 pub fn latest(starts: &Starts) -> Option<Start> {
     let incarnation = *starts.incarnations.first()?;
-    (starts.count > 0).then_some(Start {
-        count: starts.count,
-        incarnation,
-    })
+    (starts.count > 0).then_some(Start { count: starts.count, incarnation })
 }
 
 /// Whether a directory with these starts may be the one that was seen in that start, or a later state of it.
@@ -76,11 +73,7 @@ mod tests {
             (seen(1, 7), true, "its first"),
             (seen(4, 10), false, "a later one: this is an older copy"),
             (seen(3, 10), false, "as many, but another one"),
-            (
-                seen(2, 10),
-                false,
-                "fewer, but of a copy that was used beside it",
-            ),
+            (seen(2, 10), false, "fewer, but of a copy that was used beside it"),
             (seen(0, 0), true, "of a build that does not count"),
         ];
         for (seen, fits, what) in cases {

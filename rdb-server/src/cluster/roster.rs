@@ -10,10 +10,7 @@ use std::net::SocketAddr;
 
 /// The roster of a cluster whose members have not changed.
 pub fn of_plan(plan: &ClusterPlan) -> Roster {
-    Roster {
-        members: plan.members.clone(),
-        ..Roster::default()
-    }
+    Roster { members: plan.members.clone(), ..Roster::default() }
 }
 
 /// Whether stores have joined or left since the bootstrap.
@@ -28,17 +25,12 @@ pub fn find(members: &[Member], id: u32) -> Option<&Member> {
 
 /// Whether an address stands for all interfaces, like `0.0.0.0:50051`, and so names no machine.
 pub fn is_wildcard(address: &str) -> bool {
-    address
-        .parse()
-        .is_ok_and(|it: SocketAddr| it.ip().is_unspecified())
+    address.parse().is_ok_and(|it: SocketAddr| it.ip().is_unspecified())
 }
 
 /// What to tell a store that the roster lists as removed. `None`: it does not.
 pub fn removal(roster: &Roster, id: u32) -> Option<Error> {
-    let removed = roster
-        .removed
-        .iter()
-        .find(|removed| removed.store_id == id)?;
+    let removed = roster.removed.iter().find(|removed| removed.store_id == id)?;
     let data = match removed.drained {
         true => "The cluster has all of its data, so its data directory can be deleted",
         false => {

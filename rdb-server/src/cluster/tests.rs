@@ -4,19 +4,12 @@ use super::*;
 use rdb_raft::transport::Handshake;
 
 pub(super) fn member(id: u32, uuid: &str) -> Member {
-    Member {
-        store_id: id,
-        store_uuid: uuid.into(),
-        address: format!("host{id}:1"),
-    }
+    Member { store_id: id, store_uuid: uuid.into(), address: format!("host{id}:1") }
 }
 
 fn peers() -> Configured {
     let peer = |id| (StoreId::new(id).unwrap(), format!("host{id}:1"));
-    Configured {
-        peers: (1..=3).map(peer).collect(),
-        ..Configured::default()
-    }
+    Configured { peers: (1..=3).map(peer).collect(), ..Configured::default() }
 }
 
 /// A store of the list 1, 2, 3 with this disk.
@@ -56,9 +49,7 @@ fn dial_and_write(caller: &Cluster, called: &Cluster) {
 fn started_again(store: &Cluster, incarnation: u64) -> Arc<Cluster> {
     let card = store.card_for(0);
     let kept = StoredMembership {
-        promised: card
-            .promised
-            .filter(|to| to.store_id != card.member.store_id),
+        promised: card.promised.filter(|to| to.store_id != card.member.store_id),
         plan: card.plan,
         roster: card.roster,
         starts: incarnations::started(card.starts, incarnation),
@@ -91,11 +82,7 @@ fn begins(planner: &Cluster, cluster_id: &str) -> Option<ClusterPlan> {
     let Ok(Step::Plan(members)) = planner.next_step() else {
         return None;
     };
-    let plan = ClusterPlan {
-        cluster_id: cluster_id.into(),
-        members,
-        ..ClusterPlan::default()
-    };
+    let plan = ClusterPlan { cluster_id: cluster_id.into(), members, ..ClusterPlan::default() };
     planner.joined(plan.clone(), None);
     Some(plan)
 }
@@ -126,11 +113,7 @@ fn only_the_smallest_id_plans_and_only_when_all_have_promised() {
     let _ = dial(&two, &three);
     assert!(matches!(two.next_step(), Ok(Step::Ask { .. })));
     let plan = begins(&one, "c").unwrap();
-    let disks: Vec<_> = plan
-        .members
-        .iter()
-        .map(|it| it.store_uuid.as_str())
-        .collect();
+    let disks: Vec<_> = plan.members.iter().map(|it| it.store_uuid.as_str()).collect();
     assert_eq!(disks, ["u1", "u2", "u3"]);
     // Nobody is served before it has joined; store 3 hears of it from store 2.
     assert!(dial(&one, &two).is_err());
@@ -168,9 +151,7 @@ fn no_two_plans_have_a_disk_in_common() {
         let mut plans: Vec<ClusterPlan> = Vec::new();
         let mut chance = seed;
         let mut draw = |below: usize| {
-            chance = chance
-                .wrapping_mul(6364136223846793005)
-                .wrapping_add(1442695040888963407);
+            chance = chance.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
             (chance >> 33) as usize % below
         };
         for _ in 0..80 {
@@ -231,14 +212,9 @@ fn who_has_joined_does_not_end_by_what_it_heard_before() {
 #[test]
 fn a_wrong_address_is_named() {
     let (one, two) = (store(1, "u1"), store(2, "u2"));
-    let error = two
-        .accept(&one.hello(StoreId::new(3).unwrap()))
-        .map(|_| ())
-        .unwrap_err();
+    let error = two.accept(&one.hello(StoreId::new(3).unwrap())).map(|_| ()).unwrap_err();
     assert!(
-        error
-            .message
-            .contains("you dialled store 3, but this is store 2"),
+        error.message.contains("you dialled store 3, but this is store 2"),
         "{}",
         error.message
     );

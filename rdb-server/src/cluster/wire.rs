@@ -9,13 +9,7 @@ use rdb_types::{Reason, StoreId};
 use std::collections::BTreeSet;
 
 fn peers_to_wire(peers: &BTreeSet<u32>) -> Vec<Member> {
-    peers
-        .iter()
-        .map(|id| Member {
-            store_id: *id,
-            ..Member::default()
-        })
-        .collect()
+    peers.iter().map(|id| Member { store_id: *id, ..Member::default() }).collect()
 }
 
 fn peers_of_wire(peers: &[Member]) -> BTreeSet<u32> {

@@ -37,12 +37,7 @@ fn timing(builder: &mut Builder) {
         ("raft.election_min", raft.election_min),
         ("raft.election_max", raft.election_max),
     );
-    less(
-        builder,
-        heartbeat,
-        min,
-        "a follower would campaign against a live leader",
-    );
+    less(builder, heartbeat, min, "a follower would campaign against a live leader");
     if heartbeat.1 < min.1 && min.1 < heartbeat.1 * 2 && sound(builder, &[heartbeat.0, min.0]) {
         let (place, other) = blame(builder, min.0, heartbeat.0);
         let (beat, election) = (show_duration(heartbeat.1), show_duration(min.1));
@@ -57,31 +52,13 @@ fn timing(builder: &mut Builder) {
         };
         add(builder, place, text);
     }
-    less(
-        builder,
-        min,
-        max,
-        "election timeouts need a random range to avoid split votes",
-    );
+    less(builder, min, max, "election timeouts need a random range to avoid split votes");
 
     let quorum = ("consistency.quorum_timeout", consistency.quorum_timeout);
     let request = ("consistency.request_timeout", consistency.request_timeout);
-    odd_unless_less(
-        builder,
-        quorum,
-        request,
-        "requests time out before NO_QUORUM can be reported",
-    );
-    odd_unless_less(
-        builder,
-        max,
-        quorum,
-        "an ordinary election will be answered with NO_QUORUM",
-    );
-    let retention = (
-        "consistency.request_id_retention",
-        consistency.request_id_retention,
-    );
+    odd_unless_less(builder, quorum, request, "requests time out before NO_QUORUM can be reported");
+    odd_unless_less(builder, max, quorum, "an ordinary election will be answered with NO_QUORUM");
+    let retention = ("consistency.request_id_retention", consistency.request_id_retention);
     odd_unless_less(
         builder,
         request,
@@ -114,10 +91,7 @@ fn sizes(builder: &mut Builder) {
             add(builder, place, text);
         }
     }
-    let together = limits
-        .max_key
-        .as_bytes()
-        .saturating_add(limits.max_value.as_bytes());
+    let together = limits.max_key.as_bytes().saturating_add(limits.max_value.as_bytes());
     let fits_alone = value.1 <= request.1 && key.1 <= request.1;
     if fits_alone && together > limits.max_request.as_bytes() {
         builder.warnings.push(format!(
@@ -131,11 +105,7 @@ fn sizes(builder: &mut Builder) {
 fn listening(builder: &mut Builder) {
     let (addr, http) = (builder.config.store.addr, builder.config.store.http_addr);
     for (key, taken) in [("store.addr", addr), ("store.http_addr", http)] {
-        if let Some(resp) = builder
-            .config
-            .resp
-            .addr
-            .filter(|resp| overlap(*resp, taken))
+        if let Some(resp) = builder.config.resp.addr.filter(|resp| overlap(*resp, taken))
             && sound(builder, &["resp.addr", key])
         {
             add(
@@ -147,11 +117,7 @@ fn listening(builder: &mut Builder) {
     }
     let (place, other) = blame(builder, "store.http_addr", "store.addr");
     if overlap(addr, http) && sound(builder, &[place, other]) {
-        let (mine, theirs) = if place == "store.addr" {
-            (addr, http)
-        } else {
-            (http, addr)
-        };
+        let (mine, theirs) = if place == "store.addr" { (addr, http) } else { (http, addr) };
         add(
             builder,
             place,
@@ -169,13 +135,8 @@ fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
 fn security(builder: &mut Builder) {
     let config = &builder.config;
     let keys = ["tls.ca", "tls.cert", "tls.key", "auth.root_token_file"];
-    let given = [
-        &config.tls.ca,
-        &config.tls.cert,
-        &config.tls.key,
-        &config.auth.root_token_file,
-    ]
-    .map(Option::is_some);
+    let given = [&config.tls.ca, &config.tls.cert, &config.tls.key, &config.auth.root_token_file]
+        .map(Option::is_some);
     let missing: Vec<_> = (0..3)
         .filter(|at| !given[*at])
         .map(|at| format!("{} (--{})", keys[at], keys[at].replace('.', "-")))
@@ -184,24 +145,12 @@ fn security(builder: &mut Builder) {
         && !missing.is_empty()
         && sound(builder, &keys)
     {
-        add(
-            builder,
-            keys[at],
-            format!("it requires {}", missing.join(" and ")),
-        );
+        add(builder, keys[at], format!("it requires {}", missing.join(" and ")));
     }
 }
 
 fn joining(builder: &mut Builder) {
-    if !sound(
-        builder,
-        &[
-            "store.id",
-            "cluster.join",
-            "cluster.replace",
-            "cluster.non_voting",
-        ],
-    ) {
+    if !sound(builder, &["store.id", "cluster.join", "cluster.replace", "cluster.non_voting"]) {
         return;
     }
     let (id, cluster) = (builder.config.store.id, builder.config.cluster.clone());
@@ -276,9 +225,7 @@ fn membership(builder: &mut Builder) {
             }
         }
     }
-    let nowhere = advertised
-        .parse::<SocketAddr>()
-        .is_ok_and(|addr| addr.ip().is_unspecified());
+    let nowhere = advertised.parse::<SocketAddr>().is_ok_and(|addr| addr.ip().is_unspecified());
     if nowhere && others {
         let place = if config.store.advertise_addr.is_some() {
             "store.advertise_addr"
@@ -317,10 +264,9 @@ fn odd_unless_less(
 ) {
     if small.1 >= large.1 && sound(builder, &[small.0, large.0]) {
         let (low, high) = (show_duration(small.1), show_duration(large.1));
-        builder.warnings.push(format!(
-            "{} ({low}) is not less than {} ({high}): {what}",
-            small.0, large.0
-        ));
+        builder
+            .warnings
+            .push(format!("{} ({low}) is not less than {} ({high}): {what}", small.0, large.0));
     }
 }
 
@@ -331,11 +277,7 @@ fn sound(builder: &Builder, paths: &[&str]) -> bool {
 /// Of two keys at odds: the one that was set last, then the other. The first of the arguments
 /// where neither was set later.
 fn blame<'a>(builder: &Builder, first: &'a str, second: &'a str) -> (&'a str, &'a str) {
-    if builder.origin(second) > builder.origin(first) {
-        (second, first)
-    } else {
-        (first, second)
-    }
+    if builder.origin(second) > builder.origin(first) { (second, first) } else { (first, second) }
 }
 
 fn add(builder: &mut Builder, path: &str, text: String) {

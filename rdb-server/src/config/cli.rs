@@ -320,16 +320,10 @@ impl Cli {
         for entry in &self.peers {
             peer(&mut layer, typed("--peer", entry), entry);
         }
-        if let (false, Some(row)) = (
-            self.bootstrap_split.is_empty(),
-            keys::find("cluster", "bootstrap_split"),
-        ) {
-            let splits = self
-                .bootstrap_split
-                .iter()
-                .cloned()
-                .map(Value::Bare)
-                .collect();
+        if let (false, Some(row)) =
+            (self.bootstrap_split.is_empty(), keys::find("cluster", "bootstrap_split"))
+        {
+            let splits = self.bootstrap_split.iter().cloned().map(Value::Bare).collect();
             layer.set(
                 Target::Key(row),
                 Value::List(splits),
@@ -353,20 +347,14 @@ impl Cli {
 /// The origin of a flag that may be repeated: with its value, so that one knows which it is.
 fn typed(flag: &str, value: &str) -> Origin {
     const SHOWN_CHARS: usize = 100;
-    let shown: String = value
-        .chars()
-        .filter(|c| !c.is_control())
-        .take(SHOWN_CHARS)
-        .collect();
+    let shown: String = value.chars().filter(|c| !c.is_control()).take(SHOWN_CHARS).collect();
     Origin::Flag(format!("{flag} {shown}"))
 }
 
 /// One `NAME=MODE`.
 fn namespace_mode(layer: &mut Layer, origin: Origin, entry: &str) {
     match (
-        entry
-            .split_once('=')
-            .map(|(name, mode)| (name.trim(), mode)),
+        entry.split_once('=').map(|(name, mode)| (name.trim(), mode)),
         keys::find_namespace_key("mode"),
     ) {
         (Some((name, _)), _) if !is_namespace_name(name) => {
@@ -380,10 +368,7 @@ fn namespace_mode(layer: &mut Layer, origin: Origin, entry: &str) {
             );
         }
         (None, _) | (_, None) => {
-            let problem = bad(
-                entry,
-                "a namespace and its mode (NAME=MODE, such as logs=eventual)",
-            );
+            let problem = bad(entry, "a namespace and its mode (NAME=MODE, such as logs=eventual)");
             layer.error(origin, NAMESPACES, problem);
         }
     }

@@ -63,19 +63,8 @@ mod tests {
             assert!(is_namespace_name(name), "{name:?}");
         }
         let too_long = "n".repeat(NamespaceName::MAX_BYTES + 1);
-        for name in [
-            "",
-            "1a",
-            "-a",
-            ".a",
-            "_a",
-            "Logs",
-            "a b",
-            "a/b",
-            "é",
-            "aé",
-            too_long.as_str(),
-        ] {
+        for name in ["", "1a", "-a", ".a", "_a", "Logs", "a b", "a/b", "é", "aé", too_long.as_str()]
+        {
             assert!(!is_namespace_name(name), "{name:?}");
         }
     }

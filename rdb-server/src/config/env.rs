@@ -36,10 +36,7 @@ const SEPARATOR: &str = "__";
 pub fn process_env() -> impl Iterator<Item = (String, String)> {
     std::env::vars_os()
         .map(|(name, value)| {
-            (
-                name.to_string_lossy().into_owned(),
-                value.to_string_lossy().into_owned(),
-            )
+            (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned())
         })
         .filter(|(name, _)| name.starts_with(PREFIX))
 }
@@ -69,9 +66,7 @@ pub(crate) fn read(variables: &BTreeMap<String, String>) -> Layer {
             .is_some_and(|(section, key)| variable(&mut layer, name, section, key, value));
         if !known {
             let hint = did_you_mean(suggestion(&rest).as_deref());
-            layer
-                .warnings
-                .push(format!("{name}: unknown variable, ignored{hint}"));
+            layer.warnings.push(format!("{name}: unknown variable, ignored{hint}"));
         }
     }
     layer
@@ -90,23 +85,13 @@ fn variable(layer: &mut Layer, name: &str, section: &str, key: &str, value: &str
             return false;
         };
         if is_namespace_name(namespace) {
-            layer.set(
-                Target::NamespaceKey(namespace.to_owned(), row),
-                bare(),
-                origin,
-            );
+            layer.set(Target::NamespaceKey(namespace.to_owned(), row), bare(), origin);
         } else {
-            layer.error(
-                origin,
-                keys::namespace_path(namespace, ""),
-                illegal_name(namespace),
-            );
+            layer.error(origin, keys::namespace_path(namespace, ""), illegal_name(namespace));
         }
     } else if section == "cluster" && key == PEERS {
         peers(layer, &origin, value);
-    } else if let Some(id) = key
-        .strip_prefix(PEERS)
-        .and_then(|rest| rest.strip_prefix(SEPARATOR))
+    } else if let Some(id) = key.strip_prefix(PEERS).and_then(|rest| rest.strip_prefix(SEPARATOR))
         && section == "cluster"
     {
         match parse_store_id(id) {
@@ -144,18 +129,13 @@ pub(crate) fn peer(layer: &mut Layer, origin: Origin, entry: &str) {
 
 /// The name of the variable for a key.
 pub(crate) fn variable_of(section: &str, key: &str) -> String {
-    format!(
-        "{PREFIX}{}{SEPARATOR}{}",
-        section.to_ascii_uppercase(),
-        key.to_ascii_uppercase()
-    )
+    format!("{PREFIX}{}{SEPARATOR}{}", section.to_ascii_uppercase(), key.to_ascii_uppercase())
 }
 
 /// The variable that somebody may have meant by `FLAREDB_{rest}` (lower case).
 fn suggestion(rest: &str) -> Option<String> {
-    if let Some((namespace, key)) = rest
-        .strip_prefix("namespaces__")
-        .and_then(|rest| rest.rsplit_once(SEPARATOR))
+    if let Some((namespace, key)) =
+        rest.strip_prefix("namespaces__").and_then(|rest| rest.rsplit_once(SEPARATOR))
     {
         let key = nearest(key, keys::NAMESPACE_KEYS.iter().map(|row| row.name))?;
         return Some(format!(
@@ -167,21 +147,11 @@ fn suggestion(rest: &str) -> Option<String> {
     let known: Vec<(String, String)> = SECTIONS
         .into_iter()
         .flat_map(|section| keys::names_in(section).map(move |key| (section, key)))
-        .map(|(section, key)| {
-            (
-                format!("{section}{SEPARATOR}{key}"),
-                variable_of(section, key),
-            )
-        })
+        .map(|(section, key)| (format!("{section}{SEPARATOR}{key}"), variable_of(section, key)))
         .collect();
     // One underscore for two is the slip that everybody makes once.
-    let single = known
-        .iter()
-        .find(|(name, _)| name.replacen(SEPARATOR, "_", 1) == rest);
+    let single = known.iter().find(|(name, _)| name.replacen(SEPARATOR, "_", 1) == rest);
     let near = || nearest(rest, known.iter().map(|(name, _)| name.as_str()));
     let name = single.map(|(name, _)| name.as_str()).or_else(near)?;
-    known
-        .iter()
-        .find(|(known, _)| known == name)
-        .map(|(_, variable)| variable.clone())
+    known.iter().find(|(known, _)| known == name).map(|(_, variable)| variable.clone())
 }

@@ -136,10 +136,7 @@ impl fmt::Display for Origin {
         match self {
             Self::Default => f.write_str("default"),
             Self::File { path, line: None } => write!(f, "{}", path.display()),
-            Self::File {
-                path,
-                line: Some(line),
-            } => write!(f, "{}:{line}", path.display()),
+            Self::File { path, line: Some(line) } => write!(f, "{}:{line}", path.display()),
             Self::Env(name) => f.write_str(name),
             Self::Flag(flag) => f.write_str(flag),
         }
@@ -148,11 +145,7 @@ impl fmt::Display for Origin {
 
 impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            origin,
-            key,
-            problem,
-        } = self;
+        let Self { origin, key, problem } = self;
         match origin {
             Origin::Default => write!(f, "{key}: {problem}"),
             Origin::File { .. } if !key.is_empty() => write!(f, "{origin}: {key}: {problem}"),
@@ -177,12 +170,9 @@ impl fmt::Display for ConfigErrors {
 }
 
 pub(crate) fn did_you_mean(suggestion: Option<&str>) -> String {
-    suggestion
-        .map(|name| format!(" (did you mean {name}?)"))
-        .unwrap_or_default()
+    suggestion.map(|name| format!(" (did you mean {name}?)")).unwrap_or_default()
 }
 
 fn first_on(line: Option<usize>) -> String {
-    line.map(|line| format!(" (first on line {line})"))
-        .unwrap_or_default()
+    line.map(|line| format!(" (first on line {line})")).unwrap_or_default()
 }

@@ -21,11 +21,7 @@ use super::value::{Value, quoted};
 /// Reads the text of a file; `path` is what errors call it.
 pub(crate) fn read(path: &Path, text: &str) -> Layer {
     let (root, complaints) = DeTable::parse_recoverable(text);
-    let mut reader = Reader {
-        path: Arc::new(path.to_owned()),
-        text,
-        layer: Layer::default(),
-    };
+    let mut reader = Reader { path: Arc::new(path.to_owned()), text, layer: Layer::default() };
     let outline = Outline::of(text);
     let mut is_toml = true;
     let mut last_line = 0;
@@ -41,10 +37,7 @@ pub(crate) fn read(path: &Path, text: &str) -> Layer {
         // The parser may trip several times over one slip; the first complaint is the good one.
         // So is that about a section which stands there twice, not those about its keys.
         let inside = |path: &String| {
-            place
-                .path
-                .strip_prefix(path.as_str())
-                .is_some_and(|rest| rest.starts_with('.'))
+            place.path.strip_prefix(path.as_str()).is_some_and(|rest| rest.starts_with('.'))
         };
         if (line == last_line && !duplicate) || repeated.iter().any(inside) {
             continue;
@@ -52,10 +45,7 @@ pub(crate) fn read(path: &Path, text: &str) -> Layer {
         last_line = line;
         let problem = if duplicate {
             repeated.push(place.path.clone());
-            Problem::Duplicate {
-                what: place.noun(),
-                first_line: outline.first_line(&place, line),
-            }
+            Problem::Duplicate { what: place.noun(), first_line: outline.first_line(&place, line) }
         } else {
             let lookalike = text.lines().nth(line - 1).and_then(lookalike);
             Problem::Syntax(
@@ -67,20 +57,14 @@ pub(crate) fn read(path: &Path, text: &str) -> Layer {
     if is_toml {
         reader.root(root.get_ref());
     }
-    reader
-        .layer
-        .settings
-        .sort_by(|a, b| a.origin.cmp(&b.origin));
+    reader.layer.settings.sort_by(|a, b| a.origin.cmp(&b.origin));
     reader.layer
 }
 
 /// The layer of a file that could not be read.
 pub(crate) fn unreadable(path: &Path, error: &std::io::Error) -> Layer {
     let mut layer = Layer::default();
-    let origin = Origin::File {
-        path: Arc::new(path.to_owned()),
-        line: None,
-    };
+    let origin = Origin::File { path: Arc::new(path.to_owned()), line: None };
     layer.error(origin, "", Problem::Unreadable(error.to_string()));
     layer
 }
@@ -88,10 +72,7 @@ pub(crate) fn unreadable(path: &Path, error: &std::io::Error) -> Layer {
 /// The layer of a file that is no text; the byte at `wrong` is the first that is not UTF-8.
 pub(crate) fn no_text(path: &Path, bytes: &[u8], wrong: usize) -> Layer {
     let before = bytes.get(..wrong).unwrap_or(bytes);
-    let line_start = before
-        .iter()
-        .rposition(|byte| *byte == b'\n')
-        .map_or(0, |at| at + 1);
+    let line_start = before.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
     let mut layer = Layer::default();
     let origin = Origin::File {
         path: Arc::new(path.to_owned()),
@@ -117,10 +98,7 @@ fn lookalike(line: &str) -> Option<String> {
             }
             _ => return None,
         };
-        Some(format!(
-            "this line has {what} (U+{:04X}): {remedy}",
-            u32::from(c)
-        ))
+        Some(format!("this line has {what} (U+{:04X}): {remedy}", u32::from(c)))
     })
 }
 
@@ -159,10 +137,7 @@ impl Reader<'_> {
     }
 
     fn at(&self, line: usize) -> Origin {
-        Origin::File {
-            path: Arc::clone(&self.path),
-            line: Some(line),
-        }
+        Origin::File { path: Arc::clone(&self.path), line: Some(line) }
     }
 
     fn origin(&self, key: &Key<'_>) -> Origin {
@@ -227,22 +202,16 @@ impl Reader<'_> {
         let DeValue::Table(table) = node.get_ref() else {
             const EXPECTED: &str =
                 r#"a table of store ids and addresses ({ 1 = "127.0.0.1:50051" })"#;
-            self.error(
-                key,
-                format!("cluster.{PEERS}"),
-                value(node.get_ref()).not(EXPECTED),
-            );
+            self.error(key, format!("cluster.{PEERS}"), value(node.get_ref()).not(EXPECTED));
             return;
         };
         for (key, node) in table {
             let id = key.get_ref().as_ref();
             match parse_store_id(id) {
                 Some(id) => self.set(key, Target::Peer(id), node),
-                None => self.error(
-                    key,
-                    format!("cluster.{PEERS}.{}", dotted(id)),
-                    illegal_store_id(id),
-                ),
+                None => {
+                    self.error(key, format!("cluster.{PEERS}.{}", dotted(id)), illegal_store_id(id))
+                }
             }
         }
     }
@@ -298,18 +267,13 @@ fn unknown_at_top(name: &str, value: &DeValue<'_>) -> Problem {
             suggestion: nearest(name, SECTIONS).map(|section| format!("[{section}]")),
         }
     } else {
-        Problem::UnknownKey {
-            suggestion: elsewhere(name),
-        }
+        Problem::UnknownKey { suggestion: elsewhere(name) }
     }
 }
 
 /// The key of another section that has this very name.
 fn elsewhere(name: &str) -> Option<String> {
-    keys::KEYS
-        .iter()
-        .find(|key| key.name == name)
-        .map(keys::Key::path)
+    keys::KEYS.iter().find(|key| key.name == name).map(keys::Key::path)
 }
 
 /// A TOML value without its spans.

@@ -24,9 +24,7 @@ const FILES: [(&str, Field); 5] = [
     ("tls.ca", |config| &mut config.tls.ca),
     ("tls.cert", |config| &mut config.tls.cert),
     ("tls.key", |config| &mut config.tls.key),
-    ("auth.root_token_file", |config| {
-        &mut config.auth.root_token_file
-    }),
+    ("auth.root_token_file", |config| &mut config.auth.root_token_file),
     ("audit.file", |config| &mut config.audit.file),
 ];
 
@@ -145,18 +143,12 @@ fn advertise(builder: &mut Builder, name: Option<String>, host: &dyn Host) {
     }
     builder.config.store.advertise_addr = Some(name);
     let origin = builder.origin("store.addr");
-    builder
-        .origins
-        .0
-        .insert("store.advertise_addr".to_owned(), origin);
+    builder.origins.0.insert("store.advertise_addr".to_owned(), origin);
 }
 
 /// The data directory to use.
 fn data_dir(builder: &mut Builder, host: &dyn Host) -> Result<PathBuf, Problem> {
-    let (written, id) = (
-        builder.config.store.data_dir.clone(),
-        builder.config.store.id,
-    );
+    let (written, id) = (builder.config.store.data_dir.clone(), builder.config.store.id);
     let meant = meaning(&written, &builder.origin(DATA_DIR), host);
     if meant.as_ref() == Ok(&written) {
         return meant;
@@ -202,7 +194,5 @@ fn meaning(written: &Path, origin: &Origin, host: &dyn Host) -> Result<PathBuf, 
 
 /// Whether `file` is standard input or a shell's `<(...)`, which have no directory.
 fn is_stream(file: &Path) -> bool {
-    ["/dev/stdin", "/dev/fd", "/proc"]
-        .iter()
-        .any(|prefix| file.starts_with(prefix))
+    ["/dev/stdin", "/dev/fd", "/proc"].iter().any(|prefix| file.starts_with(prefix))
 }

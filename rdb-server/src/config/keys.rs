@@ -131,12 +131,7 @@ pub(crate) static KEYS: &[Key<Config>] = &[
     key!(store.id, Restart, store_id, bare),
     key!(store.addr, Restart, Value::socket_addr, text),
     key!(store.http_addr, Restart, Value::socket_addr, text),
-    key!(
-        store.advertise_addr,
-        Restart,
-        |v: &Value| v.host_port().map(Some),
-        optional_text
-    ),
+    key!(store.advertise_addr, Restart, |v: &Value| v.host_port().map(Some), optional_text),
     key!(store.data_dir, Restart, Value::path, path),
     key!(
         store.engine,
@@ -153,152 +148,42 @@ pub(crate) static KEYS: &[Key<Config>] = &[
     ),
     key!(cluster.name, Restart, Value::name, text),
     key!(cluster.join, Restart, Value::host_ports, list),
-    key!(
-        cluster.replace,
-        Restart,
-        |v: &Value| store_id(v).map(Some),
-        |id: &Option<u16>| id.as_ref().and_then(bare)
-    ),
+    key!(cluster.replace, Restart, |v: &Value| store_id(v).map(Some), |id: &Option<u16>| id
+        .as_ref()
+        .and_then(bare)),
     key!(cluster.non_voting, Restart, Value::boolean, bare),
     key!(cluster.separate_from, Restart, Value::cluster_ids, list),
     key!(cluster.bootstrap_split, Restart, Value::split_keys, list),
     key!(consistency.default_mode, Restart, mode, text),
-    key!(
-        consistency.quorum_timeout,
-        Live,
-        |v: &Value| v.duration(MS..=HOUR),
-        duration
-    ),
-    key!(
-        consistency.request_timeout,
-        Live,
-        |v: &Value| v.duration(MS..=HOUR),
-        duration
-    ),
-    key!(
-        consistency.switch_timeout,
-        Live,
-        |v: &Value| v.duration(MS..=DAY),
-        duration
-    ),
-    key!(
-        consistency.seal_timeout,
-        Live,
-        |v: &Value| v.duration(MS..=HOUR),
-        duration
-    ),
-    key!(
-        consistency.mismatch_after,
-        Live,
-        |v: &Value| v.duration(MS..=DAY),
-        duration
-    ),
-    key!(
-        consistency.max_clock_skew,
-        Restart,
-        |v: &Value| v.duration(MS..=HOUR),
-        duration
-    ),
-    key!(
-        consistency.request_id_retention,
-        Restart,
-        |v: &Value| v.duration(MS..=MONTH),
-        duration
-    ),
+    key!(consistency.quorum_timeout, Live, |v: &Value| v.duration(MS..=HOUR), duration),
+    key!(consistency.request_timeout, Live, |v: &Value| v.duration(MS..=HOUR), duration),
+    key!(consistency.switch_timeout, Live, |v: &Value| v.duration(MS..=DAY), duration),
+    key!(consistency.seal_timeout, Live, |v: &Value| v.duration(MS..=HOUR), duration),
+    key!(consistency.mismatch_after, Live, |v: &Value| v.duration(MS..=DAY), duration),
+    key!(consistency.max_clock_skew, Restart, |v: &Value| v.duration(MS..=HOUR), duration),
+    key!(consistency.request_id_retention, Restart, |v: &Value| v.duration(MS..=MONTH), duration),
     key!(consistency.auto_create, Live, Value::boolean, bare),
-    key!(
-        raft.heartbeat,
-        Restart,
-        |v: &Value| v.duration(MS..=MINUTE),
-        duration
-    ),
-    key!(
-        raft.election_min,
-        Restart,
-        |v: &Value| v.duration(MS..=HOUR),
-        duration
-    ),
-    key!(
-        raft.election_max,
-        Restart,
-        |v: &Value| v.duration(MS..=HOUR),
-        duration
-    ),
-    key!(
-        raft.snapshot_after,
-        Restart,
-        |v: &Value| v.integer(1..=1_000_000_000),
-        bare
-    ),
-    key!(
-        raft.max_batch,
-        Restart,
-        |v: &Value| v.integer(1..=65_536),
-        bare
-    ),
+    key!(raft.heartbeat, Restart, |v: &Value| v.duration(MS..=MINUTE), duration),
+    key!(raft.election_min, Restart, |v: &Value| v.duration(MS..=HOUR), duration),
+    key!(raft.election_max, Restart, |v: &Value| v.duration(MS..=HOUR), duration),
+    key!(raft.snapshot_after, Restart, |v: &Value| v.integer(1..=1_000_000_000), bare),
+    key!(raft.max_batch, Restart, |v: &Value| v.integer(1..=65_536), bare),
     key!(
         storage.memory,
         Restart,
-        |v: &Value| v
-            .size(NOTHING..=NOTHING)
-            .or_else(|_| v.size(super::MIN_MEMORY..=TIB)),
+        |v: &Value| v.size(NOTHING..=NOTHING).or_else(|_| v.size(super::MIN_MEMORY..=TIB)),
         text
     ),
-    key!(
-        storage.reserve,
-        Restart,
-        |v: &Value| v.size(NOTHING..=TIB),
-        text
-    ),
-    key!(
-        storage.scrub_interval,
-        Live,
-        |v: &Value| v.duration(Duration::ZERO..=CENTURY),
-        duration
-    ),
-    key!(
-        storage.scrub_rate,
-        Live,
-        |v: &Value| v.size(NOTHING..=TIB),
-        text
-    ),
-    key!(
-        limits.max_key,
-        Live,
-        |v: &Value| v.size(BYTE..=LARGEST_KEY),
-        text
-    ),
-    key!(
-        limits.max_value,
-        Live,
-        |v: &Value| v.size(BYTE..=LARGEST_VALUE),
-        text
-    ),
-    key!(
-        limits.max_request,
-        Restart,
-        |v: &Value| v.size(KIB..=GIB),
-        text
-    ),
-    key!(
-        limits.max_inflight,
-        Restart,
-        |v: &Value| v.integer(1..=1_000_000),
-        bare
-    ),
-    key!(
-        limits.max_connections,
-        Restart,
-        |v: &Value| v.integer(1..=1_000_000),
-        bare
-    ),
+    key!(storage.reserve, Restart, |v: &Value| v.size(NOTHING..=TIB), text),
+    key!(storage.scrub_interval, Live, |v: &Value| v.duration(Duration::ZERO..=CENTURY), duration),
+    key!(storage.scrub_rate, Live, |v: &Value| v.size(NOTHING..=TIB), text),
+    key!(limits.max_key, Live, |v: &Value| v.size(BYTE..=LARGEST_KEY), text),
+    key!(limits.max_value, Live, |v: &Value| v.size(BYTE..=LARGEST_VALUE), text),
+    key!(limits.max_request, Restart, |v: &Value| v.size(KIB..=GIB), text),
+    key!(limits.max_inflight, Restart, |v: &Value| v.integer(1..=1_000_000), bare),
+    key!(limits.max_connections, Restart, |v: &Value| v.integer(1..=1_000_000), bare),
     key!(limits.origin_log, Live, |v: &Value| v.size(KIB..=TIB), text),
-    key!(
-        limits.watch_history,
-        Restart,
-        |v: &Value| v.integer(1..=100_000_000),
-        bare
-    ),
+    key!(limits.watch_history, Restart, |v: &Value| v.integer(1..=100_000_000), bare),
     key!(tls.ca, Restart, optional_file, file),
     key!(tls.cert, Restart, optional_file, file),
     key!(tls.key, Restart, optional_file, file),
@@ -306,19 +191,9 @@ pub(crate) static KEYS: &[Key<Config>] = &[
     key!(auth.max_grant_age, Live, max_grant_age, duration),
     key!(audit.file, Restart, optional_file, file),
     key!(http.allowed_hosts, Live, Value::hosts, list),
-    key!(
-        resp.addr,
-        Restart,
-        |v: &Value| v.socket_addr().map(Some),
-        optional_text
-    ),
+    key!(resp.addr, Restart, |v: &Value| v.socket_addr().map(Some), optional_text),
     key!(resp.databases, Live, Value::databases, databases),
-    key!(
-        resp.script_timeout,
-        Live,
-        |v: &Value| v.duration(MS..=MINUTE),
-        duration
-    ),
+    key!(resp.script_timeout, Live, |v: &Value| v.duration(MS..=MINUTE), duration),
     key!(log.level, Live, Value::log_level, text),
     key!(
         log.format,
@@ -336,23 +211,14 @@ pub(crate) static NAMESPACE_KEYS: &[Key<NamespaceConfig>] = &[
         |v: &Value| v.word(parse_durability, "a durability (sync or relaxed)"),
         text
     ),
-    namespace_key!(
-        max_lag,
-        |v: &Value| v.duration(MS..=MONTH).map(Some),
-        optional_duration
-    ),
-    namespace_key!(
-        ttl,
-        |v: &Value| v.duration(MS..=CENTURY).map(Some),
-        optional_duration
-    ),
+    namespace_key!(max_lag, |v: &Value| v.duration(MS..=MONTH).map(Some), optional_duration),
+    namespace_key!(ttl, |v: &Value| v.duration(MS..=CENTURY).map(Some), optional_duration),
     namespace_key!(conflict_log, |v: &Value| v.size(KIB..=TIB), text),
 ];
 
 /// The key `name` of `section`.
 pub(crate) fn find(section: &str, name: &str) -> Option<&'static Key<Config>> {
-    KEYS.iter()
-        .find(|key| key.section == section && key.name == name)
+    KEYS.iter().find(|key| key.section == section && key.name == name)
 }
 
 /// The key `name` of a namespace.
@@ -363,33 +229,20 @@ pub(crate) fn find_namespace_key(name: &str) -> Option<&'static Key<NamespaceCon
 /// The names of the keys that `section` has.
 pub(crate) fn names_in(section: &str) -> impl Iterator<Item = &'static str> {
     let peers = (section == "cluster").then_some(PEERS);
-    KEYS.iter()
-        .filter(move |key| key.section == section)
-        .map(|key| key.name)
-        .chain(peers)
+    KEYS.iter().filter(move |key| key.section == section).map(|key| key.name).chain(peers)
 }
 
 /// The dotted path of a namespace's key, or of the namespace for an empty `key`.
 pub(crate) fn namespace_path(name: &str, key: &str) -> String {
     let namespace = format!("{NAMESPACES}.{}", dotted(name));
-    if key.is_empty() {
-        namespace
-    } else {
-        format!("{namespace}.{}", dotted(key))
-    }
+    if key.is_empty() { namespace } else { format!("{namespace}.{}", dotted(key)) }
 }
 
 /// A name as part of a dotted path: quoted unless it is a bare TOML key.
 pub(crate) fn dotted(name: &str) -> String {
     let bare = !name.is_empty()
-        && name
-            .bytes()
-            .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-'));
-    if bare {
-        name.to_owned()
-    } else {
-        super::value::quoted(name)
-    }
+        && name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-'));
+    if bare { name.to_owned() } else { super::value::quoted(name) }
 }
 
 fn store_id(value: &Value) -> Result<u16, Problem> {
@@ -417,11 +270,7 @@ fn path(value: &Path) -> Option<String> {
 }
 
 fn databases(value: &BTreeMap<u32, String>) -> Option<String> {
-    list(&Vec::from_iter(
-        value
-            .iter()
-            .map(|(number, name)| format!("{number}={name}")),
-    ))
+    list(&Vec::from_iter(value.iter().map(|(number, name)| format!("{number}={name}"))))
 }
 
 fn optional_file(value: &Value) -> Result<Option<PathBuf>, Problem> {

@@ -43,19 +43,11 @@ pub(crate) struct Layer {
 
 impl Layer {
     pub(crate) fn set(&mut self, target: Target, value: Value, origin: Origin) {
-        self.settings.push(Setting {
-            target,
-            value,
-            origin,
-        });
+        self.settings.push(Setting { target, value, origin });
     }
 
     pub(crate) fn error(&mut self, origin: Origin, key: impl Into<String>, problem: Problem) {
-        self.errors.push(ConfigError {
-            origin,
-            key: key.into(),
-            problem,
-        });
+        self.errors.push(ConfigError { origin, key: key.into(), problem });
     }
 }
 
@@ -87,9 +79,7 @@ pub(crate) fn peer_path(id: u16) -> String {
 
 /// Whether `path` is [`peer_path`] of some store, or the whole list.
 pub(crate) fn is_peer_path(path: &str) -> bool {
-    path.strip_prefix("cluster.")
-        .and_then(|rest| rest.strip_prefix(PEERS))
-        .is_some()
+    path.strip_prefix("cluster.").and_then(|rest| rest.strip_prefix(PEERS)).is_some()
 }
 
 /// Builds a configuration layer by layer.
@@ -108,21 +98,12 @@ impl Builder {
     pub(crate) fn apply(&mut self, layer: Layer) {
         self.errors.extend(layer.errors);
         self.warnings.extend(layer.warnings);
-        if layer
-            .settings
-            .iter()
-            .any(|setting| matches!(setting.target, Target::Peer(_)))
-        {
+        if layer.settings.iter().any(|setting| matches!(setting.target, Target::Peer(_))) {
             self.config.cluster.peers.clear();
             self.origins.0.retain(|path, _| !is_peer_path(path));
         }
         let mut seen: BTreeMap<String, Origin> = BTreeMap::new();
-        for Setting {
-            target,
-            value,
-            origin,
-        } in layer.settings
-        {
+        for Setting { target, value, origin } in layer.settings {
             let path = target.path();
             let result = match seen.get(&path) {
                 Some(first) => {
@@ -130,10 +111,7 @@ impl Builder {
                         Origin::File { line, .. } => *line,
                         Origin::Default | Origin::Env(_) | Origin::Flag(_) => None,
                     };
-                    Err(Problem::Duplicate {
-                        what: target.noun(),
-                        first_line,
-                    })
+                    Err(Problem::Duplicate { what: target.noun(), first_line })
                 }
                 None => self.set(&target, &value),
             };
@@ -142,11 +120,7 @@ impl Builder {
                 Ok(()) => {
                     self.origins.0.insert(path, origin);
                 }
-                Err(problem) => self.errors.push(ConfigError {
-                    origin,
-                    key: path,
-                    problem,
-                }),
+                Err(problem) => self.errors.push(ConfigError { origin, key: path, problem }),
             }
         }
     }
@@ -156,10 +130,7 @@ impl Builder {
             Target::Key(key) => {
                 let path = key.path();
                 self.host_names.remove(&path);
-                match value
-                    .listen_host()
-                    .filter(|_| LISTEN_KEYS.contains(&path.as_str()))
-                {
+                match value.listen_host().filter(|_| LISTEN_KEYS.contains(&path.as_str())) {
                     Some(name) => {
                         self.host_names.insert(path, name);
                         Ok(())
@@ -190,11 +161,7 @@ impl Builder {
 
     /// Reports a problem with the value of `path`, at the place that set it.
     pub(crate) fn reject(&mut self, path: &str, problem: Problem) {
-        self.errors.push(ConfigError {
-            origin: self.origin(path),
-            key: path.to_owned(),
-            problem,
-        });
+        self.errors.push(ConfigError { origin: self.origin(path), key: path.to_owned(), problem });
     }
 
     /// Whether the value of `path` is what its author wrote: nothing was wrong with it.
@@ -205,10 +172,7 @@ impl Builder {
 
 /// The problem with a namespace's name.
 pub(crate) fn illegal_name(name: &str) -> Problem {
-    super::value::bad(
-        name,
-        "a namespace name (1 to 64 of a-z 0-9 _ . -, starting with a letter)",
-    )
+    super::value::bad(name, "a namespace name (1 to 64 of a-z 0-9 _ . -, starting with a letter)")
 }
 
 /// The problem with a store's id.

@@ -96,9 +96,8 @@ pub fn load_on<T: AsRef<[u8]>>(
     read_file: impl Fn(&Path) -> io::Result<T>,
 ) -> Result<(Loaded, Origins), ConfigErrors> {
     // Sorted, so that what is said does not depend on the order of the environment.
-    let variables: BTreeMap<String, String> = env
-        .filter(|(name, _)| name.starts_with(env::PREFIX))
-        .collect();
+    let variables: BTreeMap<String, String> =
+        env.filter(|(name, _)| name.starts_with(env::PREFIX)).collect();
     let path = cli.config.clone().or_else(|| env::config_file(&variables));
     let path = path.map(|path| expand_home(path, host));
 
@@ -118,10 +117,6 @@ pub fn load_on<T: AsRef<[u8]>>(
     check::check(&mut builder);
 
     ConfigErrors::check(builder.errors)?;
-    let loaded = Loaded {
-        config: builder.config,
-        warnings: builder.warnings,
-        file: path,
-    };
+    let loaded = Loaded { config: builder.config, warnings: builder.warnings, file: path };
     Ok((loaded, builder.origins))
 }

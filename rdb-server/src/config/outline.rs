@@ -25,34 +25,20 @@ pub(crate) struct Location {
 impl<'a> Outline<'a> {
     /// Looks at each line of `text` once.
     pub(crate) fn of(text: &'a str) -> Self {
-        let mut outline = Self {
-            lines: Vec::new(),
-            first: BTreeMap::new(),
-        };
+        let mut outline = Self { lines: Vec::new(), first: BTreeMap::new() };
         let mut section = String::new();
         for (index, line) in text.lines().enumerate() {
             let line = line.trim();
             let mut key = None;
             if let Some(header) = line.strip_prefix('[') {
-                section = bare(
-                    header
-                        .trim_start_matches('[')
-                        .split(']')
-                        .next()
-                        .unwrap_or_default(),
-                );
+                section =
+                    bare(header.trim_start_matches('[').split(']').next().unwrap_or_default());
                 outline.first.entry(section.clone()).or_insert(index + 1);
             } else if let Some((name, value)) = line.split_once('=')
                 && !line.starts_with('#')
             {
-                key = Some((
-                    name.trim(),
-                    value.split('#').next().unwrap_or_default().trim(),
-                ));
-                outline
-                    .first
-                    .entry(join(&section, &bare(name)))
-                    .or_insert(index + 1);
+                key = Some((name.trim(), value.split('#').next().unwrap_or_default().trim()));
+                outline.first.entry(join(&section, &bare(name))).or_insert(index + 1);
             }
             outline.lines.push((section.clone(), key));
         }
@@ -63,45 +49,29 @@ impl<'a> Outline<'a> {
     pub(crate) fn place(&self, line: usize, token: &str) -> Location {
         let Some((section, key)) = line.checked_sub(1).and_then(|index| self.lines.get(index))
         else {
-            return Location {
-                path: String::new(),
-                is_header: false,
-            };
+            return Location { path: String::new(), is_header: false };
         };
         let Some((key, _)) = key else {
-            return Location {
-                path: section.clone(),
-                is_header: true,
-            };
+            return Location { path: section.clone(), is_header: true };
         };
         let path = join(section, &bare(key));
         // A key inside of an inline table: the token is no part of what stands before the sign.
         let inner = bare(token);
         let is_inner = !inner.is_empty()
             && !key.contains(token)
-            && inner
-                .bytes()
-                .all(|b| b.is_ascii_alphanumeric() || b"_-.".contains(&b));
-        Location {
-            path: if is_inner { join(&path, &inner) } else { path },
-            is_header: false,
-        }
+            && inner.bytes().all(|b| b.is_ascii_alphanumeric() || b"_-.".contains(&b));
+        Location { path: if is_inner { join(&path, &inner) } else { path }, is_header: false }
     }
 
     /// What `line` sets its key to, as written and without a comment; `None` if it sets none.
     pub(crate) fn value(&self, line: usize) -> Option<&'a str> {
-        let (_, set) = line
-            .checked_sub(1)
-            .and_then(|index| self.lines.get(index))?;
+        let (_, set) = line.checked_sub(1).and_then(|index| self.lines.get(index))?;
         set.map(|(_, value)| value)
     }
 
     /// The line before `line` that was first to say what `place` says.
     pub(crate) fn first_line(&self, place: &Location, line: usize) -> Option<usize> {
-        self.first
-            .get(&place.path)
-            .copied()
-            .filter(|first| *first < line)
+        self.first.get(&place.path).copied().filter(|first| *first < line)
     }
 }
 
@@ -109,10 +79,7 @@ impl Location {
     /// What a repetition of this place is called.
     pub(crate) fn noun(&self) -> &'static str {
         let is_namespace = |name: &str| !name.is_empty() && !name.contains('.');
-        let rest = self
-            .path
-            .strip_prefix(NAMESPACES)
-            .and_then(|rest| rest.strip_prefix('.'));
+        let rest = self.path.strip_prefix(NAMESPACES).and_then(|rest| rest.strip_prefix('.'));
         if rest.is_some_and(|rest| self.is_header || is_namespace(rest)) {
             "namespace"
         } else if self.path.starts_with("cluster.peers.") {
@@ -127,18 +94,11 @@ impl Location {
 
 /// A written key without blanks and quotes.
 fn bare(written: &str) -> String {
-    written
-        .chars()
-        .filter(|c| !matches!(c, ' ' | '\t' | '"' | '\''))
-        .collect()
+    written.chars().filter(|c| !matches!(c, ' ' | '\t' | '"' | '\'')).collect()
 }
 
 fn join(section: &str, key: &str) -> String {
-    if section.is_empty() {
-        key.to_owned()
-    } else {
-        format!("{section}.{key}")
-    }
+    if section.is_empty() { key.to_owned() } else { format!("{section}.{key}") }
 }
 
 #[cfg(test)]
@@ -171,11 +131,7 @@ peers = { 1 = \"a:1\", 1 = \"b:1\" }
             (99, "x", "", "key"),
         ] {
             let place = outline.place(line, token);
-            assert_eq!(
-                (place.path.as_str(), place.noun()),
-                (path, noun),
-                "line {line}"
-            );
+            assert_eq!((place.path.as_str(), place.noun()), (path, noun), "line {line}");
         }
     }
 

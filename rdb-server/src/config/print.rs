@@ -23,10 +23,7 @@ impl Origins {
 
     /// Like [`Origins::of`], as one line. Each peer can have its own origin.
     fn describe(&self, key: &str) -> String {
-        let peers = self
-            .0
-            .iter()
-            .filter(|(path, _)| is_peer_path(key) && is_peer_path(path));
+        let peers = self.0.iter().filter(|(path, _)| is_peer_path(key) && is_peer_path(path));
         let mut origins: Vec<String> = peers.map(|(_, origin)| origin.to_string()).collect();
         origins.dedup();
         if origins.is_empty() {

@@ -30,13 +30,7 @@ const NEW_CLUSTERS: &str = "a new cluster; this one keeps its current default";
 impl fmt::Display for KeyChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let show = |value: &Option<String>| value.clone().unwrap_or_else(|| "(not set)".to_owned());
-        write!(
-            f,
-            "{}: {} -> {}",
-            self.key,
-            show(&self.from),
-            show(&self.to)
-        )
+        write!(f, "{}: {} -> {}", self.key, show(&self.from), show(&self.to))
     }
 }
 
@@ -56,26 +50,15 @@ impl Config {
                 Reload::Restart => restart.extend(change),
             }
         }
-        restart.extend(change(
-            format!("cluster.{PEERS}"),
-            show_peers(self),
-            show_peers(new),
-        ));
+        restart.extend(change(format!("cluster.{PEERS}"), show_peers(self), show_peers(new)));
         // Sets are ordered, so the lines of a log come in the same order each time.
-        let names: BTreeSet<&String> = self
-            .namespaces
-            .keys()
-            .chain(new.namespaces.keys())
-            .collect();
+        let names: BTreeSet<&String> =
+            self.namespaces.keys().chain(new.namespaces.keys()).collect();
         for name in names {
             let (from, to) = (self.namespaces.get(name), new.namespaces.get(name));
             let declared =
                 |namespace: Option<&NamespaceConfig>| namespace.map(|_| "declared".to_owned());
-            live.extend(change(
-                namespace_path(name, ""),
-                declared(from),
-                declared(to),
-            ));
+            live.extend(change(namespace_path(name, ""), declared(from), declared(to)));
             for key in NAMESPACE_KEYS {
                 let show = |namespace: Option<&NamespaceConfig>| {
                     namespace.and_then(|namespace| (key.show)(namespace))
@@ -86,10 +69,9 @@ impl Config {
                     // a vote, or the end of one.
                     live.extend(change);
                 } else if from.is_some() && to.is_some() {
-                    live.extend(change.map(|change| KeyChange {
-                        only_for: Some(NEW_NAMESPACES),
-                        ..change
-                    }));
+                    live.extend(
+                        change.map(|change| KeyChange { only_for: Some(NEW_NAMESPACES), ..change }),
+                    );
                 }
             }
         }
@@ -109,19 +91,11 @@ impl Config {
 }
 
 fn change(key: String, from: Option<String>, to: Option<String>) -> Option<KeyChange> {
-    (from != to).then_some(KeyChange {
-        key,
-        from,
-        to,
-        only_for: None,
-    })
+    (from != to).then_some(KeyChange { key, from, to, only_for: None })
 }
 
 pub(super) fn show_peers(config: &Config) -> Option<String> {
     let peers = &config.cluster.peers;
-    let entries: Vec<String> = peers
-        .iter()
-        .map(|(id, addr)| format!("{id} = {addr:?}"))
-        .collect();
+    let entries: Vec<String> = peers.iter().map(|(id, addr)| format!("{id} = {addr:?}")).collect();
     (!peers.is_empty()).then(|| format!("{{ {} }}", entries.join(", ")))
 }

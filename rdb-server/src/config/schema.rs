@@ -396,10 +396,7 @@ impl Default for LimitsConfig {
 
 impl Default for LogConfig {
     fn default() -> Self {
-        Self {
-            level: "info".to_owned(),
-            format: LogFormat::Text,
-        }
+        Self { level: "info".to_owned(), format: LogFormat::Text }
     }
 }
 
@@ -411,10 +408,7 @@ impl SplitKey {
         if !id.bytes().all(|byte| byte.is_ascii_digit()) {
             return None;
         }
-        Some(Self {
-            namespace_id: id.parse().ok()?,
-            key: key.as_bytes().to_vec(),
-        })
+        Some(Self { namespace_id: id.parse().ok()?, key: key.as_bytes().to_vec() })
     }
 }
 
@@ -444,12 +438,7 @@ impl LogFormat {
 
 impl fmt::Display for SplitKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{}/{}",
-            self.namespace_id,
-            String::from_utf8_lossy(&self.key)
-        )
+        write!(f, "{}/{}", self.namespace_id, String::from_utf8_lossy(&self.key))
     }
 }
 

@@ -27,13 +27,7 @@ mod tests {
 
     #[test]
     fn suggests_typos_only() {
-        let keys = [
-            "quorum_timeout",
-            "request_timeout",
-            "seal_timeout",
-            "id",
-            "addr",
-        ];
+        let keys = ["quorum_timeout", "request_timeout", "seal_timeout", "id", "addr"];
         assert_eq!(nearest("quorum_timout", keys), Some("quorum_timeout"));
         assert_eq!(nearest("quroum_timeout", keys), Some("quorum_timeout"));
         assert_eq!(nearest("di", keys), Some("id"), "a swap is one edit");

@@ -30,21 +30,12 @@ const SIZE_UNIT: UnitError = UnitError(
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ByteSize(u64);
 
-const SIZE_UNITS: [(&str, u64); 4] = [
-    ("GiB", 1 << 30),
-    ("MiB", 1 << 20),
-    ("KiB", 1 << 10),
-    ("B", 1),
-];
+const SIZE_UNITS: [(&str, u64); 4] =
+    [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
 
 /// Longest first, so that the largest unit that divides a duration shows it.
-const DURATION_UNITS_MS: [(&str, u64); 5] = [
-    ("d", 86_400_000),
-    ("h", 3_600_000),
-    ("m", 60_000),
-    ("s", 1_000),
-    ("ms", 1),
-];
+const DURATION_UNITS_MS: [(&str, u64); 5] =
+    [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
 
 impl ByteSize {
     /// That many bytes.
@@ -190,11 +181,7 @@ fn largest_divisor<const N: usize>(
     if value == 0 {
         return smallest;
     }
-    units
-        .iter()
-        .copied()
-        .find(|(_, unit)| value.is_multiple_of(*unit))
-        .unwrap_or(smallest)
+    units.iter().copied().find(|(_, unit)| value.is_multiple_of(*unit)).unwrap_or(smallest)
 }
 
 #[cfg(test)]
@@ -236,11 +223,7 @@ mod tests {
             ("5sec", Ok(5_000)),
             ("٥s", Err(SYNTAX)),
         ] {
-            assert_eq!(
-                try_parse_duration(text),
-                millis.map(Duration::from_millis),
-                "{text:?}"
-            );
+            assert_eq!(try_parse_duration(text), millis.map(Duration::from_millis), "{text:?}");
         }
     }
 
@@ -294,21 +277,11 @@ mod tests {
 
     #[test]
     fn shown_in_the_largest_unit_that_fits() {
-        for text in [
-            "0ms", "1ms", "1500ms", "2s", "90s", "15m", "1h", "25h", "7d", "36600d",
-        ] {
-            assert_eq!(
-                parse_duration(text).map(show_duration).as_deref(),
-                Some(text)
-            );
+        for text in ["0ms", "1ms", "1500ms", "2s", "90s", "15m", "1h", "25h", "7d", "36600d"] {
+            assert_eq!(parse_duration(text).map(show_duration).as_deref(), Some(text));
         }
         for text in ["0B", "1B", "1025B", "4KiB", "1MiB", "3GiB"] {
-            assert_eq!(
-                ByteSize::parse(text)
-                    .map(|size| size.to_string())
-                    .as_deref(),
-                Some(text)
-            );
+            assert_eq!(ByteSize::parse(text).map(|size| size.to_string()).as_deref(), Some(text));
         }
     }
 }

@@ -119,9 +119,7 @@ impl Value {
                 return Err(self.not(EXPECTED));
             }
         };
-        let fits = u64::try_from(number)
-            .ok()
-            .filter(|number| range.contains(number));
+        let fits = u64::try_from(number).ok().filter(|number| range.contains(number));
         fits.ok_or_else(|| out_of_range(&number.to_string(), range.start(), range.end()))
     }
 
@@ -143,15 +141,11 @@ impl Value {
     /// A size in `range`.
     pub(crate) fn size(&self, range: RangeInclusive<ByteSize>) -> Read<ByteSize> {
         let (size, found) = match self {
-            Self::Integer(bytes) => (
-                u64::try_from(*bytes).ok().map(ByteSize::from_bytes),
-                bytes.to_string(),
-            ),
+            Self::Integer(bytes) => {
+                (u64::try_from(*bytes).ok().map(ByteSize::from_bytes), bytes.to_string())
+            }
             Self::Bare(text) | Self::Text(text) => (
-                Some(
-                    text.parse()
-                        .map_err(|why| bad(text, &format!("{SIZE}: {why}")))?,
-                ),
+                Some(text.parse().map_err(|why| bad(text, &format!("{SIZE}: {why}")))?),
                 text.clone(),
             ),
             Self::Boolean(_) | Self::List(_) | Self::Other(_) => return Err(self.not(SIZE)),
@@ -187,10 +181,9 @@ impl Value {
         }
         match text.rsplit_once(':') {
             Some((host, port)) if is_host(host) && is_port(port) => Ok(text.to_owned()),
-            None if is_host(text) => Err(bad(
-                text,
-                &format!(r#"an address: the port is missing ("{text}:50051")"#),
-            )),
+            None if is_host(text) => {
+                Err(bad(text, &format!(r#"an address: the port is missing ("{text}:50051")"#)))
+            }
             Some(_) | None => Err(bad(text, HOST_PORT)),
         }
     }
@@ -208,13 +201,9 @@ impl Value {
         let host = |text: &str| {
             let name = text.trim().trim_matches(['[', ']']).trim_end_matches('.');
             let is_name = !name.is_empty()
-                && name
-                    .bytes()
-                    .all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
+                && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
             let is_valid = is_name || name == "*" || name.parse::<std::net::IpAddr>().is_ok();
-            is_valid
-                .then(|| name.to_owned())
-                .ok_or_else(|| bad(text, EXPECTED))
+            is_valid.then(|| name.to_owned()).ok_or_else(|| bad(text, EXPECTED))
         };
         self.as_text(EXPECTED)?.split(',').map(host).collect()
     }
@@ -248,9 +237,7 @@ impl Value {
             Self::List(items) => items.iter().map(Value::host_port).collect(),
             _ => {
                 let texts = self.as_text(HOST_PORT)?.split(',');
-                texts
-                    .map(|text| Self::Bare(text.to_owned()).host_port())
-                    .collect()
+                texts.map(|text| Self::Bare(text.to_owned()).host_port()).collect()
             }
         }
     }
@@ -263,10 +250,7 @@ impl Value {
             Err(_) => Err(bad(text, EXPECTED)),
         };
         match self {
-            Self::List(items) => items
-                .iter()
-                .map(|item| parse(item.as_text(EXPECTED)?))
-                .collect(),
+            Self::List(items) => items.iter().map(|item| parse(item.as_text(EXPECTED)?)).collect(),
             _ => self.as_text(EXPECTED)?.split(',').map(parse).collect(),
         }
     }
@@ -282,10 +266,9 @@ impl Value {
         const EXPECTED: &str = r#"an array of split keys (["NAMESPACE_ID/KEY"])"#;
         let texts: Vec<&str> = match self {
             Self::Bare(text) => text.split(',').collect(),
-            Self::List(items) => items
-                .iter()
-                .map(|item| item.as_text(SPLIT_KEY))
-                .collect::<Read<_>>()?,
+            Self::List(items) => {
+                items.iter().map(|item| item.as_text(SPLIT_KEY)).collect::<Read<_>>()?
+            }
             Self::Text(_) | Self::Integer(_) | Self::Boolean(_) | Self::Other(_) => {
                 return Err(self.not(EXPECTED));
             }
@@ -313,26 +296,16 @@ pub(crate) fn quoted(text: &str) -> String {
 }
 
 pub(crate) fn bad(found: &str, expected: &str) -> Problem {
-    Problem::BadValue {
-        found: quoted(found),
-        expected: expected.to_owned(),
-    }
+    Problem::BadValue { found: quoted(found), expected: expected.to_owned() }
 }
 
 fn out_of_range(found: &str, min: &impl ToString, max: &impl ToString) -> Problem {
-    Problem::OutOfRange {
-        found: found.to_owned(),
-        min: min.to_string(),
-        max: max.to_string(),
-    }
+    Problem::OutOfRange { found: found.to_owned(), min: min.to_string(), max: max.to_string() }
 }
 
 /// A name as DNS has it (underscores too: container networks use them), or an IP address.
 fn is_host(host: &str) -> bool {
-    if let Some(v6) = host
-        .strip_prefix('[')
-        .and_then(|rest| rest.strip_suffix(']'))
-    {
+    if let Some(v6) = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
         return v6.parse::<Ipv6Addr>().is_ok();
     }
     let legal = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
@@ -357,9 +330,7 @@ fn parse_log_directive(directive: &str) -> Option<String> {
     };
     let is_target = |target: &str| {
         !target.is_empty()
-            && target
-                .bytes()
-                .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b':' | b'-'))
+            && target.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b':' | b'-'))
     };
     match directive.split_once('=') {
         Some((target, text)) if is_target(target.trim()) => {
@@ -376,13 +347,7 @@ mod tests {
 
     #[test]
     fn addresses_to_connect_to() {
-        for good in [
-            "127.0.0.1:50051",
-            "db1:1",
-            "a_b.c-d:65535",
-            "[::1]:50051",
-            "localhost:80",
-        ] {
+        for good in ["127.0.0.1:50051", "db1:1", "a_b.c-d:65535", "[::1]:50051", "localhost:80"] {
             assert_eq!(Value::Bare(good.into()).host_port().as_deref(), Ok(good));
         }
         for bad in [
@@ -405,12 +370,7 @@ mod tests {
 
     #[test]
     fn log_levels() {
-        for good in [
-            "info",
-            "off",
-            "warn,rdb_server=debug",
-            "rdb_server::raft=trace",
-        ] {
+        for good in ["info", "off", "warn,rdb_server=debug", "rdb_server::raft=trace"] {
             assert!(Value::Bare(good.into()).log_level().is_ok(), "{good:?}");
         }
         for bad in ["", "verbose", "info,", "=info", "rdb_server=", "a b=info"] {
@@ -422,11 +382,7 @@ mod tests {
     fn text_converts_to_any_type_but_a_number_is_no_duration() {
         assert_eq!(Value::Text("1".into()).integer(1..=9), Ok(1));
         assert_eq!(Value::Text("True".into()).boolean(), Ok(true));
-        assert!(
-            Value::Integer(5)
-                .duration(Duration::ZERO..=Duration::MAX)
-                .is_err()
-        );
+        assert!(Value::Integer(5).duration(Duration::ZERO..=Duration::MAX).is_err());
         assert_eq!(Value::Bare("1".into()).integer(1..=9), Ok(1));
         assert_eq!(Value::Bare("true".into()).boolean(), Ok(true));
     }

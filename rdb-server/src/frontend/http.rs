@@ -60,10 +60,7 @@ pub(crate) fn routes(api: Arc<Api>) -> Router {
         .route("/v1/kv/{ns}", get(scan::list))
         .route("/v1/watch/{ns}", get(watch::stream))
         .route("/v1/txn/{ns}", axum::routing::post(txn::run))
-        .route(
-            "/v1/namespaces",
-            get(namespaces::list).post(namespaces::create),
-        )
+        .route("/v1/namespaces", get(namespaces::list).post(namespaces::create))
         .route(
             "/v1/namespaces/{ns}",
             get(namespaces::describe)
@@ -75,41 +72,23 @@ pub(crate) fn routes(api: Arc<Api>) -> Router {
             "/v1/namespaces/{ns}/mode",
             get(modes::show).put(modes::switch).delete(modes::cancel),
         )
-        .route(
-            "/v1/namespaces/{ns}/replication",
-            get(namespaces::replication),
-        )
+        .route("/v1/namespaces/{ns}/replication", get(namespaces::replication))
         .route("/v1/namespaces/{ns}/conflicts", get(conflicts::list))
-        .route(
-            "/v1/namespaces/{ns}/conflicts/restore",
-            axum::routing::post(conflicts::restore),
-        )
-        .route(
-            "/v1/namespaces/{ns}/conflicts/dismiss",
-            axum::routing::post(conflicts::dismiss),
-        )
-        .route(
-            "/v1/namespaces/{ns}/quota",
-            axum::routing::patch(namespaces::set_quota),
-        )
+        .route("/v1/namespaces/{ns}/conflicts/restore", axum::routing::post(conflicts::restore))
+        .route("/v1/namespaces/{ns}/conflicts/dismiss", axum::routing::post(conflicts::dismiss))
+        .route("/v1/namespaces/{ns}/quota", axum::routing::patch(namespaces::set_quota))
         .route("/v1/cluster", get(cluster::show))
         .route("/v1/status", get(cluster::diagnose))
         .route("/v1/auth", get(cluster::caller))
         .route("/v1/members", get(members::list))
         .route("/v1/members/{id}", axum::routing::delete(members::remove))
-        .route(
-            "/v1/members/{id}/role",
-            axum::routing::put(members::set_role),
-        )
+        .route("/v1/members/{id}/role", axum::routing::put(members::set_role))
         .route("/openapi.json", get(openapi::document))
         .route("/docs", get(openapi::page))
         .merge(probes::routes())
         .merge(console::routes())
         // Covers the routes above. The routes of a key evaluate their own preconditions.
-        .route_layer(middleware::from_fn_with_state(
-            api.clone(),
-            preconditions::guard,
-        ))
+        .route_layer(middleware::from_fn_with_state(api.clone(), preconditions::guard))
         // A key that is written down without %2F is the same key.
         .route("/v1/kv/{ns}/{*key}", key())
         // The empty key: refused as such, and not as an address that is not there.
@@ -126,10 +105,7 @@ pub(crate) fn routes(api: Arc<Api>) -> Router {
 /// The routes during shutdown: the probes still respond, and everything else is rejected.
 pub(crate) fn shutdown_routes(api: Arc<Api>) -> Router {
     probes::routes()
-        .route_layer(middleware::from_fn_with_state(
-            api.clone(),
-            preconditions::guard,
-        ))
+        .route_layer(middleware::from_fn_with_state(api.clone(), preconditions::guard))
         .with_state(api.clone())
         .fallback(async || {
             Problem::rejected(Error::new(

@@ -91,10 +91,7 @@ pub(crate) async fn serve(
         let _ = options.set_tcp_nodelay(true);
         let _ = options.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE));
         let (stream, origin) = Stream::accept(socket, from, tls.as_ref(), Protocol::Resp);
-        let (session, stop) = (
-            session::Session::new(shared.clone(), id, origin),
-            stop.clone(),
-        );
+        let (session, stop) = (session::Session::new(shared.clone(), id, origin), stop.clone());
         connections.spawn(tasks::inherit(async move {
             if let Err(error) = connection::serve(stream, session, stop).await {
                 tracing::debug!(%from, %error, "a Redis connection failed");

@@ -41,10 +41,7 @@ impl Drop for AdmissionPermit {
 impl AdmissionLimiter {
     /// Of a queue in which so many operations may wait.
     pub fn new(max_ops: usize) -> AdmissionLimiter {
-        AdmissionLimiter {
-            max_ops,
-            count: Arc::default(),
-        }
+        AdmissionLimiter { max_ops, count: Arc::default() }
     }
 
     /// Counts writes in.
@@ -87,11 +84,7 @@ impl AdmissionLimiter {
     fn count_in(&self, ops: usize, bytes: usize) -> Result<AdmissionPermit, (usize, usize)> {
         let before = self.count.ops.fetch_add(ops, Ordering::AcqRel);
         let bytes_before = self.count.bytes.fetch_add(bytes, Ordering::AcqRel);
-        let slots = AdmissionPermit {
-            ops,
-            bytes,
-            count: self.count.clone(),
-        };
+        let slots = AdmissionPermit { ops, bytes, count: self.count.clone() };
         // A request that is larger than all that may wait is let in, too, once half of the places are free.
         let ops = match ops > self.max_ops {
             true => self.max_ops / 2,
@@ -126,9 +119,6 @@ mod tests {
         let _reads = load.take_reads(3, 10).unwrap();
         let refused = load.take_reads(1, 10).err().unwrap();
         assert_eq!(refused.reason, Reason::Overloaded);
-        assert!(
-            !refused.metadata.contains_key("outcome"),
-            "nothing was to be applied"
-        );
+        assert!(!refused.metadata.contains_key("outcome"), "nothing was to be applied");
     }
 }

@@ -69,20 +69,12 @@ mod tests {
             commits.note(index, second > 1, at(second));
         }
         assert_eq!(commits.missing(Some(20)), (0, None));
-        assert_eq!(
-            commits.missing(Some(25)),
-            (0, None),
-            "more than is committed"
-        );
+        assert_eq!(commits.missing(Some(25)), (0, None), "more than is committed");
         assert_eq!(commits.missing(Some(14)), (6, Some(at(3))));
         assert_eq!(commits.missing(Some(12)), (8, Some(at(2))));
         assert_eq!(commits.missing(None), (6, Some(at(3))), "since it leads");
         commits.note(20, false, at(4));
-        assert_eq!(
-            commits.missing(None),
-            (0, None),
-            "who does not lead knows nothing"
-        );
+        assert_eq!(commits.missing(None), (0, None), "who does not lead knows nothing");
     }
 
     #[test]

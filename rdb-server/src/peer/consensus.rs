@@ -34,12 +34,8 @@ impl Consensus {
         stop: &CancellationToken,
     ) -> Result<Consensus, Error> {
         let region = RegionId(descriptor.id);
-        let cannot_open = |error| {
-            Error::new(
-                Reason::NotReady,
-                format!("cannot open region {region}: {error}"),
-            )
-        };
+        let cannot_open =
+            |error| Error::new(Reason::NotReady, format!("cannot open region {region}: {error}"));
         let mut machine = RegionMachine::open(
             context.me,
             descriptor.clone(),
@@ -87,14 +83,7 @@ impl Consensus {
             machine,
         )
         .await?;
-        Ok(Consensus {
-            raft,
-            cell,
-            log,
-            snapshots_in_flight,
-            view,
-            network,
-        })
+        Ok(Consensus { raft, cell, log, snapshots_in_flight, view, network })
     }
 
     /// Whether more was applied than the log has.

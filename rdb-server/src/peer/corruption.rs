@@ -113,10 +113,7 @@ mod tests {
             let read = Err(StorageError::corruption(at, "checksum mismatch"));
             let error = damage.check::<()>(ReadKind::Scan, read).unwrap_err();
             assert_eq!(error.reason, Reason::Corruption);
-            assert_eq!(
-                error.metadata.get("where").map(String::as_str),
-                Some("region 2")
-            );
+            assert_eq!(error.metadata.get("where").map(String::as_str), Some("region 2"));
         }
         assert!(damage.first().is_some_and(|text| text.contains("000007")));
         assert_eq!(damage.found(), 2);

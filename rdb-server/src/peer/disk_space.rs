@@ -70,9 +70,8 @@ impl Peer {
             return Some(NoSpace::stalled(self.me, self.id()));
         }
         let voters = self.quorum.voters().into_iter();
-        let short: Vec<StoreId> = voters
-            .filter(|store| self.level_of(*store) != Level::Normal)
-            .collect();
+        let short: Vec<StoreId> =
+            voters.filter(|store| self.level_of(*store) != Level::Normal).collect();
         Some(NoSpace::in_region(self.id(), &short))
     }
 
@@ -142,11 +141,8 @@ impl Peer {
             return;
         }
         let voters = self.quorum.voters();
-        let ample: Vec<StoreId> = voters
-            .iter()
-            .copied()
-            .filter(|store| self.voter(*store) == Voter::Normal)
-            .collect();
+        let ample: Vec<StoreId> =
+            voters.iter().copied().filter(|store| self.voter(*store) == Voter::Normal).collect();
         if ample.len() < voters.len() / 2 + 1 {
             return;
         }

@@ -225,10 +225,8 @@ impl Eventual {
                 state.is_some_and(|state| state.mode == Mode::Eventual)
             });
         });
-        let on_disk: BTreeMap<NamespaceId, Arc<EventualState>> = on_disk
-            .into_iter()
-            .map(|(namespace, state)| (namespace, Arc::new(state)))
-            .collect();
+        let on_disk: BTreeMap<NamespaceId, Arc<EventualState>> =
+            on_disk.into_iter().map(|(namespace, state)| (namespace, Arc::new(state))).collect();
         let (sender, inbox) = mpsc::channel(INBOX);
         let load = AdmissionLimiter::new(core.max_inflight);
         let shared = Arc::new(Shared {
@@ -260,28 +258,19 @@ impl Eventual {
         ops: Vec<WriteOp>,
         deadline: Instant,
     ) -> Result<Vec<WriteResult>, Error> {
-        let bytes = ops
-            .iter()
-            .map(|op| op.key.len() + op.value.len() + 64)
-            .sum();
+        let bytes = ops.iter().map(|op| op.key.len() + op.value.len() + 64).sum();
         let slots = self.0.load.take(ops.len(), bytes);
         // Another store has a queue of its own.
         let slots = slots.map_err(Error::of_this_store)?;
         let (reply, answer) = oneshot::channel();
-        let job = Job::Writes {
-            ops,
-            reply,
-            _slots: slots,
-        };
+        let job = Job::Writes { ops, reply, _slots: slots };
         let sent = self.0.sender.try_send(job);
         sent.map_err(|_| overloaded().outcome(Outcome::NotApplied))?;
         match tokio::time::timeout_at(deadline, answer).await {
             Ok(answered) => answered.unwrap_or_else(|_| {
-                Err(
-                    Error::new(Reason::OutcomeUnknown, "this store is shutting down")
-                        .with("region", self.0.region)
-                        .outcome(Outcome::Unknown),
-                )
+                Err(Error::new(Reason::OutcomeUnknown, "this store is shutting down")
+                    .with("region", self.0.region)
+                    .outcome(Outcome::Unknown))
             }),
             Err(_) => Err(Error::new(
                 Reason::DeadlineExceeded,
@@ -330,12 +319,7 @@ impl Eventual {
     pub(crate) fn has_caught_up(&self) -> bool {
         self.0.served().into_keys().all(|namespace| {
             let is_whole = self.0.state(namespace).partial.is_empty();
-            is_whole
-                && self
-                    .0
-                    .reports
-                    .lock()
-                    .has_caught_up(namespace, Instant::now())
+            is_whole && self.0.reports.lock().has_caught_up(namespace, Instant::now())
         })
     }
 
@@ -404,10 +388,7 @@ impl Eventual {
                 break;
             }
             let row = row?;
-            page.last = Some(raft::ConflictPlace {
-                stamp: row.stamp,
-                key: row.key.clone(),
-            });
+            page.last = Some(raft::ConflictPlace { stamp: row.stamp, key: row.key.clone() });
             if row.key.starts_with(&read.prefix) && !conflicts::is_within(&row, &judged) {
                 bytes += row.encoded_len();
                 page.rows.push(row);
@@ -425,13 +406,7 @@ impl Eventual {
         namespace: NamespaceId,
         rows: Vec<(bytes::Bytes, Timestamp)>,
     ) -> Result<(), Error> {
-        self.0
-            .do_job(|reply| Job::RemoveConflicts {
-                namespace,
-                rows,
-                reply,
-            })
-            .await
+        self.0.do_job(|reply| Job::RemoveConflicts { namespace, rows, reply }).await
     }
 
     /// A request of another store about eventual namespaces; others come back. Queued when this returns.
@@ -457,21 +432,15 @@ impl Eventual {
             peer_request::Body::Reports(_) | peer_request::Body::CompareRange(_)
                 if is_removed() =>
             {
-                let error = Error::new(
-                    Reason::Refused,
-                    format!("store {from} is no longer a replica"),
-                );
+                let error =
+                    Error::new(Reason::Refused, format!("store {from} is no longer a replica"));
                 Ok(Box::pin(async move { Err(error) }))
             }
             peer_request::Body::PushOrigins(push) => {
                 let (reply, answer) = oneshot::channel();
                 let slots = shared.pushed.take(1, push.encoded_len()).ok();
-                let job = slots.map(|slots| Job::Push {
-                    from,
-                    runs: push.runs,
-                    reply,
-                    _slots: slots,
-                });
+                let job =
+                    slots.map(|slots| Job::Push { from, runs: push.runs, reply, _slots: slots });
                 let sent = job.and_then(|job| shared.sender.try_send(job).ok());
                 Ok(Box::pin(async move {
                     sent.ok_or_else(overloaded)?;
@@ -489,9 +458,9 @@ impl Eventual {
                 let reply = sealing::fetched(&shared, &fetch)?;
                 Ok(peer_response::Body::FetchOrigins(reply))
             })),
-            peer_request::Body::Reports(_) => Ok(Box::pin(async move {
-                Ok(peer_response::Body::Reports(shared.own_reports()))
-            })),
+            peer_request::Body::Reports(_) => {
+                Ok(Box::pin(async move { Ok(peer_response::Body::Reports(shared.own_reports())) }))
+            }
             peer_request::Body::CompareRange(compare) => Ok(Box::pin(async move {
                 let reply = anti_entropy::compare(shared, from, compare).await?;
                 Ok(peer_response::Body::CompareRange(reply))
@@ -627,10 +596,8 @@ impl Shared {
     /// Up to where this replica has applied the log, and the other replicas as of then. `None`: it has applied
     /// no entry that names itself, and then nobody else would be no reason to forget anything.
     fn applied(&self) -> (u64, Option<BTreeSet<StoreId>>) {
-        let (index, mut replicas) = self
-            .core
-            .cell
-            .with(|summary| (summary.applied_index, summary.members().all));
+        let (index, mut replicas) =
+            self.core.cell.with(|summary| (summary.applied_index, summary.members().all));
         let is_named = replicas.remove(&self.core.me);
         (index, is_named.then_some(replicas))
     }
@@ -671,10 +638,7 @@ impl Shared {
             .collect();
         // The index last: what a report says was there before an entry beyond the index was applied, so a store
         // that such an entry names begins with all of it.
-        raft::ReportsReply {
-            applied_index: self.core.cell.applied_index(),
-            reports,
-        }
+        raft::ReportsReply { applied_index: self.core.cell.applied_index(), reports }
     }
 
     /// Puts a job into the writer's queue and waits until it is done.
@@ -708,12 +672,9 @@ fn leaving() -> Error {
 }
 
 fn overloaded() -> Error {
-    Error::new(
-        Reason::Overloaded,
-        "too many requests are queued in this region; slow down",
-    )
-    .with("limit", INBOX)
-    .of_this_store()
+    Error::new(Reason::Overloaded, "too many requests are queued in this region; slow down")
+        .with("limit", INBOX)
+        .of_this_store()
 }
 
 /// Reads a report of another store; `None` where it makes no sense.

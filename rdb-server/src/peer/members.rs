@@ -31,16 +31,11 @@ impl Peer {
     pub(super) fn has_unreported_writes(&self) -> bool {
         let namespaces: Vec<NamespaceId> = self.cell.with(|summary| {
             let namespaces = summary.namespaces.keys().copied();
-            namespaces
-                .filter(|_| summary.retired.contains(&self.me))
-                .collect()
+            namespaces.filter(|_| summary.retired.contains(&self.me)).collect()
         });
         namespaces.into_iter().any(|namespace| {
             let rows = layout::all_untold(self.id(), namespace);
-            self.engine
-                .scan(Family::Conflicts, &rows, false)
-                .next()
-                .is_some()
+            self.engine.scan(Family::Conflicts, &rows, false).next().is_some()
         })
     }
 

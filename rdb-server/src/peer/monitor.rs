@@ -106,9 +106,7 @@ pub(super) async fn watch_over(
 ) {
     let (mut leader, mut available) = (None, true);
     // What is known from before the start is no election, and may have ended long ago.
-    let before = peer
-        .upgrade()
-        .map(|peer| (peer.quorum.leader(), peer.position().term));
+    let before = peer.upgrade().map(|peer| (peer.quorum.leader(), peer.position().term));
     let (mut told, mut done, mut standing_back) = (false, false, false);
     let (mut turn, mut warned_of_space) = (0u32, false);
     let mut retention = LogRetention::default();
@@ -142,8 +140,7 @@ pub(super) async fn watch_over(
             peer.drop_abandoned_snapshots();
             peer.give_up_leading().await;
             peer.step_down_if_full(&mut warned_of_space).await;
-            peer.give_up_timing(clock.standing(), &mut told, &mut done)
-                .await;
+            peer.give_up_timing(clock.standing(), &mut told, &mut done).await;
         }
         let now = peer.quorum.leader();
         let term = peer.position().term;

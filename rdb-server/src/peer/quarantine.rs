@@ -116,9 +116,7 @@ impl QuarantineReporter {
                     rows: page.rows,
                     bound_bytes: self.policies.of(namespace).conflict_log_bytes,
                 };
-                let command = raft::Command {
-                    kind: Some(command::Kind::SetAside(set_aside)),
-                };
+                let command = raft::Command { kind: Some(command::Kind::SetAside(set_aside)) };
                 let outcome = peer.command(command, Instant::now() + TIMEOUT).await?;
                 if let command_outcome::Outcome::Error(error) = outcome {
                     return Err(Error::from_wire(error));

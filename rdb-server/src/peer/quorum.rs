@@ -169,9 +169,7 @@ impl QuorumWatch {
     /// text shall say what became of it, and what did).
     pub fn lost(&self, change: Option<(Option<&str>, Outcome)>) -> Error {
         let (reached, needed) = self.reached_and_needed();
-        let leader = self
-            .leader()
-            .map_or_else(|| "none".to_owned(), |leader| leader.to_string());
+        let leader = self.leader().map_or_else(|| "none".to_owned(), |leader| leader.to_string());
         let region = self.region;
         let seconds = self.age().as_secs_f32();
         let tail = match change {
@@ -182,11 +180,7 @@ impl QuorumWatch {
             None => "; stale reads of keys still work (consistency STALE, `flaredb get --stale`)"
                 .to_owned(),
         };
-        let but = if reached >= needed {
-            ", but no leader"
-        } else {
-            ""
-        };
+        let but = if reached >= needed { ", but no leader" } else { "" };
         let message = format!(
             "region {region} has had no leader with a quorum for {seconds:.1} s: store {} reaches {reached} of {needed} needed replicas{but}{tail}. Check the stores and the network between them with `flaredb status`",
             self.me
@@ -205,17 +199,12 @@ impl QuorumWatch {
     /// The refusal of a forwarded request that met a store which does not lead.
     pub(crate) fn not_leader(&self) -> Error {
         let leader = self.leader();
-        let address = leader
-            .and_then(|leader| self.status.address(leader))
-            .unwrap_or_default();
+        let address = leader.and_then(|leader| self.status.address(leader)).unwrap_or_default();
         Error::new(
             Reason::NotLeader,
             format!("store {} does not lead region {}", self.me, self.region),
         )
-        .with(
-            "leader",
-            leader.map_or_else(|| "none".to_owned(), |leader| leader.to_string()),
-        )
+        .with("leader", leader.map_or_else(|| "none".to_owned(), |leader| leader.to_string()))
         .with("leader_address", address)
         .with("region", self.region)
         .outcome(Outcome::NotApplied)

@@ -92,8 +92,7 @@ impl Known {
     /// What has been owed for at least so long.
     fn owed_for(&mut self, least: Duration, applied: u64, now: Instant) -> Option<Owed> {
         self.look(applied);
-        self.owed
-            .filter(|owed| now.saturating_duration_since(owed.since) >= least)
+        self.owed.filter(|owed| now.saturating_duration_since(owed.since) >= least)
     }
 
     fn look(&mut self, applied: u64) {
@@ -153,10 +152,7 @@ impl Reads {
         }
         let (reply, answer) = oneshot::channel();
         let wait = async {
-            self.sender
-                .send(Waiter { forwarded, reply })
-                .await
-                .map_err(|_| leaving())?;
+            self.sender.send(Waiter { forwarded, reply }).await.map_err(|_| leaving())?;
             answer.await.unwrap_or_else(|_| Err(leaving()))
         };
         tokio::pin!(wait);
@@ -233,10 +229,7 @@ impl Reads {
         if fresh.is_none_or(|at| at.elapsed() > Duration::from_millis(100)) {
             let (reply, _) = oneshot::channel();
             // A full queue has rounds to come anyway.
-            let _ = self.sender.try_send(Waiter {
-                forwarded: false,
-                reply,
-            });
+            let _ = self.sender.try_send(Waiter { forwarded: false, reply });
         }
         fresh.map(|at| at.elapsed())
     }
@@ -358,9 +351,7 @@ impl ReadCore {
             return Err(None);
         };
         let request = peer_request::Body::ReadIndex(ReadIndexRequest {});
-        let call = self
-            .transport
-            .call(leader, Lane::Control, self.region, request, patience);
+        let call = self.transport.call(leader, Lane::Control, self.region, request, patience);
         tokio::select! {
             biased;
             answered = call => match answered {

@@ -33,9 +33,8 @@ impl Peer {
     /// # Errors
     /// A snapshot replaces its rows right now.
     pub(crate) fn own_settled(&self, namespace: NamespaceId) -> Result<u64, Error> {
-        let (installs, replaced) = self
-            .cell
-            .with(|summary| (summary.installs, summary.replacing.contains(&namespace)));
+        let (installs, replaced) =
+            self.cell.with(|summary| (summary.installs, summary.replacing.contains(&namespace)));
         if replaced {
             return Err(self.being_replaced());
         }
@@ -143,11 +142,7 @@ impl Peer {
     /// A snapshot replaces them right now.
     pub fn settled(&self) -> Result<u64, Error> {
         let installs = self.cell.with(|summary| summary.installs);
-        if installs.is_multiple_of(2) {
-            Ok(installs)
-        } else {
-            Err(self.being_replaced())
-        }
+        if installs.is_multiple_of(2) { Ok(installs) } else { Err(self.being_replaced()) }
     }
 
     /// Ends a look at the region's rows.

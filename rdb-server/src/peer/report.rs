@@ -65,10 +65,7 @@ impl Peer {
         for report in namespaces.iter_mut().filter(|report| report.mode == strong) {
             let id = NamespaceId(report.namespace_id);
             if self.cell.with(|summary| {
-                summary
-                    .namespaces
-                    .get(&id)
-                    .is_some_and(|state| !state.fences.is_empty())
+                summary.namespaces.get(&id).is_some_and(|state| !state.fences.is_empty())
             }) {
                 let own = self.eventual.state(id);
                 report.conflicts += own.conflicts;
@@ -80,9 +77,7 @@ impl Peer {
         raft::RegionReport {
             voters: stores_to_wire(&members.voters),
             replicas: stores_to_wire(&members.all),
-            member_waits: waits
-                .map(|(store, why)| (u32::from(store.get()), why))
-                .collect(),
+            member_waits: waits.map(|(store, why)| (u32::from(store.get()), why)).collect(),
             resyncing: self.is_resyncing(),
             unreported_writes: self.has_unreported_writes(),
             region_id: self.descriptor.id,
@@ -108,9 +103,7 @@ impl Peer {
     /// While this replica leads: up to which index of the log each other one has said to be.
     pub fn followers(&self) -> Vec<(StoreId, u64)> {
         let followers = self.raft.status().followers().into_iter();
-        followers
-            .filter_map(|(store, matched)| Some((store, matched?)))
-            .collect()
+        followers.filter_map(|(store, matched)| Some((store, matched?))).collect()
     }
 
     /// Remembers how far the log is committed now.
@@ -144,10 +137,7 @@ impl Peer {
     /// What this replica knows of a namespace: mode and epoch.
     pub fn namespace(&self, namespace: NamespaceId) -> Option<(rdb_types::Mode, rdb_types::Epoch)> {
         self.cell.with(|summary| {
-            summary
-                .namespaces
-                .get(&namespace)
-                .map(|state| (state.mode, state.epoch))
+            summary.namespaces.get(&namespace).map(|state| (state.mode, state.epoch))
         })
     }
 }

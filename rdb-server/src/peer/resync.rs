@@ -126,12 +126,7 @@ impl Resync {
         let (mut id, mut offset) = (String::new(), 0);
         let mut came = Instant::now();
         loop {
-            let read = ReadRegion {
-                min_index: index,
-                snapshot_id: id.clone(),
-                offset,
-                first,
-            };
+            let read = ReadRegion { min_index: index, snapshot_id: id.clone(), offset, first };
             let piece = match self.ask(donor, read).await {
                 Ok(piece) => piece,
                 // It keeps the copy for a while, and its last piece can be read again.
@@ -179,15 +174,12 @@ impl Resync {
 
     async fn ask(&self, donor: StoreId, read: ReadRegion) -> Result<SnapshotPiece, TransportError> {
         let request = peer_request::Body::ReadRegion(read);
-        let reply = self
-            .transport
-            .call(donor, Lane::Bulk, self.region, request, TIMEOUT);
+        let reply = self.transport.call(donor, Lane::Bulk, self.region, request, TIMEOUT);
         match reply.await {
             Ok(peer_response::Body::RegionPiece(piece)) => Ok(piece),
-            Ok(_) => Err(TransportError::NoAnswer {
-                to: donor,
-                why: "unexpected response".to_owned(),
-            }),
+            Ok(_) => {
+                Err(TransportError::NoAnswer { to: donor, why: "unexpected response".to_owned() })
+            }
             Err(error) => Err(error),
         }
     }

@@ -87,26 +87,17 @@ impl Peer {
             let text = format!("cannot serve a snapshot of region {}: {why}", self.id());
             Error::new(Reason::NotReady, text).with("region", self.id())
         };
-        let (applied, waits) = self
-            .cell
-            .with(|summary| (summary.applied_index, summary.fresh_copy.is_some()));
+        let (applied, waits) =
+            self.cell.with(|summary| (summary.applied_index, summary.fresh_copy.is_some()));
         if waits || applied < read.min_index {
             return Err(refuse("this replica has not caught up itself"));
         }
-        if read.first
-            && !self
-                .cell
-                .with(|summary| summary.members().all.contains(&to))
-        {
+        if read.first && !self.cell.with(|summary| summary.members().all.contains(&to)) {
             return Err(refuse("the requester is not a learner here yet"));
         }
         let mut served_snapshots = self.served_snapshots.lock().await;
         if read.snapshot_id.is_empty() {
-            let snapshot = self
-                .raft
-                .snapshot()
-                .await
-                .map_err(|error| refuse(&error.message))?;
+            let snapshot = self.raft.snapshot().await.map_err(|error| refuse(&error.message))?;
             served_snapshots.remove(&to);
             served_snapshots.extend(
                 snapshot

@@ -126,11 +126,7 @@ impl Waiting {
     }
 
     fn outcome(&self) -> Outcome {
-        if self.maybe_applied {
-            Outcome::Unknown
-        } else {
-            Outcome::NotApplied
-        }
+        if self.maybe_applied { Outcome::Unknown } else { Outcome::NotApplied }
     }
 
     /// The refusal of a region that lost its quorum while this waited.
@@ -188,10 +184,7 @@ impl StrongQueue {
     pub fn start(core: StrongCore) -> StrongQueue {
         // Every piece of work in it holds a slot, so there is always room for one that got its slots.
         let (sender, receiver) = mpsc::channel(core.settings.max_inflight + 1);
-        let queue = StrongQueue {
-            sender,
-            load: AdmissionLimiter::new(core.settings.max_inflight),
-        };
+        let queue = StrongQueue { sender, load: AdmissionLimiter::new(core.settings.max_inflight) };
         tasks::spawn(Arc::new(core).run(receiver));
         queue
     }
@@ -230,8 +223,7 @@ impl StrongQueue {
         deadline: Instant,
     ) -> Result<Vec<WriteResult>, Error> {
         let (reply, answer) = oneshot::channel();
-        self.submit(Work::Writes { ops, reply }, proposer, deadline, answer)
-            .await
+        self.submit(Work::Writes { ops, reply }, proposer, deadline, answer).await
     }
 
     /// Proposes an encoded command and brings back what apply answered. One that is `once` is not proposed again when it
@@ -244,11 +236,7 @@ impl StrongQueue {
         deadline: Instant,
     ) -> Result<command_outcome::Outcome, Error> {
         let (reply, answer) = oneshot::channel();
-        let work = Work::Command {
-            command,
-            once,
-            reply,
-        };
+        let work = Work::Command { command, once, reply };
         self.submit(work, proposer, deadline, answer).await
     }
 
@@ -267,16 +255,8 @@ impl StrongQueue {
         let slots = self.load.take(ops, bytes)?;
         let leaving = || Error::new(Reason::NotReady, "this store is shutting down");
         let name = work.name();
-        let waiting = Waiting {
-            work,
-            deadline,
-            proposer,
-            maybe_applied: false,
-            _slots: slots,
-        };
-        self.sender
-            .try_send(waiting)
-            .map_err(|_| leaving().outcome(Outcome::NotApplied))?;
+        let waiting = Waiting { work, deadline, proposer, maybe_applied: false, _slots: slots };
+        self.sender.try_send(waiting).map_err(|_| leaving().outcome(Outcome::NotApplied))?;
         match tokio::time::timeout_at(deadline, answer).await {
             Ok(answered) => answered.unwrap_or_else(|_| Err(leaving().outcome(Outcome::Unknown))),
             Err(_) => Err(Error::new(
@@ -418,17 +398,12 @@ impl StrongCore {
 
     /// Work for a `proposer` that does not lead goes back to whoever gave it, and knows what to do next.
     fn refuse_misplaced(&self, queue: &mut VecDeque<Waiting>, proposer: Proposer) {
-        let (misplaced, others): (VecDeque<_>, _) = queue
-            .drain(..)
-            .partition(|waiting| waiting.proposer == proposer);
+        let (misplaced, others): (VecDeque<_>, _) =
+            queue.drain(..).partition(|waiting| waiting.proposer == proposer);
         *queue = others;
         for waiting in misplaced {
             let error = self.quorum.not_leader();
-            let error = if waiting.maybe_applied {
-                error.outcome(Outcome::Unknown)
-            } else {
-                error
-            };
+            let error = if waiting.maybe_applied { error.outcome(Outcome::Unknown) } else { error };
             waiting.refuse(error);
         }
     }
@@ -462,11 +437,7 @@ mod tests {
     fn what_may_mean_something_else_by_then_is_not_proposed_again() {
         let load = AdmissionLimiter::new(4);
         let waiting = |once| Waiting {
-            work: Work::Command {
-                command: Bytes::new(),
-                once,
-                reply: oneshot::channel().0,
-            },
+            work: Work::Command { command: Bytes::new(), once, reply: oneshot::channel().0 },
             deadline: Instant::now(),
             proposer: Proposer::Any,
             maybe_applied: true,
@@ -477,11 +448,7 @@ mod tests {
 
     #[test]
     fn a_write_waits_for_no_answer_that_comes_from_afar() {
-        assert_eq!(
-            waits(4),
-            (2, 2),
-            "stores side by side: two, as full as can be"
-        );
+        assert_eq!(waits(4), (2, 2), "stores side by side: two, as full as can be");
         for far_ms in [20, 80, 300] {
             let (longest, most) = waits(far_ms);
             assert!(longest <= 5, "{far_ms} ms apart, {longest} ms waited");

@@ -92,12 +92,7 @@ impl Facts<'_> {
     fn may_leave_out(&self, store: &StoreId) -> bool {
         let for_switch =
             self.order.target == Mode::Strong && self.order.accept_missing.contains(store);
-        for_switch
-            || self
-                .state
-                .fence_due
-                .iter()
-                .any(|missing| missing.contains(store))
+        for_switch || self.state.fence_due.iter().any(|missing| missing.contains(store))
     }
 }
 
@@ -161,12 +156,7 @@ impl SwitchMachine {
         if self.phase != Phase::Look || facts.followed() {
             return Vec::new();
         }
-        let Facts {
-            state,
-            order,
-            members,
-            ..
-        } = facts;
+        let Facts { state, order, members, .. } = facts;
         let overtaken = order.attempt > state.attempt;
         let wants_seal = order.target == Mode::Strong || state.fence_due.is_some();
         match (&state.sealing, state.mode, order.target) {
@@ -201,12 +191,7 @@ impl SwitchMachine {
         if self.about != (facts.state.epoch.0, facts.order.attempt) || round != self.round {
             return self.look(facts);
         }
-        let Phase::Asking {
-            asked,
-            answers,
-            fence,
-        } = &mut self.phase
-        else {
+        let Phase::Asking { asked, answers, fence } = &mut self.phase else {
             return Vec::new();
         };
         if !asked.contains(&from) {
@@ -214,10 +199,7 @@ impl SwitchMachine {
         }
         // Rounds begin anew with every lead, so an answer to a former one may bear the number of this. What it
         // says was true before the seal began; the answer to this round comes, too.
-        if answer
-            .as_ref()
-            .is_ok_and(|held| held.epoch != facts.state.epoch)
-        {
+        if answer.as_ref().is_ok_and(|held| held.epoch != facts.state.epoch) {
             return Vec::new();
         }
         answers.insert(from, answer);
@@ -246,9 +228,7 @@ impl SwitchMachine {
         }
         if let Phase::Asking { asked, answers, .. } = &self.phase {
             for store in asked.iter().filter(|store| !answers.contains_key(*store)) {
-                self.waiting_for
-                    .entry(*store)
-                    .or_insert_with(|| "it does not answer".to_owned());
+                self.waiting_for.entry(*store).or_insert_with(|| "it does not answer".to_owned());
             }
         }
         let unfit = self.waiting_for.keys();
@@ -271,11 +251,7 @@ impl SwitchMachine {
         SwitchProgress {
             step: step.to_owned(),
             remaining_writes: self.remaining_writes,
-            waiting_for: self
-                .waiting_for
-                .keys()
-                .map(|id| u32::from(id.get()))
-                .collect(),
+            waiting_for: self.waiting_for.keys().map(|id| u32::from(id.get())).collect(),
             why: self.why(),
             attempt: facts.order.attempt,
             estimated_write_pause_us: 0,
@@ -284,9 +260,7 @@ impl SwitchMachine {
 
     fn why(&self) -> String {
         let parts = self.waiting_for.iter();
-        let parts: Vec<_> = parts
-            .map(|(store, why)| format!("store {store}: {why}"))
-            .collect();
+        let parts: Vec<_> = parts.map(|(store, why)| format!("store {store}: {why}")).collect();
         parts.join("; ")
     }
 
@@ -324,11 +298,7 @@ impl SwitchMachine {
         };
         let effects = asked
             .iter()
-            .map(|to| Effect::Ask {
-                to: *to,
-                ask: ask.clone(),
-                round: self.round,
-            })
+            .map(|to| Effect::Ask { to: *to, ask: ask.clone(), round: self.round })
             .collect();
         self.phase = Phase::Asking {
             asked,
@@ -394,9 +364,7 @@ impl SwitchMachine {
             self.unfit.clear();
             return Vec::new();
         }
-        let begin = BeginSeal {
-            accept_missing: stores_to_wire(&left_out),
-        };
+        let begin = BeginSeal { accept_missing: stores_to_wire(&left_out) };
         self.propose(facts, Step::BeginSeal(begin))
     }
 
@@ -459,19 +427,14 @@ impl SwitchMachine {
         }
         // Whose log goes back furthest, of those who have all.
         let has = |origin, last| {
-            let holders = held
-                .iter()
-                .filter(|(_, held)| held.vector.get(origin) == last);
+            let holders = held.iter().filter(|(_, held)| held.vector.get(origin) == last);
             let holder = holders.min_by_key(|(_, held)| held.truncated.get(origin));
             holder.map(|(store, _)| u32::from(store.get()))
         };
         let holders = fence
             .iter()
             .filter_map(|(origin, last)| {
-                Some(OriginHolder {
-                    origin: u32::from(origin.get()),
-                    store_id: has(origin, last)?,
-                })
+                Some(OriginHolder { origin: u32::from(origin.get()), store_id: has(origin, last)? })
             })
             .collect();
         let asked = held.keys().copied().collect();
@@ -480,9 +443,7 @@ impl SwitchMachine {
 }
 
 fn abort(why: &str) -> Step {
-    Step::AbortSeal(AbortSeal {
-        why: why.to_owned(),
-    })
+    Step::AbortSeal(AbortSeal { why: why.to_owned() })
 }
 
 #[cfg(test)]

@@ -26,10 +26,7 @@ pub(super) fn stores(op: &WriteOp, mode: Mode) -> bool {
 }
 
 fn evaluate(op: &WriteOp) -> Result<(TxnResponse, Writes), Error> {
-    let commit = Commit {
-        max_value_bytes: op.max_value_bytes,
-        ..Commit::default()
-    };
+    let commit = Commit { max_value_bytes: op.max_value_bytes, ..Commit::default() };
     txn::evaluate(&NoRecords, &op.txn().unwrap_or_default(), commit)
 }
 
@@ -61,9 +58,6 @@ pub(super) fn answer(
             },
             ..Applied::default()
         },
-        receipt: Receipt {
-            store_id: u32::from(me.get()),
-            ..Receipt::default()
-        },
+        receipt: Receipt { store_id: u32::from(me.get()), ..Receipt::default() },
     })
 }

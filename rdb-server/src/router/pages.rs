@@ -50,10 +50,7 @@ impl<Page: Send + 'static> Pages<Page> {
             // A reader that is gone asks for nothing any more.
             let _ = ended.send(send_all(read, &room, patience).await);
         });
-        Pages {
-            pages,
-            end: Some(end),
-        }
+        Pages { pages, end: Some(end) }
     }
 
     /// The next page; `None` behind the last. An error is the last item.
@@ -172,21 +169,12 @@ mod tests {
         let damaged = Error::new(Reason::Corruption, "damaged");
         let (mut broken, _places) = pages(5, Err(damaged));
         let (count, error) = read_all(&mut broken).await;
-        assert_eq!(
-            (count, error.map(|error| error.reason)),
-            (5, Some(Reason::Corruption))
-        );
+        assert_eq!((count, error.map(|error| error.reason)), (5, Some(Reason::Corruption)));
         // A reading that panics says nothing of itself.
         let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
-        let mut stopped = Pages::send(
-            || panic!("as a defect would"),
-            permit,
-            PageTimeout::default(),
-        );
+        let mut stopped =
+            Pages::send(|| panic!("as a defect would"), permit, PageTimeout::default());
         let (count, error) = read_all(&mut stopped).await;
-        assert_eq!(
-            (count, error.map(|error| error.reason)),
-            (0, Some(Reason::NotReady))
-        );
+        assert_eq!((count, error.map(|error| error.reason)), (0, Some(Reason::NotReady)));
     }
 }

@@ -79,12 +79,7 @@ pub(super) fn place_in(
         .with("epoch", epoch)
         .outcome(Outcome::NotApplied));
     }
-    Ok(Route {
-        peer,
-        mode,
-        epoch: epoch.0,
-        sealing,
-    })
+    Ok(Route { peer, mode, epoch: epoch.0, sealing })
 }
 
 /// As [`place_in`]. Where the caller has seen an epoch that the region has not come to, its leader is asked: `confirmed` says
@@ -100,10 +95,7 @@ pub(super) async fn placed(
     if !placed.as_ref().is_err_and(is_behind) {
         return placed;
     }
-    match peer
-        .barrier(deadline.min(Instant::now() + CONFIRM_TIMEOUT))
-        .await
-    {
+    match peer.barrier(deadline.min(Instant::now() + CONFIRM_TIMEOUT)).await {
         Ok(_) => place_in(peer, row, seen_epoch).map_err(|error| error.with("confirmed", true)),
         Err(_) => placed,
     }
@@ -194,10 +186,7 @@ pub(super) fn not_strong(place: &Route, row: &NamespaceRow, what: &str, hint: &s
     }
     Error::new(
         Reason::WrongMode,
-        format!(
-            "{what} needs a strong namespace, and {:?} is eventual: {hint}",
-            row.name
-        ),
+        format!("{what} needs a strong namespace, and {:?} is eventual: {hint}", row.name),
     )
     .with("namespace", &row.name)
     .with("mode", Mode::Eventual)
@@ -265,11 +254,7 @@ pub(super) fn look(
     let epoch = epoch.max(Epoch(place.epoch));
     let token = |epoch| SessionToken::new(peer.id(), namespace, epoch).issued_by(peer.cluster());
     if mode == Mode::Strong {
-        return Visibility {
-            token: token(epoch).at_revision(revision),
-            since: None,
-            whole: None,
-        };
+        return Visibility { token: token(epoch).at_revision(revision), since: None, whole: None };
     }
     let state = peer.eventual().state(namespace);
     let since = state.last_seal;

@@ -73,9 +73,7 @@ impl Router {
         }
         let permit = self.scan_permit()?;
         let view = freeze(namespaces.iter_mut().flatten())?;
-        let readings = namespaces
-            .into_iter()
-            .map(|parts| Reading::new(view.clone(), parts, &spec));
+        let readings = namespaces.into_iter().map(|parts| Reading::new(view.clone(), parts, &spec));
         let mut readings: VecDeque<_> = readings.enumerate().collect();
         let next = move || {
             while let Some((position, reading)) = readings.front_mut() {
@@ -97,10 +95,7 @@ impl Router {
         waits: &mut Waits,
     ) -> Result<Vec<Part>, Error> {
         let namespace = NamespaceId(row.id);
-        let keys = KeyRange {
-            start: spec.start.clone(),
-            end: spec.end.clone(),
-        };
+        let keys = KeyRange { start: spec.start.clone(), end: spec.end.clone() };
         let mut range = rdb_region::layout::global_range(namespace, &keys);
         let empty = range.is_empty();
         if empty {
@@ -108,10 +103,7 @@ impl Router {
         }
         // Nothing can be in an empty range, and the answer has a receipt all the same.
         let held = match empty {
-            true => self
-                .manager
-                .peer_of_key(&range.start)
-                .map(|peer| vec![(peer, range)]),
+            true => self.manager.peer_of_key(&range.start).map(|peer| vec![(peer, range)]),
             false => self.manager.peers_of_range(&range),
         };
         let mut parts = Vec::new();
@@ -231,11 +223,7 @@ impl Reading {
         Reading {
             view,
             parts: parts.into(),
-            left: if spec.limit == 0 {
-                usize::MAX
-            } else {
-                spec.limit
-            },
+            left: if spec.limit == 0 { usize::MAX } else { spec.limit },
             reverse: spec.reverse,
             keys_only: spec.keys_only,
         }
@@ -244,11 +232,7 @@ impl Reading {
     /// The next page; `None` after the last.
     fn next(&mut self) -> Result<Option<kv::ScanResponse>, Error> {
         while let Some(part) = self.parts.pop_front() {
-            let Page {
-                entries,
-                receipt,
-                rest,
-            } = self.read(&part)?;
+            let Page { entries, receipt, rest } = self.read(&part)?;
             self.left -= entries.len();
             let has_rest = rest.is_some();
             if self.left == 0 {
@@ -259,10 +243,7 @@ impl Reading {
             // Also an empty page: its reader hears that the scan goes on, and this side whether he is there.
             let has_seen = !entries.is_empty() || receipt.hidden_version > 0;
             if has_seen || self.parts.is_empty() || has_rest {
-                return Ok(Some(kv::ScanResponse {
-                    entries,
-                    receipt: Some(receipt),
-                }));
+                return Ok(Some(kv::ScanResponse { entries, receipt: Some(receipt) }));
             }
         }
         Ok(None)
@@ -279,11 +260,7 @@ impl Reading {
     }
 
     fn read_entries(&self, part: &Part, token: &mut SessionToken) -> Result<Page, Error> {
-        let mut page = Page {
-            entries: Vec::new(),
-            receipt: part.receipt.clone(),
-            rest: None,
-        };
+        let mut page = Page { entries: Vec::new(), receipt: part.receipt.clone(), rest: None };
         // A linearizable scan is as old as its beginning, whatever comes.
         let bound_ms = &mut page.receipt.staleness_bound_ms;
         if *bound_ms > 0 {
@@ -301,11 +278,7 @@ impl Reading {
             let record =
                 Record::decode(value).map_err(|error| damage.record(ReadKind::Scan, &error))?;
             let is_there = !record.tombstone && !record.is_expired(part.now);
-            let value_bytes = if self.keys_only {
-                0
-            } else {
-                record.value.len()
-            };
+            let value_bytes = if self.keys_only { 0 } else { record.value.len() };
             let entry_bytes = key.len() + value_bytes + ENTRY_BYTES;
             if is_there && !page.entries.is_empty() && bytes + entry_bytes > PAGE_BYTES {
                 page.rest = Some(from(&part.range, key, self.reverse));
@@ -323,11 +296,7 @@ impl Reading {
             };
             let entry = KeyValue {
                 key: global.user_key(),
-                value: if self.keys_only {
-                    Bytes::new()
-                } else {
-                    record.value
-                },
+                value: if self.keys_only { Bytes::new() } else { record.value },
                 version: record.stamp.0,
                 revision: record.revision,
                 create_revision: record.create_revision,
@@ -346,18 +315,12 @@ impl Reading {
 /// What is left of `range` when `key` is the next to be read.
 fn from(range: &KeyRange, key: Bytes, reverse: bool) -> KeyRange {
     if !reverse {
-        return KeyRange {
-            start: key,
-            end: range.end.clone(),
-        };
+        return KeyRange { start: key, end: range.end.clone() };
     }
     let mut end = BytesMut::with_capacity(key.len() + 1);
     end.put_slice(&key);
     end.put_u8(0);
-    KeyRange {
-        start: range.start.clone(),
-        end: Some(end.freeze()),
-    }
+    KeyRange { start: range.start.clone(), end: Some(end.freeze()) }
 }
 
 #[cfg(test)]

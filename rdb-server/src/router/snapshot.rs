@@ -44,26 +44,14 @@ impl Router {
         deadline: Instant,
     ) -> Result<Snapshot, Error> {
         let _permit = self.reads.take_reads(1, 0)?;
-        let row = self
-            .namespaces
-            .find(namespace, deadline)
-            .await
-            .map_err(without_outcome)?;
-        let mut spec = ScanSpec {
-            start: keys.start,
-            end: keys.end,
-            ..ScanSpec::default()
-        };
+        let row = self.namespaces.find(namespace, deadline).await.map_err(without_outcome)?;
+        let mut spec = ScanSpec { start: keys.start, end: keys.end, ..ScanSpec::default() };
         if needs_strong {
             spec.options.set_consistency(kv::Consistency::Linearizable);
         }
         let mut parts = self.parts(&row, &spec, &mut Waits::until(deadline)).await?;
         let view = freeze(parts.iter_mut())?;
-        Ok(Snapshot {
-            namespace: NamespaceId(row.id),
-            view,
-            parts,
-        })
+        Ok(Snapshot { namespace: NamespaceId(row.id), view, parts })
     }
 
     /// Evaluates a transaction that writes nothing. It does not enter the log.
@@ -92,19 +80,14 @@ impl Router {
             session: part.token.clone().at_revision(part.revision).encode(),
             ..part.receipt.clone()
         };
-        Ok(kv::TxnResponse {
-            receipt: Some(receipt),
-            ..response
-        })
+        Ok(kv::TxnResponse { receipt: Some(receipt), ..response })
     }
 }
 
 impl Snapshot {
     /// Whether every region of the range is strong.
     pub(crate) fn is_strong(&self) -> bool {
-        self.parts
-            .iter()
-            .all(|part| convert::mode(part.receipt.mode) == Some(Mode::Strong))
+        self.parts.iter().all(|part| convert::mode(part.receipt.mode) == Some(Mode::Strong))
     }
 
     /// The epoch of the region that holds a key.
@@ -114,9 +97,7 @@ impl Snapshot {
 
     fn part(&self, key: &[u8]) -> (GlobalKey, &Part) {
         let global = GlobalKey::new(self.namespace, key);
-        let after = self
-            .parts
-            .partition_point(|part| part.range.start <= global.as_bytes());
+        let after = self.parts.partition_point(|part| part.range.start <= global.as_bytes());
         (global, &self.parts[after.saturating_sub(1)])
     }
 
@@ -139,20 +120,15 @@ impl Snapshot {
         }
         // Only the history shows that a missing key was created and deleted again.
         let history = self.part(key).1.peer.cell().history();
-        let Ok(mut cursor) = history.watch(
-            self.namespace,
-            Mode::Strong,
-            Begin::BehindRevision(before.revision),
-        ) else {
+        let Ok(mut cursor) =
+            history.watch(self.namespace, Mode::Strong, Begin::BehindRevision(before.revision))
+        else {
             return Ok(true);
         };
         loop {
             match history.look(self.namespace, &mut cursor, &Keys::One(key.clone())) {
                 Ok(batch)
-                    if batch
-                        .changes
-                        .iter()
-                        .any(|it| it.kind == rdb_region::change::Kind::Put) =>
+                    if batch.changes.iter().any(|it| it.kind == rdb_region::change::Kind::Put) =>
                 {
                     return Ok(true);
                 }
@@ -185,22 +161,13 @@ impl Records for Snapshot {
     }
 
     fn scan(&self, range: &KeyRange) -> Entries<'_, Error> {
-        let rows = self
-            .view
-            .scan(Family::Data, &global_range(self.namespace, range), false);
+        let rows = self.view.scan(Family::Data, &global_range(self.namespace, range), false);
         Box::new(rows.filter_map(|row| {
-            let entry = self.parts[0]
-                .peer
-                .damage()
-                .check(ReadKind::Scan, row)
-                .and_then(|(key, value)| {
+            let entry =
+                self.parts[0].peer.damage().check(ReadKind::Scan, row).and_then(|(key, value)| {
                     let key =
                         GlobalKey::from_bytes(key).map_or_else(Bytes::new, |key| key.user_key());
-                    Ok(self
-                        .part(&key)
-                        .1
-                        .live(ReadKind::Scan, value)?
-                        .map(|record| (key, record)))
+                    Ok(self.part(&key).1.live(ReadKind::Scan, value)?.map(|record| (key, record)))
                 });
             entry.transpose()
         }))

@@ -114,11 +114,7 @@ impl Router {
                 Ok(cursor) => cursor,
                 Err(error) => return Err(self.unless_created_again(&row, error, deadline).await),
             };
-            regions.push(Region {
-                peer,
-                cursor,
-                grown,
-            });
+            regions.push(Region { peer, cursor, grown });
         }
         Ok(ActiveWatch {
             watches,
@@ -191,9 +187,7 @@ impl Router {
         }
         let history = peer.cell().history();
         // Looked at last: what the token names has been applied by now.
-        let state = peer
-            .cell()
-            .with(|summary| summary.namespaces.get(&namespace).cloned());
+        let state = peer.cell().with(|summary| summary.namespaces.get(&namespace).cloned());
         let state = state.unwrap_or_else(|| rdb_region::state::NamespaceState::new(served.mode));
         let first = Epoch(row.first_epoch).max(Epoch::FIRST);
         let begin = match &from {
@@ -207,10 +201,7 @@ impl Router {
         };
         let begun = history.watch(namespace, served.mode, begin);
         // Deleted while this waited: the history has let go of it before, and nobody would end the watch.
-        if peer
-            .cell()
-            .with(|summary| summary.dropped.contains_key(&namespace))
-        {
+        if peer.cell().with(|summary| summary.dropped.contains_key(&namespace)) {
             history.forget(std::iter::once(&namespace));
             return Err(without_outcome(deleted(&row.name)));
         }
@@ -313,10 +304,9 @@ fn begin(
         }
     };
     match from.session() {
-        Some(token) if token.namespace() != namespace => Err(Error::invalid(
-            "session",
-            "this token belongs to another namespace",
-        )),
+        Some(token) if token.namespace() != namespace => {
+            Err(Error::invalid("session", "this token belongs to another namespace"))
+        }
         _ => Ok(from),
     }
 }
@@ -402,22 +392,14 @@ impl ActiveWatch {
             [one] if !one.cursor.place.time.eventual => one.cursor.place.revision,
             _ => 0,
         };
-        WatchResponse {
-            events,
-            revision,
-            session: WatchToken(places.collect()).encode(),
-        }
+        WatchResponse { events, revision, session: WatchToken(places.collect()).encode() }
     }
 
     fn ended_by(&self, at: usize, ended: &Ended) -> Error {
         let peer = &self.regions[at].peer;
         match ended {
             Ended::Turned { time, epoch } => {
-                let mode = if time.eventual {
-                    Mode::Eventual
-                } else {
-                    Mode::Strong
-                };
+                let mode = if time.eventual { Mode::Eventual } else { Mode::Strong };
                 Error::new(
                     Reason::ModeChanged,
                     format!(
@@ -430,12 +412,9 @@ impl ActiveWatch {
                 .with("epoch", epoch)
                 .with("state", mode)
             }
-            Ended::Replaced => gone(
-                peer,
-                self.namespace,
-                &self.name,
-                peer.cell().history().oldest(self.namespace),
-            ),
+            Ended::Replaced => {
+                gone(peer, self.namespace, &self.name, peer.cell().history().oldest(self.namespace))
+            }
             Ended::Deleted => without_outcome(deleted(&self.name)),
             Ended::Overrun => {
                 self.watches.count_cut();
@@ -456,10 +435,7 @@ impl ActiveWatch {
 /// The part of a watch token that covers one region.
 fn token_at(peer: &Peer, namespace: NamespaceId, position: &Position) -> WatchPlace {
     let place = position.token(peer.id(), namespace);
-    WatchPlace {
-        seen: place.seen.issued_by(peer.cluster()),
-        ..place
-    }
+    WatchPlace { seen: place.seen.issued_by(peer.cluster()), ..place }
 }
 
 fn event(change: Change) -> watch_response::Event {

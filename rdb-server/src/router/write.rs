@@ -49,10 +49,7 @@ impl Router {
         let mut answers = self.write_once(namespace, ops.clone(), deadline).await;
         loop {
             let is_paused = |at: &usize| {
-                let reason = answers[*at]
-                    .as_ref()
-                    .err()
-                    .filter(|error| !error.is_unknown());
+                let reason = answers[*at].as_ref().err().filter(|error| !error.is_unknown());
                 let reason = reason.map(|error| error.reason);
                 ops[*at].0.epoch == 0
                     && matches!(reason, Some(Reason::ModeSwitching | Reason::ModeChanged))
@@ -79,11 +76,7 @@ impl Router {
         let count = ops.len();
         let all = |error: Error| (0..count).map(|_| Err(error.clone())).collect();
         let stores = |mode| ops.iter().any(|(op, _)| absent::stores(op, mode));
-        let row = match self
-            .namespaces
-            .find_or_create(namespace, stores, deadline)
-            .await
-        {
+        let row = match self.namespaces.find_or_create(namespace, stores, deadline).await {
             Ok(Lookup::Found(row)) => row,
             Ok(Lookup::Absent(mode)) => {
                 let answer =
@@ -109,9 +102,7 @@ impl Router {
                     Entry::Occupied(route) => Result::clone(route.get()),
                     Entry::Vacant(route) => {
                         reach(&peer, id, seen_epoch, deadline).await;
-                        route
-                            .insert(placed(peer, &row, seen_epoch, deadline).await)
-                            .clone()
+                        route.insert(placed(peer, &row, seen_epoch, deadline).await).clone()
                     }
                 },
             };
@@ -126,14 +117,9 @@ impl Router {
                 Err(error) => answers[at] = Some(self.replay(&place, &op, error)),
                 Ok(()) => {
                     op.epoch = place.epoch;
-                    let group =
-                        by_region
-                            .entry(place.peer.id().0)
-                            .or_insert_with(|| RegionWrites {
-                                place,
-                                places: Vec::new(),
-                                ops: Vec::new(),
-                            });
+                    let group = by_region.entry(place.peer.id().0).or_insert_with(|| {
+                        RegionWrites { place, places: Vec::new(), ops: Vec::new() }
+                    });
                     group.places.push(at);
                     group.ops.push(op);
                 }
@@ -166,25 +152,19 @@ impl Router {
                 }
             };
             for (at, result) in places.into_iter().zip(results) {
-                answers[at] = Some(result.map(|applied| Written {
-                    receipt: receipt_of(applied.revision),
-                    applied,
-                }));
+                answers[at] = Some(
+                    result
+                        .map(|applied| Written { receipt: receipt_of(applied.revision), applied }),
+                );
             }
         }
         let forgotten = || {
-            Error::new(
-                Reason::OutcomeUnknown,
-                "the region did not answer this write",
-            )
-            .outcome(Outcome::Unknown)
+            Error::new(Reason::OutcomeUnknown, "the region did not answer this write")
+                .outcome(Outcome::Unknown)
         };
-        let answers: Vec<_> = answers
-            .into_iter()
-            .map(|answer| answer.unwrap_or_else(|| Err(forgotten())))
-            .collect();
-        self.or_created_again(&row, answers, |error| error, deadline)
-            .await
+        let answers: Vec<_> =
+            answers.into_iter().map(|answer| answer.unwrap_or_else(|| Err(forgotten()))).collect();
+        self.or_created_again(&row, answers, |error| error, deadline).await
     }
 
     /// Answers the retry of a transaction that was applied before its namespace became eventual. Otherwise returns `error`.
@@ -193,23 +173,11 @@ impl Router {
             return Err(error);
         }
         let applied = place.peer.logged_response(op)?.ok_or(error)?;
-        let place = Route {
-            mode: Mode::Strong,
-            epoch: applied.epoch,
-            ..place.clone()
-        };
-        let token = SessionToken::new(
-            place.peer.id(),
-            NamespaceId(op.namespace_id),
-            Epoch(applied.epoch),
-        );
-        let token = token
-            .issued_by(place.peer.cluster())
-            .at_revision(applied.revision);
-        Ok(Written {
-            receipt: self.receipt(&place, &token, 0),
-            applied,
-        })
+        let place = Route { mode: Mode::Strong, epoch: applied.epoch, ..place.clone() };
+        let token =
+            SessionToken::new(place.peer.id(), NamespaceId(op.namespace_id), Epoch(applied.epoch));
+        let token = token.issued_by(place.peer.cluster()).at_revision(applied.revision);
+        Ok(Written { receipt: self.receipt(&place, &token, 0), applied })
     }
 
     async fn write_region(
@@ -231,13 +199,10 @@ impl Router {
         match written {
             Ok(results) => {
                 let results = results.into_iter().map(result_of);
-                let results: Vec<_> = results
-                    .map(|result| result.map_err(|error| error.named(&row.name)))
-                    .collect();
+                let results: Vec<_> =
+                    results.map(|result| result.map_err(|error| error.named(&row.name))).collect();
                 // Whoever hears of a change of mode finds it done here when he comes again.
-                let changed_to = results
-                    .iter()
-                    .filter_map(|result| changed_to(result.as_ref()));
+                let changed_to = results.iter().filter_map(|result| changed_to(result.as_ref()));
                 if let Some(epoch) = changed_to.max() {
                     reach(peer, NamespaceId(row.id), epoch, deadline).await;
                 }
@@ -268,10 +233,7 @@ impl Router {
             return Ok(());
         }
         let applied = async {
-            let is_gone = || {
-                peer.cell()
-                    .with(|summary| summary.dropped.contains_key(&namespace))
-            };
+            let is_gone = || peer.cell().with(|summary| summary.dropped.contains_key(&namespace));
             while peer.namespace(namespace).is_none() && !is_gone() {
                 let index = peer.cell().applied_index();
                 if peer.namespace(namespace).is_none() {
@@ -279,9 +241,7 @@ impl Router {
                 }
             }
         };
-        tokio::time::timeout_at(deadline, applied)
-            .await
-            .map_err(|_| not_installed(peer, row))
+        tokio::time::timeout_at(deadline, applied).await.map_err(|_| not_installed(peer, row))
     }
 }
 

@@ -45,12 +45,9 @@ pub(super) fn open_disk(config: &Config, on_fatal: OnFatal) -> Result<Disk, Star
             let engine: Arc<dyn Engine> =
                 Arc::new(RocksEngine::open(&data_dir.db_path(), options)?);
             data_dir.mark_initialised()?;
-            let spool =
-                FileSpool::new(path.join("snapshots")).map_err(|source| DataDirError::Io {
-                    doing: "use",
-                    path: path.join("snapshots"),
-                    source,
-                })?;
+            let spool = FileSpool::new(path.join("snapshots")).map_err(|source| {
+                DataDirError::Io { doing: "use", path: path.join("snapshots"), source }
+            })?;
             let store_uuid = data_dir.identity().store_uuid.to_string();
             Ok(Disk {
                 committer: Committer::start(engine.clone(), on_fatal),
@@ -89,10 +86,7 @@ fn memory_bytes(config: &Config) -> usize {
 /// The largest write buffers that can be flushed within the reserve, with a compaction beside them. A file is half as large
 /// as the buffers, and is rewritten with the ten below it.
 fn max_buffer_bytes(reserve: &dyn Reserve, reserve_bytes: u64) -> usize {
-    let kept = reserve
-        .space()
-        .map(|space| kept_bytes(reserve_bytes, space.total_bytes));
-    kept.filter(|kept| *kept > 0).map_or(usize::MAX, |kept| {
-        (kept / PART_OF_RESERVE).max(SMALLEST_BUFFERS_BYTES) as usize
-    })
+    let kept = reserve.space().map(|space| kept_bytes(reserve_bytes, space.total_bytes));
+    kept.filter(|kept| *kept > 0)
+        .map_or(usize::MAX, |kept| (kept / PART_OF_RESERVE).max(SMALLEST_BUFFERS_BYTES) as usize)
 }

@@ -75,14 +75,7 @@ impl FrontEnds {
         let places = Permits::new(core.config().load().limits.max_connections as usize);
         core.metrics().attach(core.manager(), places.clone());
         let api = Api::new(&core);
-        Ok(Arc::new(FrontEnds {
-            core,
-            grpc,
-            options,
-            peer_service,
-            places,
-            api,
-        }))
+        Ok(Arc::new(FrontEnds { core, grpc, options, peer_service, places, api }))
     }
 
     /// The store behind them.
@@ -116,16 +109,8 @@ impl FrontEnds {
         listener: tokio::net::TcpListener,
         stop: CancellationToken,
     ) -> impl Future<Output = ()> + use<> {
-        let served = resp::serve(
-            listener,
-            self.api.clone(),
-            self.places.clone(),
-            self.tls(),
-            stop,
-        );
-        self.core
-            .tasks()
-            .within(|| rdb_runtime::tasks::inherit(served))
+        let served = resp::serve(listener, self.api.clone(), self.places.clone(), self.tls(), stop);
+        self.core.tasks().within(|| rdb_runtime::tasks::inherit(served))
     }
 
     /// Ends the streams of other stores, and watches, which never end by themselves.
@@ -146,12 +131,9 @@ impl FrontEnds {
         let limits = &config.limits;
         let max_request = limits.max_request.as_bytes() as usize;
         let api = || self.api.clone();
-        let kv = KvServer::new(KvService {
-            api: api(),
-            max_request_bytes: max_request as u64,
-        })
-        .max_decoding_message_size(max_request)
-        .max_encoding_message_size(usize::MAX);
+        let kv = KvServer::new(KvService { api: api(), max_request_bytes: max_request as u64 })
+            .max_decoding_message_size(max_request)
+            .max_encoding_message_size(usize::MAX);
         let modes = RaftServiceServer::new(ModeService { api: api() })
             .max_decoding_message_size(max_request)
             .max_encoding_message_size(usize::MAX);
@@ -168,17 +150,12 @@ impl FrontEnds {
                 .register_encoded_file_descriptor_set(rdb_proto::DESCRIPTORS)
                 .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         };
-        let clients = ClientLayer::new(
-            max_request as u64,
-            self.tls().is_some(),
-            self.api.buffers().clone(),
-        );
-        let incoming = Incoming::new(listener, self.places.clone())
-            .with_tls(self.tls())
-            .map_ok({
-                let clients = clients.clone();
-                move |connection| clients.meter(connection)
-            });
+        let clients =
+            ClientLayer::new(max_request as u64, self.tls().is_some(), self.api.buffers().clone());
+        let incoming = Incoming::new(listener, self.places.clone()).with_tls(self.tls()).map_ok({
+            let clients = clients.clone();
+            move |connection| clients.meter(connection)
+        });
         let server = self
             .options
             .server()

@@ -21,12 +21,8 @@ pub struct StoppedStore {
 impl StoppedStore {
     /// Opens a directory, whichever store it belongs to. Fails if that store is running.
     pub fn open(path: &Path) -> Result<StoppedStore, StartError> {
-        let no_store = || {
-            StartError::Disk(format!(
-                "{} is not the data directory of a store",
-                path.display()
-            ))
-        };
+        let no_store =
+            || StartError::Disk(format!("{} is not the data directory of a store", path.display()));
         let mut config = Config::default();
         path.clone_into(&mut config.store.data_dir);
         // No store has id 0, so the error names the owner.

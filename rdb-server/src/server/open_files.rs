@@ -20,10 +20,7 @@ const MIN_CONNECTIONS: u64 = 16;
 pub fn fit(config: &mut Config) -> Option<String> {
     // It is low for programs that use select(2), which cannot do with more; a store can.
     let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit {
-        current: limit.maximum,
-        ..limit
-    };
+    let raised = Rlimit { current: limit.maximum, ..limit };
     let files = match setrlimit(Resource::Nofile, raised) {
         Ok(()) => limit.maximum,
         Err(_) => limit.current,

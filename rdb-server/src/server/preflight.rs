@@ -28,10 +28,7 @@ pub struct Findings {
 
 /// Says so if `storage.memory` is more than the process may use.
 pub fn memory_warning(config: &Config) -> Option<String> {
-    let (memory, limit) = (
-        config.storage.memory,
-        rdb_runtime::host::memory_limit_bytes()?,
-    );
+    let (memory, limit) = (config.storage.memory, rdb_runtime::host::memory_limit_bytes()?);
     (memory.as_bytes() > limit).then(|| {
         format!("storage.memory is {memory}, but the host or cgroup has only {} MiB: the store may be killed once its caches fill", limit >> 20)
     })
@@ -69,30 +66,19 @@ pub fn check(config: &Config) -> Findings {
             Err(error) => findings.errors.push(error.into()),
         }
     }
-    for (addr, key, flag) in [
-        (store.addr, "store.addr", "addr"),
-        (store.http_addr, "store.http_addr", "http-addr"),
-    ]
-    .into_iter()
-    .chain(
-        config
-            .resp
-            .addr
-            .map(|addr| (addr, "resp.addr", "resp-addr")),
-    ) {
+    for (addr, key, flag) in
+        [(store.addr, "store.addr", "addr"), (store.http_addr, "store.http_addr", "http-addr")]
+            .into_iter()
+            .chain(config.resp.addr.map(|addr| (addr, "resp.addr", "resp-addr")))
+    {
         match bind(addr) {
             Ok(()) => {}
             Err(source) if may_be_running && source.kind() == io::ErrorKind::AddrInUse => {
-                findings.warnings.push(format!(
-                    "{addr} ({key}) is in use, presumably by this store"
-                ));
+                findings
+                    .warnings
+                    .push(format!("{addr} ({key}) is in use, presumably by this store"));
             }
-            Err(source) => findings.errors.push(StartError::Listen {
-                addr,
-                key,
-                flag,
-                source,
-            }),
+            Err(source) => findings.errors.push(StartError::Listen { addr, key, flag, source }),
         }
     }
     findings
@@ -110,12 +96,7 @@ fn writable(dir: &Path) -> Result<(), StartError> {
     let exists = |path: &&Path| path.symlink_metadata().is_ok();
     let nearest = dir.ancestors().find(exists).unwrap_or(Path::new("."));
     let entries = ["LOCK", "db"].map(|name| dir.join(name));
-    for path in entries
-        .iter()
-        .map(AsRef::as_ref)
-        .filter(exists)
-        .chain([nearest])
-    {
+    for path in entries.iter().map(AsRef::as_ref).filter(exists).chain([nearest]) {
         access(path, Access::WRITE_OK).map_err(|errno| DataDirError::Io {
             doing: "write to",
             path: path.to_owned(),
@@ -130,28 +111,19 @@ fn check_members(config: &Config, findings: &mut Findings) {
     if config.cluster.peers.is_empty() {
         return;
     }
-    let read = |name| {
-        DataDir::read_row(
-            &config.store.data_dir,
-            Family::Region,
-            &store_keys::row(name),
-        )
-    };
+    let read =
+        |name| DataDir::read_row(&config.store.data_dir, Family::Region, &store_keys::row(name));
     let (plan, roster) = match (read("plan"), read("roster")) {
         (Ok(plan), Ok(roster)) => (plan, roster),
         // A start can repair some of what a read-only open cannot.
         (Err(error), _) | (_, Err(error)) => {
-            return findings
-                .warnings
-                .push(format!("the members were not checked: {error}"));
+            return findings.warnings.push(format!("the members were not checked: {error}"));
         }
     };
     let plan = plan.and_then(|row| ClusterPlan::decode(row.as_slice()).ok());
     let roster = roster.and_then(|row| Roster::decode(row.as_slice()).ok());
     if let Some(plan) = plan {
         let listed = config.members().into_keys().map(u32::from).collect();
-        findings
-            .errors
-            .extend(same_members(&plan, roster.as_ref(), &listed).err());
+        findings.errors.extend(same_members(&plan, roster.as_ref(), &listed).err());
     }
 }

@@ -28,10 +28,7 @@ impl<S> Layer<S> for TaskScopeLayer {
     type Service = TaskScope<S>;
 
     fn layer(&self, inner: S) -> TaskScope<S> {
-        TaskScope {
-            inner,
-            tasks: self.tasks.clone(),
-        }
+        TaskScope { inner, tasks: self.tasks.clone() }
     }
 }
 

@@ -50,18 +50,13 @@ pub(crate) async fn advance(
     let meta = meta.ok_or_else(|| Error::joining().outcome(Outcome::NotApplied))?;
     let clock = &manager.context().clock;
     let stamp = Timestamp::pack(to_unix_ms, 0, clock.store());
-    let tick = raft::Command {
-        kind: Some(command::Kind::Tick(raft::Tick { stamp: stamp.0 })),
-    };
+    let tick = raft::Command { kind: Some(command::Kind::Tick(raft::Tick { stamp: stamp.0 })) };
     if let command_outcome::Outcome::Error(error) = meta.command(tick, deadline).await? {
         return Err(Error::from_wire(error));
     }
     meta.barrier(deadline).await?;
     clock.observe(stamp);
-    tracing::warn!(
-        to_unix_ms,
-        "advanced the timestamps of all stores at an operator's request"
-    );
+    tracing::warn!(to_unix_ms, "advanced the timestamps of all stores at an operator's request");
     Ok(())
 }
 
@@ -95,8 +90,7 @@ impl StoreCore {
         let (cluster, transport) = (self.cluster.clone(), self.transport.clone());
         let disk_levels = self.manager.context().disk_levels.clone();
         let contacts = self.manager.context().contacts.clone();
-        self.tasks
-            .spawn(compare(clock, disk_levels, contacts, cluster, transport));
+        self.tasks.spawn(compare(clock, disk_levels, contacts, cluster, transport));
     }
 }
 
@@ -110,16 +104,8 @@ async fn compare(
     loop {
         let others = cluster.others();
         clock.set_others(&others);
-        let ask = |store: &StoreId| {
-            ask(
-                &clock,
-                &disk_levels,
-                &contacts,
-                &cluster,
-                &transport,
-                *store,
-            )
-        };
+        let ask =
+            |store: &StoreId| ask(&clock, &disk_levels, &contacts, &cluster, &transport, *store);
         futures::future::join_all(others.iter().map(ask)).await;
         // Also when nobody answered: the wall clock may have been set.
         clock.compare();
@@ -144,9 +130,7 @@ async fn ask(
     let request = peer_request::Body::ClockReading(ClockReadingRequest { roster_revision });
     let asked_ms = clock.monotonic_ms();
     let sent = Instant::now();
-    let answer = transport
-        .call(store, Lane::Control, RegionId(0), request, TIMEOUT)
-        .await;
+    let answer = transport.call(store, Lane::Control, RegionId(0), request, TIMEOUT).await;
     contacts.probed(store, answer.is_ok().then(|| sent.elapsed()));
     match answer {
         Ok(peer_response::Body::ClockReading(reading)) => {

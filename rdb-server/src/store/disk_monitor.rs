@@ -163,10 +163,11 @@ impl Watch {
         if since.elapsed() > STUCK {
             let why = "the disk was full, and the database did not resume after space was freed: start the store again; nothing acknowledged is lost";
             tracing::error!("{why}");
-            let _ = self.manager.context().fatal.send(Some(Ending {
-                why: why.to_owned(),
-                again: true,
-            }));
+            let _ = self
+                .manager
+                .context()
+                .fatal
+                .send(Some(Ending { why: why.to_owned(), again: true }));
             self.stuck_since = None;
         }
     }

@@ -23,11 +23,7 @@ pub(super) fn count_start(
     separate_from: &[String],
 ) -> Result<Starts, StartError> {
     let before = stored(engine)?;
-    if !before.refused.is_empty()
-        && !before
-            .claimed_by
-            .iter()
-            .any(|id| separate_from.contains(id))
+    if !before.refused.is_empty() && !before.claimed_by.iter().any(|id| separate_from.contains(id))
     {
         return Err(StartError::Disk(before.refused));
     }
@@ -81,11 +77,7 @@ pub(super) async fn refuse(
     why: &str,
     claimed_by: Option<String>,
 ) -> Result<(), StorageError> {
-    let refused = Starts {
-        refused: why.to_owned(),
-        claimed_by,
-        ..stored(engine)?
-    };
+    let refused = Starts { refused: why.to_owned(), claimed_by, ..stored(engine)? };
     committer.commit(row_of(&refused), Durability::Synced).await
 }
 
@@ -103,11 +95,7 @@ pub(super) fn stored(engine: &dyn Engine) -> Result<Starts, StorageError> {
 
 fn row_of(starts: &Starts) -> WriteBatch {
     let mut batch = WriteBatch::new();
-    batch.put(
-        Family::Region,
-        layout::row("starts"),
-        starts.encode_to_vec(),
-    );
+    batch.put(Family::Region, layout::row("starts"), starts.encode_to_vec());
     batch
 }
 
@@ -148,10 +136,7 @@ mod tests {
         let engine = std::sync::Arc::new(MemoryEngine::new());
         let (committer, mut driver) = Committer::manual(engine.clone(), Box::new(|_| ()));
         let note = persist(committer);
-        let start = |count| Start {
-            count,
-            incarnation: u64::MAX - count,
-        };
+        let start = |count| Start { count, incarnation: u64::MAX - count };
         for (store, count) in [(2, 1), (3, 1), (2, 4), (1023, 2)] {
             note(Learned::Start(store, start(count)));
         }

@@ -64,10 +64,7 @@ pub(super) fn stored_promise(
         return Ok(None);
     };
     let promised = Member::decode(stored).map_err(|error| {
-        StorageError::corruption(
-            "the promise to the bootstrap coordinator",
-            error.to_string(),
-        )
+        StorageError::corruption("the promise to the bootstrap coordinator", error.to_string())
     })?;
     if let Some(list) = list {
         keeps_promise(me, list, &promised).map_err(StartError::Disk)?;
@@ -103,10 +100,7 @@ pub(super) fn check_not_alone(
     config: &Config,
     me: &Member,
 ) -> Result<(), StartError> {
-    let is_alone = plan
-        .members
-        .iter()
-        .all(|member| member.store_id == me.store_id)
+    let is_alone = plan.members.iter().all(|member| member.store_id == me.store_id)
         && !roster.is_some_and(|roster| roster::has_changed(plan, roster));
     if !is_alone || config.cluster.join.is_empty() || config.cluster.join.contains(&me.address) {
         return Ok(());
@@ -139,11 +133,7 @@ fn first_regions(config: &Config) -> Vec<RegionDescriptor> {
         .cluster
         .bootstrap_split
         .iter()
-        .map(|split| {
-            GlobalKey::new(NamespaceId(split.namespace_id), &split.key)
-                .as_bytes()
-                .clone()
-        })
+        .map(|split| GlobalKey::new(NamespaceId(split.namespace_id), &split.key).as_bytes().clone())
         .filter(|bound| *bound > data_start)
         .collect();
     bounds.push(data_start.clone());
@@ -182,11 +172,7 @@ impl StoreCore {
                 }
                 Step::Promise(planner) => {
                     let mut batch = WriteBatch::new();
-                    batch.put(
-                        Family::Region,
-                        layout::row("promise"),
-                        planner.encode_to_vec(),
-                    );
+                    batch.put(Family::Region, layout::row("promise"), planner.encode_to_vec());
                     self.committer.commit(batch, Durability::Synced).await?;
                     tracing::info!(planner = planner.store_id, disk = %planner.store_uuid, address = %planner.address, "promised to this coordinator; waiting for it to bootstrap the cluster");
                     self.cluster.promised(planner);
@@ -272,11 +258,7 @@ impl StoreCore {
         let mut failures = Vec::new();
         for address in &config.cluster.join {
             let why = match (self.send_join)(address, request.clone()).await {
-                Ok(raft::JoinReply {
-                    plan: Some(plan),
-                    roster,
-                    ..
-                }) => {
+                Ok(raft::JoinReply { plan: Some(plan), roster, .. }) => {
                     self.keep_plan(plan, roster, false).await?;
                     return Ok(None);
                 }
@@ -305,19 +287,11 @@ impl StoreCore {
     ) -> Result<(), Error> {
         let mut batch = WriteBatch::new();
         if let Some(roster) = &roster {
-            batch.put(
-                Family::Region,
-                layout::row("roster"),
-                roster.encode_to_vec(),
-            );
+            batch.put(Family::Region, layout::row("roster"), roster.encode_to_vec());
         }
         batch.put(Family::Region, layout::row("plan"), plan.encode_to_vec());
         if bootstraps {
-            batch.put(
-                Family::Region,
-                layout::row("bootstraps"),
-                Bytes::from_static(b"1"),
-            );
+            batch.put(Family::Region, layout::row("bootstraps"), Bytes::from_static(b"1"));
         }
         self.committer.commit(batch, Durability::Synced).await?;
         self.note_cluster(&plan)?;
@@ -332,22 +306,15 @@ impl StoreCore {
         let id = uuid::Uuid::parse_str(&plan.cluster_id).map_err(|error| {
             Error::new(
                 Reason::Corruption,
-                format!(
-                    "the cluster's id {:?} is not a UUID: {error}",
-                    plan.cluster_id
-                ),
+                format!("the cluster's id {:?} is not a UUID: {error}", plan.cluster_id),
             )
         })?;
-        data_dir
-            .set_cluster_id(id)
-            .map_err(|error| Error::new(Reason::Refused, error.to_string()))
+        data_dir.set_cluster_id(id).map_err(|error| Error::new(Reason::Refused, error.to_string()))
     }
 
     /// Fills the cluster's tables if they are empty, and says in them where this store is.
     pub(super) async fn register(&self, plan: &ClusterPlan) -> Result<(), Error> {
-        let init = command::Kind::InitCluster(raft::InitCluster {
-            plan: Some(plan.clone()),
-        });
+        let init = command::Kind::InitCluster(raft::InitCluster { plan: Some(plan.clone()) });
         // Both change nothing where they were done before.
         for kind in [init, command::Kind::RegisterStore(self.registration())] {
             loop {
@@ -361,19 +328,15 @@ impl StoreCore {
                 }
             }
         }
-        self.namespaces
-            .reconcile(Instant::now() + Duration::from_secs(5))
-            .await
-            .or_else(|error| {
-                tracing::debug!(%error, "regions do not know all namespaces yet");
-                Ok(())
-            })
+        self.namespaces.reconcile(Instant::now() + Duration::from_secs(5)).await.or_else(|error| {
+            tracing::debug!(%error, "regions do not know all namespaces yet");
+            Ok(())
+        })
     }
 
     /// Says in the cluster's tables what this store is and declares now.
     pub(super) async fn register_store(&self) -> Result<(), Error> {
-        self.meta_command(command::Kind::RegisterStore(self.registration()))
-            .await
+        self.meta_command(command::Kind::RegisterStore(self.registration())).await
     }
 
     fn registration(&self) -> raft::RegisterStore {
@@ -390,10 +353,7 @@ impl StoreCore {
     pub(super) async fn meta_command(&self, kind: command::Kind) -> Result<(), Error> {
         let peer = self.manager.open(self.meta_descriptor()?).await?;
         let command = raft::Command { kind: Some(kind) };
-        match peer
-            .command(command, Instant::now() + Duration::from_secs(5))
-            .await?
-        {
+        match peer.command(command, Instant::now() + Duration::from_secs(5)).await? {
             raft::command_outcome::Outcome::Error(error) => Err(Error::from_wire(error)),
             _ => Ok(()),
         }
@@ -401,11 +361,7 @@ impl StoreCore {
 
     fn meta_descriptor(&self) -> Result<RegionDescriptor, Error> {
         let plan = self.cluster.plan();
-        plan.and_then(|plan| {
-            plan.regions
-                .into_iter()
-                .find(|region| region.id == RegionId::META.0)
-        })
-        .ok_or_else(|| Error::new(Reason::NotReady, "this store belongs to no cluster yet"))
+        plan.and_then(|plan| plan.regions.into_iter().find(|region| region.id == RegionId::META.0))
+            .ok_or_else(|| Error::new(Reason::NotReady, "this store belongs to no cluster yet"))
     }
 }

@@ -37,11 +37,7 @@ impl StoreCore {
             return;
         };
         self.cluster.learn_if_changed(tables.roster(revision));
-        if tables
-            .stores
-            .get(&self.me)
-            .is_some_and(|row| row.state() == MemberState::Leaving)
-        {
+        if tables.stores.get(&self.me).is_some_and(|row| row.state() == MemberState::Leaving) {
             self.manager.watches().close();
         }
     }
@@ -49,10 +45,7 @@ impl StoreCore {
     /// Reports which store this one replaces, since that store's unreplicated writes are lost.
     pub(super) fn report_replacement(&self) {
         let tables = self.namespaces.tables();
-        let row = tables
-            .stores
-            .get(&self.me)
-            .filter(|row| row.state() == MemberState::Joining);
+        let row = tables.stores.get(&self.me).filter(|row| row.state() == MemberState::Joining);
         let replaced = row.and_then(|row| StoreId::new(u64::from(row.replaces)));
         if let Some((id, Ok(row))) = replaced.map(|id| (id, tables.member(id))) {
             let since = std::time::UNIX_EPOCH + Duration::from_millis(row.silent_since_ms);
@@ -78,12 +71,7 @@ impl StoreCore {
                     && peer.behind().is_none()
                     && peer.eventual().has_caught_up()
             });
-            if is_done
-                && self
-                    .change_member(self.me, Change::Activate(Activate {}))
-                    .await
-                    .is_ok()
-            {
+            if is_done && self.change_member(self.me, Change::Activate(Activate {})).await.is_ok() {
                 return tracing::info!(non_voting = row.non_voting, "joined the cluster");
             }
             sleep(BUSY).await;
@@ -151,10 +139,7 @@ impl StoreCore {
         let change = match step {
             Step::AddLearner(store) => {
                 let member = tables.member(store)?.member.clone().unwrap_or_default();
-                let node = StoreNode {
-                    store_uuid: member.store_uuid,
-                    address: member.address,
-                };
+                let node = StoreNode { store_uuid: member.store_uuid, address: member.address };
                 MemberChange::AddLearner(store, node)
             }
             Step::Promote(store) => MemberChange::Promote(store),
@@ -174,9 +159,7 @@ impl StoreCore {
         let mut region = peer.cell().with(|summary| Region::of(self.me, summary));
         if peer.id() == RegionId::META {
             let peers = self.manager.data_peers();
-            let replicas = peers
-                .iter()
-                .flat_map(|peer| peer.cell().with(Summary::members).all);
+            let replicas = peers.iter().flat_map(|peer| peer.cell().with(Summary::members).all);
             region.data_replicas = Some(replicas.collect());
         }
         region
@@ -199,14 +182,10 @@ impl StoreCore {
                 peer.barrier(Instant::now() + STEP_TIMEOUT).await?;
             }
             if is_listed(store) {
-                return Err(Error::new(
-                    Reason::NotReady,
-                    "a region still lists the store",
-                ));
+                return Err(Error::new(Reason::NotReady, "a region still lists the store"));
             }
             let kept = is_abandoned(*store, row).then(|| self.kept_writes(*store));
-            self.change_member(*store, Change::Remove(Remove { kept }))
-                .await?;
+            self.change_member(*store, Change::Remove(Remove { kept })).await?;
             tracing::info!(store = store.get(), "removed a store from the cluster");
         }
         Ok(())
@@ -218,10 +197,7 @@ impl StoreCore {
         for peer in self.manager.data_peers() {
             peer.cell().with(|summary| {
                 for (namespace, state) in &summary.namespaces {
-                    let sequence = state
-                        .fences
-                        .last()
-                        .map_or(0, |fence| fence.vector.get(store));
+                    let sequence = state.fences.last().map_or(0, |fence| fence.vector.get(store));
                     logs.extend((sequence > 0).then_some(kept_writes::Log {
                         region_id: peer.id().0,
                         namespace_id: namespace.0,
@@ -259,11 +235,7 @@ async fn retire(
 }
 
 fn health(status: &StoreStatus, region: RegionId, index: u64) -> Health {
-    match status
-        .regions
-        .iter()
-        .find(|report| report.region_id == region.0)
-    {
+    match status.regions.iter().find(|report| report.region_id == region.0) {
         None => Health::Resyncing,
         Some(report) if report.resyncing => Health::Resyncing,
         Some(report) if report.applied_index < index => {

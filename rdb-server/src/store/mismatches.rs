@@ -19,9 +19,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// The mode that a configuration declares for a namespace; 0: none.
 pub(crate) fn declared_mode(declared: &[DeclaredNamespace], name: &str) -> i32 {
     let mut declared = declared.iter();
-    declared
-        .find(|declared| declared.name == name)
-        .map_or(0, |declared| declared.mode)
+    declared.find(|declared| declared.name == name).map_or(0, |declared| declared.mode)
 }
 
 impl StoreCore {

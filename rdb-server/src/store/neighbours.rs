@@ -63,9 +63,7 @@ impl Neighbours {
 pub(super) fn tell(stores: &BTreeMap<StoreId, StoreRow>, changes: Vec<(StoreId, Change)>) {
     for (store, change) in changes {
         let row = stores.get(&store);
-        let address = row
-            .and_then(|row| row.member.as_ref())
-            .map_or("", |member| &*member.address);
+        let address = row.and_then(|row| row.member.as_ref()).map_or("", |member| &*member.address);
         let version = row.map_or("", |row| &*row.version);
         let store = store.get();
         match change {
@@ -86,10 +84,7 @@ mod tests {
     #[test]
     fn a_silence_is_told_once_and_its_end_once() {
         let [one, two] = [1, 2].map(|id| StoreId::new(id).unwrap());
-        let row = StoreRow {
-            registered: true,
-            ..Default::default()
-        };
+        let row = StoreRow { registered: true, ..Default::default() };
         let stores: BTreeMap<StoreId, StoreRow> = [(one, row.clone()), (two, row)].into();
         let mut neighbours = Neighbours::default();
         let mut look = |age_ms| {

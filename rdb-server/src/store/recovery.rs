@@ -74,19 +74,16 @@ impl Survivor {
 
     /// Opens a region, which completes an interrupted snapshot install.
     async fn open(&self, descriptor: &RegionDescriptor) -> Result<RegionMachine, StartError> {
-        let (engine, committer, spool) = (
-            self.engine.clone(),
-            self.committer.clone(),
-            self.spool.clone(),
-        );
+        let (engine, committer, spool) =
+            (self.engine.clone(), self.committer.clone(), self.spool.clone());
         let machine =
             RegionMachine::open(self.me, descriptor.clone(), engine, committer, spool, None);
         let machine = machine.await.map_err(failed)?;
         match machine.applied() {
             Some(_) => Ok(machine),
-            None => Err(failed(
-                "the store had not finished joining; use another store or a backup",
-            )),
+            None => {
+                Err(failed("the store had not finished joining; use another store or a backup"))
+            }
         }
     }
 
@@ -97,9 +94,7 @@ impl Survivor {
         let refused = incarnations::stored(self.engine.as_ref())?.refused;
         let mut holdings = Holdings {
             cluster_id: plan.cluster_id,
-            others: others
-                .filter(|id| *id != u32::from(self.me.get()))
-                .collect(),
+            others: others.filter(|id| *id != u32::from(self.me.get())).collect(),
             rejected: Some(refused).filter(|why| !why.is_empty()),
             unapplied_entries: 0,
             log_ends: Vec::new(),
@@ -118,9 +113,7 @@ impl Survivor {
                 tables = meta;
                 continue;
             }
-            let applied = machine
-                .applied()
-                .map(|id| (wire::log_id_to_wire(&id).term, id.index));
+            let applied = machine.applied().map(|id| (wire::log_id_to_wire(&id).term, id.index));
             holdings
                 .log_ends
                 .extend(applied.max(Some((end.last_term, end.next_index.saturating_sub(1)))));
@@ -130,11 +123,7 @@ impl Survivor {
                 let name = tables.namespaces.get(id).map(|row| row.name.clone());
                 let name = name.unwrap_or_else(|| format!("recovered-{id}"));
                 let (_, keys) = holdings.namespaces.entry(name).or_insert((state.mode, 0));
-                *keys += if state.mode == Mode::Strong {
-                    state.keys
-                } else {
-                    own.keys
-                };
+                *keys += if state.mode == Mode::Strong { state.keys } else { own.keys };
             }
         }
         Ok(holdings)
@@ -155,10 +144,7 @@ impl Survivor {
         let mut namespaces: BTreeMap<NamespaceId, recover_cluster::Held> = BTreeMap::new();
         for descriptor in &plan.regions {
             let summary = self.replay(descriptor).await?;
-            let states = summary
-                .namespaces
-                .iter()
-                .filter(|(id, _)| **id != NamespaceId::META);
+            let states = summary.namespaces.iter().filter(|(id, _)| **id != NamespaceId::META);
             for (id, state) in states {
                 let held = namespaces.entry(*id).or_default();
                 if state.attempt >= held.attempt {
@@ -182,12 +168,7 @@ impl Survivor {
 
         let meta = plan.regions.first().cloned().unwrap_or_default();
         let tables = || RegionState::load(meta.clone(), engine);
-        let row = tables()?
-            .meta
-            .unwrap_or_default()
-            .member(self.me)
-            .map_err(failed)?
-            .clone();
+        let row = tables()?.meta.unwrap_or_default().member(self.me).map_err(failed)?.clone();
         plan.members = row.member.into_iter().collect();
         plan.recoveries.push(raft::Recovery {
             from_cluster_id: std::mem::replace(&mut plan.cluster_id, cluster_id),
@@ -200,26 +181,11 @@ impl Survivor {
 
         let state = tables()?;
         let roster = state.meta.unwrap_or_default().roster(state.revision);
-        let starts = raft::Starts {
-            refused: String::new(),
-            ..incarnations::stored(engine)?
-        };
+        let starts = raft::Starts { refused: String::new(), ..incarnations::stored(engine)? };
         let mut batch = WriteBatch::new();
-        batch.put(
-            Family::Region,
-            store_keys::row("plan"),
-            plan.encode_to_vec(),
-        );
-        batch.put(
-            Family::Region,
-            store_keys::row("roster"),
-            roster.encode_to_vec(),
-        );
-        batch.put(
-            Family::Region,
-            store_keys::row("starts"),
-            starts.encode_to_vec(),
-        );
+        batch.put(Family::Region, store_keys::row("plan"), plan.encode_to_vec());
+        batch.put(Family::Region, store_keys::row("roster"), roster.encode_to_vec());
+        batch.put(Family::Region, store_keys::row("starts"), starts.encode_to_vec());
         Ok(self.committer.commit(batch, Durability::Synced).await?)
     }
 
@@ -255,31 +221,14 @@ impl Survivor {
         command: &Command,
     ) -> Result<(), StartError> {
         let (region, mut machine) = (RegionId(descriptor.id), self.open(descriptor).await?);
-        let applied = machine
-            .applied()
-            .as_ref()
-            .map(wire::log_id_to_wire)
-            .unwrap_or_default();
-        let term = recovery::log_end(self.engine.as_ref(), region)?
-            .term
-            .max(applied.term)
-            + 1;
+        let applied = machine.applied().as_ref().map(wire::log_id_to_wire).unwrap_or_default();
+        let term = recovery::log_end(self.engine.as_ref(), region)?.term.max(applied.term) + 1;
         let voters = vec![[u64::from(self.me.get())].into()];
         let members = Membership::new(voters, Cluster::nodes(plan)).map_err(failed)?;
         let mut last = log_id(term, applied.index);
-        for payload in [
-            EntryPayload::Membership(members),
-            EntryPayload::Normal(command.clone()),
-        ] {
+        for payload in [EntryPayload::Membership(members), EntryPayload::Normal(command.clone())] {
             last = log_id(term, last.index + 1);
-            apply(
-                &mut machine,
-                Entry {
-                    log_id: last,
-                    payload,
-                },
-            )
-            .await?;
+            apply(&mut machine, Entry { log_id: last, payload }).await?;
         }
         let reset = recovery::reset(region, self.me, last);
         Ok(self.committer.commit(reset, Durability::Synced).await?)

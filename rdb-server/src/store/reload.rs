@@ -87,9 +87,7 @@ impl Reloader {
         if level.is_empty() {
             return Ok((log.get(), log.get()));
         }
-        let before = log
-            .set(level)
-            .map_err(|error| Error::invalid("level", error))?;
+        let before = log.set(level).map_err(|error| Error::invalid("level", error))?;
         Ok((before, log.get()))
     }
 
@@ -123,9 +121,7 @@ impl Reloader {
         for changes in [&mut changed, &mut waiting] {
             for change in changes.extract_if(.., |change| change.only_for.is_some()) {
                 let only_for = change.only_for.unwrap_or_default();
-                warnings.push(format!(
-                    "{change} changes nothing here: it is for {only_for}"
-                ));
+                warnings.push(format!("{change} changes nothing here: it is for {only_for}"));
             }
         }
         for warning in &warnings {
@@ -137,16 +133,8 @@ impl Reloader {
         for change in &waiting {
             tracing::warn!(%change, "this change requires a restart");
         }
-        tracing::info!(
-            changed = changed.len(),
-            waiting = waiting.len(),
-            "configuration reloaded"
-        );
-        Ok(Reloaded {
-            changed,
-            waiting,
-            warnings,
-        })
+        tracing::info!(changed = changed.len(), waiting = waiting.len(), "configuration reloaded");
+        Ok(Reloaded { changed, waiting, warnings })
     }
 
     /// Puts into force what may change while the store runs: the changes that are in force now, and those

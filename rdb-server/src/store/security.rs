@@ -32,9 +32,7 @@ impl StoreCore {
             return Ok(());
         };
         let security = self.manager.security().clone();
-        let address = security
-            .address
-            .get_or_init(|| self.manager.facts().member.address.clone());
+        let address = security.address.get_or_init(|| self.manager.facts().member.address.clone());
         if let Some(warning) = name_warning(&tls, address) {
             tracing::warn!("{warning}");
         }
@@ -58,11 +56,7 @@ impl StoreCore {
             let seen = self.namespaces.applied_index();
             let revision = self.namespaces.tables().auth.row.revision;
             if revision > synced.load(Ordering::Acquire)
-                && self
-                    .committer
-                    .commit(WriteBatch::new(), Durability::Synced)
-                    .await
-                    .is_ok()
+                && self.committer.commit(WriteBatch::new(), Durability::Synced).await.is_ok()
             {
                 synced.store(revision, Ordering::Release);
             }

@@ -53,12 +53,9 @@ impl StoreCore {
         loop {
             let seen = self.namespaces.applied_index();
             let tables = self.namespaces.tables();
-            self.manager
-                .switches()
-                .look(tables.namespaces.values(), Instant::now());
-            let changes = neighbours.look(self.me, &tables.stores, |store| {
-                self.manager.contact_age(store)
-            });
+            self.manager.switches().look(tables.namespaces.values(), Instant::now());
+            let changes =
+                neighbours.look(self.me, &tables.stores, |store| self.manager.contact_age(store));
             neighbours::tell(&tables.stores, changes);
             self.update_roster();
             self.policies.set(self.namespaces.policies());
@@ -69,12 +66,8 @@ impl StoreCore {
 
     /// Ends the switches that are under way, for as long as this store leads the meta region.
     pub(super) async fn drive_switches(&self) {
-        let mut others = Others {
-            stores: self.stores(),
-            asking: None,
-            answered_at: None,
-            reports: Vec::new(),
-        };
+        let mut others =
+            Others { stores: self.stores(), asking: None, answered_at: None, reports: Vec::new() };
         let mut seen: BTreeMap<NamespaceId, Seen> = BTreeMap::new();
         loop {
             let index = self.namespaces.applied_index();
@@ -109,9 +102,7 @@ impl StoreCore {
             return Vec::new();
         }
         let rows = tables.namespaces.values();
-        rows.filter(|row| !row.deleted && under_way(row))
-            .cloned()
-            .collect()
+        rows.filter(|row| !row.deleted && under_way(row)).cloned().collect()
     }
 
     async fn drive(
@@ -189,10 +180,7 @@ impl Others<'_> {
         let (stores, tables) = (self.stores.clone(), tables.clone());
         let asked = async move {
             let statuses = stores.statuses(&tables).await.into_values();
-            statuses
-                .flatten()
-                .flat_map(|status| status.regions)
-                .collect()
+            statuses.flatten().flat_map(|status| status.regions).collect()
         };
         self.asking = Some(asked.boxed());
     }

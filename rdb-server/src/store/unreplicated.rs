@@ -28,10 +28,7 @@ impl Survivor {
         mut visit: impl FnMut(&str, ConflictRow),
     ) -> Result<Precision, StartError> {
         let (plan, roster) = self.cluster()?;
-        let removed = roster
-            .removed
-            .iter()
-            .find(|it| it.store_id == u32::from(self.me.get()));
+        let removed = roster.removed.iter().find(|it| it.store_id == u32::from(self.me.get()));
         if removed.is_some_and(|removed| removed.drained) {
             return Ok(Precision::Exact);
         }
@@ -74,10 +71,7 @@ impl Survivor {
         let mut logs = kept.iter().flat_map(|kept| &kept.logs);
         let log =
             logs.find(|log| (log.region_id, log.namespace_id) == (descriptor.id, namespace.0));
-        let replicated = own
-            .settled
-            .get(self.me)
-            .max(log.map_or(0, |log| log.sequence));
+        let replicated = own.settled.get(self.me).max(log.map_or(0, |log| log.sequence));
         if own.vector.get(self.me) <= replicated {
             return Ok(());
         }
@@ -85,10 +79,7 @@ impl Survivor {
             start: GlobalKey::namespace_start(namespace),
             end: GlobalKey::namespace_end(namespace),
         };
-        for row in self
-            .engine
-            .scan(Family::Data, &layout::intersect(descriptor, &all), false)
-        {
+        for row in self.engine.scan(Family::Data, &layout::intersect(descriptor, &all), false) {
             let (key, record) = row?;
             let record = Record::decode(record)
                 .map_err(|error| StorageError::corruption("a record", error.to_string()))?;

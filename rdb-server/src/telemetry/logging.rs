@@ -97,17 +97,11 @@ pub fn start(config: &LogConfig) -> Result<LogLevel, String> {
         LogFormat::Text => lines.boxed(),
     };
     // An error means that somebody started logging before, a test for instance.
-    let _ = tracing_subscriber::registry()
-        .with(level)
-        .with(lines)
-        .try_init();
+    let _ = tracing_subscriber::registry().with(level).with(lines).try_init();
     // The usual hook would wait for who reads standard error, and hold the thread that panics.
     std::panic::set_hook(Box::new(|panic| outlet.at_once(&panicked(panic))));
     let put: Put = Box::new(move |filter| handle.reload(filter).map_err(|error| error.to_string()));
-    Ok(LogLevel {
-        put,
-        now: Mutex::new(config.level.clone()),
-    })
+    Ok(LogLevel { put, now: Mutex::new(config.level.clone()) })
 }
 
 /// The words of the usual hook.
@@ -160,16 +154,9 @@ mod tests {
         assert_eq!((level.get().as_str(), puts.lock().len()), ("info", 0));
         assert_eq!(level.set("debug").as_deref(), Ok("info"));
         assert_eq!(level.set("debug").as_deref(), Ok("debug"));
-        assert_eq!(
-            level.set("info,rdb_server::raft=trace").as_deref(),
-            Ok("debug")
-        );
+        assert_eq!(level.set("info,rdb_server::raft=trace").as_deref(), Ok("debug"));
         assert_eq!(level.get(), "info,rdb_server::raft=trace");
         assert_eq!(puts.lock().len(), 2);
-        assert!(
-            puts.lock()[0].contains("openraft=error"),
-            "{:?}",
-            puts.lock()
-        );
+        assert!(puts.lock()[0].contains("openraft=error"), "{:?}", puts.lock());
     }
 }

@@ -107,9 +107,7 @@ impl Counters for Metrics {
 
     fn converged(&self, namespace: NamespaceId, after: &[Duration]) {
         let histogram = self.convergence.of(self.label_of_id(namespace));
-        after
-            .iter()
-            .for_each(|after| histogram.observe(after.as_secs_f64()));
+        after.iter().for_each(|after| histogram.observe(after.as_secs_f64()));
     }
 
     fn conflicts(&self, namespace: NamespaceId, found: u64) {
@@ -129,10 +127,7 @@ impl Counters for Metrics {
 
     fn lag_breached(&self, namespace: NamespaceId, store: StoreId) {
         let NamespaceLabel { namespace } = self.label_of_id(namespace);
-        let labels = StoreLabels {
-            namespace,
-            store: u32::from(store.get()),
-        };
+        let labels = StoreLabels { namespace, store: u32::from(store.get()) };
         self.lag_breaches.of(labels).inc();
     }
 }
@@ -252,12 +247,7 @@ impl Metrics {
         outcome: &'static str,
         write_pause: Option<Duration>,
     ) {
-        let labels = SwitchLabels {
-            namespace: self.label(namespace),
-            from,
-            to,
-            outcome,
-        };
+        let labels = SwitchLabels { namespace: self.label(namespace), from, to, outcome };
         self.switches.of(labels.clone()).inc();
         if let Some(pause) = write_pause {
             let histogram = self.write_pauses.of(labels);
@@ -280,17 +270,15 @@ impl Metrics {
         let rows = rows.filter(|row| !row.deleted);
         for row in rows.clone() {
             for (quota, _) in limits::quotas_of(row) {
-                drop(self.quota_rejections.of(QuotaLabels {
-                    namespace: row.name.clone(),
-                    quota: quota.to_owned(),
-                }));
+                drop(
+                    self.quota_rejections
+                        .of(QuotaLabels { namespace: row.name.clone(), quota: quota.to_owned() }),
+                );
             }
         }
         let known = rows.map(|row| row.name.as_str());
         for namespace in known.chain([NamespaceName::DEFAULT]) {
-            let label = NamespaceLabel {
-                namespace: namespace.to_owned(),
-            };
+            let label = NamespaceLabel { namespace: namespace.to_owned() };
             for counter in [
                 &self.quorum_rejections,
                 &self.no_space_rejections,
@@ -323,8 +311,7 @@ impl Metrics {
             counter.keep(|labels| stays(&labels.namespace));
         }
         self.requests.keep(|labels| stays(&labels.namespace));
-        self.quota_rejections
-            .keep(|labels| stays(&labels.namespace));
+        self.quota_rejections.keep(|labels| stays(&labels.namespace));
         self.convergence.keep(|labels| stays(&labels.namespace));
         self.lag_breaches.keep(|labels| stays(&labels.namespace));
         self.switches.keep(|labels| stays(&labels.namespace));
@@ -343,9 +330,7 @@ impl Metrics {
             .as_ref()
             .and_then(|tables| tables.namespaces.get(&namespace))
             .filter(|row| !row.deleted);
-        NamespaceLabel {
-            namespace: row.map_or_else(|| UNKNOWN.to_owned(), |row| row.name.clone()),
-        }
+        NamespaceLabel { namespace: row.map_or_else(|| UNKNOWN.to_owned(), |row| row.name.clone()) }
     }
 
     /// The mode of a namespace, by its label.
@@ -357,18 +342,10 @@ impl Metrics {
 
     /// A namespace's label: its name if it exists, so that labels are bounded by what exists.
     fn label(&self, namespace: &str) -> String {
-        let name = if namespace.is_empty() {
-            NamespaceName::DEFAULT
-        } else {
-            namespace
-        };
+        let name = if namespace.is_empty() { NamespaceName::DEFAULT } else { namespace };
         let tables = self.tables();
         let known = tables.is_some_and(|tables| tables.namespace(name).is_some());
-        if known {
-            name.to_owned()
-        } else {
-            UNKNOWN.to_owned()
-        }
+        if known { name.to_owned() } else { UNKNOWN.to_owned() }
     }
 
     /// Operations of one request were answered, which took so long.
@@ -394,9 +371,7 @@ impl Metrics {
                         _ => None,
                     };
                     if let Some(counter) = counter {
-                        let label = NamespaceLabel {
-                            namespace: namespace.clone(),
-                        };
+                        let label = NamespaceLabel { namespace: namespace.clone() };
                         counter.of(label).inc();
                     }
                     if let Some(quota) = error.metadata.get("quota") {
@@ -412,19 +387,13 @@ impl Metrics {
         if ok + refused > 0 {
             self.served.count(&namespace, method, ok + refused, refused);
             self.latency.observe(took);
-            let labels = LatencyLabels {
-                method,
-                mode: self.mode_of(&namespace),
-            };
+            let labels = LatencyLabels { method, mode: self.mode_of(&namespace) };
             self.seconds.of(labels).observe(took.as_secs_f64());
         }
     }
 
     fn rejected_by_quota(&self, namespace: &str, quota: &str) {
-        let labels = QuotaLabels {
-            namespace: namespace.to_owned(),
-            quota: quota.to_owned(),
-        };
+        let labels = QuotaLabels { namespace: namespace.to_owned(), quota: quota.to_owned() };
         self.quota_rejections.of(labels).inc();
         if quota == "max_rate" {
             self.served.throttled(namespace);
@@ -432,11 +401,7 @@ impl Metrics {
     }
 
     fn count(&self, method: &'static str, namespace: &str, code: String, by: u64) {
-        let labels = RequestLabels {
-            method,
-            namespace: namespace.to_owned(),
-            code,
-        };
+        let labels = RequestLabels { method, namespace: namespace.to_owned(), code };
         self.requests.of(labels).inc_by(by);
     }
 }
@@ -466,12 +431,7 @@ impl<'a> Timed<'a> {
         namespace: &str,
         started: Instant,
     ) -> Timed<'a> {
-        Timed {
-            metrics,
-            method,
-            namespace: namespace.to_owned(),
-            started,
-        }
+        Timed { metrics, method, namespace: namespace.to_owned(), started }
     }
 
     /// It was answered.
@@ -482,8 +442,7 @@ impl<'a> Timed<'a> {
     /// All of its operations were answered.
     pub(crate) fn done_all<'e>(self, errors: impl Iterator<Item = Option<&'e Error>>) {
         let took = self.started.elapsed();
-        self.metrics
-            .answered(self.method, &self.namespace, took, errors);
+        self.metrics.answered(self.method, &self.namespace, took, errors);
     }
 }
 
@@ -504,21 +463,14 @@ impl Streamed {
         namespace: String,
         came: Instant,
     ) -> Streamed {
-        Streamed {
-            metrics,
-            method,
-            namespace,
-            took: came.elapsed(),
-            counted: false,
-        }
+        Streamed { metrics, method, namespace, took: came.elapsed(), counted: false }
     }
 
     /// It ended.
     pub fn done(&mut self, error: Option<&Error>) {
         if !std::mem::replace(&mut self.counted, true) {
             let errors = std::iter::once(error);
-            self.metrics
-                .answered(self.method, &self.namespace, self.took, errors);
+            self.metrics.answered(self.method, &self.namespace, self.took, errors);
         }
     }
 }

@@ -5,10 +5,7 @@ use rdb_server::config::{Cli, Config, Mode};
 
 use super::{ALL_KEYS, config, try_load};
 
-const EXAMPLE: &str = concat!(
-    env!("CARGO_MANIFEST_DIR"),
-    "/../deploy/flaredb.example.toml"
-);
+const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/flaredb.example.toml");
 
 fn example() -> String {
     std::fs::read_to_string(EXAMPLE).expect("deploy/flaredb.example.toml")
@@ -41,19 +38,10 @@ fn the_example_file_is_the_defaults() {
     let opened = uncommented(&example(), &["#"]);
     assert_eq!(config(&opened, &[], &[]), Config::default());
     // Each default is written, not only implied: without one of them the texts would differ.
-    let written: Vec<&str> = opened
-        .lines()
-        .filter(|line| !line.starts_with('#') && line.contains(" = "))
-        .collect();
-    for line in Config::default()
-        .to_toml()
-        .lines()
-        .filter(|line| line.contains(" = "))
-    {
-        assert!(
-            written.contains(&line),
-            "the example file lacks the default {line}"
-        );
+    let written: Vec<&str> =
+        opened.lines().filter(|line| !line.starts_with('#') && line.contains(" = ")).collect();
+    for line in Config::default().to_toml().lines().filter(|line| line.contains(" = ")) {
+        assert!(written.contains(&line), "the example file lacks the default {line}");
     }
 }
 
@@ -116,13 +104,9 @@ fn the_help_shows_the_real_defaults() {
                 }
                 _ => format!("--{} ", name.replace('_', "-")),
             };
-            let at = help
-                .find(&flag)
-                .unwrap_or_else(|| panic!("{flag} is not in the help"));
-            let shown = help[at..]
-                .split("[default: ")
-                .nth(1)
-                .and_then(|rest| rest.split(']').next());
+            let at = help.find(&flag).unwrap_or_else(|| panic!("{flag} is not in the help"));
+            let shown =
+                help[at..].split("[default: ").nth(1).and_then(|rest| rest.split(']').next());
             let written = value.trim_matches('"');
             // `advertise_addr` has no default of its own and never comes here.
             assert_eq!(shown, Some(written), "{flag}");

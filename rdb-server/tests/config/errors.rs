@@ -43,11 +43,7 @@ fn every_error_reads_as_it_is_written_down() {
     let (_, cases) = text.split_once("\n\n").expect("a head");
     let cases: Vec<Case<'_>> = cases.split("\n---\n").map(Case::parse).collect();
     for case in &cases {
-        assert!(
-            !case.expected.is_empty(),
-            "a case expects nothing:\n{}",
-            case.file
-        );
+        assert!(!case.expected.is_empty(), "a case expects nothing:\n{}", case.file);
         // A case without a file has no lines that an error could name.
         let got = errors(&case.file, &case.env, &case.flags);
         if got != case.expected {
@@ -65,10 +61,7 @@ fn every_error_reads_as_it_is_written_down() {
 
 #[test]
 fn a_file_that_cannot_be_read_is_one_error() {
-    let cli = Cli {
-        config: Some("/nowhere/flaredb.toml".into()),
-        ..Cli::default()
-    };
+    let cli = Cli { config: Some("/nowhere/flaredb.toml".into()), ..Cli::default() };
     let refused = load(&cli, std::iter::empty(), |_| {
         Err::<String, _>(io::Error::new(io::ErrorKind::NotFound, "no such file"))
     });
@@ -82,9 +75,7 @@ fn a_file_that_cannot_be_read_is_one_error() {
 #[test]
 fn errors_can_be_taken_apart() {
     let errors = try_load("[store]\nid = 0\n", &[], &["--engine", "x"]).expect_err("two errors");
-    let [file, flag] = errors.as_slice() else {
-        panic!("{errors}")
-    };
+    let [file, flag] = errors.as_slice() else { panic!("{errors}") };
     assert!(matches!(&file.origin, Origin::File { line: Some(2), .. }));
     assert_eq!(file.key, "store.id");
     assert_eq!(
@@ -104,9 +95,7 @@ fn an_unknown_variable_is_a_warning() {
         ("FLAREDB_", ""),
         ("FLAREDB", "not ours"),
     ];
-    let Loaded {
-        config, warnings, ..
-    } = try_load("", &env, &[]).expect("warnings only");
+    let Loaded { config, warnings, .. } = try_load("", &env, &[]).expect("warnings only");
     assert_eq!(config, Config::default());
     assert_eq!(
         warnings,
@@ -123,17 +112,9 @@ fn an_unknown_variable_is_a_warning() {
 
 #[test]
 fn the_split_flag_may_be_given_again() {
-    let config = config(
-        "",
-        &[],
-        &["--bootstrap-split", "2/m,n", "--bootstrap-split", "3/x"],
-    );
-    let keys: Vec<&[u8]> = config
-        .cluster
-        .bootstrap_split
-        .iter()
-        .map(|split| split.key.as_slice())
-        .collect();
+    let config = config("", &[], &["--bootstrap-split", "2/m,n", "--bootstrap-split", "3/x"]);
+    let keys: Vec<&[u8]> =
+        config.cluster.bootstrap_split.iter().map(|split| split.key.as_slice()).collect();
     assert_eq!(keys, [b"m,n".as_slice(), b"x"]);
 }
 
@@ -161,22 +142,14 @@ fn what_is_legal_but_odd_is_a_warning() {
     }
     let eventual =
         "[consistency]\ndefault_mode = \"eventual\"\n[namespaces.logs]\nmode = \"eventual\"";
-    assert!(
-        warnings(eventual, &[], &[]).is_empty(),
-        "nothing is odd about that"
-    );
+    assert!(warnings(eventual, &[], &[]).is_empty(), "nothing is odd about that");
 }
 
 #[test]
 fn a_file_that_is_no_text_is_refused_by_line_and_byte() {
-    let cli = Cli {
-        config: Some("flaredb.toml".into()),
-        ..Cli::default()
-    };
+    let cli = Cli { config: Some("flaredb.toml".into()), ..Cli::default() };
     let refused = |bytes: &'static [u8]| {
-        load(&cli, std::iter::empty(), |_| Ok(bytes))
-            .expect_err("no text")
-            .to_string()
+        load(&cli, std::iter::empty(), |_| Ok(bytes)).expect_err("no text").to_string()
     };
     let error = refused(b"[store]\nid = 1\naddr = \"\xff\"\n");
     assert!(error.contains("flaredb.toml:3"), "{error}");

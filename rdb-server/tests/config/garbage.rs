@@ -17,20 +17,14 @@ fn nearly_toml() -> impl Strategy<Value = String> {
 }
 
 fn check_garbage(text: &str) -> Result<(), TestCaseError> {
-    let cli = Cli {
-        config: Some("flaredb.toml".into()),
-        ..Cli::default()
-    };
+    let cli = Cli { config: Some("flaredb.toml".into()), ..Cli::default() };
     let lines = text.lines().count() + 1;
-    if let Err(errors) = load_on(&FakeHost::default(), &cli, std::iter::empty(), |_| {
-        Ok(text.to_owned())
-    }) {
+    if let Err(errors) =
+        load_on(&FakeHost::default(), &cli, std::iter::empty(), |_| Ok(text.to_owned()))
+    {
         prop_assert!(!errors.as_slice().is_empty());
         for error in errors.as_slice() {
-            let Origin::File {
-                line: Some(line), ..
-            } = &error.origin
-            else {
+            let Origin::File { line: Some(line), .. } = &error.origin else {
                 return Err(TestCaseError::fail(format!("no line: {error}")));
             };
             prop_assert!((1..=lines).contains(line), "line {line} of {lines}");

@@ -24,10 +24,7 @@ impl Host for FakeHost {
             Some(("debian", port)) => (&["127.0.1.1"], port),
             _ => return Err(io::Error::other("no such name")),
         };
-        Ok(ips
-            .iter()
-            .map(|ip| format!("{ip}:{port}").parse().unwrap())
-            .collect())
+        Ok(ips.iter().map(|ip| format!("{ip}:{port}").parse().unwrap()).collect())
     }
 
     fn home(&self) -> Option<PathBuf> {
@@ -36,10 +33,7 @@ impl Host for FakeHost {
 
     fn find_store(&self, path: &Path, _: u16) -> Option<PathBuf> {
         let path = Path::new("/cwd").join(path);
-        self.stores
-            .iter()
-            .map(PathBuf::from)
-            .find(|store| *store == path)
+        self.stores.iter().map(PathBuf::from).find(|store| *store == path)
     }
 }
 
@@ -58,21 +52,9 @@ fn a_listen_address_may_name_a_host() {
     for (flags, listens, advertises) in [
         ("--addr localhost:7", "127.0.0.1:7", "localhost:7"),
         ("--addr localhost:0", "127.0.0.1:0", "127.0.0.1:0"),
-        (
-            "--addr db1:7 --peer 1=db1:7 --peer 2=db2:7",
-            "192.0.2.1:7",
-            "db1:7",
-        ),
-        (
-            "--addr db1:7 --advertise-addr nat:8",
-            "192.0.2.1:7",
-            "nat:8",
-        ),
-        (
-            "--addr localhost:7 --peer 1=127.0.0.1:7",
-            "127.0.0.1:7",
-            "127.0.0.1:7",
-        ),
+        ("--addr db1:7 --peer 1=db1:7 --peer 2=db2:7", "192.0.2.1:7", "db1:7"),
+        ("--addr db1:7 --advertise-addr nat:8", "192.0.2.1:7", "nat:8"),
+        ("--addr localhost:7 --peer 1=127.0.0.1:7", "127.0.0.1:7", "127.0.0.1:7"),
         (
             "--addr 127.0.0.1:7 --peer 1=localhost:7 --peer 2=localhost:8",
             "127.0.0.1:7",
@@ -116,20 +98,14 @@ fn data_at_the_literal_path_is_never_abandoned() {
     for written in ["data", "~/data", "$HOME"] {
         let file = format!("store.data_dir = {written:?}");
         let (loaded, _) = load(stores, "--config /etc/f.toml", &file).unwrap();
-        assert_eq!(
-            loaded.config.store.data_dir,
-            Path::new("/cwd").join(written)
-        );
+        assert_eq!(loaded.config.store.data_dir, Path::new("/cwd").join(written));
         assert!(loaded.warnings[0].contains("absolute path"), "{loaded:?}");
     }
     let file = "store.data_dir = 'data'";
     let (same, _) = load(stores, "--config /cwd/f.toml", file).unwrap();
     assert_eq!(same.warnings, [""; 0]);
     let error = load(stores, "--config /both/f.toml", file).unwrap_err();
-    assert!(
-        error.to_string().contains("both /cwd/data and /both/data"),
-        "{error}"
-    );
+    assert!(error.to_string().contains("both /cwd/data and /both/data"), "{error}");
 }
 
 #[test]
@@ -148,10 +124,7 @@ fn the_printed_configuration_names_each_source_and_loads_as_itself() {
         r#"peers = { 1 = "a:1", 3 = "b:1" } # --peer 1=a:1, --peer 3=b:1"#,
         "# advertise_addr is not set",
     ] {
-        assert!(
-            text.lines().any(|printed| words(printed) == line),
-            "{line} in\n{text}"
-        );
+        assert!(text.lines().any(|printed| words(printed) == line), "{line} in\n{text}");
     }
     assert_eq!(config(&text, &[], &[]), loaded.config);
 }

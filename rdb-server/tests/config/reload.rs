@@ -48,10 +48,7 @@ fn a_reload_says_what_it_applied_and_what_needs_a_restart() {
     assert_eq!(in_force.log.level, "debug");
     assert_eq!(in_force.namespaces, new.namespaces);
     assert_eq!(in_force.store, old.store);
-    assert_eq!(
-        in_force.consistency.max_clock_skew,
-        old.consistency.max_clock_skew
-    );
+    assert_eq!(in_force.consistency.max_clock_skew, old.consistency.max_clock_skew);
     // What is left to do is what was said to need a restart, and a second reload changes nothing.
     assert_eq!(in_force.diff_reloadable(&new), (Vec::new(), restart));
     assert_eq!(in_force.reloaded(&new), in_force);
@@ -60,24 +57,15 @@ fn a_reload_says_what_it_applied_and_what_needs_a_restart() {
 #[test]
 fn a_reload_without_changes_is_silent() {
     let config = config(FULL, &[], &[]);
-    assert_eq!(
-        config.diff_reloadable(&config.clone()),
-        (Vec::new(), Vec::new())
-    );
+    assert_eq!(config.diff_reloadable(&config.clone()), (Vec::new(), Vec::new()));
 }
 
 #[test]
 fn every_key_is_in_the_diff() {
     let (live, restart) = Config::default().diff_reloadable(&config(FULL, &[], &[]));
-    let changed: Vec<&str> = live
-        .iter()
-        .chain(&restart)
-        .map(|change| change.key.as_str())
-        .collect();
-    for key in ALL_KEYS
-        .iter()
-        .filter(|key| !key.starts_with("namespaces."))
-    {
+    let changed: Vec<&str> =
+        live.iter().chain(&restart).map(|change| change.key.as_str()).collect();
+    for key in ALL_KEYS.iter().filter(|key| !key.starts_with("namespaces.")) {
         assert!(changed.contains(key), "{key} differs and is not reported");
     }
     assert!(changed.contains(&"namespaces.logs") && changed.contains(&"namespaces.logs.mode"));

@@ -58,10 +58,7 @@ impl Refusal {
             (code, reason, "flaredb"),
             "{self:?}"
         );
-        assert!(
-            !self.message.is_empty(),
-            "a refusal says what, why and what to do: {self:?}"
-        );
+        assert!(!self.message.is_empty(), "a refusal says what, why and what to do: {self:?}");
         self
     }
 
@@ -88,9 +85,7 @@ pub(crate) fn refused<T: std::fmt::Debug>(answer: Result<T, Status>) -> Refusal 
 }
 
 pub(crate) async fn channel(addr: SocketAddr) -> Channel {
-    Endpoint::from_shared(format!("http://{addr}"))
-        .unwrap()
-        .connect_lazy()
+    Endpoint::from_shared(format!("http://{addr}")).unwrap().connect_lazy()
 }
 
 /// One store's `Kv`, asked plainly. Deletes and compare-and-swaps without an id get a fresh one. Names of keys and values are text in most tests.
@@ -108,25 +103,15 @@ impl Plain {
     }
 
     pub(crate) async fn at(addr: SocketAddr) -> Plain {
-        Plain {
-            kv: KvClient::new(channel(addr).await),
-            namespace: String::new(),
-            timeout: PATIENT,
-        }
+        Plain { kv: KvClient::new(channel(addr).await), namespace: String::new(), timeout: PATIENT }
     }
 
     pub(crate) fn namespace(&self, namespace: &str) -> Plain {
-        Plain {
-            namespace: namespace.to_owned(),
-            ..self.clone()
-        }
+        Plain { namespace: namespace.to_owned(), ..self.clone() }
     }
 
     pub(crate) fn timeout(&self, timeout: Duration) -> Plain {
-        Plain {
-            timeout,
-            ..self.clone()
-        }
+        Plain { timeout, ..self.clone() }
     }
 
     /// Under a fresh request id, so that an election in between costs time and no test.
@@ -142,16 +127,8 @@ impl Plain {
 
     /// With everything but the namespace given.
     pub(crate) async fn put_as(&self, request: kv::PutRequest) -> Result<kv::PutResponse, Status> {
-        let request = kv::PutRequest {
-            namespace: self.namespace.clone(),
-            ..request
-        };
-        Ok(self
-            .kv
-            .clone()
-            .put(timed(request, self.timeout))
-            .await?
-            .into_inner())
+        let request = kv::PutRequest { namespace: self.namespace.clone(), ..request };
+        Ok(self.kv.clone().put(timed(request, self.timeout)).await?.into_inner())
     }
 
     pub(crate) async fn delete(
@@ -165,12 +142,7 @@ impl Plain {
             request_id: id_or_fresh(request_id),
             ..Default::default()
         };
-        Ok(self
-            .kv
-            .clone()
-            .delete(timed(request, self.timeout))
-            .await?
-            .into_inner())
+        Ok(self.kv.clone().delete(timed(request, self.timeout)).await?.into_inner())
     }
 
     pub(crate) async fn cas(
@@ -184,18 +156,11 @@ impl Plain {
             namespace: self.namespace.clone(),
             key: key.to_owned().into(),
             expected_version,
-            change: Some(kv::compare_and_swap_request::Change::Value(
-                value.to_owned().into(),
-            )),
+            change: Some(kv::compare_and_swap_request::Change::Value(value.to_owned().into())),
             request_id: id_or_fresh(request_id),
             ..Default::default()
         };
-        Ok(self
-            .kv
-            .clone()
-            .compare_and_swap(timed(request, self.timeout))
-            .await?
-            .into_inner())
+        Ok(self.kv.clone().compare_and_swap(timed(request, self.timeout)).await?.into_inner())
     }
 
     /// Linearizable, the default of a strong namespace.
@@ -217,12 +182,7 @@ impl Plain {
             key: key.to_owned().into(),
             read: Some(read),
         };
-        Ok(self
-            .kv
-            .clone()
-            .get(timed(request, self.timeout))
-            .await?
-            .into_inner())
+        Ok(self.kv.clone().get(timed(request, self.timeout)).await?.into_inner())
     }
 
     /// All entries of a scan, and the receipts of its pages.
@@ -230,16 +190,8 @@ impl Plain {
         &self,
         request: kv::ScanRequest,
     ) -> Result<(Vec<kv::KeyValue>, Vec<kv::Receipt>), Status> {
-        let request = kv::ScanRequest {
-            namespace: self.namespace.clone(),
-            ..request
-        };
-        let mut pages = self
-            .kv
-            .clone()
-            .scan(timed(request, self.timeout))
-            .await?
-            .into_inner();
+        let request = kv::ScanRequest { namespace: self.namespace.clone(), ..request };
+        let mut pages = self.kv.clone().scan(timed(request, self.timeout)).await?.into_inner();
         let (mut entries, mut receipts) = (Vec::new(), Vec::new());
         while let Some(page) = pages.message().await? {
             let bytes = page.encoded_len();
@@ -263,10 +215,7 @@ impl Plain {
             ..Default::default()
         };
         let (entries, _) = self.scan(request).await?;
-        Ok(entries
-            .into_iter()
-            .map(|entry| (entry.key, entry.value))
-            .collect())
+        Ok(entries.into_iter().map(|entry| (entry.key, entry.value)).collect())
     }
 }
 
@@ -280,23 +229,15 @@ fn id_or_fresh(given: &str) -> Bytes {
 
 /// Reads of this store's copy.
 pub(crate) fn stale() -> kv::ReadOptions {
-    kv::ReadOptions {
-        consistency: Consistency::Stale as i32,
-        ..Default::default()
-    }
+    kv::ReadOptions { consistency: Consistency::Stale as i32, ..Default::default() }
 }
 
 /// Reads that are linearizable or refused.
 pub(crate) fn linearizable() -> kv::ReadOptions {
-    kv::ReadOptions {
-        consistency: Consistency::Linearizable as i32,
-        ..Default::default()
-    }
+    kv::ReadOptions { consistency: Consistency::Linearizable as i32, ..Default::default() }
 }
 
 /// The value of an answer as text; `None`: there was nothing.
 pub(crate) fn text(answer: &kv::GetResponse) -> Option<String> {
-    answer
-        .found
-        .then(|| String::from_utf8_lossy(&answer.value).into_owned())
+    answer.found.then(|| String::from_utf8_lossy(&answer.value).into_owned())
 }

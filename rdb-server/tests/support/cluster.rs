@@ -125,9 +125,7 @@ impl Cluster {
 
     /// Where clients dial, the given store first.
     pub(crate) fn endpoints_from(&self, first: usize) -> Vec<String> {
-        (0..self.len())
-            .map(|turn| self.addr((first + turn) % self.len()).to_string())
-            .collect()
+        (0..self.len()).map(|turn| self.addr((first + turn) % self.len()).to_string()).collect()
     }
 
     /// A client of the whole cluster.
@@ -151,9 +149,7 @@ impl Cluster {
 
     /// Any store but these.
     pub(crate) fn other_than(&self, stores: &[usize]) -> usize {
-        (0..self.len())
-            .find(|store| !stores.contains(store))
-            .expect("a store is left")
+        (0..self.len()).find(|store| !stores.contains(store)).expect("a store is left")
     }
 
     /// All that a store logged since its first start. One that runs writes its lines on a thread of its own, after what it did:
@@ -172,11 +168,7 @@ impl Cluster {
         let what = format!("store {} logs {words:?}", store + 1);
         eventually(Duration::from_secs(30), &what, async || {
             let log = self.log(store);
-            if log[before..].contains(words) {
-                Ok(log)
-            } else {
-                Err(log)
-            }
+            if log[before..].contains(words) { Ok(log) } else { Err(log) }
         })
         .await
     }

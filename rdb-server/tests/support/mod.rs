@@ -2,11 +2,7 @@
 //!
 //! Invariant: everything that a test starts is cleaned up, however the test ends.
 
-#![allow(
-    dead_code,
-    unused_imports,
-    reason = "every test binary uses its own part of this"
-)]
+#![allow(dead_code, unused_imports, reason = "every test binary uses its own part of this")]
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

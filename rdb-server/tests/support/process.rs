@@ -34,12 +34,8 @@ impl Exit {
 
 /// Runs the program with these arguments until it ends by itself.
 pub(crate) async fn run_to_exit(args: &[String], limit: Duration) -> Exit {
-    let mut process = clean(server())
-        .args(args)
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
+    let mut process =
+        clean(server()).args(args).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let started = Instant::now();
     while process.try_wait().unwrap().is_none() {
         if started.elapsed() > limit {
@@ -55,9 +51,5 @@ pub(crate) async fn run_to_exit(args: &[String], limit: Duration) -> Exit {
     let output = process.wait_with_output().unwrap();
     assert_eq!(output.status.signal(), None, "{output:?}");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Exit {
-        status: output.status,
-        stdout: text(&output.stdout),
-        stderr: text(&output.stderr),
-    }
+    Exit { status: output.status, stdout: text(&output.stdout), stderr: text(&output.stderr) }
 }

@@ -64,9 +64,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Resp<S> {
 
     /// The next reply: `+OK`, `-ERR text`, `:1`, `"bulk"`, `$-1`, `[a, b]` and so on, or `closed`.
     pub(crate) async fn reply(&mut self) -> String {
-        tokio::time::timeout(START, self.read())
-            .await
-            .expect("a reply")
+        tokio::time::timeout(START, self.read()).await.expect("a reply")
     }
 
     async fn read(&mut self) -> String {
@@ -86,11 +84,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Resp<S> {
                 for _ in 0..count * if kind == b'%' { 2 } else { 1 } {
                     items.push(Box::pin(self.read()).await);
                 }
-                format!(
-                    "{}[{}]",
-                    if kind == b'%' { "%" } else { "" },
-                    items.join(", ")
-                )
+                format!("{}[{}]", if kind == b'%' { "%" } else { "" }, items.join(", "))
             }
             _ => line,
         }

@@ -46,11 +46,7 @@ impl Tool {
             .unwrap_or_else(|_| panic!("{args:?} did not finish"));
         let output = output.unwrap();
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        assert!(
-            output.status.success(),
-            "{args:?}: {}\n{text}",
-            output.status
-        );
+        assert!(output.status.success(), "{args:?}: {}\n{text}", output.status);
         written.unwrap();
         text
     }

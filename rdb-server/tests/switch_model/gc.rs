@@ -34,20 +34,10 @@ use properties::Reach;
 use world::Budget;
 
 /// Nothing happens but what is named.
-const NONE: Budget = Budget {
-    puts: 0,
-    deletions: 0,
-    late: 0,
-    crashes: 0,
-    joins: 0,
-    aborts: 0,
-    turns: 0,
-};
+const NONE: Budget =
+    Budget { puts: 0, deletions: 0, late: 0, crashes: 0, joins: 0, aborts: 0, turns: 0 };
 
-const DELETED: Budget = Budget {
-    deletions: 1,
-    ..NONE
-};
+const DELETED: Budget = Budget { deletions: 1, ..NONE };
 
 const RACE: Budget = Budget { puts: 1, ..DELETED };
 
@@ -85,18 +75,12 @@ fn left_out() -> GcModel {
 
 #[test]
 fn a_deletion_and_a_write_that_race() {
-    holds(
-        GcModel::new(RACE),
-        &[Reach::Forgotten, Reach::ForgottenHere],
-    );
+    holds(GcModel::new(RACE), &[Reach::Forgotten, Reach::ForgottenHere]);
 }
 
 #[test]
 fn two_deletions_and_a_write() {
-    let left = Budget {
-        deletions: 2,
-        ..RACE
-    };
+    let left = Budget { deletions: 2, ..RACE };
     let mut model = GcModel::new(left);
     model.deleters = vec![0];
     model.writers = vec![1];
@@ -106,19 +90,12 @@ fn two_deletions_and_a_write() {
 #[test]
 fn a_copy_that_comes_late() {
     let left = Budget { late: 1, ..RACE };
-    holds(
-        GcModel::new(left),
-        &[Reach::Forgotten, Reach::ForgottenHere],
-    );
+    holds(GcModel::new(left), &[Reach::Forgotten, Reach::ForgottenHere]);
 }
 
 #[test]
 fn a_deletion_and_a_crash() {
-    let left = Budget {
-        crashes: 1,
-        late: 1,
-        ..RACE
-    };
+    let left = Budget { crashes: 1, late: 1, ..RACE };
     let mut model = GcModel::new(left);
     model.deleters = vec![0];
     model.writers = vec![1];
@@ -127,27 +104,18 @@ fn a_deletion_and_a_crash() {
 
 #[test]
 fn a_store_with_the_lowest_id_joins() {
-    holds(
-        joined_by(0, RACE),
-        &[Reach::Forgotten, Reach::ForgottenHere, Reach::NewOneWrites],
-    );
+    holds(joined_by(0, RACE), &[Reach::Forgotten, Reach::ForgottenHere, Reach::NewOneWrites]);
 }
 
 #[test]
 fn a_store_with_the_highest_id_joins() {
-    holds(
-        joined_by(2, RACE),
-        &[Reach::Forgotten, Reach::ForgottenHere, Reach::NewOneWrites],
-    );
+    holds(joined_by(2, RACE), &[Reach::Forgotten, Reach::ForgottenHere, Reach::NewOneWrites]);
 }
 
 #[test]
 fn a_store_joins_and_a_copy_comes_late() {
     let model = joined_by(0, Budget { late: 1, ..RACE });
-    holds(
-        model,
-        &[Reach::Forgotten, Reach::ForgottenHere, Reach::NewOneWrites],
-    );
+    holds(model, &[Reach::Forgotten, Reach::ForgottenHere, Reach::NewOneWrites]);
 }
 
 #[test]
@@ -155,10 +123,7 @@ fn a_store_joins_and_a_process_dies() {
     let mut model = joined_by(0, Budget { crashes: 1, ..RACE });
     model.deleters = vec![1];
     model.writers = vec![0];
-    holds(
-        model,
-        &[Reach::Forgotten, Reach::ForgottenHere, Reach::NewOneWrites],
-    );
+    holds(model, &[Reach::Forgotten, Reach::ForgottenHere, Reach::NewOneWrites]);
 }
 
 #[test]
@@ -169,10 +134,7 @@ fn a_seal_that_is_given_up() {
 
 #[test]
 fn a_seal_that_leaves_a_store_out() {
-    holds(
-        left_out(),
-        &[Reach::Forgotten, Reach::ForgottenHere, Reach::CameBack],
-    );
+    holds(left_out(), &[Reach::Forgotten, Reach::ForgottenHere, Reach::CameBack]);
 }
 
 #[test]
@@ -214,11 +176,7 @@ fn a_floor_that_is_looked_at_too_early_is_caught() {
 
 #[test]
 fn a_floor_that_a_crash_costs_is_caught() {
-    let left = Budget {
-        late: 1,
-        crashes: 1,
-        ..DELETED
-    };
+    let left = Budget { late: 1, crashes: 1, ..DELETED };
     caught(Rule::FloorWithDrop, GcModel::new(left));
 }
 
@@ -235,10 +193,7 @@ fn a_copy_that_brings_no_stamps_is_caught() {
 
 #[test]
 fn what_leaves_unsynced_is_caught() {
-    let left = Budget {
-        crashes: 1,
-        ..DELETED
-    };
+    let left = Budget { crashes: 1, ..DELETED };
     caught(Rule::SyncBeforeSending, GcModel::new(left));
 }
 

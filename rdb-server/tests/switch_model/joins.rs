@@ -16,11 +16,7 @@ use rdb_types::Mode;
 /// Two begin, and the third may join.
 fn of_two(mut model: SwitchModel, votes: bool) -> SwitchModel {
     model.founders = voters([0, 1]);
-    model.requests = vec![Request::Join {
-        replica: 2,
-        votes,
-        replaces: None,
-    }];
+    model.requests = vec![Request::Join { replica: 2, votes, replaces: None }];
     model
 }
 
@@ -30,21 +26,13 @@ fn a_voter_that_joins_anywhere() {
     let model = of_two(eventual(&[STRONG], 4, left), true);
     holds(
         model,
-        &[
-            Reach::StrongWithWritesOfTwo,
-            Reach::StrongWithTheNewOne,
-            Reach::ChangeDuringSeal,
-        ],
+        &[Reach::StrongWithWritesOfTwo, Reach::StrongWithTheNewOne, Reach::ChangeDuringSeal],
     );
 }
 
 #[test]
 fn a_learner_that_joins_a_region_which_changes_its_leader() {
-    let left = Budget {
-        writes: 1,
-        elections: 1,
-        ..NONE
-    };
+    let left = Budget { writes: 1, elections: 1, ..NONE };
     let mut model = of_two(eventual(&[STRONG], 4, left), false);
     model.writers = vec![2];
     holds(model, &[Reach::StrongWithTheNewOne]);
@@ -52,11 +40,7 @@ fn a_learner_that_joins_a_region_which_changes_its_leader() {
 
 #[test]
 fn a_store_that_joins_while_processes_die() {
-    let left = Budget {
-        writes: 1,
-        crashes: 1,
-        ..NONE
-    };
+    let left = Budget { writes: 1, crashes: 1, ..NONE };
     let mut model = of_two(eventual(&[STRONG], 4, left), true);
     model.writers = vec![2];
     holds(model, &[Reach::StrongWithTheNewOne]);
@@ -64,11 +48,7 @@ fn a_store_that_joins_while_processes_die() {
 
 #[test]
 fn a_store_that_joins_while_a_seal_is_given_up() {
-    let left = Budget {
-        writes: 1,
-        aborts: 1,
-        ..NONE
-    };
+    let left = Budget { writes: 1, aborts: 1, ..NONE };
     let mut model = of_two(eventual(&[STRONG], 5, left), true);
     model.writers = vec![2];
     holds(model, &[Reach::StrongWithTheNewOne, Reach::GivenUp]);
@@ -76,11 +56,7 @@ fn a_store_that_joins_while_a_seal_is_given_up() {
 
 #[test]
 fn a_store_that_joins_with_a_copy_that_comes_late() {
-    let left = Budget {
-        writes: 1,
-        late: 1,
-        ..NONE
-    };
+    let left = Budget { writes: 1, late: 1, ..NONE };
     let mut model = of_two(eventual(&[STRONG, EVENTUAL], 4, left), true);
     model.writers = vec![0, 2];
     holds(model, &[Reach::StrongWithTheNewOne, Reach::EventualAgain]);
@@ -88,11 +64,7 @@ fn a_store_that_joins_with_a_copy_that_comes_late() {
 
 #[test]
 fn a_store_that_joins_between_strong_and_eventual() {
-    let left = Budget {
-        writes: 1,
-        puts: 1,
-        ..NONE
-    };
+    let left = Budget { writes: 1, puts: 1, ..NONE };
     let mut model = of_two(from(Mode::Strong, &[EVENTUAL, STRONG], 5, left), true);
     model.writers = vec![2];
     holds(model, &[Reach::StrongWithTheNewOne, Reach::StrongWrite]);
@@ -115,17 +87,10 @@ fn a_store_that_takes_writes_before_it_is_named_is_caught() {
 /// An order to go on without the store that joins, should it not answer.
 #[test]
 fn a_new_store_that_may_be_missing() {
-    let left = Budget {
-        writes: 1,
-        losses: 1,
-        ..NONE
-    };
+    let left = Budget { writes: 1, losses: 1, ..NONE };
     let mut model = of_two(eventual(&[], 3, left), false);
-    model.orders = vec![DesiredMode {
-        target: Mode::Strong,
-        attempt: 1,
-        accept_missing: [store(2)].into(),
-    }];
+    model.orders =
+        vec![DesiredMode { target: Mode::Strong, attempt: 1, accept_missing: [store(2)].into() }];
     model.writers = vec![2];
     holds(model, &[Reach::StrongWithTheNewOne, Reach::SetAside]);
 }

@@ -28,23 +28,14 @@ impl World {
         let Some(leader) = self.leader.filter(|_| !is_idle) else {
             return;
         };
-        let initial = DesiredMode {
-            target: model.mode,
-            attempt: 0,
-            accept_missing: Default::default(),
-        };
-        let order = self
-            .ordered
-            .map_or(&initial, |order| &model.orders[usize::from(order)]);
+        let initial =
+            DesiredMode { target: model.mode, attempt: 0, accept_missing: Default::default() };
+        let order = self.ordered.map_or(&initial, |order| &model.orders[usize::from(order)]);
         let mut drive = self.driving.take();
         let log = self.log.clone();
         let members = taking_part(&log.last().members, model.rules);
-        let facts = Facts {
-            namespace: NAMESPACE,
-            state: &log.last().state,
-            order,
-            members: &members,
-        };
+        let facts =
+            Facts { namespace: NAMESPACE, state: &log.last().state, order, members: &members };
         let mut effects = what(&mut drive, facts);
         loop {
             effects.extend(drive.look(facts));
@@ -54,10 +45,9 @@ impl World {
             let mut own = Vec::new();
             for effect in effects.drain(..) {
                 match effect {
-                    Effect::Propose(step) => self.proposals.push(Proposal {
-                        entry: Entry::step(&step),
-                        awaited: true,
-                    }),
+                    Effect::Propose(step) => {
+                        self.proposals.push(Proposal { entry: Entry::step(&step), awaited: true })
+                    }
                     Effect::Ask { to, ask, round } => {
                         self.round = small(round);
                         let question = question(&ask);
@@ -207,8 +197,5 @@ fn question(ask: &AskSealing) -> Question {
         holders[usize::from(replica(origin))] = replica(store);
     }
     let fence = Vector::from_real(&vector(&ask.fence).unwrap());
-    Question {
-        epoch: small(ask.epoch),
-        promise: ask.promise.then_some((fence, holders)),
-    }
+    Question { epoch: small(ask.epoch), promise: ask.promise.then_some((fence, holders)) }
 }

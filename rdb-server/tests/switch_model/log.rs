@@ -100,10 +100,7 @@ impl Hash for Log {
 /// These replicas, as voters.
 pub fn voters(replicas: impl IntoIterator<Item = u8>) -> Members {
     let all: BTreeSet<StoreId> = replicas.into_iter().map(store).collect();
-    Members {
-        voters: all.clone(),
-        all,
-    }
+    Members { voters: all.clone(), all }
 }
 
 impl Log {
@@ -119,10 +116,7 @@ impl Log {
             seen: see(&state, 0),
             state,
         };
-        Log {
-            places: Arc::new(vec![first]),
-            hash: 0,
-        }
+        Log { places: Arc::new(vec![first]), hash: 0 }
     }
 
     /// Index of the last entry; 0 is where all begin.
@@ -158,12 +152,8 @@ impl Log {
                 let (members, store) = (Arc::make_mut(&mut members), store(*replica));
                 members.all.remove(&store);
                 members.voters.remove(&store);
-                members
-                    .all
-                    .extend((*role != Role::Removed).then_some(store));
-                members
-                    .voters
-                    .extend((*role == Role::Voter).then_some(store));
+                members.all.extend((*role != Role::Removed).then_some(store));
+                members.voters.extend((*role == Role::Voter).then_some(store));
             }
             // As `Applier::retire`, which needs a storage engine.
             Entry::Retire { replica, missing } => {
@@ -252,10 +242,7 @@ fn see(state: &NamespaceState, last_stamp: u8) -> Seen {
     Seen {
         strong: state.mode == Mode::Strong,
         epoch: small(state.epoch.0),
-        sealing: state
-            .sealing
-            .as_ref()
-            .map(|sealing| Set::of_stores(&sealing.participants)),
+        sealing: state.sealing.as_ref().map(|sealing| Set::of_stores(&sealing.participants)),
         last_seal: small(state.last_seal().0),
         fence: fence.map(Vector::from_real).unwrap_or_default(),
         last_stamp,

@@ -25,7 +25,10 @@ pub enum Request {
         replaces: Option<u8>,
     },
     /// The fence may leave out the stores in `missing`.
-    Remove { replica: u8, missing: Set },
+    Remove {
+        replica: u8,
+        missing: Set,
+    },
 }
 
 impl World {
@@ -62,29 +65,19 @@ impl World {
 
     pub fn change_members(&mut self, model: &SwitchModel, caught_up: Set) {
         let mut region = Region::of(store(self.leader.unwrap()), &self.summary(model));
-        region.health = caught_up
-            .items()
-            .map(|me| (store(me), Health::CaughtUp))
-            .collect();
-        let member = |store, role| Entry::Member {
-            replica: replica(store),
-            role,
-        };
+        region.health = caught_up.items().map(|me| (store(me), Health::CaughtUp)).collect();
+        let member = |store, role| Entry::Member { replica: replica(store), role };
         let entry = match member_steps::next(&self.tables(model), &region).step {
             Some(Step::AddLearner(store) | Step::Demote(store)) => member(store, Role::Learner),
             Some(Step::Promote(store)) => member(store, Role::Voter),
             Some(Step::RemoveLearner(store)) => member(store, Role::Removed),
-            Some(Step::Retire(store)) => Entry::Retire {
-                replica: replica(store),
-                missing: self.may_miss(model),
-            },
+            Some(Step::Retire(store)) => {
+                Entry::Retire { replica: replica(store), missing: self.may_miss(model) }
+            }
             Some(Step::TransferLeader(store)) => return self.elect(model, replica(store)),
             Some(Step::LeaveJoint) | None => return,
         };
-        self.proposals.push(Proposal {
-            entry,
-            awaited: false,
-        });
+        self.proposals.push(Proposal { entry, awaited: false });
     }
 
     /// The store table. A removal is recorded as soon as the region no longer lists the store.
@@ -97,11 +90,7 @@ impl World {
         }
         for request in &model.requests[..usize::from(self.requested)] {
             match *request {
-                Request::Join {
-                    replica,
-                    votes,
-                    replaces,
-                } => {
+                Request::Join { replica, votes, replaces } => {
                     let row = StoreRow {
                         state: MemberState::Joining.into(),
                         non_voting: !votes,
@@ -125,17 +114,12 @@ impl World {
     fn summary(&self, model: &SwitchModel) -> Summary {
         let last = self.log.last();
         let ids = |stores: &BTreeSet<StoreId>| {
-            stores
-                .iter()
-                .map(|id| u64::from(id.get()))
-                .collect::<BTreeSet<_>>()
+            stores.iter().map(|id| u64::from(id.get())).collect::<BTreeSet<_>>()
         };
         let members =
             Membership::new_with_defaults(vec![ids(&last.members.voters)], ids(&last.members.all));
         let mut namespace = last.state.clone();
-        namespace
-            .fence_due
-            .take_if(|_| !model.rules.keep(Rule::RemoveAfterFence));
+        namespace.fence_due.take_if(|_| !model.rules.keep(Rule::RemoveAfterFence));
         Summary {
             membership: StoredMembership::new(None, members),
             retired: last.retired.items().map(store).collect(),

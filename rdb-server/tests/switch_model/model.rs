@@ -120,11 +120,7 @@ impl SwitchModel {
             let current = world.leader == Some(call.leader);
             match call.answer {
                 None => {
-                    if world
-                        .clone()
-                        .answer(self.rules, call.to, call.question)
-                        .is_some()
-                    {
+                    if world.clone().answer(self.rules, call.to, call.question).is_some() {
                         actions.push(Action::Answer(at));
                     }
                     if world.forgeable(self, call) {
@@ -141,12 +137,7 @@ impl SwitchModel {
         for (at, late) in world.late.iter().enumerate() {
             actions.extend((0..STORES).filter_map(|to| {
                 let arrives = match *late {
-                    Late::Writes {
-                        from,
-                        epoch,
-                        vector,
-                        ..
-                    } => {
+                    Late::Writes { from, epoch, vector, .. } => {
                         from != to
                             && world.takes_of(self.rules, to, epoch)
                             && !world.written(to).vector.covers(vector)
@@ -241,20 +232,9 @@ impl SwitchModel {
 
 /// Takes out what nobody will ever look at again, so that worlds that go on alike are alike.
 fn tidy(world: &mut World) {
-    let World {
-        calls,
-        nodes,
-        log,
-        leader,
-        left,
-        late,
-        ..
-    } = world;
+    let World { calls, nodes, log, leader, left, late, .. } = world;
     calls.retain(|call| {
-        let epoch = log
-            .at(nodes[usize::from(call.to)].durable.applied)
-            .seen
-            .epoch;
+        let epoch = log.at(nodes[usize::from(call.to)].durable.applied).seen.epoch;
         let may_lead = *leader == Some(call.leader) || left.elections > 0 || left.crashes > 0;
         may_lead && (call.answer.is_some() || epoch <= call.question.epoch)
     });
@@ -342,10 +322,9 @@ impl SwitchModel {
             Action::Put => {
                 world.left.puts -= 1;
                 let epoch = world.log.last().seen.epoch;
-                world.proposals.push(super::world::Proposal {
-                    entry: Entry::Put { epoch },
-                    awaited: false,
-                });
+                world
+                    .proposals
+                    .push(super::world::Proposal { entry: Entry::Put { epoch }, awaited: false });
             }
             Action::Request => world.requested += 1,
             Action::ChangeMembers(caught_up) => world.change_members(self, caught_up),
@@ -394,12 +373,7 @@ impl SwitchModel {
             Action::KeepWrites(from) => {
                 world.left.late -= 1;
                 if let Some((epoch, vector, data)) = world.passes_on(from) {
-                    world.late.push(Late::Writes {
-                        from,
-                        epoch,
-                        vector,
-                        data,
-                    });
+                    world.late.push(Late::Writes { from, epoch, vector, data });
                 }
             }
             Action::KeepSnapshot(from) => {
@@ -409,19 +383,12 @@ impl SwitchModel {
             }
             Action::Arrive { late, at } => match world.late[late] {
                 Late::Writes { vector, data, .. } => world.merge(at, vector, data),
-                Late::Snapshot {
-                    applied,
-                    vector,
-                    data,
-                } => world.install(rules, at, applied, vector, data),
+                Late::Snapshot { applied, vector, data } => {
+                    world.install(rules, at, applied, vector, data)
+                }
             },
             Action::FreshCopy { from, to } => {
-                if let Late::Snapshot {
-                    applied,
-                    vector,
-                    data,
-                } = world.freeze(from)
-                {
+                if let Late::Snapshot { applied, vector, data } = world.freeze(from) {
                     let was_stuck = world.written(to).stuck;
                     world.install(rules, to, applied, vector, data);
                     // It goes on beyond where it stood.

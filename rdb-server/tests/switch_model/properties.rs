@@ -24,10 +24,9 @@ pub fn all() -> Vec<Property<SwitchModel>> {
         always("nothing acknowledged is lost", |model, world| {
             (0..small(world.writes.len())).all(|at| is_kept(model, world, at))
         }),
-        always(
-            "the remaining replicas agree on a removed store's writes",
-            |_, world| removals(world).all(|(index, gone)| agree_on(world, index, gone)),
-        ),
+        always("the remaining replicas agree on a removed store's writes", |_, world| {
+            removals(world).all(|(index, gone)| agree_on(world, index, gone))
+        }),
         always("a drained removal loses no write", |model, world| {
             let mut drained = removals(world).filter(|(_, gone)| !world.may_miss(model).has(*gone));
             drained.all(|(index, gone)| is_drained(world, index, gone))
@@ -44,15 +43,11 @@ pub fn all() -> Vec<Property<SwitchModel>> {
         always("a strong write is the newest", |_, world| {
             clean(world).all(|mine| newest(world, mine))
         }),
-        always(
-            "an eventual write is newer than strong ones before",
-            |_, world| {
-                let strong = || world.writes.iter().filter(|write| write.is_strong());
-                let mut eventual = world.writes.iter().filter(|write| !write.is_strong());
-                eventual
-                    .all(|new| strong().all(|old| old.epoch > new.epoch || old.stamp < new.stamp))
-            },
-        ),
+        always("an eventual write is newer than strong ones before", |_, world| {
+            let strong = || world.writes.iter().filter(|write| write.is_strong());
+            let mut eventual = world.writes.iter().filter(|write| !write.is_strong());
+            eventual.all(|new| strong().all(|old| old.epoch > new.epoch || old.stamp < new.stamp))
+        }),
         always("nothing is acknowledged behind a seal", |_, world| {
             !world.broken.has(ACKNOWLEDGED_BEHIND_SEAL)
         }),
@@ -60,21 +55,14 @@ pub fn all() -> Vec<Property<SwitchModel>> {
             !world.broken.has(PARTICIPANT_LEFT_BEHIND)
         }),
         always("a seal is that of a quorum", |_, world| {
-            world
-                .log
-                .places()
-                .all(|(index, _)| has_quorum(world, index))
+            world.log.places().all(|(index, _)| has_quorum(world, index))
         }),
         always("who leads has applied what was agreed on", |_, world| {
             let leader = world.leader.map(|leader| world.written(leader));
             leader.is_none_or(|leader| leader.applied == world.log.end())
         }),
-        always("a fresh copy lets its replica go on", |_, world| {
-            !world.broken.has(COPY_OF_NO_USE)
-        }),
-        always("nothing cancelled comes back", |_, world| {
-            !world.broken.has(CANCELLED_CAME_BACK)
-        }),
+        always("a fresh copy lets its replica go on", |_, world| !world.broken.has(COPY_OF_NO_USE)),
+        always("nothing cancelled comes back", |_, world| !world.broken.has(CANCELLED_CAME_BACK)),
     ]
 }
 
@@ -151,22 +139,15 @@ impl Reach {
 
 fn changes(world: &World, change: Change) -> usize {
     let made = world.log.places();
-    made.filter(|(_, place)| matches!(&place.change, Some((c, _)) if *c == change))
-        .count()
+    made.filter(|(_, place)| matches!(&place.change, Some((c, _)) if *c == change)).count()
 }
 
 /// The index of each removal, and the removed replica.
 fn removals(world: &World) -> impl Iterator<Item = (u8, u8)> {
-    world
-        .log
-        .places()
-        .filter_map(|(index, place)| match place.entry {
-            Entry::Member {
-                replica,
-                role: Role::Removed,
-            } => Some((index, replica)),
-            _ => None,
-        })
+    world.log.places().filter_map(|(index, place)| match place.entry {
+        Entry::Member { replica, role: Role::Removed } => Some((index, replica)),
+        _ => None,
+    })
 }
 
 fn has_removed_write(world: &World, in_fence: bool) -> bool {
@@ -218,21 +199,12 @@ fn one_mode(world: &World) -> bool {
 /// still includes a participant.
 fn has_quorum(world: &World, index: u8) -> bool {
     let place = world.log.at(index);
-    let participants = |index| {
-        &world
-            .log
-            .at(index)
-            .state
-            .sealing
-            .as_ref()
-            .unwrap()
-            .participants
-    };
+    let participants = |index| &world.log.at(index).state.sealing.as_ref().unwrap().participants;
     match place.change {
         Some((Change::Begun, _)) => place.members.is_quorum(participants(index)),
-        Some((Change::Sealed, _)) => !place
-            .members
-            .is_quorum(&(&place.members.voters - participants(index - 1))),
+        Some((Change::Sealed, _)) => {
+            !place.members.is_quorum(&(&place.members.voters - participants(index - 1)))
+        }
         _ => true,
     }
 }
@@ -246,10 +218,7 @@ fn holds_fence(world: &World, mine: &Replica) -> bool {
 /// Strong replicas at one index, and eventual ones of one time that have seen the same and lost nothing of it.
 fn equal(world: &World) -> bool {
     let differ = |one: &Replica, other: &Replica| {
-        let (here, there) = (
-            world.log.at(one.applied).seen,
-            world.log.at(other.applied).seen,
-        );
+        let (here, there) = (world.log.at(one.applied).seen, world.log.at(other.applied).seen);
         let same = match here.strong {
             true => one.applied == other.applied,
             false => {
@@ -275,10 +244,8 @@ fn is_kept(model: &SwitchModel, world: &World, at: u8) -> bool {
     if !nodes().any(|mine| mine.data.has(at) || mine.aside.has(at)) {
         return false;
     }
-    let mut seals = world
-        .log
-        .places()
-        .filter(|(_, place)| matches!(&place.change, Some((Change::Sealed, _))));
+    let mut seals =
+        world.log.places().filter(|(_, place)| matches!(&place.change, Some((Change::Sealed, _))));
     let Some((index, seal)) = seals.find(|(_, place)| place.seen.epoch > write.epoch) else {
         return true;
     };
@@ -294,9 +261,7 @@ fn is_kept(model: &SwitchModel, world: &World, at: u8) -> bool {
     let left_behind = |who: u8| !participants.has(who) && may_be_missing(who);
     let mut stores = (0..STORES).filter(|who| left_behind(*who));
     !write.within(seal.seen.fence)
-        && participants
-            .items()
-            .all(|who| !world.written(who).data.has(at))
+        && participants.items().all(|who| !world.written(who).data.has(at))
         && stores.any(|who| {
             let mine = &world.node(who).durable;
             mine.aside.has(at) || mine.applied < index && mine.data.has(at)
@@ -307,9 +272,7 @@ fn is_kept(model: &SwitchModel, world: &World, at: u8) -> bool {
 fn nothing_old(world: &World, mine: &Replica) -> bool {
     let fences = &world.log.at(mine.applied).state.fences;
     let old = world.filter(mine.data, |write| {
-        let fence = fences
-            .iter()
-            .find(|fence| fence.epoch.0 > u64::from(write.epoch));
+        let fence = fences.iter().find(|fence| fence.epoch.0 > u64::from(write.epoch));
         fence.is_some_and(|fence| !write.within(Vector::from_real(&fence.vector)))
     });
     old.is_empty()
@@ -318,9 +281,7 @@ fn nothing_old(world: &World, mine: &Replica) -> bool {
 /// Of what a strong replica holds the last strong write is the newest.
 fn newest(world: &World, mine: &Replica) -> bool {
     let seen = world.log.at(mine.applied).seen;
-    let puts = world.filter(mine.data, |write| {
-        write.is_strong() && write.epoch == seen.epoch
-    });
+    let puts = world.filter(mine.data, |write| write.is_strong() && write.epoch == seen.epoch);
     puts.is_empty() || !seen.strong || world.newest(puts) == world.newest(mine.data)
 }
 

@@ -16,19 +16,9 @@ use super::switches::{EVENTUAL, NONE, STRONG, STRONG_WITHOUT, caught, eventual, 
 use super::world::{Budget, Set, store};
 use rdb_types::Mode;
 
-const LIVE: Request = Request::Remove {
-    replica: 2,
-    missing: Set(0),
-};
-const DEAD: Request = Request::Remove {
-    replica: 2,
-    missing: Set(1 << 2),
-};
-const REPLACEMENT: Request = Request::Join {
-    replica: 3,
-    votes: true,
-    replaces: Some(2),
-};
+const LIVE: Request = Request::Remove { replica: 2, missing: Set(0) };
+const DEAD: Request = Request::Remove { replica: 2, missing: Set(1 << 2) };
+const REPLACEMENT: Request = Request::Join { replica: 3, votes: true, replaces: Some(2) };
 
 const WRITE: Budget = Budget { writes: 1, ..NONE };
 const PARTITION: Budget = Budget { losses: 1, ..WRITE };
@@ -68,48 +58,30 @@ fn a_live_store_leaves_during_a_switch_to_eventual() {
 #[test]
 fn a_live_store_leaves_during_a_cancelled_switch() {
     let model = with(&[LIVE], eventual(&[STRONG, EVENTUAL], 4, WRITE));
-    holds(
-        prompt(learner(model)),
-        &[RemovedWithItsWrite, GivenUp, EventualAgain],
-    );
+    holds(prompt(learner(model)), &[RemovedWithItsWrite, GivenUp, EventualAgain]);
 }
 
 #[test]
 fn a_live_store_leaves_during_a_switch_that_may_leave_it_out() {
     let model = with(&[LIVE], eventual(&[STRONG_WITHOUT], 5, PARTITION));
-    holds(
-        prompt(model),
-        &[RemovedWithItsWrite, RemovedWithoutItsWrite],
-    );
+    holds(prompt(model), &[RemovedWithItsWrite, RemovedWithoutItsWrite]);
 }
 
 #[test]
 fn a_live_learner_leaves_during_a_switch_that_may_leave_it_out() {
     let model = with(&[LIVE], eventual(&[STRONG_WITHOUT], 4, PARTITION));
-    holds(
-        prompt(learner(model)),
-        &[RemovedWithItsWrite, RemovedWithoutItsWrite],
-    );
+    holds(prompt(learner(model)), &[RemovedWithItsWrite, RemovedWithoutItsWrite]);
 }
 
 #[test]
 fn a_live_store_leaves_with_a_crash() {
-    let left = Budget {
-        crashes: 1,
-        ..WRITE
-    };
-    holds(
-        with(&[LIVE], eventual(&[], 5, left)),
-        &[RemovedWithItsWrite],
-    );
+    let left = Budget { crashes: 1, ..WRITE };
+    holds(with(&[LIVE], eventual(&[], 5, left)), &[RemovedWithItsWrite]);
 }
 
 #[test]
 fn the_leader_leaves() {
-    let leader = Request::Remove {
-        replica: 0,
-        missing: Set(0),
-    };
+    let leader = Request::Remove { replica: 0, missing: Set(0) };
     let mut model = with(&[leader], eventual(&[], 5, Budget { writes: 2, ..NONE }));
     model.writers = vec![0, 1];
     holds(model, &[RemovedWithItsWrite]);
@@ -118,51 +90,30 @@ fn the_leader_leaves() {
 #[test]
 fn a_dead_store_is_removed_during_a_switch_to_strong() {
     let model = with(&[DEAD], eventual(&[STRONG], 4, PARTITION));
-    holds(
-        prompt(learner(model)),
-        &[RemovedWithItsWrite, RemovedWithoutItsWrite, SetAside],
-    );
+    holds(prompt(learner(model)), &[RemovedWithItsWrite, RemovedWithoutItsWrite, SetAside]);
 }
 
 #[test]
 fn a_dead_store_is_removed_during_a_switch_to_eventual() {
     let model = with(&[DEAD], from(Mode::Strong, &[EVENTUAL], 6, PARTITION));
-    holds(
-        model,
-        &[RemovedWithItsWrite, RemovedWithoutItsWrite, SetAside],
-    );
+    holds(model, &[RemovedWithItsWrite, RemovedWithoutItsWrite, SetAside]);
 }
 
 #[test]
 fn a_dead_store_is_removed_with_a_crash() {
-    let left = Budget {
-        crashes: 1,
-        ..PARTITION
-    };
-    holds(
-        prompt(learner(with(&[DEAD], eventual(&[], 4, left)))),
-        &[RemovedWithoutItsWrite],
-    );
+    let left = Budget { crashes: 1, ..PARTITION };
+    holds(prompt(learner(with(&[DEAD], eventual(&[], 4, left)))), &[RemovedWithoutItsWrite]);
 }
 
 #[test]
 fn a_dead_store_is_removed_with_a_delayed_message() {
-    let left = Budget {
-        late: 1,
-        ..PARTITION
-    };
-    holds(
-        with(&[DEAD], eventual(&[], 5, left)),
-        &[RemovedWithoutItsWrite],
-    );
+    let left = Budget { late: 1, ..PARTITION };
+    holds(with(&[DEAD], eventual(&[], 5, left)), &[RemovedWithoutItsWrite]);
 }
 
 #[test]
 fn a_store_is_declared_dead_while_it_drains() {
-    let left = Budget {
-        aborts: 1,
-        ..PARTITION
-    };
+    let left = Budget { aborts: 1, ..PARTITION };
     let model = with(&[LIVE, DEAD], eventual(&[], 6, left));
     holds(prompt(learner(model)), &[RemovedWithoutItsWrite, GivenUp]);
 }
@@ -179,10 +130,7 @@ fn a_dead_store_is_replaced() {
 fn a_dead_store_is_replaced_during_a_switch_to_strong() {
     let mut model = with(&[DEAD, REPLACEMENT], eventual(&[STRONG], 7, WRITE));
     model.writers = vec![2, 3];
-    holds(
-        prompt(learner(model)),
-        &[RemovedWithItsWrite, ReplacementWrites, ChangeDuringSeal],
-    );
+    holds(prompt(learner(model)), &[RemovedWithItsWrite, ReplacementWrites, ChangeDuringSeal]);
 }
 
 #[test]
@@ -190,10 +138,7 @@ fn a_dead_store_is_replaced_during_a_switch_to_eventual() {
     let model = from(Mode::Strong, &[EVENTUAL], 7, PARTITION);
     let mut model = with(&[DEAD, REPLACEMENT], model);
     model.writers = vec![2, 3];
-    holds(
-        prompt(model),
-        &[RemovedWithoutItsWrite, ReplacementWrites, SetAside],
-    );
+    holds(prompt(model), &[RemovedWithoutItsWrite, ReplacementWrites, SetAside]);
 }
 
 #[test]

@@ -25,10 +25,7 @@ impl World {
         }
         let before = self.log.at(mine.applied);
         let place = self.log.at(mine.applied + 1);
-        let mut next = Replica {
-            applied: mine.applied + 1,
-            ..mine
-        };
+        let mut next = Replica { applied: mine.applied + 1, ..mine };
         if place.put {
             let index = mine.applied + 1;
             let is_it = |write: Write| write.is_strong() && write.sequence == index;
@@ -36,9 +33,7 @@ impl World {
         }
         match &place.change {
             Some((Change::Sealed, step)) => {
-                let Some(Step::Seal(seal)) = &step.step else {
-                    unreachable!("only a seal seals")
-                };
+                let Some(Step::Seal(seal)) = &step.step else { unreachable!("only a seal seals") };
                 let own = EventualState {
                     vector: mine.vector.to_real(),
                     digest: self.digest(mine.data),
@@ -229,11 +224,7 @@ impl World {
     /// A copy of the region as a replica has it.
     pub fn freeze(&self, me: u8) -> Late {
         let mine = self.written(me);
-        Late::Snapshot {
-            applied: mine.applied,
-            vector: mine.vector,
-            data: mine.data,
-        }
+        Late::Snapshot { applied: mine.applied, vector: mine.vector, data: mine.data }
     }
 
     /// Takes a copy of the region.
@@ -242,12 +233,7 @@ impl World {
         let known = &self.log.at(mine.applied).state;
         let comes = &self.log.at(applied).state;
         let was_strong = self.seen(me).strong;
-        let mut next = Replica {
-            applied,
-            stuck: false,
-            blank: false,
-            ..mine
-        };
+        let mut next = Replica { applied, stuck: false, blank: false, ..mine };
         let both = !was_strong && !self.log.at(applied).seen.strong;
         if mine.blank {
             // It knew nothing of the namespace.

@@ -26,13 +26,11 @@ pub const NONE: Budget = Budget {
 
 /// A namespace that begins in `mode` and is ordered about; a log of so many entries.
 pub fn from(mode: Mode, orders: &[(Mode, &[u8])], entries: u8, left: Budget) -> SwitchModel {
-    let orders = (1..)
-        .zip(orders)
-        .map(|(attempt, (target, missing))| DesiredMode {
-            target: *target,
-            attempt,
-            accept_missing: missing.iter().map(|who| world::store(*who)).collect(),
-        });
+    let orders = (1..).zip(orders).map(|(attempt, (target, missing))| DesiredMode {
+        target: *target,
+        attempt,
+        accept_missing: missing.iter().map(|who| world::store(*who)).collect(),
+    });
     SwitchModel::new(mode, orders.collect(), left, entries)
 }
 
@@ -54,97 +52,49 @@ pub fn caught(rule: Rule, mut model: SwitchModel) {
 
 #[test]
 fn a_crash_anywhere() {
-    let left = Budget {
-        writes: 2,
-        crashes: 1,
-        ..NONE
-    };
-    holds(
-        eventual(&[STRONG], 4, left),
-        &[Reach::StrongWithWritesOfTwo],
-    );
+    let left = Budget { writes: 2, crashes: 1, ..NONE };
+    holds(eventual(&[STRONG], 4, left), &[Reach::StrongWithWritesOfTwo]);
 }
 
 #[test]
 fn a_leader_that_changes_anywhere() {
-    let left = Budget {
-        writes: 2,
-        elections: 1,
-        ..NONE
-    };
-    holds(
-        eventual(&[STRONG], 4, left),
-        &[Reach::StrongWithWritesOfTwo],
-    );
+    let left = Budget { writes: 2, elections: 1, ..NONE };
+    holds(eventual(&[STRONG], 4, left), &[Reach::StrongWithWritesOfTwo]);
 }
 
 #[test]
 fn writes_and_copies_that_come_late() {
-    let left = Budget {
-        writes: 2,
-        late: 1,
-        ..NONE
-    };
-    holds(
-        eventual(&[STRONG], 4, left),
-        &[Reach::StrongWithWritesOfTwo],
-    );
+    let left = Budget { writes: 2, late: 1, ..NONE };
+    holds(eventual(&[STRONG], 4, left), &[Reach::StrongWithWritesOfTwo]);
 }
 
 #[test]
 fn a_store_that_may_be_missing() {
-    let left = Budget {
-        writes: 2,
-        losses: 1,
-        ..NONE
-    };
+    let left = Budget { writes: 2, losses: 1, ..NONE };
     holds(eventual(&[STRONG_WITHOUT], 4, left), &[Reach::SetAside]);
 }
 
 #[test]
 fn a_missing_store_that_comes_back_into_the_next_time() {
-    let left = Budget {
-        writes: 1,
-        losses: 1,
-        ..NONE
-    };
-    holds(
-        eventual(&[STRONG_WITHOUT, EVENTUAL], 3, left),
-        &[Reach::SetAside, Reach::EventualAgain],
-    );
+    let left = Budget { writes: 1, losses: 1, ..NONE };
+    holds(eventual(&[STRONG_WITHOUT, EVENTUAL], 3, left), &[Reach::SetAside, Reach::EventualAgain]);
 }
 
 #[test]
 fn a_message_of_a_missing_store_that_comes_late() {
-    let left = Budget {
-        writes: 1,
-        losses: 1,
-        late: 1,
-        ..NONE
-    };
+    let left = Budget { writes: 1, losses: 1, late: 1, ..NONE };
     holds(eventual(&[STRONG_WITHOUT], 2, left), &[Reach::SetAside]);
 }
 
 #[test]
 fn a_seal_that_takes_too_long() {
-    let left = Budget {
-        writes: 1,
-        aborts: 1,
-        ..NONE
-    };
-    holds(
-        eventual(&[STRONG], 4, left),
-        &[Reach::GivenUp, Reach::Strong],
-    );
+    let left = Budget { writes: 1, aborts: 1, ..NONE };
+    holds(eventual(&[STRONG], 4, left), &[Reach::GivenUp, Reach::Strong]);
 }
 
 #[test]
 fn an_answer_or_a_step_that_is_lost() {
-    let left = Budget {
-        writes: 1,
-        losses: 1,
-        ..NONE
-    };
+    let left = Budget { writes: 1, losses: 1, ..NONE };
     holds(eventual(&[STRONG], 3, left), &[Reach::Strong]);
 }
 
@@ -159,48 +109,25 @@ fn a_switch_that_is_cancelled_anywhere() {
 
 #[test]
 fn strong_and_eventual_and_strong() {
-    let left = Budget {
-        writes: 1,
-        puts: 1,
-        ..NONE
-    };
-    holds(
-        from(Mode::Strong, &[EVENTUAL, STRONG], 3, left),
-        &[Reach::StrongWrite, Reach::Strong],
-    );
+    let left = Budget { writes: 1, puts: 1, ..NONE };
+    holds(from(Mode::Strong, &[EVENTUAL, STRONG], 3, left), &[Reach::StrongWrite, Reach::Strong]);
 }
 
 #[test]
 fn a_crash_on_the_way_to_eventual_and_back() {
-    let left = Budget {
-        writes: 1,
-        crashes: 1,
-        ..NONE
-    };
-    holds(
-        from(Mode::Strong, &[EVENTUAL, STRONG], 3, left),
-        &[Reach::Strong],
-    );
+    let left = Budget { writes: 1, crashes: 1, ..NONE };
+    holds(from(Mode::Strong, &[EVENTUAL, STRONG], 3, left), &[Reach::Strong]);
 }
 
 #[test]
 fn an_answer_before_its_sync_is_caught() {
-    let left = Budget {
-        writes: 1,
-        crashes: 1,
-        ..NONE
-    };
+    let left = Budget { writes: 1, crashes: 1, ..NONE };
     caught(Rule::SyncBeforeAnswer, eventual(&[STRONG], 2, left));
 }
 
 #[test]
 fn a_promise_that_does_not_bind_is_caught() {
-    let left = Budget {
-        writes: 1,
-        losses: 1,
-        late: 1,
-        ..NONE
-    };
+    let left = Budget { writes: 1, losses: 1, late: 1, ..NONE };
     caught(Rule::PromiseBinds, eventual(&[STRONG_WITHOUT], 2, left));
 }
 
@@ -212,12 +139,7 @@ fn writes_while_it_is_sealed_are_caught() {
 
 #[test]
 fn a_message_of_an_old_epoch_that_is_taken_is_caught() {
-    let left = Budget {
-        writes: 1,
-        losses: 1,
-        late: 1,
-        ..NONE
-    };
+    let left = Budget { writes: 1, losses: 1, late: 1, ..NONE };
     let orders = [STRONG_WITHOUT, EVENTUAL];
     let mut model = eventual(&orders, 3, left);
     model.writers = vec![2];
@@ -226,12 +148,7 @@ fn a_message_of_an_old_epoch_that_is_taken_is_caught() {
 
 #[test]
 fn a_step_of_an_old_epoch_that_counts_is_caught() {
-    let left = Budget {
-        writes: 1,
-        losses: 1,
-        aborts: 1,
-        ..NONE
-    };
+    let left = Budget { writes: 1, losses: 1, aborts: 1, ..NONE };
     caught(Rule::EpochInApply, eventual(&[STRONG], 4, left));
 }
 
@@ -243,10 +160,7 @@ fn a_step_of_a_cancelled_attempt_that_counts_is_caught() {
 #[test]
 fn a_strong_write_of_an_old_epoch_that_counts_is_caught() {
     let left = Budget { puts: 1, ..NONE };
-    caught(
-        Rule::EpochOfWrites,
-        from(Mode::Strong, &[EVENTUAL], 2, left),
-    );
+    caught(Rule::EpochOfWrites, from(Mode::Strong, &[EVENTUAL], 2, left));
 }
 
 #[test]
@@ -257,32 +171,19 @@ fn a_seal_one_promise_short_is_caught() {
 
 #[test]
 fn a_fence_that_nobody_looks_at_is_caught() {
-    let left = Budget {
-        writes: 1,
-        losses: 1,
-        ..NONE
-    };
+    let left = Budget { writes: 1, losses: 1, ..NONE };
     caught(Rule::FenceChecked, eventual(&[STRONG_WITHOUT], 2, left));
 }
 
 #[test]
 fn late_writes_that_are_not_set_aside_are_caught() {
-    let left = Budget {
-        writes: 1,
-        losses: 1,
-        ..NONE
-    };
+    let left = Budget { writes: 1, losses: 1, ..NONE };
     caught(Rule::SetAside, eventual(&[STRONG_WITHOUT], 2, left));
 }
 
 #[test]
 fn a_copy_that_is_merged_across_a_seal_is_caught() {
-    let left = Budget {
-        writes: 1,
-        losses: 1,
-        late: 1,
-        ..NONE
-    };
+    let left = Budget { writes: 1, losses: 1, late: 1, ..NONE };
     let orders = [STRONG_WITHOUT, EVENTUAL];
     let mut model = eventual(&orders, 3, left);
     model.writers = vec![2];
@@ -291,11 +192,7 @@ fn a_copy_that_is_merged_across_a_seal_is_caught() {
 
 #[test]
 fn numbers_that_a_copy_begins_anew_are_caught() {
-    let left = Budget {
-        writes: 2,
-        losses: 1,
-        ..NONE
-    };
+    let left = Budget { writes: 2, losses: 1, ..NONE };
     let orders = [STRONG_WITHOUT, EVENTUAL];
     let mut model = eventual(&orders, 3, left);
     model.writers = vec![2];
@@ -304,35 +201,20 @@ fn numbers_that_a_copy_begins_anew_are_caught() {
 
 #[test]
 fn a_seal_that_does_not_lift_the_time_is_caught() {
-    let left = Budget {
-        writes: 2,
-        puts: 1,
-        ..NONE
-    };
+    let left = Budget { writes: 2, puts: 1, ..NONE };
     caught(Rule::SealLiftsTime, eventual(&[STRONG], 3, left));
 }
 
 /// It is found by its digest before anything is strong, whoever it is.
 #[test]
 fn a_replica_that_lost_a_record() {
-    let left = Budget {
-        writes: 1,
-        damages: 1,
-        ..NONE
-    };
-    holds(
-        eventual(&[STRONG], 3, left),
-        &[Reach::GivenUp, Reach::Strong],
-    );
+    let left = Budget { writes: 1, damages: 1, ..NONE };
+    holds(eventual(&[STRONG], 3, left), &[Reach::GivenUp, Reach::Strong]);
 }
 
 #[test]
 fn a_seal_of_replicas_that_differ_is_caught() {
-    let left = Budget {
-        writes: 1,
-        damages: 1,
-        ..NONE
-    };
+    let left = Budget { writes: 1, damages: 1, ..NONE };
     caught(Rule::DigestsCompared, eventual(&[STRONG], 3, left));
 }
 
@@ -345,24 +227,13 @@ fn a_seal_of_a_minority_is_caught() {
 
 #[test]
 fn an_eventual_write_below_a_strong_one_is_caught() {
-    let left = Budget {
-        writes: 1,
-        puts: 1,
-        ..NONE
-    };
-    caught(
-        Rule::StampsBeyondStrong,
-        from(Mode::Strong, &[EVENTUAL], 2, left),
-    );
+    let left = Budget { writes: 1, puts: 1, ..NONE };
+    caught(Rule::StampsBeyondStrong, from(Mode::Strong, &[EVENTUAL], 2, left));
 }
 
 #[test]
 fn a_leader_that_waits_for_a_copy_is_caught() {
-    let left = Budget {
-        losses: 1,
-        elections: 1,
-        ..NONE
-    };
+    let left = Budget { losses: 1, elections: 1, ..NONE };
     caught(Rule::StuckLeadsNobody, eventual(&[STRONG_WITHOUT], 2, left));
 }
 

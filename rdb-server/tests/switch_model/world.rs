@@ -173,10 +173,7 @@ pub struct Node {
 
 impl Node {
     pub fn sync(&mut self) {
-        self.durable = Replica {
-            stuck: false,
-            ..self.written
-        };
+        self.durable = Replica { stuck: false, ..self.written };
     }
 }
 
@@ -213,18 +210,9 @@ pub struct Call {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Late {
     /// What a replica passed on of its eventual writes, with its epoch then.
-    Writes {
-        from: u8,
-        epoch: u8,
-        vector: Vector,
-        data: Set,
-    },
+    Writes { from: u8, epoch: u8, vector: Vector, data: Set },
     /// A copy of the region.
-    Snapshot {
-        applied: u8,
-        vector: Vector,
-        data: Set,
-    },
+    Snapshot { applied: u8, vector: Vector, data: Set },
 }
 
 /// A proposed step that is not yet in the log.

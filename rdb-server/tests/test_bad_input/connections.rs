@@ -23,10 +23,7 @@ async fn number(cluster: &Cluster, store: usize, series: &str) -> Result<u64, St
 async fn take_all_places(
     cluster: &Cluster,
     store: usize,
-) -> (
-    Vec<h2::client::SendRequest<Bytes>>,
-    tokio::task::JoinSet<()>,
-) {
+) -> (Vec<h2::client::SendRequest<Bytes>>, tokio::task::JoinSet<()>) {
     let (mut held, mut driven) = (Vec::new(), tokio::task::JoinSet::new());
     let full = eventually(PATIENT, "all places are taken", async || {
         let open = number(cluster, store, "flaredb_connections{kind=\"client\"}").await?;
@@ -48,18 +45,13 @@ async fn a_store_comes_back_while_clients_hold_every_place() {
     let mut cluster = Cluster::start(3, &MAX_CONNECTIONS).await;
     let first = Plain::on(&cluster, 0).await;
     first.put("before", "1").await.unwrap();
-    let _held = [
-        take_all_places(&cluster, 0).await,
-        take_all_places(&cluster, 1).await,
-    ];
+    let _held = [take_all_places(&cluster, 0).await, take_all_places(&cluster, 1).await];
     cluster.kill(2);
     first.put("while away", "2").await.unwrap();
 
     // A client without a place hears why; one that has a place is served on.
     let refusal = refused(Plain::on(&cluster, 0).await.put("late", "x").await);
-    refusal
-        .is(Code::ResourceExhausted, "OVERLOADED")
-        .outcome("not_applied");
+    refusal.is(Code::ResourceExhausted, "OVERLOADED").outcome("not_applied");
     assert!(refusal.message.contains("max_connections"), "{refusal:?}");
     assert_eq!(refusal.meta("limit"), "8");
 
@@ -73,10 +65,7 @@ async fn a_store_comes_back_while_clients_hold_every_place() {
     }
     for store in [0, 1] {
         let stores = number(&cluster, store, "flaredb_connections{kind=\"store\"}").await;
-        assert!(
-            stores.as_ref().is_ok_and(|stores| *stores >= 1),
-            "{stores:?}"
-        );
+        assert!(stores.as_ref().is_ok_and(|stores| *stores >= 1), "{stores:?}");
     }
     let told = "only other stores may connect";
     let log = cluster.says(0, told).await;
@@ -92,14 +81,12 @@ async fn who_is_no_store_leaves_probation_and_is_counted() {
     let mut one_more = TcpStream::connect(cluster.addr(0)).await.unwrap();
     let end = tokio::time::timeout(PATIENT, one_more.read_to_end(&mut Vec::new())).await;
     assert!(end.is_ok(), "it is let go");
-    eventually(
-        Duration::from_secs(5),
-        "it is counted",
-        async || match number(&cluster, 0, refused).await? {
+    eventually(Duration::from_secs(5), "it is counted", async || {
+        match number(&cluster, 0, refused).await? {
             1 => Ok(()),
             other => Err(other.to_string()),
-        },
-    )
+        }
+    })
     .await;
 }
 

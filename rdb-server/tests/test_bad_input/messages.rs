@@ -17,19 +17,13 @@ async fn a_lead_is_given_to_nobody_who_could_not_have_it() {
     let (cluster, _) = one().await;
     let mut admin = AdminClient::new(channel(cluster.addr(0)).await);
     for to_store in [5, 0, 70_000] {
-        let request = TransferLeaderRequest {
-            region_id: 0,
-            to_store,
-        };
+        let request = TransferLeaderRequest { region_id: 0, to_store };
         refused(admin.transfer_leader(request).await)
             .is(Code::InvalidArgument, "INVALID_ARGUMENT")
             .field("to_store");
     }
     // It leads already.
-    let request = TransferLeaderRequest {
-        region_id: 0,
-        to_store: 1,
-    };
+    let request = TransferLeaderRequest { region_id: 0, to_store: 1 };
     let regions = admin.transfer_leader(request).await.unwrap();
     assert!(!regions.get_ref().regions.is_empty());
     assert_serves(&cluster, "after a lead that nobody could have").await;
@@ -39,12 +33,8 @@ async fn a_lead_is_given_to_nobody_who_could_not_have_it() {
 async fn raw(cluster: &Cluster, path: &'static str, frame: Bytes) -> Result<Bytes, tonic::Status> {
     let connection = h2_connection(cluster).await;
     let request = post(cluster, path).body(()).unwrap();
-    let (answer, mut body) = connection
-        .ready()
-        .await
-        .unwrap()
-        .send_request(request, false)
-        .unwrap();
+    let (answer, mut body) =
+        connection.ready().await.unwrap().send_request(request, false).unwrap();
     // The answer may be there before all was sent.
     let _ = body.send_data(frame, true);
     answered(answer).await
@@ -89,23 +79,15 @@ fn framed(message: &[u8]) -> Bytes {
 async fn messages_have_a_limit() {
     let (cluster, store) = one().await;
     let value = vec![1u8; 5 * MIB];
-    let refusal = refused(
-        store
-            .put_as(kv::PutRequest {
-                value: value.into(),
-                ..put_request()
-            })
-            .await,
-    );
+    let refusal =
+        refused(store.put_as(kv::PutRequest { value: value.into(), ..put_request() }).await);
     too_large(&refusal);
     // A frame that claims to be 1 GiB, and brings 10 bytes.
     let mut frame = BytesMut::new();
     frame.put_u8(0);
     frame.put_u32(1 << 30);
     frame.put_slice(&[0; 10]);
-    too_large(&refused(
-        raw(&cluster, "/flaredb.kv.v1.Kv/Put", frame.freeze()).await,
-    ));
+    too_large(&refused(raw(&cluster, "/flaredb.kv.v1.Kv/Put", frame.freeze()).await));
     assert!(!store.get("k").await.unwrap().found);
     assert_serves(&cluster, "large messages").await;
 }
@@ -113,15 +95,9 @@ async fn messages_have_a_limit() {
 /// What a message over `limits.max_request` is answered with, wherever it came in.
 #[track_caller]
 fn too_large(refusal: &Refusal) {
-    refusal
-        .is(Code::InvalidArgument, "INVALID_ARGUMENT")
-        .field("message")
-        .outcome("not_applied");
+    refusal.is(Code::InvalidArgument, "INVALID_ARGUMENT").field("message").outcome("not_applied");
     assert_eq!(refusal.meta("limit"), "4194304", "{refusal:?}");
-    assert!(
-        refusal.message.contains("limits.max_request"),
-        "{refusal:?}"
-    );
+    assert!(refusal.message.contains("limits.max_request"), "{refusal:?}");
     assert_eq!(refusal.retry_after, None, "{refusal:?}");
     assert!(
         refusal.message.contains("the message has ") && !refusal.message.contains("decoded"),
@@ -144,22 +120,14 @@ async fn a_message_too_large_ends_its_stream_after_the_answers_before_it() {
     // Many before it, so that some are under way when it comes.
     let before = (1..=40).map(|id| put(id, vec![1; 100_000]));
     let messages: Vec<_> = before.chain([put(99, vec![1; 5 * MIB])]).collect();
-    let mut answers = store
-        .kv
-        .clone()
-        .batch(futures::stream::iter(messages))
-        .await
-        .unwrap()
-        .into_inner();
+    let mut answers =
+        store.kv.clone().batch(futures::stream::iter(messages)).await.unwrap().into_inner();
     let mut answered = std::collections::BTreeSet::new();
     let end = loop {
         match answers.message().await {
             Ok(Some(answer)) => {
                 for one in std::iter::once(&answer).chain(&answer.also) {
-                    assert!(
-                        matches!(one.result, Some(batch_response::Result::Put(_))),
-                        "{one:?}"
-                    );
+                    assert!(matches!(one.result, Some(batch_response::Result::Put(_))), "{one:?}");
                     answered.insert(one.id);
                 }
             }
@@ -167,10 +135,7 @@ async fn a_message_too_large_ends_its_stream_after_the_answers_before_it() {
         }
     };
     too_large(&refused(end));
-    assert_eq!(
-        answered.into_iter().collect::<Vec<_>>(),
-        (1..=40).collect::<Vec<_>>()
-    );
+    assert_eq!(answered.into_iter().collect::<Vec<_>>(), (1..=40).collect::<Vec<_>>());
     assert!(!store.get("k99").await.unwrap().found);
     assert_serves(&cluster, "a large message in a stream").await;
 }
@@ -206,10 +171,7 @@ async fn a_deadline_is_answered_by_the_store_and_not_by_the_transport() {
         if let Err(status) = call(&format!("{}u", 50 * turn), Some(put.clone())).await {
             let refusal = Refusal::of(&status);
             refusal.is(Code::DeadlineExceeded, "DEADLINE_EXCEEDED");
-            assert!(
-                ["not_applied", "unknown"].contains(&refusal.meta("outcome")),
-                "{refusal:?}"
-            );
+            assert!(["not_applied", "unknown"].contains(&refusal.meta("outcome")), "{refusal:?}");
         }
     }
     assert_serves(&cluster, "short deadlines").await;
@@ -223,56 +185,28 @@ async fn messages_of_another_version_or_of_none() {
     let mut newer = put_request().encode_to_vec();
     prost::encoding::uint64::encode(200, &77, &mut newer);
     prost::encoding::string::encode(201, &"from the future".to_owned(), &mut newer);
-    let answer = raw(&cluster, "/flaredb.kv.v1.Kv/Put", framed(&newer))
-        .await
-        .unwrap();
+    let answer = raw(&cluster, "/flaredb.kv.v1.Kv/Put", framed(&newer)).await.unwrap();
     let put = kv::PutResponse::decode(&answer[5..]).unwrap();
     assert_eq!(store.get("k").await.unwrap().version, put.version);
 
     // A message that is none.
     let refusal = refused(raw(&cluster, "/flaredb.kv.v1.Kv/Put", framed(&[0xFF; 40])).await);
-    refusal
-        .is(Code::InvalidArgument, "INVALID_ARGUMENT")
-        .field("message")
-        .outcome("not_applied");
+    refusal.is(Code::InvalidArgument, "INVALID_ARGUMENT").field("message").outcome("not_applied");
     // A text field that is no UTF-8.
-    let refusal = refused(
-        raw(
-            &cluster,
-            "/flaredb.kv.v1.Kv/Put",
-            framed(&[0x0A, 2, 0xC3, 0x28]),
-        )
-        .await,
-    );
-    assert!(
-        matches!(refusal.code, Code::Internal | Code::InvalidArgument),
-        "{refusal:?}"
-    );
+    let refusal =
+        refused(raw(&cluster, "/flaredb.kv.v1.Kv/Put", framed(&[0x0A, 2, 0xC3, 0x28])).await);
+    assert!(matches!(refusal.code, Code::Internal | Code::InvalidArgument), "{refusal:?}");
     // A frame that says it is compressed, and one that ends early.
     let refusal = refused(
-        raw(
-            &cluster,
-            "/flaredb.kv.v1.Kv/Put",
-            Bytes::from_static(&[1, 0, 0, 0, 1, 0]),
-        )
-        .await,
+        raw(&cluster, "/flaredb.kv.v1.Kv/Put", Bytes::from_static(&[1, 0, 0, 0, 1, 0])).await,
     );
     assert_ne!(refusal.code, Code::Ok);
     let refusal = refused(
-        raw(
-            &cluster,
-            "/flaredb.kv.v1.Kv/Put",
-            Bytes::from_static(&[0, 0, 0, 0, 99, 0]),
-        )
-        .await,
+        raw(&cluster, "/flaredb.kv.v1.Kv/Put", Bytes::from_static(&[0, 0, 0, 0, 99, 0])).await,
     );
     assert_ne!(refusal.code, Code::Ok);
     // Nothing at all, a call that does not exist, a service that does not exist.
-    for path in [
-        "/flaredb.kv.v1.Kv/Put",
-        "/flaredb.kv.v1.Kv/Steal",
-        "/no.such.Service/Call",
-    ] {
+    for path in ["/flaredb.kv.v1.Kv/Put", "/flaredb.kv.v1.Kv/Steal", "/no.such.Service/Call"] {
         let refusal = refused(raw(&cluster, path, Bytes::new()).await);
         assert!(
             matches!(
@@ -282,13 +216,8 @@ async fn messages_of_another_version_or_of_none() {
             "{path}: {refusal:?}"
         );
         if path != "/flaredb.kv.v1.Kv/Put" {
-            refusal
-                .is(Code::Unimplemented, "UNIMPLEMENTED")
-                .outcome("not_applied");
-            assert!(
-                refusal.message.contains("does not implement that method"),
-                "{refusal:?}"
-            );
+            refusal.is(Code::Unimplemented, "UNIMPLEMENTED").outcome("not_applied");
+            assert!(refusal.message.contains("does not implement that method"), "{refusal:?}");
             assert!(!refusal.message.contains("compress"), "{refusal:?}");
         }
     }
@@ -316,10 +245,7 @@ async fn a_batch_may_be_as_large_as_the_configuration_says() {
         })),
         ..Default::default()
     };
-    let message = kv::BatchRequest {
-        also: (2..=20).map(put).collect(),
-        ..put(1)
-    };
+    let message = kv::BatchRequest { also: (2..=20).map(put).collect(), ..put(1) };
     let mut kv = store.kv.clone();
     let answers = kv.batch(futures::stream::iter([message])).await;
     let mut answers = answers.unwrap().into_inner();
@@ -348,23 +274,12 @@ async fn a_broken_operation_in_a_batch_harms_only_itself() {
             value: value.to_owned().into(),
             ..Default::default()
         };
-        kv::BatchRequest {
-            id,
-            op: Some(batch_request::Op::Put(put)),
-            ..Default::default()
-        }
+        kv::BatchRequest { id, op: Some(batch_request::Op::Put(put)), ..Default::default() }
     };
-    let elsewhere = kv::PutRequest {
-        namespace: "Illegal".into(),
-        ..put_request()
-    };
+    let elsewhere = kv::PutRequest { namespace: "Illegal".into(), ..put_request() };
     let mut message = put(1, "good", "1");
     message.also = vec![
-        kv::BatchRequest {
-            id: 2,
-            op: None,
-            ..Default::default()
-        },
+        kv::BatchRequest { id: 2, op: None, ..Default::default() },
         put(3, "", "empty key"),
         put(4, &"k".repeat(5000), "long key"),
         kv::BatchRequest {
@@ -374,28 +289,19 @@ async fn a_broken_operation_in_a_batch_harms_only_itself() {
         },
         put(6, "also good", "6"),
         // Nested ones are ignored.
-        kv::BatchRequest {
-            also: vec![put(8, "nested", "x")],
-            ..put(7, "outer", "7")
-        },
+        kv::BatchRequest { also: vec![put(8, "nested", "x")], ..put(7, "outer", "7") },
     ];
     let mut answers = store
         .kv
         .clone()
-        .batch(futures::stream::iter([
-            message,
-            put(9, "next message", "9"),
-        ]))
+        .batch(futures::stream::iter([message, put(9, "next message", "9")]))
         .await
         .unwrap()
         .into_inner();
     let mut by_id = std::collections::BTreeMap::new();
     while let Some(answer) = answers.message().await.unwrap() {
-        for answer in std::iter::once(kv::BatchResponse {
-            also: Vec::new(),
-            ..answer.clone()
-        })
-        .chain(answer.also)
+        for answer in std::iter::once(kv::BatchResponse { also: Vec::new(), ..answer.clone() })
+            .chain(answer.also)
         {
             assert!(
                 by_id.insert(answer.id, answer.result.unwrap()).is_none(),
@@ -404,10 +310,7 @@ async fn a_broken_operation_in_a_batch_harms_only_itself() {
             );
         }
     }
-    assert_eq!(
-        by_id.keys().copied().collect::<Vec<_>>(),
-        [1, 2, 3, 4, 5, 6, 7, 9]
-    );
+    assert_eq!(by_id.keys().copied().collect::<Vec<_>>(), [1, 2, 3, 4, 5, 6, 7, 9]);
     for (id, answer) in &by_id {
         let expected = match id {
             1 | 6 | 7 | 9 => None,

@@ -35,19 +35,10 @@ async fn garbage_and_half_a_handshake_on_both_ports() {
         ("noise", noise),
         ("a TLS hello", tls_hello),
         ("zeros", vec![0; 10_000]),
-        (
-            "an endless header",
-            [b"GET / HTTP/1.1\r\nX: ".to_vec(), vec![b'a'; MIB]].concat(),
-        ),
+        ("an endless header", [b"GET / HTTP/1.1\r\nX: ".to_vec(), vec![b'a'; MIB]].concat()),
         ("a preface and noise", [&preface[..], &[0xFF; 100]].concat()),
-        (
-            "a frame of 16 MiB",
-            [&preface[..], &[0xFF, 0xFF, 0xFF, 0, 0, 0, 0, 0, 1]].concat(),
-        ),
-        (
-            "RESET on stream 0",
-            [&preface[..], &[0, 0, 4, 3, 0, 0, 0, 0, 0, 0, 0, 0, 0]].concat(),
-        ),
+        ("a frame of 16 MiB", [&preface[..], &[0xFF, 0xFF, 0xFF, 0, 0, 0, 0, 0, 1]].concat()),
+        ("RESET on stream 0", [&preface[..], &[0, 0, 4, 3, 0, 0, 0, 0, 0, 0, 0, 0, 0]].concat()),
     ];
     for (what, bytes) in &garbage {
         for port in ports {
@@ -59,10 +50,7 @@ async fn garbage_and_half_a_handshake_on_both_ports() {
             let mut answer = Vec::new();
             let closed =
                 tokio::time::timeout(Duration::from_secs(5), stream.read_to_end(&mut answer)).await;
-            assert!(
-                closed.is_ok(),
-                "{what} on {port}: neither answered nor closed"
-            );
+            assert!(closed.is_ok(), "{what} on {port}: neither answered nor closed");
         }
         assert_serves(&cluster, what).await;
     }
@@ -86,14 +74,8 @@ async fn garbage_and_half_a_handshake_on_both_ports() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_protocol_on_the_grpc_port_is_told_which_port_that_is() {
     for (sent, logged) in [
-        (
-            &b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n"[..],
-            "HTTP/1; probes and metrics",
-        ),
-        (
-            &[0x16, 3, 1, 0, 5, 1, 0, 1, 0, 1],
-            "TLS, but this store was started without",
-        ),
+        (&b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n"[..], "HTTP/1; probes and metrics"),
+        (&[0x16, 3, 1, 0, 5, 1, 0, 1, 0, 1], "TLS, but this store was started without"),
         (b"PRI * HTTP/3", "an unknown protocol"),
     ] {
         let (cluster, _) = one().await;
@@ -117,29 +99,16 @@ async fn health_reflection_probes_and_metrics_answer() {
     store.namespace("orders").put("k", "v").await.unwrap();
     let mut health = HealthClient::new(channel(cluster.addr(0)).await);
     for service in ["", "flaredb.kv.v1.Kv", "default", "orders"] {
-        eventually(
-            Duration::from_secs(10),
-            &format!("{service:?} is SERVING"),
-            async || {
-                let request = HealthCheckRequest {
-                    service: service.to_owned(),
-                };
-                let answer = health
-                    .check(request)
-                    .await
-                    .map_err(|status| status.to_string())?;
-                let status = answer.into_inner().status();
-                ensure(status == ServingStatus::Serving, format!("{status:?}"))
-            },
-        )
+        eventually(Duration::from_secs(10), &format!("{service:?} is SERVING"), async || {
+            let request = HealthCheckRequest { service: service.to_owned() };
+            let answer = health.check(request).await.map_err(|status| status.to_string())?;
+            let status = answer.into_inner().status();
+            ensure(status == ServingStatus::Serving, format!("{status:?}"))
+        })
         .await;
     }
-    let unknown = health
-        .check(HealthCheckRequest {
-            service: "no-such-namespace".into(),
-        })
-        .await
-        .unwrap_err();
+    let unknown =
+        health.check(HealthCheckRequest { service: "no-such-namespace".into() }).await.unwrap_err();
     assert_eq!(unknown.code(), Code::NotFound);
 
     let mut reflection = ServerReflectionClient::new(channel(cluster.addr(0)).await);
@@ -159,52 +128,26 @@ async fn health_reflection_probes_and_metrics_answer() {
     else {
         panic!("not a list")
     };
-    let names: Vec<String> = list
-        .service
-        .into_iter()
-        .map(|service| service.name)
-        .collect();
+    let names: Vec<String> = list.service.into_iter().map(|service| service.name).collect();
     for name in [
         "flaredb.kv.v1.Kv",
         "flaredb.raft.v1.RaftService",
         "flaredb.admin.v1.Admin",
         "grpc.health.v1.Health",
     ] {
-        assert!(
-            names.iter().any(|known| known == name),
-            "{name} in {names:?}"
-        );
+        assert!(names.iter().any(|known| known == name), "{name} in {names:?}");
     }
     let symbol = MessageRequest::FileContainingSymbol("flaredb.kv.v1.Kv.Put".into());
-    let mut answers = reflection
-        .server_reflection_info(ask(symbol))
-        .await
-        .unwrap()
-        .into_inner();
+    let mut answers = reflection.server_reflection_info(ask(symbol)).await.unwrap().into_inner();
     let answer = answers.message().await.unwrap().unwrap().message_response;
-    assert!(
-        matches!(answer, Some(MessageResponse::FileDescriptorResponse(_))),
-        "{answer:?}"
-    );
+    assert!(matches!(answer, Some(MessageResponse::FileDescriptorResponse(_))), "{answer:?}");
 
     // One operation of each kind in a batch.
     let key = || "batched".to_owned().into();
-    let op = |id, op| kv::BatchRequest {
-        id,
-        op: Some(op),
-        ..Default::default()
-    };
+    let op = |id, op| kv::BatchRequest { id, op: Some(op), ..Default::default() };
     let namespace = || "orders".to_owned();
-    let put = kv::PutRequest {
-        namespace: namespace(),
-        key: key(),
-        ..Default::default()
-    };
-    let delete = kv::DeleteRequest {
-        namespace: namespace(),
-        key: key(),
-        ..Default::default()
-    };
+    let put = kv::PutRequest { namespace: namespace(), key: key(), ..Default::default() };
+    let delete = kv::DeleteRequest { namespace: namespace(), key: key(), ..Default::default() };
     let swap = kv::CompareAndSwapRequest {
         namespace: namespace(),
         key: key(),
@@ -212,23 +155,15 @@ async fn health_reflection_probes_and_metrics_answer() {
         ..Default::default()
     };
     // Refused before it is grouped with others.
-    let illegal = kv::DeleteRequest {
-        namespace: namespace(),
-        ..Default::default()
-    };
+    let illegal = kv::DeleteRequest { namespace: namespace(), ..Default::default() };
     let mut message = op(1, batch_request::Op::Put(put));
     message.also = vec![
         op(2, batch_request::Op::Delete(delete)),
         op(3, batch_request::Op::CompareAndSwap(swap)),
         op(4, batch_request::Op::Delete(illegal)),
     ];
-    let mut answers = store
-        .kv
-        .clone()
-        .batch(futures::stream::iter([message]))
-        .await
-        .unwrap()
-        .into_inner();
+    let mut answers =
+        store.kv.clone().batch(futures::stream::iter([message])).await.unwrap().into_inner();
     while answers.message().await.unwrap().is_some() {}
 
     let port = cluster.http_addr(0);
@@ -238,20 +173,13 @@ async fn health_reflection_probes_and_metrics_answer() {
     assert_eq!((ready.status, ready.body.as_str()), (200, "ready\n"));
     let verbose = http::get(port, "/readyz?verbose").await.unwrap();
     assert_eq!(verbose.status, 200);
-    for check in [
-        "[+] cluster: ok",
-        "[+] tables: ok",
-        "[+] region 1: ok",
-        "[+] region 2: ok",
-    ] {
+    for check in ["[+] cluster: ok", "[+] tables: ok", "[+] region 1: ok", "[+] region 2: ok"] {
         assert!(verbose.body.contains(check), "{check} in {}", verbose.body);
     }
     let metrics = http::get(port, "/metrics").await.unwrap();
     assert_eq!(metrics.status, 200);
     assert!(
-        metrics
-            .header("content-type")
-            .starts_with("application/openmetrics-text"),
+        metrics.header("content-type").starts_with("application/openmetrics-text"),
         "{metrics:?}"
     );
     for line in [
@@ -275,11 +203,7 @@ async fn health_reflection_probes_and_metrics_answer() {
         );
         assert!(metrics.body.contains(&line), "{line} in\n{}", metrics.body);
     }
-    assert!(
-        !metrics.body.contains("method=\"Write\""),
-        "{}",
-        metrics.body
-    );
+    assert!(!metrics.body.contains("method=\"Write\""), "{}", metrics.body);
     assert!(metrics.body.ends_with("# EOF\n"));
     assert_eq!(http::get(port, "/no/such/page").await.unwrap().status, 404);
     let posted = http::send(port, "POST", "/livez", &[], &[]).await.unwrap();
@@ -289,18 +213,14 @@ async fn health_reflection_probes_and_metrics_answer() {
     let mut waiting = Cluster::prepare(2, &[]);
     waiting.launch(0);
     let port = waiting.http_addr(0);
-    let verbose = eventually(
-        Duration::from_secs(10),
-        "the waiting store answers",
-        async || http::get(port, "/readyz?verbose").await,
-    )
+    let verbose = eventually(Duration::from_secs(10), "the waiting store answers", async || {
+        http::get(port, "/readyz?verbose").await
+    })
     .await;
     assert_eq!(verbose.status, 503);
     assert!(verbose.body.contains("[-] cluster: "), "{}", verbose.body);
     assert_eq!(http::get(port, "/livez").await.unwrap().status, 200);
     let refusal = refused(Plain::on(&waiting, 0).await.put("k", "v").await);
-    refusal
-        .is(Code::Unavailable, "NOT_READY")
-        .outcome("not_applied");
+    refusal.is(Code::Unavailable, "NOT_READY").outcome("not_applied");
     cluster.stop(0).await;
 }

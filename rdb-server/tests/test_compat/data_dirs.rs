@@ -61,18 +61,12 @@ async fn check_contents(name: &str, clients: &[Client]) {
     for (namespace, _) in NAMESPACES {
         let retry = client.put(namespace, "retried", "first", with_id(namespace));
         let version = retry.await.unwrap().version;
-        let current = client
-            .get(namespace, "retried", ReadOptions::default())
-            .await
-            .unwrap();
+        let current = client.get(namespace, "retried", ReadOptions::default()).await.unwrap();
         assert_eq!(current.value, "second", "{namespace} applied a retry");
         assert!(version < current.version);
     }
 
-    let restored = client
-        .restore_conflicts("eventual", "contested", true)
-        .await
-        .unwrap();
+    let restored = client.restore_conflicts("eventual", "contested", true).await.unwrap();
     assert_eq!(restored.restored, 1);
     all_read(clients, "eventual", "contested", Some("loser")).await;
 
@@ -116,10 +110,7 @@ async fn write_fixtures_of_0_1_0() {
     cluster.kill_all(&[0, 1]);
     cluster.launch(2);
     put(third, "eventual", "only-on-3", "x").await;
-    third
-        .delete("eventual", "deleted-on-3", WriteOptions::default())
-        .await
-        .unwrap();
+    third.delete("eventual", "deleted-on-3", WriteOptions::default()).await.unwrap();
     cluster.kill(2);
     archive("killed", &mut cluster, &clients).await;
 }
@@ -131,10 +122,7 @@ async fn populate(client: &Client) {
         ttl_ms: 86_400_000,
         conflict_log_bytes: 1 << 20,
     };
-    client
-        .create_namespace("policies", Some(Mode::Eventual), Some(policies))
-        .await
-        .unwrap();
+    client.create_namespace("policies", Some(Mode::Eventual), Some(policies)).await.unwrap();
     put(client, "dropped", "plain", "x").await;
     client.delete_namespace("dropped").await.unwrap();
     // Enough entries for a Raft snapshot.
@@ -142,38 +130,18 @@ async fn populate(client: &Client) {
         put(client, "default", "overwritten", "x").await;
     }
     for (namespace, mode) in NAMESPACES {
-        client
-            .create_namespace(namespace, Some(mode), None)
-            .await
-            .unwrap();
-        for (key, value) in [
-            ("plain", "x"),
-            ("empty", ""),
-            ("\0é", "\0é"),
-            ("deleted", "x"),
-        ] {
+        client.create_namespace(namespace, Some(mode), None).await.unwrap();
+        for (key, value) in [("plain", "x"), ("empty", ""), ("\0é", "\0é"), ("deleted", "x")] {
             put(client, namespace, key, value).await;
         }
-        client
-            .delete(namespace, "deleted", WriteOptions::default())
-            .await
-            .unwrap();
-        let expiring = PutOptions {
-            ttl: Some(TTL),
-            ..PutOptions::default()
-        };
-        client
-            .put(namespace, "expiring", "x", expiring)
-            .await
-            .unwrap();
+        client.delete(namespace, "deleted", WriteOptions::default()).await.unwrap();
+        let expiring = PutOptions { ttl: Some(TTL), ..PutOptions::default() };
+        client.put(namespace, "expiring", "x", expiring).await.unwrap();
     }
     switch(client, "to-strong", kv::Mode::Strong).await;
     switch(client, "to-eventual", kv::Mode::Eventual).await;
     for (namespace, _) in NAMESPACES {
-        client
-            .put(namespace, "retried", "first", with_id(namespace))
-            .await
-            .unwrap();
+        client.put(namespace, "retried", "first", with_id(namespace)).await.unwrap();
         put(client, namespace, "retried", "second").await;
     }
 }

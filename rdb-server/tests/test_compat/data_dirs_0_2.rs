@@ -57,10 +57,7 @@ async fn a_secured_cluster_reopens_with_all_its_rows() {
     let over = clients[0].put("shop", "over", "x", with_id("over")).await;
     assert_eq!(over.unwrap_err().reason, Some(Reason::QuotaExceeded));
 
-    let removed = secured
-        .fixture
-        .start(&[3], |config| secure(config, &secured.ca))
-        .await;
+    let removed = secured.fixture.start(&[3], |config| secure(config, &secured.ca)).await;
     let error = removed.err().unwrap().to_string();
     assert!(error.contains("store 3 was removed"), "{error}");
     join_all(secured.stores.into_iter().map(Store::shutdown)).await;
@@ -74,11 +71,7 @@ async fn stored_tokens_and_old_secrets_expire() {
         ("app", Code::Unauthenticated),
         ("reader", Code::Unauthenticated),
     ] {
-        assert_eq!(
-            secured.read_as(token, "public/price").await,
-            [code; 3],
-            "{token}"
-        );
+        assert_eq!(secured.read_as(token, "public/price").await, [code; 3], "{token}");
     }
     join_all(secured.stores.into_iter().map(Store::shutdown)).await;
 }
@@ -93,28 +86,17 @@ impl Secured {
     async fn start(downtime: Duration) -> Secured {
         let fixture = Fixture::unpack(NAME, downtime);
         let ca = Authority::create(fixture.dir.path().join("certs")).unwrap();
-        let stores = fixture
-            .start(&MEMBERS, |config| secure(config, &ca))
-            .await
-            .unwrap();
+        let stores = fixture.start(&MEMBERS, |config| secure(config, &ca)).await.unwrap();
         eventually(TIMEOUT, "the stores are ready", async || {
             stores.iter().find_map(Store::missing).map_or(Ok(()), Err)
         })
         .await;
-        Secured {
-            stores,
-            ca,
-            fixture,
-        }
+        Secured { stores, ca, fixture }
     }
 
     fn clients(&self, secret: &str) -> Vec<Client> {
         let credentials = self.ca.anonymous().with_token(secret);
-        Vec::from_iter(
-            self.stores
-                .iter()
-                .map(|store| client(store.addr(), &credentials)),
-        )
+        Vec::from_iter(self.stores.iter().map(|store| client(store.addr(), &credentials)))
     }
 
     /// Each store's response to a read with a token's secret.
@@ -126,14 +108,8 @@ impl Secured {
 
 fn secure(config: &mut Config, ca: &Authority) {
     let (id, hosts) = (config.store.id, ["127.0.0.1".to_owned()]);
-    let files = ca
-        .issue(
-            &format!("store-{id}"),
-            &Identity::Store(id),
-            &hosts,
-            in_a_year(),
-        )
-        .unwrap();
+    let files =
+        ca.issue(&format!("store-{id}"), &Identity::Store(id), &hosts, in_a_year()).unwrap();
     config.tls.ca = Some(files.ca);
     (config.tls.cert, config.tls.key) = files.identity.unzip();
 }
@@ -168,14 +144,8 @@ async fn transactions(client: &Client) -> Result<Vec<TxnResponse>, ClientError> 
     let second = TxnRequest::when(absent(), [])
         .or_else([TxnOp::get("balance"), TxnOp::increment("failures", 1)]);
     let mut responses = Vec::new();
-    for (id, request) in [
-        ("first", TxnRequest::when(absent(), first)),
-        ("second", second),
-    ] {
-        let options = WriteOptions {
-            request_id: Some(id.into()),
-            ..WriteOptions::default()
-        };
+    for (id, request) in [("first", TxnRequest::when(absent(), first)), ("second", second)] {
+        let options = WriteOptions { request_id: Some(id.into()), ..WriteOptions::default() };
         responses.push(client.txn("shop", request, options).await?);
     }
     Ok(responses)
@@ -185,10 +155,7 @@ async fn transactions(client: &Client) -> Result<Vec<TxnResponse>, ClientError> 
 async fn listing(clients: &[Client]) -> String {
     let (client, mut text) = (&clients[0], String::new());
     for response in transactions(client).await.unwrap() {
-        text += &format!(
-            "txn succeeded={} version={}\n",
-            response.succeeded, response.version
-        );
+        text += &format!("txn succeeded={} version={}\n", response.succeeded, response.version);
         for it in response.results {
             let entries =
                 Vec::from_iter(it.entries.iter().map(|kv| (&kv.key, &kv.value, kv.version)));
@@ -210,12 +177,7 @@ async fn listing(clients: &[Client]) -> String {
         );
     }
     for it in client.list_members().await.unwrap() {
-        text += &format!(
-            "member {} {:?} non_voting={}\n",
-            it.store_id,
-            it.state(),
-            it.non_voting
-        );
+        text += &format!("member {} {:?} non_voting={}\n", it.store_id, it.state(), it.non_voting);
     }
     for it in client.list_namespaces().await.unwrap() {
         let quota = it.quota.unwrap_or_default();
@@ -230,11 +192,7 @@ async fn listing(clients: &[Client]) -> String {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "overwrites the fixtures; needs the released binaries"]
 async fn write_fixtures_of_0_2_0() {
-    let args = [
-        &["--reserve", "0", "--snapshot-after", "100"][..],
-        &LONG_TIMEOUTS,
-    ]
-    .concat();
+    let args = [&["--reserve", "0", "--snapshot-after", "100"][..], &LONG_TIMEOUTS].concat();
     let mut cluster = Cluster::prepare(3, &args);
     let mut joining = Node::new(
         &released("rdb-server"),
@@ -253,26 +211,14 @@ async fn write_fixtures_of_0_2_0() {
     (0..4).for_each(|store| cluster.launch(store));
     let anonymous = client(cluster.addr(0), &ca.anonymous());
     wait_for_members(&anonymous, 4).await;
-    let enable = EnableRequest {
-        secret: ROOT_TOKEN.to_owned(),
-    };
+    let enable = EnableRequest { secret: ROOT_TOKEN.to_owned() };
     anonymous.enable_auth(enable).await.unwrap();
     let root = ca.anonymous().with_token(ROOT_TOKEN);
     let clients = [0, 1, 3].map(|store| client(cluster.addr(store), &root));
     populate(&clients[0]).await;
-    let remove = RemoveMemberRequest {
-        store_id: 3,
-        ..Default::default()
-    };
+    let remove = RemoveMemberRequest { store_id: 3, ..Default::default() };
     clients[0].remove_member(remove).await.unwrap();
-    assert!(
-        cluster
-            .node_mut(2)
-            .wait_exit(TIMEOUT)
-            .await
-            .unwrap()
-            .success()
-    );
+    assert!(cluster.node_mut(2).wait_exit(TIMEOUT).await.unwrap().success());
     wait_for_members(&clients[0], 3).await;
     converged_listing(&clients).await;
 
@@ -280,9 +226,7 @@ async fn write_fixtures_of_0_2_0() {
     cluster.kill_all(&[1, 3]);
     assert!(cluster.stop(0).await.success());
     fixture::pack(NAME, &cluster);
-    [0, 1, 3]
-        .into_iter()
-        .for_each(|store| cluster.launch(store));
+    [0, 1, 3].into_iter().for_each(|store| cluster.launch(store));
     wait_for_members(&clients[0], 3).await;
     fs::write(fixture::path(NAME, "txt"), listing(&clients).await).unwrap();
 }
@@ -291,9 +235,7 @@ async fn write_fixtures_of_0_2_0() {
 async fn wait_for_members(client: &Client, count: usize) {
     eventually(TIMEOUT, "the members are up", async || {
         let members = client.list_members().await.map_err(|it| it.to_string())?;
-        let up = members
-            .iter()
-            .filter(|it| it.state() == MemberState::Up && it.reachable);
+        let up = members.iter().filter(|it| it.state() == MemberState::Up && it.reachable);
         ensure(
             up.count() == count && members.iter().all(|it| it.pending.is_empty()),
             format!("{members:?}"),
@@ -308,10 +250,7 @@ async fn populate(client: &Client) {
         ("cart", Mode::Eventual, 0, 1 << 20, 5000),
         ("restoring", Mode::Strong, 0, 0, 0),
     ] {
-        client
-            .create_namespace(name, Some(mode), None)
-            .await
-            .unwrap();
+        client.create_namespace(name, Some(mode), None).await.unwrap();
         let quota = SetQuota {
             namespace: name.to_owned(),
             max_keys: Some(max_keys),
@@ -355,10 +294,7 @@ async fn populate(client: &Client) {
     let begin = RestoreRequest {
         namespace: "restoring".to_owned(),
         restore_id: 1,
-        step: Some(Step::Begin(Begin {
-            source: 2,
-            revision: 3,
-        })),
+        step: Some(Step::Begin(Begin { source: 2, revision: 3 })),
     };
     client.restore_step(begin).await.unwrap();
 }

@@ -54,13 +54,10 @@ impl Fixture {
         let listen = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
         let listeners = join_all(ids.iter().map(|_| listen())).await;
         let cli = Cli::parse_from(["rdb-server"].into_iter().chain(LONG_TIMEOUTS));
-        let mut config = config::load(&cli, std::iter::empty(), |path| fs::read(path))
-            .unwrap()
-            .config;
+        let mut config =
+            config::load(&cli, std::iter::empty(), |path| fs::read(path)).unwrap().config;
         config.storage.reserve = ByteSize::from_bytes(0);
-        let addrs = listeners
-            .iter()
-            .map(|grpc| grpc.local_addr().unwrap().to_string());
+        let addrs = listeners.iter().map(|grpc| grpc.local_addr().unwrap().to_string());
         config.cluster.peers = ids.iter().copied().zip(addrs).collect();
         let mut stores = Vec::new();
         for (id, grpc) in ids.iter().zip(listeners) {
@@ -132,10 +129,7 @@ async fn listing(client: &Client) -> Result<String, ClientError> {
             "{name} id={id} {mode:?} epoch={epoch} {} max_lag={} ttl={} conflict_log={}\n",
             policies.durability, policies.max_lag_ms, policies.ttl_ms, policies.conflict_log_bytes
         );
-        let local = ScanOptions {
-            read: ReadOptions::stale(),
-            ..ScanOptions::default()
-        };
+        let local = ScanOptions { read: ReadOptions::stale(), ..ScanOptions::default() };
         let mut records = client.scan(name, local);
         while let Some(kv) = records.try_next().await? {
             text += &format!(
@@ -177,18 +171,13 @@ pub(crate) async fn all_read(
 
 /// Writes with a request id that has no timestamp: the client's clock differs from the fixture's.
 pub(crate) async fn put(client: &Client, namespace: &str, key: &'static str, value: &'static str) {
-    let options = PutOptions {
-        request_id_is_new: true,
-        ..with_id(&uuid::Uuid::new_v4().to_string())
-    };
+    let options =
+        PutOptions { request_id_is_new: true, ..with_id(&uuid::Uuid::new_v4().to_string()) };
     client.put(namespace, key, value, options).await.unwrap();
 }
 
 pub(crate) fn with_id(id: &str) -> PutOptions {
-    PutOptions {
-        request_id: Some(id.to_owned().into()),
-        ..PutOptions::default()
-    }
+    PutOptions { request_id: Some(id.to_owned().into()), ..PutOptions::default() }
 }
 
 pub(crate) fn path(name: &str, extension: &str) -> PathBuf {

@@ -60,16 +60,10 @@ async fn the_released_cli_works_with_new_stores() {
 async fn a_rolling_upgrade_under_load_loses_nothing() {
     let mut cluster = mixed_cluster(&[0, 1, 2], &[]).await;
     let client = cluster.client();
-    client
-        .create_namespace("logs", Some(Mode::Eventual), None)
-        .await
-        .unwrap();
+    client.create_namespace("logs", Some(Mode::Eventual), None).await.unwrap();
     let strong = Workload::start(
         &cluster,
-        WorkloadOptions {
-            pace: Duration::from_millis(20),
-            ..WorkloadOptions::default()
-        },
+        WorkloadOptions { pace: Duration::from_millis(20), ..WorkloadOptions::default() },
     );
     let (acknowledged, done) = (RefCell::new(Vec::new()), Cell::new(false));
     let eventual = async {
@@ -77,16 +71,10 @@ async fn a_rolling_upgrade_under_load_loses_nothing() {
         for number in (0..).take_while(|_| !done.get()) {
             pace.tick().await;
             let key = Bytes::from(format!("key-{number}"));
-            let options = PutOptions {
-                timeout: Some(Duration::from_secs(3)),
-                ..PutOptions::default()
-            };
+            let options =
+                PutOptions { timeout: Some(Duration::from_secs(3)), ..PutOptions::default() };
             let store = client.on_endpoint(number % 3);
-            if store
-                .put("logs", key.clone(), key.clone(), options)
-                .await
-                .is_ok()
-            {
+            if store.put("logs", key.clone(), key.clone(), options).await.is_ok() {
                 acknowledged.borrow_mut().push(key);
             }
         }
@@ -96,9 +84,7 @@ async fn a_rolling_upgrade_under_load_loses_nothing() {
         strong.more(30).await;
         eventually(TIMEOUT, "eventual writes continue", async || {
             let count = acknowledged.borrow().len();
-            (count >= goal)
-                .then_some(())
-                .ok_or(format!("{count} of {goal}"))
+            (count >= goal).then_some(()).ok_or(format!("{count} of {goal}"))
         })
         .await;
     };
@@ -113,28 +99,21 @@ async fn a_rolling_upgrade_under_load_loses_nothing() {
 
             // Until the last round, the next store runs the release, so each build leads one switch.
             let upgraded = client_of(cluster.addr(store));
-            for (leader, mode) in [
-                (store, kv::Mode::Strong),
-                ((store + 1) % 3, kv::Mode::Eventual),
-            ] {
+            for (leader, mode) in [(store, kv::Mode::Strong), ((store + 1) % 3, kv::Mode::Eventual)]
+            {
                 cluster.move_leader(META, leader).await;
                 cluster.move_leader(DATA, leader).await;
                 switch(&upgraded, "logs", mode).await;
                 writes_continue().await;
             }
             let name = format!("temporary-{store}");
-            upgraded
-                .put(&name, "k", "v", PutOptions::default())
-                .await
-                .unwrap();
+            upgraded.put(&name, "k", "v", PutOptions::default()).await.unwrap();
             upgraded.delete_namespace(&name).await.unwrap();
             let error = upgraded.describe_namespace(&name).await.unwrap_err();
             assert_eq!(error.reason, Some(Reason::NamespaceNotFound));
 
             // A transaction would stop a store of release 0.1.0, so it waits for the last one.
-            let counted = upgraded
-                .increment("default", "counter", 1, Default::default())
-                .await;
+            let counted = upgraded.increment("default", "counter", 1, Default::default()).await;
             let expected = match (is_first_release(), store) {
                 (false, _) => Ok(store as i64 + 1),
                 (true, 2) => Ok(1),
@@ -148,11 +127,9 @@ async fn a_rolling_upgrade_under_load_loses_nothing() {
 
     strong.stop().await.check(&cluster).await;
     for args in ["verify default", "verify logs"] {
-        eventually(TIMEOUT, args, async || {
-            match released_cli(&cluster, args).await {
-                (Some(0), _) => Ok(()),
-                (_, output) => Err(output),
-            }
+        eventually(TIMEOUT, args, async || match released_cli(&cluster, args).await {
+            (Some(0), _) => Ok(()),
+            (_, output) => Err(output),
         })
         .await;
     }
@@ -160,14 +137,11 @@ async fn a_rolling_upgrade_under_load_loses_nothing() {
     for store in 0..3 {
         let client = client_of(cluster.addr(store));
         eventually(TIMEOUT, "every acknowledged write is present", async || {
-            let rows = client
-                .scan("logs", ScanOptions::default())
-                .map_ok(|row| (row.key, row.value));
+            let rows =
+                client.scan("logs", ScanOptions::default()).map_ok(|row| (row.key, row.value));
             let rows: BTreeMap<_, _> = rows.try_collect().await.unwrap();
             let lost = acknowledged.iter().find(|key| rows.get(*key) != Some(key));
-            lost.map_or(Ok(()), |key| {
-                Err(format!("store {} lacks {key:?}", store + 1))
-            })
+            lost.map_or(Ok(()), |key| Err(format!("store {} lacks {key:?}", store + 1)))
         })
         .await;
         assert!(!cluster.log(store).contains("panicked"));
@@ -204,44 +178,30 @@ async fn disable_elections(cluster: &mut Cluster, store: usize) {
 
 async fn transfer(cluster: &Cluster, from: usize, to: usize) {
     let client = client_of(cluster.addr(from));
-    let put = client
-        .put("default", "k", "v", PutOptions::default())
-        .await
-        .unwrap();
+    let put = client.put("default", "k", "v", PutOptions::default()).await.unwrap();
     for region in [META, DATA] {
         // A follower that lags rejects the transfer.
         let term = caught_up_with(cluster, region, from).await;
-        assert_eq!(
-            client.transfer_leader(region, to as u32 + 1).await.unwrap(),
-            [region]
-        );
+        assert_eq!(client.transfer_leader(region, to as u32 + 1).await.unwrap(), [region]);
         assert_eq!(caught_up_with(cluster, region, to).await, term + 1);
     }
-    let got = client
-        .get("default", "k", ReadOptions::linearizable())
-        .await
-        .unwrap();
+    let got = client.get("default", "k", ReadOptions::linearizable()).await.unwrap();
     assert_eq!(got.version, put.version);
 }
 
 /// Waits until every store follows `leader` and has applied its log. Returns the term.
 async fn caught_up_with(cluster: &Cluster, region: u64, leader: usize) -> u64 {
     let id = leader as u32 + 1;
-    eventually(
-        TIMEOUT,
-        &format!("store {id} leads region {region}"),
-        async || {
-            let goal = cluster.report(leader, region).await?;
-            for store in 0..3 {
-                let seen = cluster.report(store, region).await?;
-                if (seen.leader, seen.term, seen.applied_index) != (id, goal.term, goal.last_index)
-                {
-                    return Err(format!("{seen:?}"));
-                }
+    eventually(TIMEOUT, &format!("store {id} leads region {region}"), async || {
+        let goal = cluster.report(leader, region).await?;
+        for store in 0..3 {
+            let seen = cluster.report(store, region).await?;
+            if (seen.leader, seen.term, seen.applied_index) != (id, goal.term, goal.last_index) {
+                return Err(format!("{seen:?}"));
             }
-            Ok(goal.term)
-        },
-    )
+        }
+        Ok(goal.term)
+    })
     .await
 }
 

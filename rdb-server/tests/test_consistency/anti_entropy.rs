@@ -14,11 +14,7 @@ use std::time::Duration;
 async fn a_store_away_past_truncation_syncs_with_request_ids_and_keeps_its_own_writes() {
     let cluster = Cluster::start_meshed(3, &["--origin-log", "64KiB"]).await;
     let id = create(&cluster, Policies::default()).await;
-    let [one, two, three] = [
-        at(&cluster, 0).await,
-        at(&cluster, 1).await,
-        at(&cluster, 2).await,
-    ];
+    let [one, two, three] = [at(&cluster, 0).await, at(&cluster, 1).await, at(&cluster, 2).await];
     three.put("shared", "old").await.unwrap();
     one.put("deleted meanwhile", "old").await.unwrap();
     converge(&cluster, id).await;
@@ -42,14 +38,8 @@ async fn a_store_away_past_truncation_syncs_with_request_ids_and_keeps_its_own_w
     two.put("shared", "new").await.unwrap();
     // Long enough for the logs to be cut.
     eventually(PATIENT, "the two others agree", async || {
-        let reports = [
-            report(&cluster, 0, id).await?,
-            report(&cluster, 1, id).await?,
-        ];
-        ensure(
-            reports[0].vector == reports[1].vector,
-            format!("{reports:?}"),
-        )
+        let reports = [report(&cluster, 0, id).await?, report(&cluster, 1, id).await?];
+        ensure(reports[0].vector == reports[1].vector, format!("{reports:?}"))
     })
     .await;
     tokio::time::sleep(Duration::from_millis(600)).await;
@@ -62,10 +52,7 @@ async fn a_store_away_past_truncation_syncs_with_request_ids_and_keeps_its_own_w
     let retried = three.put_as(answered.clone()).await.unwrap();
     assert_eq!(retried.version, first.version);
 
-    let to_strong = UpdateNamespaceModeRequest {
-        namespace: NAME.to_owned(),
-        ..request(STRONG)
-    };
+    let to_strong = UpdateNamespaceModeRequest { namespace: NAME.to_owned(), ..request(STRONG) };
     update(&cluster, 0, to_strong).await.1.unwrap();
     cluster.move_leader(DATA, 0).await;
     let again = three.put_as(answered).await.unwrap();
@@ -97,10 +84,7 @@ async fn both_sides_of_a_partition_outgrow_their_logs_and_sync_from_each_other()
     let large = "x".repeat(4096);
     for number in 0..100 {
         one.put(&format!("one/{number:03}"), &large).await.unwrap();
-        three
-            .put(&format!("three/{number:03}"), &large)
-            .await
-            .unwrap();
+        three.put(&format!("three/{number:03}"), &large).await.unwrap();
     }
     eventually(PATIENT, "both sides have buried what expired", async || {
         for store in [0, 2] {
@@ -141,10 +125,8 @@ async fn conflicts_come_along_with_a_sync() {
     }
     cluster.mesh().heal();
     eventually(PATIENT, "both list what lost", async || {
-        let found = [
-            report(&cluster, 0, id).await?.conflicts,
-            report(&cluster, 1, id).await?.conflicts,
-        ];
+        let found =
+            [report(&cluster, 0, id).await?.conflicts, report(&cluster, 1, id).await?.conflicts];
         (found == [50; 2]).then_some(()).ok_or(format!("{found:?}"))
     })
     .await;
@@ -159,10 +141,7 @@ const MANY: u64 = 100;
 async fn put_large(cluster: &Cluster, prefix: &str, count: u64) {
     let (store, large) = (at(cluster, 0).await, "x".repeat(250 << 10));
     for number in 0..count {
-        store
-            .put(&format!("{prefix}/{number:03}"), &large)
-            .await
-            .unwrap();
+        store.put(&format!("{prefix}/{number:03}"), &large).await.unwrap();
     }
 }
 
@@ -197,11 +176,7 @@ async fn one_sync_is_enough_although_far_more_than_the_log_limit_is_written_mean
     put_large(&cluster, "added", 8).await;
     assert_eq!(agree(&cluster, id).await[1].keys, MANY + 8);
     let log = cluster.node(1).log_since_start();
-    assert_eq!(
-        log.matches("anti-entropy sync complete").count(),
-        1,
-        "{log}"
-    );
+    assert_eq!(log.matches("anti-entropy sync complete").count(), 1, "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -210,12 +185,7 @@ async fn a_sync_continues_from_another_store_when_its_source_dies() {
     cluster.kill(0);
     cluster.mesh().heal();
     cluster.says(2, "anti-entropy sync complete").await;
-    let [second, third] = [
-        report(&cluster, 1, id).await.unwrap(),
-        report(&cluster, 2, id).await.unwrap(),
-    ];
-    assert_eq!(
-        (third.keys, third.vector, third.digest),
-        (MANY, second.vector, second.digest)
-    );
+    let [second, third] =
+        [report(&cluster, 1, id).await.unwrap(), report(&cluster, 2, id).await.unwrap()];
+    assert_eq!((third.keys, third.vector, third.digest), (MANY, second.vector, second.digest));
 }

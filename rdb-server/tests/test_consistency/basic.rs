@@ -10,18 +10,13 @@ use rdb_proto::kv::{self, Mode, Receipt};
 async fn a_scan_of_large_values_comes_in_pages_of_a_megabyte_at_most() {
     let cluster = Cluster::start(1, &[]).await;
     let store = Plain::on(&cluster, 0).await;
-    let sizes = [
-        700_000, 700_000, 1, 400_000, 1_000_000, 0, 340_000, 340_000, 340_000,
-    ];
+    let sizes = [700_000, 700_000, 1, 400_000, 1_000_000, 0, 340_000, 340_000, 340_000];
     for (at, size) in sizes.into_iter().enumerate() {
         let value = "v".repeat(size);
         store.put(&format!("k{at}"), &value).await.unwrap();
     }
     for reverse in [false, true] {
-        let request = kv::ScanRequest {
-            reverse,
-            ..Default::default()
-        };
+        let request = kv::ScanRequest { reverse, ..Default::default() };
         let (mut entries, _) = store.scan(request).await.unwrap();
         if reverse {
             entries.reverse();
@@ -45,19 +40,13 @@ async fn a_cluster_of_one_serves_every_operation() {
     );
 
     let lost = store.cas("k", put.version + 1, "v2", "").await.unwrap();
-    assert_eq!(
-        (lost.success, lost.current_version, lost.new_version),
-        (false, put.version, 0)
-    );
+    assert_eq!((lost.success, lost.current_version, lost.new_version), (false, put.version, 0));
     let won = store.cas("k", put.version, "v2", "").await.unwrap();
     assert!(won.success && won.new_version > put.version, "{won:?}");
     assert_eq!(text(&store.get("k").await.unwrap()).as_deref(), Some("v2"));
 
     let deleted = store.delete("k", "").await.unwrap();
-    assert!(
-        deleted.existed && deleted.version > won.new_version,
-        "{deleted:?}"
-    );
+    assert!(deleted.existed && deleted.version > won.new_version, "{deleted:?}");
     assert!(!store.delete("k", "").await.unwrap().existed);
     let gone = store.get("k").await.unwrap();
     assert_eq!((gone.found, gone.version), (false, 0));
@@ -76,13 +65,8 @@ async fn a_cluster_of_one_serves_every_operation() {
             .map(|entry| String::from_utf8(entry.key.to_vec()).unwrap())
             .collect::<Vec<_>>()
     };
-    let (entries, receipts) = store
-        .scan(kv::ScanRequest {
-            prefix: "s".into(),
-            ..Default::default()
-        })
-        .await
-        .unwrap();
+    let (entries, receipts) =
+        store.scan(kv::ScanRequest { prefix: "s".into(), ..Default::default() }).await.unwrap();
     assert_eq!(keys(&entries), ["s0", "s1", "s2", "s3", "s4"]);
     assert!(
         entries
@@ -102,23 +86,15 @@ async fn a_cluster_of_one_serves_every_operation() {
     assert_eq!(keys(&entries), ["s3", "s2"]);
     assert!(entries.iter().all(|entry| entry.value.is_empty()));
     let (entries, receipts) = store
-        .scan(kv::ScanRequest {
-            prefix: "nothing".into(),
-            ..Default::default()
-        })
+        .scan(kv::ScanRequest { prefix: "nothing".into(), ..Default::default() })
         .await
         .unwrap();
-    assert!(
-        entries.is_empty() && receipts.len() == 1,
-        "an empty answer has a receipt, too"
-    );
+    assert!(entries.is_empty() && receipts.len() == 1, "an empty answer has a receipt, too");
 }
 
 #[track_caller]
 fn assert_receipt(receipt: Option<&Receipt>, store: usize) -> Receipt {
-    let receipt = receipt
-        .expect("every answer says how it was served")
-        .clone();
+    let receipt = receipt.expect("every answer says how it was served").clone();
     assert_eq!(
         (
             receipt.mode(),
@@ -137,11 +113,8 @@ fn assert_receipt(receipt: Option<&Receipt>, store: usize) -> Receipt {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn quorum_write_and_read() {
     let cluster = Cluster::start(3, &[]).await;
-    let stores = [
-        Plain::on(&cluster, 0).await,
-        Plain::on(&cluster, 1).await,
-        Plain::on(&cluster, 2).await,
-    ];
+    let stores =
+        [Plain::on(&cluster, 0).await, Plain::on(&cluster, 1).await, Plain::on(&cluster, 2).await];
 
     // Written at any store, read at any store, at once.
     let (mut last_version, mut last_revision) = (0, 0);
@@ -150,10 +123,7 @@ async fn quorum_write_and_read() {
             let value = format!("{round}-{writer}");
             let put = store.put("k", &value).await.unwrap();
             let written = assert_receipt(put.receipt.as_ref(), writer);
-            assert!(
-                put.version > last_version,
-                "a later write has a larger version"
-            );
+            assert!(put.version > last_version, "a later write has a larger version");
             assert!(written.revision > last_revision, "{written:?}");
             (last_version, last_revision) = (put.version, written.revision);
             for (reader, store) in stores.iter().enumerate() {
@@ -185,35 +155,20 @@ async fn quorum_write_and_read() {
                 );
                 let receipt = got.receipt.unwrap();
                 assert_eq!(receipt.store_id as usize, reader + 1);
-                assert!(
-                    receipt.staleness_bound_ms > 0,
-                    "0 would say that it is linearizable"
-                );
+                assert!(receipt.staleness_bound_ms > 0, "0 would say that it is linearizable");
             }
         }
     }
 
     // The same under concurrency, judged by the checker.
-    let load = Workload::start(
-        &cluster,
-        WorkloadOptions {
-            clients: 9,
-            ..WorkloadOptions::default()
-        },
-    );
+    let load =
+        Workload::start(&cluster, WorkloadOptions { clients: 9, ..WorkloadOptions::default() });
     load.more(500).await;
     let loaded = load.stop().await;
-    println!(
-        "longest time without an acknowledged write: {:?}",
-        loaded.longest_pause()
-    );
+    println!("longest time without an acknowledged write: {:?}", loaded.longest_pause());
     // Nothing failed; a starved machine may still hold an election, and a nameless write under way then
     // is of unknown outcome.
     let explained = |reason: &String| reason == "OUTCOME_UNKNOWN";
-    assert!(
-        loaded.errors().keys().all(explained),
-        "{:?}",
-        loaded.errors()
-    );
+    assert!(loaded.errors().keys().all(explained), "{:?}", loaded.errors());
     loaded.check(&cluster).await;
 }

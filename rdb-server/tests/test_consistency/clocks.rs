@@ -16,9 +16,7 @@ const FAR_MS: u64 = 600_000;
 
 async fn advance(cluster: &Cluster, store: usize, to_unix_ms: u64) -> Result<(), Status> {
     let mut admin = AdminClient::new(channel(cluster.addr(store)).await);
-    let advanced = admin
-        .advance_clock(AdvanceClockRequest { to_unix_ms })
-        .await;
+    let advanced = admin.advance_clock(AdvanceClockRequest { to_unix_ms }).await;
     advanced.map(drop)
 }
 
@@ -59,10 +57,7 @@ async fn reads(cluster: &Cluster, store: usize, key: &str, value: &str) {
     let what = format!("{key} is {value} at store {}", store + 1);
     eventually(PATIENT, &what, async || {
         let found = cart.get(key).await.map_err(|status| status.to_string())?;
-        ensure(
-            text(&found).as_deref() == Some(value),
-            format!("{:?}", text(&found)),
-        )
+        ensure(text(&found).as_deref() == Some(value), format!("{:?}", text(&found)))
     })
     .await;
 }
@@ -80,14 +75,12 @@ async fn a_store_with_a_clock_an_hour_ahead_harms_nobody() {
         return;
     }
     let wrong = Plain::on(&cluster, 2).await.namespace("cart");
-    eventually(
-        PATIENT,
-        "the wrong clock is noticed",
-        async || match wrong.put("k", "wild").await {
+    eventually(PATIENT, "the wrong clock is noticed", async || {
+        match wrong.put("k", "wild").await {
             Err(_) => Ok(()),
             Ok(put) => Err(format!("written at {:?}", Timestamp(put.version))),
-        },
-    )
+        }
+    })
     .await;
     refused(wrong.put("k", "wild").await).is(Code::FailedPrecondition, "CLOCK_SKEW");
     for (store, value) in [(0, "first"), (1, "second"), (0, "third")] {
@@ -100,11 +93,7 @@ async fn a_store_with_a_clock_an_hour_ahead_harms_nobody() {
         }
     }
     // What expires is gone there, too, though no later stamp tells it the time.
-    let brief = kv::PutRequest {
-        key: "k".into(),
-        ttl_ms: 1000,
-        ..Default::default()
-    };
+    let brief = kv::PutRequest { key: "k".into(), ttl_ms: 1000, ..Default::default() };
     let right = Plain::on(&cluster, 0).await.namespace("cart");
     right.put_as(brief).await.unwrap();
     eventually(PATIENT, "it has expired at store 3", async || {

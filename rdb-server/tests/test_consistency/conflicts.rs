@@ -26,9 +26,7 @@ async fn service(cluster: &Cluster, store: usize) -> RaftServiceClient<Channel> 
 }
 
 async fn replication(cluster: &Cluster, store: usize) -> Result<RegionStatus, String> {
-    let request = ReplicationStatusRequest {
-        namespace: "cart".into(),
-    };
+    let request = ReplicationStatusRequest { namespace: "cart".into() };
     let answer = service(cluster, store)
         .await
         .replication_status(request)
@@ -40,14 +38,8 @@ async fn replication(cluster: &Cluster, store: usize) -> Result<RegionStatus, St
 
 /// Every conflict that a store lists, and the header that names the stores whose logs are not in it.
 async fn conflicts(cluster: &Cluster, store: usize) -> Result<(Vec<Conflict>, String), Status> {
-    let request = ListConflictsRequest {
-        namespace: "cart".into(),
-        ..Default::default()
-    };
-    let answer = service(cluster, store)
-        .await
-        .list_conflicts(request)
-        .await?;
+    let request = ListConflictsRequest { namespace: "cart".into(), ..Default::default() };
+    let answer = service(cluster, store).await.list_conflicts(request).await?;
     let missing = answer.metadata().get("flaredb-missing-stores");
     let missing = missing.map_or(String::new(), |it| it.to_str().unwrap().to_owned());
     let mut rows = answer.into_inner();
@@ -66,11 +58,7 @@ async fn converged(cluster: &Cluster, on: usize) -> RegionStatus {
             .replicas
             .iter()
             .all(|replica| replica.reachable && replica.vector == first.vector);
-        if equal {
-            Ok(region)
-        } else {
-            Err(format!("{region:?}"))
-        }
+        if equal { Ok(region) } else { Err(format!("{region:?}")) }
     })
     .await
 }
@@ -95,10 +83,7 @@ async fn both_sides_of_a_cut_write_and_what_lost_is_listed_and_restored() {
     carts[0].put("both", "majority").await.unwrap();
     // Later, so it wins.
     eventually(PATIENT, "a later millisecond", async || {
-        carts[2]
-            .put("both", "alone")
-            .await
-            .map_err(|e| e.to_string())
+        carts[2].put("both", "alone").await.map_err(|e| e.to_string())
     })
     .await;
     carts[2].put("other", "alone, too").await.unwrap();
@@ -118,22 +103,15 @@ async fn both_sides_of_a_cut_write_and_what_lost_is_listed_and_restored() {
     // The side that was cut off answers for itself, without a quorum.
     let alone = replication(&cluster, 2).await.unwrap();
     assert_eq!(
-        alone
-            .replicas
-            .iter()
-            .map(|replica| replica.reachable)
-            .collect::<Vec<_>>(),
+        alone.replicas.iter().map(|replica| replica.reachable).collect::<Vec<_>>(),
         [false, false, true]
     );
     let mut health = HealthClient::new(channel(cluster.addr(2)).await);
-    for (service, expected) in [
-        ("default", ServingStatus::NotServing),
-        ("cart", ServingStatus::Serving),
-    ] {
+    for (service, expected) in
+        [("default", ServingStatus::NotServing), ("cart", ServingStatus::Serving)]
+    {
         eventually(PATIENT, service, async || {
-            let request = HealthCheckRequest {
-                service: service.to_owned(),
-            };
+            let request = HealthCheckRequest { service: service.to_owned() };
             match health.check(request).await {
                 Ok(answer) if answer.get_ref().status() == expected => Ok(()),
                 other => Err(format!("{other:?}")),
@@ -159,12 +137,7 @@ async fn both_sides_of_a_cut_write_and_what_lost_is_listed_and_restored() {
     assert_eq!((listed.len(), missing.as_str()), (1, ""), "{listed:?}");
     let lost = &listed[0];
     assert_eq!(
-        (
-            &lost.key[..],
-            &lost.value[..],
-            lost.deletion,
-            lost.set_aside
-        ),
+        (&lost.key[..], &lost.value[..], lost.deletion, lost.set_aside),
         (&b"both"[..], &b"majority"[..], false, false)
     );
     assert_eq!(lost.stores, [1, 2, 3], "each replica found it by itself");
@@ -177,11 +150,7 @@ async fn both_sides_of_a_cut_write_and_what_lost_is_listed_and_restored() {
         ..Default::default()
     };
     let mut modes = service(&cluster, 1).await;
-    let done = modes
-        .restore_conflict(restore(&lost.id, true))
-        .await
-        .unwrap()
-        .into_inner();
+    let done = modes.restore_conflict(restore(&lost.id, true)).await.unwrap().into_inner();
     assert_eq!((done.restored, done.skipped), (1, 0), "{done:?}");
     assert!(done.warnings.is_empty(), "{done:?}");
     converged(&cluster, 0).await;
@@ -193,9 +162,7 @@ async fn both_sides_of_a_cut_write_and_what_lost_is_listed_and_restored() {
     // Gone is gone, and nothing is written again.
     for (id, field) in [(lost.id.as_str(), "id"), ("nonsense", "id"), ("", "id")] {
         let again = modes.restore_conflict(restore(id, false)).await;
-        refused(again)
-            .is(Code::InvalidArgument, "INVALID_ARGUMENT")
-            .field(field);
+        refused(again).is(Code::InvalidArgument, "INVALID_ARGUMENT").field(field);
     }
 }
 
@@ -223,27 +190,13 @@ async fn a_restore_of_all_leaves_alone_what_was_touched_since() {
         if_untouched: true,
         ..Default::default()
     };
-    let done = service(&cluster, 0)
-        .await
-        .restore_conflict(request)
-        .await
-        .unwrap()
-        .into_inner();
+    let done = service(&cluster, 0).await.restore_conflict(request).await.unwrap().into_inner();
     assert_eq!((done.restored, done.skipped), (19, 1), "{done:?}");
-    assert!(
-        done.warnings.iter().any(|it| it.contains("written since")),
-        "{done:?}"
-    );
+    assert!(done.warnings.iter().any(|it| it.contains("written since")), "{done:?}");
     converged(&cluster, 0).await;
-    assert_eq!(
-        text(&carts[2].get("k00").await.unwrap()).as_deref(),
-        Some("since")
-    );
+    assert_eq!(text(&carts[2].get("k00").await.unwrap()).as_deref(), Some("since"));
     let lost = &listed[19];
-    let read = carts[2]
-        .get(std::str::from_utf8(&lost.key).unwrap())
-        .await
-        .unwrap();
+    let read = carts[2].get(std::str::from_utf8(&lost.key).unwrap()).await.unwrap();
     assert_eq!(read.value, lost.value);
     assert_eq!(conflicts(&cluster, 2).await.unwrap().0.len(), 1);
 }
@@ -256,9 +209,7 @@ async fn an_eventual_namespace_is_described_counted_and_updated() {
     converged(&cluster, 0).await;
     let mut modes = service(&cluster, 1).await;
     let described = modes
-        .describe_namespace(DescribeNamespaceRequest {
-            name: "cart".into(),
-        })
+        .describe_namespace(DescribeNamespaceRequest { name: "cart".into() })
         .await
         .unwrap()
         .into_inner();
@@ -269,31 +220,21 @@ async fn an_eventual_namespace_is_described_counted_and_updated() {
     );
     assert!(described.bytes >= 6, "{described:?}");
 
-    let policies = Policies {
-        durability: "relaxed".into(),
-        ttl_ms: 60_000,
-        ..Default::default()
-    };
+    let policies = Policies { durability: "relaxed".into(), ttl_ms: 60_000, ..Default::default() };
     let update = |name: &str, policies: Policies| UpdateNamespaceRequest {
         name: name.into(),
         policies: Some(policies),
         ..Default::default()
     };
-    let updated = modes
-        .update_namespace(update("cart", policies.clone()))
-        .await
-        .unwrap()
-        .into_inner();
+    let updated =
+        modes.update_namespace(update("cart", policies.clone())).await.unwrap().into_inner();
     assert_eq!(updated.policies, Some(policies.clone()));
     assert_eq!(updated.mode(), Mode::Eventual);
     carts[1].put("expires", "v").await.unwrap();
     assert!(carts[1].get("expires").await.unwrap().expires_at_ms > 0);
     let unknown = modes.update_namespace(update("nobody", policies.clone()));
     refused(unknown.await).is(Code::NotFound, "NAMESPACE_NOT_FOUND");
-    let odd = Policies {
-        durability: "maybe".into(),
-        ..policies
-    };
+    let odd = Policies { durability: "maybe".into(), ..policies };
     refused(modes.update_namespace(update("cart", odd)).await)
         .is(Code::InvalidArgument, "INVALID_ARGUMENT")
         .field("policies.durability");
@@ -316,26 +257,17 @@ async fn an_eventual_namespace_is_described_counted_and_updated() {
             "flaredb_conflicts_dropped_total{namespace=\"cart\"} 0",
             "flaredb_request_seconds_count{method=\"Put\",mode=\"eventual\"}",
         ];
-        let absent: Vec<_> = wanted
-            .into_iter()
-            .filter(|line| !answer.body.contains(line))
-            .collect();
-        ensure(
-            absent.is_empty(),
-            format!("{absent:?} not in\n{}", answer.body),
-        )
+        let absent: Vec<_> =
+            wanted.into_iter().filter(|line| !answer.body.contains(line)).collect();
+        ensure(absent.is_empty(), format!("{absent:?} not in\n{}", answer.body))
     })
     .await;
     let status = service(&cluster, 0)
         .await
-        .replication_status(ReplicationStatusRequest {
-            namespace: "nobody".into(),
-        })
+        .replication_status(ReplicationStatusRequest { namespace: "nobody".into() })
         .await
         .unwrap_err();
-    Refusal::of(&status)
-        .is(Code::NotFound, "NAMESPACE_NOT_FOUND")
-        .outcome("");
+    Refusal::of(&status).is(Code::NotFound, "NAMESPACE_NOT_FOUND").outcome("");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -348,29 +280,15 @@ async fn a_strong_namespace_says_how_far_its_replicas_are() {
         ..Default::default()
     };
     modes.create_namespace(create).await.unwrap();
-    Plain::on(&cluster, 0)
-        .await
-        .namespace("cart")
-        .put("k", "v")
-        .await
-        .unwrap();
+    Plain::on(&cluster, 0).await.namespace("cart").put("k", "v").await.unwrap();
     let region = eventually(PATIENT, "all replicas have applied it", async || {
         let region = replication(&cluster, 1).await?;
-        let settled = region
-            .replicas
-            .iter()
-            .all(|replica| replica.lag_writes == 0 && replica.keys == 1);
-        if settled {
-            Ok(region)
-        } else {
-            Err(format!("{region:?}"))
-        }
+        let settled =
+            region.replicas.iter().all(|replica| replica.lag_writes == 0 && replica.keys == 1);
+        if settled { Ok(region) } else { Err(format!("{region:?}")) }
     })
     .await;
-    assert!(
-        region.quorum && region.leader > 0 && region.replicas.len() == 3,
-        "{region:?}"
-    );
+    assert!(region.quorum && region.leader > 0 && region.replicas.len() == 3, "{region:?}");
     for replica in &region.replicas {
         assert_eq!(replica.digest, region.replicas[0].digest, "{region:?}");
         assert_eq!(replica.digest.len(), 16);
@@ -397,9 +315,7 @@ async fn replicas_show_equal_checkpoints_while_all_of_them_take_writes() {
             let is_met = replicas
                 .iter()
                 .all(|it| it.checkpoint.as_ref() == Some(&first) && it.digest != first.digest);
-            (is_met && first.keys == 20)
-                .then_some(())
-                .ok_or(format!("{replicas:?}"))
+            (is_met && first.keys == 20).then_some(()).ok_or(format!("{replicas:?}"))
         })
         .await;
     }
@@ -434,14 +350,7 @@ async fn dismissed_conflicts_leave_every_log_and_change_no_key() {
     assert_eq!((one.dismissed, one.warnings), (1, vec![]));
     let again = client.dismiss_conflict("cart", id_of("a")).await;
     assert_eq!(again.unwrap_err().code, Code::InvalidArgument);
-    assert_eq!(
-        client
-            .dismiss_conflicts("cart", "b/")
-            .await
-            .unwrap()
-            .dismissed,
-        2
-    );
+    assert_eq!(client.dismiss_conflicts("cart", "b/").await.unwrap().dismissed, 2);
     assert_eq!(listed_keys(&cluster).await, ["c", "d"]);
 
     // A store that is down keeps its rows, and the response says so.
@@ -450,21 +359,9 @@ async fn dismissed_conflicts_leave_every_log_and_change_no_key() {
     assert!(partly.warnings[0].contains("store 3"), "{partly:?}");
     cluster.restart(2).await;
     let after = converged(&cluster, 0).await;
-    assert!(
-        after
-            .replicas
-            .iter()
-            .all(|replica| replica.digest == before)
-    );
+    assert!(after.replicas.iter().all(|replica| replica.digest == before));
     converged(&cluster, 1).await;
     assert_eq!(listed_keys(&cluster).await, ["c", "d"]);
-    assert_eq!(
-        client
-            .dismiss_conflicts("cart", "")
-            .await
-            .unwrap()
-            .dismissed,
-        2
-    );
+    assert_eq!(client.dismiss_conflicts("cart", "").await.unwrap().dismissed, 2);
     assert!(listed_keys(&cluster).await.is_empty());
 }

@@ -22,9 +22,7 @@ const COMPACTED_FILES: usize = 4;
 
 /// A value that does not compress, different for each key.
 fn value(key: &str) -> String {
-    let mut state = key
-        .bytes()
-        .fold(7u32, |state, byte| state * 31 + u32::from(byte));
+    let mut state = key.bytes().fold(7u32, |state, byte| state * 31 + u32::from(byte));
     let letters = (0..600).map(|_| {
         state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
         char::from(b'0' + (state >> 24) as u8 % 75)
@@ -77,9 +75,7 @@ async fn flip(data_dir: &Path) {
     settled_files(data_dir).await;
     // Part of the value: compression may begin or end in the middle of it.
     let value = value(KEY);
-    flip_bit(data_dir, &value.as_bytes()[300..316])
-        .await
-        .unwrap();
+    flip_bit(data_dir, &value.as_bytes()[300..316]).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -104,32 +100,23 @@ async fn a_store_that_reads_damaged_data_says_so_and_leads_no_more() {
     let said = "stored data is corrupt: this replica gives up leadership";
     let log = cluster.says(0, said).await;
     assert_eq!(log.matches(said).count(), 1);
-    let page = http::get(cluster.http_addr(0), "/metrics")
-        .await
-        .unwrap()
-        .body;
-    assert!(
-        page.contains("flaredb_storage_damaged_reads_total{region=\"2\"} 5"),
-        "{page}"
-    );
+    let page = http::get(cluster.http_addr(0), "/metrics").await.unwrap().body;
+    assert!(page.contains("flaredb_storage_damaged_reads_total{region=\"2\"} 5"), "{page}");
     let ready = http::get(cluster.http_addr(0), "/readyz").await.unwrap();
     assert_eq!(ready.status, 503);
     assert!(
-        ready
-            .body
-            .contains("[-] region 2: its data on this disk is corrupt"),
+        ready.body.contains("[-] region 2: its data on this disk is corrupt"),
         "{}",
         ready.body
     );
 
     // Another store leads, serves the very key, and goes on to.
-    let leader = eventually(PATIENT, "another store leads", async || {
-        match cluster.leader_of(DATA).await {
+    let leader =
+        eventually(PATIENT, "another store leads", async || match cluster.leader_of(DATA).await {
             0 => Err("the damaged one does".to_owned()),
             leader => Ok(leader),
-        }
-    })
-    .await;
+        })
+        .await;
     let sound = Plain::on(&cluster, leader).await;
     assert_eq!(text(&sound.get(KEY).await.unwrap()), Some(value(KEY)));
     sound.put("after", "1").await.unwrap();

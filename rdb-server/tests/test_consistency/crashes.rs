@@ -30,19 +30,10 @@ async fn leader_killed_under_load_loses_nothing() {
     let loaded = load.stop().await;
     for fault in faults {
         let outage = loaded.outage(fault);
-        println!(
-            "writes again {} ms after the leader was killed",
-            outage.as_millis()
-        );
-        assert!(
-            outage < WRITES_AGAIN,
-            "no write for {outage:?} after the leader was killed"
-        );
+        println!("writes again {} ms after the leader was killed", outage.as_millis());
+        assert!(outage < WRITES_AGAIN, "no write for {outage:?} after the leader was killed");
     }
-    println!(
-        "longest time without an acknowledged write: {:?}",
-        loaded.longest_pause()
-    );
+    println!("longest time without an acknowledged write: {:?}", loaded.longest_pause());
     loaded.check(&cluster).await;
 }
 
@@ -51,20 +42,13 @@ async fn leader_killed_under_load_loses_nothing() {
 fn assert_no_quorum(refusal: &Refusal, outcomes: &[&str]) {
     refusal.is(Code::Unavailable, "NO_QUORUM");
     assert_eq!(
-        (
-            refusal.meta("region"),
-            refusal.meta("reached"),
-            refusal.meta("needed")
-        ),
+        (refusal.meta("region"), refusal.meta("reached"), refusal.meta("needed")),
         ("2", "1", "2"),
         "{refusal:?}"
     );
     let leader = refusal.meta("leader");
     assert!(["1", "2", "3", "none"].contains(&leader), "{refusal:?}");
-    assert!(
-        outcomes.contains(&refusal.meta("outcome")),
-        "one of {outcomes:?}: {refusal:?}"
-    );
+    assert!(outcomes.contains(&refusal.meta("outcome")), "one of {outcomes:?}: {refusal:?}");
 }
 
 /// Puts a key, with an id or without.
@@ -88,11 +72,7 @@ async fn majority_killed_is_no_quorum_and_nothing_is_lost() {
     // Once the leader is what is left, once a follower.
     for round in ["leader", "follower"] {
         let leader = cluster.leader_of(DATA).await;
-        let left = if round == "leader" {
-            leader
-        } else {
-            cluster.other_than(&[leader])
-        };
+        let left = if round == "leader" { leader } else { cluster.other_than(&[leader]) };
         let dead: Vec<usize> = (0..3).filter(|store| *store != left).collect();
         let store = Plain::on(&cluster, left).await;
         for number in 0..30 {
@@ -116,11 +96,7 @@ async fn majority_killed_is_no_quorum_and_nothing_is_lost() {
 
         // The first write may have entered the leader's log. It is answered in time, whatever becomes of
         // it. (With an id where it is forwarded: without one a store may not go on looking for a leader.)
-        let id = if round == "leader" {
-            ""
-        } else {
-            "id-of-the-first"
-        };
+        let id = if round == "leader" { "" } else { "id-of-the-first" };
         let first = refused(store.put_as(put(&format!("{round}/first"), id)).await);
         let answered = killed.elapsed();
         println!(
@@ -138,9 +114,7 @@ async fn majority_killed_is_no_quorum_and_nothing_is_lost() {
             "the read was told {read_answered:?} after the others were killed, the write {answered:?}"
         );
         let unborn = unborn.await.unwrap();
-        unborn
-            .is(Code::Unavailable, "NO_QUORUM")
-            .outcome("not_applied");
+        unborn.is(Code::Unavailable, "NO_QUORUM").outcome("not_applied");
         let says = |part: &str| unborn.message.contains(part);
         assert!(
             says("could not create namespace") && says("the write was not applied"),
@@ -176,14 +150,8 @@ async fn majority_killed_is_no_quorum_and_nothing_is_lost() {
             bounds.push(got.receipt.unwrap().staleness_bound_ms);
             tokio::time::sleep(Duration::from_millis(300)).await;
         }
-        assert!(
-            u128::from(bounds[0]) >= quorum_timeout.as_millis(),
-            "{bounds:?}"
-        );
-        assert!(
-            bounds.windows(2).all(|pair| pair[1] >= pair[0] + 250),
-            "{bounds:?}"
-        );
+        assert!(u128::from(bounds[0]) >= quorum_timeout.as_millis(), "{bounds:?}");
+        assert!(bounds.windows(2).all(|pair| pair[1] >= pair[0] + 250), "{bounds:?}");
         let (entries, _) = store
             .scan(kv::ScanRequest {
                 read: Some(crate::support::calls::stale()),
@@ -224,10 +192,7 @@ async fn all_killed_at_once_and_restarted() {
     let mut cluster = Cluster::start(3, &[]).await;
     let load = Workload::start(
         &cluster,
-        WorkloadOptions {
-            timeout: Duration::from_secs(15),
-            ..WorkloadOptions::default()
-        },
+        WorkloadOptions { timeout: Duration::from_secs(15), ..WorkloadOptions::default() },
     );
     let mut restarts = Vec::new();
     for _ in 0..2 {
@@ -243,10 +208,7 @@ async fn all_killed_at_once_and_restarted() {
     let loaded = load.stop().await;
     for restart in restarts {
         let outage = loaded.outage(restart);
-        println!(
-            "writes again {} ms after all were started again",
-            outage.as_millis()
-        );
+        println!("writes again {} ms after all were started again", outage.as_millis());
         assert!(
             outage < Duration::from_secs(15),
             "no write for {outage:?} after all were started again"
@@ -273,17 +235,9 @@ async fn a_follower_killed_and_restarted_costs_no_write() {
     );
     cluster.restart(follower).await;
     let back = Plain::on(&cluster, follower).await;
-    assert_eq!(
-        text(&back.get("k").await.unwrap()).as_deref(),
-        Some("without 49")
-    );
+    assert_eq!(text(&back.get("k").await.unwrap()).as_deref(), Some("without 49"));
     eventually(PATIENT, "the follower's own copy has it", async || {
-        let got = text(
-            &back
-                .get_stale("k")
-                .await
-                .map_err(|status| status.to_string())?,
-        );
+        let got = text(&back.get_stale("k").await.map_err(|status| status.to_string())?);
         ensure(got.as_deref() == Some("without 49"), format!("{got:?}"))
     })
     .await;

@@ -30,10 +30,7 @@ async fn holds_only(cluster: &Cluster, store: usize, id: u32) {
         let report = cluster.report(store, DATA).await?;
         let namespaces = report.namespaces.iter();
         let ids: BTreeSet<_> = namespaces.map(|namespace| namespace.namespace_id).collect();
-        ensure(
-            ids == BTreeSet::from([NamespaceId::DEFAULT.0, id]),
-            format!("{ids:?}"),
-        )
+        ensure(ids == BTreeSet::from([NamespaceId::DEFAULT.0, id]), format!("{ids:?}"))
     })
     .await;
 }
@@ -41,34 +38,20 @@ async fn holds_only(cluster: &Cluster, store: usize, id: u32) {
 /// In either mode, and after the mode was changed; with a client that has learnt of the mode and the epoch before.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deleted_name_stands_for_nothing_until_it_is_created_again() {
-    for (before, mode, after) in [
-        (STRONG, EVENTUAL, Mode::Strong),
-        (EVENTUAL, STRONG, Mode::Eventual),
-    ] {
-        let word = if before == STRONG {
-            "strong"
-        } else {
-            "eventual"
-        };
+    for (before, mode, after) in
+        [(STRONG, EVENTUAL, Mode::Strong), (EVENTUAL, STRONG, Mode::Eventual)]
+    {
+        let word = if before == STRONG { "strong" } else { "eventual" };
         let mut cluster = declared(word, &[]).await;
         let client = cluster.client();
         for number in 0..20 {
             let key = format!("old {number}");
-            client
-                .put(NAME, key, "old", PutOptions::default())
-                .await
-                .unwrap();
+            client.put(NAME, key, "old", PutOptions::default()).await.unwrap();
         }
         switch(&cluster, 0, mode).await;
-        client
-            .put(NAME, "k", "old", PutOptions::default())
-            .await
-            .unwrap();
+        client.put(NAME, "k", "old", PutOptions::default()).await.unwrap();
         let mut watch = KvClient::new(channel(cluster.addr(0)).await)
-            .watch(WatchRequest {
-                namespace: NAME.to_owned(),
-                ..Default::default()
-            })
+            .watch(WatchRequest { namespace: NAME.to_owned(), ..Default::default() })
             .await
             .unwrap()
             .into_inner();
@@ -78,26 +61,16 @@ async fn a_deleted_name_stands_for_nothing_until_it_is_created_again() {
         // Another client: this one may not have noticed yet whose connection broke.
         cluster.client().delete_namespace(NAME).await.unwrap();
         assert_eq!(
-            reason(
-                client
-                    .get(NAME, "k", rdb_client::ReadOptions::default())
-                    .await
-            ),
+            reason(client.get(NAME, "k", rdb_client::ReadOptions::default()).await),
             Some(Reason::NamespaceNotFound)
         );
         assert_eq!(
             reason(client.put(NAME, "k", "late", PutOptions::default()).await),
             Some(Reason::NamespaceNotFound)
         );
-        assert_eq!(
-            reason(client.delete_namespace(NAME).await),
-            Some(Reason::NamespaceNotFound)
-        );
+        assert_eq!(reason(client.delete_namespace(NAME).await), Some(Reason::NamespaceNotFound));
         let listed = client.list_namespaces().await.unwrap();
-        assert!(
-            listed.iter().all(|namespace| namespace.name != NAME),
-            "{listed:?}"
-        );
+        assert!(listed.iter().all(|namespace| namespace.name != NAME), "{listed:?}");
         let ended = loop {
             match timeout(PATIENT, watch.message()).await.expect("it ends") {
                 Ok(Some(_)) => {}
@@ -106,29 +79,19 @@ async fn a_deleted_name_stands_for_nothing_until_it_is_created_again() {
         };
         refused(ended).is(Code::NotFound, "NAMESPACE_NOT_FOUND");
 
-        let made = client
-            .create_namespace(NAME, Some(after), None)
-            .await
-            .unwrap();
-        client
-            .put(NAME, "k", "new", PutOptions::default())
-            .await
-            .unwrap();
+        let made = client.create_namespace(NAME, Some(after), None).await.unwrap();
+        client.put(NAME, "k", "new", PutOptions::default()).await.unwrap();
         // It never says that the name stands for nothing, however little it has heard yet.
         cluster.launch(asleep);
         let woken = Plain::on(&cluster, asleep).await.namespace(NAME);
-        eventually(
-            PATIENT,
-            "the store that slept answers",
-            async || match woken.get("k").await {
-                Ok(_) => Ok(()),
-                Err(status) => {
-                    let refusal = Refusal::of(&status);
-                    assert_ne!(refusal.reason, "NAMESPACE_NOT_FOUND", "{refusal:?}");
-                    Err(refusal.message)
-                }
-            },
-        )
+        eventually(PATIENT, "the store that slept answers", async || match woken.get("k").await {
+            Ok(_) => Ok(()),
+            Err(status) => {
+                let refusal = Refusal::of(&status);
+                assert_ne!(refusal.reason, "NAMESPACE_NOT_FOUND", "{refusal:?}");
+                Err(refusal.message)
+            }
+        })
         .await;
         cluster.wait_ready(asleep).await;
         holds_only(&cluster, asleep, made.id).await;
@@ -179,15 +142,9 @@ async fn what_a_store_held_alone_of_a_deleted_namespace_goes_with_it() {
         }
     })
     .await;
-    cluster
-        .says_after(alone, log_before, "installed a snapshot")
-        .await;
+    cluster.says_after(alone, log_before, "installed a snapshot").await;
     refused(plain.namespace(NAME).get("mine").await).is(Code::NotFound, "NAMESPACE_NOT_FOUND");
-    let made = cluster
-        .client()
-        .create_namespace(NAME, Some(Mode::Eventual), None)
-        .await
-        .unwrap();
+    let made = cluster.client().create_namespace(NAME, Some(Mode::Eventual), None).await.unwrap();
     holds_only(&cluster, alone, made.id).await;
     let again = Plain::on(&cluster, alone).await.namespace(NAME);
     assert!(!again.get("mine").await.unwrap().found);
@@ -198,9 +155,7 @@ async fn health(cluster: &Cluster, store: usize, namespace: &str) -> Result<Serv
     let mut health = HealthClient::new(channel(cluster.addr(store)).await);
     let service = namespace.to_owned();
     let checked = health.check(HealthCheckRequest { service }).await;
-    checked
-        .map(|answer| answer.into_inner().status())
-        .map_err(|status| status.code())
+    checked.map(|answer| answer.into_inner().status()).map_err(|status| status.code())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -209,9 +164,7 @@ async fn the_health_service_of_a_deleted_namespace_is_unknown() {
     let becomes = async |expected: Result<ServingStatus, Code>| {
         eventually(PATIENT, "the health service follows", async || {
             let found = health(&cluster, 1, NAME).await;
-            (found == expected)
-                .then_some(())
-                .ok_or_else(|| format!("{found:?}"))
+            (found == expected).then_some(()).ok_or_else(|| format!("{found:?}"))
         })
         .await;
     };
@@ -227,10 +180,7 @@ async fn the_health_service_of_a_deleted_namespace_is_unknown() {
 async fn a_deletion_that_may_not_be_is_refused_and_changes_nothing() {
     let cluster = Cluster::start(1, &[]).await;
     let client = cluster.client();
-    client
-        .put("default", "k", "v", PutOptions::default())
-        .await
-        .unwrap();
+    client.put("default", "k", "v", PutOptions::default()).await.unwrap();
     for (name, expected) in [
         ("default", Reason::InvalidArgument),
         ("", Reason::InvalidArgument),
@@ -240,9 +190,7 @@ async fn a_deletion_that_may_not_be_is_refused_and_changes_nothing() {
         let error = client.delete_namespace(name).await.unwrap_err();
         assert_eq!(error.reason, Some(expected), "{name:?}: {error}");
     }
-    let held = client
-        .get("default", "k", rdb_client::ReadOptions::default())
-        .await;
+    let held = client.get("default", "k", rdb_client::ReadOptions::default()).await;
     assert!(held.unwrap().found);
 }
 
@@ -280,12 +228,7 @@ async fn what_was_counted_of_a_deleted_namespace_goes_with_it() {
     let plain = Plain::on(&cluster, 0).await.namespace(NAME);
     plain.put("k", "v").await.unwrap();
     let requests = "flaredb_requests_total{method=\"Put\"";
-    assert!(
-        counted()
-            .await
-            .iter()
-            .any(|line| line.starts_with(requests))
-    );
+    assert!(counted().await.iter().any(|line| line.starts_with(requests)));
     cluster.client().delete_namespace(NAME).await.unwrap();
     assert_eq!(counted().await, Vec::<String>::new());
 }

@@ -27,10 +27,7 @@ pub(super) async fn create(cluster: &Cluster, policies: Policies) -> u32 {
         mode: kv::Mode::Eventual as i32,
         policies: Some(policies),
     };
-    let made = RaftServiceClient::new(channel)
-        .create_namespace(request)
-        .await
-        .unwrap();
+    let made = RaftServiceClient::new(channel).create_namespace(request).await.unwrap();
     let id = made.into_inner().id;
     for store in 0..cluster.len() {
         eventually(PATIENT, "every store knows the namespace", async || {
@@ -63,11 +60,7 @@ pub(super) async fn agree(cluster: &Cluster, id: u32) -> Vec<NamespaceReport> {
         let same = reports
             .windows(2)
             .all(|pair| pair[0].vector == pair[1].vector && pair[0].digest == pair[1].digest);
-        if same {
-            Ok(reports)
-        } else {
-            Err(format!("{reports:#?}"))
-        }
+        if same { Ok(reports) } else { Err(format!("{reports:#?}")) }
     })
     .await;
     println!("equal after {:?}", started.elapsed());
@@ -100,10 +93,7 @@ async fn after(
     key: &str,
     session: &bytes::Bytes,
 ) -> Result<Option<String>, Refusal> {
-    let options = kv::ReadOptions {
-        session: session.clone(),
-        ..Default::default()
-    };
+    let options = kv::ReadOptions { session: session.clone(), ..Default::default() };
     match store.get_as(key, options).await {
         Ok(answer) => Ok(text(&answer)),
         Err(status) => Err(Refusal::of(&status)),
@@ -123,31 +113,21 @@ async fn delayed_read_then_convergence() {
     let written = one.put("k", "new").await.unwrap();
     assert_eq!(value(&two, "k").await.as_deref(), Some("old"));
     // Its bound grows while nobody tells it anything.
-    eventually(
-        PATIENT,
-        "the bound says how long it was alone",
-        async || {
-            let receipt = two.get("k").await.unwrap().receipt.unwrap();
-            ensure(receipt.staleness_bound_ms >= 1000, format!("{receipt:?}"))
-        },
-    )
+    eventually(PATIENT, "the bound says how long it was alone", async || {
+        let receipt = two.get("k").await.unwrap().receipt.unwrap();
+        ensure(receipt.staleness_bound_ms >= 1000, format!("{receipt:?}"))
+    })
     .await;
     let session = written.receipt.unwrap().session;
     let refusal = after(&two, "k", &session).await.unwrap_err();
     refusal.is(Code::Unavailable, "STALE_REPLICA");
     cluster.mesh().heal();
     converge(&cluster, id).await;
-    assert_eq!(
-        after(&two, "k", &session).await.unwrap().as_deref(),
-        Some("new")
-    );
+    assert_eq!(after(&two, "k", &session).await.unwrap().as_deref(), Some("new"));
     eventually(PATIENT, "the bound is known again", async || {
         let receipt = two.get("k").await.unwrap().receipt.unwrap();
         assert_eq!(receipt.mode, kv::Mode::Eventual as i32);
-        ensure(
-            (1..60_000).contains(&receipt.staleness_bound_ms),
-            format!("{receipt:?}"),
-        )
+        ensure((1..60_000).contains(&receipt.staleness_bound_ms), format!("{receipt:?}"))
     })
     .await;
 }
@@ -158,11 +138,7 @@ async fn delayed_read_then_convergence() {
 async fn partition_writes_on_both_sides_and_the_newest_wins() {
     let cluster = Cluster::start_meshed(3, &[]).await;
     let id = create(&cluster, Policies::default()).await;
-    let stores = [
-        at(&cluster, 0).await,
-        at(&cluster, 1).await,
-        at(&cluster, 2).await,
-    ];
+    let stores = [at(&cluster, 0).await, at(&cluster, 1).await, at(&cluster, 2).await];
     stores[0].put("both", "before").await.unwrap();
     converge(&cluster, id).await;
     cluster.mesh().isolate(0);
@@ -173,21 +149,14 @@ async fn partition_writes_on_both_sides_and_the_newest_wins() {
             let text = format!("{round} by {}", number + 1);
             let put = store.put("both", &text).await.unwrap();
             newest.insert(put.version, text);
-            store
-                .put(&format!("own/{}/{round}", number + 1), "v")
-                .await
-                .unwrap();
+            store.put(&format!("own/{}/{round}", number + 1), "v").await.unwrap();
         }
     }
     // Longer than quorum_timeout: a store that is alone goes on.
-    eventually(
-        PATIENT,
-        "the strong side knows that it is alone",
-        async || {
-            let refused = Plain::on(&cluster, 0).await.put("k", "v").await;
-            refused.err().map(drop).ok_or_else(|| "written".to_owned())
-        },
-    )
+    eventually(PATIENT, "the strong side knows that it is alone", async || {
+        let refused = Plain::on(&cluster, 0).await.put("k", "v").await;
+        refused.err().map(drop).ok_or_else(|| "written".to_owned())
+    })
     .await;
     let put = stores[0].put("both", "the last").await.unwrap();
     newest.insert(put.version, "the last".to_owned());
@@ -196,14 +165,7 @@ async fn partition_writes_on_both_sides_and_the_newest_wins() {
     let (_, winner) = newest.last_key_value().unwrap();
     for store in &stores {
         assert_eq!(value(store, "both").await.as_ref(), Some(winner));
-        assert_eq!(
-            store
-                .all("own/", kv::ReadOptions::default())
-                .await
-                .unwrap()
-                .len(),
-            60
-        );
+        assert_eq!(store.all("own/", kv::ReadOptions::default()).await.unwrap().len(), 60);
     }
     // Of each side only the last write lost to a concurrent one; those before it were overwritten in
     // sequence.
@@ -295,12 +257,7 @@ async fn what_was_deleted_while_a_store_was_away_stays_deleted() {
     converge(&cluster, id).await;
     cluster.kill(2);
     for number in 0..30 {
-        assert!(
-            one.delete(&format!("k{number:02}"), "")
-                .await
-                .unwrap()
-                .existed
-        );
+        assert!(one.delete(&format!("k{number:02}"), "").await.unwrap().existed);
     }
     // Several rounds of housekeeping, which must not forget the deletions while a replica is away.
     tokio::time::sleep(Duration::from_secs(2)).await;
@@ -371,12 +328,7 @@ async fn eventual_writes_survive_the_kill_of_all() {
         .collect();
     println!("{} acknowledged, {} there", acknowledged.len(), there.len());
     for key in acknowledged {
-        assert!(
-            there
-                .binary_search(&bytes::Bytes::from(key.clone()))
-                .is_ok(),
-            "{key} is lost"
-        );
+        assert!(there.binary_search(&bytes::Bytes::from(key.clone())).is_ok(), "{key} is lost");
     }
 }
 
@@ -384,14 +336,8 @@ async fn eventual_writes_survive_the_kill_of_all() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn relaxed_writes_survive_a_killed_process_and_converge() {
     let mut cluster = Cluster::start(3, &[]).await;
-    let id = create(
-        &cluster,
-        Policies {
-            durability: "relaxed".to_owned(),
-            ..Policies::default()
-        },
-    )
-    .await;
+    let id = create(&cluster, Policies { durability: "relaxed".to_owned(), ..Policies::default() })
+        .await;
     for round in 0..3 {
         let one = at(&cluster, 0).await;
         for number in 0..100 {
@@ -472,23 +418,13 @@ async fn expired_records_are_gone_everywhere_and_digests_agree() {
     one.put("long", "v").await.unwrap();
     let reports = agree(&cluster, id).await;
     assert!(reports[0].keys >= 1);
-    eventually(
-        PATIENT,
-        "what expired is counted out everywhere",
-        async || {
-            let reports = agree(&cluster, id).await;
-            ensure(
-                reports.iter().all(|report| report.keys == 1),
-                format!("{reports:?}"),
-            )
-        },
-    )
+    eventually(PATIENT, "what expired is counted out everywhere", async || {
+        let reports = agree(&cluster, id).await;
+        ensure(reports.iter().all(|report| report.keys == 1), format!("{reports:?}"))
+    })
     .await;
     for store in 0..3 {
         assert_eq!(value(&at(&cluster, store).await, "short/3").await, None);
-        assert_eq!(
-            value(&at(&cluster, store).await, "long").await.as_deref(),
-            Some("v")
-        );
+        assert_eq!(value(&at(&cluster, store).await, "long").await.as_deref(), Some("v"));
     }
 }

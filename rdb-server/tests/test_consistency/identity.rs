@@ -35,10 +35,7 @@ async fn lock(client: &Client) -> Result<bool, ClientError> {
 }
 
 async fn is_locked(cluster: &Cluster) -> bool {
-    let read = cluster
-        .client()
-        .get("default", "lock", ReadOptions::default())
-        .await;
+    let read = cluster.client().get("default", "lock", ReadOptions::default()).await;
     read.unwrap().found
 }
 
@@ -57,10 +54,7 @@ async fn a_client_does_not_fail_over_to_another_cluster() {
         assert!(lock(client).await.unwrap_err().is_unavailable());
         let there = client.on_endpoint(1);
         let error = lock(&there).await.unwrap_err();
-        assert_eq!(
-            (error.reason, error.outcome),
-            (Some(Reason::Refused), Outcome::NotApplied)
-        );
+        assert_eq!((error.reason, error.outcome), (Some(Reason::Refused), Outcome::NotApplied));
         let text = error.to_string();
         assert!(text.contains(&own_id) && text.contains(&other_id), "{text}");
         let read = there.get("default", "lock", ReadOptions::default()).await;
@@ -78,11 +72,7 @@ async fn a_new_client_does_not_choose_among_clusters() {
     let endpoints = [&first, &second, &third].map(|cluster| cluster.addr(0).to_string());
     let new_client = || {
         let options = ClientOptions::new(endpoints.clone());
-        Client::new(ClientOptions {
-            wait_for_ready: false,
-            ..options
-        })
-        .unwrap()
+        Client::new(ClientOptions { wait_for_ready: false, ..options }).unwrap()
     };
     first.kill(0);
     let error = lock(&new_client()).await.unwrap_err();
@@ -99,9 +89,7 @@ async fn a_given_cluster_id_skips_foreign_endpoints_from_the_first_call() {
     let (other, own) = two_clusters(&[]).await;
     let client = client_of([&other, &own], true);
     assert!(client.pin_cluster("production").is_err());
-    client
-        .pin_cluster(&id_of(&own).await.to_uppercase())
-        .unwrap();
+    client.pin_cluster(&id_of(&own).await.to_uppercase()).unwrap();
     assert!(client.pin_cluster(&id_of(&other).await).is_err());
     assert!(lock(&client).await.unwrap());
     assert!(is_locked(&own).await && !is_locked(&other).await);
@@ -113,16 +101,10 @@ async fn tokens_of_another_cluster_are_rejected() {
     for namespace in ["default", "cart"] {
         // The other cluster is ahead, so only the cluster tag can tell that a token is foreign.
         for _ in 0..3 {
-            let put = other
-                .client()
-                .put(namespace, "k", "other", PutOptions::default())
-                .await;
+            let put = other.client().put(namespace, "k", "other", PutOptions::default()).await;
             put.unwrap();
         }
-        let put = issuer
-            .client()
-            .put(namespace, "k", "v", PutOptions::default())
-            .await;
+        let put = issuer.client().put(namespace, "k", "v", PutOptions::default()).await;
         let receipt = put.unwrap().receipt.unwrap().session;
         let mut watch = issuer.client().watch(namespace, WatchOptions::default());
         let of_watch = watch.next().await.unwrap().unwrap().session;
@@ -156,14 +138,8 @@ async fn tokens_of_another_cluster_are_rejected() {
 /// The errors of a get and of a watch that present `token`.
 async fn use_token(cluster: &Cluster, namespace: &str, token: &Bytes) -> [Option<ClientError>; 2] {
     let client = cluster.client();
-    let read = ReadOptions {
-        session: token.clone(),
-        ..ReadOptions::default()
-    };
-    let watch = WatchOptions {
-        session: token.clone(),
-        ..WatchOptions::default()
-    };
+    let read = ReadOptions { session: token.clone(), ..ReadOptions::default() };
+    let watch = WatchOptions { session: token.clone(), ..WatchOptions::default() };
     [
         client.get(namespace, "k", read).await.err(),
         client.watch(namespace, watch).next().await.unwrap().err(),

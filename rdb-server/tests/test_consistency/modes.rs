@@ -79,13 +79,8 @@ pub(super) async fn modes(cluster: &Cluster, store: usize) -> RaftServiceClient<
 
 pub(super) async fn mode_at(cluster: &Cluster, store: usize) -> Result<NamespaceMode, String> {
     let namespace = NAME.to_owned();
-    let asked = modes(cluster, store)
-        .await
-        .get_mode(GetModeRequest { namespace })
-        .await;
-    asked
-        .map(tonic::Response::into_inner)
-        .map_err(|status| status.to_string())
+    let asked = modes(cluster, store).await.get_mode(GetModeRequest { namespace }).await;
+    asked.map(tonic::Response::into_inner).map_err(|status| status.to_string())
 }
 
 /// Waits until a store says that the namespace is so, and lists it so.
@@ -97,11 +92,7 @@ pub(super) async fn settles(
 ) -> NamespaceMode {
     eventually(PATIENT, what, async || {
         let mode = mode_at(cluster, store).await?;
-        if is_so(&mode) {
-            Ok(mode)
-        } else {
-            Err(format!("{mode:#?}"))
-        }
+        if is_so(&mode) { Ok(mode) } else { Err(format!("{mode:#?}")) }
     })
     .await
 }
@@ -112,9 +103,7 @@ pub(super) fn is_stable(mode: &NamespaceMode, in_force: i32) -> bool {
 
 fn of_store(mode: &NamespaceMode, store: usize) -> &StoreMode {
     let mut stores = mode.stores.iter();
-    stores
-        .find(|of| of.store_id == store as u32 + 1)
-        .expect("it is listed")
+    stores.find(|of| of.store_id == store as u32 + 1).expect("it is listed")
 }
 
 pub(super) fn request(mode: i32) -> UpdateNamespaceModeRequest {
@@ -176,28 +165,16 @@ async fn a_mismatch_is_seen_named_and_gone() {
     assert!(calm.mismatch.is_empty());
     declare(&cluster, 1, "eventual");
     hang_up(&cluster, 1);
-    let odd = settles(&cluster, 2, "the vote is counted", |mode| {
-        mode.mismatch.contains("vote for")
-    })
-    .await;
+    let odd =
+        settles(&cluster, 2, "the vote is counted", |mode| mode.mismatch.contains("vote for"))
+            .await;
     assert!(is_stable(&odd, STRONG), "{odd:#?}");
     let says = |part: &str| odd.mismatch.contains(part);
     assert!(says("store 2 declares eventual"), "{}", odd.mismatch);
     assert!(says("1 of 3 stores"), "{}", odd.mismatch);
-    assert!(
-        says("flaredb ns set-mode logs eventual"),
-        "{}",
-        odd.mismatch
-    );
-    let stores: Vec<_> = odd
-        .stores
-        .iter()
-        .map(|of| (of.declared, of.applied))
-        .collect();
-    assert_eq!(
-        stores,
-        [(STRONG, STRONG), (EVENTUAL, STRONG), (STRONG, STRONG)]
-    );
+    assert!(says("flaredb ns set-mode logs eventual"), "{}", odd.mismatch);
+    let stores: Vec<_> = odd.stores.iter().map(|of| (of.declared, of.applied)).collect();
+    assert_eq!(stores, [(STRONG, STRONG), (EVENTUAL, STRONG), (STRONG, STRONG)]);
     assert!(of_store(&odd, 1).mismatched_since_ms > 1_700_000_000_000);
     assert_eq!(of_store(&odd, 0).mismatched_since_ms, 0);
     let listed = modes(&cluster, 0)
@@ -206,19 +183,13 @@ async fn a_mismatch_is_seen_named_and_gone() {
         .await
         .unwrap()
         .into_inner();
-    let listed: Vec<_> = listed
-        .namespaces
-        .iter()
-        .map(|mode| (mode.namespace.as_str(), mode.mismatched))
-        .collect();
+    let listed: Vec<_> =
+        listed.namespaces.iter().map(|mode| (mode.namespace.as_str(), mode.mismatched)).collect();
     assert_eq!(listed, [("default", false), (NAME, true)]);
 
     let line = |value| format!("flaredb_namespace_mode_mismatch{{namespace=\"{NAME}\"}} {value}");
     let odd_in_log = "a store disagrees with the cluster about a namespace's mode";
-    eventually(PATIENT, "its metrics say it", async || {
-        metric(&cluster, 1, &line(1)).await
-    })
-    .await;
+    eventually(PATIENT, "its metrics say it", async || metric(&cluster, 1, &line(1)).await).await;
     let log = cluster.says(1, odd_in_log).await;
     assert_eq!(log.matches(odd_in_log).count(), 1);
     let leader = cluster.leader_of(crate::support::cluster::META).await;
@@ -236,12 +207,7 @@ async fn a_mismatch_is_seen_named_and_gone() {
         })
         .await;
     }
-    cluster
-        .says(
-            1,
-            "the store agrees with the cluster about the namespace's mode again",
-        )
-        .await;
+    cluster.says(1, "the store agrees with the cluster about the namespace's mode again").await;
     // The vote is taken back: two others are not all.
     for store in [0, 2] {
         declare(&cluster, store, "eventual");
@@ -269,14 +235,10 @@ async fn a_rolling_change_of_configuration_switches_the_namespace() {
     let reloaded = admin.reload(ReloadRequest {}).await.unwrap().into_inner();
     assert_eq!(reloaded.store_id, 2);
     assert_eq!(reloaded.changed.len(), 1, "{reloaded:?}");
-    assert!(
-        reloaded.changed[0].contains("namespaces.logs.mode"),
-        "{reloaded:?}"
-    );
-    let voted = settles(&cluster, 2, "two have voted", |mode| {
-        mode.mismatch.contains("2 of 3 stores")
-    })
-    .await;
+    assert!(reloaded.changed[0].contains("namespaces.logs.mode"), "{reloaded:?}");
+    let voted =
+        settles(&cluster, 2, "two have voted", |mode| mode.mismatch.contains("2 of 3 stores"))
+            .await;
     assert!(is_stable(&voted, STRONG), "{voted:#?}");
     // Reading the same file again is no second vote.
     hang_up(&cluster, 0);
@@ -287,15 +249,9 @@ async fn a_rolling_change_of_configuration_switches_the_namespace() {
             is_stable(mode, EVENTUAL) && !mode.mismatched
         })
         .await;
-        assert!(
-            mode.stores.iter().all(|of| of.applied == EVENTUAL),
-            "{mode:#?}"
-        );
+        assert!(mode.stores.iter().all(|of| of.applied == EVENTUAL), "{mode:#?}");
         let plain = Plain::on(&cluster, store).await.namespace(NAME);
-        assert_eq!(
-            text(&plain.get("k").await.unwrap()).as_deref(),
-            Some("before")
-        );
+        assert_eq!(text(&plain.get("k").await.unwrap()).as_deref(), Some("before"));
         plain.put(&format!("k{store}"), "after").await.unwrap();
     }
 }
@@ -317,20 +273,14 @@ async fn a_namespace_of_two_regions_switches_as_one() {
     let mode = mode_at(&cluster, 0).await.unwrap();
     assert!(is_stable(&mode, EVENTUAL), "{mode:#?}");
     // The files disagree now, and are told so; that is no vote.
-    assert!(
-        mode.mismatch.contains("store 1 declares strong"),
-        "{mode:#?}"
-    );
+    assert!(mode.mismatch.contains("store 1 declares strong"), "{mode:#?}");
     assert!(!mode.mismatch.contains("vote for"), "{mode:#?}");
     for key in ["a", "z"] {
         plain.put(key, "2").await.unwrap();
     }
     let back = switch(&cluster, 2, STRONG).await;
     println!("write pause {} us", back.write_pause_us);
-    assert!(
-        back.epoch > there.epoch && back.write_pause_us > 0,
-        "{back:?}"
-    );
+    assert!(back.epoch > there.epoch && back.write_pause_us > 0, "{back:?}");
     for store in 0..3 {
         let plain = Plain::on(&cluster, store).await.namespace(NAME);
         for key in ["a", "z"] {
@@ -342,13 +292,7 @@ async fn a_namespace_of_two_regions_switches_as_one() {
     assert!(plain.cas("a", version, "3", "").await.unwrap().success);
     let leader = cluster.leader_of(crate::support::cluster::META).await;
     let labels = format!("namespace=\"{NAME}\",from=\"eventual\",to=\"strong\",outcome=\"done\"");
-    metric(
-        &cluster,
-        leader,
-        &format!("flaredb_mode_switches_total{{{labels}}} 1"),
-    )
-    .await
-    .unwrap();
+    metric(&cluster, leader, &format!("flaredb_mode_switches_total{{{labels}}} 1")).await.unwrap();
 }
 
 /// A plan is told and nothing is done: not with all stores there, and not with one away.
@@ -362,10 +306,7 @@ async fn a_dry_run_changes_nothing() {
         accept_missing: accept_missing.to_vec(),
         ..request(STRONG)
     };
-    let before = settles(&cluster, 0, "it is stable", |mode| {
-        is_stable(mode, EVENTUAL)
-    })
-    .await;
+    let before = settles(&cluster, 0, "it is stable", |mode| is_stable(mode, EVENTUAL)).await;
     let tables_before = cluster.cluster_status(0).await.unwrap().namespaces;
     let (changes, ended) = update(&cluster, 1, dry(&[])).await;
     ended.unwrap();
@@ -373,40 +314,24 @@ async fn a_dry_run_changes_nothing() {
     let plan = changes[0].plan.clone().unwrap();
     assert!(plan.would_succeed && plan.obstacles.is_empty(), "{plan:?}");
     assert!(plan.estimated_write_pause_us > 0, "{plan:?}");
-    assert!(
-        plan.starts_working[0].contains("compare-and-swap"),
-        "{plan:?}"
-    );
+    assert!(plan.starts_working[0].contains("compare-and-swap"), "{plan:?}");
 
     cluster.kill(2);
     let (changes, ended) = update(&cluster, 1, dry(&[])).await;
     ended.unwrap();
     let plan = changes[0].plan.clone().unwrap();
-    assert_eq!(
-        (plan.unreachable_stores, plan.would_succeed),
-        (vec![3], false)
-    );
-    assert!(
-        plan.obstacles[0].contains("store 3"),
-        "{:?}",
-        plan.obstacles
-    );
+    assert_eq!((plan.unreachable_stores, plan.would_succeed), (vec![3], false));
+    assert!(plan.obstacles[0].contains("store 3"), "{:?}", plan.obstacles);
     let (changes, ended) = update(&cluster, 1, dry(&[3])).await;
     ended.unwrap();
-    assert!(
-        changes[0].plan.clone().unwrap().would_succeed,
-        "{changes:?}"
-    );
+    assert!(changes[0].plan.clone().unwrap().would_succeed, "{changes:?}");
     let (_, ended) = update(&cluster, 1, dry(&[2, 3])).await;
     Refusal::of(&ended.unwrap_err())
         .is(Code::InvalidArgument, "INVALID_ARGUMENT")
         .field("accept_missing");
 
     let after = mode_at(&cluster, 0).await.unwrap();
-    assert_eq!(
-        (after.epoch, after.mode, after.state),
-        (before.epoch, before.mode, before.state)
-    );
+    assert_eq!((after.epoch, after.mode, after.state), (before.epoch, before.mode, before.state));
     let tables = cluster.cluster_status(0).await.unwrap().namespaces;
     assert_eq!(tables, tables_before);
     plain.put("k", "w").await.unwrap();
@@ -419,33 +344,21 @@ async fn opposite_requests_are_refused_and_a_switch_can_be_cancelled() {
     let plain = Plain::on(&cluster, 0).await.namespace(NAME);
     plain.put("k", "v").await.unwrap();
     cluster.kill(2);
-    let asked = UpdateNamespaceModeRequest {
-        wait: false,
-        ..request(STRONG)
-    };
+    let asked = UpdateNamespaceModeRequest { wait: false, ..request(STRONG) };
     let (changes, ended) = update(&cluster, 0, asked.clone()).await;
     ended.unwrap();
     assert_eq!(changes.len(), 1);
     assert_eq!(changes[0].state, State::Switching as i32, "{changes:?}");
     // Waiting for store 3 it refuses nobody's writes.
     let switching = settles(&cluster, 1, "it is switching", |mode| mode.target == STRONG).await;
-    assert_eq!(
-        (switching.mode, switching.state),
-        (EVENTUAL, State::Switching as i32)
-    );
+    assert_eq!((switching.mode, switching.state), (EVENTUAL, State::Switching as i32));
     plain.put("k", "w").await.unwrap();
     let (_, ended) = update(&cluster, 1, request(EVENTUAL)).await;
     let refusal = Refusal::of(&ended.unwrap_err());
     refusal.is(Code::Aborted, "SWITCH_IN_PROGRESS");
-    assert_eq!(
-        (refusal.meta("from"), refusal.meta("to")),
-        ("eventual", "strong")
-    );
+    assert_eq!((refusal.meta("from"), refusal.meta("to")), ("eventual", "strong"));
     refusal.outcome("not_applied");
-    let cancel = UpdateNamespaceModeRequest {
-        cancel: true,
-        ..request(0)
-    };
+    let cancel = UpdateNamespaceModeRequest { cancel: true, ..request(0) };
     let (changes, ended) = update(&cluster, 1, cancel.clone()).await;
     ended.unwrap();
     assert_eq!(changes.last().unwrap().step, "done", "{changes:#?}");
@@ -475,17 +388,11 @@ async fn a_switch_that_cannot_end_is_given_up_and_says_for_whom_it_waited() {
     assert!(refusal.message.contains("--accept-missing"), "{refusal:?}");
     let last = changes.last().unwrap();
     assert!(last.step.starts_with("aborted: "), "{changes:#?}");
-    let mode = settles(&cluster, 1, "it is undone", |mode| {
-        is_stable(mode, EVENTUAL)
-    })
-    .await;
+    let mode = settles(&cluster, 1, "it is undone", |mode| is_stable(mode, EVENTUAL)).await;
     assert_eq!(mode.mode, EVENTUAL);
     plain.put("k", "w").await.unwrap();
 
-    let without = UpdateNamespaceModeRequest {
-        accept_missing: vec![3],
-        ..request(STRONG)
-    };
+    let without = UpdateNamespaceModeRequest { accept_missing: vec![3], ..request(STRONG) };
     let (changes, ended) = update(&cluster, 1, without).await;
     ended.unwrap_or_else(|status| panic!("{status:?} after {changes:#?}"));
     assert_eq!(changes.last().unwrap().step, "done", "{changes:#?}");
@@ -509,10 +416,7 @@ async fn a_switch_goes_on_without_its_caller_and_without_the_leader_that_began_i
     cluster.kill(leader);
     tokio::time::sleep(Duration::from_millis(300)).await;
     cluster.restart(leader).await;
-    settles(&cluster, other, "it is strong", |mode| {
-        is_stable(mode, STRONG)
-    })
-    .await;
+    settles(&cluster, other, "it is strong", |mode| is_stable(mode, STRONG)).await;
     let plain = Plain::on(&cluster, other).await.namespace(NAME);
     plain.put("k", "v").await.unwrap();
 }
@@ -524,17 +428,13 @@ async fn modes_are_told_without_a_quorum() {
     let leader = cluster.leader_of(crate::support::cluster::META).await;
     let away = (leader + 1) % 3;
     cluster.mesh().isolate(away);
-    eventually(
-        PATIENT,
-        "the one that is alone tells its modes",
-        async || {
-            let mode = mode_at(&cluster, away).await?;
-            let reachable = mode.stores.iter().filter(|store| store.reachable).count();
-            match (reachable, of_store(&mode, away).applied) {
-                (1, EVENTUAL) => Ok(()),
-                _ => Err(format!("{mode:#?}")),
-            }
-        },
-    )
+    eventually(PATIENT, "the one that is alone tells its modes", async || {
+        let mode = mode_at(&cluster, away).await?;
+        let reachable = mode.stores.iter().filter(|store| store.reachable).count();
+        match (reachable, of_store(&mode, away).applied) {
+            (1, EVENTUAL) => Ok(()),
+            _ => Err(format!("{mode:#?}")),
+        }
+    })
     .await;
 }

@@ -53,10 +53,7 @@ async fn recorded_write(recorder: &Recorder, process: u64, stores: &[Plain], val
                 if refusal.meta("outcome") == "not_applied" {
                     recorder.complete(token, Outcome::NotApplied);
                 }
-                assert!(
-                    started.elapsed() < PATIENT,
-                    "the majority takes no write: {refusal:?}"
-                );
+                assert!(started.elapsed() < PATIENT, "the majority takes no write: {refusal:?}");
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
@@ -78,25 +75,13 @@ async fn minority_reads_are_never_stale() {
     // Once the minority is the leader that does not know it yet, once a follower.
     for (round, minority_leads) in [(1, true), (2, false)] {
         let leader = cluster.leader_of(DATA).await;
-        let minority = if minority_leads {
-            leader
-        } else {
-            cluster.other_than(&[leader])
-        };
+        let minority = if minority_leads { leader } else { cluster.other_than(&[leader]) };
         let rest: Vec<usize> = (0..3).filter(|store| *store != minority).collect();
-        let majority = [
-            Plain::on(&cluster, rest[0]).await,
-            Plain::on(&cluster, rest[1]).await,
-        ];
+        let majority = [Plain::on(&cluster, rest[0]).await, Plain::on(&cluster, rest[1]).await];
         let store = Plain::on(&cluster, minority).await;
         let old = round * 1000;
         recorded_write(&recorder, 1, &majority, old).await;
-        assert_eq!(
-            recorded_read(recorder.clone(), 2, store.clone())
-                .await
-                .unwrap(),
-            Some(old)
-        );
+        assert_eq!(recorded_read(recorder.clone(), 2, store.clone()).await.unwrap(), Some(old));
 
         cluster.mesh().isolate(minority);
         let isolated = Instant::now();
@@ -124,15 +109,8 @@ async fn minority_reads_are_never_stale() {
         // The majority goes on.
         recorded_write(&recorder, 1, &majority, old + 1).await;
         let written = Instant::now();
-        println!(
-            "round {round}: the majority writes again {:?} after the cut",
-            isolated.elapsed()
-        );
-        assert!(
-            isolated.elapsed() < MAJORITY_WRITES,
-            "the majority took {:?}",
-            isolated.elapsed()
-        );
+        println!("round {round}: the majority writes again {:?} after the cut", isolated.elapsed());
+        assert!(isolated.elapsed() < MAJORITY_WRITES, "the majority took {:?}", isolated.elapsed());
         assert_ne!(cluster.leader_among(DATA, &rest).await, minority);
 
         // Until the minority knows, and longer: a stale read is old, and says so.
@@ -151,20 +129,14 @@ async fn minority_reads_are_never_stale() {
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        assert!(
-            old_ones > 10,
-            "a store that was cut off cannot have heard of the write"
-        );
+        assert!(old_ones > 10, "a store that was cut off cannot have heard of the write");
 
         for (refusals, knew_after) in readers.join_all().await {
             let knew_after = knew_after.expect("the minority must refuse");
             println!(
                 "round {round}: NO_QUORUM at the minority after {knew_after:?}, {refusals} times"
             );
-            assert!(
-                knew_after < MINORITY_KNOWS,
-                "the minority took {knew_after:?}"
-            );
+            assert!(knew_after < MINORITY_KNOWS, "the minority took {knew_after:?}");
         }
         let refusal = store
             .timeout(Duration::from_secs(3))
@@ -172,9 +144,7 @@ async fn minority_reads_are_never_stale() {
             .await
             .map_err(|status| Refusal::of(&status))
             .unwrap_err();
-        refusal
-            .is(Code::Unavailable, "NO_QUORUM")
-            .outcome("not_applied");
+        refusal.is(Code::Unavailable, "NO_QUORUM").outcome("not_applied");
 
         cluster.mesh().heal();
         let healed = Instant::now();
@@ -184,10 +154,7 @@ async fn minority_reads_are_never_stale() {
                 .map_err(|refusal| format!("{refusal:?}"))
         })
         .await;
-        println!(
-            "round {round}: the minority reads again {:?} after the heal",
-            healed.elapsed()
-        );
+        println!("round {round}: the minority reads again {:?} after the heal", healed.elapsed());
         assert_eq!(value, Some(old + 1));
     }
     judge(recorder);
@@ -200,27 +167,16 @@ async fn paused_leader_serves_nothing_stale_when_it_wakes() {
     for round in 1..=2 {
         let leader = cluster.leader_of(DATA).await;
         let rest: Vec<usize> = (0..3).filter(|store| *store != leader).collect();
-        let majority = [
-            Plain::on(&cluster, rest[0]).await,
-            Plain::on(&cluster, rest[1]).await,
-        ];
+        let majority = [Plain::on(&cluster, rest[0]).await, Plain::on(&cluster, rest[1]).await];
         let frozen = Plain::on(&cluster, leader).await;
         let old = round * 1000;
         recorded_write(&recorder, 1, &majority, old).await;
-        assert_eq!(
-            recorded_read(recorder.clone(), 2, frozen.clone())
-                .await
-                .unwrap(),
-            Some(old)
-        );
+        assert_eq!(recorded_read(recorder.clone(), 2, frozen.clone()).await.unwrap(), Some(old));
 
         cluster.pause(leader);
         let paused = Instant::now();
         recorded_write(&recorder, 1, &majority, old + 1).await;
-        println!(
-            "round {round}: writes again {:?} after the leader stood still",
-            paused.elapsed()
-        );
+        println!("round {round}: writes again {:?} after the leader stood still", paused.elapsed());
         // These reach the frozen store before it wakes: it finds them in its sockets, and believes for
         // a moment that it still leads.
         let mut readers = JoinSet::new();
@@ -242,10 +198,7 @@ async fn paused_leader_serves_nothing_stale_when_it_wakes() {
             answers.len() - served
         );
         assert!(
-            answers
-                .iter()
-                .flatten()
-                .all(|value| *value == Some(old + 1)),
+            answers.iter().flatten().all(|value| *value == Some(old + 1)),
             "every read came after the write: {answers:?}"
         );
         for refusal in answers.iter().filter_map(|answer| answer.as_ref().err()) {
@@ -267,12 +220,7 @@ async fn leaders_cut_off_muted_and_frozen_under_load_lose_nothing() {
     let cluster = Cluster::start_meshed(3, &[]).await;
     let load = Workload::start(&cluster, WorkloadOptions::default());
     let mut faults = Vec::new();
-    for fault in [
-        "leader cut off",
-        "leader mute",
-        "leader frozen",
-        "follower cut off",
-    ] {
+    for fault in ["leader cut off", "leader mute", "leader frozen", "follower cut off"] {
         load.more(60).await;
         let leader = cluster.leader_of(DATA).await;
         faults.push((fault, Instant::now()));
@@ -293,10 +241,7 @@ async fn leaders_cut_off_muted_and_frozen_under_load_lose_nothing() {
         println!("{fault}: a write was taken again after {outage:?}");
         assert!(outage < MAJORITY_WRITES, "{fault}: no write for {outage:?}");
     }
-    println!(
-        "longest time without an acknowledged write: {:?}",
-        loaded.longest_pause()
-    );
+    println!("longest time without an acknowledged write: {:?}", loaded.longest_pause());
     loaded.check(&cluster).await;
     assert_replicas_agree(&cluster, DATA).await;
 }
@@ -313,15 +258,10 @@ async fn a_cut_between_two_stores_leaves_a_stable_leader() {
     let cut = Instant::now();
 
     // Leader and bridge go on; who does not hear the leader says so, and deposes nobody.
-    let serving = [
-        Plain::on(&cluster, leader).await,
-        Plain::on(&cluster, bridge).await,
-    ];
+    let serving = [Plain::on(&cluster, leader).await, Plain::on(&cluster, bridge).await];
     let deaf = Plain::on(&cluster, other).await;
-    let refusal = eventually(
-        MINORITY_KNOWS,
-        "the store that does not hear the leader refuses",
-        async || {
+    let refusal =
+        eventually(MINORITY_KNOWS, "the store that does not hear the leader refuses", async || {
             for store in &serving {
                 store
                     .timeout(Duration::from_secs(2))
@@ -333,26 +273,17 @@ async fn a_cut_between_two_stores_leaves_a_stable_leader() {
                 Ok(_) => Err("it serves reads".to_owned()),
                 Err(status) => Ok(Refusal::of(&status)),
             }
-        },
-    )
-    .await;
+        })
+        .await;
     refusal.is(Code::Unavailable, "NO_QUORUM");
     while cut.elapsed() < Duration::from_secs(5) {
         for store in &serving {
-            store
-                .timeout(Duration::from_secs(2))
-                .put("k", "y")
-                .await
-                .unwrap();
+            store.timeout(Duration::from_secs(2)).put("k", "y").await.unwrap();
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let report = cluster.report(leader, DATA).await.unwrap();
-    assert_eq!(
-        (report.leader as usize, report.term),
-        (leader + 1, term),
-        "the leader was deposed"
-    );
+    assert_eq!((report.leader as usize, report.term), (leader + 1, term), "the leader was deposed");
 
     cluster.mesh().heal();
     let value = eventually(PATIENT, "it serves again", async || {

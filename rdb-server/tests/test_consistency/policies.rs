@@ -29,19 +29,12 @@ async fn concurrent_updates_of_different_policies_lose_nothing() {
         assert_eq!(log.unwrap().status, 200);
         let now = client.describe_namespace("default").await.unwrap();
         let now = now.policies.unwrap();
-        let values = [
-            now.ttl_ms as u64,
-            now.max_lag_ms as u64,
-            now.conflict_log_bytes,
-        ];
+        let values = [now.ttl_ms as u64, now.max_lag_ms as u64, now.conflict_log_bytes];
         assert_eq!(values, [value; 3]);
     }
 
-    let unknown = UpdateNamespaceRequest {
-        name: "default".into(),
-        policies: None,
-        only: vec!["ttl".into()],
-    };
+    let unknown =
+        UpdateNamespaceRequest { name: "default".into(), policies: None, only: vec!["ttl".into()] };
     let mut service = RaftServiceClient::new(channel(cluster.addr(0)).await);
     refused(service.update_namespace(unknown).await)
         .is(Code::InvalidArgument, "INVALID_ARGUMENT")

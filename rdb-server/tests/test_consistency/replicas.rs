@@ -26,10 +26,7 @@ pub(crate) async fn assert_replicas_agree(cluster: &Cluster, region: u64) {
             namespace.checkpoint = None;
         }
         let plain = Plain::on(cluster, store).await;
-        let scan = plain
-            .all("", stale())
-            .await
-            .map_err(|status| status.to_string());
+        let scan = plain.all("", stale()).await.map_err(|status| status.to_string());
         replicas.push(Replica {
             name: format!("store {}", store + 1),
             digest: Ok((report.applied_index, report.namespaces.clone())),
@@ -42,12 +39,7 @@ pub(crate) async fn assert_replicas_agree(cluster: &Cluster, region: u64) {
         namespaces.iter().any(|namespace| namespace.keys > 0),
         "equal and empty proves nothing: {namespaces:?}"
     );
-    assert!(
-        namespaces
-            .iter()
-            .all(|namespace| namespace.digest.len() == 16),
-        "{namespaces:?}"
-    );
+    assert!(namespaces.iter().all(|namespace| namespace.digest.len() == 16), "{namespaces:?}");
     if let Err(problems) = convergence::check(&replicas) {
         panic!("replicas of region {region} differ: {problems:?}");
     }
@@ -67,11 +59,7 @@ async fn replicas_agree_on_digests() {
     // A digest is about content: it changes with a write, and comes back with the content.
     let digest = async |cluster: &Cluster| {
         let report = cluster.report(0, DATA).await.unwrap();
-        report
-            .namespaces
-            .into_iter()
-            .map(|namespace| namespace.digest)
-            .collect::<Vec<_>>()
+        report.namespaces.into_iter().map(|namespace| namespace.digest).collect::<Vec<_>>()
     };
     let before = digest(&cluster).await;
     let store = Plain::on(&cluster, 0).await;
@@ -87,23 +75,12 @@ fn put_op(id: u64, key: &str) -> kv::BatchRequest {
         value: format!("value of {key}").into(),
         ..Default::default()
     };
-    kv::BatchRequest {
-        id,
-        op: Some(batch_request::Op::Put(put)),
-        ..Default::default()
-    }
+    kv::BatchRequest { id, op: Some(batch_request::Op::Put(put)), ..Default::default() }
 }
 
 fn get_op(id: u64, key: &str) -> kv::BatchRequest {
-    let get = kv::GetRequest {
-        key: key.to_owned().into(),
-        ..Default::default()
-    };
-    kv::BatchRequest {
-        id,
-        op: Some(batch_request::Op::Get(get)),
-        ..Default::default()
-    }
+    let get = kv::GetRequest { key: key.to_owned().into(), ..Default::default() };
+    kv::BatchRequest { id, op: Some(batch_request::Op::Get(get)), ..Default::default() }
 }
 
 /// Sends one message with all operations, and gives the answers by id.
@@ -114,25 +91,13 @@ async fn batch(
     let count = ops.len();
     let mut message = ops.remove(0);
     message.also = ops;
-    let mut answers = store
-        .kv
-        .clone()
-        .batch(futures::stream::iter([message]))
-        .await
-        .unwrap()
-        .into_inner();
+    let mut answers =
+        store.kv.clone().batch(futures::stream::iter([message])).await.unwrap().into_inner();
     let mut by_id = BTreeMap::new();
     while by_id.len() < count {
-        let answer = answers
-            .message()
-            .await
-            .unwrap()
-            .expect("every operation is answered");
-        for answer in std::iter::once(kv::BatchResponse {
-            also: Vec::new(),
-            ..answer.clone()
-        })
-        .chain(answer.also)
+        let answer = answers.message().await.unwrap().expect("every operation is answered");
+        for answer in std::iter::once(kv::BatchResponse { also: Vec::new(), ..answer.clone() })
+            .chain(answer.also)
         {
             assert!(
                 by_id.insert(answer.id, answer.result.unwrap()).is_none(),
@@ -146,20 +111,12 @@ async fn batch(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_data_regions_in_one_cluster() {
-    let mut cluster = Cluster::start(
-        3,
-        &[&["--bootstrap-split", "1/m"], &SLOW_ELECTIONS[..]].concat(),
-    )
-    .await;
+    let mut cluster =
+        Cluster::start(3, &[&["--bootstrap-split", "1/m"], &SLOW_ELECTIONS[..]].concat()).await;
     let left = DATA;
     let right = DATA + 1;
     let status = cluster.cluster_status(0).await.unwrap();
-    assert_eq!(
-        status.regions.len(),
-        3,
-        "tables, left, right: {:?}",
-        status.regions
-    );
+    assert_eq!(status.regions.len(), 3, "tables, left, right: {:?}", status.regions);
     let store = Plain::on(&cluster, 0).await;
 
     // Every key goes to its region, the split key itself to the right one.
@@ -167,39 +124,20 @@ async fn two_data_regions_in_one_cluster() {
         let put = store.put(key, key).await.unwrap();
         assert_eq!(put.receipt.unwrap().region_id, region, "{key}");
         let got = store.get(key).await.unwrap();
-        assert_eq!(
-            (text(&got).as_deref(), got.receipt.unwrap().region_id),
-            (Some(key), region)
-        );
+        assert_eq!((text(&got).as_deref(), got.receipt.unwrap().region_id), (Some(key), region));
     }
     // Leaders of their own.
     cluster.move_leader(left, 0).await;
     cluster.move_leader(right, 1).await;
-    assert_eq!(
-        (
-            cluster.leader_of(left).await,
-            cluster.leader_of(right).await
-        ),
-        (0, 1)
-    );
+    assert_eq!((cluster.leader_of(left).await, cluster.leader_of(right).await), (0, 1));
 
     // One batch for both, at a store that leads one of them, and at one that leads none.
     for (at, name) in [(0, "first"), (2, "second")] {
         let store = Plain::on(&cluster, at).await;
-        let keys = [
-            format!("b-{name}"),
-            format!("x-{name}"),
-            format!("c-{name}"),
-            format!("y-{name}"),
-        ];
-        let written = batch(
-            &store,
-            keys.iter()
-                .zip(1..)
-                .map(|(key, id)| put_op(id, key))
-                .collect(),
-        )
-        .await;
+        let keys =
+            [format!("b-{name}"), format!("x-{name}"), format!("c-{name}"), format!("y-{name}")];
+        let written =
+            batch(&store, keys.iter().zip(1..).map(|(key, id)| put_op(id, key)).collect()).await;
         let regions: Vec<u64> = written
             .values()
             .map(|answer| match answer {
@@ -208,14 +146,8 @@ async fn two_data_regions_in_one_cluster() {
             })
             .collect();
         assert_eq!(regions, [left, right, left, right]);
-        let read = batch(
-            &store,
-            keys.iter()
-                .zip(1..)
-                .map(|(key, id)| get_op(id, key))
-                .collect(),
-        )
-        .await;
+        let read =
+            batch(&store, keys.iter().zip(1..).map(|(key, id)| get_op(id, key)).collect()).await;
         for (key, answer) in keys.iter().zip(read.values()) {
             match answer {
                 batch_response::Result::Get(got) => {
@@ -241,54 +173,29 @@ async fn two_data_regions_in_one_cluster() {
         let (entries, receipts) = store.scan(kv::ScanRequest::default()).await.unwrap();
         assert_eq!(keys(entries), all);
         assert_eq!(
-            receipts
-                .iter()
-                .map(|receipt| receipt.region_id)
-                .collect::<Vec<_>>(),
+            receipts.iter().map(|receipt| receipt.region_id).collect::<Vec<_>>(),
             [left, right]
         );
         let (entries, _) = store
-            .scan(kv::ScanRequest {
-                reverse: true,
-                limit: 8,
-                ..Default::default()
-            })
+            .scan(kv::ScanRequest { reverse: true, limit: 8, ..Default::default() })
             .await
             .unwrap();
-        assert_eq!(
-            keys(entries),
-            all.iter().rev().take(8).copied().collect::<Vec<_>>()
-        );
+        assert_eq!(keys(entries), all.iter().rev().take(8).copied().collect::<Vec<_>>());
         let inside = kv::ScanRequest {
             start: "c-second".into(),
             end: "x-second".into(),
             ..Default::default()
         };
-        assert_eq!(
-            keys(store.scan(inside).await.unwrap().0),
-            ["c-second", "lzzz", "m", "x-first"]
-        );
-        let only_right = kv::ScanRequest {
-            prefix: "y".into(),
-            ..Default::default()
-        };
-        assert_eq!(
-            keys(store.scan(only_right).await.unwrap().0),
-            ["y-first", "y-second"]
-        );
+        assert_eq!(keys(store.scan(inside).await.unwrap().0), ["c-second", "lzzz", "m", "x-first"]);
+        let only_right = kv::ScanRequest { prefix: "y".into(), ..Default::default() };
+        assert_eq!(keys(store.scan(only_right).await.unwrap().0), ["y-first", "y-second"]);
     }
     // A namespace made by its first write is in both regions at once.
     let both = Plain::on(&cluster, 2).await.namespace("both");
     both.put("a", "x").await.unwrap();
     both.put("z", "x").await.unwrap();
     assert_eq!(
-        Plain::on(&cluster, 1)
-            .await
-            .namespace("both")
-            .all("", linearizable())
-            .await
-            .unwrap()
-            .len(),
+        Plain::on(&cluster, 1).await.namespace("both").all("", linearizable()).await.unwrap().len(),
         2
     );
 
@@ -297,23 +204,14 @@ async fn two_data_regions_in_one_cluster() {
     let store = Plain::on(&cluster, 0).await;
     store.put("a", "still led").await.unwrap();
     eventually(PATIENT, "the right region has a leader again", async || {
-        store
-            .put("z", "led again")
-            .await
-            .map_err(|status| status.to_string())
+        store.put("z", "led again").await.map_err(|status| status.to_string())
     })
     .await;
     cluster.restart(1).await;
     for at in 0..3 {
         let store = Plain::on(&cluster, at).await;
-        assert_eq!(
-            text(&store.get("a").await.unwrap()).as_deref(),
-            Some("still led")
-        );
-        assert_eq!(
-            text(&store.get("z").await.unwrap()).as_deref(),
-            Some("led again")
-        );
+        assert_eq!(text(&store.get("a").await.unwrap()).as_deref(), Some("still led"));
+        assert_eq!(text(&store.get("z").await.unwrap()).as_deref(), Some("led again"));
     }
     assert_replicas_agree(&cluster, left).await;
     assert_replicas_agree(&cluster, right).await;
@@ -353,16 +251,10 @@ async fn a_follower_that_is_far_behind_says_so_and_lets_nobody_wait() {
     for _ in 0..3 {
         let asked = Instant::now();
         let refusal = refused(behind.timeout(Duration::from_secs(10)).get("k299").await);
-        refusal
-            .is(Code::Unavailable, "STALE_REPLICA")
-            .outcome("not_applied");
+        refusal.is(Code::Unavailable, "STALE_REPLICA").outcome("not_applied");
         assert!(refusal.message.contains("catching up"), "{refusal:?}");
         assert_eq!(refusal.meta("region"), "2", "{refusal:?}");
-        assert!(
-            asked.elapsed() < Duration::from_secs(3),
-            "{:?}",
-            asked.elapsed()
-        );
+        assert!(asked.elapsed() < Duration::from_secs(3), "{:?}", asked.elapsed());
     }
     // The client library asks another one.
     let client = Client::new(ClientOptions::new(cluster.endpoints_from(follower))).unwrap();
@@ -379,10 +271,7 @@ async fn a_follower_that_is_far_behind_says_so_and_lets_nobody_wait() {
         (answer.status == 200).then_some(()).ok_or(answer.body)
     })
     .await;
-    assert_eq!(
-        text(&behind.get("k299").await.unwrap()).as_deref(),
-        Some("x")
-    );
+    assert_eq!(text(&behind.get("k299").await.unwrap()).as_deref(), Some("x"));
     assert_eq!(cluster.report(follower, DATA).await.unwrap().behind, "");
 }
 
@@ -405,36 +294,24 @@ async fn follower_away_past_compaction_catches_up_by_snapshot() {
         ..Default::default()
     };
     store.delete("deleted later", "").await.unwrap();
-    let once = store
-        .put_as(with("once".into(), 0, "id-once".into()))
-        .await
-        .unwrap();
+    let once = store.put_as(with("once".into(), 0, "id-once".into())).await.unwrap();
     let writers = (0..8).map(|writer| {
         let store = store.clone();
         async move {
             for number in 0..250 {
                 let key = format!("k/{writer}/{:03}", number % 100);
                 let ttl_ms = if number % 10 == 0 { 3_600_000 } else { 0 };
-                store
-                    .put_as(with(key, ttl_ms, format!("id-{writer}-{number}")))
-                    .await
-                    .unwrap();
+                store.put_as(with(key, ttl_ms, format!("id-{writer}-{number}"))).await.unwrap();
             }
         }
     });
     // Two at a time, so that an entry holds at most two writes.
     futures::StreamExt::for_each_concurrent(futures::stream::iter(writers), 2, |writer| writer)
         .await;
-    store
-        .put_as(with("short".into(), 300, String::new()))
-        .await
-        .unwrap();
+    store.put_as(with("short".into(), 300, String::new())).await.unwrap();
     store.put("once", "newer").await.unwrap();
     let away_by = cluster.report(leader, DATA).await.unwrap().last_index;
-    assert!(
-        away_by > 800,
-        "the log has to be longer than what is kept of it: {away_by}"
-    );
+    assert!(away_by > 800, "the log has to be longer than what is kept of it: {away_by}");
 
     // Whoever asks is told how much it lacks, and for how long.
     let status = ReplicationStatusRequest::default();
@@ -450,39 +327,20 @@ async fn follower_away_past_compaction_catches_up_by_snapshot() {
     let log_before = cluster.log(follower).len();
     cluster.restart(follower).await;
     let back = Plain::on(&cluster, follower).await;
-    assert_eq!(
-        text(&back.get("once").await.unwrap()).as_deref(),
-        Some("newer")
-    );
+    assert_eq!(text(&back.get("once").await.unwrap()).as_deref(), Some("newer"));
     assert!(!back.get("deleted later").await.unwrap().found);
-    eventually(
-        PATIENT,
-        "the short-lived key is gone at the store that came back",
-        async || {
-            let got = back
-                .get("short")
-                .await
-                .map_err(|status| status.to_string())?;
-            if got.found {
-                Err("it is there".to_owned())
-            } else {
-                Ok(())
-            }
-        },
-    )
+    eventually(PATIENT, "the short-lived key is gone at the store that came back", async || {
+        let got = back.get("short").await.map_err(|status| status.to_string())?;
+        if got.found { Err("it is there".to_owned()) } else { Ok(()) }
+    })
     .await;
     // It must not have caught up from the log.
-    cluster
-        .says_after(follower, log_before, "installed a snapshot")
-        .await;
+    cluster.says_after(follower, log_before, "installed a snapshot").await;
     assert_replicas_agree(&cluster, DATA).await;
 
     // It can lead, and knows the ids of writes that it never saw in a log.
     cluster.move_leader(DATA, follower).await;
-    let again = back
-        .put_as(with("once".into(), 0, "id-once".into()))
-        .await
-        .unwrap();
+    let again = back.put_as(with("once".into(), 0, "id-once".into())).await.unwrap();
     assert_eq!(again.version, once.version);
     assert_eq!(
         text(&back.get("once").await.unwrap()).as_deref(),
@@ -490,10 +348,7 @@ async fn follower_away_past_compaction_catches_up_by_snapshot() {
         "a repeat was applied"
     );
     let entry = back
-        .scan(kv::ScanRequest {
-            prefix: "k/0/000".into(),
-            ..Default::default()
-        })
+        .scan(kv::ScanRequest { prefix: "k/0/000".into(), ..Default::default() })
         .await
         .unwrap()
         .0;

@@ -17,11 +17,7 @@ use tokio::time::sleep;
 
 fn number(answer: &GetResponse) -> u64 {
     let text = std::str::from_utf8(&answer.value).unwrap();
-    if answer.found {
-        text.parse().unwrap()
-    } else {
-        0
-    }
+    if answer.found { text.parse().unwrap() } else { 0 }
 }
 
 /// What a session does until it is told to stop: writes a number, reads it at another store, and goes on from
@@ -44,12 +40,7 @@ async fn live(session: Client, key: String, stop: Arc<AtomicBool>) -> BTreeMap<i
             _ => ReadOptions::default(),
         };
         let read = here.get(NAME, key.clone(), options.clone()).await.unwrap();
-        assert_eq!(
-            number(&read),
-            written,
-            "{key} at store {}: {read:?}",
-            at + 1
-        );
+        assert_eq!(number(&read), written, "{key} at store {}: {read:?}", at + 1);
         assert!(read.version > version, "{read:?} after {version}");
         version = read.version;
         *served.entry(read.receipt.unwrap().mode).or_default() += 1;
@@ -119,10 +110,8 @@ async fn a_client_with_one_retry_sees_no_error_from_strong_to_eventual_under_loa
                     break;
                 }
                 let key = format!("{number}/{}", round % 16);
-                let options = PutOptions {
-                    no_request_id: number % 2 == 0,
-                    ..PutOptions::default()
-                };
+                let options =
+                    PutOptions { no_request_id: number % 2 == 0, ..PutOptions::default() };
                 let written = client.put(NAME, key.clone(), "v", options).await?;
                 client.get(NAME, key, ReadOptions::default()).await?;
                 modes.insert(written.receipt.unwrap_or_default().mode);
@@ -135,19 +124,14 @@ async fn a_client_with_one_retry_sees_no_error_from_strong_to_eventual_under_loa
     sleep(Duration::from_millis(300)).await;
     stop.store(true, Ordering::Relaxed);
     while let Some(caller) = callers.join_next().await {
-        let modes = caller
-            .unwrap()
-            .unwrap_or_else(|error| panic!("{error}: {error:?}"));
+        let modes = caller.unwrap().unwrap_or_else(|error| panic!("{error}: {error:?}"));
         assert!(modes.contains(&(Mode::Eventual as i32)), "{modes:?}");
     }
 }
 
 fn with_one_retry(cluster: &Cluster) -> Client {
     let options = ClientOptions {
-        retry: RetryPolicy {
-            max_attempts: Some(2),
-            ..RetryPolicy::default()
-        },
+        retry: RetryPolicy { max_attempts: Some(2), ..RetryPolicy::default() },
         ..ClientOptions::new(cluster.endpoints_from(0))
     };
     Client::new(options).unwrap()
@@ -165,10 +149,7 @@ async fn a_session_whose_writes_were_set_aside_is_told_once_and_goes_on() {
     };
     put(late.on_endpoint(2), "late").await;
     put(other.on_endpoint(0), "other").await;
-    let without = UpdateNamespaceModeRequest {
-        accept_missing: vec![3],
-        ..request(STRONG)
-    };
+    let without = UpdateNamespaceModeRequest { accept_missing: vec![3], ..request(STRONG) };
     let (changes, ended) = update(&cluster, 0, without).await;
     ended.unwrap_or_else(|status| panic!("{status:?} after {changes:#?}"));
     // It goes on writing; only a read can tell.

@@ -66,11 +66,7 @@ async fn an_older_copy_of_a_data_directory_is_refused_and_nothing_is_lost() {
         assert_eq!(exit.code(), Some(1), "start {again}");
         let log = cluster.node(1).log_since_start();
         let line = log.lines().last().unwrap_or_default();
-        for part in [
-            "is an older copy",
-            "store 3 has seen start 2",
-            "Never start",
-        ] {
+        for part in ["is an older copy", "store 3 has seen start 2", "Never start"] {
             assert!(line.contains(part), "start {again}: {part:?} in {line}");
         }
     }
@@ -114,10 +110,7 @@ async fn a_store_whose_leader_contradicts_what_it_applied_stops_and_says_so() {
     assert_eq!(exit.code(), Some(1));
     let log = cluster.node(0).log_since_start();
     let line = log.lines().last().unwrap_or_default();
-    assert!(
-        line.contains("contradicts what is committed here"),
-        "{line}"
-    );
+    assert!(line.contains("contradicts what is committed here"), "{line}");
     assert!(line.contains("Keep all data directories"), "{line}");
     assert!(!log.contains("panicked"), "{log}");
 }

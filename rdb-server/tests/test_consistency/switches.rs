@@ -66,11 +66,7 @@ async fn ten_switches_there_and_back_under_load_lose_nothing() {
         took = took.max(began.elapsed());
         assert_eq!(there.write_pause_us, 0);
         tokio::time::sleep(Duration::from_millis(100)).await;
-        pauses.push(
-            switch(&cluster, (round + 1) % 3, STRONG)
-                .await
-                .write_pause_us,
-        );
+        pauses.push(switch(&cluster, (round + 1) % 3, STRONG).await.write_pause_us);
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let history = writers.stop().await;
@@ -102,20 +98,14 @@ async fn a_leader_killed_at_any_moment_of_a_switch_loses_nothing() {
             plain.put(&key, "v").await.unwrap();
             all.insert(key);
         }
-        let asked = UpdateNamespaceModeRequest {
-            wait: false,
-            ..request(STRONG)
-        };
+        let asked = UpdateNamespaceModeRequest { wait: false, ..request(STRONG) };
         let (_, ended) = update(&cluster, other, asked).await;
         ended.unwrap();
         tokio::time::sleep(Duration::from_millis(after_ms)).await;
         cluster.kill(leader);
         tokio::time::sleep(Duration::from_millis(300)).await;
         cluster.restart(leader).await;
-        settles(&cluster, other, "it is strong", |mode| {
-            is_stable(mode, STRONG)
-        })
-        .await;
+        settles(&cluster, other, "it is strong", |mode| is_stable(mode, STRONG)).await;
         holds_all(&cluster, &all).await;
     }
 }
@@ -124,11 +114,7 @@ async fn a_leader_killed_at_any_moment_of_a_switch_loses_nothing() {
 async fn logs_again(cluster: &Cluster, store: usize, line: &str, before: usize) {
     let give_up = Instant::now() + PATIENT;
     while cluster.log(store).matches(line).count() <= before {
-        assert!(
-            Instant::now() < give_up,
-            "store {} never said: {line}",
-            store + 1
-        );
+        assert!(Instant::now() < give_up, "store {} never said: {line}", store + 1);
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
@@ -142,11 +128,7 @@ const BEING_SEALED: &str = "the namespace is being sealed";
 async fn a_coordinator_killed_at_each_step_of_a_switch_loses_nothing() {
     let mut cluster = declared("strong", &["--switch-timeout", "30s"]).await;
     let mut all = BTreeSet::new();
-    let there = [
-        "mode switch started",
-        "the namespace becomes eventual",
-        "mode switch complete",
-    ];
+    let there = ["mode switch started", "the namespace becomes eventual", "mode switch complete"];
     let back = [
         "mode switch started",
         // While it waits for a store that sleeps.
@@ -187,10 +169,7 @@ async fn a_coordinator_killed_at_each_step_of_a_switch_loses_nothing() {
         if step.is_empty() {
             cluster.node(sleeps).signal("STOP").unwrap();
         }
-        let request = UpdateNamespaceModeRequest {
-            wait: false,
-            ..request(target)
-        };
+        let request = UpdateNamespaceModeRequest { wait: false, ..request(target) };
         let (_, ended) = update(&cluster, asked, request).await;
         ended.unwrap();
         if step.is_empty() {
@@ -220,10 +199,7 @@ async fn a_coordinator_killed_at_each_step_of_a_switch_loses_nothing() {
         settles(&cluster, asked, &what, |mode| is_stable(mode, target)).await;
         holds_all(&cluster, &all).await;
     }
-    assert!(
-        between_begin_and_seal,
-        "every seal was committed before its coordinator died"
-    );
+    assert!(between_begin_and_seal, "every seal was committed before its coordinator died");
 }
 
 /// Ten switches while stores are killed with -9 and started again, one after the other, each at a moment of
@@ -233,16 +209,9 @@ async fn ten_switches_under_kill_9_lose_nothing() {
     let mut cluster = declared("strong", &["--switch-timeout", "30s"]).await;
     let writers = start_writers(&cluster, 1);
     for round in 0..10_usize {
-        let target = if round.is_multiple_of(2) {
-            EVENTUAL
-        } else {
-            STRONG
-        };
+        let target = if round.is_multiple_of(2) { EVENTUAL } else { STRONG };
         let (victim, asked) = (round % 3, (round + 1) % 3);
-        let request = UpdateNamespaceModeRequest {
-            wait: false,
-            ..request(target)
-        };
+        let request = UpdateNamespaceModeRequest { wait: false, ..request(target) };
         eventually(PATIENT, "the switch is taken", async || {
             let (_, ended) = update(&cluster, asked, request.clone()).await;
             ended.map_err(|status| status.to_string())
@@ -253,10 +222,7 @@ async fn ten_switches_under_kill_9_lose_nothing() {
         cluster.kill(victim);
         tokio::time::sleep(Duration::from_millis(400)).await;
         cluster.restart(victim).await;
-        settles(&cluster, asked, "the switch is done", |mode| {
-            is_stable(mode, target)
-        })
-        .await;
+        settles(&cluster, asked, "the switch is done", |mode| is_stable(mode, target)).await;
     }
     let history = writers.stop().await;
     let (acknowledged, longest) = (history.acknowledged(), history.longest_pause());
@@ -266,19 +232,12 @@ async fn ten_switches_under_kill_9_lose_nothing() {
 }
 
 async fn set_aside(cluster: &Cluster, store: usize) -> Result<Vec<Conflict>, String> {
-    let request = ListConflictsRequest {
-        namespace: NAME.to_owned(),
-        ..Default::default()
-    };
+    let request = ListConflictsRequest { namespace: NAME.to_owned(), ..Default::default() };
     let mut client = modes(cluster, store).await;
     let listing = client.list_conflicts(request).await;
     let mut listing = listing.map_err(|status| status.to_string())?.into_inner();
     let mut found = Vec::new();
-    while let Some(row) = listing
-        .message()
-        .await
-        .map_err(|status| status.to_string())?
-    {
+    while let Some(row) = listing.message().await.map_err(|status| status.to_string())? {
         if row.set_aside {
             found.push(row);
         }
@@ -295,18 +254,13 @@ async fn the_late_writes_of_a_store_left_behind_are_set_aside_and_can_be_restore
     let [one, late] = [one.await.namespace(NAME), late.await.namespace(NAME)];
     one.put("shared", "before").await.unwrap();
     eventually(PATIENT, "the third store has it", async || {
-        let read = late
-            .get("shared")
-            .await
-            .map_err(|status| status.to_string())?;
+        let read = late.get("shared").await.map_err(|status| status.to_string())?;
         text(&read).map(drop).ok_or_else(|| "not yet".to_owned())
     })
     .await;
     cluster.mesh().isolate(2);
     for number in 0..5 {
-        late.put(&format!("late/{number}"), "of store 3")
-            .await
-            .unwrap();
+        late.put(&format!("late/{number}"), "of store 3").await.unwrap();
     }
     late.put("shared", "late").await.unwrap();
     let asked = kv::PutRequest {
@@ -316,10 +270,7 @@ async fn the_late_writes_of_a_store_left_behind_are_set_aside_and_can_be_restore
         ..Default::default()
     };
     late.put_as(asked.clone()).await.unwrap();
-    let without = UpdateNamespaceModeRequest {
-        accept_missing: vec![3],
-        ..request(STRONG)
-    };
+    let without = UpdateNamespaceModeRequest { accept_missing: vec![3], ..request(STRONG) };
     let (changes, ended) = update(&cluster, 0, without).await;
     ended.unwrap_or_else(|status| panic!("{status:?} after {changes:#?}"));
     one.put("shared", "after").await.unwrap();
@@ -327,11 +278,7 @@ async fn the_late_writes_of_a_store_left_behind_are_set_aside_and_can_be_restore
 
     let found = eventually(PATIENT, "its late writes are set aside", async || {
         let found = set_aside(&cluster, 0).await?;
-        if found.len() == 7 {
-            Ok(found)
-        } else {
-            Err(format!("{found:#?}"))
-        }
+        if found.len() == 7 { Ok(found) } else { Err(format!("{found:#?}")) }
     })
     .await;
     // The namespace is strong, and its log is watched all the same.
@@ -342,37 +289,22 @@ async fn the_late_writes_of_a_store_left_behind_are_set_aside_and_can_be_restore
     .await;
     let keys: Vec<_> = found.iter().map(|row| row.key.clone()).collect();
     assert!(keys.contains(&"late/0".into()) && keys.contains(&"shared".into()));
-    eventually(
-        PATIENT,
-        "the third store serves what the others do",
-        async || {
-            let rows = late.all("", kv::ReadOptions::default()).await;
-            let rows = rows.map_err(|status| status.to_string())?;
-            match rows.as_slice() {
-                [(key, value)] if key == "shared" && value == "after" => Ok(()),
-                rows => Err(format!("{rows:?}")),
-            }
-        },
-    )
+    eventually(PATIENT, "the third store serves what the others do", async || {
+        let rows = late.all("", kv::ReadOptions::default()).await;
+        let rows = rows.map_err(|status| status.to_string())?;
+        match rows.as_slice() {
+            [(key, value)] if key == "shared" && value == "after" => Ok(()),
+            rows => Err(format!("{rows:?}")),
+        }
+    })
     .await;
     // Its client repeats the request: what was set aside is not known any more, so it is a new write. Whoever
     // restores it on top is told.
     late.put_as(asked).await.unwrap();
-    let id = found
-        .iter()
-        .find(|row| row.key == "asked")
-        .unwrap()
-        .id
-        .clone();
-    let of_the_repeated = RestoreConflictRequest {
-        namespace: NAME.to_owned(),
-        id,
-        ..Default::default()
-    };
-    let restored = modes(&cluster, 0)
-        .await
-        .restore_conflict(of_the_repeated)
-        .await;
+    let id = found.iter().find(|row| row.key == "asked").unwrap().id.clone();
+    let of_the_repeated =
+        RestoreConflictRequest { namespace: NAME.to_owned(), id, ..Default::default() };
+    let restored = modes(&cluster, 0).await.restore_conflict(of_the_repeated).await;
     let restored = restored.unwrap().into_inner();
     assert_eq!(restored.restored, 1);
     let warned = |warning: &String| warning.contains("its request was retried");
@@ -397,10 +329,7 @@ async fn the_late_writes_of_a_store_left_behind_are_set_aside_and_can_be_restore
         let read = late.get(&format!("late/{number}")).await.unwrap();
         assert_eq!(text(&read).as_deref(), Some("of store 3"));
     }
-    assert_eq!(
-        text(&late.get("shared").await.unwrap()).as_deref(),
-        Some("after")
-    );
+    assert_eq!(text(&late.get("shared").await.unwrap()).as_deref(), Some("after"));
 }
 
 /// A store comes back when the namespace has become strong without it, and is eventual again: what only it held is
@@ -412,14 +341,9 @@ async fn late_writes_are_listed_by_all_stores_also_while_the_namespace_is_eventu
     let [one, late] = [one.await.namespace(NAME), late.await.namespace(NAME)];
     cluster.mesh().isolate(2);
     for number in 0..3 {
-        late.put(&format!("late/{number}"), "of store 3")
-            .await
-            .unwrap();
+        late.put(&format!("late/{number}"), "of store 3").await.unwrap();
     }
-    let without = UpdateNamespaceModeRequest {
-        accept_missing: vec![3],
-        ..request(STRONG)
-    };
+    let without = UpdateNamespaceModeRequest { accept_missing: vec![3], ..request(STRONG) };
     let (changes, ended) = update(&cluster, 0, without).await;
     ended.unwrap_or_else(|status| panic!("{status:?} after {changes:#?}"));
     switch(&cluster, 0, EVENTUAL).await;
@@ -438,11 +362,8 @@ async fn late_writes_are_listed_by_all_stores_also_while_the_namespace_is_eventu
     cluster.mesh().heal();
 
     let restored = eventually(PATIENT, "they are restored", async || {
-        let restore = RestoreConflictRequest {
-            namespace: NAME.to_owned(),
-            all: true,
-            ..Default::default()
-        };
+        let restore =
+            RestoreConflictRequest { namespace: NAME.to_owned(), all: true, ..Default::default() };
         let restored = modes(&cluster, 0).await.restore_conflict(restore).await;
         let restored = restored.map_err(|status| status.to_string())?.into_inner();
         match restored.warnings.is_empty() {
@@ -475,10 +396,7 @@ async fn large_late_writes_are_all_restored_and_the_newest_of_a_key_stands() {
     for number in 0..20 {
         late.put("late", &value(number)).await.unwrap();
     }
-    let without = UpdateNamespaceModeRequest {
-        accept_missing: vec![3],
-        ..request(STRONG)
-    };
+    let without = UpdateNamespaceModeRequest { accept_missing: vec![3], ..request(STRONG) };
     let (changes, ended) = update(&cluster, 0, without).await;
     ended.unwrap_or_else(|status| panic!("{status:?} after {changes:#?}"));
     cluster.mesh().heal();
@@ -499,11 +417,7 @@ async fn large_late_writes_are_all_restored_and_the_newest_of_a_key_stands() {
     };
     let restored = modes(&cluster, 0).await.restore_conflict(restore).await;
     let restored = restored.unwrap().into_inner();
-    assert_eq!(
-        (restored.restored, restored.skipped),
-        (20, 0),
-        "{restored:?}"
-    );
+    assert_eq!((restored.restored, restored.skipped), (20, 0), "{restored:?}");
     let read = one.get("late").await.unwrap();
     assert!(read.value == value(19).as_bytes(), "{:?}", &read.value[..2]);
 }
@@ -517,21 +431,16 @@ async fn a_key_that_was_deleted_after_a_write_was_set_aside_is_not_brought_back_
     let [one, late] = [one.await.namespace(NAME), late.await.namespace(NAME)];
     cluster.mesh().isolate(2);
     late.put("k", "late").await.unwrap();
-    let without = UpdateNamespaceModeRequest {
-        accept_missing: vec![3],
-        ..request(STRONG)
-    };
+    let without = UpdateNamespaceModeRequest { accept_missing: vec![3], ..request(STRONG) };
     let (changes, ended) = update(&cluster, 0, without).await;
     ended.unwrap_or_else(|status| panic!("{status:?} after {changes:#?}"));
     cluster.mesh().heal();
-    eventually(
-        PATIENT,
-        "its write is set aside",
-        async || match set_aside(&cluster, 0).await?.len() {
+    eventually(PATIENT, "its write is set aside", async || {
+        match set_aside(&cluster, 0).await?.len() {
             1 => Ok(()),
             found => Err(format!("{found} are")),
-        },
-    )
+        }
+    })
     .await;
     switch(&cluster, 1, EVENTUAL).await;
     one.put("k", "new").await.unwrap();
@@ -546,11 +455,7 @@ async fn a_key_that_was_deleted_after_a_write_was_set_aside_is_not_brought_back_
         };
         let restored = modes(&cluster, 0).await.restore_conflict(restore).await;
         let restored = restored.unwrap().into_inner();
-        assert_eq!(
-            (restored.restored, restored.skipped),
-            (0, 1),
-            "{restored:?}"
-        );
+        assert_eq!((restored.restored, restored.skipped), (0, 1), "{restored:?}");
         tokio::time::sleep(Duration::from_millis(250)).await;
     }
     assert!(!one.get("k").await.unwrap().found);
@@ -570,10 +475,8 @@ async fn a_store_that_slept_through_a_switch_sneaks_nothing_in() {
     let old = old.receipt.unwrap().epoch;
 
     cluster.mesh().isolate(away);
-    let without = UpdateNamespaceModeRequest {
-        accept_missing: vec![away as u32 + 1],
-        ..request(STRONG)
-    };
+    let without =
+        UpdateNamespaceModeRequest { accept_missing: vec![away as u32 + 1], ..request(STRONG) };
     let (changes, ended) = update(&cluster, leader, without).await;
     ended.unwrap_or_else(|status| panic!("{status:?} after {changes:#?}"));
     // A client that still is in the old time is served in the new one, and told so.
@@ -595,26 +498,18 @@ async fn a_store_that_slept_through_a_switch_sneaks_nothing_in() {
         ..from_old.clone()
     };
     let refusal = refused(there.put_as(only_old).await);
-    refusal
-        .is(Code::Unavailable, "MODE_CHANGED")
-        .outcome("not_applied");
+    refusal.is(Code::Unavailable, "MODE_CHANGED").outcome("not_applied");
 
     let says = format!("store {} is unreachable, and in its last report", away + 1);
-    let odd = settles(
-        &cluster,
-        leader,
-        "it is listed by its last answer",
-        |mode| mode.mismatch.contains(&says),
-    )
+    let odd = settles(&cluster, leader, "it is listed by its last answer", |mode| {
+        mode.mismatch.contains(&says)
+    })
     .await;
     let listed = &odd.stores[away];
     // It was last asked up to a second before the cut, when it may not have known of the namespace yet.
     let last = (listed.applied, listed.epoch);
     assert!([(EVENTUAL, old), (0, 0)].contains(&last), "{odd:#?}");
-    assert!(
-        !listed.reachable && listed.mismatched_since_ms > 0,
-        "{odd:#?}"
-    );
+    assert!(!listed.reachable && listed.mismatched_since_ms > 0, "{odd:#?}");
     assert!(is_stable(&odd, STRONG), "{odd:#?}");
 
     // Who has seen the new time goes to another store; who has not is taken for what he is.
@@ -625,13 +520,8 @@ async fn a_store_that_slept_through_a_switch_sneaks_nothing_in() {
         ..from_old.clone()
     };
     let refusal = refused(here.put_as(seen_new).await);
-    refusal
-        .is(Code::Unavailable, "STALE_REPLICA")
-        .outcome("not_applied");
-    let read = kv::ReadOptions {
-        seen_epoch: new,
-        ..Default::default()
-    };
+    refusal.is(Code::Unavailable, "STALE_REPLICA").outcome("not_applied");
+    let read = kv::ReadOptions { seen_epoch: new, ..Default::default() };
     refused(here.get_as("shared", read).await).is(Code::Unavailable, "STALE_REPLICA");
     let late = here.put("late", "v").await.unwrap().receipt.unwrap();
     assert_eq!((late.mode, late.epoch), (EVENTUAL, old));
@@ -671,14 +561,9 @@ async fn a_store_that_slept_through_a_switch_sneaks_nothing_in() {
     println!("taken in the old time: {in_old:?}; in the new one: {in_new:?}");
     eventually(PATIENT, "what it took alone is set aside", async || {
         let found = set_aside(&cluster, leader).await?;
-        let found = found
-            .iter()
-            .map(|row| String::from_utf8_lossy(&row.key).into_owned());
+        let found = found.iter().map(|row| String::from_utf8_lossy(&row.key).into_owned());
         let found: BTreeSet<String> = found.collect();
-        ensure(
-            in_old.is_subset(&found) && in_new.is_disjoint(&found),
-            format!("{found:?}"),
-        )
+        ensure(in_old.is_subset(&found) && in_new.is_disjoint(&found), format!("{found:?}"))
     })
     .await;
     settles(&cluster, leader, "it has followed", |mode| {

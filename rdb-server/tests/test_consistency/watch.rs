@@ -35,10 +35,7 @@ impl Stream {
 
     /// Begun: the first message has come, which tells where it stands.
     async fn begin(cluster: &Cluster, store: usize, namespace: &str) -> (Stream, WatchResponse) {
-        let request = WatchRequest {
-            namespace: namespace.to_owned(),
-            ..Default::default()
-        };
+        let request = WatchRequest { namespace: namespace.to_owned(), ..Default::default() };
         let mut stream = Stream::open(cluster, store, request).await.unwrap();
         let first = stream.message().await.unwrap();
         assert!(first.events.is_empty(), "{first:?}");
@@ -92,12 +89,7 @@ fn shown(event: &Event) -> String {
 }
 
 fn put_with_ttl(key: &str, ttl_ms: i64) -> PutRequest {
-    PutRequest {
-        key: key.to_owned().into(),
-        value: "v".into(),
-        ttl_ms,
-        ..Default::default()
-    }
+    PutRequest { key: key.to_owned().into(), value: "v".into(), ttl_ms, ..Default::default() }
 }
 
 async fn metric(cluster: &Cluster, store: usize, name: &str) -> u64 {
@@ -128,22 +120,14 @@ async fn read_until(
     let mut events: Vec<Event> = Vec::new();
     let all = async {
         while let Some(message) = messages.next().await {
-            events.extend(
-                message
-                    .unwrap_or_else(|error| panic!("{error}: {error:?}"))
-                    .events,
-            );
+            events.extend(message.unwrap_or_else(|error| panic!("{error}: {error:?}")).events);
             if events.iter().any(|event| shown(event) == last) {
                 return;
             }
         }
     };
     if timeout(PATIENT * 2, all).await.is_err() {
-        panic!(
-            "{last} is not told; the last of {}: {:?}",
-            events.len(),
-            events.last().map(shown)
-        );
+        panic!("{last} is not told; the last of {}: {:?}", events.len(), events.last().map(shown));
     }
     events
 }
@@ -161,10 +145,7 @@ async fn a_watch_goes_on_after_restarts_with_no_write_between_them() {
         plain.get("k").await.unwrap();
     }
     plain.put("k", "after").await.unwrap();
-    let request = WatchRequest {
-        session: first.session,
-        ..Default::default()
-    };
+    let request = WatchRequest { session: first.session, ..Default::default() };
     let mut watch = Stream::open(&cluster, 0, request).await.unwrap();
     assert_eq!(watch.events(1).await.0, ["k=after"]);
 }
@@ -178,10 +159,8 @@ async fn a_watch_waits_for_its_only_store_until_its_timeout() {
     options.retry.max_attempts = Some(5);
     let watch_for = |seconds| {
         let watcher = Client::new(options.clone()).unwrap();
-        let options = WatchOptions {
-            timeout: Some(Duration::from_secs(seconds)),
-            ..WatchOptions::default()
-        };
+        let options =
+            WatchOptions { timeout: Some(Duration::from_secs(seconds)), ..WatchOptions::default() };
         watcher.watch("default", options)
     };
     let (mut patient, mut hasty) = (watch_for(60), watch_for(2));
@@ -189,10 +168,7 @@ async fn a_watch_waits_for_its_only_store_until_its_timeout() {
         watch.next().await.unwrap().unwrap();
     }
     let client = cluster.client();
-    client
-        .put("default", "a", "1", PutOptions::default())
-        .await
-        .unwrap();
+    client.put("default", "a", "1", PutOptions::default()).await.unwrap();
     cluster.kill(0);
     let down = Instant::now();
     let ended = async { while let Some(Ok(_)) = hasty.next().await {} };
@@ -201,10 +177,7 @@ async fn a_watch_waits_for_its_only_store_until_its_timeout() {
     // end behind the time.
     assert!(down.elapsed() >= Duration::from_secs(1), "it gave up");
     cluster.restart(0).await;
-    client
-        .put("default", "b", "2", PutOptions::default())
-        .await
-        .unwrap();
+    client.put("default", "b", "2", PutOptions::default()).await.unwrap();
     let events = read_until(patient, "b=2").await;
     let events: Vec<String> = events.iter().map(shown).collect();
     assert_eq!(events, ["a=1", "b=2"]);
@@ -215,25 +188,14 @@ async fn a_watch_waits_for_its_only_store_until_its_timeout() {
 async fn a_watch_tells_every_strong_change_once_whoever_is_killed() {
     let mut cluster = Cluster::start(3, &[]).await;
     let client = cluster.client();
-    let first = client
-        .put("default", "first", "", PutOptions::default())
-        .await
-        .unwrap();
+    let first = client.put("default", "first", "", PutOptions::default()).await.unwrap();
     let from_revision = first.receipt.unwrap().revision;
     // On the store that leads, so that it is killed under the watch.
     let leader = cluster.leader_of(DATA).await;
-    let watcher = Client::new(rdb_client::ClientOptions::new(
-        cluster.endpoints_from(leader),
-    ))
-    .unwrap();
-    let options = WatchOptions {
-        from_revision,
-        ..WatchOptions::default()
-    };
-    let early = tokio::spawn(read_until(
-        watcher.watch("default", options.clone()),
-        "end=",
-    ));
+    let watcher =
+        Client::new(rdb_client::ClientOptions::new(cluster.endpoints_from(leader))).unwrap();
+    let options = WatchOptions { from_revision, ..WatchOptions::default() };
+    let early = tokio::spawn(read_until(watcher.watch("default", options.clone()), "end="));
     let stop = Arc::new(AtomicBool::new(false));
     let writer = tokio::spawn({
         let (client, stop) = (cluster.client(), stop.clone());
@@ -248,35 +210,20 @@ async fn a_watch_tells_every_strong_change_once_whoever_is_killed() {
     }
     stop.store(true, Ordering::Relaxed);
     let written = writer.await.unwrap();
-    client
-        .put("default", "end", "", PutOptions::default())
-        .await
-        .unwrap();
-    let late = tokio::spawn(read_until(
-        cluster.client().watch("default", options),
-        "end=",
-    ));
+    client.put("default", "end", "", PutOptions::default()).await.unwrap();
+    let late = tokio::spawn(read_until(cluster.client().watch("default", options), "end="));
     for (which, watch) in [("early", early), ("late", late)] {
         let events = watch.await.unwrap();
         let revision = |event: &Event| event.kv.as_ref().unwrap().revision;
         let revisions: Vec<u64> = events.iter().map(revision).collect();
         let expected: Vec<u64> = (from_revision..from_revision + revisions.len() as u64).collect();
-        assert_eq!(
-            revisions, expected,
-            "{which}: every revision once, in order"
-        );
-        let told: BTreeMap<u64, String> = events
-            .iter()
-            .map(|event| (revision(event), shown(event)))
-            .collect();
+        assert_eq!(revisions, expected, "{which}: every revision once, in order");
+        let told: BTreeMap<u64, String> =
+            events.iter().map(|event| (revision(event), shown(event))).collect();
         for (revision, write) in &written {
             assert_eq!(told.get(revision), Some(write), "{which}");
         }
-        println!(
-            "{which}: {} changes, {} acknowledged",
-            events.len(),
-            written.len()
-        );
+        println!("{which}: {} changes, {} acknowledged", events.len(), written.len());
     }
 }
 
@@ -288,22 +235,12 @@ async fn any_store_tells_what_was_asked_for_from_where_it_was_asked_for() {
     let follower = (leader + 1) % 3;
     let store = Plain::on(&cluster, leader).await;
     let begin = store.put("a", "1").await.unwrap().receipt.unwrap();
-    let whole = WatchRequest {
-        session: begin.session.clone(),
-        ..Default::default()
-    };
+    let whole = WatchRequest { session: begin.session.clone(), ..Default::default() };
     let mut whole = Stream::open(&cluster, follower, whole).await.unwrap();
-    let one = WatchRequest {
-        key: "b".into(),
-        from_revision: begin.revision,
-        ..Default::default()
-    };
+    let one = WatchRequest { key: "b".into(), from_revision: begin.revision, ..Default::default() };
     let mut one = Stream::open(&cluster, follower, one).await.unwrap();
-    let prefix = WatchRequest {
-        prefix: "a".into(),
-        session: begin.session.clone(),
-        ..Default::default()
-    };
+    let prefix =
+        WatchRequest { prefix: "a".into(), session: begin.session.clone(), ..Default::default() };
     let mut prefix = Stream::open(&cluster, leader, prefix).await.unwrap();
     let version = store.put("b", "1").await.unwrap().version;
     store.cas("b", 1, "lost", "").await.unwrap();
@@ -318,20 +255,13 @@ async fn any_store_tells_what_was_asked_for_from_where_it_was_asked_for() {
     assert_eq!(prefix.events(2).await.0, ["-a", "ab=1"]);
     // What was not for it moves it, too.
     let quiet = one.message().await.unwrap();
-    assert!(
-        quiet.events.is_empty() && quiet.revision == last.revision,
-        "{quiet:?}"
-    );
+    assert!(quiet.events.is_empty() && quiet.revision == last.revision, "{quiet:?}");
     // A read goes by a watch's token.
     let read = rdb_proto::kv::ReadOptions {
         session: last.session.clone(),
         ..crate::support::calls::stale()
     };
-    let read = Plain::on(&cluster, follower)
-        .await
-        .get_as("ab", read)
-        .await
-        .unwrap();
+    let read = Plain::on(&cluster, follower).await.get_as("ab", read).await.unwrap();
     assert!(read.found);
 
     // Beyond the history.
@@ -339,106 +269,45 @@ async fn any_store_tells_what_was_asked_for_from_where_it_was_asked_for() {
         store.put("c", &number.to_string()).await.unwrap();
     }
     for (store, session) in [(leader, Bytes::new()), (follower, last.session)] {
-        let from_revision = if session.is_empty() {
-            begin.revision
-        } else {
-            0
-        };
-        let again = WatchRequest {
-            from_revision,
-            session,
-            ..Default::default()
-        };
+        let from_revision = if session.is_empty() { begin.revision } else { 0 };
+        let again = WatchRequest { from_revision, session, ..Default::default() };
         let refusal = refused(&cluster, store, again).await;
         refusal.is(Code::OutOfRange, "COMPACTED");
         let oldest: u64 = refusal.meta("oldest_revision").parse().unwrap();
-        let held = WatchRequest {
-            from_revision: oldest,
-            ..Default::default()
-        };
+        let held = WatchRequest { from_revision: oldest, ..Default::default() };
         let mut held = Stream::open(&cluster, store, held).await.unwrap();
         let (events, _) = held.events(40).await;
         assert_eq!((&events[0][..], &events[39][..]), ("c=20", "c=59"));
     }
-    let options = WatchOptions {
-        from_revision: begin.revision,
-        ..WatchOptions::default()
-    };
-    let error = cluster
-        .client()
-        .watch("default", options)
-        .next()
-        .await
-        .unwrap()
-        .unwrap_err();
+    let options = WatchOptions { from_revision: begin.revision, ..WatchOptions::default() };
+    let error = cluster.client().watch("default", options).next().await.unwrap().unwrap_err();
     assert_eq!(error.reason, Some(Reason::Compacted), "{error}");
 
     let (a, both) = (Bytes::from_static(b"a"), begin.session);
-    let key = |key: &Bytes| WatchRequest {
-        key: key.clone(),
-        ..Default::default()
-    };
+    let key = |key: &Bytes| WatchRequest { key: key.clone(), ..Default::default() };
     for (request, field) in [
-        (
-            WatchRequest {
-                prefix: a.clone(),
-                ..key(&a)
-            },
-            "prefix",
-        ),
-        (
-            WatchRequest {
-                from_revision: 3,
-                session: both,
-                ..key(&a)
-            },
-            "from_revision",
-        ),
-        (
-            WatchRequest {
-                session: a.clone(),
-                ..key(&a)
-            },
-            "session",
-        ),
+        (WatchRequest { prefix: a.clone(), ..key(&a) }, "prefix"),
+        (WatchRequest { from_revision: 3, session: both, ..key(&a) }, "from_revision"),
+        (WatchRequest { session: a.clone(), ..key(&a) }, "session"),
         (key(&vec![b'k'; (1 << 20) + 1].into()), "key"),
     ] {
         let refusal = refused(&cluster, leader, request).await;
-        refusal
-            .is(Code::InvalidArgument, "INVALID_ARGUMENT")
-            .field(field);
+        refusal.is(Code::InvalidArgument, "INVALID_ARGUMENT").field(field);
     }
-    let nowhere = WatchRequest {
-        namespace: "nowhere".into(),
-        ..Default::default()
-    };
-    refused(&cluster, leader, nowhere)
-        .await
-        .is(Code::NotFound, "NAMESPACE_NOT_FOUND");
-    let ahead = WatchRequest {
-        from_revision: 1 << 40,
-        ..Default::default()
-    };
+    let nowhere = WatchRequest { namespace: "nowhere".into(), ..Default::default() };
+    refused(&cluster, leader, nowhere).await.is(Code::NotFound, "NAMESPACE_NOT_FOUND");
+    let ahead = WatchRequest { from_revision: 1 << 40, ..Default::default() };
     let mut there = BTreeSet::new();
     for store in [leader, follower] {
         let refusal = refused(&cluster, store, ahead.clone()).await;
-        refusal
-            .is(Code::InvalidArgument, "INVALID_ARGUMENT")
-            .field("from_revision");
+        refusal.is(Code::InvalidArgument, "INVALID_ARGUMENT").field("from_revision");
         there.insert(refusal.metadata["revision"].parse::<u64>().unwrap());
     }
     assert_eq!(there.len(), 1, "{there:?}");
     // The next one is not ahead: it is what comes.
-    let next = WatchRequest {
-        from_revision: there.first().unwrap() + 1,
-        ..Default::default()
-    };
+    let next = WatchRequest { from_revision: there.first().unwrap() + 1, ..Default::default() };
     let mut next = Stream::open(&cluster, follower, next).await.unwrap();
-    Plain::on(&cluster, leader)
-        .await
-        .put("a", "next")
-        .await
-        .unwrap();
+    Plain::on(&cluster, leader).await.put("a", "next").await.unwrap();
     assert_eq!(next.events(1).await.0, ["a=next"]);
     assert!(metric(&cluster, follower, "flaredb_watch_events_total").await >= 6);
 }
@@ -457,11 +326,8 @@ async fn a_watch_spans_regions_and_goes_on_in_each() {
     }
     let (mut events, last) = stream.events(4).await;
     let of = |keys: [&str; 2], events: &[String]| {
-        let of: Vec<_> = events
-            .iter()
-            .filter(|event| keys.contains(&&event[..1]))
-            .cloned()
-            .collect();
+        let of: Vec<_> =
+            events.iter().filter(|event| keys.contains(&&event[..1])).cloned().collect();
         assert_eq!(of, keys.map(|key| format!("{key}=1")));
     };
     of(["b", "c"], &events);
@@ -470,25 +336,15 @@ async fn a_watch_spans_regions_and_goes_on_in_each() {
     for key in ["d", "z"] {
         store.put(key, "1").await.unwrap();
     }
-    let request = WatchRequest {
-        session: last.session,
-        ..Default::default()
-    };
+    let request = WatchRequest { session: last.session, ..Default::default() };
     let mut on = Stream::open(&cluster, 2, request).await.unwrap();
     events = on.events(2).await.0;
     events.sort();
     assert_eq!(events, ["d=1", "z=1"]);
-    let several = WatchRequest {
-        from_revision: 1,
-        ..Default::default()
-    };
+    let several = WatchRequest { from_revision: 1, ..Default::default() };
     refused(&cluster, 0, several).await.field("from_revision");
     // One key lies in one.
-    let one = WatchRequest {
-        from_revision: 1,
-        key: "y".into(),
-        ..Default::default()
-    };
+    let one = WatchRequest { from_revision: 1, key: "y".into(), ..Default::default() };
     let mut one = Stream::open(&cluster, 0, one).await.unwrap();
     assert_eq!(one.events(1).await.0, ["y=1"]);
 }
@@ -518,11 +374,8 @@ async fn an_eventual_watch_tells_what_becomes_visible_here() {
     assert_eq!(events, ["own=2"]);
     drop(here);
     stores[1].put("theirs", "2").await.unwrap();
-    let request = WatchRequest {
-        namespace: NAME.to_owned(),
-        session: token.session,
-        ..Default::default()
-    };
+    let request =
+        WatchRequest { namespace: NAME.to_owned(), session: token.session, ..Default::default() };
     // A store that is cut off from what was seen tells what it has, and the rest when it comes.
     let mut elsewhere = Stream::open(&cluster, 2, request.clone()).await.unwrap();
     assert_eq!(elsewhere.events(1).await.0, ["cut=off"]);
@@ -534,14 +387,9 @@ async fn an_eventual_watch_tells_what_becomes_visible_here() {
     events.sort();
     assert_eq!(events, ["own=2", "theirs=2"]);
 
-    let revision = WatchRequest {
-        namespace: NAME.to_owned(),
-        from_revision: 1,
-        ..Default::default()
-    };
-    refused(&cluster, 0, revision)
-        .await
-        .is(Code::FailedPrecondition, "WRONG_MODE");
+    let revision =
+        WatchRequest { namespace: NAME.to_owned(), from_revision: 1, ..Default::default() };
+    refused(&cluster, 0, revision).await.is(Code::FailedPrecondition, "WRONG_MODE");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -557,19 +405,10 @@ async fn a_strong_watch_tells_what_expires() {
     assert_eq!(expiry.version, put.version);
     // The token knows that it was told; a revision does not.
     let on = |request: WatchRequest| Stream::open(&cluster, 0, request);
-    let mut by_token = on(WatchRequest {
-        session: last.session,
-        ..Default::default()
-    })
-    .await
-    .unwrap();
+    let mut by_token =
+        on(WatchRequest { session: last.session, ..Default::default() }).await.unwrap();
     let from_revision = put.receipt.unwrap().revision + 1;
-    let mut by_revision = on(WatchRequest {
-        from_revision,
-        ..Default::default()
-    })
-    .await
-    .unwrap();
+    let mut by_revision = on(WatchRequest { from_revision, ..Default::default() }).await.unwrap();
     store.put("b", "1").await.unwrap();
     assert_eq!(by_token.events(1).await.0, ["b=1"]);
     assert_eq!(by_revision.events(2).await.0, ["~short", "b=1"]);
@@ -600,20 +439,13 @@ async fn a_watch_that_is_not_read_is_cut_and_harms_nobody() {
     );
     // 20 readers at 25 MiB each would be half a GiB.
     assert!(memory() < before_mib + 200);
-    assert_eq!(
-        cluster.report(leader, DATA).await.unwrap().term,
-        term,
-        "no election"
-    );
+    assert_eq!(cluster.report(leader, DATA).await.unwrap().term, term, "no election");
     for stream in &mut unread {
         let refusal = stream.refusal().await;
         refusal.is(Code::ResourceExhausted, "OVERLOADED");
         assert!(refusal.retry_after.is_some());
     }
-    assert_eq!(
-        metric(&cluster, leader, "flaredb_watch_cuts_total").await,
-        20
-    );
+    assert_eq!(metric(&cluster, leader, "flaredb_watch_cuts_total").await, 20);
     drop(unread);
     eventually(PATIENT, "no watch is left", async || {
         match metric(&cluster, leader, "flaredb_watch_streams").await {
@@ -629,15 +461,9 @@ async fn a_watch_that_is_not_read_is_cut_and_harms_nobody() {
 async fn a_switch_ends_a_watch_and_the_client_goes_on() {
     let cluster = declared_meshed("strong", &[]).await;
     let client = cluster.client();
-    let first = client
-        .put(NAME, "first", "", PutOptions::default())
-        .await
-        .unwrap();
+    let first = client.put(NAME, "first", "", PutOptions::default()).await.unwrap();
     let session = first.receipt.unwrap().session;
-    let options = WatchOptions {
-        session,
-        ..WatchOptions::default()
-    };
+    let options = WatchOptions { session, ..WatchOptions::default() };
     let watch = tokio::spawn(read_until(client.watch(NAME, options), "end="));
     let stop = Arc::new(AtomicBool::new(false));
     let writer = tokio::spawn({
@@ -650,49 +476,29 @@ async fn a_switch_ends_a_watch_and_the_client_goes_on() {
                 }
                 let (key, value) = (format!("k{number}"), number.to_string());
                 written.push(format!("{key}={value}"));
-                client
-                    .put(NAME, key, value, PutOptions::default())
-                    .await
-                    .unwrap();
+                client.put(NAME, key, value, PutOptions::default()).await.unwrap();
             }
             written
         }
     });
-    for (mode, state) in [
-        (EVENTUAL, "eventual"),
-        (STRONG, "strong"),
-        (EVENTUAL, "eventual"),
-    ] {
+    for (mode, state) in [(EVENTUAL, "eventual"), (STRONG, "strong"), (EVENTUAL, "eventual")] {
         let (mut plain, _) = Stream::begin(&cluster, 1, NAME).await;
         sleep(Duration::from_millis(150)).await;
         switch(&cluster, 0, mode).await;
         let refusal = plain.refusal().await;
         refusal.is(Code::Unavailable, "MODE_CHANGED");
-        assert_eq!(
-            (refusal.meta("state"), refusal.meta("namespace")),
-            (state, NAME)
-        );
+        assert_eq!((refusal.meta("state"), refusal.meta("namespace")), (state, NAME));
         assert!(refusal.retry_after.is_some());
     }
     sleep(Duration::from_millis(150)).await;
     stop.store(true, Ordering::Relaxed);
     let written = writer.await.unwrap();
     let end = client.on_endpoint(0);
-    end.put(NAME, "end", "", PutOptions::default())
-        .await
-        .unwrap();
+    end.put(NAME, "end", "", PutOptions::default()).await.unwrap();
     let events: Vec<String> = watch.await.unwrap().iter().map(shown).collect();
     let told: BTreeSet<&String> = events.iter().collect();
-    let missing: Vec<_> = written
-        .iter()
-        .filter(|write| !told.contains(write))
-        .collect();
-    assert!(
-        missing.is_empty(),
-        "{} of {}: {missing:?}",
-        missing.len(),
-        written.len()
-    );
+    let missing: Vec<_> = written.iter().filter(|write| !told.contains(write)).collect();
+    assert!(missing.is_empty(), "{} of {}: {missing:?}", missing.len(), written.len());
     println!("{} writes, {} changes told", written.len(), events.len());
 }
 
@@ -703,10 +509,7 @@ async fn a_watch_ends_with_its_time_and_with_its_store() {
     let mut kv = KvClient::new(channel(cluster.addr(0)).await);
     let request = timed(WatchRequest::default(), Duration::from_millis(700));
     let mut short = Stream(kv.watch(request).await.unwrap().into_inner());
-    short
-        .refusal()
-        .await
-        .is(Code::DeadlineExceeded, "DEADLINE_EXCEEDED");
+    short.refusal().await.is(Code::DeadlineExceeded, "DEADLINE_EXCEEDED");
     let (mut open, _) = Stream::begin(&cluster, 0, "").await;
     let ended = tokio::spawn(async move { open.refusal().await });
     let began = Instant::now();
@@ -740,29 +543,13 @@ async fn a_strong_watch_leaves_a_partitioned_store_and_misses_nothing() {
     }
 
     let ended = timeout(PATIENT, direct.refusal()).await;
-    ended
-        .expect("the watch stays silent")
-        .is(Code::Unavailable, "NO_QUORUM");
-    let request = WatchRequest {
-        namespace: NAME.to_owned(),
-        ..Default::default()
-    };
-    refused(&cluster, 0, request)
-        .await
-        .is(Code::Unavailable, "NO_QUORUM");
+    ended.expect("the watch stays silent").is(Code::Unavailable, "NO_QUORUM");
+    let request = WatchRequest { namespace: NAME.to_owned(), ..Default::default() };
+    refused(&cluster, 0, request).await.is(Code::Unavailable, "NO_QUORUM");
     let mut delivered = Vec::new();
     let read = async {
         while delivered.len() < written.len() {
-            delivered.extend(
-                resumed
-                    .next()
-                    .await
-                    .unwrap()
-                    .unwrap()
-                    .events
-                    .iter()
-                    .map(shown),
-            );
+            delivered.extend(resumed.next().await.unwrap().unwrap().events.iter().map(shown));
         }
     };
     timeout(PATIENT, read).await.unwrap();

@@ -46,11 +46,7 @@ async fn assert_repeats_change_nothing(store: &Plain, first: &First, when: &str)
         (false, first.won),
         "{when}: the first answer"
     );
-    assert_eq!(
-        text(&store.get("c").await.unwrap()).as_deref(),
-        Some("newer"),
-        "{when}"
-    );
+    assert_eq!(text(&store.get("c").await.unwrap()).as_deref(), Some("newer"), "{when}");
 }
 
 struct First {
@@ -63,16 +59,8 @@ async fn repeated_request_id_is_applied_once() {
     let mut cluster = Cluster::start(3, &[]).await;
     let store = Plain::on(&cluster, 0).await;
     let first = First {
-        put: store
-            .put_as(put("k", "first", "id-put"))
-            .await
-            .unwrap()
-            .version,
-        won: store
-            .cas("c", 0, "won", "id-won")
-            .await
-            .unwrap()
-            .new_version,
+        put: store.put_as(put("k", "first", "id-put")).await.unwrap().version,
+        won: store.cas("c", 0, "won", "id-won").await.unwrap().new_version,
     };
     assert!(!store.cas("c", 1, "never", "id-lost").await.unwrap().success);
     store.put("d", "to be deleted").await.unwrap();
@@ -129,11 +117,8 @@ async fn repeated_request_id_is_applied_once() {
     }
 
     // The same at the same moment, everywhere: one of them is applied, all get its answer.
-    let stores = [
-        Plain::on(&cluster, 0).await,
-        Plain::on(&cluster, 1).await,
-        Plain::on(&cluster, 2).await,
-    ];
+    let stores =
+        [Plain::on(&cluster, 0).await, Plain::on(&cluster, 1).await, Plain::on(&cluster, 2).await];
     for round in 0..20 {
         let id = format!("at-once-{round}");
         let answers = stores.iter().map(|store| store.cas("at-once", 0, "x", &id));
@@ -168,37 +153,20 @@ async fn expired_keys_never_come_back() {
     let put = stores[0].put_as(short("soon", 1500)).await.unwrap();
     stores[0].put_as(short("again", 1500)).await.unwrap();
     for number in 0..20 {
-        stores[1]
-            .put_as(short(&format!("many/{number:02}"), 1500))
-            .await
-            .unwrap();
+        stores[1].put_as(short(&format!("many/{number:02}"), 1500)).await.unwrap();
     }
     stores[2].put_as(short("later", 3_600_000)).await.unwrap();
     let got = stores[2].get("soon").await.unwrap();
     assert!(got.found, "it has not expired yet");
     let lifetime_ms = got.expires_at_ms - rdb_types::Timestamp(put.version).unix_ms() as i64;
-    assert_eq!(
-        lifetime_ms, 1500,
-        "the lifetime counts from the write's own stamp"
-    );
+    assert_eq!(lifetime_ms, 1500, "the lifetime counts from the write's own stamp");
 
     // Nobody writes: time goes on by itself. What is gone once stays gone, at every store.
     for (number, store) in stores.iter().enumerate() {
-        eventually(
-            PATIENT,
-            &format!("the key expires at store {}", number + 1),
-            async || {
-                let got = store
-                    .get("soon")
-                    .await
-                    .map_err(|status| status.to_string())?;
-                if got.found {
-                    Err("it is there".to_owned())
-                } else {
-                    Ok(())
-                }
-            },
-        )
+        eventually(PATIENT, &format!("the key expires at store {}", number + 1), async || {
+            let got = store.get("soon").await.map_err(|status| status.to_string())?;
+            if got.found { Err("it is there".to_owned()) } else { Ok(()) }
+        })
         .await;
     }
     assert_expired(&stores, true).await;
@@ -208,10 +176,8 @@ async fn expired_keys_never_come_back() {
 
     let leader = cluster.leader_of(DATA).await;
     cluster.kill(leader);
-    let rest: Vec<Plain> = (0..3)
-        .filter(|store| *store != leader)
-        .map(|store| stores[store].clone())
-        .collect();
+    let rest: Vec<Plain> =
+        (0..3).filter(|store| *store != leader).map(|store| stores[store].clone()).collect();
     cluster.leader_of(DATA).await;
     assert_expired(&rest, false).await;
     cluster.kill_all(&[0, 1, 2]);
@@ -225,20 +191,13 @@ async fn expired_keys_never_come_back() {
     }
     assert_expired(&stores, false).await;
     for store in &stores {
-        assert!(
-            store.get("later").await.unwrap().found,
-            "what has an hour to live is there"
-        );
+        assert!(store.get("later").await.unwrap().found, "what has an hour to live is there");
     }
     // Expired records are removed, not only hidden.
     for store in 0..3 {
         eventually(PATIENT, "expired records leave the store", async || {
             let report = cluster.report(store, DATA).await?;
-            let keys: u64 = report
-                .namespaces
-                .iter()
-                .map(|namespace| namespace.keys)
-                .sum();
+            let keys: u64 = report.namespaces.iter().map(|namespace| namespace.keys).sum();
             ensure(keys == 1, format!("{keys} keys are left"))
         })
         .await;
@@ -248,22 +207,13 @@ async fn expired_keys_never_come_back() {
 /// `first`: the last of them may expire only now; later none may be seen again, not even for a moment.
 async fn assert_expired(stores: &[Plain], first: bool) {
     for (number, store) in stores.iter().enumerate() {
-        assert!(
-            !store.get("soon").await.unwrap().found,
-            "it came back at reader {number}"
-        );
+        assert!(!store.get("soon").await.unwrap().found, "it came back at reader {number}");
         for read in [linearizable(), stale()] {
             let found = eventually(PATIENT, "all have expired", async || {
-                let found = store
-                    .all("many/", read.clone())
-                    .await
-                    .map_err(|status| status.to_string())?;
+                let found =
+                    store.all("many/", read.clone()).await.map_err(|status| status.to_string())?;
                 assert!(first || found.is_empty(), "{found:?} came back");
-                if found.is_empty() {
-                    Ok(found)
-                } else {
-                    Err(format!("{} are left", found.len()))
-                }
+                if found.is_empty() { Ok(found) } else { Err(format!("{} are left", found.len())) }
             })
             .await;
             assert!(found.is_empty());
@@ -290,11 +240,7 @@ async fn namespace_created_by_first_write_is_usable_at_once_everywhere() {
         refusal.is(Code::NotFound, "NAMESPACE_NOT_FOUND");
         assert_eq!(refusal.meta("namespace"), name);
 
-        stores[writer]
-            .namespace(&name)
-            .put("k", &name)
-            .await
-            .unwrap();
+        stores[writer].namespace(&name).put("k", &name).await.unwrap();
         let got = stores[reader].namespace(&name).get("k").await.unwrap();
         assert_eq!(
             text(&got).as_deref(),
@@ -303,12 +249,7 @@ async fn namespace_created_by_first_write_is_usable_at_once_everywhere() {
             reader + 1
         );
         assert!(
-            stores[third]
-                .namespace(&name)
-                .cas("k", got.version, "next", "")
-                .await
-                .unwrap()
-                .success
+            stores[third].namespace(&name).cas("k", got.version, "next", "").await.unwrap().success
         );
         assert_eq!(
             text(&stores[writer].namespace(&name).get("k").await.unwrap()).as_deref(),
@@ -321,10 +262,7 @@ async fn namespace_created_by_first_write_is_usable_at_once_everywhere() {
         );
     }
     // Everybody writes first: there is one namespace, and every write is in it.
-    let names: Vec<Plain> = stores
-        .iter()
-        .map(|store| store.namespace("contended"))
-        .collect();
+    let names: Vec<Plain> = stores.iter().map(|store| store.namespace("contended")).collect();
     let writes = names
         .iter()
         .enumerate()
@@ -336,39 +274,19 @@ async fn namespace_created_by_first_write_is_usable_at_once_everywhere() {
     for store in 0..3 {
         let mut client =
             RaftServiceClient::new(crate::support::calls::channel(cluster.addr(store)).await);
-        let answer = client
-            .list_namespaces(ListNamespacesRequest {})
-            .await
-            .unwrap()
-            .into_inner();
-        let mut names: Vec<(String, u32)> = answer
-            .namespaces
-            .into_iter()
-            .map(|namespace| (namespace.name, namespace.id))
-            .collect();
+        let answer = client.list_namespaces(ListNamespacesRequest {}).await.unwrap().into_inner();
+        let mut names: Vec<(String, u32)> =
+            answer.namespaces.into_iter().map(|namespace| (namespace.name, namespace.id)).collect();
         names.sort();
         listed.push(names);
     }
-    assert_eq!(
-        listed[0]
-            .iter()
-            .filter(|(name, _)| name == "contended")
-            .count(),
-        1
-    );
-    assert_eq!(
-        listed[0].len(),
-        8,
-        "default, six fresh ones, one contended: {:?}",
-        listed[0]
-    );
+    assert_eq!(listed[0].iter().filter(|(name, _)| name == "contended").count(), 1);
+    assert_eq!(listed[0].len(), 8, "default, six fresh ones, one contended: {:?}", listed[0]);
     assert!(listed.iter().all(|names| *names == listed[0]), "{listed:?}");
 
     let mut client = RaftServiceClient::new(crate::support::calls::channel(cluster.addr(1)).await);
     let mode = client
-        .get_mode(rdb_proto::raft::GetModeRequest {
-            namespace: "contended".into(),
-        })
+        .get_mode(rdb_proto::raft::GetModeRequest { namespace: "contended".into() })
         .await
         .unwrap()
         .into_inner();
@@ -387,21 +305,11 @@ async fn without_auto_create_an_unknown_namespace_is_refused() {
         .is(Code::NotFound, "NAMESPACE_NOT_FOUND")
         .outcome("not_applied");
     let mut client = RaftServiceClient::new(crate::support::calls::channel(cluster.addr(0)).await);
-    let request = CreateNamespaceRequest {
-        name: "unknown".into(),
-        ..Default::default()
-    };
-    let made = client
-        .create_namespace(request.clone())
-        .await
-        .unwrap()
-        .into_inner();
+    let request = CreateNamespaceRequest { name: "unknown".into(), ..Default::default() };
+    let made = client.create_namespace(request.clone()).await.unwrap().into_inner();
     assert_eq!((made.name.as_str(), made.mode()), ("unknown", Mode::Strong));
     store.put("k", "v").await.unwrap();
-    let other = CreateNamespaceRequest {
-        mode: Mode::Eventual as i32,
-        ..request
-    };
+    let other = CreateNamespaceRequest { mode: Mode::Eventual as i32, ..request };
     let refusal =
         crate::support::calls::Refusal::of(&client.create_namespace(other).await.unwrap_err());
     refusal.is(Code::AlreadyExists, "ALREADY_EXISTS");

@@ -15,11 +15,7 @@ const VALUES: u64 = 32;
 const SMALL_BYTES: f64 = (3 << 20) as f64;
 
 async fn put(client: &Client, namespace: &str, key: String, value: Vec<u8>, ttl: Option<Duration>) {
-    let options = PutOptions {
-        ttl,
-        timeout: Some(PATIENCE),
-        ..PutOptions::default()
-    };
+    let options = PutOptions { ttl, timeout: Some(PATIENCE), ..PutOptions::default() };
     client.put(namespace, key, value, options).await.unwrap();
 }
 
@@ -41,10 +37,7 @@ async fn removed_data_leaves_every_disk_in_both_modes() {
     for (name, mode) in kept {
         let dropped = format!("{name}-dropped");
         for name in [name, &dropped] {
-            client
-                .create_namespace(name, Some(mode), None)
-                .await
-                .unwrap();
+            client.create_namespace(name, Some(mode), None).await.unwrap();
         }
         for number in 0..VALUES {
             let key = |kind: &str| format!("{kind}/{number}");
@@ -63,10 +56,7 @@ async fn removed_data_leaves_every_disk_in_both_modes() {
         client.delete_namespace(&dropped).await.unwrap();
         for number in 0..VALUES {
             let key = format!("deleted/{number}");
-            client
-                .delete(name, key, WriteOptions::default())
-                .await
-                .unwrap();
+            client.delete(name, key, WriteOptions::default()).await.unwrap();
             let key = format!("overwritten/{number}");
             put(&client, name, key, b"small".to_vec(), None).await;
         }
@@ -84,21 +74,12 @@ async fn an_idle_store_stops_visiting_expired_keys_in_both_modes() {
     let cluster = Cluster::start(1, &[]).await;
     let client = cluster.client();
     for (name, mode) in [("strong", Mode::Strong), ("eventual", Mode::Eventual)] {
-        client
-            .create_namespace(name, Some(mode), None)
-            .await
-            .unwrap();
+        client.create_namespace(name, Some(mode), None).await.unwrap();
         let ttl = Some(Duration::from_millis(200));
         let expiring = |number: u32| put(&client, name, number.to_string(), Vec::new(), ttl);
-        stream::iter(0..KEYS)
-            .for_each_concurrent(128, expiring)
-            .await;
+        stream::iter(0..KEYS).for_each_concurrent(128, expiring).await;
     }
-    let skipped = async || {
-        cluster
-            .metric(0, "flaredb_storage_skipped_tombstones_total")
-            .await
-    };
+    let skipped = async || cluster.metric(0, "flaredb_storage_skipped_tombstones_total").await;
     eventually(PATIENCE, "scans skip no more tombstones", async || {
         let before = skipped().await?;
         // The store looks for expired keys at least four times in this period.

@@ -40,10 +40,7 @@ async fn resume(cluster: &Cluster, store: usize, path: &str, id: &str, expected:
     eventually(START, "the changes arrive", async || {
         let request = ask(cluster, store, "GET", path).header("Last-Event-ID", id);
         let answer = request.send().await;
-        ensure(
-            answer.status == 200 && changes(&answer) == expected,
-            &answer.body,
-        )?;
+        ensure(answer.status == 200 && changes(&answer) == expected, &answer.body)?;
         Ok(last_id(&answer))
     })
     .await
@@ -83,40 +80,21 @@ async fn a_watch_starts_at_a_revision_or_after_a_listing_and_rejects_bad_input()
 
     let path = "/v1/watch/default?key=k&timeout_ms=100";
     let from = format!("{path}&from_revision={}", first.header("flaredb-revision"));
-    resume(
-        &cluster,
-        0,
-        &from,
-        "",
-        json!([["put", "k", "1"], ["put", "k", "2"]]),
-    )
-    .await;
-    let session = listing["receipt"]["session"]
-        .as_str()
-        .unwrap()
-        .replace('+', "%2B");
+    resume(&cluster, 0, &from, "", json!([["put", "k", "1"], ["put", "k", "2"]])).await;
+    let session = listing["receipt"]["session"].as_str().unwrap().replace('+', "%2B");
     let after = format!("{path}&session={session}");
     resume(&cluster, 0, &after, "", json!([["put", "k", "2"]])).await;
 
     let request = ask(&cluster, 0, "GET", path).header("Last-Event-ID", "not base64");
     request.send().await.invalid("Last-Event-ID");
-    get(&cluster, &format!("{path}&prefix=k"))
-        .await
-        .refused(400, "INVALID_ARGUMENT");
-    get(&cluster, &format!("{path}&revision=1"))
-        .await
-        .invalid("revision");
+    get(&cluster, &format!("{path}&prefix=k")).await.refused(400, "INVALID_ARGUMENT");
+    get(&cluster, &format!("{path}&revision=1")).await.invalid("revision");
     get(&cluster, "/v1/watch/missing").await.is(404);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_outlives_the_request_timeout_and_ends_with_a_problem_event() {
-    let args = [
-        "--namespace-mode",
-        "cart=eventual",
-        "--request-timeout",
-        "1500ms",
-    ];
+    let args = ["--namespace-mode", "cart=eventual", "--request-timeout", "1500ms"];
     let cluster = Cluster::start(1, &args).await;
     let mut stream = BufReader::new(TcpStream::connect(cluster.http_addr(0)).await.unwrap());
     let request = b"GET /v1/watch/cart HTTP/1.0\r\n\r\n";
@@ -152,12 +130,7 @@ async fn an_event_source_gets_a_transient_error_as_an_event_that_keeps_its_posit
 
     cluster.kill(1);
     eventually(START, "the quorum is lost", async || {
-        let answer = watch(
-            &cluster,
-            path,
-            "text/event-stream, application/problem+json",
-        )
-        .await;
+        let answer = watch(&cluster, path, "text/event-stream, application/problem+json").await;
         ensure(answer.status == 503, &answer.body)
     })
     .await;

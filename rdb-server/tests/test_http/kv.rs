@@ -15,10 +15,7 @@ async fn a_value_comes_back_as_it_was_written_with_its_version_as_etag() {
     let version = json["version"].as_str().expect("a u64 is a string");
     assert_eq!(written.header("etag"), format!("\"{version}\""));
     assert_eq!(json["receipt"]["mode"], "strong");
-    assert_eq!(
-        json["receipt"]["session"].as_str(),
-        Some(written.header("flaredb-session"))
-    );
+    assert_eq!(json["receipt"]["session"].as_str(), Some(written.header("flaredb-session")));
     let read = get(&cluster, "/v1/kv/default/k").await;
     assert_eq!(read.is(200).bytes, value);
     assert_eq!(read.header("etag"), written.header("etag"));
@@ -27,9 +24,7 @@ async fn a_value_comes_back_as_it_was_written_with_its_version_as_etag() {
     assert_eq!(read.header("x-content-type-options"), "nosniff");
     assert_eq!(read.header("flaredb-mode"), "strong");
     assert_eq!(read.header("flaredb-staleness-ms"), "0");
-    let head = ask(&cluster, 0, "HEAD", "/v1/kv/default/k")
-        .send_raw()
-        .await;
+    let head = ask(&cluster, 0, "HEAD", "/v1/kv/default/k").send_raw().await;
     head.is(200);
     assert!(head.bytes.is_empty());
     assert_eq!(head.header("content-length"), "256");
@@ -55,42 +50,22 @@ async fn an_empty_value_is_a_value() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_are_percent_encoded_bytes_and_a_slash_may_stand_as_it_is() {
     let cluster = one().await;
-    for (number, key) in [
-        "a%2Fb",
-        "%FF%00",
-        "gr%C3%BC%C3%9Fe",
-        "a%20b",
-        "a+b",
-        "%25",
-        "a%2F",
-        "%2E%2E",
-    ]
-    .iter()
-    .enumerate()
+    for (number, key) in
+        ["a%2Fb", "%FF%00", "gr%C3%BC%C3%9Fe", "a%20b", "a+b", "%25", "a%2F", "%2E%2E"]
+            .iter()
+            .enumerate()
     {
         let value = number.to_string();
         let path = format!("/v1/kv/default/{key}");
         put(&cluster, &path, value.as_bytes()).await.is(200);
         assert_eq!(get(&cluster, &path).await.is(200).text(), value, "{key}");
     }
-    assert_eq!(
-        get(&cluster, "/v1/kv/default/a/b").await.is(200).text(),
-        "0"
-    );
+    assert_eq!(get(&cluster, "/v1/kv/default/a/b").await.is(200).text(), "0");
     assert_eq!(get(&cluster, "/v1/kv/default/a/").await.is(200).text(), "6");
-    assert_eq!(
-        get(&cluster, "/v1/kv/default/a%2fb").await.is(200).text(),
-        "0"
-    );
+    assert_eq!(get(&cluster, "/v1/kv/default/a%2fb").await.is(200).text(), "0");
     // Letters may be encoded; a plus is no space here.
-    assert_eq!(
-        get(&cluster, "/v1/kv/%64efault/%61+b").await.is(200).text(),
-        "4"
-    );
-    assert_eq!(
-        get(&cluster, "/v1/kv/default/a%2Bb").await.is(200).text(),
-        "4"
-    );
+    assert_eq!(get(&cluster, "/v1/kv/%64efault/%61+b").await.is(200).text(), "4");
+    assert_eq!(get(&cluster, "/v1/kv/default/a%2Bb").await.is(200).text(), "4");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -99,20 +74,12 @@ async fn what_is_not_there_is_404_and_says_what_is_missing() {
     let missing = get(&cluster, "/v1/kv/default/none").await;
     let problem = missing.refused(404, "KEY_NOT_FOUND");
     assert_eq!(problem["metadata"]["namespace"], "default");
-    assert_ne!(
-        missing.header("flaredb-session"),
-        "",
-        "it was read all the same"
-    );
+    assert_ne!(missing.header("flaredb-session"), "", "it was read all the same");
     let nowhere = get(&cluster, "/v1/kv/nowhere/k").await;
     nowhere.refused(404, "NAMESPACE_NOT_FOUND");
-    let head = ask(&cluster, 0, "HEAD", "/v1/kv/default/none")
-        .send_raw()
-        .await;
+    let head = ask(&cluster, 0, "HEAD", "/v1/kv/default/none").send_raw().await;
     assert_eq!((head.status, head.bytes.len()), (404, 0));
-    let deleted = ask(&cluster, 0, "DELETE", "/v1/kv/default/none")
-        .send()
-        .await;
+    let deleted = ask(&cluster, 0, "DELETE", "/v1/kv/default/none").send().await;
     assert_eq!(deleted.is(200).json()["existed"], false);
 }
 
@@ -133,10 +100,7 @@ async fn if_match_writes_and_deletes_only_the_version_that_it_names() {
     let current = problem["metadata"]["current_version"].as_str().unwrap();
     assert_eq!(second, format!("\"{current}\""));
     assert_eq!(get(&cluster, path).await.text(), "2");
-    swap("DELETE", first)
-        .send()
-        .await
-        .refused(412, "PRECONDITION_FAILED");
+    swap("DELETE", first).send().await.refused(412, "PRECONDITION_FAILED");
     let deleted = swap("DELETE", second).send().await;
     assert_eq!(deleted.is(200).json()["existed"], true);
     get(&cluster, path).await.refused(404, "KEY_NOT_FOUND");
@@ -189,11 +153,8 @@ async fn if_match_star_changes_only_what_is_there() {
 async fn if_none_match_star_creates_only() {
     let cluster = one().await;
     let path = "/v1/kv/default/k";
-    let create = |value: &[u8]| {
-        ask(&cluster, 0, "PUT", path)
-            .header("If-None-Match", "*")
-            .body(value)
-    };
+    let create =
+        |value: &[u8]| ask(&cluster, 0, "PUT", path).header("If-None-Match", "*").body(value);
     let made = create(b"first").send().await;
     made.is(200);
     let lost = create(b"second").send().await;
@@ -219,38 +180,23 @@ async fn a_get_with_an_equal_etag_is_304_and_if_match_guards_it() {
     let lines = read("If-None-Match", "\"1\"").header("If-None-Match", tag);
     lines.send().await.is(304);
     read("If-Match", tag).send().await.is(200);
-    read("If-None-Match", "five")
-        .send()
-        .await
-        .invalid("if-none-match");
-    read("If-Match", "\"1\"")
-        .send()
-        .await
-        .refused(412, "PRECONDITION_FAILED");
+    read("If-None-Match", "five").send().await.invalid("if-none-match");
+    read("If-Match", "\"1\"").send().await.refused(412, "PRECONDITION_FAILED");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ttl_ms_lets_a_key_expire() {
     let cluster = one().await;
     let path = "/v1/kv/default/k";
-    put(&cluster, &format!("{path}?ttl_ms=60000"), b"long")
-        .await
-        .is(200);
-    assert_ne!(
-        get(&cluster, path).await.header("flaredb-expires-at-ms"),
-        ""
-    );
-    put(&cluster, &format!("{path}?ttl_ms=50"), b"short")
-        .await
-        .is(200);
-    eventually(
-        Duration::from_secs(20),
-        "the key expires",
-        async || match get(&cluster, path).await.status {
+    put(&cluster, &format!("{path}?ttl_ms=60000"), b"long").await.is(200);
+    assert_ne!(get(&cluster, path).await.header("flaredb-expires-at-ms"), "");
+    put(&cluster, &format!("{path}?ttl_ms=50"), b"short").await.is(200);
+    eventually(Duration::from_secs(20), "the key expires", async || {
+        match get(&cluster, path).await.status {
             404 => Ok(()),
             status => Err(format!("{status}")),
-        },
-    )
+        }
+    })
     .await;
     for bad in ["-1", "x", "", "9999999999999999999", "%2B5"] {
         let answer = put(&cluster, &format!("{path}?ttl_ms={bad}"), b"v").await;
@@ -274,9 +220,8 @@ async fn a_write_that_is_repeated_under_its_request_id_is_done_once() {
     assert_eq!(again.is(200).header("etag"), first.header("etag"));
     let other = create().body(b"another").send().await;
     other.refused(400, "INVALID_ARGUMENT");
-    let long = ask(&cluster, 0, "PUT", path)
-        .header("FlareDB-Request-Id", &"x".repeat(65))
-        .body(b"v");
+    let long =
+        ask(&cluster, 0, "PUT", path).header("FlareDB-Request-Id", &"x".repeat(65)).body(b"v");
     long.send().await.invalid("request_id");
     let unseen = ask(&cluster, 0, "PUT", path).header("FlareDB-Request-Id", "a\tb");
     let unseen = unseen.body(b"v").send().await;
@@ -303,11 +248,7 @@ async fn the_later_write_of_a_session_wins_whichever_store_takes_it() {
         let session = second.is(200).header("flaredb-session");
         for store in [2, 0, 1] {
             let read = ask(&cluster, store, "GET", &path).header("FlareDB-Session", session);
-            assert_eq!(
-                read.send().await.is(200).text(),
-                "second",
-                "{number} at {store}"
-            );
+            assert_eq!(read.send().await.is(200).text(), "second", "{number} at {store}");
         }
     }
 }
@@ -318,10 +259,7 @@ async fn a_session_reads_its_own_writes_at_another_store() {
     for number in 0..20 {
         let value = number.to_string();
         let path = "/v1/kv/cart/k";
-        let written = ask(&cluster, 0, "PUT", path)
-            .body(value.as_bytes())
-            .send()
-            .await;
+        let written = ask(&cluster, 0, "PUT", path).body(value.as_bytes()).send().await;
         assert_eq!(written.is(200).header("flaredb-mode"), "eventual");
         let session = written.header("flaredb-session");
         // The write after it keeps what the session has seen.
@@ -338,10 +276,7 @@ async fn a_session_reads_its_own_writes_at_another_store() {
     for garbage in ["nonsense!", "AAAA"] {
         let read = ask(&cluster, 0, "GET", "/v1/kv/cart/k").header("FlareDB-Session", garbage);
         let problem = read.send().await.refused(400, "INVALID_ARGUMENT");
-        assert_eq!(
-            problem["field"].as_str().unwrap().replace("flaredb-", ""),
-            "session"
-        );
+        assert_eq!(problem["field"].as_str().unwrap().replace("flaredb-", ""), "session");
     }
 }
 
@@ -389,9 +324,7 @@ async fn a_value_over_the_limit_is_413_however_it_is_sent() {
     let waits = format!(
         "PUT {path} HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\nExpect: 100-continue\r\nContent-Length: 99999999\r\n\r\n"
     );
-    raw(addr, waits.as_bytes())
-        .await
-        .refused(413, "INVALID_ARGUMENT");
+    raw(addr, waits.as_bytes()).await.refused(413, "INVALID_ARGUMENT");
     assert_eq!(get(&cluster, path).await.bytes, [b'v'; 4096]);
 }
 
@@ -402,13 +335,9 @@ async fn a_body_that_does_not_arrive_is_408_within_the_request_timeout() {
     let half = format!(
         "PUT /v1/kv/default/k HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\nContent-Length: 10\r\n\r\nhalf"
     );
-    let problem = raw(addr, half.as_bytes())
-        .await
-        .refused(408, "DEADLINE_EXCEEDED");
+    let problem = raw(addr, half.as_bytes()).await.refused(408, "DEADLINE_EXCEEDED");
     assert_eq!(problem["outcome"], "not_applied");
-    get(&cluster, "/v1/kv/default/k")
-        .await
-        .refused(404, "KEY_NOT_FOUND");
+    get(&cluster, "/v1/kv/default/k").await.refused(404, "KEY_NOT_FOUND");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -422,10 +351,7 @@ async fn what_makes_no_sense_is_400_and_names_the_field() {
         ("/v1/kv/UPPER/k", "namespace"),
         ("/v1/kv/default/k?consistency=strong", "consistency"),
         ("/v1/kv/default/k?consistancy=stale", "consistancy"),
-        (
-            "/v1/kv/default/k?consistency=stale&consistency=stale",
-            "consistency",
-        ),
+        ("/v1/kv/default/k?consistency=stale&consistency=stale", "consistency"),
         ("/v1/kv/default/k?ttl_ms=5", "ttl_ms"),
         ("/v1/kv/default?limit=0", "limit"),
         ("/v1/kv/default?limit=many", "limit"),
@@ -434,15 +360,10 @@ async fn what_makes_no_sense_is_400_and_names_the_field() {
         ("/v1/kv/default?prefix=a&start=b", "prefix"),
     ] {
         let problem = get(&cluster, path).await.invalid(field);
-        assert!(
-            problem.get("outcome").is_none(),
-            "a read has none: {problem}"
-        );
+        assert!(problem.get("outcome").is_none(), "a read has none: {problem}");
     }
     let long = "k".repeat(4097);
-    let problem = put(&cluster, &format!("/v1/kv/default/{long}"), b"v")
-        .await
-        .invalid("key");
+    let problem = put(&cluster, &format!("/v1/kv/default/{long}"), b"v").await.invalid("key");
     assert_eq!(problem["metadata"]["limit"], "4096");
 }
 
@@ -451,19 +372,11 @@ async fn without_a_quorum_a_write_is_503_and_says_when_to_try_again() {
     let mut cluster = Cluster::start(3, &["--quorum-timeout", "1s"]).await;
     put(&cluster, "/v1/kv/default/k", b"v").await.is(200);
     cluster.kill_all(&[1, 2]);
-    let refused = eventually(
-        Duration::from_secs(20),
-        "it is refused for good",
-        async || {
-            let answer = put(&cluster, "/v1/kv/default/k", b"w").await;
-            let says = answer.text();
-            if answer.status == 503 && says.contains("not_applied") {
-                Ok(answer)
-            } else {
-                Err(says)
-            }
-        },
-    )
+    let refused = eventually(Duration::from_secs(20), "it is refused for good", async || {
+        let answer = put(&cluster, "/v1/kv/default/k", b"w").await;
+        let says = answer.text();
+        if answer.status == 503 && says.contains("not_applied") { Ok(answer) } else { Err(says) }
+    })
     .await;
     let problem = refused.refused(503, "NO_QUORUM");
     assert_eq!(refused.header("retry-after"), "1");
@@ -473,15 +386,8 @@ async fn without_a_quorum_a_write_is_503_and_says_when_to_try_again() {
     assert_ne!(stale.header("flaredb-staleness-ms"), "0");
     // What must work when nothing else does.
     get(&cluster, "/v1/cluster").await.is(200);
-    get(&cluster, "/v1/namespaces/default/replication")
-        .await
-        .is(200);
-    let plan = ask(
-        &cluster,
-        0,
-        "PUT",
-        "/v1/namespaces/default/mode?dry_run=true",
-    );
+    get(&cluster, "/v1/namespaces/default/replication").await.is(200);
+    let plan = ask(&cluster, 0, "PUT", "/v1/namespaces/default/mode?dry_run=true");
     let plan = plan.json("{\"mode\":\"eventual\"}").send().await;
     assert_eq!(plan.is(200).json()["would_succeed"], false);
 }

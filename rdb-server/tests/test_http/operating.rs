@@ -19,55 +19,31 @@ async fn namespaces_are_created_listed_described_and_changed() {
     let made = made.send().await;
     assert_eq!(made.is(201).header("location"), "/v1/namespaces/cart");
     let cart = made.json();
-    assert_eq!(
-        (&cart["mode"], &cart["policies"]["ttl_ms"]),
-        (&"eventual".into(), &"60000".into())
-    );
+    assert_eq!((&cart["mode"], &cart["policies"]["ttl_ms"]), (&"eventual".into(), &"60000".into()));
     create(r#"{"name":"plain"}"#).send().await.is(201);
     let again = create(r#"{"name":"cart","mode":"strong"}"#).send().await;
     again.refused(409, "ALREADY_EXISTS");
     let list = get(&cluster, "/v1/namespaces").await.is(200).json();
-    let names: Vec<_> = list["namespaces"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|it| it["name"].clone())
-        .collect();
+    let names: Vec<_> =
+        list["namespaces"].as_array().unwrap().iter().map(|it| it["name"].clone()).collect();
     assert_eq!(names, ["default", "cart", "plain"]);
     let path = "/v1/namespaces/cart";
-    assert_eq!(
-        get(&cluster, path).await.is(200).json()["policies"]["durability"],
-        "relaxed"
-    );
+    assert_eq!(get(&cluster, path).await.is(200).json()["policies"]["durability"], "relaxed");
     // PATCH changes what it names; numbers may be text, as they are shown.
     let change = |method: &str, body: &str| ask(&cluster, 0, method, path).json(body);
-    let patched = change("PATCH", r#"{"policies":{"max_lag_ms":"5000"}}"#)
-        .send()
-        .await;
+    let patched = change("PATCH", r#"{"policies":{"max_lag_ms":"5000"}}"#).send().await;
     let policies = patched.is(200).json()["policies"].clone();
-    assert_eq!(
-        (&policies["max_lag_ms"], &policies["ttl_ms"]),
-        (&"5000".into(), &"60000".into())
-    );
+    assert_eq!((&policies["max_lag_ms"], &policies["ttl_ms"]), (&"5000".into(), &"60000".into()));
     assert_eq!(policies["durability"], "relaxed");
     // PUT replaces all.
-    let replaced = change("PUT", r#"{"policies":{"max_lag_ms":7000}}"#)
-        .send()
-        .await;
+    let replaced = change("PUT", r#"{"policies":{"max_lag_ms":7000}}"#).send().await;
     let policies = replaced.is(200).json()["policies"].clone();
-    assert_eq!(
-        (&policies["max_lag_ms"], &policies["ttl_ms"]),
-        (&"7000".into(), &"0".into())
-    );
+    assert_eq!((&policies["max_lag_ms"], &policies["ttl_ms"]), (&"7000".into(), &"0".into()));
     assert_eq!(policies["durability"], "sync");
-    get(&cluster, "/v1/namespaces/none")
-        .await
-        .refused(404, "NAMESPACE_NOT_FOUND");
+    get(&cluster, "/v1/namespaces/none").await.refused(404, "NAMESPACE_NOT_FOUND");
     let illegal = create(r#"{"name":"UPPER"}"#).send().await.invalid("name");
     assert_eq!(illegal["outcome"], "not_applied");
-    let beyond = change("PUT", r#"{"policies":{"ttl_ms":9999999999999999}}"#)
-        .send()
-        .await;
+    let beyond = change("PUT", r#"{"policies":{"ttl_ms":9999999999999999}}"#).send().await;
     beyond.invalid("policies.ttl_ms");
 }
 
@@ -80,9 +56,7 @@ async fn a_namespace_that_is_deleted_is_404_until_it_is_created_again() {
     let deleted = delete().send().await;
     assert_eq!(deleted.is(204).text(), "");
     delete().send().await.refused(404, "NAMESPACE_NOT_FOUND");
-    get(&cluster, path)
-        .await
-        .refused(404, "NAMESPACE_NOT_FOUND");
+    get(&cluster, path).await.refused(404, "NAMESPACE_NOT_FOUND");
     let written = put(&cluster, key, b"late").await;
     let refused = written.refused(404, "NAMESPACE_NOT_FOUND");
     assert_eq!(refused["outcome"], "not_applied");
@@ -145,52 +119,32 @@ async fn a_mode_is_planned_switched_and_seen_to_be_switched() {
     put(&cluster, "/v1/kv/cart/k", b"v").await.is(200);
     let switch =
         |query: &str, body: &str| ask(&cluster, 1, "PUT", &format!("{path}{query}")).json(body);
-    let plan = switch("?dry_run=true", r#"{"mode":"eventual"}"#)
-        .send()
-        .await;
+    let plan = switch("?dry_run=true", r#"{"mode":"eventual"}"#).send().await;
     let plan = plan.is(200).json();
     assert_eq!(plan["would_succeed"], true, "{plan}");
     assert!(plan["estimated_write_pause_us"].is_string());
     let mode = get(&cluster, path).await.is(200).json();
-    assert_eq!(
-        (&mode["mode"], &mode["target"]),
-        (&"strong".into(), &"strong".into())
-    );
+    assert_eq!((&mode["mode"], &mode["target"]), (&"strong".into(), &"strong".into()));
     assert_eq!(mode["stores"].as_array().unwrap().len(), 3);
     let taken = switch("", r#"{"mode":"eventual"}"#).send().await;
     assert!(taken.is(202).json()["step"].is_string());
     eventually(SWITCHED, "it is eventual", async || {
         let mode = get(&cluster, path).await.json();
-        ensure(
-            mode["mode"] == "eventual" && mode["state"] == "stable",
-            mode,
-        )
+        ensure(mode["mode"] == "eventual" && mode["state"] == "stable", mode)
     })
     .await;
     let read = get(&cluster, "/v1/kv/cart/k").await;
-    assert_eq!(
-        (read.is(200).text().as_str(), read.header("flaredb-mode")),
-        ("v", "eventual")
-    );
+    assert_eq!((read.is(200).text().as_str(), read.header("flaredb-mode")), ("v", "eventual"));
     // There is none under way any more: nothing is cancelled, and that is no error.
     let cancel = ask(&cluster, 0, "DELETE", path).send().await.is(202).json();
     assert_eq!(cancel["step"], "nothing to cancel");
-    switch("?dry_run=1", r#"{"mode":"strong"}"#)
-        .send()
-        .await
-        .invalid("dry_run");
-    switch("", r#"{"mode":"strong","accept_missing":[9]}"#)
-        .send()
-        .await
-        .invalid("accept_missing");
+    switch("?dry_run=1", r#"{"mode":"strong"}"#).send().await.invalid("dry_run");
+    switch("", r#"{"mode":"strong","accept_missing":[9]}"#).send().await.invalid("accept_missing");
     for number in ["0", "1024", "99999999999"] {
         let body = format!(r#"{{"mode":"strong","accept_missing":[{number}]}}"#);
         let problem = switch("", &body).send().await.invalid("accept_missing");
         let said = problem["detail"].as_str().unwrap();
-        assert!(
-            said.contains(&format!("{number} is not a store id")),
-            "{said}"
-        );
+        assert!(said.contains(&format!("{number} is not a store id")), "{said}");
         assert_eq!(problem["outcome"], "not_applied");
     }
     let nowhere = ask(&cluster, 0, "PUT", "/v1/namespaces/none/mode").json(r#"{"mode":"strong"}"#);
@@ -199,16 +153,8 @@ async fn a_mode_is_planned_switched_and_seen_to_be_switched() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_switch_that_waits_for_a_store_is_cancelled() {
-    let mut cluster = Cluster::start(
-        3,
-        &[
-            "--namespace-mode",
-            "cart=eventual",
-            "--switch-timeout",
-            "60s",
-        ],
-    )
-    .await;
+    let mut cluster =
+        Cluster::start(3, &["--namespace-mode", "cart=eventual", "--switch-timeout", "60s"]).await;
     put(&cluster, "/v1/kv/cart/k", b"v").await.is(200);
     cluster.kill(2);
     let path = "/v1/namespaces/cart/mode";
@@ -224,10 +170,7 @@ async fn a_switch_that_waits_for_a_store_is_cancelled() {
     ask(&cluster, 0, "DELETE", path).send().await.is(202);
     eventually(SWITCHED, "it is eventual as before", async || {
         let mode = get(&cluster, path).await.json();
-        ensure(
-            mode["target"] == "eventual" && mode["state"] == "stable",
-            mode,
-        )
+        ensure(mode["target"] == "eventual" && mode["state"] == "stable", mode)
     })
     .await;
 }
@@ -238,69 +181,38 @@ async fn what_lost_a_conflict_is_listed_and_restored() {
     put(&cluster, "/v1/kv/cart/k", b"before").await.is(200);
     let conflicts = "/v1/namespaces/cart/conflicts";
     let none = get(&cluster, conflicts).await.is(200).json();
-    assert_eq!(
-        (&none["conflicts"], &none["more"]),
-        (&serde_json::json!([]), &false.into())
-    );
+    assert_eq!((&none["conflicts"], &none["more"]), (&serde_json::json!([]), &false.into()));
     cluster.mesh().isolate(1);
     for number in 0..3 {
         let path = format!("/v1/kv/cart/k{number}");
-        ask(&cluster, 0, "PUT", &path)
-            .body(b"\xFFlost")
-            .send()
-            .await
-            .is(200);
+        ask(&cluster, 0, "PUT", &path).body(b"\xFFlost").send().await.is(200);
         tokio::time::sleep(Duration::from_millis(5)).await;
-        ask(&cluster, 1, "PUT", &path)
-            .body(b"won")
-            .send()
-            .await
-            .is(200);
+        ask(&cluster, 1, "PUT", &path).body(b"won").send().await.is(200);
     }
     cluster.mesh().heal();
     let list = eventually(SWITCHED, "the conflicts are found by both", async || {
         let list = get(&cluster, &format!("{conflicts}?prefix=k")).await.json();
         let all = list["conflicts"].as_array().unwrap();
-        let both = all
-            .iter()
-            .filter(|it| it["stores"].as_array().unwrap().len() == 2)
-            .count();
-        if both == 3 {
-            Ok(list)
-        } else {
-            Err(list.to_string())
-        }
+        let both = all.iter().filter(|it| it["stores"].as_array().unwrap().len() == 2).count();
+        if both == 3 { Ok(list) } else { Err(list.to_string()) }
     })
     .await;
     let lost = &list["conflicts"][0];
-    assert_eq!(
-        (&lost["key"], &lost["value_base64"]),
-        (&"k0".into(), &"/2xvc3Q=".into())
-    );
+    assert_eq!((&lost["key"], &lost["value_base64"]), (&"k0".into(), &"/2xvc3Q=".into()));
     assert_eq!(list["missing_stores"], serde_json::json!([]));
     let some = get(&cluster, &format!("{conflicts}?limit=2")).await.json();
-    assert_eq!(
-        (some["conflicts"].as_array().unwrap().len(), &some["more"]),
-        (2, &true.into())
-    );
+    assert_eq!((some["conflicts"].as_array().unwrap().len(), &some["more"]), (2, &true.into()));
     let restore = |body: &str| ask(&cluster, 0, "POST", &format!("{conflicts}/restore")).json(body);
     let body = serde_json::json!({ "id": lost["id"], "if_untouched": true }).to_string();
     let came = restore(&body).send().await.is(200).json();
-    assert_eq!(
-        (&came["restored"], &came["skipped"]),
-        (&"1".into(), &"0".into())
-    );
+    assert_eq!((&came["restored"], &came["skipped"]), (&"1".into(), &"0".into()));
     assert_eq!(get(&cluster, "/v1/kv/cart/k0").await.bytes, b"\xFFlost");
     restore("{}").send().await.invalid("id");
     restore(r#"{"id":"nonsense"}"#).send().await.invalid("id");
     let dismiss = |body: &str| ask(&cluster, 0, "POST", &format!("{conflicts}/dismiss")).json(body);
     dismiss("{}").send().await.invalid("id");
     let next = &get(&cluster, conflicts).await.is(200).json()["conflicts"][0]["id"];
-    let one = dismiss(&format!(r#"{{"id":{next}}}"#))
-        .send()
-        .await
-        .is(200)
-        .json();
+    let one = dismiss(&format!(r#"{{"id":{next}}}"#)).send().await.is(200).json();
     assert_eq!(one["dismissed"], "1");
     let all = restore(r#"{"all":true}"#).send().await.is(200).json();
     assert_eq!(all["restored"], "1");
@@ -311,33 +223,17 @@ async fn replication_and_the_cluster_are_shown() {
     let cluster = Cluster::start(3, &["--namespace-mode", "cart=eventual"]).await;
     put(&cluster, "/v1/kv/cart/k", b"v").await.is(200);
     eventually(SWITCHED, "all replicas have it", async || {
-        let shown = get(&cluster, "/v1/namespaces/cart/replication")
-            .await
-            .is(200)
-            .json();
+        let shown = get(&cluster, "/v1/namespaces/cart/replication").await.is(200).json();
         let replicas = shown["regions"][0]["replicas"].as_array().unwrap().clone();
-        let same = replicas
-            .iter()
-            .all(|it| it["lag_writes"] == "0" && it["vector"]["1"] == "1");
+        let same = replicas.iter().all(|it| it["lag_writes"] == "0" && it["vector"]["1"] == "1");
         ensure(replicas.len() == 3 && same, shown)
     })
     .await;
     let shown = get(&cluster, "/v1/cluster").await.is(200).json();
     assert_eq!(shown["stores"].as_array().unwrap().len(), 3, "{shown}");
-    assert_eq!(
-        shown["stores"][0]["http_address"],
-        cluster.http_addr(0).to_string()
-    );
-    assert_eq!(
-        shown["regions"][1]["replicas"].as_array().unwrap().len(),
-        3,
-        "{shown}"
-    );
-    let names: Vec<_> = shown["namespaces"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|it| &it["name"])
-        .collect();
+    assert_eq!(shown["stores"][0]["http_address"], cluster.http_addr(0).to_string());
+    assert_eq!(shown["regions"][1]["replicas"].as_array().unwrap().len(), 3, "{shown}");
+    let names: Vec<_> =
+        shown["namespaces"].as_array().unwrap().iter().map(|it| &it["name"]).collect();
     assert_eq!(names, ["default", "cart"]);
 }

@@ -10,27 +10,13 @@ use serde_json::Value;
 async fn an_unknown_route_is_a_404_problem_and_a_wrong_method_a_405_with_allow() {
     let cluster = one().await;
     assert_eq!(get(&cluster, "/").await.is(303).header("location"), "/ui/");
-    for path in [
-        "/v1",
-        "/v1/kv",
-        "/v2/kv/default/k",
-        "/v1/namespaces/default/nothing",
-        "/docs/x",
-    ] {
+    for path in ["/v1", "/v1/kv", "/v2/kv/default/k", "/v1/namespaces/default/nothing", "/docs/x"] {
         get(&cluster, path).await.refused(404, "ROUTE_NOT_FOUND");
     }
     for (method, path, allowed) in [
-        (
-            "POST",
-            "/v1/kv/default/k",
-            &["GET", "HEAD", "PUT", "DELETE"][..],
-        ),
+        ("POST", "/v1/kv/default/k", &["GET", "HEAD", "PUT", "DELETE"][..]),
         ("DELETE", "/v1/cluster", &["GET", "HEAD"]),
-        (
-            "PATCH",
-            "/v1/namespaces/default/mode",
-            &["GET", "HEAD", "PUT", "DELETE"],
-        ),
+        ("PATCH", "/v1/namespaces/default/mode", &["GET", "HEAD", "PUT", "DELETE"]),
         ("POST", "/readyz", &["GET", "HEAD"]),
         ("OPTIONS", "/v1/namespaces", &["GET", "HEAD", "POST"]),
         ("QUERY", "/v1/kv/default", &["GET", "HEAD"]),
@@ -58,11 +44,7 @@ async fn the_document_says_every_route_and_method_that_there_is() {
         for method in ["get", "put", "post", "patch", "delete"] {
             let answer = ask(&cluster, 0, &method.to_uppercase(), &path).send().await;
             let there = answer.status != 405 && !answer.text().contains("ROUTE_NOT_FOUND");
-            assert_eq!(
-                there,
-                methods.contains_key(method),
-                "{method} {path}: {answer:?}"
-            );
+            assert_eq!(there, methods.contains_key(method), "{method} {path}: {answer:?}");
         }
         for (method, operation) in methods {
             assert!(operation["summary"].is_string(), "{method} {path}");
@@ -77,10 +59,7 @@ async fn the_page_of_the_document_needs_nothing_from_elsewhere() {
     let cluster = one().await;
     let page = get(&cluster, "/docs").await;
     assert!(page.is(200).header("content-type").starts_with("text/html"));
-    assert!(
-        page.header("content-security-policy")
-            .contains("default-src 'none'")
-    );
+    assert!(page.header("content-security-policy").contains("default-src 'none'"));
     let text = page.text();
     assert!(text.contains("/openapi.json"));
     for foreign in ["http://", "https://", " src=", "@import", "innerHTML"] {
@@ -99,17 +78,10 @@ async fn every_file_of_the_console_is_served_with_a_strict_policy() {
     }
     for path in paths {
         let file = get(&cluster, &path).await;
-        let is_script = file
-            .is(200)
-            .header("content-type")
-            .starts_with("text/javascript");
+        let is_script = file.is(200).header("content-type").starts_with("text/javascript");
         assert_eq!(is_script, path.starts_with("/ui/static/"), "{path}");
         let policy = file.header("content-security-policy");
-        for directive in [
-            "default-src 'none'",
-            "frame-ancestors 'none'",
-            "trusted-types 'none'",
-        ] {
+        for directive in ["default-src 'none'", "frame-ancestors 'none'", "trusted-types 'none'"] {
             assert!(policy.contains(directive), "{policy}");
         }
         assert!(!policy.contains("unsafe"), "{policy}");
@@ -122,9 +94,7 @@ async fn requests_over_http_are_counted_as_those_over_grpc() {
     put(&cluster, "/v1/kv/default/k", b"v").await.is(200);
     get(&cluster, "/v1/kv/default/k").await.is(200);
     get(&cluster, "/v1/kv/default").await.is(200);
-    get(&cluster, "/v1/kv/default/k?consistency=linearizable")
-        .await
-        .is(200);
+    get(&cluster, "/v1/kv/default/k?consistency=linearizable").await.is(200);
     get(&cluster, "/v1/kv/nowhere/k").await.is(404);
     let metrics = get(&cluster, "/metrics").await.text();
     for line in [
@@ -153,10 +123,7 @@ async fn readyz_verbose_has_a_line_for_each_check() {
         "clock",
         "modes",
     ] {
-        assert!(
-            text.contains(&format!("[+] {line}: ok")),
-            "{line} in {text}"
-        );
+        assert!(text.contains(&format!("[+] {line}: ok")), "{line} in {text}");
     }
     assert!(text.ends_with("ready\n"), "{text}");
     for short in ["/readyz", "/readyz?verbose=false", "/readyz?other=1"] {

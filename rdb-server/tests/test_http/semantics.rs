@@ -16,11 +16,7 @@ async fn preconditions_on_a_key_are_evaluated_in_order() {
     // The headers, with V for the current version, and the status of a read and of a write.
     let cases: &[(Headers, u16, u16)] = &[
         (&[("If-Match", r#""1", "V""#)], 200, 200),
-        (
-            &[("If-Match", r#""1""#), ("If-Match", r#""a,b", "V","#)],
-            200,
-            200,
-        ),
+        (&[("If-Match", r#""1""#), ("If-Match", r#""a,b", "V","#)], 200, 200),
         (&[("If-Match", r#""1", "2""#)], 412, 412),
         (&[("If-Match", r#"W/"V""#)], 412, 412),
         (&[("If-Match", r#""other""#)], 412, 412),
@@ -32,33 +28,16 @@ async fn preconditions_on_a_key_are_evaluated_in_order() {
         (&[("If-Match", r#""1""#), ("If-None-Match", "*")], 412, 412),
         (&[("If-Match", "*"), ("If-None-Match", r#""1""#)], 200, 200),
         (&[("If-Unmodified-Since", PAST)], 412, 412),
-        (
-            &[("If-Unmodified-Since", "Sun Nov  6 08:49:37 1994")],
-            412,
-            412,
-        ),
+        (&[("If-Unmodified-Since", "Sun Nov  6 08:49:37 1994")], 412, 412),
         (&[("If-Unmodified-Since", FUTURE)], 200, 200),
         (&[("If-Unmodified-Since", "yesterday")], 200, 400),
-        (
-            &[("If-Unmodified-Since", PAST), ("If-Match", r#""V""#)],
-            200,
-            200,
-        ),
+        (&[("If-Unmodified-Since", PAST), ("If-Match", r#""V""#)], 200, 200),
         (&[("If-Modified-Since", PAST)], 200, 200),
         (&[("If-Modified-Since", FUTURE)], 304, 200),
-        (
-            &[("If-Modified-Since", FUTURE), ("If-None-Match", r#""1""#)],
-            200,
-            200,
-        ),
+        (&[("If-Modified-Since", FUTURE), ("If-None-Match", r#""1""#)], 200, 200),
     ];
     for (headers, read, write) in cases {
-        for (method, status) in [
-            ("GET", read),
-            ("HEAD", read),
-            ("PUT", write),
-            ("DELETE", write),
-        ] {
+        for (method, status) in [("GET", read), ("HEAD", read), ("PUT", write), ("DELETE", write)] {
             let before = put(&cluster, KEY, b"old").await;
             let version = before.is(200).header("etag").trim_matches('"');
             let mut request = ask(&cluster, 0, method, KEY);
@@ -90,10 +69,7 @@ async fn preconditions_on_a_missing_key_or_in_an_eventual_namespace() {
         ("PUT", "/v1/kv/cart/k", "If-Unmodified-Since", FUTURE, 409),
         ("PUT", "/v1/kv/cart/k", "If-Match", "\"1\", \"2\"", 409),
     ] {
-        let answer = ask(&cluster, 0, method, path)
-            .header(name, value)
-            .send()
-            .await;
+        let answer = ask(&cluster, 0, method, path).header(name, value).send().await;
         assert_eq!(answer.status, status, "{method} {path} {name}: {answer:?}");
     }
     let retryable = ask(&cluster, 0, "PUT", KEY).header("FlareDB-Request-Id", "id");
@@ -131,25 +107,14 @@ async fn every_other_route_evaluates_preconditions() {
         }
         if method == "GET" {
             assert_eq!(status("mine", "If-None-Match", "*").await, 304, "{route}");
-            assert_eq!(
-                status("mine", "If-None-Match", "\"1\"").await,
-                200,
-                "{route}"
-            );
+            assert_eq!(status("mine", "If-None-Match", "\"1\"").await, 200, "{route}");
         } else {
             assert_eq!(status("mine", "If-None-Match", "*").await, 412, "{route}");
-            assert_eq!(
-                status("mine", "If-Unmodified-Since", PAST).await,
-                400,
-                "{route}"
-            );
+            assert_eq!(status("mine", "If-Unmodified-Since", PAST).await, 400, "{route}");
         }
     }
     let wrong_method = ask(&cluster, 0, "DELETE", "/v1/cluster").header("If-Match", "\"1\"");
-    assert_eq!(
-        wrong_method.send().await.is(405).header("allow"),
-        "GET,HEAD"
-    );
+    assert_eq!(wrong_method.send().await.is(405).header("allow"), "GET,HEAD");
     let delete = ask(&cluster, 0, "DELETE", "/v1/namespaces/mine");
     delete.header("If-Match", "*").send().await.is(204);
 }
@@ -179,9 +144,7 @@ async fn a_partial_or_encoded_body_is_rejected() {
     put(&cluster, KEY, b"0123456789").await.is(200);
     for (method, path) in [("PUT", KEY), ("PATCH", "/v1/namespaces/default")] {
         let with = |name, value| {
-            ask(&cluster, 0, method, path)
-                .json(r#"{"policies":{}}"#)
-                .header(name, value)
+            ask(&cluster, 0, method, path).json(r#"{"policies":{}}"#).header(name, value)
         };
         let partial = with("Content-Range", "bytes 2-16/20").send().await;
         assert_eq!(partial.invalid("Content-Range")["outcome"], "not_applied");
@@ -194,9 +157,7 @@ async fn a_partial_or_encoded_body_is_rejected() {
     let compressed = format!(
         "PUT {KEY} HTTP/1.1\r\nHost: x\r\nConnection: close\r\nTransfer-Encoding: gzip, chunked\r\n\r\n1\r\nx\r\n0\r\n\r\n"
     );
-    raw(cluster.http_addr(0), compressed.as_bytes())
-        .await
-        .refused(501, "UNIMPLEMENTED");
+    raw(cluster.http_addr(0), compressed.as_bytes()).await.refused(501, "UNIMPLEMENTED");
     assert_eq!(get(&cluster, KEY).await.text(), "0123456789");
     let plain = ask(&cluster, 0, "PUT", KEY).header("Content-Encoding", "Identity");
     plain.send().await.is(200);
@@ -212,14 +173,9 @@ async fn words_and_quantities_are_accepted_as_people_type_them() {
     assert_eq!(made["policies"]["durability"], "relaxed");
     assert_eq!(made["policies"]["ttl_ms"], "5400000");
     assert_eq!(made["policies"]["conflict_log_bytes"], "1000000000");
-    create(r#"{"name":"m","policies":{"ttl_ms":"1M"}}"#)
-        .send()
-        .await
-        .invalid("body");
+    create(r#"{"name":"m","policies":{"ttl_ms":"1M"}}"#).send().await.invalid("body");
 
-    put(&cluster, &format!("{KEY}?ttl_ms=1.5h"), b"v")
-        .await
-        .is(200);
+    put(&cluster, &format!("{KEY}?ttl_ms=1.5h"), b"v").await.is(200);
     assert_ne!(get(&cluster, KEY).await.header("flaredb-expires-at-ms"), "");
     let listing = get(&cluster, "/v1/kv/default?keys_only=True&consistency=Stale").await;
     assert!(listing.is(200).json()["entries"][0].get("value").is_none());

@@ -59,18 +59,11 @@ impl Ask {
     }
 
     pub(crate) fn json(self, body: &str) -> Ask {
-        self.header("Content-Type", "application/json")
-            .body(body.as_bytes())
+        self.header("Content-Type", "application/json").body(body.as_bytes())
     }
 
     pub(crate) async fn send(&self) -> Answer {
-        let sent = http::send(
-            self.addr,
-            &self.method,
-            &self.path,
-            &self.headers,
-            &self.body,
-        );
+        let sent = http::send(self.addr, &self.method, &self.path, &self.headers, &self.body);
         Answer(sent.await.unwrap())
     }
 
@@ -88,10 +81,7 @@ impl Ask {
 /// Sends raw bytes and reads one complete response.
 pub(crate) async fn raw(addr: SocketAddr, bytes: &[u8]) -> Answer {
     let answer = http::send_raw(addr, bytes).await.unwrap();
-    assert_eq!(
-        answer.header("content-length").parse(),
-        Ok(answer.bytes.len())
-    );
+    assert_eq!(answer.header("content-length").parse(), Ok(answer.bytes.len()));
     Answer(answer)
 }
 
@@ -121,10 +111,7 @@ impl Answer {
         assert_eq!(problem["reason"], reason, "{problem}");
         assert_eq!(problem["status"], status, "{problem}");
         assert_eq!(problem["type"], format!("urn:flaredb:reason:{reason}"));
-        assert!(
-            problem["detail"].as_str().is_some_and(|it| !it.is_empty()),
-            "{problem}"
-        );
+        assert!(problem["detail"].as_str().is_some_and(|it| !it.is_empty()), "{problem}");
         // Retry-After and its exact form go together.
         assert_eq!(
             self.headers.contains_key("retry-after"),

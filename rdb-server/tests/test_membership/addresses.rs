@@ -63,10 +63,7 @@ async fn a_wildcard_address_neither_uses_up_an_id_nor_cuts_a_member_off() {
     let name = format!("localhost:{}", name.addr().port());
     let second = cluster.join(0, &["--advertise-addr", &name]).unwrap();
     let line = rejection(&mut cluster, second).await;
-    assert!(
-        line.contains("restart store 1 with --advertise-addr"),
-        "{line}"
-    );
+    assert!(line.contains("restart store 1 with --advertise-addr"), "{line}");
     let client = client_of(&cluster, &[0]);
     assert_eq!(client.list_members().await.unwrap().len(), 1);
 
@@ -79,8 +76,5 @@ async fn a_wildcard_address_neither_uses_up_an_id_nor_cuts_a_member_off() {
     cluster.stop(0).await;
     cluster.node_mut(0).set_flag("--advertise-addr", &wildcard);
     cluster.restart(0).await;
-    assert_eq!(
-        cluster.status(0).await.unwrap().member.unwrap().address,
-        address
-    );
+    assert_eq!(cluster.status(0).await.unwrap().member.unwrap().address, address);
 }

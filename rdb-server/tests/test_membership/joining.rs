@@ -17,16 +17,10 @@ use tonic::Code;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_store_grows_to_five_and_all_originals_are_replaced_under_load() {
-    let mut cluster = Cluster::start(
-        1,
-        &[&CART[..], &["--namespace-mode", "both=eventual"]].concat(),
-    )
-    .await;
+    let mut cluster =
+        Cluster::start(1, &[&CART[..], &["--namespace-mode", "both=eventual"]].concat()).await;
     // These clients are given only the first store's address.
-    let (strong, idle) = (
-        Workload::start(&cluster, WorkloadOptions::default()),
-        cluster.client(),
-    );
+    let (strong, idle) = (Workload::start(&cluster, WorkloadOptions::default()), cluster.client());
     let puts = |namespace: &str| {
         let options = WorkloadOptions {
             namespace: namespace.to_owned(),
@@ -38,26 +32,19 @@ async fn one_store_grows_to_five_and_all_originals_are_replaced_under_load() {
     };
     let eventual = [puts("cart"), puts("both")];
     let switching = Switching::start(cluster.endpoints(), "both").unwrap();
-    idle.put("default", "idle", "1", PutOptions::default())
-        .await
-        .unwrap();
+    idle.put("default", "idle", "1", PutOptions::default()).await.unwrap();
 
     for step in 0..7 {
         // A key that is deleted just before each change must never return.
         let newest = cart(&cluster, cluster.len() - 1).await;
         put(&newest, &format!("deleted/{step}"), "x").await;
         let delete = async || {
-            newest
-                .delete(&format!("deleted/{step}"), "")
-                .await
-                .map_err(|it| it.to_string())
+            newest.delete(&format!("deleted/{step}"), "").await.map_err(|it| it.to_string())
         };
         eventually(START, "a delete is acknowledged", delete).await;
         if step >= 4 {
             let original = step - 4;
-            remove(&client_of(&cluster, &[3, 4]), original, false)
-                .await
-                .unwrap();
+            remove(&client_of(&cluster, &[3, 4]), original, false).await.unwrap();
             let exit = cluster.node_mut(original).wait_exit(START).await.unwrap();
             assert_eq!(exit.code(), Some(0));
         }
@@ -79,22 +66,10 @@ async fn one_store_grows_to_five_and_all_originals_are_replaced_under_load() {
     }
     strong.stop().await.check_at(&endpoints).await;
     for store in 3..8 {
-        assert_eq!(
-            cart(&cluster, store)
-                .await
-                .all("deleted/", stale())
-                .await
-                .unwrap(),
-            []
-        );
+        assert_eq!(cart(&cluster, store).await.all("deleted/", stale()).await.unwrap(), []);
     }
-    assert_eq!(
-        cluster.report(7, DATA).await.unwrap().voters,
-        [4, 5, 6, 7, 8]
-    );
-    idle.put("default", "idle", "2", PutOptions::default())
-        .await
-        .unwrap();
+    assert_eq!(cluster.report(7, DATA).await.unwrap().voters, [4, 5, 6, 7, 8]);
+    idle.put("default", "idle", "2", PutOptions::default()).await.unwrap();
 
     // The address in its --join flag is dead by now.
     cluster.kill(3);
@@ -126,48 +101,23 @@ async fn a_new_store_gets_the_conflicts_and_request_ids() {
         ensure(count == 1, count)
     };
     for store in 0..2 {
-        eventually(START, "the conflict is found", async || {
-            conflicts(&cluster, store).await
-        })
-        .await;
+        eventually(START, "the conflict is found", async || conflicts(&cluster, store).await).await;
     }
 
     let new = join(&mut cluster, 0, &[]).await;
     conflicts(&cluster, new).await.unwrap();
-    assert_eq!(
-        cart(&cluster, new)
-            .await
-            .put_as(request)
-            .await
-            .unwrap()
-            .version,
-        version
-    );
+    assert_eq!(cart(&cluster, new).await.put_as(request).await.unwrap().version, version);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stalled_join_costs_no_quorum_and_uses_up_its_id() {
     let mut cluster = Cluster::start(1, &CART).await;
     let (client, nowhere) = (cluster.client(), Port::take().unwrap());
-    let stalled = cluster
-        .join(0, &["--advertise-addr", &nowhere.addr().to_string()])
-        .unwrap();
-    let waiting = |it: &MemberInfo| {
-        it.pending
-            .iter()
-            .any(|why| why.contains("store 2 does not respond"))
-    };
-    assert_eq!(
-        member(&client, stalled, waiting).await.state(),
-        MemberState::Joining
-    );
-    assert_eq!(
-        http::get(cluster.http_addr(stalled), "/readyz")
-            .await
-            .unwrap()
-            .status,
-        503
-    );
+    let stalled = cluster.join(0, &["--advertise-addr", &nowhere.addr().to_string()]).unwrap();
+    let waiting =
+        |it: &MemberInfo| it.pending.iter().any(|why| why.contains("store 2 does not respond"));
+    assert_eq!(member(&client, stalled, waiting).await.state(), MemberState::Joining);
+    assert_eq!(http::get(cluster.http_addr(stalled), "/readyz").await.unwrap().status, 503);
     refused(cart(&cluster, stalled).await.put("k", "v").await).is(Code::Unavailable, "NOT_READY");
     cluster.kill(stalled);
     cluster.kill(0);
@@ -180,10 +130,7 @@ async fn a_stalled_join_costs_no_quorum_and_uses_up_its_id() {
     std::fs::remove_dir_all(cluster.node(stalled).data_dir()).unwrap();
     cluster.launch(stalled);
     let line = rejection(&mut cluster, stalled).await;
-    assert!(
-        line.contains("store id 2 has been used") && line.contains("--store-id 3"),
-        "{line}"
-    );
+    assert!(line.contains("store id 2 has been used") && line.contains("--store-id 3"), "{line}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -192,17 +139,7 @@ async fn a_non_voting_store_serves_but_never_counts_toward_the_quorum() {
     let (client, voter) = (cluster.client(), Plain::on(&cluster, 0).await);
     let remote = join(&mut cluster, 0, &["--non-voting"]).await;
     put(&voter, "strong", "1").await;
-    assert_eq!(
-        text(
-            &Plain::on(&cluster, remote)
-                .await
-                .get("strong")
-                .await
-                .unwrap()
-        )
-        .unwrap(),
-        "1"
-    );
+    assert_eq!(text(&Plain::on(&cluster, remote).await.get("strong").await.unwrap()).unwrap(), "1");
     cluster.pause(remote);
     voter.put("strong", "2").await.unwrap();
     cluster.resume(remote);
@@ -213,31 +150,15 @@ async fn a_non_voting_store_serves_but_never_counts_toward_the_quorum() {
     holds(&cart(&cluster, 0).await, "item", Some("1")).await;
 
     let role = |store_id, non_voting| {
-        client.set_member_role(SetMemberRoleRequest {
-            store_id,
-            non_voting,
-        })
+        client.set_member_role(SetMemberRoleRequest { store_id, non_voting })
     };
-    assert!(
-        role(1, true)
-            .await
-            .unwrap_err()
-            .message
-            .contains("last voter")
-    );
+    assert!(role(1, true).await.unwrap_err().message.contains("last voter"));
     assert!(role(2, false).await.unwrap().warnings[0].contains("two voters"));
     role(1, true).await.unwrap();
     member(&client, 0, |it| it.non_voting && it.pending.is_empty()).await;
     assert_eq!(cluster.report(remote, DATA).await.unwrap().voters, [2]);
     cluster.kill(0);
-    put(
-        &Plain::on(&cluster, remote)
-            .await
-            .timeout(Duration::from_secs(2)),
-        "strong",
-        "3",
-    )
-    .await;
+    put(&Plain::on(&cluster, remote).await.timeout(Duration::from_secs(2)), "strong", "3").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -251,10 +172,7 @@ async fn a_store_rejoins_at_a_new_address() {
     node.set_flag("--advertise-addr", &host);
     node.remove_flag("--peer");
     cluster.restart(2).await;
-    member(&cluster.client(), 2, |it| {
-        it.address == host && it.reachable
-    })
-    .await;
+    member(&cluster.client(), 2, |it| it.address == host && it.reachable).await;
 
     // Store 1 restarts with its old --peer list, and needs store 3 for a quorum.
     cluster.kill_all(&[0, 1]);
@@ -286,13 +204,7 @@ async fn a_store_that_missed_the_replacement_of_all_others_catches_up() {
 async fn a_directory_that_formed_its_own_cluster_does_not_ignore_join() {
     let (mut cluster, other) = (Cluster::start(1, &[]).await, Port::take().unwrap());
     cluster.stop(0).await;
-    cluster
-        .node_mut(0)
-        .set_flag("--join", &other.addr().to_string());
+    cluster.node_mut(0).set_flag("--join", &other.addr().to_string());
     cluster.launch(0);
-    assert!(
-        rejection(&mut cluster, 0)
-            .await
-            .contains("a cluster of its own")
-    );
+    assert!(rejection(&mut cluster, 0).await.contains("a cluster of its own"));
 }

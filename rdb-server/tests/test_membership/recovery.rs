@@ -12,9 +12,7 @@ use tonic::Code;
 
 async fn recover(cluster: &Cluster, store: usize, more: &[&str]) -> Exit {
     let dir = cluster.node(store).data_dir().to_str().unwrap();
-    let args = ["--data-dir", dir, "--recover"]
-        .into_iter()
-        .chain(more.iter().copied());
+    let args = ["--data-dir", dir, "--recover"].into_iter().chain(more.iter().copied());
     run_to_exit(&args.map(str::to_owned).collect::<Vec<_>>(), START).await
 }
 
@@ -22,12 +20,7 @@ async fn recover(cluster: &Cluster, store: usize, more: &[&str]) -> Exit {
 async fn a_survivor_becomes_a_new_cluster_that_stops_the_old_members() {
     let mut cluster = Cluster::start(3, &CART).await;
     let old_id = cluster.cluster_status(0).await.unwrap().cluster_id;
-    assert!(
-        recover(&cluster, 1, &["--yes"])
-            .await
-            .refused()
-            .contains("in use")
-    );
+    assert!(recover(&cluster, 1, &["--yes"]).await.refused().contains("in use"));
 
     // The survivor has the last write in its log, but may not have heard that it was committed.
     cluster.move_leader(DATA, 0).await;
@@ -62,20 +55,14 @@ async fn a_survivor_becomes_a_new_cluster_that_stops_the_old_members() {
     holds(&cart(&cluster, 1).await, "item", Some("1")).await;
     let status = cluster.cluster_status(1).await.unwrap();
     assert_ne!(status.cluster_id, old_id);
-    assert_eq!(
-        (status.stores.len(), status.removed_stores),
-        (1, vec![1, 3])
-    );
+    assert_eq!((status.stores.len(), status.removed_stores), (1, vec![1, 3]));
 
     let term = cluster.report(1, DATA).await.unwrap().term;
     cluster.launch(0);
     cluster.launch(2);
     for old in [0, 2] {
         let line = rejection(&mut cluster, old).await;
-        for part in [
-            "removed from the cluster by --recover",
-            "member unreplicated",
-        ] {
+        for part in ["removed from the cluster by --recover", "member unreplicated"] {
             assert!(line.contains(part), "{part}: {line}");
         }
     }
@@ -84,9 +71,7 @@ async fn a_survivor_becomes_a_new_cluster_that_stops_the_old_members() {
 
     let new = join(&mut cluster, 1, &[]).await;
     holds(&Plain::on(&cluster, new).await, "last", Some("19")).await;
-    switch(&client_of(&cluster, &[new]), "cart", Mode::Strong)
-        .await
-        .unwrap();
+    switch(&client_of(&cluster, &[new]), "cart", Mode::Strong).await.unwrap();
 
     // An old member stays stopped, even if it cannot reach the new cluster.
     cluster.kill_all(&[1, new]);
@@ -133,12 +118,7 @@ async fn a_watch_from_before_a_recovery_fails_instead_of_skipping_changes() {
     put(&old, "lost", "1").await;
     let lost = old.put("lost", "2").await.unwrap().receipt.unwrap();
     cluster.kill(0);
-    assert!(
-        recover(&cluster, survivor, &["--yes"])
-            .await
-            .status
-            .success()
-    );
+    assert!(recover(&cluster, survivor, &["--yes"]).await.status.success());
     cluster.restart(survivor).await;
 
     let new = Plain::on(&cluster, survivor).await;
@@ -146,11 +126,7 @@ async fn a_watch_from_before_a_recovery_fails_instead_of_skipping_changes() {
         put(&new, key, "1").await;
     }
     let watch = async |from_revision, session| {
-        let request = WatchRequest {
-            from_revision,
-            session,
-            ..WatchRequest::default()
-        };
+        let request = WatchRequest { from_revision, session, ..WatchRequest::default() };
         let mut stream = new.kv.clone().watch(request).await?.into_inner();
         stream.message().await
     };
@@ -178,13 +154,8 @@ async fn the_report_ranks_survivors_by_their_strong_writes() {
 
     let log_end = async |store| {
         let report = recover(&cluster, store, &[]).await.stdout;
-        let line = report
-            .lines()
-            .find(|line| line.contains("log of strong writes"))
-            .unwrap();
-        line.split([' ', ','])
-            .filter_map(|word| word.parse().ok())
-            .collect::<Vec<u64>>()
+        let line = report.lines().find(|line| line.contains("log of strong writes")).unwrap();
+        line.split([' ', ',']).filter_map(|word| word.parse().ok()).collect::<Vec<u64>>()
     };
     assert!(log_end(0).await > log_end(stale).await);
 }

@@ -25,11 +25,8 @@ async fn a_drain_loses_nothing_and_other_stores_clients_do_not_notice() {
     let mut cluster = three().await;
     cluster.move_leader(DATA, 2).await;
     let (stays, leaves) = (cart(&cluster, 0).await, cart(&cluster, 2).await);
-    let request = WatchRequest {
-        namespace: "cart".into(),
-        key: "watched".into(),
-        ..WatchRequest::default()
-    };
+    let request =
+        WatchRequest { namespace: "cart".into(), key: "watched".into(), ..WatchRequest::default() };
     let mut watch = stays.kv.clone().watch(request).await.unwrap().into_inner();
 
     // Neither writer retries. The one on the leaving store writes until it is told to go elsewhere.
@@ -53,26 +50,16 @@ async fn a_drain_loses_nothing_and_other_stores_clients_do_not_notice() {
     };
     let ((), acknowledged, ()) = tokio::join!(undisturbed, drained, removed);
     for store in 0..2 {
-        let keys = cart(&cluster, store)
-            .await
-            .all("last/", Default::default())
-            .await
-            .unwrap();
+        let keys = cart(&cluster, store).await.all("last/", Default::default()).await.unwrap();
         assert_eq!(keys.len(), acknowledged);
     }
     put(&stays, "watched", "after").await;
     while watch.message().await.unwrap().unwrap().events.is_empty() {}
 
-    assert_eq!(
-        cluster.node_mut(2).wait_exit(START).await.unwrap().code(),
-        Some(0)
-    );
+    assert_eq!(cluster.node_mut(2).wait_exit(START).await.unwrap().code(), Some(0));
     cluster.launch(2);
     let line = rejection(&mut cluster, 2).await;
-    assert!(
-        line.contains("store 3 was removed") && line.contains("can be deleted"),
-        "{line}"
-    );
+    assert!(line.contains("store 3 was removed") && line.contains("can be deleted"), "{line}");
 
     // The --peer list still names store 3.
     cluster.kill(0);
@@ -80,10 +67,8 @@ async fn a_drain_loses_nothing_and_other_stores_clients_do_not_notice() {
 }
 
 fn unreplicated(cluster: &Cluster, store: usize) -> (Vec<ConflictRow>, Precision) {
-    let (stopped, mut rows) = (
-        StoppedStore::open(cluster.node(store).data_dir()).unwrap(),
-        Vec::new(),
-    );
+    let (stopped, mut rows) =
+        (StoppedStore::open(cluster.node(store).data_dir()).unwrap(), Vec::new());
     let precision = stopped.disk.unreplicated(|_, row| rows.push(row)).unwrap();
     (rows, precision)
 }
@@ -92,11 +77,7 @@ fn unreplicated(cluster: &Cluster, store: usize) -> (Vec<ConflictRow>, Precision
 async fn a_partitioned_store_is_replaced_and_its_late_writes_stay_out() {
     let mut cluster = three().await;
     let early = cluster.join(0, &["--replace", "3"]).unwrap();
-    assert!(
-        rejection(&mut cluster, early)
-            .await
-            .contains("store 3 is running")
-    );
+    assert!(rejection(&mut cluster, early).await.contains("store 3 is running"));
 
     // One write reaches only store 2, and two reach nobody.
     let doomed = cart(&cluster, 2).await;
@@ -113,33 +94,21 @@ async fn a_partitioned_store_is_replaced_and_its_late_writes_stay_out() {
     cluster.restart(early).await;
     cluster.says(early, "last_heard=20").await;
     assert_eq!(cluster.report(early, DATA).await.unwrap().voters, [1, 2, 4]);
-    let removed = member(&client_of(&cluster, &[0]), 2, |it| {
-        it.state() == MemberState::Removed
-    })
-    .await;
+    let removed =
+        member(&client_of(&cluster, &[0]), 2, |it| it.state() == MemberState::Removed).await;
     assert!(removed.silent_since_ms > 0);
 
     cluster.mesh().heal();
     let line = rejection(&mut cluster, 2).await;
-    assert!(
-        line.contains("store 3 was removed") && line.contains("member unreplicated"),
-        "{line}"
-    );
+    assert!(line.contains("store 3 was removed") && line.contains("member unreplicated"), "{line}");
     for store in [0, 1, early] {
         let store = cart(&cluster, store).await;
-        for (key, value) in [
-            ("relayed", Some("1")),
-            ("shared", Some("1")),
-            ("late", None),
-        ] {
+        for (key, value) in [("relayed", Some("1")), ("shared", Some("1")), ("late", None)] {
             assert_eq!(text(&store.get(key).await.unwrap()).as_deref(), value);
         }
     }
     let (rows, precision) = unreplicated(&cluster, 2);
-    let rows: Vec<_> = rows
-        .iter()
-        .map(|row| (&row.key[..], row.deletion))
-        .collect();
+    let rows: Vec<_> = rows.iter().map(|row| (&row.key[..], row.deletion)).collect();
     assert_eq!(rows, [(&b"late"[..], false), (&b"shared"[..], true)]);
     assert_eq!(precision, Precision::Exact);
 }
@@ -167,15 +136,10 @@ async fn a_survivor_that_missed_a_removal_quarantines_its_writes() {
 
     cluster.mesh().heal();
     eventually(START, "the write is quarantined", async || {
-        let mut listed = client
-            .list_conflicts("cart", "", 0)
-            .await
-            .map_err(|it| it.to_string())?;
+        let mut listed = client.list_conflicts("cart", "", 0).await.map_err(|it| it.to_string())?;
         let first = listed.next().await.map_err(|it| it.to_string())?;
         ensure(
-            first
-                .as_ref()
-                .is_some_and(|it| it.key == "alone" && it.set_aside),
+            first.as_ref().is_some_and(|it| it.key == "alone" && it.set_aside),
             format!("{first:?}"),
         )
     })
@@ -189,46 +153,18 @@ async fn members_are_managed_over_http() {
     let addr = cluster.http_addr(0);
     let call = async |method, path: &str, body: &str| {
         let headers = [("content-type".to_owned(), "application/json".to_owned())];
-        let response = http::send(addr, method, path, &headers, body.as_bytes())
-            .await
-            .unwrap();
-        (
-            response.status,
-            serde_json::from_str::<serde_json::Value>(&response.body).unwrap(),
-        )
+        let response = http::send(addr, method, path, &headers, body.as_bytes()).await.unwrap();
+        (response.status, serde_json::from_str::<serde_json::Value>(&response.body).unwrap())
     };
     assert_eq!(call("DELETE", "/v1/members/three", "").await.0, 400);
     assert_eq!(call("DELETE", "/v1/members/9", "").await.0, 404);
-    assert_eq!(
-        call("DELETE", "/v1/members/3?dry_run=true", "").await.0,
-        200
-    );
-    assert_eq!(
-        call("GET", "/v1/members", "").await.1["members"][2]["state"],
-        "up"
-    );
-    assert_eq!(
-        call("PUT", "/v1/members/3/role", r#"{"non_voting":true}"#)
-            .await
-            .0,
-        202
-    );
-    assert_eq!(
-        call("GET", "/v1/members", "").await.1["members"][2]["non_voting"],
-        true
-    );
+    assert_eq!(call("DELETE", "/v1/members/3?dry_run=true", "").await.0, 200);
+    assert_eq!(call("GET", "/v1/members", "").await.1["members"][2]["state"], "up");
+    assert_eq!(call("PUT", "/v1/members/3/role", r#"{"non_voting":true}"#).await.0, 202);
+    assert_eq!(call("GET", "/v1/members", "").await.1["members"][2]["non_voting"], true);
     cluster.kill(2);
-    assert_eq!(
-        call("DELETE", "/v1/members/3", "").await.1["reason"],
-        "REFUSED"
-    );
+    assert_eq!(call("DELETE", "/v1/members/3", "").await.1["reason"], "REFUSED");
     let (status, removal) = call("DELETE", "/v1/members/3?accept_missing=true", "").await;
-    assert_eq!(
-        (status, &removal["missing"]),
-        (202, &serde_json::json!([3]))
-    );
-    member(&cluster.client(), 2, |it| {
-        it.state() == MemberState::Removed
-    })
-    .await;
+    assert_eq!((status, &removal["missing"]), (202, &serde_json::json!([3])));
+    member(&cluster.client(), 2, |it| it.state() == MemberState::Removed).await;
 }

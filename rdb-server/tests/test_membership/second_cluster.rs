@@ -81,10 +81,8 @@ async fn with_tls_only_the_certificate_of_the_calling_store_can_stop_a_store() {
     cluster.launch(0);
     let (addr, client) = (cluster.addr(0), secure_client(&cluster, &ca));
     let serves = async || client.put("default", "k", "v", PutOptions::default()).await;
-    eventually(START, "the store serves", async || {
-        serves().await.map_err(|it| it.to_string())
-    })
-    .await;
+    eventually(START, "the store serves", async || serves().await.map_err(|it| it.to_string()))
+        .await;
 
     let member = |store_id: u32, address: String| Member {
         store_id,

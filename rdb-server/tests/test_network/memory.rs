@@ -33,11 +33,7 @@ impl Store {
         cluster.start_all().await.unwrap();
         let plain = Plain::on(&cluster, 0).await;
         plain.put("large", &"x".repeat(MIB)).await.unwrap();
-        Store {
-            peak_before: peak_mib(&cluster),
-            cluster,
-            redis,
-        }
+        Store { peak_before: peak_mib(&cluster), cluster, redis }
     }
 
     #[track_caller]
@@ -60,9 +56,7 @@ fn peak_mib(cluster: &Cluster) -> usize {
     let status = format!("/proc/{}/status", cluster.node(0).pid().unwrap());
     let status = std::fs::read_to_string(status).unwrap_or_default();
     let kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-    kib.map_or(0, |kib| {
-        kib.trim_end_matches("kB").trim().parse::<usize>().unwrap() >> 10
-    })
+    kib.map_or(0, |kib| kib.trim_end_matches("kB").trim().parse::<usize>().unwrap() >> 10)
 }
 
 async fn send(addr: SocketAddr, request: &[u8]) -> TcpStream {
@@ -87,23 +81,11 @@ async fn json_lists_are_counted_while_they_are_parsed() {
     let store = Store::start(&["--request-timeout", "1m"]).await;
     let list = |item: &str, count| vec![item; count].join(",");
     for (body, error) in [
+        (format!(r#"{{"compare":[{}]}}"#, list("{}", 1_300_000)), "more than 65536 items"),
+        (format!(r#"{{"failure":[{}]}}"#, list(r#"{"get":{}}"#, 65_537)), "more than 65536 items"),
+        (format!(r#"{{"unknown":[{}]}}"#, list(r#"{"":0}"#, 550_000)), "unknown field"),
         (
-            format!(r#"{{"compare":[{}]}}"#, list("{}", 1_300_000)),
-            "more than 65536 items",
-        ),
-        (
-            format!(r#"{{"failure":[{}]}}"#, list(r#"{"get":{}}"#, 65_537)),
-            "more than 65536 items",
-        ),
-        (
-            format!(r#"{{"unknown":[{}]}}"#, list(r#"{"":0}"#, 550_000)),
-            "unknown field",
-        ),
-        (
-            format!(
-                r#"{{"success":[{{"increment":{{"by":[{}]}}}}]}}"#,
-                list("[0]", 970_000)
-            ),
+            format!(r#"{{"success":[{{"increment":{{"by":[{}]}}}}]}}"#, list("[0]", 970_000)),
             "64-bit integer",
         ),
     ] {
@@ -114,9 +96,7 @@ async fn json_lists_are_counted_while_they_are_parsed() {
     }
     store.assert_growth_below(150);
     let longest = list(r#"{"key":"large","exists":false}"#, 65_536);
-    let response = store
-        .post_txn(&format!(r#"{{"compare":[{longest}]}}"#))
-        .await;
+    let response = store.post_txn(&format!(r#"{{"compare":[{longest}]}}"#)).await;
     assert_eq!(response.status, 200, "{}", response.body);
 }
 
@@ -132,16 +112,8 @@ async fn protobuf_lists_are_counted_before_they_are_decoded() {
         ("Txn", empty_items(4), "failure"),
         ("Batch", empty_items(6), "also"),
         ("Batch", nested, "also"),
-        (
-            "/flaredb.auth.v1.Auth/CreateToken",
-            empty_items(2),
-            "grants",
-        ),
-        (
-            "/flaredb.backup.v1.Backup/Inspect",
-            empty_items(1),
-            "namespaces",
-        ),
+        ("/flaredb.auth.v1.Auth/CreateToken", empty_items(2), "grants"),
+        ("/flaredb.backup.v1.Backup/Inspect", empty_items(1), "namespaces"),
         ("/grpc.health.v1.Health/Check", empty_items(1), "message"),
     ] {
         let status = connection.status_of(method, &message).await.unwrap();
@@ -163,18 +135,12 @@ async fn a_batch_message_with_many_groups_gets_every_result() {
         timeout_ms: 60_000 + 100 * id,
         also: Vec::new(),
     };
-    let message = kv::BatchRequest {
-        also: (1..3000).map(operation).collect(),
-        ..operation(0)
-    };
+    let message = kv::BatchRequest { also: (1..3000).map(operation).collect(), ..operation(0) };
     let mut kv = Plain::on(&store.cluster, 0).await.kv;
     let responses = kv.batch(futures::stream::iter([message])).await;
     let (mut responses, mut ids) = (responses.unwrap().into_inner(), BTreeSet::new());
     while let Some(response) = responses.message().await.unwrap() {
-        assert!(matches!(
-            response.result,
-            Some(kv::batch_response::Result::Get(_))
-        ));
+        assert!(matches!(response.result, Some(kv::batch_response::Result::Get(_))));
         assert!(ids.insert(response.id));
     }
     assert_eq!(ids.len(), 3000);
@@ -197,10 +163,7 @@ async fn unread_transaction_results_and_scans_are_rejected_over_the_budget() {
     Refusal::of(&status.unwrap().unwrap())
         .is(Code::ResourceExhausted, "OVERLOADED")
         .outcome("not_applied");
-    let mut scan = greedy
-        .call("Scan", &kv::ScanRequest::default())
-        .await
-        .unwrap();
+    let mut scan = greedy.call("Scan", &kv::ScanRequest::default()).await.unwrap();
     let trailers = timeout(START, scan.trailers()).await.unwrap().unwrap();
     let status = Status::from_header_map(&trailers.unwrap()).unwrap();
     Refusal::of(&status).is(Code::ResourceExhausted, "OVERLOADED");
@@ -230,11 +193,7 @@ async fn unfinished_http_bodies_share_the_receive_budget() {
     let args = ["--max-request", "64MiB", "--request-timeout", "2m"];
     let store = Store::start(&args).await;
     let head = "POST /v1/txn/default HTTP/1.1\r\nhost: store\r\ncontent-type: application/json\r\n";
-    let request = format!(
-        "{head}content-length: {}\r\n\r\n{}",
-        64 * MIB,
-        " ".repeat(60 * MIB)
-    );
+    let request = format!("{head}content-length: {}\r\n\r\n{}", 64 * MIB, " ".repeat(60 * MIB));
     let mut streams = Vec::new();
     for _ in 0..6 {
         streams.push(send(store.cluster.http_addr(0), request.as_bytes()).await);
@@ -264,16 +223,11 @@ async fn redis_replies_are_reserved_before_they_are_built() {
             start_of(stream).await
         });
         let starts = join_all(starts).await;
-        assert!(
-            starts.iter().any(|it| it.starts_with(['*', '$'])),
-            "{starts:?}"
-        );
+        assert!(starts.iter().any(|it| it.starts_with(['*', '$'])), "{starts:?}");
         assert!(starts.iter().any(|it| it == "-OVERLOADED "), "{starts:?}");
         store.assert_growth_below(MAX_GROWTH_MIB);
         let mut other = Resp::connect(store.redis.addr()).await;
-        other
-            .expect(&[("SET a 1", "+OK"), ("MGET a", r#"["1"]"#)])
-            .await;
+        other.expect(&[("SET a 1", "+OK"), ("MGET a", r#"["1"]"#)]).await;
     }
 }
 
@@ -305,27 +259,14 @@ async fn small_redis_replies_take_little_memory() {
     }
     assert_eq!(redis.run("EXEC").await.matches('x').count(), 500);
     let describe = [vec!["COMMAND", "INFO"], vec!["get"; 100_000]].concat();
-    assert!(
-        redis
-            .call(&describe)
-            .await
-            .starts_with("-ERR COMMAND INFO takes at most")
-    );
+    assert!(redis.call(&describe).await.starts_with("-ERR COMMAND INFO takes at most"));
     store.assert_growth_below(60);
 
     // A script that outgrows its first run starts over, and applies its writes once.
-    for large in [
-        "#string.rep('x', 6e6)",
-        "#cjson.decode('\"' .. string.rep('x', 5e5) .. '\"')",
-    ] {
+    for large in ["#string.rep('x', 6e6)", "#cjson.decode('\"' .. string.rep('x', 5e5) .. '\"')"] {
         let script =
             format!("redis.call('incr', 'runs') return {{pcall(function() return {large} end)}}");
-        assert!(
-            redis
-                .call(&["EVAL", &script, "0"])
-                .await
-                .starts_with("[:1, :")
-        );
+        assert!(redis.call(&["EVAL", &script, "0"]).await.starts_with("[:1, :"));
     }
     assert_eq!(redis.run("GET runs").await, r#""2""#);
 }

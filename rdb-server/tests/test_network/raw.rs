@@ -38,20 +38,12 @@ impl Connection {
         &self,
         method: &str,
     ) -> Result<(ResponseFuture, SendStream<Bytes>), h2::Error> {
-        let service = if method.starts_with('/') {
-            ""
-        } else {
-            "/flaredb.kv.v1.Kv/"
-        };
+        let service = if method.starts_with('/') { "" } else { "/flaredb.kv.v1.Kv/" };
         let request = Request::post(format!("http://store{service}{method}"))
             .header("content-type", "application/grpc")
             .body(())
             .unwrap();
-        self.send
-            .clone()
-            .ready()
-            .await?
-            .send_request(request, false)
+        self.send.clone().ready().await?.send_request(request, false)
     }
 
     /// Sends a call with one message, and waits for the headers of its response.
@@ -110,8 +102,5 @@ pub(crate) fn frame(message: &impl Message) -> Bytes {
 }
 
 pub(crate) fn get(key: &'static str) -> kv::GetRequest {
-    kv::GetRequest {
-        key: key.into(),
-        ..Default::default()
-    }
+    kv::GetRequest { key: key.into(), ..Default::default() }
 }

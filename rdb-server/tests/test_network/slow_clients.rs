@@ -19,10 +19,7 @@ const MIB: u64 = 1 << 20;
 const BULK_TIMEOUT: Duration = Duration::from_secs(90);
 
 fn batch(op: Op) -> kv::BatchRequest {
-    kv::BatchRequest {
-        op: Some(op),
-        ..Default::default()
-    }
+    kv::BatchRequest { op: Some(op), ..Default::default() }
 }
 
 fn resident_mib(cluster: &Cluster, store: usize) -> u64 {
@@ -70,10 +67,7 @@ async fn ten_thousand_slow_clients_take_bounded_memory_and_cause_no_election() {
     for _ in 0..100 {
         let mut client = TcpStream::connect(cluster.http_addr(leader)).await.unwrap();
         let request = "GET /v1/kv/default/large HTTP/1.1\r\nhost: store\r\n\r\n";
-        client
-            .write_all(request.repeat(20).as_bytes())
-            .await
-            .unwrap();
+        client.write_all(request.repeat(20).as_bytes()).await.unwrap();
         let mut status = [0; 12];
         client.read_exact(&mut status).await.unwrap();
         // The gRPC clients may have used up the budget that all front ends share.
@@ -130,9 +124,7 @@ async fn unread_batch_responses_take_bounded_memory() {
     for _ in 0..4 {
         let client = Connection::open(cluster.addr(0), 0).await;
         let (response, mut requests) = client.start("Batch").await.unwrap();
-        requests
-            .send_data(frame(&message).repeat(50).into(), false)
-            .unwrap();
+        requests.send_data(frame(&message).repeat(50).into(), false).unwrap();
         unread.push((client, response, requests));
     }
     eventually(BULK_TIMEOUT, "every read is executed", async || {
@@ -173,14 +165,8 @@ async fn connections_are_closed_when_their_unread_requests_exceed_the_budget() {
     }
     let healthy = Plain::on(&cluster, 0).await;
     eventually(BULK_TIMEOUT, "a connection is closed", async || {
-        healthy
-            .put("healthy", "value")
-            .await
-            .map_err(|status| status.to_string())?;
-        ensure(
-            clients.iter().any(|(client, _)| client.is_closed()),
-            "all are open",
-        )
+        healthy.put("healthy", "value").await.map_err(|status| status.to_string())?;
+        ensure(clients.iter().any(|(client, _)| client.is_closed()), "all are open")
     })
     .await;
     cluster.says(0, "do not read their responses").await;

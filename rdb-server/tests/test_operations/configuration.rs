@@ -15,11 +15,7 @@ use std::time::SystemTime;
 /// Runs `--check-config` with the flags of the first store.
 async fn check(cluster: &Cluster, more: &[&str]) -> Exit {
     let mut args = cluster.node(0).args().to_vec();
-    args.extend(
-        more.iter()
-            .chain(&["--check-config"])
-            .map(ToString::to_string),
-    );
+    args.extend(more.iter().chain(&["--check-config"]).map(ToString::to_string));
     run_to_exit(&args, START).await
 }
 
@@ -40,10 +36,7 @@ async fn check_config_finds_what_would_stop_a_start() {
     cluster.node_mut(0).set_flag("--addr", &by_name);
     cluster.start_all().await.unwrap();
     let running = check(&cluster, &[]).await;
-    assert!(
-        running.status.success(),
-        "it precedes a reload: {running:?}"
-    );
+    assert!(running.status.success(), "it precedes a reload: {running:?}");
     assert!(running.stderr.contains("is running"), "{running:?}");
 
     cluster.kill(0);
@@ -53,20 +46,10 @@ async fn check_config_finds_what_would_stop_a_start() {
     let grown = check(&cluster, &["--peer", "2=127.0.0.1:1"]).await;
     assert!(grown.refused().contains("--peer lists {1, 2}"), "{grown:?}");
     let taken = std::net::TcpListener::bind(cluster.http_addr(0)).unwrap();
-    assert!(
-        check(&cluster, &[])
-            .await
-            .refused()
-            .contains("store.http_addr")
-    );
+    assert!(check(&cluster, &[]).await.refused().contains("store.http_addr"));
     drop(taken);
     cluster.node_mut(0).set_flag("--store-id", "2");
-    assert!(
-        check(&cluster, &[])
-            .await
-            .refused()
-            .contains("belongs to store 1")
-    );
+    assert!(check(&cluster, &[]).await.refused().contains("belongs to store 1"));
     assert_eq!(files(&data_dir), before);
 
     let dangling = cluster.dir().join("dangling");
@@ -85,23 +68,15 @@ async fn check_config_finds_what_would_stop_a_start() {
 #[test]
 fn a_relative_data_dir_follows_its_file_unless_the_working_directory_has_the_data() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let [etc, cwd] = dirs
-        .each_ref()
-        .map(|dir| dir.path().canonicalize().unwrap());
+    let [etc, cwd] = dirs.each_ref().map(|dir| dir.path().canonicalize().unwrap());
     let file = etc.join("flaredb.toml");
     fs::write(&file, "[store]\ndata_dir = './data'\n").unwrap();
     let assert_uses = |dir: &Path| {
         let mut command = clean(server());
-        command
-            .current_dir(&cwd)
-            .arg("--print-config")
-            .arg("--config");
+        command.current_dir(&cwd).arg("--print-config").arg("--config");
         let output = command.arg(&file).output().unwrap();
         let printed = String::from_utf8_lossy(&output.stdout);
-        let line = printed
-            .lines()
-            .find(|line| line.starts_with("data_dir"))
-            .unwrap();
+        let line = printed.lines().find(|line| line.starts_with("data_dir")).unwrap();
         assert!(line.contains(&format!("{:?}", dir.join("data"))), "{line}");
         assert!(line.ends_with("flaredb.toml:2"), "{line}");
     };
@@ -122,9 +97,7 @@ async fn lowered_limits_apply_only_to_new_writes() {
         let high = Plain::on(&cluster, 0).await.namespace(namespace);
         let low = Plain::on(&cluster, 1).await.namespace(namespace);
         eventually(START, "the key is written", async || {
-            high.put(&key, &value)
-                .await
-                .map_err(|status| status.to_string())
+            high.put(&key, &value).await.map_err(|status| status.to_string())
         })
         .await;
         eventually(START, "the record is replicated", async || {
@@ -134,22 +107,13 @@ async fn lowered_limits_apply_only_to_new_writes() {
         .await;
         assert_eq!(low.all(&key, Default::default()).await.unwrap().len(), 1);
         let after = format!("/v1/kv/{namespace}?after={key}");
-        assert_eq!(
-            http::get(cluster.http_addr(1), &after)
-                .await
-                .unwrap()
-                .status,
-            200
-        );
+        assert_eq!(http::get(cluster.http_addr(1), &after).await.unwrap().status, 200);
         let watch = kv::WatchRequest {
             namespace: namespace.to_owned(),
             key: key.clone().into(),
             ..Default::default()
         };
-        KvClient::new(channel(cluster.addr(1)).await)
-            .watch(watch)
-            .await
-            .unwrap();
+        KvClient::new(channel(cluster.addr(1)).await).watch(watch).await.unwrap();
         refused(low.put(&key, "v").await).field("key");
         refused(low.put("k", &value).await).field("value");
         if namespace == "default" {
@@ -168,8 +132,5 @@ async fn lowered_limits_apply_only_to_new_writes() {
 async fn a_running_store_takes_a_log_level_in_any_case() {
     let cluster = Cluster::start(1, &["--log-level", "INFO"]).await;
     let changed = cluster.client().set_log_level("Warning").await.unwrap();
-    assert_eq!(
-        (changed.before.as_str(), changed.level.as_str()),
-        ("info", "warn")
-    );
+    assert_eq!((changed.before.as_str(), changed.level.as_str()), ("info", "warn"));
 }

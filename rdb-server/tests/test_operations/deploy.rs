@@ -49,12 +49,8 @@ fn queries(dashboard: &Value) -> Vec<(String, String)> {
 
 /// The values of a key in the rules, one a line.
 fn all_of<'a>(rules: &'a str, key: &str) -> Vec<&'a str> {
-    let lines = rules
-        .lines()
-        .map(|line| line.trim_start().trim_start_matches("- "));
-    lines
-        .filter_map(|line| line.strip_prefix(key)?.strip_prefix(": "))
-        .collect()
+    let lines = rules.lines().map(|line| line.trim_start().trim_start_matches("- "));
+    lines.filter_map(|line| line.strip_prefix(key)?.strip_prefix(": ")).collect()
 }
 
 #[test]
@@ -75,10 +71,8 @@ fn dashboard_and_alerts_use_only_metrics_that_a_store_exports() {
 #[test]
 fn every_metric_of_the_contract_is_on_the_dashboard() {
     let dashboard: Value = serde_json::from_str(&read("deploy/grafana/flaredb.json")).unwrap();
-    let shown: BTreeSet<String> = queries(&dashboard)
-        .iter()
-        .flat_map(|(_, query)| names(query))
-        .collect();
+    let shown: BTreeSet<String> =
+        queries(&dashboard).iter().flat_map(|(_, query)| names(query)).collect();
     let missing: Vec<_> = CONTRACT
         .iter()
         .filter(|(name, _)| {
@@ -89,12 +83,8 @@ fn every_metric_of_the_contract_is_on_the_dashboard() {
         .collect();
     assert!(missing.is_empty(), "not on the dashboard: {missing:?}");
     // Panels have their own ids, and none is empty.
-    let ids: Vec<&Value> = dashboard["panels"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|panel| &panel["id"])
-        .collect();
+    let ids: Vec<&Value> =
+        dashboard["panels"].as_array().unwrap().iter().map(|panel| &panel["id"]).collect();
     let distinct: BTreeSet<String> = ids.iter().map(|id| id.to_string()).collect();
     assert_eq!(ids.len(), distinct.len());
 }
@@ -115,19 +105,14 @@ fn every_query_of_the_dashboard_is_promql() {
     }
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, rules).unwrap();
-    let checked = Command::new("promtool")
-        .args(["check", "rules"])
-        .arg(file.path())
-        .output();
+    let checked = Command::new("promtool").args(["check", "rules"]).arg(file.path()).output();
     match checked {
         Err(error) => println!(
             "\nSKIPPED: the dashboard's queries were not parsed, because there is no promtool ({error})\n"
         ),
-        Ok(output) => assert!(
-            output.status.success(),
-            "{}",
-            String::from_utf8_lossy(&output.stderr)
-        ),
+        Ok(output) => {
+            assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr))
+        }
     }
 }
 
@@ -187,11 +172,8 @@ fn every_rule_that_uses_the_namespace_label_also_uses_its_exported_name() {
 #[test]
 fn the_monitoring_page_lists_every_metric() {
     let listed = names(&read("docs/monitoring.md"));
-    let missing: Vec<_> = CATALOG
-        .iter()
-        .filter(|it| !listed.contains(it.name))
-        .map(|it| it.name)
-        .collect();
+    let missing: Vec<_> =
+        CATALOG.iter().filter(|it| !listed.contains(it.name)).map(|it| it.name).collect();
     assert!(missing.is_empty(), "not in docs/monitoring.md: {missing:?}");
     let unknown: Vec<_> = listed
         .into_iter()

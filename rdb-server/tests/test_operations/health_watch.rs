@@ -11,9 +11,7 @@ use tonic_health::pb::health_client::HealthClient;
 async fn a_health_watch_reports_only_changes() {
     let cluster = Cluster::start(1, &[]).await;
     let health = HealthClient::new(channel(cluster.addr(0)).await);
-    let request = |service: &str| HealthCheckRequest {
-        service: service.to_owned(),
-    };
+    let request = |service: &str| HealthCheckRequest { service: service.to_owned() };
     // Returns after the statuses have been refreshed at least once.
     let publish = async |namespace: &str| {
         let store = Plain::on(&cluster, 0).await.namespace(namespace);
@@ -27,22 +25,12 @@ async fn a_health_watch_reports_only_changes() {
     publish("first").await;
     let mut watches = Vec::new();
     for service in ["", "flaredb.kv.v1.Kv", "first"] {
-        let mut watch = health
-            .clone()
-            .watch(request(service))
-            .await
-            .unwrap()
-            .into_inner();
+        let mut watch = health.clone().watch(request(service)).await.unwrap().into_inner();
         let first = watch.message().await.unwrap().unwrap();
         assert_eq!(first.status(), ServingStatus::Serving, "{service:?}");
         watches.push((service, watch));
     }
-    let mut unknown = health
-        .clone()
-        .watch(request("second"))
-        .await
-        .unwrap()
-        .into_inner();
+    let mut unknown = health.clone().watch(request("second")).await.unwrap().into_inner();
     let first = unknown.message().await.unwrap().unwrap();
     assert_eq!(first.status(), ServingStatus::ServiceUnknown);
     publish("second").await;

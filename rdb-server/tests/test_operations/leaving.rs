@@ -15,10 +15,7 @@ const LEAVING: &str = "[-] leaving: this store is shutting down";
 async fn told(addr: SocketAddr) {
     eventually(PATIENT, "/readyz says that it leaves", async || {
         let page = http::get(addr, "/readyz").await?;
-        ensure(
-            page.status == 503 && page.body.contains(LEAVING),
-            format!("{page:?}"),
-        )
+        ensure(page.status == 503 && page.body.contains(LEAVING), format!("{page:?}"))
     })
     .await;
 }
@@ -41,10 +38,7 @@ async fn probes_are_answered_while_a_store_drains_and_what_was_begun_is_finished
     // Said by who answers last alone, so the port's usual server is over.
     eventually(PATIENT, "requests are refused", async || {
         let page = http::get(addr, "/v1/kv/default/k").await?;
-        ensure(
-            page.status == 503 && page.body.contains("NOT_READY"),
-            format!("{page:?}"),
-        )
+        ensure(page.status == 503 && page.body.contains("NOT_READY"), format!("{page:?}"))
     })
     .await;
     let ready = http::get(addr, "/readyz").await.unwrap();

@@ -11,9 +11,7 @@ use tonic::{Code, Status};
 
 async fn set(cluster: &Cluster, level: &str) -> Result<SetLogLevelResponse, Status> {
     let mut admin = AdminClient::new(channel(cluster.addr(0)).await);
-    let request = SetLogLevelRequest {
-        level: level.to_owned(),
-    };
+    let request = SetLogLevelRequest { level: level.to_owned() };
     Ok(admin.set_log_level(request).await?.into_inner())
 }
 
@@ -30,20 +28,14 @@ async fn the_level_changes_at_run_time_and_a_reload_puts_the_configured_one_into
     cluster.restart(0).await;
 
     let asked = set(&cluster, "").await.unwrap();
-    assert_eq!(
-        (asked.store_id, &*asked.before, &*asked.level),
-        (1, "info", "info")
-    );
+    assert_eq!((asked.store_id, &*asked.before, &*asked.level), (1, "info", "info"));
     let debug = |cluster: &Cluster| cluster.log(0).matches("DEBUG").count();
     assert_eq!(debug(&cluster), 0);
     let changed = set(&cluster, "trace").await.unwrap();
     assert_eq!((&*changed.before, &*changed.level), ("info", "trace"));
     let plain = Plain::on(&cluster, 0).await;
     eventually(PATIENT, "it says more", async || {
-        plain
-            .put("kQ7zpassport", "vX9wsalary")
-            .await
-            .map_err(|status| status.to_string())?;
+        plain.put("kQ7zpassport", "vX9wsalary").await.map_err(|status| status.to_string())?;
         let log = cluster.log(0);
         ensure(log.contains("TRACE") || log.contains("DEBUG"), log)
     })
@@ -60,18 +52,14 @@ async fn the_level_changes_at_run_time_and_a_reload_puts_the_configured_one_into
     // The file says info still: reading it again puts that into force.
     cluster.node(0).signal("HUP").unwrap();
     eventually(PATIENT, "a reload puts info into force", async || {
-        let now = set(&cluster, "")
-            .await
-            .map_err(|status| status.to_string())?;
+        let now = set(&cluster, "").await.map_err(|status| status.to_string())?;
         ensure(now.level == "info", now.level)
     })
     .await;
     configured("warn,rdb_server::store=debug");
     cluster.node(0).signal("HUP").unwrap();
     eventually(PATIENT, "a reload takes up a changed level", async || {
-        let now = set(&cluster, "")
-            .await
-            .map_err(|status| status.to_string())?;
+        let now = set(&cluster, "").await.map_err(|status| status.to_string())?;
         ensure(now.level.starts_with("warn"), now.level)
     })
     .await;

@@ -40,11 +40,7 @@ impl Talker {
             .stderr(end)
             .spawn()
             .unwrap();
-        Talker {
-            process,
-            cluster,
-            pipe: Some(pipe),
-        }
+        Talker { process, cluster, pipe: Some(pipe) }
     }
 
     fn http(&self) -> SocketAddr {
@@ -52,9 +48,7 @@ impl Talker {
     }
 
     async fn dropped(&self) -> Result<f64, String> {
-        self.cluster
-            .metric(0, "flaredb_log_dropped_lines_total")
-            .await
+        self.cluster.metric(0, "flaredb_log_dropped_lines_total").await
     }
 
     async fn put(&self) -> Result<(), String> {
@@ -114,9 +108,7 @@ async fn wait_for(lines: &Mutex<Vec<String>>, from: usize, text: &str) -> usize 
     eventually(PATIENT, text, async || {
         let lines = lines.lock().unwrap();
         let mut places = (from..lines.len()).filter(|at| lines[*at].contains(text));
-        places
-            .next()
-            .ok_or_else(|| format!("not in {} lines", lines.len()))
+        places.next().ok_or_else(|| format!("not in {} lines", lines.len()))
     })
     .await
 }
@@ -159,10 +151,7 @@ fn a_process_that_panics() {
         Ok("text") => LogFormat::Text,
         _ => return,
     };
-    let log = LogConfig {
-        format,
-        ..LogConfig::default()
-    };
+    let log = LogConfig { format, ..LogConfig::default() };
     logging::start(&log).unwrap();
     tracing::warn!("a line before");
     let thread = std::thread::Builder::new().name("worker".to_owned());

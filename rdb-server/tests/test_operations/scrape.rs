@@ -12,9 +12,7 @@ pub(crate) fn samples(page: &str) -> Vec<Sample> {
 
 /// The metric that a sample is of.
 pub(crate) fn metric_of(sample: &str) -> Option<&'static Exported> {
-    CATALOG
-        .iter()
-        .find(|it| it.series().iter().any(|name| name == sample))
+    CATALOG.iter().find(|it| it.series().iter().any(|name| name == sample))
 }
 
 /// What many pages of many stores showed.
@@ -53,10 +51,7 @@ impl Seen {
 
     /// Whether some series of a metric had two values.
     pub(crate) fn moved(&self, metric: &str) -> bool {
-        let mut of = self
-            .values
-            .iter()
-            .filter(|((_, name, _), _)| name == metric);
+        let mut of = self.values.iter().filter(|((_, name, _), _)| name == metric);
         of.any(|(_, values)| values.len() > 1)
     }
 
@@ -72,11 +67,7 @@ impl Seen {
 
     /// Every value that a metric had.
     pub(crate) fn values(&self, metric: &str) -> BTreeSet<&str> {
-        let of = self
-            .values
-            .iter()
-            .filter(|((_, name, _), _)| name == metric);
-        of.flat_map(|(_, values)| values.iter().map(String::as_str))
-            .collect()
+        let of = self.values.iter().filter(|((_, name, _), _)| name == metric);
+        of.flat_map(|(_, values)| values.iter().map(String::as_str)).collect()
     }
 }

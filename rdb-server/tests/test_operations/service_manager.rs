@@ -15,10 +15,7 @@ struct Manager {
 impl Manager {
     fn in_dir_of(cluster: &Cluster) -> Manager {
         let path = cluster.dir().join("notify");
-        Manager {
-            socket: UnixDatagram::bind(&path).unwrap(),
-            path,
-        }
+        Manager { socket: UnixDatagram::bind(&path).unwrap(), path }
     }
 
     fn env(&self) -> (String, String) {
@@ -112,10 +109,7 @@ async fn a_store_that_does_not_start_is_never_ready_and_says_why() {
     drop(taken);
     let heard = manager.until(|line| line.starts_with("STATUS=")).await;
     assert_eq!(heard.len(), 1, "{heard:?}");
-    assert!(
-        heard[0].starts_with("STATUS=cannot listen on "),
-        "{heard:?}"
-    );
+    assert!(heard[0].starts_with("STATUS=cannot listen on "), "{heard:?}");
 }
 
 /// Launches store 1, which must fail, and returns its exit code.

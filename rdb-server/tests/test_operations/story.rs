@@ -44,14 +44,8 @@ pub(crate) const CONTRACT: &[(&str, &[&str])] = &[
     ("flaredb_quorum_rejections_total", &["namespace"]),
     ("flaredb_conflicts_total", &["namespace"]),
     ("flaredb_clock_skew_rejections_total", &["namespace"]),
-    (
-        "flaredb_mode_switches_total",
-        &["namespace", "from", "to", "outcome"],
-    ),
-    (
-        "flaredb_mode_switch_write_pause_seconds",
-        &["namespace", "from", "to", "outcome"],
-    ),
+    ("flaredb_mode_switches_total", &["namespace", "from", "to", "outcome"]),
+    ("flaredb_mode_switch_write_pause_seconds", &["namespace", "from", "to", "outcome"]),
     ("flaredb_storage_disk_bytes", &[]),
     ("flaredb_storage_free_bytes", &[]),
     ("flaredb_storage_total_bytes", &[]),
@@ -106,10 +100,7 @@ const STILL: &[(&str, &[&str])] = &[
 ];
 
 /// What moves by coming: the labels under which it has to.
-type Came = (
-    &'static str,
-    &'static [&'static [(&'static str, &'static str)]],
-);
+type Came = (&'static str, &'static [&'static [(&'static str, &'static str)]]);
 const COMES: &[Came] = &[
     (
         "flaredb_namespace_mode",
@@ -120,29 +111,18 @@ const COMES: &[Came] = &[
             &[("namespace", "orders"), ("mode", "strong")],
         ],
     ),
-    (
-        "flaredb_replication_lag_breaches_total",
-        &[&[("namespace", "cart"), ("store", "3")]],
-    ),
+    ("flaredb_replication_lag_breaches_total", &[&[("namespace", "cart"), ("store", "3")]]),
     (
         "flaredb_mode_switches_total",
         &[
             &[("from", "eventual"), ("to", "strong"), ("outcome", "done")],
             &[("from", "strong"), ("to", "eventual"), ("outcome", "done")],
-            &[
-                ("from", "eventual"),
-                ("to", "strong"),
-                ("outcome", "aborted"),
-            ],
+            &[("from", "eventual"), ("to", "strong"), ("outcome", "aborted")],
         ],
     ),
     (
         "flaredb_mode_switch_write_pause_seconds",
-        &[&[
-            ("namespace", "cart"),
-            ("from", "eventual"),
-            ("outcome", "done"),
-        ]],
+        &[&[("namespace", "cart"), ("from", "eventual"), ("outcome", "done")]],
     ),
     // What they count is moved by requests; what is refused is told apart.
     (
@@ -166,10 +146,7 @@ const BY_CHANCE: (&str, &[&str]) = ("leader lost", &["region", "term", "lost"]);
 const EVENTS: &[(&str, &[&str])] = &[
     ("listening", &["store", "addr", "http_addr"]),
     ("member of the cluster", &["cluster", "members", "regions"]),
-    (
-        "discovered a member store",
-        &["store", "address", "version"],
-    ),
+    ("discovered a member store", &["store", "address", "version"]),
     ("leader elected", &["region", "term", "leader", "here"]),
     (
         "no leader with a quorum: writes and linearizable reads are refused",
@@ -178,35 +155,14 @@ const EVENTS: &[(&str, &[&str])] = &[
     ("quorum restored", &["region", "term", "reached", "needed"]),
     ("a store is unreachable", &["store", "address", "silent_ms"]),
     ("the store is reachable again", &["store", "address"]),
-    (
-        "namespace created or already present",
-        &["namespace", "id", "mode"],
-    ),
+    ("namespace created or already present", &["namespace", "id", "mode"]),
     ("namespace policies changed", &["namespace", "id"]),
-    (
-        "mode switch requested",
-        &["namespace", "asked", "mode", "target", "attempt"],
-    ),
-    (
-        "mode switch started",
-        &["namespace", "from", "to", "attempt"],
-    ),
-    (
-        "the namespace becomes strong",
-        &["region", "term", "namespace_id", "epoch", "attempt"],
-    ),
-    (
-        "mode switch complete",
-        &["namespace", "from", "to", "attempt", "took", "write_pause"],
-    ),
-    (
-        "mode switch aborted; rolling back",
-        &["namespace", "to", "attempt", "why"],
-    ),
-    (
-        "mode switch rolled back",
-        &["namespace", "from", "to", "attempt", "why"],
-    ),
+    ("mode switch requested", &["namespace", "asked", "mode", "target", "attempt"]),
+    ("mode switch started", &["namespace", "from", "to", "attempt"]),
+    ("the namespace becomes strong", &["region", "term", "namespace_id", "epoch", "attempt"]),
+    ("mode switch complete", &["namespace", "from", "to", "attempt", "took", "write_pause"]),
+    ("mode switch aborted; rolling back", &["namespace", "to", "attempt", "why"]),
+    ("mode switch rolled back", &["namespace", "from", "to", "attempt", "why"]),
     (
         "a replica is further behind than the namespace's max_lag",
         &[
@@ -233,10 +189,7 @@ const EVENTS: &[(&str, &[&str])] = &[
         &["namespace", "store", "declared", "applied", "epoch"],
     ),
     ("sending a snapshot", &["region", "term", "to", "snapshot"]),
-    (
-        "snapshot sent and installed",
-        &["region", "term", "to", "snapshot", "bytes"],
-    ),
+    ("snapshot sent and installed", &["region", "term", "to", "snapshot", "bytes"]),
     ("installed a snapshot", &["region", "index"]),
     ("configuration changed", &["change"]),
     ("leaving", &["signal"]),
@@ -262,10 +215,7 @@ fn value(name: &str) -> String {
 
 impl Story {
     async fn begin() -> Story {
-        let dir = tempfile::Builder::new()
-            .prefix("flaredb-story-")
-            .tempdir()
-            .unwrap();
+        let dir = tempfile::Builder::new().prefix("flaredb-story-").tempdir().unwrap();
         let config = dir.path().join("flaredb.toml");
         declare(&config, "strong");
         let path = config.display().to_string();
@@ -286,12 +236,7 @@ impl Story {
             "40",
         ];
         let cluster = Cluster::start_meshed(3, &args).await;
-        let mut story = Story {
-            cluster,
-            config,
-            seen: Seen::default(),
-            _dir: dir,
-        };
+        let mut story = Story { cluster, config, seen: Seen::default(), _dir: dir };
         story.scrape().await;
         story
     }
@@ -338,12 +283,7 @@ impl Story {
             wait: true,
             ..Default::default()
         };
-        let mut stream = self
-            .modes(0)
-            .await
-            .update_namespace_mode(request)
-            .await?
-            .into_inner();
+        let mut stream = self.modes(0).await.update_namespace_mode(request).await?.into_inner();
         while stream.message().await?.is_some() {}
         Ok(())
     }
@@ -355,23 +295,11 @@ impl Story {
             bank.put(&key(name), &value(name)).await.unwrap();
         }
         let version = bank.get(&key("a")).await.unwrap().version;
-        let swapped = bank
-            .cas(&key("a"), version, &value("a2"), "")
-            .await
-            .unwrap();
+        let swapped = bank.cas(&key("a"), version, &value("a2"), "").await.unwrap();
         assert!(swapped.success);
-        assert!(
-            !bank
-                .cas(&key("a"), version, &value("a3"), "")
-                .await
-                .unwrap()
-                .success
-        );
+        assert!(!bank.cas(&key("a"), version, &value("a3"), "").await.unwrap().success);
         bank.delete(&key("b"), "").await.unwrap();
-        let scan = ScanRequest {
-            prefix: KEY.into(),
-            ..Default::default()
-        };
+        let scan = ScanRequest { prefix: KEY.into(), ..Default::default() };
         assert_eq!(bank.scan(scan).await.unwrap().0.len(), 2);
         for store in 0..3 {
             let cart = self.on(store, "cart").await;
@@ -384,24 +312,16 @@ impl Story {
         // Names that do not exist are no labels.
         let nobody = self.on(1, "nobody").await;
         refused(nobody.get(&key("a")).await);
-        self.until(
-            1,
-            "flaredb_convergence_seconds of writes of other stores",
-            |it| it.name == "flaredb_convergence_seconds_count" && it.number > 0.0,
-        )
+        self.until(1, "flaredb_convergence_seconds of writes of other stores", |it| {
+            it.name == "flaredb_convergence_seconds_count" && it.number > 0.0
+        })
         .await;
-        let create = CreateNamespaceRequest {
-            name: "orders".into(),
-            mode: STRONG,
-            ..Default::default()
-        };
+        let create =
+            CreateNamespaceRequest { name: "orders".into(), mode: STRONG, ..Default::default() };
         self.modes(1).await.create_namespace(create).await.unwrap();
         let update = UpdateNamespaceRequest {
             name: "cart".into(),
-            policies: Some(Policies {
-                max_lag_ms: 300,
-                ..Default::default()
-            }),
+            policies: Some(Policies { max_lag_ms: 300, ..Default::default() }),
             ..Default::default()
         };
         self.modes(2).await.update_namespace(update).await.unwrap();
@@ -424,11 +344,9 @@ impl Story {
             here.put(&key(&name), &value("here")).await.unwrap();
             there.put(&key(&name), &value("there")).await.unwrap();
         }
-        self.until(
-            0,
-            "flaredb_replication_lag_writes of the store that is cut off",
-            |it| it.name == "flaredb_replication_lag_writes" && of_third(it) && it.number >= 5.0,
-        )
+        self.until(0, "flaredb_replication_lag_writes of the store that is cut off", |it| {
+            it.name == "flaredb_replication_lag_writes" && of_third(it) && it.number >= 5.0
+        })
         .await;
         self.until(0, "flaredb_replication_lag_breaches_total of it", |it| {
             it.name == "flaredb_replication_lag_breaches_total" && of_third(it)
@@ -445,10 +363,7 @@ impl Story {
         // A strong write at the store without a quorum.
         let alone = self.on(2, "bank").await;
         refused(alone.put(&key("lost"), &value("lost")).await);
-        for name in [
-            "flaredb_quorum_available",
-            "flaredb_quorum_rejections_total",
-        ] {
+        for name in ["flaredb_quorum_available", "flaredb_quorum_rejections_total"] {
             let wanted = f64::from(u8::from(name.ends_with("_total")));
             self.until(2, name, |it| {
                 let of_bank = it.label("namespace").is_none_or(|name| name == "bank");
@@ -482,14 +397,10 @@ impl Story {
         })
         .await;
         let third = self.on(2, "bank").await;
-        eventually(
-            PATIENT,
-            "the third store serves what it missed",
-            async || {
-                let read = third.get(&key("many-149")).await;
-                read.map(drop).map_err(|status| status.to_string())
-            },
-        )
+        eventually(PATIENT, "the third store serves what it missed", async || {
+            let read = third.get(&key("many-149")).await;
+            read.map(drop).map_err(|status| status.to_string())
+        })
         .await;
         self.scrape().await;
     }
@@ -519,11 +430,9 @@ impl Story {
                 && it.number > 1.0
         })
         .await;
-        self.until(
-            0,
-            "flaredb_mode_switches_total of one that was given up",
-            |it| it.name == "flaredb_mode_switches_total" && it.label("outcome") == Some("aborted"),
-        )
+        self.until(0, "flaredb_mode_switches_total of one that was given up", |it| {
+            it.name == "flaredb_mode_switches_total" && it.label("outcome") == Some("aborted")
+        })
         .await;
         self.cluster.mesh().heal();
         let (cluster, seen) = (&self.cluster, &mut self.seen);
@@ -588,12 +497,7 @@ impl Story {
             it.name == "flaredb_clock_off" && it.number > 0.5
         })
         .await;
-        refused(
-            self.on(2, "cart")
-                .await
-                .put(&key("late"), &value("late"))
-                .await,
-        );
+        refused(self.on(2, "cart").await.put(&key("late"), &value("late")).await);
         self.until(2, "flaredb_clock_skew_rejections_total of it", |it| {
             it.name == "flaredb_clock_skew_rejections_total" && it.number > 0.5
         })
@@ -617,11 +521,7 @@ async fn page(cluster: &Cluster, store: usize) -> Result<String, String> {
     let answer = http::get(cluster.http_addr(store), "/metrics").await?;
     assert_eq!(answer.status, 200, "{}", answer.body);
     for secret in [KEY, VALUE] {
-        assert!(
-            !answer.body.contains(secret),
-            "{secret} in\n{}",
-            answer.body
-        );
+        assert!(!answer.body.contains(secret), "{secret} in\n{}", answer.body);
     }
     Ok(answer.body)
 }
@@ -699,10 +599,7 @@ fn judge_logs(cluster: &Cluster) {
     let mut events: BTreeMap<String, Vec<Value>> = BTreeMap::new();
     for store in 0..cluster.len() {
         let log = cluster.log(store);
-        assert!(
-            log.contains("\"level\":\"DEBUG\""),
-            "nothing of the level debug"
-        );
+        assert!(log.contains("\"level\":\"DEBUG\""), "nothing of the level debug");
         for line in log.lines() {
             for secret in [KEY, VALUE] {
                 assert!(!line.contains(secret), "{secret} in {line}");

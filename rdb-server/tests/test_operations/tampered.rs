@@ -26,9 +26,7 @@ async fn moves(cluster: &Cluster, stores: &[usize], name: &str, labels: &[(&str,
         }
         let is_wanted =
             |label: &(&str, &str), it: &crate::scrape::Sample| it.label(label.0) == Some(label.1);
-        let mut wanted = seen
-            .iter()
-            .filter(|it| labels.iter().all(|label| is_wanted(label, it)));
+        let mut wanted = seen.iter().filter(|it| labels.iter().all(|label| is_wanted(label, it)));
         ensure(wanted.any(|it| it.number > 0.0), format!("{seen:?}"))
     })
     .await;
@@ -70,10 +68,8 @@ async fn a_disk_that_is_wrong_is_counted_and_mended_or_held() {
     let modes = ["cart=eventual", "logs=eventual"];
     let args = modes.map(|mode| ["--namespace-mode", mode]).concat();
     let mut cluster = Cluster::start_meshed(3, &args).await;
-    let (cart, there) = (
-        Plain::on(&cluster, 0).await.namespace("cart"),
-        Plain::on(&cluster, WRONG).await,
-    );
+    let (cart, there) =
+        (Plain::on(&cluster, 0).await.namespace("cart"), Plain::on(&cluster, WRONG).await);
     cart.put("kept", "v").await.unwrap();
     has_kept(&there.namespace("cart")).await;
     cluster.mesh().isolate(WRONG);
@@ -109,19 +105,10 @@ async fn a_disk_that_is_wrong_is_mended_while_all_stores_take_writes() {
     }
     carts[0].put("kept", "v").await.unwrap();
     has_kept(&carts[WRONG]).await;
-    let id = cluster
-        .client()
-        .describe_namespace("cart")
-        .await
-        .unwrap()
-        .id;
+    let id = cluster.client().describe_namespace("cart").await.unwrap().id;
     cluster.kill(WRONG);
     let db = cluster.node(WRONG).data_dir().join("db");
-    lose(
-        &RocksEngine::open(&db, RocksOptions::default()).unwrap(),
-        NamespaceId(id),
-        "kept",
-    );
+    lose(&RocksEngine::open(&db, RocksOptions::default()).unwrap(), NamespaceId(id), "kept");
     let mut writers = tokio::task::JoinSet::new();
     for cart in carts.clone() {
         writers.spawn(async move {
@@ -138,10 +125,7 @@ async fn a_disk_that_is_wrong_is_mended_while_all_stores_take_writes() {
 
 async fn has_kept(cart: &Plain) {
     eventually(PATIENT, "the record is there", async || {
-        let found = cart
-            .get("kept")
-            .await
-            .map_err(|status| status.to_string())?;
+        let found = cart.get("kept").await.map_err(|status| status.to_string())?;
         text(&found).map(drop).ok_or_else(|| "not yet".to_owned())
     })
     .await;

@@ -43,25 +43,16 @@ const INTEGERS: &[&str] = &[
     "",
 ];
 /// Exact in binary, so that the servers' precisions agree.
-const FLOATS: &[&str] = &[
-    "0", "1", "-1", "0.5", "-2.25", "1e2", "5.0e3", ".5", "inf", "nan", "x", "",
-];
+const FLOATS: &[&str] =
+    &["0", "1", "-1", "0.5", "-2.25", "1e2", "5.0e3", ".5", "inf", "nan", "x", ""];
 const OFFSETS: &[&str] = &["0", "1", "7", "-1", "x"];
 /// No key expires during the test, and two that are compared are equal only if they are absolute.
 const SECONDS: &[&str] = &["100000", "0", "-1", "9223372036854775807", "x"];
 const MILLISECONDS: &[&str] = &["100000000", "0", "-5", "9223372036854775807"];
-const TIMES: &[&str] = &[
-    "4000000000",
-    "4100000000",
-    "1",
-    "0",
-    "-1",
-    "9223372036854775807",
-];
+const TIMES: &[&str] = &["4000000000", "4100000000", "1", "0", "-1", "9223372036854775807"];
 const MS_TIMES: &[&str] = &["4000000000000", "4000000000499", "4000000000500", "1", "0"];
-const PATTERNS: &[&str] = &[
-    "*", "a*", "?", "a:[12]", "[^a]*", "[c-a]", "\\*", "a:[", "*:*1", "", "**?*",
-];
+const PATTERNS: &[&str] =
+    &["*", "a*", "?", "a:[12]", "[^a]*", "[c-a]", "\\*", "a:[", "*:*1", "", "**?*"];
 const SCRIPTS: &[&str] = &[
     "return redis.call('get', KEYS[1])",
     "return {redis.call('set', KEYS[1], ARGV[1]), redis.call('strlen', KEYS[1]), redis.call('type', KEYS[1])}",
@@ -171,19 +162,16 @@ fn draw(rng: &mut Rng, template: &str) -> Vec<Vec<u8>> {
 
 /// Removes what may differ: the order of keys, the clock, and the wording of script errors.
 fn normalize(args: &[Vec<u8>], reply: String) -> String {
-    let number = reply
-        .strip_prefix(':')
-        .and_then(|number| number.parse::<i64>().ok());
+    let number = reply.strip_prefix(':').and_then(|number| number.parse::<i64>().ok());
     match (std::str::from_utf8(&args[0]).unwrap(), number) {
         ("TTL", Some(seconds @ 0..)) => format!("about {} s", (seconds + 5000) / 10_000),
         ("PTTL", Some(ms @ 0..)) => format!("about {} s", (ms / 1000 + 5000) / 10_000),
         ("EXPIRETIME", Some(0..4_000_000_000)) | ("PEXPIRETIME", Some(0..4_000_000_000_000)) => {
             "tomorrow".to_owned()
         }
-        ("KEYS" | "SCAN", _) => format!(
-            "{:?}",
-            BTreeSet::from_iter(reply.split([',', ' ', '[', ']']))
-        ),
+        ("KEYS" | "SCAN", _) => {
+            format!("{:?}", BTreeSet::from_iter(reply.split([',', ' ', '[', ']'])))
+        }
         ("EVAL", _) if reply.starts_with('-') => reply.split(' ').next().unwrap().to_owned(),
         _ => reply,
     }
@@ -197,37 +185,18 @@ fn pipeline(rng: &mut Rng) -> Vec<Vec<Vec<u8>>> {
         0..8 => {
             // The reply of EXEC is compared as it is.
             templates.retain(|it| {
-                ![
-                    "TTL",
-                    "PTTL",
-                    "EXPIRETIME",
-                    "PEXPIRETIME",
-                    "KEYS",
-                    "SCAN",
-                    "EVAL",
-                ]
-                .contains(&it.split(' ').next().unwrap())
+                !["TTL", "PTTL", "EXPIRETIME", "PEXPIRETIME", "KEYS", "SCAN", "EVAL"]
+                    .contains(&it.split(' ').next().unwrap())
             });
-            let watch = [
-                "WATCH K [K]",
-                *rng.one_of(&["SET K V", "DEL K", "GET K", "UNWATCH"]),
-            ];
+            let watch = ["WATCH K [K]", *rng.one_of(&["SET K V", "DEL K", "GET K", "UNWATCH"])];
             let end = *rng.one_of(&["EXEC", "EXEC", "EXEC", "DISCARD"]);
-            templates = [
-                &watch[rng.below(2) as usize * 2..],
-                &["MULTI"],
-                &templates,
-                &[end],
-            ]
-            .concat();
+            templates =
+                [&watch[rng.below(2) as usize * 2..], &["MULTI"], &templates, &[end]].concat();
         }
         8 => templates.push(*rng.one_of(&["FLUSHDB [ASYNC] [BAD]", "EXEC", "DISCARD"])),
         _ => {}
     }
-    templates
-        .into_iter()
-        .map(|template| draw(rng, template))
-        .collect()
+    templates.into_iter().map(|template| draw(rng, template)).collect()
 }
 
 /// `SEEDS=N` tries more sequences.
@@ -239,10 +208,8 @@ async fn replies_match_those_of_valkey() {
     let flaredb = Redis::start(1, &[]).await;
     let mut valkey = Node::new(server(), flaredb.cluster.dir(), 1, &[]).unwrap();
     valkey.set_program(&program);
-    let (port, dir) = (
-        valkey.addr().port().to_string(),
-        flaredb.cluster.dir().display().to_string(),
-    );
+    let (port, dir) =
+        (valkey.addr().port().to_string(), flaredb.cluster.dir().display().to_string());
     valkey.replace_flags(&[
         ("--port", &port),
         ("--bind", "127.0.0.1"),
@@ -261,18 +228,12 @@ async fn replies_match_those_of_valkey() {
         let mut servers = [flaredb.connect(0).await, Resp::connect(valkey.addr()).await];
         for server in &mut servers {
             server
-                .expect(&[
-                    (["HELLO 2", "HELLO 3"][seed as usize % 2], ""),
-                    ("FLUSHDB", "+OK"),
-                ])
+                .expect(&[(["HELLO 2", "HELLO 3"][seed as usize % 2], ""), ("FLUSHDB", "+OK")])
                 .await;
         }
         'sequence: for _ in 0..400 {
             let commands = pipeline(&mut rng);
-            let bytes: Vec<u8> = commands
-                .iter()
-                .flat_map(|args| resp::encode(args))
-                .collect();
+            let bytes: Vec<u8> = commands.iter().flat_map(|args| resp::encode(args)).collect();
             for server in &mut servers {
                 server.write(&bytes).await;
             }
@@ -290,9 +251,5 @@ async fn replies_match_those_of_valkey() {
             }
         }
     }
-    assert!(
-        differences.is_empty(),
-        "{}",
-        Vec::from_iter(differences).join("\n")
-    );
+    assert!(differences.is_empty(), "{}", Vec::from_iter(differences).join("\n"));
 }

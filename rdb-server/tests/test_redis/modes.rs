@@ -54,16 +54,10 @@ async fn an_isolated_store_serves_unconditional_commands_of_an_eventual_namespac
         );
     }
     let strong = redis.connect(0).await.run("INCR n").await;
-    assert!(
-        strong.starts_with("-NOQUORUM") || strong.starts_with("-OUTCOMEUNKNOWN"),
-        "{strong}"
-    );
+    assert!(strong.starts_with("-NOQUORUM") || strong.starts_with("-OUTCOMEUNKNOWN"), "{strong}");
     redis.cluster.mesh().heal();
     redis
-        .converges(
-            "MGET a b c d e never z first",
-            r#"["1", $-1, "3", "4", "5", $-1, $-1, $-1]"#,
-        )
+        .converges("MGET a b c d e never z first", r#"["1", $-1, "3", "4", "5", $-1, $-1, $-1]"#)
         .await;
 }
 
@@ -71,26 +65,18 @@ async fn an_isolated_store_serves_unconditional_commands_of_an_eventual_namespac
 async fn changing_an_expiry_undoes_a_concurrent_write_or_delete() {
     let redis = Redis::start(3, &[]).await;
     let (mut isolated, mut other) = (redis.select(0, "cart").await, redis.select(1, "cart").await);
-    other
-        .expect(&[("MSET written old deleted old", "+OK")])
-        .await;
+    other.expect(&[("MSET written old deleted old", "+OK")]).await;
     redis.converges("EXISTS written deleted", ":2").await;
     redis.cluster.mesh().isolate(0);
-    other
-        .expect(&[("SET written new", "+OK"), ("DEL deleted", ":1")])
-        .await;
+    other.expect(&[("SET written new", "+OK"), ("DEL deleted", ":1")]).await;
     let after = other.run("TIME").await;
     eventually(START, "the clock moves on", async || {
         ensure(other.run("TIME").await != after, &after)
     })
     .await;
-    isolated
-        .expect(&[("EXPIRE written 1000", ":1"), ("EXPIRE deleted 1000", ":1")])
-        .await;
+    isolated.expect(&[("EXPIRE written 1000", ":1"), ("EXPIRE deleted 1000", ":1")]).await;
     redis.cluster.mesh().heal();
-    redis
-        .converges("MGET written deleted", r#"["old", "old"]"#)
-        .await;
+    redis.converges("MGET written deleted", r#"["old", "old"]"#).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -108,18 +94,10 @@ async fn switches_and_leader_kills_show_only_as_pauses() {
     let (mut counter, mut moving) = (redis.connect(0).await, redis.select(0, "moving").await);
     let (is_done, rounds) = (AtomicBool::new(false), AtomicU64::new(0));
     let count = async {
-        for n in (0..)
-            .step_by(3)
-            .take_while(|_| !is_done.load(Ordering::Relaxed))
-        {
-            counter
-                .write(b"INCR n\r\nINCR n\r\nINCRBYFLOAT n 1\r\n")
-                .await;
-            for expected in [
-                format!(":{}", n + 1),
-                format!(":{}", n + 2),
-                format!("\"{}\"", n + 3),
-            ] {
+        for n in (0..).step_by(3).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+            counter.write(b"INCR n\r\nINCR n\r\nINCRBYFLOAT n 1\r\n").await;
+            for expected in [format!(":{}", n + 1), format!(":{}", n + 2), format!("\"{}\"", n + 3)]
+            {
                 assert_eq!(counter.reply().await, expected);
             }
             rounds.fetch_add(1, Ordering::Relaxed);

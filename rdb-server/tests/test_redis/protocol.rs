@@ -10,10 +10,7 @@ use std::time::Duration;
 async fn connection_commands_and_databases() {
     let redis = Redis::start(1, &["--resp-db", "2=later"]).await;
     let client = redis.cluster.client();
-    client
-        .put("cart", "item", "from gRPC", PutOptions::default())
-        .await
-        .unwrap();
+    client.put("cart", "item", "from gRPC", PutOptions::default()).await.unwrap();
     let mut connection = redis.connect(0).await;
     let steps = [
         ("SELECT 1", "+OK"),
@@ -32,10 +29,7 @@ async fn connection_commands_and_databases() {
         ("CLIENT SETINFO lib-name test", "+OK"),
         ("CONFIG GET app*", r#"%["appendonly", "yes"]"#),
         ("CONFIG SET save 1", "-ERR only CONFIG GET"),
-        (
-            "COMMAND INFO mset",
-            r#"[["mset", :-3, [+write], :1, :-1, :2"#,
-        ),
+        ("COMMAND INFO mset", r#"[["mset", :-3, [+write], :1, :-1, :2"#),
         ("COMMAND GETKEYS EVAL s 2 a b c", r#"["a", "b"]"#),
         ("INFO persistence", r##""txt:# Persistence\r\nloading:0"##),
         ("TIME", "[\"1"),
@@ -60,22 +54,10 @@ async fn connection_commands_and_databases() {
     ];
     connection.expect(&steps).await;
     assert_eq!(connection.reply().await, "closed");
-    assert_eq!(
-        client
-            .get("later", "a", ReadOptions::default())
-            .await
-            .unwrap()
-            .value,
-        "1"
-    );
-    let metrics = http::get(redis.cluster.http_addr(0), "/metrics")
-        .await
-        .unwrap()
-        .body;
+    assert_eq!(client.get("later", "a", ReadOptions::default()).await.unwrap().value, "1");
+    let metrics = http::get(redis.cluster.http_addr(0), "/metrics").await.unwrap().body;
     assert!(
-        metrics
-            .lines()
-            .any(|line| line.contains(r#"method="Txn""#) && line.contains("later")),
+        metrics.lines().any(|line| line.contains(r#"method="Txn""#) && line.contains("later")),
         "{metrics}"
     );
 }
@@ -93,9 +75,7 @@ async fn bad_input_gets_a_protocol_error_and_http_gets_nothing() {
         &endless,
     ] {
         let mut connection = redis.connect(0).await;
-        connection
-            .write(format!("PING\r\n{input}").as_bytes())
-            .await;
+        connection.write(format!("PING\r\n{input}").as_bytes()).await;
         assert_eq!(connection.reply().await, "+PONG");
         assert!(connection.reply().await.starts_with("-ERR Protocol error"));
         assert_eq!(connection.reply().await, "closed");
@@ -114,12 +94,7 @@ async fn bad_input_gets_a_protocol_error_and_http_gets_nothing() {
             .await
             .starts_with("-ERR value has")
     );
-    connection
-        .expect(&[
-            ("SETRANGE big 999999999999 x", "-ERR value has"),
-            ("DBSIZE", ":0"),
-        ])
-        .await;
+    connection.expect(&[("SETRANGE big 999999999999 x", "-ERR value has"), ("DBSIZE", ":0")]).await;
     let mut open = Vec::new();
     for _ in 0..21 {
         open.push(redis.connect(0).await);
@@ -133,47 +108,28 @@ async fn a_pipeline_keeps_its_order_is_batched_and_may_be_sent_before_reading() 
     let mut connection = redis.connect(0).await;
     connection.expect(&[("SET n 0", "+OK")]).await;
     let applied = async || {
-        redis
-            .cluster
-            .report(0, crate::support::cluster::DATA)
-            .await
-            .unwrap()
-            .applied_index
+        redis.cluster.report(0, crate::support::cluster::DATA).await.unwrap().applied_index
     };
     let before = applied().await;
     connection
-        .write(
-            "SET n 5\r\nINCR n\r\nAPPEND n 0\r\nINCRBY n 2\r\n"
-                .repeat(250)
-                .as_bytes(),
-        )
+        .write("SET n 5\r\nINCR n\r\nAPPEND n 0\r\nINCRBY n 2\r\n".repeat(250).as_bytes())
         .await;
     for expected in ["+OK", ":6", ":2", ":62"].into_iter().cycle().take(1000) {
         assert_eq!(connection.reply().await, expected);
     }
-    connection
-        .write(
-            "MSET a 1 b 2\r\nGETDEL a\r\nSET b 3 NX\r\n"
-                .repeat(100)
-                .as_bytes(),
-        )
-        .await;
+    connection.write("MSET a 1 b 2\r\nGETDEL a\r\nSET b 3 NX\r\n".repeat(100).as_bytes()).await;
     for expected in ["+OK", r#""1""#, "$-1"].into_iter().cycle().take(300) {
         assert_eq!(connection.reply().await, expected);
     }
     assert!(applied().await - before < 50);
     // A rejected command does not affect its neighbours.
-    connection
-        .write(b"SETNX c 1\r\nMSET d 1 \"\" 2\r\nEXISTS c d\r\n")
-        .await;
+    connection.write(b"SETNX c 1\r\nMSET d 1 \"\" 2\r\nEXISTS c d\r\n").await;
     for start in [":1", "-ERR the key is empty", ":1"] {
         assert!(connection.reply().await.starts_with(start));
     }
     // Requests and replies both exceed the socket buffers.
     let text = "x".repeat(100_000);
-    connection
-        .write(&resp::encode(&["ECHO", &text]).repeat(300))
-        .await;
+    connection.write(&resp::encode(&["ECHO", &text]).repeat(300)).await;
     for _ in 0..300 {
         assert_eq!(connection.reply().await.len(), text.len() + 2);
     }
@@ -186,16 +142,10 @@ async fn scan_returns_every_key_once_and_flushdb_removes_them() {
         let mut connection = redis.select(0, database).await;
         let keys = BTreeSet::from_iter((0..1200).map(|at| format!("user:{at}")));
         let pairs = keys.iter().flat_map(|key| [key.as_str(), "v"]);
-        connection
-            .call(&Vec::from_iter(
-                ["MSET", "other", "v"].into_iter().chain(pairs),
-            ))
-            .await;
+        connection.call(&Vec::from_iter(["MSET", "other", "v"].into_iter().chain(pairs))).await;
         let (mut cursor, mut found) = ("0".to_owned(), Vec::new());
         while found.is_empty() || cursor != "0" {
-            let reply = connection
-                .run(&format!("SCAN {cursor} MATCH user:* COUNT 100"))
-                .await;
+            let reply = connection.run(&format!("SCAN {cursor} MATCH user:* COUNT 100")).await;
             let mut words = reply.split('"').skip(1).step_by(2).map(str::to_owned);
             cursor = words.next().unwrap().parse::<u64>().unwrap().to_string();
             found.extend(words);
@@ -229,12 +179,7 @@ async fn a_key_is_gone_as_soon_as_its_time_has_passed() {
 async fn the_manual_lists_every_command() {
     let manual = include_str!("../../../docs/redis.md");
     let redis = Redis::start(1, &[]).await;
-    let names = redis
-        .connect(0)
-        .await
-        .run("COMMAND LIST")
-        .await
-        .to_uppercase();
+    let names = redis.connect(0).await.run("COMMAND LIST").await.to_uppercase();
     let names = Vec::from_iter(names.split('"').skip(1).step_by(2));
     assert!(names.len() > 50, "{names:?}");
     for name in names {

@@ -7,15 +7,10 @@ async fn scripts_are_cached_by_digest() {
     let redis = Redis::start(1, &[]).await;
     let mut connection = redis.connect(0).await;
     let digest = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
-    let (run, exists) = (
-        format!("EVALSHA {} 0", digest.to_uppercase()),
-        format!("SCRIPT EXISTS {digest} x"),
-    );
+    let (run, exists) =
+        (format!("EVALSHA {} 0", digest.to_uppercase()), format!("SCRIPT EXISTS {digest} x"));
     connection.expect(&[(&run, "-NOSCRIPT")]).await;
-    assert_eq!(
-        connection.call(&["SCRIPT", "LOAD", "return 1"]).await,
-        format!("{digest:?}")
-    );
+    assert_eq!(connection.call(&["SCRIPT", "LOAD", "return 1"]).await, format!("{digest:?}"));
     connection
         .expect(&[
             (&run, ":1"),
@@ -46,71 +41,38 @@ async fn a_script_stays_in_its_sandbox_and_within_its_limits() {
         "newproxy",
         "getfenv",
     ] {
-        let reply = connection
-            .call(&["EVAL", &format!("return type({name})"), "0"])
-            .await;
+        let reply = connection.call(&["EVAL", &format!("return type({name})"), "0"]).await;
         assert!(reply.contains("nonexistent global"), "{name}: {reply}");
     }
-    assert!(
-        connection
-            .call(&["EVAL", "\x1bLuaQ", "0"])
-            .await
-            .starts_with("-ERR Error compiling")
-    );
+    assert!(connection.call(&["EVAL", "\x1bLuaQ", "0"]).await.starts_with("-ERR Error compiling"));
     for (script, part) in [
         ("return string.rep('x', 1e9)", "memory limit"),
         ("pcall(string.rep, 'x', 1e9) return 1", "memory limit"),
-        (
-            "local t = {} t[1] = t return t",
-            "too large or too deeply nested",
-        ),
-        (
-            "local t = {} for i = 1, 40 do t = {t, t} end return t",
-            "too large or too deeply nested",
-        ),
+        ("local t = {} t[1] = t return t", "too large or too deeply nested"),
+        ("local t = {} for i = 1, 40 do t = {t, t} end return t", "too large or too deeply nested"),
         ("pcall(redis.call, 'set', '', 'v')", "the key is empty"),
     ] {
         let reply = connection
-            .call(&[
-                "EVAL",
-                &format!("redis.call('set', 'before', 1) {script}"),
-                "0",
-            ])
+            .call(&["EVAL", &format!("redis.call('set', 'before', 1) {script}"), "0"])
             .await;
-        assert!(
-            reply.starts_with("-ERR") && reply.contains(part),
-            "{script}: {reply}"
-        );
+        assert!(reply.starts_with("-ERR") && reply.contains(part), "{script}: {reply}");
         connection.expect(&[("EXISTS before", ":0")]).await;
     }
     for (script, part) in [
-        (
-            "return string.match(string.rep('a', 1e5), string.rep('a?', 1e5))",
-            "pattern too complex",
-        ),
+        ("return string.match(string.rep('a', 1e5), string.rep('a?', 1e5))", "pattern too complex"),
         ("return unpack({}, -2^31, 2^31 - 1)", "out of range"),
         ("table.insert({}, -2^31, 1)", "out of range"),
-        (
-            "local function f() return 1 + f() end return f()",
-            "stack overflow",
-        ),
-        (
-            "return redis.call('eval', 'return 1', 0)",
-            "not allowed from script",
-        ),
+        ("local function f() return 1 + f() end return f()", "stack overflow"),
+        ("return redis.call('eval', 'return 1', 0)", "not allowed from script"),
         ("return redis.call('select', 1)", "not allowed from script"),
         ("return string.rep('', 2^31 - 1)", "\"\""),
     ] {
         let reply = connection.call(&["EVAL", script, "0"]).await;
         assert!(reply.contains(part), "{script}: {reply}");
     }
-    connection
-        .call(&["EVAL", "string.len = nil rawset(_G, 'left', 1)", "0"])
-        .await;
+    connection.call(&["EVAL", "string.len = nil rawset(_G, 'left', 1)", "0"]).await;
     assert_eq!(
-        connection
-            .call(&["EVAL", "return {string.len('ab'), rawget(_G, 'left')}", "0"])
-            .await,
+        connection.call(&["EVAL", "return {string.len('ab'), rawget(_G, 'left')}", "0"]).await,
         "[:2]"
     );
 }
@@ -119,16 +81,12 @@ async fn a_script_stays_in_its_sandbox_and_within_its_limits() {
 async fn a_transaction_of_many_scripts_stops_at_the_request_timeout() {
     let redis = Redis::start(1, &["--request-timeout", "4s", "--script-timeout", "1m"]).await;
     let mut connection = redis.connect(0).await;
-    connection
-        .expect(&[("MULTI", "+OK"), ("SET k v", "+QUEUED")])
-        .await;
+    connection.expect(&[("MULTI", "+OK"), ("SET k v", "+QUEUED")]).await;
     let second = "local start = redis.call('time')[1] while redis.call('time')[1] == start do end";
     for _ in 0..100 {
         connection.call(&["EVAL", second, "0"]).await;
     }
-    connection
-        .expect(&[("EXEC", "-DEADLINEEXCEEDED"), ("EXISTS k", ":0")])
-        .await;
+    connection.expect(&[("EXEC", "-DEADLINEEXCEEDED"), ("EXISTS k", ":0")]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

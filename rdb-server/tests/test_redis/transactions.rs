@@ -16,13 +16,7 @@ async fn watch_notices_every_change_from_another_store() {
         (&["GET k"], "[:2]"),
         (&["DEL k"], "*-1"),
     ] {
-        watcher
-            .expect(&[
-                ("WATCH k", "+OK"),
-                ("MULTI", "+OK"),
-                ("INCR commits", "+QUEUED"),
-            ])
-            .await;
+        watcher.expect(&[("WATCH k", "+OK"), ("MULTI", "+OK"), ("INCR commits", "+QUEUED")]).await;
         for change in changes {
             assert!(!other.run(change).await.starts_with('-'));
         }
@@ -34,20 +28,11 @@ async fn watch_notices_every_change_from_another_store() {
 async fn transactions_and_scripts_on_all_stores_lose_no_update() {
     let redis = Redis::start(3, &[]).await;
     let script = "local n = redis.call('get', KEYS[1]) + 1 redis.call('mset', KEYS[1], n, 'copy', n) return n";
-    redis
-        .connect(0)
-        .await
-        .expect(&[("MSET n 0 copy 0", "+OK")])
-        .await;
+    redis.connect(0).await.expect(&[("MSET n 0 copy 0", "+OK")]).await;
     let work = async |number: usize| {
         let mut connection = redis.connect(number % 3).await;
         for _ in 0..5 {
-            assert!(
-                connection
-                    .call(&["EVAL", script, "1", "n"])
-                    .await
-                    .starts_with(':')
-            );
+            assert!(connection.call(&["EVAL", script, "1", "n"]).await.starts_with(':'));
             connection
                 .expect(&[
                     ("MULTI", "+OK"),

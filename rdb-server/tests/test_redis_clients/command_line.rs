@@ -7,8 +7,7 @@ use crate::support::resp::{Resp, encode};
 async fn run(tool: &Tool, stores: &Stores, args: &str, input: &[u8]) -> String {
     let addr = stores.ports[0].addr();
     let args = format!("-h {} -p {} {args}", addr.ip(), addr.port());
-    tool.run(&Vec::from_iter(args.split_whitespace()), input)
-        .await
+    tool.run(&Vec::from_iter(args.split_whitespace()), input).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -27,19 +26,12 @@ async fn redis_cli_works() {
         ("-n 1 SET item 2", "OK\n"),
         ("-n 1 KEYS *", "item\n"),
         ("-3 --no-raw MGET greeting none", "1) \"hello\"\n2) (nil)\n"),
-        (
-            "-3 --no-raw CONFIG GET appendonly",
-            "1# \"appendonly\" => \"yes\"\n",
-        ),
+        ("-3 --no-raw CONFIG GET appendonly", "1# \"appendonly\" => \"yes\"\n"),
     ] {
         assert_eq!(cli(args, b"").await, output, "{args}");
     }
     assert!(cli("-n 1 INCR item", b"").await.starts_with("WRONGMODE"));
-    assert!(
-        cli("-3 INFO server", b"")
-            .await
-            .contains("server_name:flaredb")
-    );
+    assert!(cli("-3 INFO server", b"").await.contains("server_name:flaredb"));
     let transaction = cli("", b"MULTI\nINCR n\nGET greeting\nEXEC\n").await;
     assert_eq!(transaction, "OK\nQUEUED\nQUEUED\n4\nhello\n");
 
@@ -66,22 +58,10 @@ async fn redis_benchmark_runs_without_warnings() {
         let args = format!("-n 640 -c 8 -P {pipeline} -t ping,set,get,incr,mset --csv");
         let output = run(&tool, &stores, &args, b"").await;
         // A warning or an error would be another line.
-        let tests = output
-            .lines()
-            .map(|line| line.split(',').next().unwrap().trim_matches('"'));
-        let expected = [
-            "test",
-            "PING_INLINE",
-            "PING_MBULK",
-            "SET",
-            "GET",
-            "INCR",
-            "MSET (10 keys)",
-        ];
+        let tests = output.lines().map(|line| line.split(',').next().unwrap().trim_matches('"'));
+        let expected =
+            ["test", "PING_INLINE", "PING_MBULK", "SET", "GET", "INCR", "MSET (10 keys)"];
         assert_eq!(Vec::from_iter(tests), expected, "{output}");
-        assert_eq!(
-            connection.run("GETDEL counter:__rand_int__").await,
-            r#""640""#
-        );
+        assert_eq!(connection.run("GETDEL counter:__rand_int__").await, r#""640""#);
     }
 }

@@ -34,9 +34,7 @@ async fn counters_and_locks_survive_a_leader_kill_and_a_partition() {
     let leader = stores.cluster.leader_of(DATA).await;
     let rejected = workload.report().await["counter"][leader].rejected;
     stores.cluster.mesh().isolate(leader);
-    workload
-        .progresses("in the partition", &others(leader))
-        .await;
+    workload.progresses("in the partition", &others(leader)).await;
     eventually(START, "the isolated store rejects INCR", async || {
         let now = workload.report().await["counter"][leader];
         ensure(now.rejected > rejected, format!("{now:?}"))
@@ -84,10 +82,7 @@ struct Workload {
 impl Workload {
     fn start(python: &Tool, stores: &Stores) -> Workload {
         let mut command = python.command(&["rdb-server/tests/test_redis_clients/failover.py"]);
-        let mut child = command
-            .args(ALL.map(|store| stores.url(store)))
-            .spawn()
-            .unwrap();
+        let mut child = command.args(ALL.map(|store| stores.url(store))).spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
         Workload { child, lines }
     }
@@ -103,10 +98,7 @@ impl Workload {
                     .iter()
                     .all(|it| now[key][*it].acknowledged > before[key][*it].acknowledged + 2)
             };
-            ensure(
-                now.keys().all(has_grown),
-                format!("{before:?}, then {now:?}"),
-            )
+            ensure(now.keys().all(has_grown), format!("{before:?}, then {now:?}"))
         })
         .await;
     }

@@ -15,10 +15,7 @@ async fn run_example(interpreter: &str, path: &str) {
     };
     let stores = Stores::start(&[]).await;
     for store in 0..2 {
-        assert_eq!(
-            tool.run(&[path, &stores.url(store)], b"").await,
-            receipt(store + 1)
-        );
+        assert_eq!(tool.run(&[path, &stores.url(store)], b"").await, receipt(store + 1));
     }
 }
 
@@ -48,8 +45,7 @@ async fn run_suite(interpreter: &str, file: &str, args: &[&str]) {
     };
     let stores = Stores::start(&[]).await;
     let path = format!("rdb-server/tests/test_redis_clients/{file}");
-    tool.run(&[&[path.as_str(), &stores.url(0)], args].concat(), b"")
-        .await;
+    tool.run(&[&[path.as_str(), &stores.url(0)], args].concat(), b"").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -29,9 +29,7 @@ async fn store(has_auth: bool) -> (Secure, Port) {
     let root = secure.root();
     for number in 0..16 {
         let (key, value) = (format!("large/{number}"), vec![0; 1_000_000]);
-        root.put("shop", key, value, PutOptions::default())
-            .await
-            .unwrap();
+        root.put("shop", key, value, PutOptions::default()).await.unwrap();
     }
     (secure, port)
 }
@@ -58,10 +56,7 @@ async fn read_until(stream: &mut (impl AsyncRead + Unpin), end: &str) -> String 
 
 /// The error that ends a stream.
 async fn error_of<T: Debug>(stream: impl Stream<Item = Result<T, Status>>) -> Status {
-    timeout(START, stream.try_for_each(async |_| Ok(())))
-        .await
-        .unwrap()
-        .unwrap_err()
+    timeout(START, stream.try_for_each(async |_| Ok(()))).await.unwrap().unwrap_err()
 }
 
 /// Opens every kind of connection and stream, calls `end`, and checks that none reads or writes anything afterwards.
@@ -77,32 +72,15 @@ async fn check(
     let grpc = || channel(secure.cluster.addr(0), files.clone()).unwrap();
     let namespace = || "shop".to_owned();
 
-    let watch = kv::WatchRequest {
-        namespace: namespace(),
-        ..Default::default()
-    };
-    let mut watch = KvClient::new(grpc())
-        .watch(request(watch, secret))
-        .await
-        .unwrap()
-        .into_inner();
+    let watch = kv::WatchRequest { namespace: namespace(), ..Default::default() };
+    let mut watch = KvClient::new(grpc()).watch(request(watch, secret)).await.unwrap().into_inner();
     watch.message().await.unwrap();
-    let scan = kv::ScanRequest {
-        namespace: namespace(),
-        ..Default::default()
-    };
-    let scan = KvClient::new(grpc())
-        .scan(request(scan, secret))
-        .await
-        .unwrap()
-        .into_inner();
+    let scan = kv::ScanRequest { namespace: namespace(), ..Default::default() };
+    let scan = KvClient::new(grpc()).scan(request(scan, secret)).await.unwrap().into_inner();
     let mut backup = rdb_proto::backup::CreateRequest::default();
     backup.namespaces.push(namespace());
-    let backup = BackupClient::new(grpc())
-        .create(request(backup, secret))
-        .await
-        .unwrap()
-        .into_inner();
+    let backup =
+        BackupClient::new(grpc()).create(request(backup, secret)).await.unwrap().into_inner();
     let put_of = |key: &'static str| kv::PutRequest {
         namespace: namespace(),
         key: key.into(),
@@ -111,35 +89,23 @@ async fn check(
     let mut unary = KvClient::new(grpc());
     unary.put(request(put_of("early"), secret)).await.unwrap();
     let (operations, queued) = tokio::sync::mpsc::channel(1);
-    let operation = |key| kv::BatchRequest {
-        op: Some(Op::Put(put_of(key))),
-        ..Default::default()
-    };
+    let operation = |key| kv::BatchRequest { op: Some(Op::Put(put_of(key))), ..Default::default() };
     operations.send(operation("early")).await.unwrap();
     let queued = request(tokio_stream::wrappers::ReceiverStream::new(queued), secret);
-    let mut batch = KvClient::new(grpc())
-        .batch(queued)
-        .await
-        .unwrap()
-        .into_inner();
+    let mut batch = KvClient::new(grpc()).batch(queued).await.unwrap().into_inner();
     let result = batch.message().await.unwrap().unwrap().result;
-    assert!(
-        matches!(result, Some(kv::batch_response::Result::Put(_))),
-        "{result:?}"
-    );
+    assert!(matches!(result, Some(kv::batch_response::Result::Put(_))), "{result:?}");
 
     let http = |line: &str| {
-        let authorization = secret.map_or(String::new(), |it| {
-            format!("authorization: Bearer {it}\r\n")
-        });
+        let authorization =
+            secret.map_or(String::new(), |it| format!("authorization: Bearer {it}\r\n"));
         format!("{line} HTTP/1.1\r\nhost: localhost\r\ncontent-length: 0\r\n{authorization}\r\n")
     };
     let [mut keep_alive, mut events] =
         [(); 2].map(|()| tunnel(&files, secure.cluster.http_addr(0)));
-    for (stream, line) in [
-        (&mut keep_alive, "GET /v1/kv/shop/early"),
-        (&mut events, "GET /v1/watch/shop"),
-    ] {
+    for (stream, line) in
+        [(&mut keep_alive, "GET /v1/kv/shop/early"), (&mut events, "GET /v1/watch/shop")]
+    {
         stream.write_all(http(line).as_bytes()).await.unwrap();
         let head = read_until(stream, "\r\n\r\n").await;
         assert!(head.starts_with("HTTP/1.1 200"), "{head}");
@@ -153,9 +119,7 @@ async fn check(
         session.expect(&[("EXISTS early", ":1")]).await;
     }
     let [mut probe, mut reader, mut writer, mut multi, mut script] = redis;
-    multi
-        .expect(&[("MULTI", "+OK"), ("SET stolen/multi 1", "+QUEUED")])
-        .await;
+    multi.expect(&[("MULTI", "+OK"), ("SET stolen/multi 1", "+QUEUED")]).await;
 
     end().await;
     let denial = if has_certificate { "closed" } else { "-NOAUTH" };
@@ -174,58 +138,29 @@ async fn check(
         ("scan", error_of(scan).await),
         ("backup", error_of(backup).await),
         ("batch", error_of(batch).await),
-        (
-            "unary",
-            unary
-                .put(request(put_of("stolen/unary"), secret))
-                .await
-                .unwrap_err(),
-        ),
+        ("unary", unary.put(request(put_of("stolen/unary"), secret)).await.unwrap_err()),
     ] {
-        assert!(
-            has_certificate || status.code() == Code::Unauthenticated,
-            "{path}: {status}"
-        );
+        assert!(has_certificate || status.code() == Code::Unauthenticated, "{path}: {status}");
     }
-    keep_alive
-        .write_all(http("PUT /v1/kv/shop/stolen/http").as_bytes())
-        .await
-        .unwrap();
+    keep_alive.write_all(http("PUT /v1/kv/shop/stolen/http").as_bytes()).await.unwrap();
     let response = read_until(&mut keep_alive, " 401 ").await;
     assert_eq!(response, if has_certificate { "" } else { "HTTP/1.1 401 " });
     let events = read_until(&mut events, "UNAUTHENTICATED").await;
-    assert_eq!(
-        events.contains("event: problem"),
-        !has_certificate,
-        "{events}"
-    );
-    assert!(
-        !events.contains("\"late\"") && !events.contains("bGF0ZQ"),
-        "{events}"
-    );
+    assert_eq!(events.contains("event: problem"), !has_certificate, "{events}");
+    assert!(!events.contains("\"late\"") && !events.contains("bGF0ZQ"), "{events}");
     reader.expect(&[("GET late", denial)]).await;
     writer.expect(&[("SET stolen/set 1", denial)]).await;
     multi.expect(&[("EXEC", denial)]).await;
-    script
-        .expect(&[("EVAL redis.call('set','stolen/script',1) 0", denial)])
-        .await;
+    script.expect(&[("EVAL redis.call('set','stolen/script',1) 0", denial)]).await;
     if !has_certificate {
         // The transaction is over, so the session can log in again. Until it does, it is anonymous.
         multi
-            .expect(&[
-                (&format!("AUTH {ROOT_TOKEN}"), "+OK"),
-                ("EXEC", "-ERR EXEC without MULTI"),
-            ])
+            .expect(&[(&format!("AUTH {ROOT_TOKEN}"), "+OK"), ("EXEC", "-ERR EXEC without MULTI")])
             .await;
-        writer
-            .write(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$100000\r\n")
-            .await;
+        writer.write(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$100000\r\n").await;
         assert!(writer.reply().await.starts_with("-ERR Protocol error"));
     }
-    let stolen = ScanOptions {
-        prefix: "stolen".into(),
-        ..ScanOptions::default()
-    };
+    let stolen = ScanOptions { prefix: "stolen".into(), ..ScanOptions::default() };
     assert_eq!(root.scan("shop", stolen).count().await, 0);
 }
 
@@ -248,11 +183,7 @@ async fn enabling_auth_revoking_and_rotating() {
     for overlap_ms in [0, 300] {
         let name = format!("rotated-{overlap_ms}");
         let secret = secure.token(&name, "write:shop").await;
-        let request = RotateTokenRequest {
-            name,
-            overlap_ms,
-            ..Default::default()
-        };
+        let request = RotateTokenRequest { name, overlap_ms, ..Default::default() };
         check(&secure, &port, files.clone(), Some(&secret), async || {
             root.rotate_token(request).await.unwrap();
         })
@@ -263,28 +194,16 @@ async fn enabling_auth_revoking_and_rotating() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_token_expires() {
     let (secure, port) = store(true).await;
-    let request = CreateTokenRequest {
-        ttl_ms: BRIEF.as_millis() as u64,
-        ..new_token(LOGIN, "write:shop")
-    };
+    let request =
+        CreateTokenRequest { ttl_ms: BRIEF.as_millis() as u64, ..new_token(LOGIN, "write:shop") };
     let secret = secure.root().create_token(request).await.unwrap().secret;
-    check(
-        &secure,
-        &port,
-        secure.ca.files(),
-        Some(&secret),
-        async || {},
-    )
-    .await;
+    check(&secure, &port, secure.ca.files(), Some(&secret), async || {}).await;
 }
 
 /// A store at which certificates for [`LOGIN`] log in.
 async fn store_with_login() -> (Secure, Port) {
     let (secure, port) = store(true).await;
-    let request = CreateTokenRequest {
-        client_certificate: true,
-        ..new_token(LOGIN, "write:shop")
-    };
+    let request = CreateTokenRequest { client_certificate: true, ..new_token(LOGIN, "write:shop") };
     secure.root().create_token(request).await.unwrap();
     (secure, port)
 }
@@ -292,9 +211,7 @@ async fn store_with_login() -> (Secure, Port) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_certificate_expires() {
     let (secure, port) = store_with_login().await;
-    let files = secure
-        .ca
-        .issue("brief", &Identity::Client(LOGIN.to_owned()), &[], briefly());
+    let files = secure.ca.issue("brief", &Identity::Client(LOGIN.to_owned()), &[], briefly());
     check(&secure, &port, files.unwrap(), None, async || {}).await;
 }
 
@@ -310,39 +227,20 @@ async fn a_ca_is_removed_or_expires() {
         replace(&other.path("ca.key"), &issued.key);
         replace(&bundle, &(own.clone() + &issued.certificate));
         root.reload().await.unwrap();
-        let files = other.issue(
-            "client",
-            &Identity::Client(LOGIN.to_owned()),
-            &[],
-            in_a_year(),
-        );
-        Files {
-            ca: bundle.clone(),
-            ..files.unwrap()
-        }
+        let files = other.issue("client", &Identity::Client(LOGIN.to_owned()), &[], in_a_year());
+        Files { ca: bundle.clone(), ..files.unwrap() }
     };
 
     let files = trust_other(briefly()).await;
     check(&secure, &port, files.clone(), None, async || {}).await;
-    let error = put(&secure.client(0, &credentials_of(files)), "shop", "k")
-        .await
-        .unwrap_err();
-    assert!(
-        error.message.contains("signed by a CA that expired at"),
-        "{error}"
-    );
+    let error = put(&secure.client(0, &credentials_of(files)), "shop", "k").await.unwrap_err();
+    assert!(error.message.contains("signed by a CA that expired at"), "{error}");
 
     // A damaged certificate file does not hold up the removal.
-    check(
-        &secure,
-        &port,
-        trust_other(in_a_year()).await,
-        None,
-        async || {
-            replace(&secure.ca.path("store-1.crt"), "damaged");
-            replace(&bundle, &own);
-        },
-    )
+    check(&secure, &port, trust_other(in_a_year()).await, None, async || {
+        replace(&secure.ca.path("store-1.crt"), "damaged");
+        replace(&bundle, &own);
+    })
     .await;
 }
 
@@ -359,17 +257,8 @@ async fn a_read_that_waits_returns_nothing_after_a_revocation() {
         ..Default::default()
     };
     let get = |id, read| {
-        let get = kv::GetRequest {
-            namespace: "shop".to_owned(),
-            key: "k".into(),
-            read,
-        };
-        kv::BatchRequest {
-            id,
-            op: Some(Op::Get(get)),
-            timeout_ms: 30_000,
-            ..Default::default()
-        }
+        let get = kv::GetRequest { namespace: "shop".to_owned(), key: "k".into(), read };
+        kv::BatchRequest { id, op: Some(Op::Get(get)), timeout_ms: 30_000, ..Default::default() }
     };
     let gets = futures::stream::iter([get(1, Some(next_write)), get(2, None)]);
     let gets = request(gets, Some(&secure.token(LOGIN, "read:shop").await));

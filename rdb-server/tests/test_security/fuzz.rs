@@ -39,12 +39,7 @@ fn fuzz_records() {
         value: "value".into(),
         ..Record::default()
     };
-    let dead = Record {
-        tombstone: true,
-        revision: 9,
-        create_revision: 8,
-        ..Record::default()
-    };
+    let dead = Record { tombstone: true, revision: 9, create_revision: 8, ..Record::default() };
     fuzz(&[live.encode().into(), dead.encode().into()], |bytes| {
         let record = Record::decode(Bytes::copy_from_slice(bytes)).ok()?;
         assert_eq!(Record::decode(record.encode()).ok(), Some(record));
@@ -54,14 +49,7 @@ fn fuzz_records() {
 
 #[test]
 fn fuzz_grants() {
-    let seeds = [
-        "root",
-        "monitor",
-        "read:*",
-        "write:shop/a/b",
-        "admin:a.b-c/é",
-    ]
-    .map(Vec::from);
+    let seeds = ["root", "monitor", "read:*", "write:shop/a/b", "admin:a.b-c/é"].map(Vec::from);
     fuzz(&seeds, |bytes| {
         let text = String::from_utf8_lossy(bytes);
         let grant: Grant = text.parse().ok()?;
@@ -93,29 +81,18 @@ fn fuzz_the_wal_check() {
             engine.write(&batch).unwrap();
         }
         engine.sync().unwrap();
-        let files = source
-            .path()
-            .read_dir()
-            .unwrap()
-            .map(|file| file.unwrap().path());
-        let log = files
-            .filter(|path| path.extension().is_some_and(|it| it == "log"))
-            .max()
-            .unwrap();
+        let files = source.path().read_dir().unwrap().map(|file| file.unwrap().path());
+        let log =
+            files.filter(|path| path.extension().is_some_and(|it| it == "log")).max().unwrap();
         seeds.push(std::fs::read(log).unwrap());
     }
     let log = std::fs::File::create(dir.path().join("000004.log")).unwrap();
     fuzz(&seeds, |bytes| {
         std::os::unix::fs::FileExt::write_all_at(&log, bytes, 0).unwrap();
         log.set_len(bytes.len() as u64).unwrap();
-        let (quick, full) = (
-            wal_check::check_directory(dir.path()),
-            wal_check::locate_damage(dir.path()).unwrap(),
-        );
-        assert!(
-            quick.is_ok() || full.is_some(),
-            "the full check misses {quick:?}"
-        );
+        let (quick, full) =
+            (wal_check::check_directory(dir.path()), wal_check::locate_damage(dir.path()).unwrap());
+        assert!(quick.is_ok() || full.is_some(), "the full check misses {quick:?}");
         assert!(
             full.is_none() || !seeds.iter().any(|seed| seed.starts_with(bytes)),
             "a torn tail is no corruption"

@@ -59,35 +59,23 @@ impl Caller {
 
 async fn callers(secure: &Secure) -> Vec<Caller> {
     let root = secure.root();
-    let expired = CreateTokenRequest {
-        ttl_ms: 1,
-        ..new_token("expired", "root")
-    };
+    let expired = CreateTokenRequest { ttl_ms: 1, ..new_token("expired", "root") };
     let mut secrets = vec![
         ("none", None),
         ("unknown", Some("x".repeat(40))),
-        (
-            "expired",
-            Some(root.create_token(expired).await.unwrap().secret),
-        ),
+        ("expired", Some(root.create_token(expired).await.unwrap().secret)),
         ("revoked", Some(secure.token("revoked", "root").await)),
     ];
     root.revoke_token("revoked").await.unwrap();
     for (name, grants) in TOKENS {
         secrets.push((name, Some(secure.token(name, grants).await)));
     }
-    let callers = secrets.into_iter().map(|(name, secret)| Caller {
-        name,
-        secret,
-        files: secure.ca.files(),
-    });
+    let callers =
+        secrets.into_iter().map(|(name, secret)| Caller { name, secret, files: secure.ca.files() });
     // The token `operator` has not opted in to login by certificate.
     let certificates = [
         (STORE, Identity::Store(9)),
-        (
-            "client-certificate",
-            Identity::Client("operator".to_owned()),
-        ),
+        ("client-certificate", Identity::Client("operator".to_owned())),
     ];
     let certificates = certificates.map(|(name, identity)| Caller {
         name,
@@ -195,9 +183,8 @@ pub(super) async fn call(
     if let Some(secret) = secret {
         request = request.header("authorization", format!("Bearer {secret}"));
     }
-    let request = request
-        .body(tonic::body::Body::new(Full::new(bytes::Bytes::from(frame))))
-        .unwrap();
+    let request =
+        request.body(tonic::body::Body::new(Full::new(bytes::Bytes::from(frame)))).unwrap();
     let channel = channel(secure.cluster.addr(0), files.clone()).unwrap();
     let response = channel.oneshot(request).await.unwrap();
     match tonic::Status::from_header_map(response.headers()).map(|status| status.code()) {
@@ -209,20 +196,9 @@ pub(super) async fn call(
         ) => denial,
         // These two put errors in their reply.
         None if path.ends_with("/Join") || path.ends_with("/Exchange") => {
-            let reply = response
-                .into_body()
-                .frame()
-                .await
-                .unwrap()
-                .unwrap()
-                .into_data()
-                .unwrap();
+            let reply = response.into_body().frame().await.unwrap().unwrap().into_data().unwrap();
             let is_denied = String::from_utf8_lossy(&reply).contains("PERMISSION_DENIED");
-            if is_denied {
-                Code::PermissionDenied
-            } else {
-                Code::Ok
-            }
+            if is_denied { Code::PermissionDenied } else { Code::Ok }
         }
         _ => Code::Ok,
     }
@@ -231,18 +207,10 @@ pub(super) async fn call(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_rpc_admits_exactly_the_callers_of_its_row() {
     let mut paths = BTreeMap::new();
-    for descriptors in [
-        rdb_proto::DESCRIPTORS,
-        tonic_health::pb::FILE_DESCRIPTOR_SET,
-    ] {
-        for file in prost_types::FileDescriptorSet::decode(descriptors)
-            .unwrap()
-            .file
-        {
-            for (service, method) in file
-                .service
-                .iter()
-                .flat_map(|it| it.method.iter().map(move |method| (it, method)))
+    for descriptors in [rdb_proto::DESCRIPTORS, tonic_health::pb::FILE_DESCRIPTOR_SET] {
+        for file in prost_types::FileDescriptorSet::decode(descriptors).unwrap().file {
+            for (service, method) in
+                file.service.iter().flat_map(|it| it.method.iter().map(move |method| (it, method)))
             {
                 let name = format!("{}/{}", service.name(), method.name());
                 paths.insert(name.clone(), format!("/{}.{name}", file.package()));
@@ -258,20 +226,10 @@ async fn every_rpc_admits_exactly_the_callers_of_its_row() {
     let secure = Secure::with_auth(1, &[]).await;
     for caller in callers(&secure).await {
         for (number, (name, message, allowed)) in rows.iter().enumerate() {
-            let got = call(
-                &secure,
-                &caller.files,
-                caller.secret.as_deref(),
-                &paths[*name],
-                message,
-            )
-            .await;
-            assert_eq!(
-                got,
-                caller.expects(allowed),
-                "{} calls {name} (row {number})",
-                caller.name
-            );
+            let got =
+                call(&secure, &caller.files, caller.secret.as_deref(), &paths[*name], message)
+                    .await;
+            assert_eq!(got, caller.expects(allowed), "{} calls {name} (row {number})", caller.name);
         }
     }
 }
@@ -326,10 +284,7 @@ async fn every_route_admits_exactly_the_callers_of_its_row() {
     for (path, methods) in document["paths"].as_object().unwrap() {
         for method in methods.as_object().unwrap().keys() {
             let route = format!("{} {path}", method.to_uppercase());
-            assert!(
-                ROUTE_ROWS.iter().any(|row| row.0 == route),
-                "{route} has no row"
-            );
+            assert!(ROUTE_ROWS.iter().any(|row| row.0 == route), "{route} has no row");
         }
     }
     for caller in callers(&secure).await {
@@ -338,29 +293,14 @@ async fn every_route_admits_exactly_the_callers_of_its_row() {
             .identity
             .as_ref()
             .map(|(cert, key)| [cert, key].map(|path| path.to_str().unwrap()));
-        let mut login = Vec::from_iter(
-            caller
-                .secret
-                .iter()
-                .flat_map(|secret| ["--oauth2-bearer", secret]),
-        );
-        login.extend(
-            identity
-                .into_iter()
-                .flat_map(|[cert, key]| ["--cert", cert, "--key", key]),
-        );
+        let mut login =
+            Vec::from_iter(caller.secret.iter().flat_map(|secret| ["--oauth2-bearer", secret]));
+        login.extend(identity.into_iter().flat_map(|[cert, key]| ["--cert", cert, "--key", key]));
         for (route, query, body, allowed) in ROUTE_ROWS {
             let (method, path) = route.split_once(' ').unwrap();
-            let namespace = if *route == "DELETE /v1/namespaces/{ns}" {
-                "gone"
-            } else {
-                "shop"
-            };
-            let path = path
-                .replace("{ns}", namespace)
-                .replace("{key}", "k1")
-                .replace("{id}", "9")
-                + query;
+            let namespace = if *route == "DELETE /v1/namespaces/{ns}" { "gone" } else { "shop" };
+            let path =
+                path.replace("{ns}", namespace).replace("{key}", "k1").replace("{id}", "9") + query;
             let mut args = [&login[..], &["-X", method]].concat();
             args.extend(
                 (!body.is_empty())

@@ -5,10 +5,7 @@ use rdb_proto::raft::SetQuota;
 use rdb_types::Reason;
 
 fn quota(namespace: &str) -> SetQuota {
-    SetQuota {
-        namespace: namespace.to_owned(),
-        ..SetQuota::default()
-    }
+    SetQuota { namespace: namespace.to_owned(), ..SetQuota::default() }
 }
 
 fn is_over<T>(result: &Result<T, ClientError>) -> bool {
@@ -23,28 +20,14 @@ async fn a_full_namespace_rejects_only_growth() {
     let follower = cluster.other_than(&[cluster.leader_of(support::cluster::DATA).await]);
     let client = cluster.client().on_endpoint(follower);
     for name in ["default", "cart"] {
-        client
-            .set_quota(SetQuota {
-                max_keys: Some(10),
-                ..quota(name)
-            })
-            .await
-            .unwrap();
+        client.set_quota(SetQuota { max_keys: Some(10), ..quota(name) }).await.unwrap();
         for number in 0..5 {
             put(&client, name, &format!("k{number}")).await.unwrap();
         }
         let keys = Vec::from_iter((10..60).map(|number| number.to_string()));
         let burst = futures::future::join_all(keys.iter().map(|key| put(&client, name, key))).await;
-        assert_eq!(
-            burst.iter().filter(|result| result.is_ok()).count(),
-            5,
-            "{name}"
-        );
-        assert_eq!(
-            burst.iter().filter(|result| is_over(result)).count(),
-            45,
-            "{name}"
-        );
+        assert_eq!(burst.iter().filter(|result| result.is_ok()).count(), 5, "{name}");
+        assert_eq!(burst.iter().filter(|result| is_over(result)).count(), 45, "{name}");
         put(&client, name, "k0").await.unwrap();
         assert!(get_stale(&client, name, "k0").await.unwrap());
         client.delete(name, "k1", Default::default()).await.unwrap();
@@ -52,27 +35,13 @@ async fn a_full_namespace_rejects_only_growth() {
         assert!(is_over(&put(&client, name, "k1").await));
 
         // Ten keys of 2 bytes with values of 5.
-        let described = client
-            .set_quota(SetQuota {
-                max_bytes: Some(72),
-                ..quota(name)
-            })
-            .await
-            .unwrap();
-        assert_eq!(
-            (described.bytes, described.quota.unwrap().max_keys),
-            (70, 10)
-        );
+        let described =
+            client.set_quota(SetQuota { max_bytes: Some(72), ..quota(name) }).await.unwrap();
+        assert_eq!((described.bytes, described.quota.unwrap().max_keys), (70, 10));
         let resize = |bytes| client.put(name, "k0", vec![0; bytes], PutOptions::default());
         assert!(is_over(&resize(8).await));
         resize(7).await.unwrap();
-        client
-            .set_quota(SetQuota {
-                max_bytes: Some(1),
-                ..quota(name)
-            })
-            .await
-            .unwrap();
+        client.set_quota(SetQuota { max_bytes: Some(1), ..quota(name) }).await.unwrap();
         resize(6).await.unwrap();
     }
 }
@@ -88,21 +57,11 @@ async fn concurrent_requests_to_one_store_fill_a_quota_exactly() {
     .unwrap();
     for (round, name) in (1..=15).flat_map(|round| [(round, "default"), (round, "cart")]) {
         let max_keys = Some(10 * round);
-        client
-            .set_quota(SetQuota {
-                max_keys,
-                ..quota(name)
-            })
-            .await
-            .unwrap();
+        client.set_quota(SetQuota { max_keys, ..quota(name) }).await.unwrap();
         let keys = Vec::from_iter((0..30).map(|number| format!("{round}/{number}")));
         let burst = futures::future::join_all(keys.iter().map(|key| put(&client, name, key))).await;
         let rejected = burst.iter().filter(|result| is_over(result)).count();
-        assert_eq!(
-            (burst.iter().flatten().count(), rejected),
-            (10, 20),
-            "{name}"
-        );
+        assert_eq!((burst.iter().flatten().count(), rejected), (10, 20), "{name}");
     }
 }
 
@@ -111,13 +70,7 @@ async fn replication_keeps_acknowledged_writes_beyond_the_quota() {
     let cluster = Cluster::start_meshed(2, &["--namespace-mode", "cart=eventual"]).await;
     let clients = [0, 1].map(|store| cluster.client().on_endpoint(store));
     for client in &clients {
-        client
-            .set_quota(SetQuota {
-                max_keys: Some(1),
-                ..quota("cart")
-            })
-            .await
-            .unwrap();
+        client.set_quota(SetQuota { max_keys: Some(1), ..quota("cart") }).await.unwrap();
     }
     cluster.mesh().partition(0, 1);
     put(&clients[0], "cart", "a").await.unwrap();
@@ -135,10 +88,8 @@ async fn replication_keeps_acknowledged_writes_beyond_the_quota() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_rate_is_limited_per_namespace_and_recovers() {
     let cluster = Cluster::start(1, &["--namespace-mode", "cart=eventual"]).await;
-    let (client, json) = (
-        cluster.client(),
-        [("content-type".to_owned(), "application/json".to_owned())],
-    );
+    let (client, json) =
+        (cluster.client(), [("content-type".to_owned(), "application/json".to_owned())]);
     let set = http::send(
         cluster.http_addr(0),
         "PATCH",
@@ -148,11 +99,7 @@ async fn the_rate_is_limited_per_namespace_and_recovers() {
     );
     assert!(set.await.unwrap().body.contains(r#""max_rate":"1""#));
     let burst = |name| {
-        futures::future::join_all(
-            (0..100)
-                .map(|_| put(&client, name, "k"))
-                .collect::<Vec<_>>(),
-        )
+        futures::future::join_all((0..100).map(|_| put(&client, name, "k")).collect::<Vec<_>>())
     };
     let limited = burst("cart").await;
     assert!(
@@ -161,11 +108,7 @@ async fn the_rate_is_limited_per_namespace_and_recovers() {
     );
     assert!(burst("default").await.iter().all(Result::is_ok));
     let status = http::get(cluster.http_addr(0), "/v1/status").await.unwrap();
-    assert!(
-        status.body.contains("cart has exceeded max_rate"),
-        "{}",
-        status.body
-    );
+    assert!(status.body.contains("cart has exceeded max_rate"), "{}", status.body);
     for status in [429, 200] {
         eventually(START, "HTTP shares the limit", async || {
             let response = http::get(cluster.http_addr(0), "/v1/kv/cart/k").await?;
@@ -183,22 +126,10 @@ async fn the_rate_is_limited_per_namespace_and_recovers() {
 async fn recreating_a_namespace_keeps_its_quota() {
     let cluster = Cluster::start(1, &["--namespace-mode", "cart=eventual"]).await;
     let client = cluster.client();
-    client
-        .set_quota(SetQuota {
-            max_keys: Some(1),
-            ..quota("cart")
-        })
-        .await
-        .unwrap();
+    client.set_quota(SetQuota { max_keys: Some(1), ..quota("cart") }).await.unwrap();
     client.delete_namespace("cart").await.unwrap();
     assert_eq!(
-        client
-            .create_namespace("cart", None, None)
-            .await
-            .unwrap()
-            .quota
-            .unwrap()
-            .max_keys,
+        client.create_namespace("cart", None, None).await.unwrap().quota.unwrap().max_keys,
         1
     );
 }
@@ -207,10 +138,7 @@ async fn recreating_a_namespace_keeps_its_quota() {
 async fn a_monitor_sees_reached_quotas_and_expiring_tokens_in_the_status_and_the_metrics() {
     let secure = Secure::with_auth(1, &[]).await;
     let root = secure.root();
-    let monitor = format!(
-        "Authorization: Bearer {}",
-        secure.token("prom", "monitor").await
-    );
+    let monitor = format!("Authorization: Bearer {}", secure.token("prom", "monitor").await);
     let read = async |path| secure.curl(0, path, &["-H", &monitor]).await.body;
     let status = async || serde_json::from_str::<Value>(&read("/v1/status").await).unwrap();
     let metric = async |series: &str| {
@@ -230,30 +158,18 @@ async fn a_monitor_sees_reached_quotas_and_expiring_tokens_in_the_status_and_the
 
     put(&root, "shop", "a").await.unwrap();
     assert!(is_over(&put(&root, "shop", "b").await));
-    let app = CreateTokenRequest {
-        ttl_ms: 600_000,
-        ..new_token("app", "read:shop")
-    };
+    let app = CreateTokenRequest { ttl_ms: 600_000, ..new_token("app", "read:shop") };
     let app = root.create_token(app).await.unwrap();
     let found = status().await;
     assert_eq!(found["verdict"], "degraded");
-    for finding in [
-        "shop is at its quota (1 of max_keys 1)",
-        "token app expires in",
-    ] {
+    for finding in ["shop is at its quota (1 of max_keys 1)", "token app expires in"] {
         assert!(found["findings"].to_string().contains(finding), "{found}");
     }
     let expires_at = Duration::from_millis(app.token.unwrap().expires_at_ms);
     for (series, value) in [
         (rejections, Some(1.0)),
-        (
-            r#"flaredb_namespace_quota_keys{namespace="shop"}"#,
-            Some(1.0),
-        ),
-        (
-            r#"flaredb_namespace_quota_bytes{namespace="shop"}"#,
-            Some(1000.0),
-        ),
+        (r#"flaredb_namespace_quota_keys{namespace="shop"}"#, Some(1.0)),
+        (r#"flaredb_namespace_quota_bytes{namespace="shop"}"#, Some(1000.0)),
         (r#"flaredb_namespace_quota_rate{namespace="shop"}"#, None),
         (expiry, Some(expires_at.as_secs_f64())),
         (r#"flaredb_token_ttl_seconds{token="app"}"#, Some(600.0)),

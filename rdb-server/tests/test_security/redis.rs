@@ -37,10 +37,7 @@ pub(super) fn tunnel(files: &Files, addr: SocketAddr) -> Tunnel {
     if let Some((cert, key)) = &files.identity {
         openssl.arg("-cert").arg(cert).arg("-key").arg(key);
     }
-    openssl
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null());
+    openssl.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = openssl.spawn().unwrap();
     tokio::io::join(child.stdout.take().unwrap(), child.stdin.take().unwrap())
 }
@@ -53,45 +50,24 @@ async fn every_command_checks_the_token_and_its_grants() {
     secure.start(0..1).await;
     let addr = ports[0].addr();
     let log_in_as_root = format!("AUTH {ROOT_TOKEN}");
-    Resp::connect(addr)
-        .await
-        .expect(&[(&log_in_as_root, "-ERR this port requires TLS")])
-        .await;
+    Resp::connect(addr).await.expect(&[(&log_in_as_root, "-ERR this port requires TLS")]).await;
 
     let mut anonymous = connect(&secure, addr);
-    anonymous
-        .write(("a ".repeat(1000) + "\r\n").as_bytes())
-        .await;
+    anonymous.write(("a ".repeat(1000) + "\r\n").as_bytes()).await;
     assert!(anonymous.reply().await.contains("too big inline request"));
 
     let (mut root, mut app) = (connect(&secure, addr), connect(&secure, addr));
-    root.expect(&[
-        (&log_in_as_root, "+OK"),
-        ("MSET secret 1 readable 2", "+OK"),
-    ])
-    .await;
+    root.expect(&[(&log_in_as_root, "+OK"), ("MSET secret 1 readable 2", "+OK")]).await;
     // No command but these four works without a token.
     let names = root.run("COMMAND INFO").await;
-    for (name, rest) in names
-        .split("[\"")
-        .skip(1)
-        .map(|entry| entry.split_once("\", :").unwrap())
-    {
-        let arity = rest
-            .split(',')
-            .next()
-            .unwrap()
-            .parse::<i64>()
-            .unwrap()
-            .unsigned_abs() as usize;
+    for (name, rest) in names.split("[\"").skip(1).map(|entry| entry.split_once("\", :").unwrap()) {
+        let arity = rest.split(',').next().unwrap().parse::<i64>().unwrap().unsigned_abs() as usize;
         if !["auth", "hello", "quit", "reset"].contains(&name) {
             let reply = app.run(&(name.to_owned() + &" 1".repeat(arity - 1))).await;
             assert!(reply.starts_with("-NOAUTH"), "{name}: {reply}");
         }
     }
-    let secret = secure
-        .token("app", "write:shop/app: read:shop/readable")
-        .await;
+    let secret = secure.token("app", "write:shop/app: read:shop/readable").await;
     let steps = [
         ("HELLO 3", "-NOAUTH"),
         ("AUTH wrong", "-WRONGPASS"),
@@ -109,14 +85,9 @@ async fn every_command_checks_the_token_and_its_grants() {
     for command in denied.split('|') {
         app.expect(&[(command, "-NOPERM")]).await;
     }
-    root.expect(&[("MGET secret readable app:2", r#"["1", "2", $-1]"#)])
-        .await;
+    root.expect(&[("MGET secret readable app:2", r#"["1", "2", $-1]"#)]).await;
 
-    let quota = SetQuota {
-        namespace: "shop".to_owned(),
-        max_keys: Some(3),
-        ..SetQuota::default()
-    };
+    let quota = SetQuota { namespace: "shop".to_owned(), max_keys: Some(3), ..SetQuota::default() };
     secure.root().set_quota(quota).await.unwrap();
     for command in ["SET app:2 v", "INCR app:2", "MSET app:1 w app:2 v"] {
         app.expect(&[(command, "-QUOTAEXCEEDED")]).await;
@@ -130,10 +101,5 @@ async fn every_command_checks_the_token_and_its_grants() {
     .await;
     secure.root().revoke_token("app").await.unwrap();
     app.expect(&[("GET readable", "-NOAUTH")]).await;
-    assert!(
-        secure
-            .audit(0)
-            .iter()
-            .any(|record| record.to_string().contains(r#""resp""#))
-    );
+    assert!(secure.audit(0).iter().any(|record| record.to_string().contains(r#""resp""#)));
 }

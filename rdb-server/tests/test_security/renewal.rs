@@ -37,78 +37,47 @@ async fn watches_locks_and_calls_survive_the_rotation_of_a_token_file() {
     put(&app, "shop", "early").await.unwrap();
 
     // The file changes only after the old secret has been rejected.
-    let rotation = RotateTokenRequest {
-        name: "app".to_owned(),
-        ..Default::default()
-    };
+    let rotation = RotateTokenRequest { name: "app".to_owned(), ..Default::default() };
     let secret = root.rotate_token(rotation).await.unwrap().secret;
     put(&root, "shop", "missed").await.unwrap();
     let save = async {
-        let is_denied = || {
-            secure
-                .audit(0)
-                .iter()
-                .any(|it| it["operation"] == "Watch" && it["token"].is_null())
-        };
-        eventually(START, "the old secret is rejected", async || {
-            ensure(is_denied(), "not yet")
-        })
-        .await;
+        let is_denied =
+            || secure.audit(0).iter().any(|it| it["operation"] == "Watch" && it["token"].is_null());
+        eventually(START, "the old secret is rejected", async || ensure(is_denied(), "not yet"))
+            .await;
         replace(&file, &secret);
     };
-    let (written, seen, ()) = tokio::join!(
-        put(&app, "shop", "late"),
-        sees(&mut changes, "missed"),
-        save
-    );
+    let (written, seen, ()) =
+        tokio::join!(put(&app, "shop", "late"), sees(&mut changes, "missed"), save);
     written.and(seen).unwrap();
     assert!(lock.unwrap().unwrap().release().await.unwrap());
 
     // A new token is used even though the old one stays valid.
     assert_eq!(code(put(&app, "cart", "k").await), Code::PermissionDenied);
     replace(&file, &secure.token("wider", "write:*").await);
-    let write = async || {
-        put(&app, "cart", "k")
-            .await
-            .map_err(|error| error.to_string())
-    };
+    let write = async || put(&app, "cart", "k").await.map_err(|error| error.to_string());
     eventually(START, "the client uses the new token", write).await;
 
     let mut changes = watch(&app).await;
     root.revoke_token("wider").await.unwrap();
     put(&root, "shop", "hidden").await.unwrap();
-    assert_eq!(
-        code(sees(&mut changes, "hidden").await),
-        Code::Unauthenticated
-    );
+    assert_eq!(code(sees(&mut changes, "hidden").await), Code::Unauthenticated);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_outlives_its_renewed_certificate_but_not_the_stores_ca() {
     let secure = Secure::with_auth(1, &[]).await;
     let (root, identity) = (secure.root(), Identity::Client("app".to_owned()));
-    let request = CreateTokenRequest {
-        client_certificate: true,
-        ..new_token("app", "read:shop")
-    };
+    let request = CreateTokenRequest { client_certificate: true, ..new_token("app", "read:shop") };
     root.create_token(request).await.unwrap();
     let ca = secure.ca.path("client-ca.crt");
     fs::copy(secure.ca.path("ca.crt"), &ca).unwrap();
     let files = secure.ca.issue("app", &identity, &[], briefly()).unwrap();
-    let app = secure.client(
-        0,
-        &credentials_of(Files {
-            ca: ca.clone(),
-            ..files
-        }),
-    );
+    let app = secure.client(0, &credentials_of(Files { ca: ca.clone(), ..files }));
     let mut changes = watch(&app).await;
 
     secure.ca.issue("app", &identity, &[], in_a_year()).unwrap();
-    secure
-        .cluster
-        .says(0, "whose certificate is no longer valid")
-        .await;
+    secure.cluster.says(0, "whose certificate is no longer valid").await;
     put(&root, "shop", "late").await.unwrap();
     sees(&mut changes, "late").await.unwrap();
 
@@ -116,9 +85,7 @@ async fn a_watch_outlives_its_renewed_certificate_but_not_the_stores_ca() {
     replace(&ca, &fs::read_to_string(other.path("ca.crt")).unwrap());
     eventually(START, "the client leaves the store", async || {
         let result = get_stale(&app, "shop", "late").await;
-        let is_closed = result
-            .as_ref()
-            .is_err_and(|error| error.message.contains("unknown CA"));
+        let is_closed = result.as_ref().is_err_and(|error| error.message.contains("unknown CA"));
         ensure(is_closed, format!("{result:?}"))
     })
     .await;

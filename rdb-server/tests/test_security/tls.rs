@@ -12,11 +12,7 @@ use tokio::process::Command;
 /// Runs a program that must succeed, and returns its output.
 pub(super) async fn run(command: &mut Command) -> String {
     let output = command.output().await.unwrap();
-    assert!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()
 }
 
@@ -25,10 +21,8 @@ pub(super) async fn run(command: &mut Command) -> String {
 async fn errors_name_their_cause() {
     let mut secure = Secure::without_auth(1, &[]).await;
     let stranger = Authority::create(secure.cluster.dir().join("stranger")).unwrap();
-    let (name, yesterday) = (
-        Identity::Client("app".to_owned()),
-        SystemTime::now() - Duration::from_secs(86_400),
-    );
+    let (name, yesterday) =
+        (Identity::Client("app".to_owned()), SystemTime::now() - Duration::from_secs(86_400));
     let expired = secure.ca.issue("expired", &name, &[], yesterday).unwrap();
     let foreign = Files {
         ca: secure.ca.path("ca.crt"),
@@ -40,59 +34,27 @@ async fn errors_name_their_cause() {
         format!("localhost:{}", secure.cluster.addr(0).port()),
     );
     for (endpoint, credentials, cause) in [
-        (
-            &addr,
-            Credentials::default(),
-            "requires TLS, but the connection is plaintext",
-        ),
-        (
-            &addr,
-            stranger.anonymous(),
-            "its certificate is signed by an unknown CA",
-        ),
+        (&addr, Credentials::default(), "requires TLS, but the connection is plaintext"),
+        (&addr, stranger.anonymous(), "its certificate is signed by an unknown CA"),
         (&by_name, secure.ca.anonymous(), "wrong name"),
-        (
-            &addr,
-            credentials_of(expired),
-            "rejected this side's certificate: it expired at",
-        ),
+        (&addr, credentials_of(expired), "rejected this side's certificate: it expired at"),
         (
             &addr,
             credentials_of(foreign),
             "rejected this side's certificate: it is signed by an unknown CA",
         ),
-        (
-            &plain.addr(0).to_string(),
-            secure.ca.anonymous(),
-            "speaks plaintext",
-        ),
-        (
-            &secure.cluster.http_addr(0).to_string(),
-            secure.ca.anonymous(),
-            "another protocol",
-        ),
+        (&plain.addr(0).to_string(), secure.ca.anonymous(), "speaks plaintext"),
+        (&secure.cluster.http_addr(0).to_string(), secure.ca.anonymous(), "another protocol"),
     ] {
-        let options = ClientOptions {
-            wait_for_ready: false,
-            ..ClientOptions::new([endpoint])
-        };
-        let error = put(
-            &Client::with_credentials(options, &credentials).unwrap(),
-            "shop",
-            "k",
-        )
-        .await
-        .unwrap_err();
+        let options = ClientOptions { wait_for_ready: false, ..ClientOptions::new([endpoint]) };
+        let error = put(&Client::with_credentials(options, &credentials).unwrap(), "shop", "k")
+            .await
+            .unwrap_err();
         assert!(error.to_string().contains(cause), "{cause}: {error}");
         assert_eq!(error.outcome, rdb_client::Outcome::NotApplied, "{error}");
     }
-    let response = http::get(secure.cluster.http_addr(0), "/livez")
-        .await
-        .unwrap();
-    assert!(
-        response.status == 400 && response.body.contains("requires TLS"),
-        "{response:?}"
-    );
+    let response = http::get(secure.cluster.http_addr(0), "/livez").await.unwrap();
+    assert!(response.status == 400 && response.body.contains("requires TLS"), "{response:?}");
     assert!(
         Client::with_credentials(
             ClientOptions::new([&addr]),
@@ -104,20 +66,11 @@ async fn errors_name_their_cause() {
     // A handshake that stalls does not keep its connection.
     let mut stalled = tokio::net::TcpStream::connect(&addr).await.unwrap();
     stalled.write_all(&[0x16, 3, 1]).await.unwrap();
-    assert!(
-        tokio::time::timeout(START, stalled.read_to_end(&mut Vec::new()))
-            .await
-            .is_ok()
-    );
+    assert!(tokio::time::timeout(START, stalled.read_to_end(&mut Vec::new())).await.is_ok());
 
     secure.cluster.stop(0).await;
     for (issuer, identity, expires, cause) in [
-        (
-            &secure.ca,
-            Identity::Store(1),
-            yesterday,
-            "the certificate expired at",
-        ),
+        (&secure.ca, Identity::Store(1), yesterday, "the certificate expired at"),
         (
             &secure.ca,
             Identity::Store(2),
@@ -126,19 +79,9 @@ async fn errors_name_their_cause() {
         ),
         (&stranger, Identity::Store(1), in_a_year(), "unknown CA"),
     ] {
-        let (cert, key) = issuer
-            .issue("wrong", &identity, &[], expires)
-            .unwrap()
-            .identity
-            .unwrap();
-        secure
-            .cluster
-            .node_mut(0)
-            .set_flag("--tls-cert", cert.to_str().unwrap());
-        secure
-            .cluster
-            .node_mut(0)
-            .set_flag("--tls-key", key.to_str().unwrap());
+        let (cert, key) = issuer.issue("wrong", &identity, &[], expires).unwrap().identity.unwrap();
+        secure.cluster.node_mut(0).set_flag("--tls-cert", cert.to_str().unwrap());
+        secure.cluster.node_mut(0).set_flag("--tls-key", key.to_str().unwrap());
         let line = rejection(&mut secure.cluster, 0).await;
         assert!(line.contains(cause), "{cause}: {line}");
     }
@@ -147,41 +90,21 @@ async fn errors_name_their_cause() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_is_only_the_one_that_its_certificate_names() {
     let mut secure = Secure::without_auth(1, &[]).await;
-    let member = raft::Member {
-        store_id: 3,
-        ..Default::default()
-    };
+    let member = raft::Member { store_id: 3, ..Default::default() };
     let hello = raft::peer_request::Body::Hello(raft::Hello {
         from: Some(member.clone()),
         ..Default::default()
     });
-    let hello = raft::PeerRequest {
-        body: Some(hello),
-        ..Default::default()
-    };
-    let store = Some(raft::RegisterStore {
-        member: Some(member),
-        ..Default::default()
-    });
-    let join = raft::JoinRequest {
-        store,
-        ..Default::default()
-    };
-    for (path, message) in [
-        ("Peer/Exchange", hello.encode_to_vec()),
-        ("Join/Join", join.encode_to_vec()),
-    ] {
+    let hello = raft::PeerRequest { body: Some(hello), ..Default::default() };
+    let store = Some(raft::RegisterStore { member: Some(member), ..Default::default() });
+    let join = raft::JoinRequest { store, ..Default::default() };
+    for (path, message) in
+        [("Peer/Exchange", hello.encode_to_vec()), ("Join/Join", join.encode_to_vec())]
+    {
         for (id, expected) in [(2, Code::PermissionDenied), (3, Code::Ok)] {
             let files = secure.certificate(Identity::Store(id));
             assert_eq!(
-                call(
-                    &secure,
-                    &files,
-                    None,
-                    &format!("/flaredb.raft.v1.{path}"),
-                    &message
-                )
-                .await,
+                call(&secure, &files, None, &format!("/flaredb.raft.v1.{path}"), &message).await,
                 expected,
                 "{path}"
             );
@@ -196,10 +119,7 @@ async fn a_store_is_only_the_one_that_its_certificate_names() {
     secure.ca.secure(&mut node).unwrap();
     secure.cluster.nodes.push(node);
     secure.cluster.launch(1);
-    secure
-        .cluster
-        .says(1, "flaredb://store/1, which is not the expected store")
-        .await;
+    secure.cluster.says(1, "flaredb://store/1, which is not the expected store").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -222,23 +142,13 @@ async fn certificates_from_openssl_work_and_their_common_name_means_nothing() {
         cp store-2.key named.key; sign named root 'subjectAltName=DNS:store-1' 'flaredb:\/\/store\/1'
         cp store-2.key twice.key; sign twice root 'subjectAltName=URI:flaredb://store/1,URI:flaredb://client/app'
         openssl x509 -in root.crt -text | sed 's/$/\r/' >>ca.crt"#;
-    run(Command::new("bash")
-        .args(["-c", script])
-        .current_dir(secure.ca.path("")))
-    .await;
+    run(Command::new("bash").args(["-c", script]).current_dir(secure.ca.path(""))).await;
     secure.start(0..3).await;
-    put(&secure.client(2, &secure.ca.anonymous()), "shop", "k")
-        .await
-        .unwrap();
+    put(&secure.client(2, &secure.ca.anonymous()), "shop", "k").await.unwrap();
     for stem in ["named", "twice"] {
-        let identity = Some((
-            secure.ca.path(&format!("{stem}.crt")),
-            secure.ca.path(&format!("{stem}.key")),
-        ));
-        let files = Files {
-            identity,
-            ..secure.ca.files()
-        };
+        let identity =
+            Some((secure.ca.path(&format!("{stem}.crt")), secure.ca.path(&format!("{stem}.key"))));
+        let files = Files { identity, ..secure.ca.files() };
         assert_eq!(
             call(&secure, &files, None, "/flaredb.raft.v1.Peer/Exchange", &[]).await,
             Code::PermissionDenied
@@ -247,11 +157,7 @@ async fn certificates_from_openssl_work_and_their_common_name_means_nothing() {
     let samples = rdb_testkit::metrics::parse(&secure.curl(0, "/metrics", &[]).await.body).unwrap();
     let days_left = |certificate: &str| {
         let name = format!("flaredb_tls_expiry_timestamp_seconds{{certificate=\"{certificate}\"}}");
-        let at = samples
-            .iter()
-            .find(|sample| sample.is(&name))
-            .unwrap()
-            .number;
+        let at = samples.iter().find(|sample| sample.is(&name)).unwrap().number;
         ((at - std::time::UNIX_EPOCH.elapsed().unwrap().as_secs_f64()) / 86_400.0).round()
     };
     assert_eq!([days_left("store"), days_left("ca")], [9.0, 30.0]);
@@ -269,26 +175,16 @@ async fn the_cluster_moves_to_a_new_ca_under_load_and_survives_a_bad_file() {
             }
         }
     });
-    let request = CreateTokenRequest {
-        client_certificate: true,
-        ..new_token("app", "read:shop")
-    };
+    let request = CreateTokenRequest { client_certificate: true, ..new_token("app", "read:shop") };
     root.create_token(request).await.unwrap();
-    let old_client = secure.client(
-        0,
-        &credentials_of(secure.certificate(Identity::Client("app".to_owned()))),
-    );
+    let old_client =
+        secure.client(0, &credentials_of(secure.certificate(Identity::Client("app".to_owned()))));
     get_stale(&old_client, "shop", "k").await.unwrap();
     let reloads = async |count: usize| {
         for store in 0..3 {
             let done = async || {
                 ensure(
-                    secure
-                        .cluster
-                        .log(store)
-                        .matches("reloaded the TLS")
-                        .count()
-                        >= count,
+                    secure.cluster.log(store).matches("reloaded the TLS").count() >= count,
                     "not yet",
                 )
             };
@@ -296,67 +192,26 @@ async fn the_cluster_moves_to_a_new_ca_under_load_and_survives_a_bad_file() {
         }
     };
 
-    replace(
-        &secure.ca.path("store-1.crt"),
-        "-----BEGIN CERTIFICATE-----\nhalf",
-    );
-    secure
-        .cluster
-        .says(0, "the previous ones stay in use")
-        .await;
+    replace(&secure.ca.path("store-1.crt"), "-----BEGIN CERTIFICATE-----\nhalf");
+    secure.cluster.says(0, "the previous ones stay in use").await;
     assert_eq!(secure.curl(0, "/livez", &[]).await.status, 200);
-    let status = root
-        .cluster_status()
-        .await
-        .unwrap()
-        .stores
-        .remove(0)
-        .status
-        .unwrap();
-    assert!(
-        status
-            .security
-            .unwrap()
-            .reload_error
-            .contains("store-1.crt")
-    );
-    secure
-        .ca
-        .issue(
-            "store-1",
-            &Identity::Store(1),
-            &["db1".to_owned()],
-            in_a_year(),
-        )
-        .unwrap();
-    secure
-        .cluster
-        .says(0, "does not cover this store's address")
-        .await;
+    let status = root.cluster_status().await.unwrap().stores.remove(0).status.unwrap();
+    assert!(status.security.unwrap().reload_error.contains("store-1.crt"));
+    secure.ca.issue("store-1", &Identity::Store(1), &["db1".to_owned()], in_a_year()).unwrap();
+    secure.cluster.says(0, "does not cover this store's address").await;
     assert_eq!(secure.curl(0, "/livez", &[]).await.status, 200);
     secure
         .ca
-        .issue(
-            "store-1",
-            &Identity::Store(1),
-            &["127.0.0.1".to_owned()],
-            in_a_year(),
-        )
+        .issue("store-1", &Identity::Store(1), &["127.0.0.1".to_owned()], in_a_year())
         .unwrap();
     secure.cluster.says(0, "reloaded the TLS").await;
 
     let new = Authority::create(secure.cluster.dir().join("new")).unwrap();
     let read =
         |authority: &Authority, name: &str| fs::read_to_string(authority.path(name)).unwrap();
-    replace(
-        &secure.ca.path("ca.crt"),
-        &(read(&secure.ca, "ca.crt") + &read(&new, "ca.crt")),
-    );
+    replace(&secure.ca.path("ca.crt"), &(read(&secure.ca, "ca.crt") + &read(&new, "ca.crt")));
     for store in 0..3 {
-        assert_eq!(
-            root.on_endpoint(store).reload().await.unwrap().warnings,
-            [""; 0]
-        );
+        assert_eq!(root.on_endpoint(store).reload().await.unwrap().warnings, [""; 0]);
     }
     for id in 1..=3 {
         new.issue(
@@ -376,9 +231,7 @@ async fn the_cluster_moves_to_a_new_ca_under_load_and_survives_a_bad_file() {
     let is_rejected = async || {
         let result = get_stale(&old_client, "shop", "k").await;
         ensure(
-            result
-                .as_ref()
-                .is_err_and(|error| error.message.contains("unknown CA")),
+            result.as_ref().is_err_and(|error| error.message.contains("unknown CA")),
             format!("{result:?}"),
         )
     };
@@ -387,11 +240,8 @@ async fn the_cluster_moves_to_a_new_ca_under_load_and_survives_a_bad_file() {
     for store in 0..3 {
         secure.ready(store).await;
         let client = secure.client(store, &new.anonymous().with_token(ROOT_TOKEN));
-        let serves = async || {
-            put(&client, "shop", "after")
-                .await
-                .map_err(|error| error.to_string())
-        };
+        let serves =
+            async || put(&client, "shop", "after").await.map_err(|error| error.to_string());
         eventually(START, "the store serves", serves).await;
     }
     stop.cancel();
@@ -407,22 +257,11 @@ async fn grpcurl_and_grpcio_work_over_tls() {
     match find_on_path("grpcurl") {
         None => println!("\nSKIPPED: grpcurl is not installed (scripts/test-setup.sh)\n"),
         Some(program) => {
-            let args = [
-                "-H",
-                &header,
-                "-d",
-                r#"{"key":"aw=="}"#,
-                &addr,
-                "flaredb.kv.v1.Kv/Get",
-            ];
+            let args = ["-H", &header, "-d", r#"{"key":"aw=="}"#, &addr, "flaredb.kv.v1.Kv/Get"];
             assert!(
-                run(Command::new(program)
-                    .env_clear()
-                    .arg("-cacert")
-                    .arg(&ca)
-                    .args(args))
-                .await
-                .contains("dmFsdWU=")
+                run(Command::new(program).env_clear().arg("-cacert").arg(&ca).args(args))
+                    .await
+                    .contains("dmFsdWU=")
             );
         }
     }
@@ -442,16 +281,10 @@ except grpc.RpcError as error:
         None => println!("\nSKIPPED: grpcio is not installed (scripts/test-setup.sh)\n"),
         Some(program) => {
             let mut python = Command::new(program.canonicalize().unwrap());
-            let output = run(python
-                .env_clear()
-                .args(["-c", script])
-                .arg(&ca)
-                .args([&addr, ROOT_TOKEN]))
-            .await;
-            assert!(
-                output.contains("value") && output.contains("UNAUTHENTICATED"),
-                "{output}"
-            );
+            let output =
+                run(python.env_clear().args(["-c", script]).arg(&ca).args([&addr, ROOT_TOKEN]))
+                    .await;
+            assert!(output.contains("value") && output.contains("UNAUTHENTICATED"), "{output}");
         }
     }
 }

@@ -18,10 +18,7 @@ pub(super) fn spoil(bug: Bug, store: StoreId, disk: &MemoryEngine, next: Option<
         }
         Bug::TailCutAtRestart => {
             let mut last: Option<Bytes> = None;
-            for (key, _) in disk
-                .scan(Family::RaftLog, &KeyRange::all(), false)
-                .flatten()
-            {
+            for (key, _) in disk.scan(Family::RaftLog, &KeyRange::all(), false).flatten() {
                 let ends_region = |last: &Bytes| last.get(..8) != key.get(..8);
                 if let Some(last) = last.take_if(|last| ends_region(last)) {
                     batch.delete(Family::RaftLog, last);
@@ -70,9 +67,7 @@ pub(super) fn spoil(bug: Bug, store: StoreId, disk: &MemoryEngine, next: Option<
                 let Some(members) = stored.and_then(|stored| stored.membership.as_mut()) else {
                     continue;
                 };
-                let alone = Voters {
-                    store_ids: vec![store.get().into()],
-                };
+                let alone = Voters { store_ids: vec![store.get().into()] };
                 members.configs = vec![alone];
                 batch.put(Family::Region, key, row.encode_to_vec());
             }
@@ -87,14 +82,8 @@ pub(super) fn spoil(bug: Bug, store: StoreId, disk: &MemoryEngine, next: Option<
 fn unapplied_logs(disk: &MemoryEngine) -> impl Iterator<Item = (Bytes, RegionRow, LogId)> {
     let rows = disk.scan(Family::Region, &KeyRange::all(), false).flatten();
     rows.filter_map(|(key, value)| {
-        let (_, last) = disk
-            .scan(Family::RaftLog, &KeyRange::prefix(&key), true)
-            .next()?
-            .ok()?;
-        let (row, last) = (
-            RegionRow::decode(value).ok()?,
-            Entry::decode(last).ok()?.log_id?,
-        );
+        let (_, last) = disk.scan(Family::RaftLog, &KeyRange::prefix(&key), true).next()?.ok()?;
+        let (row, last) = (RegionRow::decode(value).ok()?, Entry::decode(last).ok()?.log_id?);
         let is_region = key.len() == size_of::<u64>();
         (is_region && row.applied?.index < last.index).then_some((key, row, last))
     })

@@ -45,33 +45,19 @@ impl FaultyEngine {
     /// Whether an operation reaches the disk.
     fn passes(&self, op: Op<'_>) -> bool {
         match (self.bug, op) {
-            (
-                Bug::VoteNotPersisted,
-                Op::Put {
-                    family: Family::RaftState,
-                    key,
-                    value,
-                },
-            ) if key.ends_with(b"vote") => {
+            (Bug::VoteNotPersisted, Op::Put { family: Family::RaftState, key, value })
+                if key.ends_with(b"vote") =>
+            {
                 let [key, value] = [key, value].map(Bytes::copy_from_slice);
                 self.votes.lock().insert(key, value);
                 false
             }
-            (
-                Bug::TruncationIgnored,
-                Op::DeleteRange {
-                    family: Family::RaftLog,
-                    start,
-                    ..
-                },
-            ) => !self.cuts_an_end(start),
-            (
-                Bug::RecordNotWritten,
-                Op::Put {
-                    family: Family::Data,
-                    ..
-                },
-            ) => !(self.records.fetch_add(1, Ordering::Relaxed) + 1).is_multiple_of(FORGOTTEN),
+            (Bug::TruncationIgnored, Op::DeleteRange { family: Family::RaftLog, start, .. }) => {
+                !self.cuts_an_end(start)
+            }
+            (Bug::RecordNotWritten, Op::Put { family: Family::Data, .. }) => {
+                !(self.records.fetch_add(1, Ordering::Relaxed) + 1).is_multiple_of(FORGOTTEN)
+            }
             (bug, op) => super::switching::passes(bug, op),
         }
     }
@@ -82,10 +68,7 @@ impl FaultyEngine {
         let start = Bytes::copy_from_slice(start);
         let region = start.slice(..8.min(start.len()));
         let before = KeyRange::new(region, start);
-        self.real
-            .scan(Family::RaftLog, &before, false)
-            .next()
-            .is_some()
+        self.real.scan(Family::RaftLog, &before, false).next().is_some()
     }
 }
 
@@ -154,10 +137,9 @@ impl Engine for FaultyEngine {
     fn snapshot(&self) -> Arc<dyn View> {
         let whole = self.real.snapshot();
         match self.bug {
-            Bug::RequestIdsNotInSnapshot | Bug::SnapshotIncomplete => Arc::new(Gaps {
-                bug: self.bug,
-                whole,
-            }),
+            Bug::RequestIdsNotInSnapshot | Bug::SnapshotIncomplete => {
+                Arc::new(Gaps { bug: self.bug, whole })
+            }
             _ => whole,
         }
     }

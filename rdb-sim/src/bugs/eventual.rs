@@ -41,15 +41,10 @@ pub(super) fn rewrite(
         Bug::CopyWipesOwnWrites => {
             // What puts a copy or a snapshot in place removes a whole range first.
             let replaces = batch.ops().any(|op| match op {
-                Op::DeleteRange {
-                    family: Family::Data,
-                    ..
-                } => true,
-                Op::DeleteRange {
-                    family: Family::OriginLog,
-                    start,
-                    ..
-                } => layout::sequence_of(start) == Some(0),
+                Op::DeleteRange { family: Family::Data, .. } => true,
+                Op::DeleteRange { family: Family::OriginLog, start, .. } => {
+                    layout::sequence_of(start) == Some(0)
+                }
                 _ => false,
             });
             if !replaces {
@@ -76,11 +71,11 @@ fn is_eventual(value: &[u8], is_such: impl Fn(&Record) -> bool) -> bool {
 
 fn without_tombstone(op: Op<'_>) -> Op<'_> {
     match op {
-        Op::Put {
-            family: family @ Family::Data,
-            key,
-            value,
-        } if is_eventual(value, |record| record.tombstone) => Op::Delete { family, key },
+        Op::Put { family: family @ Family::Data, key, value }
+            if is_eventual(value, |record| record.tombstone) =>
+        {
+            Op::Delete { family, key }
+        }
         op => op,
     }
 }
@@ -88,9 +83,7 @@ fn without_tombstone(op: Op<'_>) -> Op<'_> {
 /// A row with its stamp an hour ahead; `None`: it stays as it is.
 fn far_ahead(store: StoreId, family: Family, value: &[u8]) -> Option<Bytes> {
     let moved = |sequence: u64, stamp: u64| {
-        let of_another = Timestamp(stamp)
-            .store()
-            .is_some_and(|origin| origin != store);
+        let of_another = Timestamp(stamp).store().is_some_and(|origin| origin != store);
         (of_another && sequence > 0 && sequence.is_multiple_of(FAR_AHEAD)).then(|| stamp + HOUR)
     };
     match family {
@@ -122,10 +115,7 @@ pub(super) fn skips_sync(bug: Bug, unsynced: &[WriteBatch]) -> bool {
 /// What a restart finds: some vectors ends a little before the truth.
 pub(super) fn forget_vectors(disk: &MemoryEngine, batch: &mut WriteBatch) {
     for (key, value) in disk.scan(Family::Region, &KeyRange::all(), false).flatten() {
-        if !key
-            .get(8..)
-            .is_some_and(|rest| rest.starts_with(b"eventual/"))
-        {
+        if !key.get(8..).is_some_and(|rest| rest.starts_with(b"eventual/")) {
             continue;
         }
         if let Ok(mut row) = EventualRow::decode(value) {

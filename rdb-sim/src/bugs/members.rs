@@ -18,20 +18,12 @@ const LAST_REGION: u64 = 5;
 
 /// What a batch becomes on its way to `disk`.
 pub(super) fn rewrite(bug: Bug, disk: &dyn View, batch: &WriteBatch) -> WriteBatch {
-    let mark = |region| {
-        disk.get(Family::Region, &store_keys::installing(RegionId(region)))
-            .ok()?
-    };
+    let mark = |region| disk.get(Family::Region, &store_keys::installing(RegionId(region))).ok()?;
     let is_joining = (2..=LAST_REGION)
         .filter_map(mark)
         .any(|row| InstallMark::decode(row).is_ok_and(|mark| mark.first));
     let is_dropped = |op: &Op<'_>| {
-        let Op::Put {
-            family: Family::Data,
-            value,
-            ..
-        } = op
-        else {
+        let Op::Put { family: Family::Data, value, .. } = op else {
             return false;
         };
         let record = Record::decode(value.to_vec().into()).unwrap_or_default();
@@ -41,23 +33,14 @@ pub(super) fn rewrite(bug: Bug, disk: &dyn View, batch: &WriteBatch) -> WriteBat
             _ => false,
         }
     };
-    let mut rewritten: WriteBatch = batch
-        .ops()
-        .filter(|op| !(is_joining && is_dropped(op)))
-        .collect();
+    let mut rewritten: WriteBatch =
+        batch.ops().filter(|op| !(is_joining && is_dropped(op))).collect();
     for op in batch.ops().filter(|_| bug == Bug::AbandonedCountsAsDrained) {
-        if let Op::Put {
-            family: Family::Region,
-            key,
-            value,
-        } = op
+        if let Op::Put { family: Family::Region, key, value } = op
             && *key == store_keys::row("roster")
             && let Ok(mut roster) = Roster::decode(value)
         {
-            roster
-                .removed
-                .iter_mut()
-                .for_each(|removed| removed.drained = true);
+            roster.removed.iter_mut().for_each(|removed| removed.drained = true);
             rewritten.put(Family::Region, key, roster.encode_to_vec());
         }
     }
@@ -74,25 +57,14 @@ pub(super) struct Forger {
 
 impl Forger {
     pub(super) fn new(bug: Bug, disks: Disks) -> Forger {
-        Forger {
-            bug,
-            disks,
-            responses: Default::default(),
-        }
+        Forger { bug, disks, responses: Default::default() }
     }
 
     /// Whether the store that is asked is leaving, according to the store that asks.
     fn is_retired(&self, letter: &Envelope) -> Option<bool> {
         let disk = self.disks.lock().get(&letter.from)?.clone();
-        let row = disk
-            .get(Family::Region, &layout::region(letter.region))
-            .ok()??;
-        Some(
-            RegionRow::decode(row)
-                .ok()?
-                .retired
-                .contains(&u32::from(letter.to.get())),
-        )
+        let row = disk.get(Family::Region, &layout::region(letter.region)).ok()??;
+        Some(RegionRow::decode(row).ok()?.retired.contains(&u32::from(letter.to.get())))
     }
 }
 
@@ -105,13 +77,11 @@ impl Tap for Forger {
         match (self.bug, &letter.body, answer) {
             (Bug::PromotedEarly, _, Ok(peer_response::Body::Status(status))) => {
                 // The first report of a region counts.
-                status
-                    .regions
-                    .extend((1..=LAST_REGION).map(|region_id| RegionReport {
-                        region_id,
-                        applied_index: u64::MAX,
-                        ..RegionReport::default()
-                    }));
+                status.regions.extend((1..=LAST_REGION).map(|region_id| RegionReport {
+                    region_id,
+                    applied_index: u64::MAX,
+                    ..RegionReport::default()
+                }));
             }
             (Bug::RemovalNotAnnounced, _, Ok(peer_response::Body::ClockReading(reading))) => {
                 reading.roster = None

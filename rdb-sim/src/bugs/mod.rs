@@ -147,11 +147,7 @@ pub struct Bugs {
 impl Bugs {
     /// With one bug, or none.
     pub fn new(bug: Option<Bug>) -> Bugs {
-        Bugs {
-            bug,
-            unsynced: Arc::default(),
-            disks: Arc::default(),
-        }
+        Bugs { bug, unsynced: Arc::default(), disks: Arc::default() }
     }
 
     /// What `store` gets as its engine.
@@ -159,12 +155,9 @@ impl Bugs {
         self.disks.lock().insert(store, real.clone());
         match self.bug {
             None => real,
-            Some(bug) => Arc::new(engine::FaultyEngine::new(
-                bug,
-                store,
-                real,
-                self.unsynced.clone(),
-            )),
+            Some(bug) => {
+                Arc::new(engine::FaultyEngine::new(bug, store, real, self.unsynced.clone()))
+            }
         }
     }
 

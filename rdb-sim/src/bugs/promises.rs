@@ -50,10 +50,7 @@ pub(super) struct Promises {
 
 impl Promises {
     pub(super) fn new(disks: Disks) -> Promises {
-        Promises {
-            heard: Mutex::default(),
-            disks,
-        }
+        Promises { heard: Mutex::default(), disks }
     }
 
     /// Bends a question; or answers it in the place of who was asked.
@@ -128,10 +125,8 @@ impl Promises {
         let held_back = heard.held_back.entry(seal).or_default();
         if *held_back < MAX_WITHHELD {
             *held_back += 1;
-            *answer = Err(TransportError::Unreachable {
-                to,
-                why: "the answer is held back".to_owned(),
-            });
+            *answer =
+                Err(TransportError::Unreachable { to, why: "the answer is held back".to_owned() });
         }
     }
 
@@ -150,10 +145,7 @@ impl Promises {
             }
             fence.raise(origin, last + more);
             if !ask.holders.iter().any(|holder| holder.origin == id) {
-                ask.holders.push(OriginHolder {
-                    origin: id,
-                    store_id: u32::from(holder.get()),
-                });
+                ask.holders.push(OriginHolder { origin: id, store_id: u32::from(holder.get()) });
             }
         }
         ask.fence = vector_to_wire(&fence);

@@ -15,12 +15,7 @@ use std::collections::BTreeMap;
 
 /// A change of a namespace's row in a region, in a batch.
 fn step(op: Op<'_>) -> Option<(RegionId, NamespaceId, RegionNamespaceRow)> {
-    let Op::Put {
-        family: Family::Region,
-        key,
-        value,
-    } = op
-    else {
+    let Op::Put { family: Family::Region, key, value } = op else {
         return None;
     };
     let region = key.get(..8)?.try_into().ok().map(u64::from_be_bytes)?;
@@ -34,14 +29,9 @@ fn step(op: Op<'_>) -> Option<(RegionId, NamespaceId, RegionNamespaceRow)> {
 /// Whether an operation reaches the disk.
 pub(super) fn passes(bug: Bug, op: Op<'_>) -> bool {
     match (bug, op) {
-        (
-            Bug::LateWritesDropped,
-            Op::Put {
-                family: Family::Conflicts,
-                value,
-                ..
-            },
-        ) => !ConflictRow::decode(value).is_ok_and(|row| row.set_aside),
+        (Bug::LateWritesDropped, Op::Put { family: Family::Conflicts, value, .. }) => {
+            !ConflictRow::decode(value).is_ok_and(|row| row.set_aside)
+        }
         _ => true,
     }
 }
@@ -85,9 +75,7 @@ pub(super) fn skips_sync(bug: Bug, unsynced: &[WriteBatch]) -> bool {
     let ops = || unsynced.iter().flat_map(WriteBatch::ops);
     let of_raft = |op: Op<'_>| matches!(op.family(), Family::RaftLog | Family::RaftState);
     bug == Bug::ReportBeforeSync
-        && ops()
-            .filter_map(step)
-            .any(|(_, _, row)| row.sealing.is_some())
+        && ops().filter_map(step).any(|(_, _, row)| row.sealing.is_some())
         && !ops().any(of_raft)
 }
 
@@ -96,18 +84,11 @@ pub(super) fn read(bug: Bug, family: Family, key: &[u8], value: Bytes) -> Bytes 
     if bug != Bug::BeginForgottenAtRestart || family != Family::Region {
         return value;
     }
-    let op = Op::Put {
-        family,
-        key,
-        value: &value,
-    };
+    let op = Op::Put { family, key, value: &value };
     match step(op) {
-        Some((_, _, row)) if row.sealing.is_some() => RegionNamespaceRow {
-            sealing: None,
-            ..row
+        Some((_, _, row)) if row.sealing.is_some() => {
+            RegionNamespaceRow { sealing: None, ..row }.encode_to_vec().into()
         }
-        .encode_to_vec()
-        .into(),
         _ => value,
     }
 }
@@ -153,9 +134,7 @@ impl Reported {
         let mut answers = self.answers.lock();
         match answer {
             Ok(peer_response::Body::Sealing(reply)) => {
-                let first = answers
-                    .entry(place)
-                    .or_insert_with(|| (letter.to, reply.clone()));
+                let first = answers.entry(place).or_insert_with(|| (letter.to, reply.clone()));
                 reply.clone_from(&first.1);
             }
             answer => {

@@ -41,13 +41,8 @@ impl Reported {
         }
         let mut others = heard.told.values();
         let other = others.find(|other| other.declared != register.declared)?;
-        let forged = RegisterStore {
-            declared: register.declared,
-            ..other.clone()
-        };
-        let command = Command {
-            kind: Some(command::Kind::RegisterStore(forged)),
-        };
+        let forged = RegisterStore { declared: register.declared, ..other.clone() };
+        let command = Command { kind: Some(command::Kind::RegisterStore(forged)) };
         if let peer_request::Body::Propose(propose) = &mut letter.body {
             propose.command = command.encode_to_vec().into();
         }

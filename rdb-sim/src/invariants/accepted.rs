@@ -14,9 +14,7 @@ pub const NAME: &str = "eventual writes are accepted alone";
 pub fn check(store: StoreId, reason: &str, served_before: bool, full: bool) -> Result<(), String> {
     let needs_others = ["NO_QUORUM", "NOT_LEADER", "DEADLINE_EXCEEDED"].contains(&reason);
     if served_before && needs_others && !(full && reason == "DEADLINE_EXCEEDED") {
-        return Err(format!(
-            "store {store} rejected an eventual write: {reason}"
-        ));
+        return Err(format!("store {store} rejected an eventual write: {reason}"));
     }
     Ok(())
 }
@@ -27,9 +25,7 @@ pub fn check(store: StoreId, reason: &str, served_before: bool, full: bool) -> R
 /// It blames a clock all the same.
 pub fn despite_clock(store: StoreId, reason: &str, clocks_are_right: bool) -> Result<(), String> {
     if reason == "CLOCK_SKEW" && clocks_are_right {
-        return Err(format!(
-            "store {store} returned {reason}, but no clock is skewed"
-        ));
+        return Err(format!("store {store} returned {reason}, but no clock is skewed"));
     }
     Ok(())
 }

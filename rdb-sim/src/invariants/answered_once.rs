@@ -15,10 +15,7 @@ impl Answers {
     /// # Errors
     /// It was answered with something else before.
     pub fn seen(&mut self, request_id: &[u8], answer: String) -> Result<(), String> {
-        let known = self
-            .0
-            .entry(request_id.to_vec())
-            .or_insert_with(|| answer.clone());
+        let known = self.0.entry(request_id.to_vec()).or_insert_with(|| answer.clone());
         if *known == answer {
             return Ok(());
         }

@@ -24,10 +24,8 @@ impl Committed {
         content: u64,
         store: StoreId,
     ) -> Result<(), String> {
-        let (known_term, known_content, by) = *self
-            .0
-            .entry((region, index))
-            .or_insert((term, content, store));
+        let (known_term, known_content, by) =
+            *self.0.entry((region, index)).or_insert((term, content, store));
         if (known_term, known_content) == (term, content) {
             return Ok(());
         }

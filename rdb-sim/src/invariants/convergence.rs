@@ -33,13 +33,7 @@ impl Reported {
         store: StoreId,
     ) -> Result<(), String> {
         let (region, namespace, epoch) = place;
-        let moment = (
-            region,
-            namespace,
-            epoch,
-            vector.to_string(),
-            expired_through_ms,
-        );
+        let moment = (region, namespace, epoch, vector.to_string(), expired_through_ms);
         let (known, by) = *self.0.entry(moment).or_insert((digest, store));
         if known == digest {
             return Ok(());
@@ -62,9 +56,7 @@ impl Reported {
 pub fn in_time(took_ms: Option<u64>, why_not: &str) -> Result<(), String> {
     match took_ms {
         Some(took_ms) if took_ms <= WITHIN_MS => Ok(()),
-        _ => Err(format!(
-            "replicas differ {WITHIN_MS} ms after everything was healed: {why_not}"
-        )),
+        _ => Err(format!("replicas differ {WITHIN_MS} ms after everything was healed: {why_not}")),
     }
 }
 

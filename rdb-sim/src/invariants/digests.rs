@@ -23,10 +23,7 @@ impl Digests {
         digest: Digest,
         store: StoreId,
     ) -> Result<(), String> {
-        let (known, by) = *self
-            .0
-            .entry((region, index, namespace))
-            .or_insert((digest, store));
+        let (known, by) = *self.0.entry((region, index, namespace)).or_insert((digest, store));
         if known == digest {
             return Ok(());
         }
@@ -69,16 +66,11 @@ mod tests {
     fn different_data_at_one_index_is_seen() {
         let (one, two) = (StoreId::new(1).unwrap(), StoreId::new(2).unwrap());
         let (region, namespace) = (RegionId(2), NamespaceId(1));
-        let record = Record {
-            stamp: Timestamp(9),
-            ..Record::default()
-        };
+        let record = Record { stamp: Timestamp(9), ..Record::default() };
         let mut other = Digest::default();
         other.add(b"key", &record);
         let mut digests = Digests::default();
-        digests
-            .seen(region, 4, namespace, Digest::default(), one)
-            .unwrap();
+        digests.seen(region, 4, namespace, Digest::default(), one).unwrap();
         digests.seen(region, 5, namespace, other, two).unwrap();
         assert!(digests.seen(region, 4, namespace, other, two).is_err());
         assert!(agree(one, region, namespace, other, Digest::default()).is_err());

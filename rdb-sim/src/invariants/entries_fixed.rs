@@ -31,10 +31,8 @@ impl Entries {
         content: u64,
         place: &str,
     ) -> Result<(), String> {
-        let (known, first) = self
-            .0
-            .entry((log, sequence))
-            .or_insert_with(|| (content, place.to_owned()));
+        let (known, first) =
+            self.0.entry((log, sequence)).or_insert_with(|| (content, place.to_owned()));
         if *known == content {
             return Ok(());
         }

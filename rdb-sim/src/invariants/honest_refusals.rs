@@ -15,9 +15,7 @@ pub const NAME: &str = "refused means not applied";
 pub fn check(refused: &BTreeSet<u64>, found: &BTreeSet<u64>) -> Result<(), String> {
     match refused.intersection(found).next() {
         None => Ok(()),
-        Some(key) => Err(format!(
-            "key {key} exists, but its put was rejected as not applied"
-        )),
+        Some(key) => Err(format!("key {key} exists, but its put was rejected as not applied")),
     }
 }
 

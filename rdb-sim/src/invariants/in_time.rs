@@ -14,9 +14,7 @@ pub fn check(what: &str, allowed_ms: u64, took_ms: u64) -> Result<(), String> {
     if took_ms <= allowed_ms + GRAIN_MS {
         return Ok(());
     }
-    Err(format!(
-        "{what} took {took_ms} ms, exceeding its timeout of {allowed_ms} ms"
-    ))
+    Err(format!("{what} took {took_ms} ms, exceeding its timeout of {allowed_ms} ms"))
 }
 
 #[cfg(test)]

@@ -122,11 +122,7 @@ impl Writes {
     }
 
     fn slack_ms(&self) -> u64 {
-        if self.wrong_clocks {
-            WRONG_CLOCKS_MS
-        } else {
-            RIGHT_CLOCKS_MS
-        }
+        if self.wrong_clocks { WRONG_CLOCKS_MS } else { RIGHT_CLOCKS_MS }
     }
 
     /// A store crashed, and lost something that it had written.
@@ -142,15 +138,9 @@ impl Writes {
     /// A write is quarantined, or only a removed store holds it. Only the last such write of a key may be listed, so the
     /// older ones that it replaced may be gone too.
     pub fn left_out(&mut self, at: &At, stamp: Timestamp) {
-        let older = self
-            .of
-            .get(at)
-            .into_iter()
-            .flatten()
-            .filter_map(Write::stamp);
+        let older = self.of.get(at).into_iter().flatten().filter_map(Write::stamp);
         let older = older.filter(|older| *older <= stamp);
-        self.set_aside
-            .extend(older.map(|stamp| (at.clone(), stamp)));
+        self.set_aside.extend(older.map(|stamp| (at.clone(), stamp)));
     }
 
     /// Whether any store has lost unsynced writes.
@@ -160,9 +150,7 @@ impl Writes {
 
     /// Whether a store crashed since.
     pub fn crashed_since(&self, store: StoreId, at_ms: u64) -> bool {
-        self.crashes
-            .get(&store)
-            .is_some_and(|all| all.iter().any(|crash| *crash >= at_ms))
+        self.crashes.get(&store).is_some_and(|all| all.iter().any(|crash| *crash >= at_ms))
     }
 
     /// The keys that were written to.
@@ -183,8 +171,7 @@ impl Writes {
         let crashes = stamp.store().and_then(|store| self.crashes.get(&store));
         write.relaxed
             && crashes.is_some_and(|all| {
-                all.iter()
-                    .any(|crash| *crash >= at_ms && *crash <= at_ms + RELAXED_MS)
+                all.iter().any(|crash| *crash >= at_ms && *crash <= at_ms + RELAXED_MS)
             })
     }
 
@@ -203,10 +190,7 @@ impl Writes {
 
     /// Whether the write of this stamp, which somebody saw, may be gone.
     pub fn may_have_gone(&self, at: &At, seen: Timestamp, seen_ms: u64) -> bool {
-        let relaxed = self
-            .of
-            .get(at)
-            .is_some_and(|all| all.iter().any(|write| write.relaxed));
+        let relaxed = self.of.get(at).is_some_and(|all| all.iter().any(|write| write.relaxed));
         relaxed
             && seen.store().is_some_and(|store| {
                 let before = seen_ms.saturating_sub(RELAXED_MS);
@@ -243,10 +227,7 @@ impl Writes {
             .max_by_key(|write| write.stamp());
         let live = found.filter(|(record, _)| !record.tombstone);
         if let Some((record, value)) = live {
-            let mut written = all
-                .iter()
-                .filter(|write| write.value == Some(value))
-                .peekable();
+            let mut written = all.iter().filter(|write| write.value == Some(value)).peekable();
             if written.peek().is_none() {
                 return Err((NAME, format!("{shown} holds {value}, which nobody wrote")));
             }
@@ -280,11 +261,7 @@ impl Writes {
         };
         match live {
             Some((record, value)) if record.stamp < stamp => {
-                let name = if newest.value.is_none() {
-                    RESURRECTED
-                } else {
-                    NAME
-                };
+                let name = if newest.value.is_none() { RESURRECTED } else { NAME };
                 Err((
                     name,
                     format!(
@@ -325,10 +302,7 @@ mod tests {
     }
 
     fn record(write: &Write) -> Record {
-        Record {
-            stamp: write.stamp().unwrap(),
-            ..Record::default()
-        }
+        Record { stamp: write.stamp().unwrap(), ..Record::default() }
     }
 
     #[test]
@@ -356,15 +330,9 @@ mod tests {
     #[test]
     fn what_expires_too_early_or_never_is_seen_while_clocks_are_right() {
         let at: At = ("open", Bytes::from_static(b"k"));
-        let write = Write {
-            ttl_ms: 5_000,
-            ..acknowledged(Some(1), 0)
-        };
+        let write = Write { ttl_ms: 5_000, ..acknowledged(Some(1), 0) };
         let expires_at_ms = write.stamp().unwrap().unix_ms() + write.ttl_ms;
-        let record = Record {
-            expires_at_ms,
-            ..record(&write)
-        };
+        let record = Record { expires_at_ms, ..record(&write) };
         let mut writes = Writes::default();
         writes.began(at.clone(), write);
         let passes = |writes: &Writes, now_ms| {
@@ -380,10 +348,7 @@ mod tests {
     fn a_relaxed_write_may_be_lost_with_its_store_only() {
         let at: At = ("loose", Bytes::from_static(b"k"));
         let mut writes = Writes::default();
-        let write = Write {
-            relaxed: true,
-            ..acknowledged(Some(1), 10)
-        };
+        let write = Write { relaxed: true, ..acknowledged(Some(1), 10) };
         writes.began(at.clone(), write);
         writes.crashed(StoreId::new(2).unwrap(), 6);
         assert!(writes.check(&at, None, 0).is_err());

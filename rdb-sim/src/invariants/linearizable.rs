@@ -10,9 +10,7 @@ pub const NAME: &str = "linearizable";
 /// # Errors
 /// There is no order that explains them, or none could be found, or they prove nothing.
 pub fn check(calls: &[Call]) -> Result<(), String> {
-    let read_something = calls
-        .iter()
-        .any(|call| matches!(call.outcome, Outcome::Read(Some(_))));
+    let read_something = calls.iter().any(|call| matches!(call.outcome, Outcome::Read(Some(_))));
     match check_linearizable(calls) {
         Verdict::Linearizable if read_something => Ok(()),
         Verdict::Linearizable => {

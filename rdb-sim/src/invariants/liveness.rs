@@ -13,12 +13,10 @@ pub const WITHIN_MS: u64 = 15_000;
 pub fn check(what: &str, took_ms: Option<u64>) -> Result<(), String> {
     match took_ms {
         Some(took_ms) if took_ms <= WITHIN_MS => Ok(()),
-        Some(took_ms) => Err(format!(
-            "{what} took {took_ms} ms after everything was healed"
-        )),
-        None => Err(format!(
-            "{what} did not succeed within {WITHIN_MS} ms after everything was healed"
-        )),
+        Some(took_ms) => Err(format!("{what} took {took_ms} ms after everything was healed")),
+        None => {
+            Err(format!("{what} did not succeed within {WITHIN_MS} ms after everything was healed"))
+        }
     }
 }
 

@@ -21,8 +21,8 @@ pub const WITHIN_MS: u64 = 60_000;
 pub fn voter(store: StoreId, region: RegionId, holds_region: bool) -> Result<(), String> {
     match holds_region {
         true => Ok(()),
-        false => Err(format!(
-            "store {store} votes in region {region} without having received its data"
-        )),
+        false => {
+            Err(format!("store {store} votes in region {region} without having received its data"))
+        }
     }
 }

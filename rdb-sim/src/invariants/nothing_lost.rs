@@ -32,9 +32,7 @@ impl Puts {
             ));
         }
         if let Some(key) = report.unexpected.first() {
-            return Err(format!(
-                "key {key} exists, but no put of it can have been applied"
-            ));
+            return Err(format!("key {key} exists, but no put of it can have been applied"));
         }
         Ok(())
     }
@@ -46,10 +44,7 @@ mod tests {
 
     #[test]
     fn lost_and_unexpected_keys_are_seen() {
-        let puts = Puts {
-            acknowledged: [1, 2].into(),
-            unknown: [3].into(),
-        };
+        let puts = Puts { acknowledged: [1, 2].into(), unknown: [3].into() };
         puts.check(&[1, 2].into()).unwrap();
         puts.check(&[1, 2, 3].into()).unwrap();
         assert!(puts.check(&[1].into()).is_err());

@@ -35,19 +35,8 @@ mod tests {
     #[test]
     fn an_entry_of_an_earlier_time_is_seen() {
         let one = StoreId::new(1).unwrap();
-        let dot = Dot {
-            origin: one,
-            sequence: 7,
-        };
-        let judge = |epoch| {
-            check(
-                one,
-                (RegionId(2), NamespaceId(5)),
-                dot,
-                Epoch(epoch),
-                Epoch(4),
-            )
-        };
+        let dot = Dot { origin: one, sequence: 7 };
+        let judge = |epoch| check(one, (RegionId(2), NamespaceId(5)), dot, Epoch(epoch), Epoch(4));
         judge(5).unwrap();
         assert!(judge(4).is_err());
         assert!(judge(2).is_err());

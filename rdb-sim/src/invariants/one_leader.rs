@@ -20,9 +20,7 @@ impl Leaders {
         if known == store {
             return Ok(());
         }
-        Err(format!(
-            "stores {known} and {store} both lead term {term} of region {region}"
-        ))
+        Err(format!("stores {known} and {store} both lead term {term} of region {region}"))
     }
 
     /// Leaders seen so far, in all terms of all regions.

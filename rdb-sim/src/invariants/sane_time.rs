@@ -29,9 +29,8 @@ impl ClockReadings {
         self.shown.insert(store, (unix_ms, now_ms));
         // A store that is down had the clock that it had.
         let shown = self.shown.values();
-        let mut clocks: Vec<u64> = shown
-            .map(|(unix_ms, at_ms)| unix_ms + now_ms.saturating_sub(*at_ms))
-            .collect();
+        let mut clocks: Vec<u64> =
+            shown.map(|(unix_ms, at_ms)| unix_ms + now_ms.saturating_sub(*at_ms)).collect();
         clocks.sort_unstable();
         if let Some(middle_ms) = clocks.get(clocks.len() / 2) {
             self.now_ms = now_ms;
@@ -44,9 +43,7 @@ impl ClockReadings {
     /// # Errors
     /// It is beyond the present.
     pub fn applied(&self, store: StoreId, region: RegionId, last: Timestamp) -> Result<(), String> {
-        let ahead_ms = last
-            .unix_ms()
-            .saturating_sub(self.began_unix_ms + self.now_ms);
+        let ahead_ms = last.unix_ms().saturating_sub(self.began_unix_ms + self.now_ms);
         if ahead_ms <= SLACK_MS {
             return Ok(());
         }

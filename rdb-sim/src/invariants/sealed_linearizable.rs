@@ -32,16 +32,10 @@ pub fn check(
     initial: impl Fn(&Bytes) -> Option<u64>,
 ) -> Result<usize, String> {
     let mut keys: BTreeMap<&Bytes, (u64, Vec<Call>)> = BTreeMap::new();
-    for served in calls
-        .iter()
-        .filter(|served| served.place == Some((region, epoch)))
-    {
+    for served in calls.iter().filter(|served| served.place == Some((region, epoch))) {
         let number = keys.len() as u64;
         let (number, of_key) = keys.entry(&served.key).or_insert((number, Vec::new()));
-        of_key.push(Call {
-            key: *number,
-            ..served.call.clone()
-        });
+        of_key.push(Call { key: *number, ..served.call.clone() });
     }
     let judged = keys.values().map(|(_, calls)| calls.len()).sum();
     for (key, (number, of_key)) in &mut keys {

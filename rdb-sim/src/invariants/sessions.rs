@@ -48,19 +48,13 @@ pub fn wrote(stamp: Timestamp, after: Timestamp) -> Result<(), String> {
     if stamp > after {
         return Ok(());
     }
-    Err(format!(
-        "a write got timestamp {stamp:?}, but its session had already seen {after:?}"
-    ))
+    Err(format!("a write got timestamp {stamp:?}, but its session had already seen {after:?}"))
 }
 
 impl Session {
     /// The session wrote this, or read it.
     pub fn knows(&mut self, at: At, stamp: Timestamp, is_deletion: bool, at_ms: u64) {
-        let known = Known {
-            stamp,
-            gone: is_deletion,
-            at_ms,
-        };
+        let known = Known { stamp, gone: is_deletion, at_ms };
         let old = self.0.entry(at).or_insert(known);
         if stamp > old.stamp {
             *old = known;
@@ -101,11 +95,7 @@ impl Session {
                 at.0,
             )),
             Some(stamp) => {
-                *known = Known {
-                    stamp,
-                    gone: false,
-                    at_ms,
-                };
+                *known = Known { stamp, gone: false, at_ms };
                 Ok(None)
             }
             None if known.gone || excused => {
@@ -132,9 +122,7 @@ impl Session {
 /// # Errors
 /// Nothing made the key absent.
 pub fn explained(absence: &Absence, writes: &Writes) -> Result<(), String> {
-    let Absence {
-        at, known, now_ms, ..
-    } = absence;
+    let Absence { at, known, now_ms, .. } = absence;
     if writes.hidden_after(at, *known, *now_ms, absence.at_ms)
         || writes.may_have_gone(at, *known, absence.known_ms)
     {

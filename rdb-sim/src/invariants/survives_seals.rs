@@ -93,10 +93,7 @@ mod tests {
             mode: Mode::Eventual,
             epoch,
         };
-        let record = Record {
-            stamp: Timestamp(10),
-            ..Record::default()
-        };
+        let record = Record { stamp: Timestamp(10), ..Record::default() };
         let sealed = Sealed {
             by: one,
             fence: VersionVector::new(),

@@ -44,10 +44,7 @@ pub fn plan_with_changes(seed: u64, stores: u64, from_ms: u64, until_ms: u64) ->
     let mut planned = plan(seed, &positions, from_ms, until_ms);
     planned.retain(|it| {
         use Fault::{ClockDrift, ClockJump, Declare, FlipBit, Mend};
-        !matches!(
-            it.fault,
-            ClockJump(..) | ClockDrift(..) | FlipBit { .. } | Mend(_) | Declare(..)
-        )
+        !matches!(it.fault, ClockJump(..) | ClockDrift(..) | FlipBit { .. } | Mend(_) | Declare(..))
     });
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed ^ 0x3e3be5);
     // In half of the runs no store is given up, so no write may be lost.
@@ -56,82 +53,39 @@ pub fn plan_with_changes(seed: u64, stores: u64, from_ms: u64, until_ms: u64) ->
     while at_ms < until_ms {
         let [asked, store] = [(); 2].map(|()| positions[rng.random_range(0..positions.len())]);
         let change = match rng.random_range(0..100) {
-            0..25 if may_abandon => Change::Replace {
-                store,
-                isolated: rng.random_bool(0.6),
-            },
-            0..55 => Change::Join {
-                non_voting: rng.random_bool(0.2),
-            },
-            55..90 => Change::Remove {
-                store,
-                accept_missing: may_abandon && rng.random_bool(0.5),
-            },
+            0..25 if may_abandon => Change::Replace { store, isolated: rng.random_bool(0.6) },
+            0..55 => Change::Join { non_voting: rng.random_bool(0.2) },
+            55..90 => Change::Remove { store, accept_missing: may_abandon && rng.random_bool(0.5) },
             _ => Change::OtherRole(store),
         };
         let mut add = |at_ms: u64, fault| {
-            planned.push(Planned {
-                at_ms: at_ms.clamp(from_ms, until_ms),
-                fault,
-            })
+            planned.push(Planned { at_ms: at_ms.clamp(from_ms, until_ms), fault })
         };
         if rng.random_bool(0.4) {
             // Leaves the store with writes that the others lack.
-            add(
-                at_ms.saturating_sub(400),
-                Fault::Clog(store, rng.random_range(100..=900)),
-            );
+            add(at_ms.saturating_sub(400), Fault::Clog(store, rng.random_range(100..=900)));
             add(at_ms + 1_500, Fault::Clog(store, 0));
         }
         add(at_ms, Fault::Members(asked, change));
         // A change takes about a second. A replacement begins once the old store has been silent for a while.
-        let begins_ms = if matches!(change, Change::Replace { .. }) {
-            1_500
-        } else {
-            0
-        };
+        let begins_ms = if matches!(change, Change::Replace { .. }) { 1_500 } else { 0 };
         let during_ms = at_ms + begins_ms + rng.random_range(0..800);
         match rng.random_range(0..100) {
             0..35 => {
-                let steps = [
-                    Step::MembersChanged,
-                    Step::MembersChanged,
-                    Step::Begun,
-                    Step::Sealed,
-                ];
+                let steps = [Step::MembersChanged, Step::MembersChanged, Step::Begun, Step::Sealed];
                 let step = *steps.choose(&mut rng).unwrap_or(&Step::Begun);
                 let whom = *Driving::ALL.choose(&mut rng).unwrap_or(&Driving::Region);
-                add(
-                    during_ms,
-                    Fault::CrashAtStep {
-                        step,
-                        whom,
-                        down_ms: 300,
-                    },
-                );
+                add(during_ms, Fault::CrashAtStep { step, whom, down_ms: 300 });
             }
             35..55 => {
                 // The last position is the newest store.
-                let stores = vec![if rng.random_bool(0.5) {
-                    store
-                } else {
-                    positions[positions.len() - 1]
-                }];
-                add(
-                    during_ms,
-                    Fault::Crash {
-                        stores,
-                        down_ms: 300,
-                        keep: Keep::Some,
-                    },
-                );
+                let stores =
+                    vec![if rng.random_bool(0.5) { store } else { positions[positions.len() - 1] }];
+                add(during_ms, Fault::Crash { stores, down_ms: 300, keep: Keep::Some });
             }
             55..70 => {
                 add(during_ms, cuts(&mut rng, &positions));
-                add(
-                    during_ms + 1_500,
-                    Fault::Cuts(Shape::Whole, BTreeSet::new()),
-                );
+                add(during_ms + 1_500, Fault::Cuts(Shape::Whole, BTreeSet::new()));
             }
             _ => {}
         }
@@ -151,9 +105,7 @@ impl Fault {
             Fault::Cuts(_, cut) => {
                 *cut = cut.iter().map(|(from, to)| (at(*from), at(*to))).collect()
             }
-            Fault::Crash {
-                stores: crashed, ..
-            } => stores.extend(crashed),
+            Fault::Crash { stores: crashed, .. } => stores.extend(crashed),
             Fault::Switch(asked, super::Ask::StrongWithout(store))
             | Fault::Members(
                 asked,

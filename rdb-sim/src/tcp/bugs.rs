@@ -51,13 +51,7 @@ impl Watched {
         observer: Observer,
         bug: Option<Bug>,
     ) -> Arc<Watched> {
-        Arc::new(Watched {
-            me,
-            inner,
-            observer,
-            bug,
-            held: Arc::default(),
-        })
+        Arc::new(Watched { me, inner, observer, bug, held: Arc::default() })
     }
 }
 
@@ -70,13 +64,7 @@ impl Transport for Watched {
         body: peer_request::Body,
         timeout: Duration,
     ) -> BoxFuture<'static, Answer> {
-        let mut letter = Envelope {
-            from: self.me,
-            to,
-            lane,
-            region,
-            body,
-        };
+        let mut letter = Envelope { from: self.me, to, lane, region, body };
         self.observer.request(&mut letter);
         let call = self.inner.call(to, lane, region, letter.body, timeout);
         // Writes: what their callers are told is what clients see.
@@ -107,10 +95,7 @@ async fn exchange(
             _ => {
                 let (owner, waiting) = oneshot::channel();
                 let kept = answer.clone();
-                *held = Some(Held {
-                    answer: kept,
-                    owner,
-                });
+                *held = Some(Held { answer: kept, owner });
                 waiting
             }
         }

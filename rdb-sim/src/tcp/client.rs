@@ -41,10 +41,7 @@ pub fn connect(stores: &[String], batch: bool, cable: &Dialer) -> Result<Client,
     let options = ClientOptions {
         request_timeout: TIMEOUT,
         // Jitter is drawn from the system: without it a seed is one run.
-        retry: RetryPolicy {
-            jitter: false,
-            ..RetryPolicy::default()
-        },
+        retry: RetryPolicy { jitter: false, ..RetryPolicy::default() },
         batch,
         ..ClientOptions::new(stores.iter().map(|name| format!("{name}:{PORT}")))
     };
@@ -120,9 +117,7 @@ impl Caller {
         self.ledger.findings.check(in_time::NAME, verdict);
         let reason = answer.as_ref().err().map(reason_of);
         let (number, how) = (self.number, reason.as_deref().unwrap_or("done"));
-        self.ledger
-            .trace
-            .note(format_args!("caller {number}: {what}: {how}"));
+        self.ledger.trace.note(format_args!("caller {number}: {what}: {how}"));
         if let Some(reason) = reason {
             self.ledger.refused(&reason);
         }
@@ -182,24 +177,17 @@ impl Caller {
     async fn read(&mut self) {
         let register = self.register();
         let (asked_ms, session) = (self.ledger.trace.now_ms(), self.session.clone());
-        let options = ReadOptions {
-            session: session.clone(),
-            ..ReadOptions::linearizable()
-        };
+        let options = ReadOptions { session: session.clone(), ..ReadOptions::linearizable() };
         let token = self.ledger.recorder.invoke(self.number, register, Op::Read);
         let began = Instant::now();
-        let answer = self
-            .client
-            .get(REGISTER_NAMESPACE, key(register), options)
-            .await;
+        let answer = self.client.get(REGISTER_NAMESPACE, key(register), options).await;
         self.ended("read", began, &answer);
         match answer {
             Ok(answer) => {
                 let value = value_of(&answer);
                 self.ledger.recorder.complete(token, Outcome::Read(value));
                 self.known.insert(register, (answer.version, value));
-                self.ledger
-                    .answered(answer.receipt.as_ref(), asked_ms, &session);
+                self.ledger.answered(answer.receipt.as_ref(), asked_ms, &session);
                 self.remember(answer.receipt);
             }
             // A namespace that nobody has written to yet holds nothing.
@@ -213,19 +201,12 @@ impl Caller {
     async fn read_stale(&mut self) {
         let register = self.register();
         let (asked_ms, session) = (self.ledger.trace.now_ms(), self.session.clone());
-        let options = ReadOptions {
-            session: session.clone(),
-            ..ReadOptions::stale()
-        };
+        let options = ReadOptions { session: session.clone(), ..ReadOptions::stale() };
         let began = Instant::now();
-        let answer = self
-            .client
-            .get(REGISTER_NAMESPACE, key(register), options)
-            .await;
+        let answer = self.client.get(REGISTER_NAMESPACE, key(register), options).await;
         self.ended("stale read", began, &answer);
         if let Ok(answer) = answer {
-            self.ledger
-                .answered(answer.receipt.as_ref(), asked_ms, &session);
+            self.ledger.answered(answer.receipt.as_ref(), asked_ms, &session);
             self.remember(answer.receipt);
         }
     }
@@ -234,9 +215,7 @@ impl Caller {
         let (register, value, id) = (self.register(), self.ledger.value(), self.request_id());
         let put = async |client: &Client| {
             let options = put_options(id.as_ref());
-            client
-                .put(REGISTER_NAMESPACE, key(register), number(value), options)
-                .await
+            client.put(REGISTER_NAMESPACE, key(register), number(value), options).await
         };
         let op = Op::Write(value);
         let token = self.ledger.recorder.invoke(self.number, register, op);
@@ -265,17 +244,12 @@ impl Caller {
         let token = self.ledger.recorder.invoke(self.number, register, op);
         let ended = self.write_with("swap", id.as_ref(), swap).await;
         let outcome = ended.as_ref().map_or_else(Clone::clone, |answer| {
-            if answer.success {
-                Outcome::Done
-            } else {
-                Outcome::CasLost
-            }
+            if answer.success { Outcome::Done } else { Outcome::CasLost }
         });
         self.ledger.recorder.complete(token, outcome);
         let Ok(answer) = ended else { return };
         if answer.success {
-            self.known
-                .insert(register, (answer.new_version, Some(value)));
+            self.known.insert(register, (answer.new_version, Some(value)));
             self.ledger.acknowledged(answer.receipt.as_ref());
         } else {
             self.known.remove(&register);
@@ -297,14 +271,9 @@ impl Caller {
                 request_id_is_new: true,
                 timeout: None,
             };
-            client
-                .delete(REGISTER_NAMESPACE, key(register), options)
-                .await
+            client.delete(REGISTER_NAMESPACE, key(register), options).await
         };
-        let token = self
-            .ledger
-            .recorder
-            .invoke(self.number, register, Op::Delete);
+        let token = self.ledger.recorder.invoke(self.number, register, Op::Delete);
         let ended = self.write_with("delete", id.as_ref(), delete).await;
         let outcome = ended.as_ref().map_or_else(Clone::clone, |_| Outcome::Done);
         self.ledger.recorder.complete(token, outcome);
@@ -319,9 +288,7 @@ impl Caller {
         let (value, id) = (self.ledger.value(), self.request_id());
         let put = async |client: &Client| {
             let options = put_options(id.as_ref());
-            client
-                .put(PUTS_NAMESPACE, key(value), number(value), options)
-                .await
+            client.put(PUTS_NAMESPACE, key(value), number(value), options).await
         };
         let ended = self.write_with("put", id.as_ref(), put).await;
         let fate = ended.as_ref().map_or_else(Clone::clone, |_| Outcome::Done);
@@ -372,9 +339,7 @@ async fn serves(client: &Client, ledger: &Ledger, store: &str) -> Result<(), Cli
             let (key, value) = (format!("{end} {store}"), ledger.value());
             let id = Bytes::from(format!("probe {value}"));
             let options = put_options(Some(&id));
-            client
-                .put(namespace, key.clone(), number(value), options)
-                .await?;
+            client.put(namespace, key.clone(), number(value), options).await?;
             let options = WriteOptions {
                 request_id: Some(format!("probe {value} delete").into()),
                 ..WriteOptions::default()
@@ -395,9 +360,7 @@ pub async fn read_all(client: &Client, ledger: &Ledger, process: u64) -> Result<
     for register in registers {
         let token = ledger.recorder.invoke(process, register, Op::Read);
         let options = ReadOptions::linearizable();
-        let answer = client
-            .get(REGISTER_NAMESPACE, key(register), options)
-            .await?;
+        let answer = client.get(REGISTER_NAMESPACE, key(register), options).await?;
         let read = Outcome::Read(value_of(&answer));
         ledger.recorder.complete(token, read);
     }

@@ -146,9 +146,7 @@ impl Host {
 
     /// Ends when the store may not go on.
     async fn serve(self: &Arc<Host>) -> Result<(), store::StartError> {
-        let Common {
-            trace, observer, ..
-        } = &self.common;
+        let Common { trace, observer, .. } = &self.common;
         let start = self.starts.fetch_add(1, Ordering::Relaxed);
         observer.restarted(self.id);
         let seed = self.seed.wrapping_add(start.wrapping_mul(0x9e37));
@@ -159,11 +157,7 @@ impl Host {
             Box::new(move |_| host.failed.store(true, Ordering::Relaxed)),
         );
         // No order stops this disk: hosts are taken away from outside.
-        tasks.spawn(
-            self.disk
-                .clone()
-                .drive(self.id, driver, trace.clone(), |_| {}),
-        );
+        tasks.spawn(self.disk.clone().drive(self.id, driver, trace.clone(), |_| {}));
         let setup = StoreSetup {
             config: self.config.clone(),
             disk: store::Disk {
@@ -175,17 +169,12 @@ impl Host {
                 incarnation: seed,
                 data_dir: None,
             },
-            clock: Arc::new(HostClock {
-                trace: trace.clone(),
-                ahead_ms: self.seed % 100,
-            }),
+            clock: Arc::new(HostClock { trace: trace.clone(), ahead_ms: self.seed % 100 }),
             tasks: tasks.clone(),
             address: format!("{}:{PORT}", name_of(self.id)),
             http_address: format!("{}:80", name_of(self.id)),
         };
-        let cable = Arc::new(Dialer {
-            trace: trace.clone(),
-        });
+        let cable = Arc::new(Dialer { trace: trace.clone() });
         let (seen, bug) = (observer.clone(), self.common.bug);
         let wrap: rdb_server::server::WrapTransport =
             Box::new(move |me, inner| Watched::new(me, inner, seen, bug));

@@ -34,12 +34,7 @@ impl TracedStream {
     fn new(stream: TcpStream, notes_lengths: bool, trace: &Trace) -> io::Result<TracedStream> {
         let ends = format!("{} > {}", stream.local_addr()?, stream.peer_addr()?);
         trace.note(format_args!("tcp {ends} open"));
-        Ok(TracedStream {
-            stream,
-            ends,
-            notes_lengths,
-            trace: trace.clone(),
-        })
+        Ok(TracedStream { stream, ends, notes_lengths, trace: trace.clone() })
     }
 }
 
@@ -61,8 +56,7 @@ impl AsyncWrite for TracedStream {
     ) -> Poll<io::Result<usize>> {
         let written = ready!(Pin::new(&mut self.stream).poll_write(context, bytes))?;
         let noted_bytes = if self.notes_lengths { written } else { 0 };
-        self.trace
-            .note(format_args!("tcp {} {noted_bytes} B", self.ends));
+        self.trace.note(format_args!("tcp {} {noted_bytes} B", self.ends));
         Poll::Ready(Ok(written))
     }
 
@@ -95,11 +89,7 @@ impl Port {
     /// It is in use.
     pub async fn bind(port: u16, trace: Trace) -> io::Result<Port> {
         let listener = TcpListener::bind(("0.0.0.0", port)).await?;
-        Ok(Port {
-            listener: Arc::new(listener),
-            accepting: None,
-            trace,
-        })
+        Ok(Port { listener: Arc::new(listener), accepting: None, trace })
     }
 }
 

@@ -140,18 +140,7 @@ mod tests {
             let name = format!("{:?}", planned.fault);
             name.split(['(', ' ']).next().unwrap_or_default().to_owned()
         });
-        let kinds = [
-            "Hold",
-            "Kill",
-            "Latency",
-            "Mend",
-            "OneWay",
-            "Partition",
-            "PowerCut",
-        ];
-        assert_eq!(
-            all.collect::<BTreeSet<_>>().into_iter().collect::<Vec<_>>(),
-            kinds
-        );
+        let kinds = ["Hold", "Kill", "Latency", "Mend", "OneWay", "Partition", "PowerCut"];
+        assert_eq!(all.collect::<BTreeSet<_>>().into_iter().collect::<Vec<_>>(), kinds);
     }
 }

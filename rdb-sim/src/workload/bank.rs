@@ -40,11 +40,7 @@ impl Client {
                 Err(what) => return self.ledger.findings.report(NAME, what),
             };
             transfer.request_id = self.sometimes_id();
-            match self
-                .persist("transfer", !transfer.request_id.is_empty(), || {
-                    txn(&transfer)
-                })
-                .await
+            match self.persist("transfer", !transfer.request_id.is_empty(), || txn(&transfer)).await
             {
                 Ended::Answered(response) => {
                     teller.acknowledged += i64::from(response.succeeded);

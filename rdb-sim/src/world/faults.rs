@@ -24,40 +24,22 @@ impl World {
         match fault {
             Fault::Cuts(_, cut) => self.network.set_cuts(cut.clone()),
             Fault::Weather(weather) => self.network.set_weather(*weather),
-            Fault::Crash {
-                stores,
-                down_ms,
-                keep,
-            } => {
+            Fault::Crash { stores, down_ms, keep } => {
                 for id in stores {
-                    self.crash(*id, *keep, Duration::from_millis(*down_ms))
-                        .await;
+                    self.crash(*id, *keep, Duration::from_millis(*down_ms)).await;
                 }
             }
-            Fault::CrashAtSync {
-                store,
-                point,
-                after,
-                down_ms,
-            } => {
+            Fault::CrashAtSync { store, point, after, down_ms } => {
                 self.down.insert(*store, Duration::from_millis(*down_ms));
                 self.on_disk(*store, |orders| orders.stop_at = Some((*point, *after)));
             }
-            Fault::CrashAfterVote {
-                store,
-                after,
-                down_ms,
-            } => {
+            Fault::CrashAfterVote { store, after, down_ms } => {
                 self.down.insert(*store, Duration::from_millis(*down_ms));
                 self.aim.at(*store, *after);
                 // Votes are rare: make some by taking the leader's word away for a moment.
                 self.depose().await;
             }
-            Fault::CrashAtStep {
-                step,
-                whom,
-                down_ms,
-            } => {
+            Fault::CrashAtStep { step, whom, down_ms } => {
                 self.at_step_ms = *down_ms;
                 self.aim.at_step(*step, *whom);
             }
@@ -133,10 +115,7 @@ impl World {
             return;
         };
         let wire = convert::mode_to_wire;
-        let mut set = SetTarget {
-            name,
-            ..SetTarget::default()
-        };
+        let mut set = SetTarget { name, ..SetTarget::default() };
         match ask {
             Ask::Other if row.mode == wire(Mode::Strong) => set.mode = wire(Mode::Eventual),
             Ask::Other | Ask::Strong => set.mode = wire(Mode::Strong),
@@ -151,12 +130,9 @@ impl World {
         // Whoever asks does not know of it.
         if set.mode == wire(Mode::Strong) && self.bugs.leaves_out_unasked() {
             let other = self.ids.iter().find(|other| **other != id);
-            set.accept_missing
-                .extend(other.map(|other| u32::from(other.get())));
+            set.accept_missing.extend(other.map(|other| u32::from(other.get())));
         }
-        let asking = self
-            .ballot
-            .asks(convert::mode(set.mode).filter(|_| !set.cancel));
+        let asking = self.ballot.asks(convert::mode(set.mode).filter(|_| !set.cancel));
         let (trace, aim) = (self.trace.clone(), self.aim.clone());
         process.tasks.spawn(async move {
             let deadline = Instant::now() + Duration::from_secs(3);
@@ -170,11 +146,7 @@ impl World {
                     aim.stepped(Step::Asked, RegionId::META);
                 }
                 Err(error) => {
-                    if error
-                        .metadata
-                        .get("outcome")
-                        .is_some_and(|of| of == "not_applied")
-                    {
+                    if error.metadata.get("outcome").is_some_and(|of| of == "not_applied") {
                         asking.refused();
                     }
                     trace.note(format_args!("switch at store {id}: {}", error.reason));

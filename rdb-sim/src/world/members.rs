@@ -60,31 +60,18 @@ impl World {
                 }
                 self.join(false, Some(store)).await;
             }
-            Change::Remove {
-                store,
-                accept_missing,
-            } => {
+            Change::Remove { store, accept_missing } => {
                 if accept_missing {
                     self.may_leave_out();
                 }
                 self.eventual_ledger.may_fence();
                 let store_id = u32::from(store.get());
-                removal = Some(RemoveMemberRequest {
-                    store_id,
-                    accept_missing,
-                    dry_run: false,
-                });
+                removal = Some(RemoveMemberRequest { store_id, accept_missing, dry_run: false });
             }
             Change::OtherRole(store) => {
-                let non_voting = self
-                    .tables()
-                    .stores
-                    .get(&store)
-                    .is_some_and(|row| !row.non_voting);
-                role = Some(SetMemberRoleRequest {
-                    store_id: u32::from(store.get()),
-                    non_voting,
-                });
+                let non_voting =
+                    self.tables().stores.get(&store).is_some_and(|row| !row.non_voting);
+                role = Some(SetMemberRoleRequest { store_id: u32::from(store.get()), non_voting });
             }
         }
         let Some(process) = self.stores.get(&asked).and_then(SimStore::process) else {
@@ -125,11 +112,8 @@ impl World {
 
     /// Takes a store away for good, if it stopped because it was removed or may not join. Returns whether it did.
     pub(super) async fn departs(&mut self, id: StoreId, why: &str) -> bool {
-        let is_rejected = [
-            "was removed from the cluster",
-            "cannot join the cluster",
-            "is not a member",
-        ];
+        let is_rejected =
+            ["was removed from the cluster", "cannot join the cluster", "is not a member"];
         if !self.options.members || !is_rejected.iter().any(|words| why.contains(words)) {
             return false;
         }
@@ -144,24 +128,14 @@ impl World {
     /// The newest tables of any running store.
     fn tables(&self) -> Arc<MetaState> {
         let running = self.stores.values().filter_map(SimStore::process);
-        let newest = running
-            .map(|it| it.core.namespaces())
-            .max_by_key(|it| it.applied_index());
+        let newest = running.map(|it| it.core.namespaces()).max_by_key(|it| it.applied_index());
         newest.map(|it| it.tables()).unwrap_or_default()
     }
 
     /// Keeps replaced stores cut off, and checks the voters.
     pub(super) fn look_at_members(&mut self) {
-        self.operator
-            .isolated
-            .retain(|(_, until)| *until > Instant::now());
-        self.network.isolate(
-            self.operator
-                .isolated
-                .iter()
-                .map(|(store, _)| *store)
-                .collect(),
-        );
+        self.operator.isolated.retain(|(_, until)| *until > Instant::now());
+        self.network.isolate(self.operator.isolated.iter().map(|(store, _)| *store).collect());
         let running = self.stores.values().filter_map(SimStore::process);
         for peer in running.flat_map(|process| process.core.manager().peers()) {
             let voters = peer.cell().with(Summary::members).voters.into_iter();
@@ -170,13 +144,8 @@ impl World {
                     continue;
                 };
                 let rows = [layout::region(peer.id()), store_keys::installing(peer.id())];
-                let has = |key| {
-                    store
-                        .disk
-                        .engine
-                        .get(Family::Region, key)
-                        .is_ok_and(|row| row.is_some())
-                };
+                let has =
+                    |key| store.disk.engine.get(Family::Region, key).is_ok_and(|row| row.is_some());
                 let verdict = members::voter(voter, peer.id(), rows.iter().any(|key| has(key)));
                 self.findings.check(members::VOTERS_HOLD_DATA, verdict);
             }
@@ -208,12 +177,7 @@ impl World {
         let mut waits = Vec::new();
         for process in self.stores.values().filter_map(SimStore::process) {
             waits.extend(
-                process
-                    .core
-                    .manager()
-                    .peers()
-                    .iter()
-                    .flat_map(|peer| peer.report().member_waits),
+                process.core.manager().peers().iter().flat_map(|peer| peer.report().member_waits),
             );
         }
         for (id, row) in &tables.stores {
@@ -239,19 +203,13 @@ impl World {
                 members::REMOVED_STORES_STOP,
                 format!("store {outsider} was removed and still runs"),
             )),
-            false => unfinished(format!(
-                "store {outsider} has neither joined nor been refused"
-            )),
+            false => unfinished(format!("store {outsider} has neither joined nor been refused")),
         }
     }
 
     /// Tells the ledgers which writes were quarantined, and which only a removed store can export.
     pub(super) fn account_for_left_out_writes(&self) {
-        let names = [
-            eventual_clients::SYNCED,
-            eventual_clients::RELAXED,
-            SWITCHED,
-        ];
+        let names = [eventual_clients::SYNCED, eventual_clients::RELAXED, SWITCHED];
         let left_out = |name: &str, key, stamp| match names.into_iter().find(|it| *it == name) {
             Some(SWITCHED) => self.switched_ledger.left_out(key, stamp),
             Some(name) => self.eventual_ledger.left_out((name, key), stamp),

@@ -51,11 +51,8 @@ pub(super) fn tune(config: &mut Config, options: &RunOptions) {
         config.limits.origin_log = ByteSize::from_bytes(2 << 10);
     }
     let mut declare = |name: &str, mode, durability| {
-        let namespace = NamespaceConfig {
-            mode: Some(mode),
-            durability,
-            ..NamespaceConfig::default()
-        };
+        let namespace =
+            NamespaceConfig { mode: Some(mode), durability, ..NamespaceConfig::default() };
         config.namespaces.insert(name.to_owned(), namespace);
     };
     declare(PUTS_NAMESPACE, Mode::Strong, Durability::Sync);
@@ -71,9 +68,6 @@ pub(super) fn tune(config: &mut Config, options: &RunOptions) {
     config.cluster.bootstrap_split = (NamespaceId::DEFAULT.0 + 1..)
         .zip(config.namespaces.keys())
         .filter(|(_, name)| layout.cut().contains(&name.as_str()))
-        .map(|(namespace_id, _)| SplitKey {
-            namespace_id,
-            key: b"m".to_vec(),
-        })
+        .map(|(namespace_id, _)| SplitKey { namespace_id, key: b"m".to_vec() })
         .collect();
 }

@@ -52,14 +52,11 @@ impl World {
         let disks = self.stores.iter();
         let disks = disks.map(|(id, store)| (*id, store.disk.clone()));
         let judged = (sane, eventual.held == 0);
-        self.switches
-            .judge(&running, &disks.collect(), &self.switched_ledger, judged);
+        self.switches.judge(&running, &disks.collect(), &self.switched_ledger, judged);
         let looked = self.eventual.looked();
         eventual.entries = looked.entries;
         eventual.digests = looked.digests;
-        eventual.acknowledged = self
-            .eventual_ledger
-            .with_writes(|writes| writes.acknowledged());
+        eventual.acknowledged = self.eventual_ledger.with_writes(|writes| writes.acknowledged());
         let verdict = linearizable::check(&self.ledger.calls());
         self.findings.check(linearizable::NAME, verdict);
         // Last, since no ledger knows of it. A wrong clock is a reason to refuse.
@@ -81,21 +78,13 @@ impl World {
     async fn write_everywhere(&self) {
         let give_up = Instant::now() + Duration::from_millis(liveness::WITHIN_MS);
         let (eventual, switched) = (self.options.eventual.0, self.options.switched.0);
-        let namespaces = [
-            (RELAXED, eventual),
-            (SYNCED, eventual),
-            (SWITCHED, switched),
-        ];
+        let namespaces = [(RELAXED, eventual), (SYNCED, eventual), (SWITCHED, switched)];
         for (namespace, _) in namespaces.into_iter().filter(|(_, clients)| *clients > 0) {
             for id in &self.ids {
                 let taken = workload::takes_writes(&self.door, *id, namespace, give_up).await;
-                let verdict = taken.map_err(
-                    |CallError {
-                         reason, message, ..
-                     }| {
-                        format!("write to {namespace} failed at store {id}: {reason}: {message}")
-                    },
-                );
+                let verdict = taken.map_err(|CallError { reason, message, .. }| {
+                    format!("write to {namespace} failed at store {id}: {reason}: {message}")
+                });
                 self.findings.check(liveness::NAME, verdict);
             }
         }
@@ -117,8 +106,7 @@ impl World {
                 let why = why.filter(|_| !by_design);
                 return self.switches.settled(took_ms, why.as_deref());
             }
-            self.live_until(Instant::now() + Duration::from_millis(50))
-                .await;
+            self.live_until(Instant::now() + Duration::from_millis(50)).await;
         }
     }
 
@@ -128,8 +116,7 @@ impl World {
         loop {
             let running = self.door.running();
             let (differs, held) =
-                self.eventual
-                    .differing(&running, self.ids.len(), !self.wild.is_empty());
+                self.eventual.differing(&running, self.ids.len(), !self.wild.is_empty());
             let took_ms = began.elapsed().as_millis() as u64;
             let late = took_ms >= convergence::WITHIN_MS;
             let Some(why) = differs.filter(|_| !late || held == 0) else {
@@ -144,8 +131,7 @@ impl World {
                 self.findings.check(convergence::NAME, verdict);
                 return EventualCoverage::default();
             }
-            self.live_until(Instant::now() + Duration::from_millis(50))
-                .await;
+            self.live_until(Instant::now() + Duration::from_millis(50)).await;
         }
     }
 
@@ -160,8 +146,7 @@ impl World {
                     tokio::spawn(async move { workload::probe(&door, &ledger, id).await });
                 // Stores that still end or wait for their start are seen to meanwhile.
                 while !probe.is_finished() {
-                    self.live_until(Instant::now() + Duration::from_millis(10))
-                        .await;
+                    self.live_until(Instant::now() + Duration::from_millis(10)).await;
                 }
                 match (&mut probe).await {
                     Ok(Ok(())) => {
@@ -173,8 +158,7 @@ impl World {
                     }
                     Err(_) => {}
                 }
-                self.live_until(Instant::now() + Duration::from_millis(50))
-                    .await;
+                self.live_until(Instant::now() + Duration::from_millis(50)).await;
             }
             if took_ms.is_none() {
                 refused.push_str(&self.standing());
@@ -210,14 +194,11 @@ impl World {
     /// Waits until nothing moves, reads everything at every store, compares everything.
     async fn settle(&mut self, converged: bool) {
         let give_up = Instant::now() + Duration::from_millis(liveness::WITHIN_MS);
-        self.live_until(Instant::now() + Duration::from_secs(1))
-            .await;
+        self.live_until(Instant::now() + Duration::from_secs(1)).await;
         for id in self.ids.clone() {
             let read = workload::read_all(&self.door, &self.ledger, id, give_up).await;
             if let Err(refusal) = read {
-                let CallError {
-                    reason, message, ..
-                } = refusal;
+                let CallError { reason, message, .. } = refusal;
                 let what = format!("read failed at store {id}: {reason}: {message}");
                 self.findings.report(liveness::NAME, what);
             }
@@ -232,8 +213,7 @@ impl World {
         }
         if converged {
             let sane = self.far_ahead.len() < 2;
-            self.eventual
-                .compare(&self.door.running(), &self.eventual_ledger, sane);
+            self.eventual.compare(&self.door.running(), &self.eventual_ledger, sane);
         }
     }
 }

@@ -10,42 +10,24 @@ use rdb_types::RegionId;
 /// The stores that vote in the meta region.
 pub(super) fn voting(answer: &ClusterStatusResponse) -> impl Iterator<Item = &StoreSummary> {
     let voters = voters(answer, RegionId::META.0);
-    answer
-        .stores
-        .iter()
-        .filter(move |store| voters.contains(&name(store).0))
+    answer.stores.iter().filter(move |store| voters.contains(&name(store).0))
 }
 
 /// The flags with which a new store joins in the role of store `id`.
 fn join_flags(answer: &ClusterStatusResponse, id: u32) -> String {
     let ids = answer.stores.iter().map(|store| name(store).0);
-    let unused = ids
-        .chain(answer.removed_stores.iter().copied())
-        .max()
-        .unwrap_or(0)
-        + 1;
-    let serving = answer
-        .stores
-        .iter()
-        .filter(|store| store.reachable && store.state() == MemberState::Up);
+    let unused = ids.chain(answer.removed_stores.iter().copied()).max().unwrap_or(0) + 1;
+    let serving =
+        answer.stores.iter().filter(|store| store.reachable && store.state() == MemberState::Up);
     let seed = serving.map(name).min_by_key(|(other, _)| *other == id);
-    let is_non_voting = answer
-        .stores
-        .iter()
-        .any(|store| name(store).0 == id && store.non_voting);
+    let is_non_voting = answer.stores.iter().any(|store| name(store).0 == id && store.non_voting);
     let role = if is_non_voting { " --non-voting" } else { "" };
-    format!(
-        "--store-id {unused} --join {}{role}",
-        seed.map_or("HOST:PORT", |(_, address)| address)
-    )
+    format!("--store-id {unused} --join {}{role}", seed.map_or("HOST:PORT", |(_, address)| address))
 }
 
 /// How to replace dead store `id`.
 pub(super) fn replacement(answer: &ClusterStatusResponse, id: u32) -> String {
-    format!(
-        "run `rdb-server {} --replace {id}` on an empty directory",
-        join_flags(answer, id)
-    )
+    format!("run `rdb-server {} --replace {id}` on an empty directory", join_flags(answer, id))
 }
 
 impl Verdict {
@@ -63,8 +45,7 @@ impl Verdict {
                     .to_owned()
             }
         };
-        self.degraded
-            .push(format!("store {id} at {address} is {state}{advice}"));
+        self.degraded.push(format!("store {id} at {address} is {state}{advice}"));
     }
 
     pub(super) fn of_corruption(

@@ -34,10 +34,7 @@ pub(super) enum Kind {
 impl Kind {
     /// Nothing to worry about.
     pub(super) fn is_note(self) -> bool {
-        matches!(
-            self,
-            Kind::TokenNote | Kind::DeclaresOld | Kind::Switches | Kind::Conflicts
-        )
+        matches!(self, Kind::TokenNote | Kind::DeclaresOld | Kind::Switches | Kind::Conflicts)
     }
 
     /// What the others are that are not told one by one, and what tells them.
@@ -81,11 +78,7 @@ fn verb<'a>(stores: &[u32], one: &'a str, several: &'a str) -> &'a str {
 
 pub(super) fn of_modes(answer: &ClusterStatusResponse, row: &NamespaceRow) -> Findings {
     // While it switches, the mode that it will have.
-    let wanted = if row.target == 0 {
-        row.mode
-    } else {
-        row.target
-    };
+    let wanted = if row.target == 0 { row.mode } else { row.target };
     let is_switching = row.attempt > row.settled_attempt;
     let (mut declares, mut follows) = (Vec::new(), Vec::new());
     for store in &answer.stores {
@@ -165,10 +158,7 @@ pub(super) fn of_switch(switch: &Switch<'_>) -> Findings {
         true => format!("rolling back to {}", mode(row.mode)),
         false => format!("switching from {} to {}", mode(row.mode), mode(row.target)),
     };
-    let told = format!(
-        "namespace {name} has been {what} for {}{waits}",
-        age(*for_ms)
-    );
+    let told = format!("namespace {name} has been {what} for {}{waits}", age(*for_ms));
     let found = if *for_ms < STUCK_MS {
         (Kind::Switches, told)
     } else if switch.undone {

@@ -43,9 +43,8 @@ pub(super) fn of_quota(answer: &ClusterStatusResponse, row: &NamespaceRow) -> Fi
     }
     let statuses = answer.stores.iter().flat_map(|store| &store.status);
     let served = statuses.flat_map(|status| &status.served);
-    let mut throttled = served
-        .filter(|it| it.namespace == *name)
-        .filter_map(|it| it.throttled_ago_ms);
+    let mut throttled =
+        served.filter(|it| it.namespace == *name).filter_map(|it| it.throttled_ago_ms);
     if quota.max_rate > 0 && throttled.any(|ago_ms| ago_ms < THROTTLED_MS) {
         let text = format!(
             "namespace {name} has exceeded max_rate ({} per second on each store) in the last minute, and requests were \

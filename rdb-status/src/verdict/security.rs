@@ -48,12 +48,7 @@ impl Verdict {
                 continue;
             };
             if security.exposed && !security.auth_enabled {
-                if security.tls {
-                    &mut open
-                } else {
-                    &mut plaintext
-                }
-                .push(id.to_string());
+                if security.tls { &mut open } else { &mut plaintext }.push(id.to_string());
             }
             if !security.reload_error.is_empty() {
                 self.notes.push(format!(
@@ -61,23 +56,15 @@ impl Verdict {
                     security.reload_error
                 ));
             }
-            let now_ms = status
-                .clock
-                .as_ref()
-                .map_or(0, |clock| clock.hybrid_unix_ms);
+            let now_ms = status.clock.as_ref().map_or(0, |clock| clock.hybrid_unix_ms);
             let expiries = [
                 ("certificate", security.certificate_expires_at_ms),
                 ("CA", security.ca_expires_at_ms),
             ];
-            for (what, at_ms) in expiries
-                .into_iter()
-                .filter(|(_, at_ms)| (1..now_ms + EXPIRING_MS).contains(at_ms))
+            for (what, at_ms) in
+                expiries.into_iter().filter(|(_, at_ms)| (1..now_ms + EXPIRING_MS).contains(at_ms))
             {
-                let verb = if at_ms <= now_ms {
-                    "expired"
-                } else {
-                    "expires"
-                };
+                let verb = if at_ms <= now_ms { "expired" } else { "expires" };
                 let findings = match at_ms < now_ms + 24 * HOUR_MS {
                     true => &mut self.degraded,
                     false => &mut self.notes,

@@ -19,33 +19,20 @@ fn cluster(reachable: u32, change: impl Fn(&mut StoreStatus)) -> ClusterStatusRe
             namespaces: vec![NamespaceReport::default()],
             ..Default::default()
         }],
-        clock: Some(ClockStatus {
-            hybrid_unix_ms: NOW,
-            ..Default::default()
-        }),
+        clock: Some(ClockStatus { hybrid_unix_ms: NOW, ..Default::default() }),
         ..Default::default()
     };
     change(&mut status);
     let store = |store_id| StoreSummary {
-        member: Some(Member {
-            store_id,
-            address: format!("s{store_id}:1"),
-            ..Default::default()
-        }),
+        member: Some(Member { store_id, address: format!("s{store_id}:1"), ..Default::default() }),
         reachable: store_id <= reachable,
         status: (store_id <= reachable).then(|| status.clone()),
         ..Default::default()
     };
     ClusterStatusResponse {
         stores: (1..=3).map(store).collect(),
-        regions: vec![RegionDescriptor {
-            id: 2,
-            ..Default::default()
-        }],
-        namespaces: vec![NamespaceRow {
-            name: "cart".into(),
-            ..Default::default()
-        }],
+        regions: vec![RegionDescriptor { id: 2, ..Default::default() }],
+        namespaces: vec![NamespaceRow { name: "cart".into(), ..Default::default() }],
         answered_by: 1,
         ..Default::default()
     }
@@ -79,11 +66,7 @@ fn a_namespace_at_or_near_a_size_quota_is_a_finding() {
         });
         answer.namespaces[0].quota = Some(Quota::default());
         assert_reports(&answer, "", "");
-        answer.namespaces[0].quota = Some(Quota {
-            max_keys: 100,
-            max_bytes: 1000,
-            max_rate: 0,
-        });
+        answer.namespaces[0].quota = Some(Quota { max_keys: 100, max_bytes: 1000, max_rate: 0 });
         assert_reports(&answer, finding, "");
     }
 }
@@ -92,11 +75,7 @@ fn a_namespace_at_or_near_a_size_quota_is_a_finding() {
 fn a_rejection_by_the_rate_quota_is_a_finding_for_a_minute() {
     for (namespace, throttled_ago_ms, finding) in [
         ("cart", None, ""),
-        (
-            "cart",
-            Some(59_000),
-            "cart has exceeded max_rate (5 per second",
-        ),
+        ("cart", Some(59_000), "cart has exceeded max_rate (5 per second"),
         ("cart", Some(60_000), ""),
         ("other", Some(0), ""),
     ] {
@@ -107,20 +86,13 @@ fn a_rejection_by_the_rate_quota_is_a_finding_for_a_minute() {
                 ..Default::default()
             }];
         });
-        answer.namespaces[0].quota = Some(Quota {
-            max_rate: 5,
-            ..Default::default()
-        });
+        answer.namespaces[0].quota = Some(Quota { max_rate: 5, ..Default::default() });
         assert_reports(&answer, finding, "");
     }
 }
 
 fn token(name: &str, ttl_ms: u64, expires_at_ms: u64) -> TokenExpiry {
-    TokenExpiry {
-        name: name.to_owned(),
-        expires_at_ms,
-        ttl_ms,
-    }
+    TokenExpiry { name: name.to_owned(), expires_at_ms, ttl_ms }
 }
 
 #[test]
@@ -160,10 +132,8 @@ fn a_certificate_is_a_note_until_its_last_day() {
         (0, "certificate of store 1 expired", ""),
     ] {
         let mut answer = cluster(3, |_| {});
-        answer.stores[0].status.as_mut().unwrap().security = Some(SecurityStatus {
-            certificate_expires_at_ms: NOW + left_ms,
-            ..Default::default()
-        });
+        answer.stores[0].status.as_mut().unwrap().security =
+            Some(SecurityStatus { certificate_expires_at_ms: NOW + left_ms, ..Default::default() });
         assert_reports(&answer, finding, note);
     }
 }

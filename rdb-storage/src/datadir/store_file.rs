@@ -100,17 +100,13 @@ impl StoreIdentity {
         let mut lines = Lines::new(text);
         let format_version: u64 = lines.number("format_version")?;
         if format_version > FORMAT_VERSION {
-            return Err(ParseError::Newer {
-                found: format_version,
-            });
+            return Err(ParseError::Newer { found: format_version });
         }
         if format_version < 1 {
             return Err(damaged(lines.line, "unknown format version"));
         }
         if format_version < OLDEST_VERSION {
-            return Err(ParseError::Older {
-                found: format_version,
-            });
+            return Err(ParseError::Older { found: format_version });
         }
         let identity = Self {
             format_version,
@@ -128,10 +124,7 @@ impl StoreIdentity {
         };
         let covered = &text[..lines.offset];
         if lines.quoted("checksum")? != checksum(covered) {
-            return Err(damaged(
-                lines.line,
-                "the checksum does not match the lines above",
-            ));
+            return Err(damaged(lines.line, "the checksum does not match the lines above"));
         }
         if lines.offset != text.len() {
             return Err(damaged(lines.line + 1, "nothing may follow the checksum"));
@@ -145,10 +138,7 @@ fn checksum(lines: &str) -> String {
 }
 
 fn damaged(line: usize, what: impl Into<String>) -> ParseError {
-    ParseError::Damaged {
-        line,
-        what: what.into(),
-    }
+    ParseError::Damaged { line, what: what.into() }
 }
 
 /// Takes fields off a text, in their fixed order.
@@ -162,11 +152,7 @@ struct Lines<'a> {
 
 impl<'a> Lines<'a> {
     fn new(text: &'a str) -> Self {
-        Self {
-            text,
-            offset: 0,
-            line: 0,
-        }
+        Self { text, offset: 0, line: 0 }
     }
 
     fn field(&mut self, name: &str) -> Result<&'a str, ParseError> {
@@ -181,12 +167,9 @@ impl<'a> Lines<'a> {
             if line.starts_with('#') {
                 continue;
             }
-            return line
-                .strip_prefix(name)
-                .and_then(|rest| rest.strip_prefix(" = "))
-                .ok_or_else(|| {
-                    damaged(self.line, format!("expected {name} = ..., found: {line}"))
-                });
+            return line.strip_prefix(name).and_then(|rest| rest.strip_prefix(" = ")).ok_or_else(
+                || damaged(self.line, format!("expected {name} = ..., found: {line}")),
+            );
         }
     }
 
@@ -254,15 +237,9 @@ mod tests {
     #[test]
     fn a_newer_version_is_recognised_whatever_follows_it() {
         let text = b"# comment\n# another\nformat_version = 9\nshape = \"round\"\n";
-        assert_eq!(
-            StoreIdentity::parse(text),
-            Err(ParseError::Newer { found: 9 })
-        );
+        assert_eq!(StoreIdentity::parse(text), Err(ParseError::Newer { found: 9 }));
         let text = b"# comment\n# another\nformat_version = 1\nshape = \"round\"\n";
-        assert_eq!(
-            StoreIdentity::parse(text),
-            Err(ParseError::Older { found: 1 })
-        );
+        assert_eq!(StoreIdentity::parse(text), Err(ParseError::Older { found: 1 }));
     }
 
     #[test]
@@ -275,14 +252,8 @@ mod tests {
         assert_eq!(line(""), 1);
         assert_eq!(line(&text.replace("store_id = 3", "store_id = x")), 3);
         assert_eq!(line(&text.replace("store_id = 3", "store_id = 4")), 8);
-        assert_eq!(
-            line(&text.replace("initialised = true", "initialised = yes")),
-            7
-        );
+        assert_eq!(line(&text.replace("initialised = true", "initialised = yes")), 7);
         assert_eq!(line(&format!("{text}\n")), 9);
-        assert_eq!(
-            line(&text.replace("format_version = 2", "format_version = 0")),
-            2
-        );
+        assert_eq!(line(&text.replace("format_version = 2", "format_version = 0")), 2);
     }
 }

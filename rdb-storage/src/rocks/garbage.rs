@@ -73,11 +73,7 @@ impl Garbage {
         if tables.iter().any(|table| table.tombstones > 0) {
             known_bytes += INHERITED_GARBAGE_BYTES;
         }
-        Garbage {
-            known_bytes,
-            changed: true,
-            ..Garbage::default()
-        }
+        Garbage { known_bytes, changed: true, ..Garbage::default() }
     }
 
     /// Records a written operation.

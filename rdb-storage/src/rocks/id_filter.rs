@@ -35,9 +35,8 @@ impl IdFilters {
     /// Whether the key certainly does not exist.
     pub(super) fn excludes(&self, key: &[u8]) -> bool {
         let filters = self.0.read();
-        let filter = key
-            .first_chunk()
-            .and_then(|generation: &Generation| filters.get(generation)?.as_ref());
+        let filter =
+            key.first_chunk().and_then(|generation: &Generation| filters.get(generation)?.as_ref());
         let (word, bits) = probe(key);
         filter.is_some_and(|filter| filter[word] & bits != bits)
     }
@@ -51,9 +50,7 @@ impl IdFilters {
                     let keys = KeyRange::prefix(generation);
                     start <= &keys.start[..] && keys.end.is_some_and(|last| &last[..] <= end)
                 };
-                self.0
-                    .write()
-                    .retain(|generation, _| !is_deleted(generation));
+                self.0.write().retain(|generation, _| !is_deleted(generation));
             }
         }
         for op in ops {
@@ -89,14 +86,7 @@ mod tests {
     }
 
     fn add(filters: &IdFilters, key: &[u8], is_empty: bool) {
-        filters.add(
-            &[Op::Put {
-                family: RequestIds,
-                key,
-                value: b"",
-            }],
-            |_| is_empty,
-        );
+        filters.add(&[Op::Put { family: RequestIds, key, value: b"" }], |_| is_empty);
     }
 
     #[test]
@@ -121,14 +111,7 @@ mod tests {
     fn only_deleting_a_whole_generation_frees_its_filter() {
         let filters = IdFilters::default();
         let delete = |start: &[u8], end: &[u8]| {
-            filters.add(
-                &[Op::DeleteRange {
-                    family: RequestIds,
-                    start,
-                    end,
-                }],
-                |_| true,
-            )
+            filters.add(&[Op::DeleteRange { family: RequestIds, start, end }], |_| true)
         };
         (0..=MAX_GENERATIONS as u128)
             .for_each(|generation| add(&filters, &key(generation, 1), true));

@@ -157,8 +157,7 @@ impl Database {
         // By default a file that overlaps no other moves to the last level with its tombstones.
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
         let (start, end) = (Some(&range.start), range.end.as_ref());
-        self.db
-            .compact_range_cf_opt(self.handle(family)?, start, end, &options);
+        self.db.compact_range_cf_opt(self.handle(family)?, start, end, &options);
         Ok(())
     }
 

@@ -37,9 +37,8 @@ const MAX_WRITE_BUFFER_BYTES: usize = 64 << 20;
 impl RocksOptions {
     /// Divides `memory_bytes` among the write buffers and the two caches.
     pub fn within(memory_bytes: usize, max_write_buffer_bytes: usize) -> Self {
-        let write_buffer_bytes = (memory_bytes / 4)
-            .min(max_write_buffer_bytes)
-            .min(MAX_WRITE_BUFFER_BYTES);
+        let write_buffer_bytes =
+            (memory_bytes / 4).min(max_write_buffer_bytes).min(MAX_WRITE_BUFFER_BYTES);
         // Memtables can take half as much again while they are being flushed.
         let cache_bytes = memory_bytes - write_buffer_bytes * 3 / 2;
         Self {
@@ -174,10 +173,7 @@ impl Settings {
         };
         cf.set_target_file_size_base(file_bytes);
         cf.set_max_bytes_for_level_base(4 * file_bytes);
-        if matches!(
-            family,
-            Family::Data | Family::RequestIds | Family::OriginLog
-        ) {
+        if matches!(family, Family::Data | Family::RequestIds | Family::OriginLog) {
             cf.set_level_zero_file_num_compaction_trigger(FLUSHES_MERGED_TOGETHER);
         }
         match family {

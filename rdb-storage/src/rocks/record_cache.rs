@@ -142,8 +142,7 @@ impl RecordCache {
             }
         }
         let result = write().inspect_err(|_| invalidate_all());
-        self.version
-            .store(written.max(self.valid_from.load(SeqCst)), SeqCst);
+        self.version.store(written.max(self.valid_from.load(SeqCst)), SeqCst);
         result
     }
 
@@ -174,11 +173,7 @@ fn store(shard: &mut Shard, hash: u64, version: u64, key: &[u8], value: &[u8]) {
         shard.remove(&hash);
         return;
     }
-    let row = Row {
-        version,
-        key_bytes: key.len(),
-        key_and_value: [key, value].concat().into(),
-    };
+    let row = Row { version, key_bytes: key.len(), key_and_value: [key, value].concat().into() };
     // A row that is too heavy for the cache still removes the old one.
     shard.insert(hash, row);
 }
@@ -189,11 +184,7 @@ mod tests {
     use crate::Family::Data;
 
     fn put<'a>(key: &'a str, value: &'a str) -> Op<'a> {
-        Op::Put {
-            family: Data,
-            key: key.as_bytes(),
-            value: value.as_bytes(),
-        }
+        Op::Put { family: Data, key: key.as_bytes(), value: value.as_bytes() }
     }
 
     fn write(cache: &RecordCache, ops: &[Op<'_>]) {
@@ -221,40 +212,25 @@ mod tests {
     #[test]
     fn a_read_that_overlaps_a_write_is_not_cached() {
         let cache = cache_of_a_and_b();
-        let delete = [Op::Delete {
-            family: Data,
-            key: b"a",
-        }];
+        let delete = [Op::Delete { family: Data, key: b"a" }];
         let old = || Ok::<_, ()>(Some(Bytes::from("1")));
-        cache
-            .write(&delete, || cache.get_or_read(b"a", old).map(drop))
-            .unwrap();
+        cache.write(&delete, || cache.get_or_read(b"a", old).map(drop)).unwrap();
         assert_eq!(cache.get(b"a"), None);
-        cache
-            .get_or_read(b"a", || old().inspect(|_| write(&cache, &delete)))
-            .unwrap();
+        cache.get_or_read(b"a", || old().inspect(|_| write(&cache, &delete))).unwrap();
         assert_eq!(cache.get(b"a"), None);
     }
 
     #[test]
     fn a_failed_write_or_a_range_delete_invalidates_everything() {
-        let range = Op::DeleteRange {
-            family: Data,
-            start: b"a",
-            end: b"z",
-        };
-        for (ops, result) in [
-            (vec![put("a", "2")], Err(())),
-            (vec![put("a", "2"), range], Ok(())),
-        ] {
+        let range = Op::DeleteRange { family: Data, start: b"a", end: b"z" };
+        for (ops, result) in [(vec![put("a", "2")], Err(())), (vec![put("a", "2"), range], Ok(()))]
+        {
             let cache = cache_of_a_and_b();
             assert_eq!(cache.write(&ops, || result), result);
             write(&cache, &[put("c", "3")]);
             assert_eq!((cache.get(b"a"), cache.get(b"b")), (None, None));
             assert_eq!(cache.get(b"c").unwrap(), "3");
-            cache
-                .get_or_read(b"b", || Ok::<_, ()>(Some("1".into())))
-                .unwrap();
+            cache.get_or_read(b"b", || Ok::<_, ()>(Some("1".into()))).unwrap();
             assert_eq!(cache.get(b"b").unwrap(), "1");
         }
     }

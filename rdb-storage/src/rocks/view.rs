@@ -74,9 +74,7 @@ impl Database {
 
     pub(super) fn has_missed_lately(&self) -> bool {
         let count_down = |calls: u64| calls.checked_sub(1);
-        self.miss_memory
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, count_down)
-            .is_ok()
+        self.miss_memory.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count_down).is_ok()
     }
 
     /// There is no multi-get, because RocksDB's reports a cache miss as an empty value.
@@ -103,10 +101,7 @@ impl Database {
         key: &[u8],
         options: &ReadOptions,
     ) -> Result<Option<Bytes>, StorageError> {
-        match self
-            .db
-            .get_pinned_cf_opt(self.handle(family)?, key, options)
-        {
+        match self.db.get_pinned_cf_opt(self.handle(family)?, key, options) {
             Ok(found) => Ok(found.map(|value| Bytes::copy_from_slice(&value))),
             Err(error) => Err(self.error("reading a key", &error)),
         }
@@ -132,11 +127,7 @@ impl Database {
             range: range.clone(),
             reverse,
             fills_cache,
-            phase: if is_on_runtime() {
-                Phase::Cached
-            } else {
-                Phase::Direct
-            },
+            phase: if is_on_runtime() { Phase::Cached } else { Phase::Direct },
             last: None,
             ahead: VecDeque::new(),
             returned: 0,
@@ -233,9 +224,7 @@ impl<'a> RocksScan<'a> {
                 }
                 status => {
                     self.phase = Phase::Done;
-                    status
-                        .transpose()
-                        .map_err(|error| self.database.error("scanning", &error))?;
+                    status.transpose().map_err(|error| self.database.error("scanning", &error))?;
                 }
             }
         }
@@ -264,11 +253,8 @@ impl<'a> RocksScan<'a> {
         let (rows, mut bytes) = (self.returned.clamp(READ_AHEAD_ROWS.0, READ_AHEAD_ROWS.1), 0);
         while self.phase != Phase::Done && self.ahead.len() < rows && bytes < READ_AHEAD_BYTES {
             let row = self.advance().transpose();
-            bytes += row
-                .iter()
-                .flatten()
-                .map(|(key, value)| key.len() + value.len())
-                .sum::<usize>();
+            bytes +=
+                row.iter().flatten().map(|(key, value)| key.len() + value.len()).sum::<usize>();
             self.ahead.extend(row);
         }
     }
@@ -316,11 +302,7 @@ impl RocksSnapshot {
         // the snapshot because it is declared after it. The `'static` never leaves this struct.
         let snapshot = unsafe { std::mem::transmute::<Snapshot<'_>, Snapshot<'static>>(borrowed) };
         let options = PointReads::new(Some(&snapshot));
-        Self {
-            options,
-            snapshot,
-            database,
-        }
+        Self { options, snapshot, database }
     }
 }
 
@@ -330,12 +312,10 @@ impl View for RocksSnapshot {
     }
 
     fn scan(&self, family: Family, range: &KeyRange, reverse: bool) -> Scan<'_> {
-        self.database
-            .scan(family, range, reverse, Some(&self.snapshot), true)
+        self.database.scan(family, range, reverse, Some(&self.snapshot), true)
     }
 
     fn scan_uncached(&self, family: Family, range: &KeyRange, reverse: bool) -> Scan<'_> {
-        self.database
-            .scan(family, range, reverse, Some(&self.snapshot), false)
+        self.database.scan(family, range, reverse, Some(&self.snapshot), false)
     }
 }

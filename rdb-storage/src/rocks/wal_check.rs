@@ -102,10 +102,7 @@ fn scan(file: &mut impl Read, checksums: bool) -> io::Result<Option<CorruptRecor
                     return Ok(Some(CorruptRecord { offset, what }));
                 }
                 Walk::Strange { position: at, what } => {
-                    strange = Some(CorruptRecord {
-                        offset: block_offset + at as u64,
-                        what,
-                    });
+                    strange = Some(CorruptRecord { offset: block_offset + at as u64, what });
                     position = at + 1;
                 }
             }
@@ -113,10 +110,8 @@ fn scan(file: &mut impl Read, checksums: bool) -> io::Result<Option<CorruptRecor
         if let Some(damage) = &mut strange
             && let Some(good) = find_record(bytes, position)
         {
-            damage.what += &format!(
-                ", but a valid record follows at byte {}",
-                block_offset + good as u64
-            );
+            damage.what +=
+                &format!(", but a valid record follows at byte {}", block_offset + good as u64);
             return Ok(strange);
         }
         if filled < BLOCK_BYTES {
@@ -197,9 +192,7 @@ mod tests {
     }
 
     fn damage(bytes: &[u8]) -> Option<u64> {
-        scan(&mut &bytes[..], false)
-            .expect("a slice can be read")
-            .map(|damage| damage.offset)
+        scan(&mut &bytes[..], false).expect("a slice can be read").map(|damage| damage.offset)
     }
 
     #[test]

@@ -57,11 +57,7 @@ pub(super) fn discard_wrong_length(path: &Path) -> Result<bool, StorageError> {
         }
     }
     let note = match contents(newest)? {
-        Contents {
-            note: Some(note),
-            last: None,
-            understood: true,
-        } => note,
+        Contents { note: Some(note), last: None, understood: true } => note,
         _ => return Ok(false),
     };
     if !note.is_wrong_only_in_length(log_number(before), length(before)?, &contents(before)?) {
@@ -229,10 +225,7 @@ struct Contents {
 impl Contents {
     /// Ends at the first fragment that is not whole. Checksums were compared before.
     fn read(file: &mut impl Read) -> io::Result<Self> {
-        let mut contents = Self {
-            understood: true,
-            ..Self::default()
-        };
+        let mut contents = Self { understood: true, ..Self::default() };
         // The first bytes of a batch of which not all fragments were seen.
         let mut open: Option<Vec<u8>> = None;
         let mut block = vec![0; BLOCK_BYTES];
@@ -296,9 +289,7 @@ mod tests {
     }
 
     fn note(log_number: u64, length_bytes: u64, last_sequence: u64) -> Vec<u8> {
-        [log_number, length_bytes, last_sequence]
-            .map(u64::to_le_bytes)
-            .concat()
+        [log_number, length_bytes, last_sequence].map(u64::to_le_bytes).concat()
     }
 
     fn contents(bytes: &[u8]) -> Contents {
@@ -348,10 +339,7 @@ mod tests {
     fn a_predecessor_that_lost_a_batch_is_not() {
         let whole = two();
         for cut in 0..whole.len() {
-            assert!(
-                !is_emptied(&whole[..cut], &note(4, 98, 18), &[]),
-                "cut at {cut}"
-            );
+            assert!(!is_emptied(&whole[..cut], &note(4, 98, 18), &[]), "cut at {cut}");
         }
         // One that has more than the note knows is no better.
         assert!(!is_emptied(&whole, &note(4, 49, 17), &[]));
@@ -381,10 +369,7 @@ mod tests {
         for position in 0..whole.len() {
             let mut bytes = whole.clone();
             bytes[position] ^= 1 << (position % 8);
-            assert!(
-                !is_emptied(&bytes, &note(4, 150, 18), &[]),
-                "byte {position}"
-            );
+            assert!(!is_emptied(&bytes, &note(4, 150, 18), &[]), "byte {position}");
         }
     }
 
@@ -395,19 +380,12 @@ mod tests {
         let long = batch(21, 3);
         let mut filled = batch(17, 1);
         filled.resize(filler, 0);
-        let bytes = [
-            record(1, &filled),
-            record(2, &[]),
-            record(3, &long[..9]),
-            record(4, &long[9..]),
-        ]
-        .concat();
+        let bytes =
+            [record(1, &filled), record(2, &[]), record(3, &long[..9]), record(4, &long[9..])]
+                .concat();
         assert_eq!(bytes[..BLOCK_BYTES].len(), BLOCK_BYTES);
         let read = contents(&bytes);
-        let expected = Batch {
-            sequence: 21,
-            operations: 3,
-        };
+        let expected = Batch { sequence: 21, operations: 3 };
         assert_eq!((read.last, read.understood), (Some(expected), true));
         // Without its last fragment it does not count.
         let torn = contents(&bytes[..bytes.len() - 1]);

@@ -186,10 +186,7 @@ fn known_corruption_is_not_compacted() {
 #[test]
 fn write_stalls_are_reported() {
     let directory = tempfile::tempdir().unwrap();
-    let options = RocksOptions {
-        write_buffer_bytes: 2 << 20,
-        ..RocksOptions::default()
-    };
+    let options = RocksOptions { write_buffer_bytes: 2 << 20, ..RocksOptions::default() };
     let engine = RocksEngine::open(directory.path(), options).unwrap();
     let stats = engine.stats();
     assert!(!stats.write_stalled && stats.write_stall_time == Duration::ZERO);

@@ -19,8 +19,7 @@ fn key(number: u32) -> Bytes {
 
 fn put(engine: &RocksEngine, family: Family, keys: impl IntoIterator<Item = Bytes>, value: &[u8]) {
     let mut batch = WriteBatch::new();
-    keys.into_iter()
-        .for_each(|key| batch.put(family, key, value));
+    keys.into_iter().for_each(|key| batch.put(family, key, value));
     engine.write(&batch).expect("writing does not fail");
 }
 
@@ -31,12 +30,7 @@ fn cold() -> (Arc<RocksEngine>, impl Sized) {
     // When a scan releases the oldest snapshot, RocksDB rewrites the bottommost files, and the new ones are not cached.
     let oldest = engine.snapshot();
     for first in 0..3 {
-        put(
-            &engine,
-            Family::Data,
-            (first..ROWS).step_by(3).map(key),
-            &[7; 100],
-        );
+        put(&engine, Family::Data, (first..ROWS).step_by(3).map(key), &[7; 100]);
         engine.flush().expect("there is disk space");
     }
     engine.clear_cache();
@@ -47,27 +41,10 @@ fn cold() -> (Arc<RocksEngine>, impl Sized) {
 async fn other_tasks_run_during_reads_that_miss_the_cache() {
     let reads: [fn(&RocksEngine) -> bool; 4] = [
         |engine| engine.get(Family::Data, &key(5)).unwrap().is_some(),
+        |engine| engine.snapshot().get(Family::Data, &key(5)).unwrap().is_some(),
+        |engine| engine.scan(Family::Data, &KeyRange::all(), false).next().unwrap().is_ok(),
         |engine| {
-            engine
-                .snapshot()
-                .get(Family::Data, &key(5))
-                .unwrap()
-                .is_some()
-        },
-        |engine| {
-            engine
-                .scan(Family::Data, &KeyRange::all(), false)
-                .next()
-                .unwrap()
-                .is_ok()
-        },
-        |engine| {
-            engine
-                .snapshot()
-                .scan(Family::Data, &KeyRange::all(), true)
-                .next()
-                .unwrap()
-                .is_ok()
+            engine.snapshot().scan(Family::Data, &KeyRange::all(), true).next().unwrap().is_ok()
         },
     ];
     for read in reads {
@@ -76,10 +53,7 @@ async fn other_tasks_run_during_reads_that_miss_the_cache() {
         let reader = tokio::spawn(async move {
             let (other, began) = (tokio::spawn(async {}), Instant::now());
             while !other.is_finished() {
-                assert!(
-                    began.elapsed() < Duration::from_secs(30),
-                    "the runtime is blocked"
-                );
+                assert!(began.elapsed() < Duration::from_secs(30), "the runtime is blocked");
                 engine.clear_cache();
                 assert!(read(&engine));
             }
@@ -94,15 +68,9 @@ async fn only_a_miss_leaves_the_runtime() {
     let get = |number| {
         let before = engine.stats().blocking_reads;
         let found = engine.get(Family::Data, &key(number)).unwrap();
-        (
-            found.map(|value| value.len()),
-            engine.stats().blocking_reads - before,
-        )
+        (found.map(|value| value.len()), engine.stats().blocking_reads - before)
     };
-    assert_eq!(
-        [get(30), get(30), get(ROWS)],
-        [(Some(100), 1), (Some(100), 0), (None, 0)]
-    );
+    assert_eq!([get(30), get(30), get(ROWS)], [(Some(100), 1), (Some(100), 0), (None, 0)]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -110,11 +78,7 @@ async fn a_scan_keeps_its_place_and_its_moment_across_a_miss() {
     for reverse in [false, true] {
         let (engine, _guard) = cold();
         let range = KeyRange::new(key(10), key(ROWS - 10));
-        let scan = || {
-            engine
-                .scan(Family::Data, &range, reverse)
-                .map(Result::unwrap)
-        };
+        let scan = || engine.scan(Family::Data, &range, reverse).map(Result::unwrap);
         assert_eq!(scan().take(500).count(), 500);
         let (mut rows, misses) = (scan(), engine.stats().blocking_reads);
         let mut found: Vec<_> = rows.by_ref().take(400).collect();
@@ -144,10 +108,7 @@ async fn after_a_miss_the_engine_names_what_to_load() {
     let misses = engine.stats().blocking_reads;
     assert!(uncached().is_empty());
     let found = keys.map(|key| engine.get(Family::Data, &key).unwrap().is_some());
-    assert_eq!(
-        (found, engine.stats().blocking_reads),
-        ([true, true, true, false], misses)
-    );
+    assert_eq!((found, engine.stats().blocking_reads), ([true, true, true, false], misses));
 }
 
 #[test]
@@ -155,21 +116,14 @@ fn readers_see_each_batch_whole_and_in_order_while_rows_are_evicted() {
     const KEYS: u32 = 64;
     let directory = tempfile::tempdir().unwrap();
     // It holds about half of the rows.
-    let options = RocksOptions {
-        record_cache_bytes: 5000,
-        ..RocksOptions::default()
-    };
+    let options = RocksOptions { record_cache_bytes: 5000, ..RocksOptions::default() };
     let engine = RocksEngine::open(directory.path(), options).unwrap();
     let write = |round: u32| put(&engine, Family::Data, (0..KEYS).map(key), &key(round));
     write(0);
     thread::scope(|scope| {
         let writer = scope.spawn(|| (1..2000).for_each(write));
         let mut seen = key(0);
-        for number in (0..KEYS)
-            .cycle()
-            .step_by(7)
-            .take_while(|_| !writer.is_finished())
-        {
+        for number in (0..KEYS).cycle().step_by(7).take_while(|_| !writer.is_finished()) {
             let round = engine.get(Family::Data, &key(number)).unwrap().unwrap();
             assert!(round >= seen, "{round:?} after {seen:?}");
             seen = round;
@@ -195,12 +149,6 @@ fn request_ids_from_before_a_restart_are_still_found() {
     let engine = open(directory.path()).unwrap();
     put(&engine, Family::RequestIds, [id(2, 2), id(3, 1)], b"");
     let exists = |id: Bytes| engine.get(Family::RequestIds, &id).unwrap().is_some();
-    assert_eq!(
-        [id(1, 1), id(2, 1), id(2, 2), id(3, 1)].map(exists),
-        [true; 4]
-    );
-    assert_eq!(
-        [id(1, 2), id(2, 3), id(3, 2), id(4, 1)].map(exists),
-        [false; 4]
-    );
+    assert_eq!([id(1, 1), id(2, 1), id(2, 2), id(3, 1)].map(exists), [true; 4]);
+    assert_eq!([id(1, 2), id(2, 3), id(3, 2), id(4, 1)].map(exists), [false; 4]);
 }

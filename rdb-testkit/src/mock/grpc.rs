@@ -101,8 +101,7 @@ impl Store {
                 let timeout_ms = timeout_ms(&request);
                 let service = service_fn(move |request: Request<_>| {
                     let reply =
-                        self.clone()
-                            .execute(Op::$op(request.into_inner()), timeout_ms, false);
+                        self.clone().execute(Op::$op(request.into_inner()), timeout_ms, false);
                     async move {
                         match reply.await? {
                             Reply::$op(reply) => Ok(Response::new(reply)),
@@ -155,16 +154,9 @@ impl Store {
 
     async fn execute(self, op: Op, timeout_ms: u64, batched: bool) -> tonic::Result<Reply> {
         let Store { net, name } = self;
-        let act = net.state().next_act(Seen {
-            store: name.clone(),
-            op: op.clone(),
-            timeout_ms,
-            batched,
-        });
-        if matches!(
-            act,
-            Act::Apply | Act::ApplyAndDisconnect | Act::ApplyAndReportUnknown
-        ) {
+        let act =
+            net.state().next_act(Seen { store: name.clone(), op: op.clone(), timeout_ms, batched });
+        if matches!(act, Act::Apply | Act::ApplyAndDisconnect | Act::ApplyAndReportUnknown) {
             let reply = net.state().apply(&name, op);
             if matches!(act, Act::Apply) || matches!(reply, Reply::Failure(_)) {
                 return Ok(reply);
@@ -173,12 +165,8 @@ impl Store {
         match act {
             Act::Reject(failure) => return Ok(Reply::Failure(failure)),
             Act::ApplyAndReportUnknown => {
-                let unknown = failure(
-                    Code::Unavailable,
-                    "OUTCOME_UNKNOWN",
-                    &[("outcome", "unknown")],
-                    20,
-                );
+                let unknown =
+                    failure(Code::Unavailable, "OUTCOME_UNKNOWN", &[("outcome", "unknown")], 20);
                 return Ok(Reply::Failure(unknown));
             }
             Act::EndStream(code) => return Err(Status::new(code, "scripted error")),

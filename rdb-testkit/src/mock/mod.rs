@@ -39,10 +39,7 @@ pub struct Net {
 
 enum Listener {
     /// Each task relays one connection, so dropping the listener closes them all.
-    Up(
-        mpsc::Sender<io::Result<DuplexStream>>,
-        JoinSet<io::Result<(u64, u64)>>,
-    ),
+    Up(mpsc::Sender<io::Result<DuplexStream>>, JoinSet<io::Result<(u64, u64)>>),
     Silent,
     Frozen(Vec<DuplexStream>),
 }
@@ -65,11 +62,7 @@ impl Net {
     /// Starts a store in memory.
     pub fn start(&self, name: &str) {
         let (accept, accepted) = mpsc::channel(16);
-        tokio::spawn(grpc::serve(
-            self.clone(),
-            name.into(),
-            ReceiverStream::new(accepted),
-        ));
+        tokio::spawn(grpc::serve(self.clone(), name.into(), ReceiverStream::new(accepted)));
         self.bind(name, Listener::Up(accept, JoinSet::new()));
     }
 

@@ -172,10 +172,9 @@ impl State {
                     ..Default::default()
                 })
             }
-            Op::Put(put) => Reply::Put(kv::PutResponse {
-                version: self.put(&put.key, &put.value),
-                receipt,
-            }),
+            Op::Put(put) => {
+                Reply::Put(kv::PutResponse { version: self.put(&put.key, &put.value), receipt })
+            }
             Op::Delete(delete) => Reply::Delete(kv::DeleteResponse {
                 existed: self.entries.remove(&delete.key).is_some(),
                 receipt,

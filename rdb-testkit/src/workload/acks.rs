@@ -31,11 +31,7 @@ pub struct Stats {
 
 impl Acks {
     pub(super) fn add(&mut self, invoked: Instant, completed: Instant, has_request_id: bool) {
-        self.0.push(Ack {
-            invoked,
-            completed,
-            has_request_id,
-        });
+        self.0.push(Ack { invoked, completed, has_request_id });
     }
 
     /// The number of acknowledged writes.
@@ -57,10 +53,7 @@ impl Acks {
 
     /// Statistics for `from..=to`.
     pub fn between(&self, from: Instant, to: Instant) -> Stats {
-        let inside = self
-            .0
-            .iter()
-            .filter(|ack| (from..=to).contains(&ack.completed));
+        let inside = self.0.iter().filter(|ack| (from..=to).contains(&ack.completed));
         let times = inside.clone().map(|ack| ack.completed);
         let mut latencies: Vec<_> = inside.map(|ack| ack.completed - ack.invoked).collect();
         latencies.sort_unstable();

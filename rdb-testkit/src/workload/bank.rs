@@ -27,10 +27,8 @@ impl Workload {
     /// Creates the accounts and adds `count` transferring clients. Call it at most once.
     pub async fn add_transfers(&mut self, client: &Client, count: usize) -> Result<(), Error> {
         for account in 0..ACCOUNTS {
-            let (key, value) = (
-                format!("{}{account:02}", self.account_prefix()),
-                OPENING.to_string(),
-            );
+            let (key, value) =
+                (format!("{}{account:02}", self.account_prefix()), OPENING.to_string());
             let put = client.put(&self.options.namespace, key, value, PutOptions::default());
             put.await?;
         }

@@ -23,11 +23,7 @@ impl History {
     pub async fn check(&self, readers: &[impl Registers]) -> Result<String, Error> {
         let keys = (self.rotations.load(Ordering::Relaxed) + 1) * self.options.keys;
         for (number, client) in (1_000_000..).zip(readers) {
-            let worker = Worker {
-                number,
-                client,
-                history: self,
-            };
+            let worker = Worker { number, client, history: self };
             for key in 0..keys {
                 let read = async || worker.read(key).await.map_err(|error| error.text);
                 eventually(TIMEOUT, "the final read of a register", read).await?;
@@ -47,9 +43,7 @@ impl History {
                 .map_err(Error::Broken)?;
         }
         let unique = self.check_unique(readers).await?;
-        Ok(format!(
-            "{totals}\nregisters are linearizable: {registers}\nunique keys: {unique}"
-        ))
+        Ok(format!("{totals}\nregisters are linearizable: {registers}\nunique keys: {unique}"))
     }
 
     /// The register calls. Fails if a read returned a value that no client wrote.
@@ -154,11 +148,7 @@ mod tests {
     }
 
     fn error(reason: &str, not_applied: bool) -> CallError {
-        CallError {
-            reason: reason.to_owned(),
-            text: reason.to_owned(),
-            not_applied,
-        }
+        CallError { reason: reason.to_owned(), text: reason.to_owned(), not_applied }
     }
 
     impl Registers for Memory {
@@ -203,25 +193,18 @@ mod tests {
 
         async fn keys(&self, prefix: &str) -> Result<BTreeSet<String>, CallError> {
             let keys = self.keys.lock();
-            let found = keys
-                .iter()
-                .filter(|(key, held)| key.starts_with(prefix) && held.1.is_some());
+            let found =
+                keys.iter().filter(|(key, held)| key.starts_with(prefix) && held.1.is_some());
             Ok(found.map(|(key, _)| key.clone()).collect())
         }
     }
 
     /// One thread: what the store does in one call nobody interrupts.
     async fn checked(defect: Defect) -> Result<Vec<Call>, Error> {
-        let store = Memory {
-            keys: Arc::default(),
-            turn: Arc::default(),
-            puts: Arc::default(),
-            defect,
-        };
-        let options = WorkloadOptions {
-            pace: Duration::from_millis(1),
-            ..WorkloadOptions::default()
-        };
+        let store =
+            Memory { keys: Arc::default(), turn: Arc::default(), puts: Arc::default(), defect };
+        let options =
+            WorkloadOptions { pace: Duration::from_millis(1), ..WorkloadOptions::default() };
         let load = Workload::start(vec![store.clone(); 6], options);
         load.more(200).await?;
         load.rotate_keys();

@@ -126,17 +126,11 @@ impl FlareDb {
     }
 
     fn read_options(&self) -> ReadOptions {
-        ReadOptions {
-            consistency: self.reads,
-            ..ReadOptions::default()
-        }
+        ReadOptions { consistency: self.reads, ..ReadOptions::default() }
     }
 
     fn put_options(&self) -> PutOptions {
-        PutOptions {
-            no_request_id: self.no_request_id,
-            ..PutOptions::default()
-        }
+        PutOptions { no_request_id: self.no_request_id, ..PutOptions::default() }
     }
 }
 
@@ -154,9 +148,7 @@ impl From<ClientError> for CallError {
 
 /// Parses a register's value.
 pub fn number(text: &[u8]) -> Result<u64, CallError> {
-    let parsed = std::str::from_utf8(text)
-        .ok()
-        .and_then(|text| text.parse().ok());
+    let parsed = std::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
     parsed.ok_or_else(|| CallError {
         reason: NOT_A_NUMBER.to_owned(),
         text: format!(
@@ -175,11 +167,7 @@ impl Registers for FlareDb {
     async fn read(&self, key: String) -> Result<(u64, Option<u64>), CallError> {
         let read = self.read_options();
         let answer = self.client.get(&self.namespace, key, read).await?;
-        let value = if answer.found {
-            Some(number(&answer.value)?)
-        } else {
-            None
-        };
+        let value = if answer.found { Some(number(&answer.value)?) } else { None };
         Ok((answer.version, value))
     }
 
@@ -190,10 +178,7 @@ impl Registers for FlareDb {
     }
 
     async fn delete(&self, key: String) -> Result<(), CallError> {
-        let options = WriteOptions {
-            no_request_id: self.no_request_id,
-            ..WriteOptions::default()
-        };
+        let options = WriteOptions { no_request_id: self.no_request_id, ..WriteOptions::default() };
         let delete = self.client.delete(&self.namespace, key, options);
         Ok(delete.await.map(drop)?)
     }
@@ -201,9 +186,7 @@ impl Registers for FlareDb {
     async fn swap(&self, key: String, version: u64, value: u64) -> Result<bool, CallError> {
         let change = Change::Put(Bytes::from(value.to_string()));
         let options = self.put_options();
-        let swap = self
-            .client
-            .compare_and_swap(&self.namespace, key, version, change, options);
+        let swap = self.client.compare_and_swap(&self.namespace, key, version, change, options);
         Ok(swap.await?.success)
     }
 

@@ -46,12 +46,8 @@ impl Switching {
     pub fn start(endpoints: Vec<String>, namespace: &str) -> Result<Switching, Error> {
         let client = security::client(ClientOptions::new(endpoints))?;
         let (counts, stop) = (Arc::new(Counts::default()), CancellationToken::new());
-        let task = tokio::spawn(alternate(
-            client,
-            namespace.to_owned(),
-            counts.clone(),
-            stop.clone(),
-        ));
+        let task =
+            tokio::spawn(alternate(client, namespace.to_owned(), counts.clone(), stop.clone()));
         Ok(Switching { counts, stop, task })
     }
 
@@ -134,8 +130,5 @@ pub async fn switch(client: &Client, namespace: &str, to: Mode) -> Result<Durati
             None => break,
         }
     }
-    Err(Error::because(
-        "the store stopped reporting after step",
-        step,
-    ))
+    Err(Error::because("the store stopped reporting after step", step))
 }

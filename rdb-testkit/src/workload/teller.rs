@@ -43,20 +43,14 @@ impl Teller {
 
     /// Reads the accounts, and opens them if there are none. Every second audit is read-only.
     pub fn audit(&mut self) -> TxnRequest {
-        let reads = [
-            TxnOp::get_prefix(ACCOUNT_PREFIX, 0),
-            TxnOp::get(self.counter.clone()),
-        ];
+        let reads = [TxnOp::get_prefix(ACCOUNT_PREFIX, 0), TxnOp::get(self.counter.clone())];
         if self.acknowledged > 0 && self.rng.below(2) == 0 {
             return TxnRequest::of(reads);
         }
         let open = (0..ACCOUNTS)
             .map(|at| TxnOp::put(format!("{ACCOUNT_PREFIX}{at}"), OPENING.to_string(), None));
-        TxnRequest::when(
-            [Compare::count(ACCOUNT_PREFIX, 0)],
-            open.chain(reads.clone()),
-        )
-        .or_else(reads)
+        TxnRequest::when([Compare::count(ACCOUNT_PREFIX, 0)], open.chain(reads.clone()))
+            .or_else(reads)
     }
 
     /// Checks the response to an audit, and returns the next transfer.
@@ -67,11 +61,7 @@ impl Teller {
         let [.., accounts, counter] = &audit.results[..] else {
             return Err(format!("an audit returned {audit:?}"));
         };
-        let balances = accounts
-            .entries
-            .iter()
-            .map(number)
-            .collect::<Result<Vec<_>, _>>()?;
+        let balances = accounts.entries.iter().map(number).collect::<Result<Vec<_>, _>>()?;
         if balances.len() as u64 != ACCOUNTS
             || balances.iter().sum::<i64>() != ACCOUNTS as i64 * OPENING
         {
@@ -79,14 +69,8 @@ impl Teller {
                 "the balances {balances:?} do not add up to {ACCOUNTS} times {OPENING}"
             ));
         }
-        let (
-            counted,
-            Teller {
-                acknowledged,
-                unknown,
-                ..
-            },
-        ) = (counter.entries.first().map_or(Ok(0), number)?, &*self);
+        let (counted, Teller { acknowledged, unknown, .. }) =
+            (counter.entries.first().map_or(Ok(0), number)?, &*self);
         if !(*acknowledged..=acknowledged + unknown).contains(&counted) {
             return Err(format!(
                 "{counted} transfers were applied, with {acknowledged} acknowledged and {unknown} unknown"
@@ -94,13 +78,8 @@ impl Teller {
         }
         let (from, amount) = (self.rng.below(ACCOUNTS), self.rng.between(1, 50) as i64);
         let to = (from + self.rng.between(1, ACCOUNTS - 1)) % ACCOUNTS;
-        let sides = [(from, -amount), (to, amount)].map(|(at, amount)| {
-            (
-                &accounts.entries[at as usize],
-                balances[at as usize],
-                amount,
-            )
-        });
+        let sides = [(from, -amount), (to, amount)]
+            .map(|(at, amount)| (&accounts.entries[at as usize], balances[at as usize], amount));
         let mut transfer = match self.rng.below(2) {
             0 => TxnRequest::of(
                 sides.map(|(account, _, amount)| TxnOp::increment(account.key.clone(), amount)),
@@ -112,9 +91,7 @@ impl Teller {
                 }),
             ),
         };
-        transfer
-            .success
-            .insert(0, TxnOp::increment(self.counter.clone(), 1));
+        transfer.success.insert(0, TxnOp::increment(self.counter.clone(), 1));
         Ok(transfer)
     }
 }

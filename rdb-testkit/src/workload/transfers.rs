@@ -49,13 +49,9 @@ impl Transfers {
     ) -> Result<Transfers, Error> {
         let (shared, mut tellers) = (Arc::new(Shared::default()), JoinSet::new());
         for number in 0..TELLERS {
-            let mut options = ClientOptions {
-                discover: number == 0,
-                ..ClientOptions::new(endpoints)
-            };
-            options
-                .endpoints
-                .rotate_left(number as usize % endpoints.len());
+            let mut options =
+                ClientOptions { discover: number == 0, ..ClientOptions::new(endpoints) };
+            options.endpoints.rotate_left(number as usize % endpoints.len());
             tellers.spawn(run(
                 Teller::new(number, seed),
                 security::client(options)?,
@@ -93,13 +89,10 @@ impl Transfers {
             .into_iter()
             .collect::<Result<Vec<_>, _>>()
             .map_err(|what| Error::Broken(format!("bank: {what}")))?;
-        let (acknowledged, unknown) = tellers.iter().fold((0, 0), |sum, it| {
-            (sum.0 + it.acknowledged, sum.1 + it.unknown)
-        });
+        let (acknowledged, unknown) =
+            tellers.iter().fold((0, 0), |sum, it| (sum.0 + it.acknowledged, sum.1 + it.unknown));
         match acknowledged {
-            0 => Err(Error::Broken(
-                "bank: no transfer was acknowledged".to_owned(),
-            )),
+            0 => Err(Error::Broken("bank: no transfer was acknowledged".to_owned())),
             _ => Ok(format!(
                 "bank: {acknowledged} transfers and {unknown} unknown; every audit balanced"
             )),
@@ -134,9 +127,7 @@ async fn run(
         match outcome {
             Ok(succeeded) => {
                 teller.acknowledged += i64::from(succeeded);
-                shared
-                    .transfers
-                    .fetch_add(usize::from(succeeded), Ordering::Relaxed);
+                shared.transfers.fetch_add(usize::from(succeeded), Ordering::Relaxed);
             }
             Err(error) => teller.unknown += i64::from(error.outcome == Outcome::Unknown),
         }

@@ -14,11 +14,7 @@ pub(super) const ERROR_BACKOFF: Duration = Duration::from_millis(20);
 
 /// Makes random calls until the workload stops.
 pub(super) async fn run(number: u64, client: impl Registers, history: Arc<History>) {
-    let worker = Worker {
-        number,
-        client: &client,
-        history: &history,
-    };
+    let worker = Worker { number, client: &client, history: &history };
     let options = &history.options;
     let mut rng = Rng::new(options.seed.wrapping_mul(1000).wrapping_add(number));
     let mut value = number << 32;
@@ -121,9 +117,7 @@ impl<R: Registers> Worker<'_, R> {
         match result {
             Ok(true) => {
                 let mut observed = self.history.observed();
-                observed
-                    .acks
-                    .add(invoked, Instant::now(), self.client.sends_request_ids());
+                observed.acks.add(invoked, Instant::now(), self.client.sends_request_ids());
                 *observed.writes.entry(self.number).or_default() += 1;
                 Outcome::Done
             }

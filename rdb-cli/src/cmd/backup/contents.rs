@@ -56,10 +56,8 @@ impl Checker {
                 if !valid || !self.names.insert(name.clone()) {
                     return Err(format!("its namespace {name:?} is invalid or repeated"));
                 }
-                self.namespaces.push(Summary {
-                    namespace: namespace.clone(),
-                    ..Summary::default()
-                });
+                self.namespaces
+                    .push(Summary { namespace: namespace.clone(), ..Summary::default() });
             }
             (Kind::Records(batch), Some(summary)) => {
                 for record in &batch.records {
@@ -78,11 +76,7 @@ impl Checker {
                 let counted = Trailer {
                     namespaces: self.namespaces.len() as u64,
                     records: self.namespaces.iter().map(|summary| summary.records).sum(),
-                    conflicts: self
-                        .namespaces
-                        .iter()
-                        .map(|summary| summary.conflicts)
-                        .sum(),
+                    conflicts: self.namespaces.iter().map(|summary| summary.conflicts).sum(),
                 };
                 if counted != *trailer {
                     return Err("its totals do not match its contents".to_owned());
@@ -96,10 +90,7 @@ impl Checker {
 
     pub(super) fn finish(self) -> Result<Contents, String> {
         match self.header {
-            Some(header) if self.complete => Ok(Contents {
-                header,
-                namespaces: self.namespaces,
-            }),
+            Some(header) if self.complete => Ok(Contents { header, namespaces: self.namespaces }),
             _ => Err("it is incomplete: the last block is missing".to_owned()),
         }
     }
@@ -108,10 +99,7 @@ impl Checker {
 impl Summary {
     fn measure(&mut self, key: &[u8], value: &[u8]) -> Result<(), String> {
         if key.is_empty() {
-            return Err(format!(
-                "its namespace {} has an empty key",
-                self.namespace.name
-            ));
+            return Err(format!("its namespace {} has an empty key", self.namespace.name));
         }
         self.max_key_bytes = self.max_key_bytes.max(key.len() as u64);
         self.max_value_bytes = self.max_value_bytes.max(value.len() as u64);
@@ -155,10 +143,8 @@ impl Contents {
                 summary.conflicts.to_string(),
             ]
         });
-        let table = output::table(
-            &["NAMESPACE", "MODE", "RECORDS", "SIZE", "CONFLICTS"],
-            rows.collect(),
-        );
+        let table =
+            output::table(&["NAMESPACE", "MODE", "RECORDS", "SIZE", "CONFLICTS"], rows.collect());
         let created = utc(self.header.created_at_ms);
         let cluster = self.header.cluster_id.escape_debug();
         format!("backup from cluster {cluster}, taken at {created}\n\n{table}")
@@ -195,29 +181,16 @@ mod tests {
 
     fn blocks() -> Vec<Kind> {
         let records = |key: &'static str| {
-            let record = Record {
-                key: key.into(),
-                value: vec![7; 1000].into(),
-                ..Record::default()
-            };
-            Kind::Records(Records {
-                records: vec![record],
-            })
+            let record =
+                Record { key: key.into(), value: vec![7; 1000].into(), ..Record::default() };
+            Kind::Records(Records { records: vec![record] })
         };
         vec![
             Kind::Header(Header::default()),
-            Kind::Namespace(Namespace {
-                name: "cart".into(),
-                mode: 2,
-                ..Namespace::default()
-            }),
+            Kind::Namespace(Namespace { name: "cart".into(), mode: 2, ..Namespace::default() }),
             records("a"),
             records("b"),
-            Kind::Trailer(Trailer {
-                namespaces: 1,
-                records: 2,
-                conflicts: 0,
-            }),
+            Kind::Trailer(Trailer { namespaces: 1, records: 2, conflicts: 0 }),
         ]
     }
 
@@ -236,10 +209,7 @@ mod tests {
         let frames = frames(blocks());
         assert!(frames.concat().len() < 500);
         let summary = &read(&frames).unwrap().namespaces[0];
-        assert_eq!(
-            (summary.records, summary.bytes, summary.max_value_bytes),
-            (2, 2002, 1000)
-        );
+        assert_eq!((summary.records, summary.bytes, summary.max_value_bytes), (2, 2002, 1000));
     }
 
     #[test]
@@ -250,10 +220,7 @@ mod tests {
             for bit in 0..8 {
                 let mut flipped = file.clone();
                 flipped[at] ^= 1 << bit;
-                assert!(
-                    Contents::read(&flipped[..]).is_err(),
-                    "bit {bit} of byte {at}"
-                );
+                assert!(Contents::read(&flipped[..]).is_err(), "bit {bit} of byte {at}");
             }
         }
         assert!(read(&[file, vec![0]]).is_err());
@@ -264,12 +231,9 @@ mod tests {
         let mut swapped = frames(blocks());
         swapped.swap(2, 3);
         assert!(read(&swapped).unwrap_err().contains("checksum"));
-        for (omitted, why) in [
-            (0, "no header"),
-            (1, "out of order"),
-            (2, "totals"),
-            (4, "incomplete"),
-        ] {
+        for (omitted, why) in
+            [(0, "no header"), (1, "out of order"), (2, "totals"), (4, "incomplete")]
+        {
             let mut blocks = blocks();
             blocks.remove(omitted);
             assert!(read(&frames(blocks)).unwrap_err().contains(why), "{why}");

@@ -98,9 +98,7 @@ async fn copy(mut blocks: BackupBlocks, out: &mut Writer<'_>) -> Result<Contents
         let kind =
             kind.ok_or_else(|| invalid("it has an unknown block; use a newer flaredb".to_owned()))?;
         checker.add(kind).map_err(invalid)?;
-        let frame = encoder
-            .encode(&block)
-            .map_err(|error| Error::io("cannot compress", &error))?;
+        let frame = encoder.encode(&block).map_err(|error| Error::io("cannot compress", &error))?;
         out.write(&frame).await?;
     }
     checker.finish().map_err(invalid)

@@ -36,11 +36,7 @@ impl Encoder {
         };
         let checksum = xxh3_64_with_seed(&compressed, self.checksum.unwrap_or(0));
         self.checksum = Some(checksum);
-        out.extend(
-            u32::try_from(compressed.len())
-                .map_err(io::Error::other)?
-                .to_be_bytes(),
-        );
+        out.extend(u32::try_from(compressed.len()).map_err(io::Error::other)?.to_be_bytes());
         out.extend(checksum.to_be_bytes());
         out.extend(compressed);
         Ok(out)
@@ -56,18 +52,11 @@ pub(super) struct Decoder<R> {
 
 impl<R: Read> Decoder<R> {
     pub(super) fn new(input: R) -> Result<Decoder<R>, String> {
-        let mut decoder = Decoder {
-            input,
-            offset: 0,
-            checksum: 0,
-        };
+        let mut decoder = Decoder { input, offset: 0, checksum: 0 };
         if decoder.read(MAGIC.len())? != MAGIC {
             return Err("it is not a FlareDB backup; if it was compressed or encrypted afterwards, undo that first".to_owned());
         }
-        let version = decoder
-            .read(4)?
-            .try_into()
-            .map_err(|_| decoder.truncated())?;
+        let version = decoder.read(4)?.try_into().map_err(|_| decoder.truncated())?;
         match u32::from_be_bytes(version) {
             VERSION => Ok(decoder),
             other => Err(format!(
@@ -82,11 +71,7 @@ impl<R: Read> Decoder<R> {
         let corrupt = |why: &str| format!("it is corrupt at byte {start}: {why}");
         let head = self.read(12)?;
         let Some((length, checksum)) = head.split_first_chunk() else {
-            return if head.is_empty() {
-                Ok(None)
-            } else {
-                Err(self.truncated())
-            };
+            return if head.is_empty() { Ok(None) } else { Err(self.truncated()) };
         };
         let length = u32::from_be_bytes(*length) as usize;
         let checksum = u64::from_be_bytes(checksum.try_into().map_err(|_| self.truncated())?);
@@ -101,38 +86,26 @@ impl<R: Read> Decoder<R> {
             return Err(corrupt("the checksum does not match"));
         }
         self.checksum = checksum;
-        let size = zstd::zstd_safe::get_frame_content_size(&compressed)
-            .ok()
-            .flatten();
+        let size = zstd::zstd_safe::get_frame_content_size(&compressed).ok().flatten();
         let size = size.filter(|size| *size <= MAX_BLOCK_BYTES as u64);
         let size = size.ok_or_else(|| corrupt("the block has no valid size"))?;
         let encoded = zstd::bulk::decompress(&compressed, size as usize)
             .map_err(|error| corrupt(&error.to_string()))?;
         let block = Block::decode(bytes::Bytes::from(encoded))
             .map_err(|error| corrupt(&error.to_string()))?;
-        block
-            .kind
-            .map(Some)
-            .ok_or_else(|| corrupt("the block is of an unknown kind"))
+        block.kind.map(Some).ok_or_else(|| corrupt("the block is of an unknown kind"))
     }
 
     /// Reads `count` bytes, or fewer at the end of the file.
     fn read(&mut self, count: usize) -> Result<Vec<u8>, String> {
         let mut bytes = Vec::with_capacity(count);
-        let read = self
-            .input
-            .by_ref()
-            .take(count as u64)
-            .read_to_end(&mut bytes);
+        let read = self.input.by_ref().take(count as u64).read_to_end(&mut bytes);
         self.offset += read.map_err(|error| error.to_string())? as u64;
         Ok(bytes)
     }
 
     fn truncated(&self) -> String {
-        format!(
-            "it is incomplete: it ends inside a block, at byte {}",
-            self.offset
-        )
+        format!("it is incomplete: it ends inside a block, at byte {}", self.offset)
     }
 }
 
@@ -156,9 +129,7 @@ mod tests {
             }
             while !input.starts_with(MAGIC) && !input.is_empty() {
                 framed.extend(
-                    encoder
-                        .encode(&Block::decode_length_delimited(&mut input).ok()?)
-                        .unwrap(),
+                    encoder.encode(&Block::decode_length_delimited(&mut input).ok()?).unwrap(),
                 );
             }
             let contents = Contents::read(&framed[..]).ok()?;

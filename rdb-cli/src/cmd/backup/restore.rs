@@ -56,9 +56,7 @@ impl Restore {
 
     async fn restore(&self, shared: &Shared, location: &Location) -> Result<(), Error> {
         if self.new_name.is_some() && shared.given_namespace().is_none() {
-            return Err(Error::Usage(
-                "--as renames one namespace: name it with -n".to_owned(),
-            ));
+            return Err(Error::Usage("--as renames one namespace: name it with -n".to_owned()));
         }
         let mut file = location.open().await?;
         let contents = verify(location, &file)?;
@@ -69,9 +67,8 @@ impl Restore {
             return Output::list(shared.output, RESTORED).end();
         }
         let mut jobs = self.select(&contents, shared.given_namespace())?;
-        let cluster = client
-            .inspect_restore(jobs.iter().map(|job| job.run.name.clone()).collect())
-            .await?;
+        let cluster =
+            client.inspect_restore(jobs.iter().map(|job| job.run.name.clone()).collect()).await?;
         for (job, target) in jobs.iter_mut().zip(&cluster.targets) {
             job.run.target = *target;
         }
@@ -97,8 +94,7 @@ impl Restore {
             );
         }
 
-        file.rewind()
-            .map_err(|error| Error::io("cannot read the backup again", &error))?;
+        file.rewind().map_err(|error| Error::io("cannot read the backup again", &error))?;
         let mut decoder =
             Decoder::new(BufReader::new(file)).map_err(|why| unusable(location, &why))?;
         let blocks = std::iter::from_fn(|| match decoder.next() {
@@ -235,11 +231,7 @@ fn check(jobs: &[Job<'_>], cluster: &InspectResponse) -> Result<(), Error> {
     for job in jobs {
         for (what, largest, limit) in [
             ("key", job.summary.max_key_bytes, cluster.max_key_bytes),
-            (
-                "value",
-                job.summary.max_value_bytes,
-                cluster.max_value_bytes,
-            ),
+            ("value", job.summary.max_value_bytes, cluster.max_value_bytes),
         ] {
             if largest > limit {
                 return Err(Error::Io(format!(
@@ -270,9 +262,9 @@ fn steps_of(block: Kind, max_bytes: usize) -> Vec<Step> {
         batches.into_iter().map(step).collect()
     }
     match block {
-        Kind::Records(batch) => split(batch.records, max_bytes, |records| {
-            Step::Records(backup::Records { records })
-        }),
+        Kind::Records(batch) => {
+            split(batch.records, max_bytes, |records| Step::Records(backup::Records { records }))
+        }
         Kind::Conflicts(batch) => split(batch.conflicts, max_bytes, |conflicts| {
             Step::Conflicts(backup::Conflicts { conflicts })
         }),
@@ -309,9 +301,7 @@ impl Job<'_> {
         let (namespace, run) = (&self.summary.namespace, &self.run);
         let policies = convert::policies(namespace.policies.as_ref()).unwrap_or_default();
         if convert::mode(run.target.mode).is_none() {
-            client
-                .create_namespace(&run.name, Some(Mode::Strong), Some(policies.clone()))
-                .await?;
+            client.create_namespace(&run.name, Some(Mode::Strong), Some(policies.clone())).await?;
         } else if !run.target.restoring {
             let existing = client.describe_namespace(&run.name).await?;
             if (existing.mode, &existing.policies) != (namespace.mode, &namespace.policies) {
@@ -321,10 +311,7 @@ impl Job<'_> {
                 ));
             }
         }
-        let begin = backup::Begin {
-            source: self.source,
-            revision: namespace.revision,
-        };
+        let begin = backup::Begin { source: self.source, revision: namespace.revision };
         run.begin(client, begin).await?;
         // The settings change after the records, so that an abort until then leaves them alone. They
         // change before the conflicts, whose log they bound.
@@ -349,24 +336,14 @@ impl Job<'_> {
     }
 
     fn item(&self, expired: u64) -> Item {
-        let (mode, conflicts) = (
-            mode(self.summary.namespace.mode),
-            self.summary.conflicts.to_string(),
-        );
-        let (records, expired) = (
-            self.summary.records.saturating_sub(expired).to_string(),
-            expired.to_string(),
-        );
+        let (mode, conflicts) =
+            (mode(self.summary.namespace.mode), self.summary.conflicts.to_string());
+        let (records, expired) =
+            (self.summary.records.saturating_sub(expired).to_string(), expired.to_string());
         Item {
             json: json!({ "name": self.run.name, "mode": mode, "records": records, "expired": expired, "conflicts": conflicts }),
             raw: self.run.name.clone().into_bytes(),
-            row: vec![
-                self.run.name.clone(),
-                mode.to_owned(),
-                records,
-                expired,
-                conflicts,
-            ],
+            row: vec![self.run.name.clone(), mode.to_owned(), records, expired, conflicts],
         }
     }
 }

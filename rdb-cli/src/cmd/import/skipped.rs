@@ -21,12 +21,10 @@ impl Lines {
     /// Messages that together name every line.
     pub(super) fn notes(&self, why: &str) -> impl Iterator<Item = String> {
         self.0.chunks(RANGES_PER_NOTE).map(move |ranges| {
-            let shown = ranges
-                .iter()
-                .map(|range| match range.start() == range.end() {
-                    true => range.start().to_string(),
-                    false => format!("{}-{}", range.start(), range.end()),
-                });
+            let shown = ranges.iter().map(|range| match range.start() == range.end() {
+                true => range.start().to_string(),
+                false => format!("{}-{}", range.start(), range.end()),
+            });
             let shown = shown.collect::<Vec<_>>().join(", ");
             let plural = if shown.contains([',', '-']) { "s" } else { "" };
             format!("line{plural} {shown}: {why}")

@@ -56,8 +56,7 @@ impl Descendants {
 
     /// Whether it is in another session, as `ssh-agent` is.
     pub(super) fn is_daemon(&self, process: &Process) -> bool {
-        self.root
-            .is_some_and(|root| root.session != process.session)
+        self.root.is_some_and(|root| root.session != process.session)
     }
 
     /// Kills all of them, and returns when they are gone.
@@ -107,12 +106,7 @@ fn from_proc() -> Option<Vec<Process>> {
 fn parse_stat(pid: Pid, stat: &[u8]) -> Option<Process> {
     let fields = str::from_utf8(stat.rsplit(|byte| *byte == b')').next()?).ok()?;
     let mut numbers = fields.split_whitespace().skip(1).flat_map(str::parse);
-    Some(Process {
-        pid,
-        parent: numbers.next()?,
-        group: numbers.next()?,
-        session: numbers.next()?,
-    })
+    Some(Process { pid, parent: numbers.next()?, group: numbers.next()?, session: numbers.next()? })
 }
 
 fn from_ps() -> Option<Vec<Process>> {
@@ -125,12 +119,7 @@ fn from_ps() -> Option<Vec<Process>> {
         let pid = Pid::from_raw(pid)?;
         // This fails for `ps` itself, which has ended.
         let session = rustix::process::getsid(Some(pid)).ok()?.as_raw_pid();
-        Some(Process {
-            pid,
-            parent,
-            group,
-            session,
-        })
+        Some(Process { pid, parent, group, session })
     });
     Some(processes.collect())
 }

@@ -82,9 +82,11 @@ fn monotonic() -> Duration {
 /// Scripts ignore INT and QUIT in background jobs but may still send them, so those are always passed on.
 fn forwarded() -> impl Iterator<Item = Signal> {
     let optional = [Signal::HUP, Signal::USR1, Signal::USR2].into_iter();
-    optional
-        .filter(|signal| !signals::is_ignored(signal.as_raw()))
-        .chain([Signal::INT, Signal::QUIT, Signal::TERM])
+    optional.filter(|signal| !signals::is_ignored(signal.as_raw())).chain([
+        Signal::INT,
+        Signal::QUIT,
+        Signal::TERM,
+    ])
 }
 
 /// The holder's end.

@@ -30,9 +30,7 @@ impl Unreplicated {
     pub(crate) fn run(self, shared: &Shared) -> Result<ExitCode, Error> {
         let only = shared.given_namespace();
         if self.importable && only.is_none() {
-            return Err(Error::Usage(
-                "--importable needs a namespace: add -n NAME".to_owned(),
-            ));
+            return Err(Error::Usage("--importable needs a namespace: add -n NAME".to_owned()));
         }
         let failed = |error: rdb_server::server::StartError| Error::Io(error.to_string());
         let store = StoppedStore::open(&self.dir).map_err(failed)?;
@@ -79,11 +77,7 @@ impl Unreplicated {
         if row.expires_at_ms > 0 {
             object.insert("expires_at_ms".into(), row.expires_at_ms.to_string().into());
         }
-        let value = if row.deletion {
-            "(deleted)".to_owned()
-        } else {
-            text::cell(&row.value)
-        };
+        let value = if row.deletion { "(deleted)".to_owned() } else { text::cell(&row.value) };
         Item {
             row: vec![
                 namespace.to_owned(),

@@ -179,10 +179,7 @@ fn may_be_asked_for(error: ClientError) -> ClientError {
 
 /// Nobody can be asked any more how far a switch is that was recorded.
 fn goes_on(error: ClientError) -> ClientError {
-    with(
-        error,
-        "the switch was requested and continues: `flaredb ns modes` shows its progress",
-    )
+    with(error, "the switch was requested and continues: `flaredb ns modes` shows its progress")
 }
 
 /// An error that says itself what became of the switch; what became of the last question does not matter.
@@ -211,12 +208,7 @@ impl Screen {
             bar.enable_steady_tick(Duration::from_millis(100));
             bar
         });
-        Screen {
-            out,
-            bar,
-            reported: None,
-            last: None,
-        }
+        Screen { out, bar, reported: None, last: None }
     }
 
     fn add(&mut self, change: ModeChange) -> Result<(), Error> {
@@ -239,9 +231,7 @@ impl Screen {
 
     /// Whether the last word was that the switch is done.
     fn is_done(&self) -> bool {
-        self.last
-            .as_ref()
-            .is_some_and(|last| last.step == "done" || last.nothing_to_cancel)
+        self.last.as_ref().is_some_and(|last| last.step == "done" || last.nothing_to_cancel)
     }
 
     fn look_again(&mut self) -> Result<(), Error> {
@@ -289,10 +279,7 @@ fn progress_line(change: &ModeChange) -> String {
         ));
     }
     if change.remaining_writes > 0 {
-        line.push_str(&format!(
-            ", {} writes to be exchanged",
-            change.remaining_writes
-        ));
+        line.push_str(&format!(", {} writes to be exchanged", change.remaining_writes));
     }
     if !change.waiting_for.is_empty() {
         let stores: Vec<String> = change.waiting_for.iter().map(u32::to_string).collect();
@@ -316,17 +303,10 @@ async fn show_plan(shared: &Shared, changes: &mut ModeChanges) -> Result<ExitCod
         output::line(&output::table(&["WHAT", "PLAN"], plan_rows(&change, &plan)))?;
     } else {
         let raw = if plan.would_succeed { "yes" } else { "no" };
-        out.add(Item {
-            raw: raw.into(),
-            ..change_item(&change)
-        })?;
+        out.add(Item { raw: raw.into(), ..change_item(&change) })?;
         out.end()?;
     }
-    Ok(if plan.would_succeed {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::from(exit::ERROR)
-    })
+    Ok(if plan.would_succeed { ExitCode::SUCCESS } else { ExitCode::from(exit::ERROR) })
 }
 
 fn plan_rows(change: &ModeChange, plan: &Plan) -> Vec<Vec<String>> {
@@ -337,30 +317,17 @@ fn plan_rows(change: &ModeChange, plan: &Plan) -> Vec<Vec<String>> {
     };
     let pause = Duration::from_micros(plan.estimated_write_pause_us);
     let rows = [
-        (
-            "would succeed",
-            if plan.would_succeed { "yes" } else { "no" }.to_owned(),
-        ),
+        ("would succeed", if plan.would_succeed { "yes" } else { "no" }.to_owned()),
         ("obstacles", listed(&plan.obstacles)),
-        (
-            "current mode",
-            format!("{}, epoch {}", mode(change.mode), change.epoch),
-        ),
+        ("current mode", format!("{}, epoch {}", mode(change.mode), change.epoch)),
         (
             "unreachable stores",
-            if unreachable.is_empty() {
-                "none".to_owned()
-            } else {
-                unreachable.join(", ")
-            },
+            if unreachable.is_empty() { "none".to_owned() } else { unreachable.join(", ") },
         ),
         ("writes to exchange", plan.writes_to_exchange.to_string()),
         ("estimated write pause", pause_text(pause)),
         ("conflicts so far", plan.conflicts.to_string()),
-        (
-            "largest clock skew",
-            format!("{:.1} ms", plan.clock_skew_us as f64 / 1e3),
-        ),
+        ("largest clock skew", format!("{:.1} ms", plan.clock_skew_us as f64 / 1e3)),
         ("stops working", listed(&plan.stops_working)),
         ("starts working", listed(&plan.starts_working)),
     ];
@@ -439,10 +406,8 @@ mod tests {
             progress_line(&change),
             "draining, 1 of 2 regions done, 12 writes to be exchanged, waiting for stores 2, 3 (they do not answer)"
         );
-        let aborted = ModeChange {
-            step: "aborted: it took too long".into(),
-            ..ModeChange::default()
-        };
+        let aborted =
+            ModeChange { step: "aborted: it took too long".into(), ..ModeChange::default() };
         assert_eq!(progress_line(&aborted), "aborted: it took too long");
     }
 
@@ -468,17 +433,8 @@ mod tests {
         assert!(!is_news(change("draining", vec![3], 8), now + DEBOUNCE / 2));
         let now = now + DEBOUNCE;
         assert!(is_news(change("draining", vec![3], 8), now));
-        assert!(!is_news(
-            change("draining", vec![3], 7),
-            now + REPORT_INTERVAL / 2
-        ));
-        assert!(is_news(
-            change("draining", vec![3], 7),
-            now + REPORT_INTERVAL
-        ));
-        assert!(is_news(
-            change("sealing", vec![3], 0),
-            now + REPORT_INTERVAL
-        ));
+        assert!(!is_news(change("draining", vec![3], 7), now + REPORT_INTERVAL / 2));
+        assert!(is_news(change("draining", vec![3], 7), now + REPORT_INTERVAL));
+        assert!(is_news(change("sealing", vec![3], 0), now + REPORT_INTERVAL));
     }
 }

@@ -43,9 +43,7 @@ pub(crate) async fn clusters(shared: &Shared) -> BTreeMap<String, String> {
 
 fn cluster_ids(views: &Views) -> BTreeMap<String, String> {
     let views = views.iter();
-    views
-        .map(|(endpoint, view)| (endpoint.clone(), view.cluster_id.clone()))
-        .collect()
+    views.map(|(endpoint, view)| (endpoint.clone(), view.cluster_id.clone())).collect()
 }
 
 /// Asks all endpoints if there are several. Leaves out those that fail or have not joined a cluster.
@@ -66,11 +64,7 @@ async fn views(shared: &Shared) -> Views {
             .ok()?;
         (!status.cluster_id.is_empty()).then(|| (endpoint.clone(), status))
     });
-    futures::future::join_all(asked)
-        .await
-        .into_iter()
-        .flatten()
-        .collect()
+    futures::future::join_all(asked).await.into_iter().flatten().collect()
 }
 
 /// Uses the first view, unless it has no quorum and another endpoint of its cluster sees more.

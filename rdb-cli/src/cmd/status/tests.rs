@@ -29,27 +29,15 @@ fn store(id: u32, reports: &[(u32, u64, u64, bool)]) -> StoreSummary {
         })
         .collect();
     StoreSummary {
-        member: Some(Member {
-            store_id: id,
-            address: format!("s{id}:1"),
-            ..Default::default()
-        }),
+        member: Some(Member { store_id: id, address: format!("s{id}:1"), ..Default::default() }),
         reachable: true,
-        status: Some(StoreStatus {
-            regions,
-            version: "0.1.0".into(),
-            ..Default::default()
-        }),
+        status: Some(StoreStatus { regions, version: "0.1.0".into(), ..Default::default() }),
         ..Default::default()
     }
 }
 
 fn gone(id: u32) -> StoreSummary {
-    let member = Some(Member {
-        store_id: id,
-        address: format!("s{id}:1"),
-        ..Default::default()
-    });
+    let member = Some(Member { store_id: id, address: format!("s{id}:1"), ..Default::default() });
     StoreSummary {
         member,
         error: format!("store {id} cannot be reached: connection refused"),
@@ -61,10 +49,7 @@ fn cluster(stores: Vec<StoreSummary>) -> ClusterStatusResponse {
     ClusterStatusResponse {
         cluster_id: "c1".into(),
         stores,
-        regions: vec![RegionDescriptor {
-            id: 2,
-            ..Default::default()
-        }],
+        regions: vec![RegionDescriptor { id: 2, ..Default::default() }],
         namespaces: vec![NamespaceRow {
             id: 1,
             name: "default".into(),
@@ -101,16 +86,9 @@ fn healthy() {
         store(3, &[(1, 6, 30, true)]),
     ]);
     let verdict = Verdict::of(&answer);
-    assert_eq!(
-        (verdict.word(), exit_code(&verdict)),
-        ("healthy", ExitCode::SUCCESS)
-    );
+    assert_eq!((verdict.word(), exit_code(&verdict)), ("healthy", ExitCode::SUCCESS));
     let region = Region::of(&answer, 2);
-    assert_eq!(
-        (region.leader, region.term, region.applied),
-        (2, 7, 42),
-        "the newest term's word"
-    );
+    assert_eq!((region.leader, region.term, region.applied), (2, 7, 42), "the newest term's word");
     let screen = screen(&answer, &verdict, false);
     for part in ["s3:1", "store 2", "default", "strong", "42", "healthy"] {
         assert!(screen.contains(part), "no {part:?} in:\n{screen}");
@@ -120,42 +98,26 @@ fn healthy() {
 
 #[test]
 fn a_store_away_is_told_but_serves() {
-    let answer = cluster(vec![
-        store(1, &[(1, 7, 40, true)]),
-        store(2, &[(1, 7, 40, true)]),
-        gone(3),
-    ]);
+    let answer =
+        cluster(vec![store(1, &[(1, 7, 40, true)]), store(2, &[(1, 7, 40, true)]), gone(3)]);
     let verdict = Verdict::of(&answer);
-    assert_eq!(
-        (verdict.word(), exit_code(&verdict)),
-        ("degraded", ExitCode::SUCCESS)
-    );
+    assert_eq!((verdict.word(), exit_code(&verdict)), ("degraded", ExitCode::SUCCESS));
     assert!(verdict.degraded[0].contains("store 3 at s3:1 is unreachable (connection refused)"));
     assert!(
         verdict.degraded[1].starts_with("2 of 3 stores are left, the minimum for a quorum"),
         "{verdict:?}"
     );
     let mut of_five = answer;
-    of_five
-        .stores
-        .extend([store(4, &[(1, 7, 40, true)]), store(5, &[(1, 7, 40, true)])]);
+    of_five.stores.extend([store(4, &[(1, 7, 40, true)]), store(5, &[(1, 7, 40, true)])]);
     let verdict = Verdict::of(&of_five);
-    assert_eq!(
-        verdict.degraded.len(),
-        1,
-        "one more may be lost: {verdict:?}"
-    );
+    assert_eq!(verdict.degraded.len(), 1, "one more may be lost: {verdict:?}");
 }
 
 #[test]
 fn what_stands_still_without_the_meta_region_is_told_and_who_led_it_is_not() {
     let mut answer = cluster(vec![store(1, &[(2, 9, 40, false)]), gone(2), gone(3)]);
     answer.regions[0].id = 1;
-    for report in answer.stores[0]
-        .status
-        .iter_mut()
-        .flat_map(|it| &mut it.regions)
-    {
+    for report in answer.stores[0].status.iter_mut().flat_map(|it| &mut it.regions) {
         report.region_id = 1;
     }
     let lost = &Verdict::of(&answer).lost[0];
@@ -167,14 +129,8 @@ fn what_stands_still_without_the_meta_region_is_told_and_who_led_it_is_not() {
 fn no_quorum_is_exit_code_4_and_says_what_to_do() {
     let answer = cluster(vec![store(1, &[(0, 9, 40, false)]), gone(2), gone(3)]);
     let verdict = Verdict::of(&answer);
-    assert_eq!(
-        (verdict.word(), exit_code(&verdict)),
-        ("no quorum", ExitCode::from(4))
-    );
-    assert!(
-        verdict.lost[0].contains("region 2 has no quorum (1 of 3"),
-        "{verdict:?}"
-    );
+    assert_eq!((verdict.word(), exit_code(&verdict)), ("no quorum", ExitCode::from(4)));
+    assert!(verdict.lost[0].contains("region 2 has no quorum (1 of 3"), "{verdict:?}");
     assert_eq!(document(&answer, &verdict)["verdict"], "no quorum");
     assert_eq!(
         Verdict::of(&ClusterStatusResponse::default()).word(),
@@ -185,10 +141,7 @@ fn no_quorum_is_exit_code_4_and_says_what_to_do() {
 
 #[test]
 fn a_cluster_that_has_not_formed_waits_for_all_first_members() {
-    let answer = ClusterStatusResponse {
-        answered_by: 1,
-        ..Default::default()
-    };
+    let answer = ClusterStatusResponse { answered_by: 1, ..Default::default() };
     let screen = screen(&answer, &Verdict::of(&answer), false);
     for part in ["no cluster yet, as store 1 sees it", "all initial members"] {
         assert!(screen.contains(part), "no {part:?} in:\n{screen}");
@@ -204,11 +157,8 @@ fn a_store_that_is_behind_its_leader_is_named() {
     if let Some(status) = &mut behind.status {
         status.regions[0].behind = "a snapshot is being installed here".into();
     }
-    let answer = cluster(vec![
-        store(1, &[(1, 7, 80_000, true)]),
-        store(2, &[(1, 7, 80_000, true)]),
-        behind,
-    ]);
+    let answer =
+        cluster(vec![store(1, &[(1, 7, 80_000, true)]), store(2, &[(1, 7, 80_000, true)]), behind]);
     let verdict = Verdict::of(&answer);
     assert_eq!(verdict.word(), "degraded");
     let finding = &verdict.degraded[0];
@@ -221,11 +171,8 @@ fn a_store_that_is_behind_its_leader_is_named() {
 fn a_store_that_is_configured_otherwise_is_named() {
     let mut odd = store(2, &[(1, 7, 40, true)]);
     if let Some(status) = &mut odd.status {
-        status.declared = vec![DeclaredNamespace {
-            name: "default".into(),
-            mode: 2,
-            policies: None,
-        }];
+        status.declared =
+            vec![DeclaredNamespace { name: "default".into(), mode: 2, policies: None }];
     }
     let verdict = Verdict::of(&cluster(vec![store(1, &[(1, 7, 40, true)]), odd]));
     assert!(
@@ -238,11 +185,8 @@ fn a_store_that_is_configured_otherwise_is_named() {
 fn a_clock_that_is_off_is_told() {
     let mut odd = store(2, &[(1, 7, 40, true)]);
     if let Some(status) = &mut odd.status {
-        status.clock = Some(ClockStatus {
-            off: true,
-            skew_ms: Some(-3_600_000),
-            ..Default::default()
-        });
+        status.clock =
+            Some(ClockStatus { off: true, skew_ms: Some(-3_600_000), ..Default::default() });
     }
     let answer = cluster(vec![store(1, &[(1, 7, 40, true)]), odd]);
     let verdict = Verdict::of(&answer);
@@ -274,10 +218,7 @@ fn an_eventual_namespace_shows_its_lag_and_whose_writes_are_held() {
             report.namespaces = vec![NamespaceReport {
                 namespace_id: 1,
                 mode: 2,
-                vector: vec![VectorPart {
-                    origin: 1,
-                    sequence,
-                }],
+                vector: vec![VectorPart { origin: 1, sequence }],
                 conflicts: 4,
                 conflicts_dropped: 3,
                 lags: vec![ReplicaLag {
@@ -321,10 +262,8 @@ fn an_eventual_namespace_shows_its_lag_and_whose_writes_are_held() {
     let lags = |objective: i64| {
         let mut answer = cluster(vec![eventual(1, 12, &[]), eventual(2, 5, &[])]);
         answer.namespaces[0].mode = 2;
-        answer.namespaces[0].policies = Some(Policies {
-            max_lag_ms: objective,
-            ..Default::default()
-        });
+        answer.namespaces[0].policies =
+            Some(Policies { max_lag_ms: objective, ..Default::default() });
         Verdict::of(&answer).degraded
     };
     assert!(lags(0).is_empty() && lags(60_000).is_empty());
@@ -344,15 +283,9 @@ fn the_verdict_comes_first_and_each_finding_says_what_to_do() {
     let mut lines = screen.lines();
     assert_eq!(lines.next(), Some("degraded"));
     let finding = lines.next().unwrap();
-    assert!(
-        finding.starts_with("- store 2 at s2:1 is unreachable"),
-        "{screen}"
-    );
+    assert!(finding.starts_with("- store 2 at s2:1 is unreachable"), "{screen}");
     assert!(finding.contains("start it again"), "{screen}");
-    assert!(
-        screen.contains("cluster c1, as store 1 sees it"),
-        "{screen}"
-    );
+    assert!(screen.contains("cluster c1, as store 1 sees it"), "{screen}");
 }
 
 fn with(id: u32, change: impl FnOnce(&mut StoreStatus)) -> StoreSummary {
@@ -381,20 +314,13 @@ fn a_disk_that_fills_is_told_by_how_much_is_left() {
         "{filling}"
     );
     let full = &found(2 << 30)[0];
-    assert!(
-        full.contains("is nearly full") && full.contains("free space now"),
-        "{full}"
-    );
+    assert!(full.contains("is nearly full") && full.contains("free space now"), "{full}");
 }
 
 #[test]
 fn a_full_disk_is_told_with_what_goes_on_and_what_to_do() {
     for (room, stalled, goes_on) in [
-        (
-            1,
-            false,
-            "rejects new data (NO_SPACE), but reads and deletes",
-        ),
+        (1, false, "rejects new data (NO_SPACE), but reads and deletes"),
         (2, false, "falls behind the other stores"),
         (2, true, "not even deletes"),
     ] {
@@ -414,10 +340,7 @@ fn a_full_disk_is_told_with_what_goes_on_and_what_to_do() {
         let [told] = &found[..] else {
             panic!("one finding: {found:?}");
         };
-        assert!(
-            told.contains("is full (100 MiB of 100 GiB free, 256 MiB reserved"),
-            "{told}"
-        );
+        assert!(told.contains("is full (100 MiB of 100 GiB free, 256 MiB reserved"), "{told}");
         assert!(told.contains(goes_on), "{told}");
         assert!(told.contains("recovers automatically"), "{told}");
         assert_eq!(told.contains("delete unneeded data"), !stalled, "{told}");
@@ -428,24 +351,15 @@ fn a_full_disk_is_told_with_what_goes_on_and_what_to_do() {
 fn where_no_quorum_has_room_nothing_can_be_written() {
     let full = |id| {
         with(id, |status| {
-            status.disk = Some(DiskStatus {
-                total_bytes: 100 << 30,
-                room: 1,
-                ..Default::default()
-            });
+            status.disk =
+                Some(DiskStatus { total_bytes: 100 << 30, room: 1, ..Default::default() });
         })
     };
     let (one, other) = (full(1), full(2));
     let two = Verdict::of(&cluster(vec![one.clone(), other, store(3, &[])]));
-    assert_eq!(
-        (two.word(), exit_code(&two)),
-        ("no space", ExitCode::from(4))
-    );
+    assert_eq!((two.word(), exit_code(&two)), ("no space", ExitCode::from(4)));
     let first = two.findings().next().unwrap();
-    assert!(
-        first.starts_with("2 of 3 stores are out of disk space"),
-        "{first}"
-    );
+    assert!(first.starts_with("2 of 3 stores are out of disk space"), "{first}");
     let others = [2, 3].map(|id| store(id, &[(1, 9, 40, true)]));
     let one = Verdict::of(&cluster([vec![one], others.into()].concat()));
     assert_eq!(one.word(), "degraded", "two of three take data");
@@ -472,10 +386,7 @@ fn damage_and_a_fresh_copy_are_told() {
         found[0].contains("region 2 on store 1 at s1:1 is corrupt (bad checksum in 12.sst)"),
         "{found:?}"
     );
-    assert!(
-        found[1].contains("store 2 at s2:1 needs a snapshot resync of region 2"),
-        "{found:?}"
-    );
+    assert!(found[1].contains("store 2 at s2:1 needs a snapshot resync of region 2"), "{found:?}");
 }
 
 #[test]
@@ -503,10 +414,7 @@ fn who_does_not_follow_is_named_once() {
 fn a_switch_is_a_note_until_it_takes_long() {
     let switching = |for_ms, target, waiting_for: Vec<u32>| {
         let mut answer = cluster(vec![with(1, |status| {
-            status.switches = vec![SwitchUnderWay {
-                namespace_id: 1,
-                for_ms,
-            }];
+            status.switches = vec![SwitchUnderWay { namespace_id: 1, for_ms }];
             status.regions[0].namespaces[0].progress = Some(SwitchProgress {
                 attempt: 4,
                 step: "draining".into(),
@@ -524,25 +432,16 @@ fn a_switch_is_a_note_until_it_takes_long() {
     let note = "namespace default has been switching from strong to eventual for 4000ms (waiting for store 3)";
     assert_eq!(verdict.notes, [note]);
     assert!(screen(&young, &verdict, false).contains(&format!("note: {note}")));
-    assert_eq!(
-        document(&young, &verdict)["switches"][0]["waiting_for"][0],
-        3
-    );
+    assert_eq!(document(&young, &verdict)["switches"][0]["waiting_for"][0], 3);
 
     let stuck = Verdict::of(&switching(70_000, 2, vec![3]));
     assert!(
         stuck.degraded[0].contains("set-mode default eventual --accept-missing 3"),
         "{stuck:?}"
     );
-    assert!(
-        stuck.degraded[0].contains("set-mode default --cancel"),
-        "{stuck:?}"
-    );
+    assert!(stuck.degraded[0].contains("set-mode default --cancel"), "{stuck:?}");
     let undone = Verdict::of(&switching(70_000, 1, vec![]));
-    assert!(
-        undone.degraded[0].contains("rolling back to strong"),
-        "{undone:?}"
-    );
+    assert!(undone.degraded[0].contains("rolling back to strong"), "{undone:?}");
 }
 
 #[test]
@@ -558,14 +457,8 @@ fn conflicts_are_a_note_with_the_command() {
             .contains("lists 4 writes that lost to concurrent ones or were quarantined"),
         "{verdict:?}"
     );
-    assert!(
-        verdict.notes[0].contains("2 more were evicted"),
-        "{verdict:?}"
-    );
-    assert!(
-        verdict.notes[0].contains("`flaredb conflicts default`"),
-        "{verdict:?}"
-    );
+    assert!(verdict.notes[0].contains("2 more were evicted"), "{verdict:?}");
+    assert!(verdict.notes[0].contains("`flaredb conflicts default`"), "{verdict:?}");
 }
 
 #[test]
@@ -584,30 +477,17 @@ fn a_thousand_namespaces_fit_on_a_screen() {
     let verdict = Verdict::of(&answer);
     let screen = screen(&answer, &verdict, false);
     assert!(screen.lines().count() < 40, "{screen}");
-    assert!(
-        screen.contains("and 990 more: `flaredb ns modes`"),
-        "{screen}"
-    );
-    assert!(
-        screen.contains("n777"),
-        "what switches is shown first: {screen}"
-    );
+    assert!(screen.contains("and 990 more: `flaredb ns modes`"), "{screen}");
+    assert!(screen.contains("n777"), "what switches is shown first: {screen}");
     let document = document(&answer, &verdict);
     assert_eq!(document["namespaces"].as_array().map(Vec::len), Some(1000));
 }
 
 #[test]
 fn findings_of_one_kind_are_folded() {
-    let declared = |number: u32| DeclaredNamespace {
-        name: format!("n{number}"),
-        mode: 2,
-        policies: None,
-    };
-    let odd = |id| {
-        with(id, |status| {
-            status.declared = (1..=100).map(declared).collect()
-        })
-    };
+    let declared =
+        |number: u32| DeclaredNamespace { name: format!("n{number}"), mode: 2, policies: None };
+    let odd = |id| with(id, |status| status.declared = (1..=100).map(declared).collect());
     let mut answer = cluster(vec![odd(1), odd(2)]);
     answer.namespaces = (1..=100)
         .map(|id| NamespaceRow {
@@ -659,21 +539,15 @@ fn many_eventual_namespaces_fit_on_a_screen_and_those_that_lag_come_first() {
         .collect();
     let screen = screen(&answer, &Verdict::of(&answer), false);
     assert!(screen.lines().count() < 50, "{screen}");
-    assert!(
-        screen.contains("\nn777") && screen.contains("and 995 more eventual"),
-        "{screen}"
-    );
+    assert!(screen.contains("\nn777") && screen.contains("and 995 more eventual"), "{screen}");
 }
 
 #[test]
 fn what_stores_declare_while_a_namespace_switches_is_a_note() {
     let declares = |id| {
         with(id, |status| {
-            status.declared = vec![DeclaredNamespace {
-                name: "default".into(),
-                mode: 1,
-                policies: None,
-            }];
+            status.declared =
+                vec![DeclaredNamespace { name: "default".into(), mode: 1, policies: None }];
             status.mismatches = vec![ModeMismatch {
                 namespace_id: 1,
                 store_id: id,
@@ -682,11 +556,7 @@ fn what_stores_declare_while_a_namespace_switches_is_a_note() {
             }];
         })
     };
-    let mut answer = cluster(vec![
-        declares(1),
-        declares(2),
-        store(3, &[(1, 7, 40, true)]),
-    ]);
+    let mut answer = cluster(vec![declares(1), declares(2), store(3, &[(1, 7, 40, true)])]);
     let row = &mut answer.namespaces[0];
     (row.mode, row.target, row.attempt, row.settled_attempt) = (1, 2, 4, 3);
     let verdict = Verdict::of(&answer);
@@ -699,11 +569,7 @@ fn what_stores_declare_while_a_namespace_switches_is_a_note() {
     let row = &mut answer.namespaces[0];
     (row.mode, row.target) = (2, 1);
     let verdict = Verdict::of(&answer);
-    assert_eq!(
-        (verdict.word(), verdict.notes.len()),
-        ("healthy", 1),
-        "{verdict:?}"
-    );
+    assert_eq!((verdict.word(), verdict.notes.len()), ("healthy", 1), "{verdict:?}");
 }
 
 #[test]
@@ -716,20 +582,13 @@ fn without_a_quorum_it_is_told_who_is_missing_and_what_else_waits() {
         store
     };
     let missing = Verdict::of(&cluster(vec![alone(1, false), gone(2), gone(3)]));
-    assert!(
-        missing.lost[0].contains("restart the missing stores"),
-        "{missing:?}"
-    );
+    assert!(missing.lost[0].contains("restart the missing stores"), "{missing:?}");
     let mut answer = cluster(vec![alone(1, true), alone(2, true), alone(3, false)]);
     answer.namespaces[0].mode = 2;
     let lost = &Verdict::of(&answer).lost[0];
     assert!(!lost.contains("missing"), "{lost}");
-    for part in [
-        "all voting stores are up",
-        "network",
-        "load",
-        "nor to default, whose writes wait",
-    ] {
+    for part in ["all voting stores are up", "network", "load", "nor to default, whose writes wait"]
+    {
         assert!(lost.contains(part), "no {part} in: {lost}");
     }
 }

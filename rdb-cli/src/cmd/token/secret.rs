@@ -44,10 +44,7 @@ impl Secret {
             write(&path)
                 .map_err(|error| Error::io(&format!("cannot write {}", path.display()), &error))
         });
-        Ok(Secret {
-            saved: saved.transpose()?,
-            text,
-        })
+        Ok(Secret { saved: saved.transpose()?, text })
     }
 
     /// Hands over the secret if the change to token `name` may have happened, and returns the change's result.
@@ -68,10 +65,7 @@ impl Secret {
                 exit::note(
                     "flaredb: the command did not finish, but the new secret may be in effect: keep it",
                 );
-                Token {
-                    name: name.to_owned(),
-                    ..Token::default()
-                }
+                Token { name: name.to_owned(), ..Token::default() }
             }
             Err(_) => return Ok(result?),
         };
@@ -83,20 +77,9 @@ impl Secret {
             }
             exit::note(&format!("flaredb: the secret is in {}", path.display()));
         }
-        let mut out = Output::one(
-            shared.output,
-            if printed.is_some() {
-                WITH_SECRET
-            } else {
-                COLUMNS
-            },
-        );
-        if out
-            .add(item(&token, printed))
-            .and_then(|()| out.end())
-            .is_err()
-            && printed.is_some()
-        {
+        let mut out =
+            Output::one(shared.output, if printed.is_some() { WITH_SECRET } else { COLUMNS });
+        if out.add(item(&token, printed)).and_then(|()| out.end()).is_err() && printed.is_some() {
             return Err(Error::Io(format!(
                 "token {name} has a new secret, but it could not be printed: rotate the token, or replace a lost root token with `rdb-server --root-token-file`"
             )));

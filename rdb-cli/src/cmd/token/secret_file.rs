@@ -19,11 +19,7 @@ pub(crate) fn prepare(path: &Path, text: &str, mode: u32) -> io::Result<(NamedTe
     }
     let mut file = tempfile::Builder::new()
         .prefix("flaredb-secret-")
-        .permissions(Permissions::from_mode(if old.is_some() {
-            0o600
-        } else {
-            mode
-        }))
+        .permissions(Permissions::from_mode(if old.is_some() { 0o600 } else { mode }))
         .tempfile_in(path.parent().unwrap_or(&path))?;
     if let Some(old) = old {
         copy_access(&path, &old, file.as_file())?;

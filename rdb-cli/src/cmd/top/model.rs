@@ -106,21 +106,14 @@ impl Model {
                 Some((id, between(status(earlier)?, status(store)?)?))
             })
             .collect();
-        let regions: Vec<RegionRow> = now
-            .regions
-            .iter()
-            .map(|region| region_row(now, region.id))
-            .collect();
+        let regions: Vec<RegionRow> =
+            now.regions.iter().map(|region| region_row(now, region.id)).collect();
         Model {
             cluster: now.cluster_id.clone(),
             answered_by: now.answered_by,
             verdict: verdict.word(),
             findings: verdict.findings().cloned().collect(),
-            stores: now
-                .stores
-                .iter()
-                .map(|store| store_row(store, &regions, &rates))
-                .collect(),
+            stores: now.stores.iter().map(|store| store_row(store, &regions, &rates)).collect(),
             namespaces: namespace_rows(now, &rates),
             regions,
         }
@@ -199,10 +192,8 @@ fn namespace_rows(
     now: &ClusterStatusResponse,
     rates: &BTreeMap<u32, BTreeMap<&str, Rates>>,
 ) -> Vec<NamespaceRow> {
-    let eventual: BTreeMap<u32, Vec<lag::Replica>> = lag::of(now)
-        .into_iter()
-        .map(|(row, replicas)| (row.id, replicas))
-        .collect();
+    let eventual: BTreeMap<u32, Vec<lag::Replica>> =
+        lag::of(now).into_iter().map(|(row, replicas)| (row.id, replicas)).collect();
     let switching: BTreeMap<u32, String> = switches(now)
         .into_iter()
         .map(|switch| {
@@ -221,8 +212,7 @@ fn namespace_rows(
             let mut sum: Option<Rates> = None;
             for of_store in rates.values() {
                 let of_store = of_store.get(&*row.name).copied();
-                sum.get_or_insert_default()
-                    .add(of_store.unwrap_or_default());
+                sum.get_or_insert_default().add(of_store.unwrap_or_default());
             }
             let replicas = eventual.get(&row.id).map_or(&[][..], Vec::as_slice);
             let objective_ms = lag::objective_ms(row);
@@ -230,9 +220,7 @@ fn namespace_rows(
                 let late = objective_ms > 0 && replica.lag_ms > objective_ms;
                 late || replica.differs || !replica.held.is_empty()
             });
-            let worst = replicas
-                .iter()
-                .map(|it| (it.lag_writes.unwrap_or(0), it.lag_ms));
+            let worst = replicas.iter().map(|it| (it.lag_writes.unwrap_or(0), it.lag_ms));
             let mode = convert::mode(row.mode);
             NamespaceRow {
                 name: row.name.clone(),
@@ -286,10 +274,7 @@ mod tests {
                 ..Default::default()
             });
             StoreSummary {
-                member: Some(Member {
-                    store_id,
-                    ..Default::default()
-                }),
+                member: Some(Member { store_id, ..Default::default() }),
                 reachable: status.is_some(),
                 status,
                 ..Default::default()
@@ -318,52 +303,28 @@ mod tests {
         ]);
         let now = answer(vec![
             // Two seconds later; a namespace is new.
-            (
-                1,
-                Some((
-                    12_000,
-                    vec![served("bank", 4, 0, 2), served("cart", 300, 60, 0)],
-                )),
-            ),
+            (1, Some((12_000, vec![served("bank", 4, 0, 2), served("cart", 300, 60, 0)]))),
             // Four seconds later.
             (2, Some((74_000, vec![served("cart", 50, 8, 4)]))),
             // Started again.
             (3, Some((500, vec![served("bank", 1, 1, 1)]))),
         ]);
         let model = Model::of(Some(&before), &now, &Verdict::of(&now));
-        let rates = |reads, writes, refused| {
-            Some(Rates {
-                reads,
-                writes,
-                refused,
-            })
-        };
+        let rates = |reads, writes, refused| Some(Rates { reads, writes, refused });
         let stores: Vec<_> = model.stores.iter().map(|row| row.rates).collect();
-        assert_eq!(
-            stores,
-            [rates(102.0, 5.0, 1.0), rates(10.0, 2.0, 1.0), None]
-        );
-        let namespaces: Vec<_> = model
-            .namespaces
-            .iter()
-            .map(|row| (&*row.name, row.rates))
-            .collect();
+        assert_eq!(stores, [rates(102.0, 5.0, 1.0), rates(10.0, 2.0, 1.0), None]);
+        let namespaces: Vec<_> =
+            model.namespaces.iter().map(|row| (&*row.name, row.rates)).collect();
         assert_eq!(
             namespaces,
-            [
-                ("cart", rates(110.0, 7.0, 1.0)),
-                ("bank", rates(2.0, 0.0, 1.0))
-            ],
+            [("cart", rates(110.0, 7.0, 1.0)), ("bank", rates(2.0, 0.0, 1.0))],
             "the busiest first"
         );
     }
 
     #[test]
     fn without_an_earlier_answer_there_is_no_rate() {
-        let now = answer(vec![
-            (1, Some((12_000, vec![served("cart", 1, 1, 0)]))),
-            (2, None),
-        ]);
+        let now = answer(vec![(1, Some((12_000, vec![served("cart", 1, 1, 0)]))), (2, None)]);
         for before in [None, Some(&now)] {
             let model = Model::of(before, &now, &Verdict::of(&now));
             assert!(model.stores.iter().all(|row| row.rates.is_none()));

@@ -58,11 +58,7 @@ struct Paint(bool);
 
 impl Paint {
     fn of(self, colour: Color) -> Style {
-        if self.0 {
-            Style::default()
-        } else {
-            Style::default().fg(colour)
-        }
+        if self.0 { Style::default() } else { Style::default().fg(colour) }
     }
 
     fn dim(self) -> Style {
@@ -70,11 +66,7 @@ impl Paint {
     }
 
     fn bad(self, bad: bool) -> Style {
-        if bad {
-            self.of(Color::Red).add_modifier(Modifier::BOLD)
-        } else {
-            Style::default()
-        }
+        if bad { self.of(Color::Red).add_modifier(Modifier::BOLD) } else { Style::default() }
     }
 }
 
@@ -85,14 +77,8 @@ fn opening<'a>(model: &'a Model, view: &ViewState, width: usize, paint: Paint) -
         _ => Color::Red,
     };
     let verdict = Span::styled(model.verdict, paint.of(colour).add_modifier(Modifier::BOLD));
-    let cluster = format!(
-        "  cluster {}, as store {} sees it",
-        model.cluster, model.answered_by
-    );
-    let mut lines = vec![Line::from(vec![
-        verdict,
-        Span::styled(cluster, paint.dim()),
-    ])];
+    let cluster = format!("  cluster {}, as store {} sees it", model.cluster, model.answered_by);
+    let mut lines = vec![Line::from(vec![verdict, Span::styled(cluster, paint.dim())])];
     if !view.stale.is_empty() {
         let text = folded(&format!("! out of date: {}", view.stale), width);
         let lines_of = text.into_iter();
@@ -183,14 +169,11 @@ fn table<const N: usize>(
         .collect();
     let kept = fitting(&columns, cut, width);
     let rows = shown.map(|(row, style)| {
-        let cells = kept
-            .iter()
-            .map(|(at, width)| shortened(&all[row][*at], *width));
+        let cells = kept.iter().map(|(at, width)| shortened(&all[row][*at], *width));
         Row::new(cells.collect::<Vec<_>>()).style(style)
     });
-    let widths = kept
-        .iter()
-        .map(|(_, width)| Constraint::Length(u16::try_from(*width).unwrap_or(u16::MAX)));
+    let widths =
+        kept.iter().map(|(_, width)| Constraint::Length(u16::try_from(*width).unwrap_or(u16::MAX)));
     let names: Vec<&'static str> = kept.iter().map(|(at, _)| columns[*at].head).collect();
     Table::new(rows.collect::<Vec<_>>(), widths).header(head(&names))
 }
@@ -207,10 +190,7 @@ fn shortened(text: &str, width: usize) -> String {
 
 fn part(title: String, paint: Paint) -> Block<'static> {
     let style = paint.dim();
-    Block::new()
-        .borders(Borders::TOP)
-        .border_style(style)
-        .title(title)
+    Block::new().borders(Borders::TOP).border_style(style).title(title)
 }
 
 fn head(names: &[&'static str]) -> Row<'static> {
@@ -265,17 +245,9 @@ fn store_table(stores: &[StoreRow], width: usize, paint: Paint) -> Table<'static
         ("MEMORY", 8),
         ("CLOCK", 1),
     ];
-    let styles = stores
-        .iter()
-        .map(|store| paint.bad(!store.up || store.clock == "OFF"));
-    table(
-        heads,
-        1,
-        &rows.collect::<Vec<_>>(),
-        styles.enumerate(),
-        width,
-    )
-    .block(part(" stores ".to_owned(), paint))
+    let styles = stores.iter().map(|store| paint.bad(!store.up || store.clock == "OFF"));
+    table(heads, 1, &rows.collect::<Vec<_>>(), styles.enumerate(), width)
+        .block(part(" stores ".to_owned(), paint))
 }
 
 fn region_table(regions: &[RegionRow], paint: Paint) -> Table<'static> {
@@ -296,14 +268,7 @@ fn region_table(regions: &[RegionRow], paint: Paint) -> Table<'static> {
     });
     let widths = [8, 10, 8, 7, 9, 15].map(Constraint::Length);
     Table::new(rows, widths)
-        .header(head(&[
-            "REGION",
-            "LEADER",
-            "TERM",
-            "QUORUM",
-            "MAX LAG",
-            "WAITING WRITES",
-        ]))
+        .header(head(&["REGION", "LEADER", "TERM", "QUORUM", "MAX LAG", "WAITING WRITES"]))
         .block(part(" regions ".to_owned(), paint))
 }
 
@@ -377,11 +342,7 @@ mod tests {
     }
 
     fn model(namespaces: usize) -> Model {
-        let rates = Some(Rates {
-            reads: 1234.4,
-            writes: 7.25,
-            refused: 0.0,
-        });
+        let rates = Some(Rates { reads: 1234.4, writes: 7.25, refused: 0.0 });
         Model {
             cluster: "c1".into(),
             answered_by: 2,
@@ -399,11 +360,7 @@ mod tests {
                     memory: "44 MiB".into(),
                     clock: "+2 ms".into(),
                 },
-                StoreRow {
-                    id: 3,
-                    address: "s3:1".into(),
-                    ..StoreRow::default()
-                },
+                StoreRow { id: 3, address: "s3:1".into(), ..StoreRow::default() },
             ],
             regions: vec![RegionRow {
                 id: 2,
@@ -417,11 +374,7 @@ mod tests {
                 .map(|number| NamespaceRow {
                     name: format!("n{number}"),
                     mode: "eventual".into(),
-                    switching: if number == 0 {
-                        "to strong, 4s".into()
-                    } else {
-                        String::new()
-                    },
+                    switching: if number == 0 { "to strong, 4s".into() } else { String::new() },
                     rates,
                     keys: 9,
                     lag: "12 (30s)".into(),
@@ -436,10 +389,7 @@ mod tests {
     fn the_verdict_comes_first_and_every_part_is_there() {
         let lines = drawn(&model(2), &ViewState::default(), 120, 24);
         assert_eq!(lines[0], "degraded  cluster c1, as store 2 sees it");
-        assert!(
-            lines[1].starts_with("- store 3 at s3:1 is unreachable"),
-            "{lines:#?}"
-        );
+        assert!(lines[1].starts_with("- store 3 at s3:1 is unreachable"), "{lines:#?}");
         let whole = lines.join("\n");
         let squeezed = whole.split_whitespace().collect::<Vec<_>>().join(" ");
         for part in [
@@ -496,11 +446,8 @@ mod tests {
     fn what_does_not_fit_is_scrolled_and_the_verdict_stays() {
         let mut model = model(100);
         model.findings = (0..9).map(|number| format!("finding {number}")).collect();
-        let view = ViewState {
-            skipped: 50,
-            stale: "no store answers".into(),
-            ..ViewState::default()
-        };
+        let view =
+            ViewState { skipped: 50, stale: "no store answers".into(), ..ViewState::default() };
         let lines = drawn(&model, &view, 80, 24);
         let whole = lines.join("\n");
         for part in [
@@ -516,10 +463,7 @@ mod tests {
             assert!(whole.contains(part), "no {part:?} in\n{whole}");
         }
         // Scrolled beyond the end, it shows the end.
-        let view = ViewState {
-            skipped: 5_000,
-            ..ViewState::default()
-        };
+        let view = ViewState { skipped: 5_000, ..ViewState::default() };
         assert!(drawn(&model, &view, 80, 24).join("\n").contains("n99"));
         // However small it is.
         for (width, height) in [(1, 1), (10, 3), (300, 2)] {

@@ -58,9 +58,7 @@ impl Comparison {
     /// `before`: the look before this one.
     pub(crate) fn of(regions: Vec<RegionStatus>, before: Option<&Comparison>) -> Comparison {
         let before = |id| {
-            let mut regions = before
-                .into_iter()
-                .flat_map(|comparison| &comparison.regions);
+            let mut regions = before.into_iter().flat_map(|comparison| &comparison.regions);
             regions.find(|region| region.id == id)
         };
         let regions: Vec<Region> = regions
@@ -181,14 +179,9 @@ impl Region {
             return Outcome::Different;
         }
         let reached = self.replicas.iter().all(|replica| replica.reachable);
-        let known = groups
-            .keys()
-            .all(|applied| applied.digest_is_there && applied.partial.is_none());
-        if reached && known && groups.len() == 1 {
-            Outcome::Equal
-        } else {
-            Outcome::Inconclusive
-        }
+        let known =
+            groups.keys().all(|applied| applied.digest_is_there && applied.partial.is_none());
+        if reached && known && groups.len() == 1 { Outcome::Equal } else { Outcome::Inconclusive }
     }
 
     fn is_of_one_moment(&self) -> bool {
@@ -233,10 +226,8 @@ impl Region {
             return format!("index {}", replica.applied_index);
         }
         let vector: BTreeMap<_, _> = replica.vector.iter().collect();
-        let parts: Vec<String> = vector
-            .into_iter()
-            .map(|(origin, sequence)| format!("{origin}:{sequence}"))
-            .collect();
+        let parts: Vec<String> =
+            vector.into_iter().map(|(origin, sequence)| format!("{origin}:{sequence}")).collect();
         format!("{{{}}}", parts.join(" "))
     }
 }
@@ -244,17 +235,9 @@ impl Region {
 /// Whether nothing moved between two looks.
 fn same(before: &Region, now: &Region) -> bool {
     let of = |replica: &raft::ReplicaStatus| {
-        (
-            replica.store_id,
-            replica.applied_index,
-            replica.digest.clone(),
-        )
+        (replica.store_id, replica.applied_index, replica.digest.clone())
     };
-    before
-        .replicas
-        .iter()
-        .map(of)
-        .eq(now.replicas.iter().map(of))
+    before.replicas.iter().map(of).eq(now.replicas.iter().map(of))
 }
 
 /// A replica as of its checkpoint, if that has all in it that any of `first` had applied.
@@ -277,10 +260,7 @@ fn at_checkpoint(
         ..replica.clone()
     };
     let covers = |first: &ReplicaStatus| match is_eventual {
-        true => first
-            .vector
-            .iter()
-            .all(|(origin, last)| then.vector.get(origin) >= Some(last)),
+        true => first.vector.iter().all(|(origin, last)| then.vector.get(origin) >= Some(last)),
         false => then.applied_index >= first.applied_index,
     };
     first.iter().all(covers).then_some(then)
@@ -311,11 +291,7 @@ mod tests {
             }]
         };
         let first = Comparison::of(status(), None);
-        if twice {
-            Comparison::of(status(), Some(&first))
-        } else {
-            first
-        }
+        if twice { Comparison::of(status(), Some(&first)) } else { first }
     }
 
     #[test]
@@ -327,22 +303,10 @@ mod tests {
         assert_eq!(comparison.regions[0].position_of(&equal[0]), "{1:5}");
 
         let behind = [replica(1, 5, 7), replica(2, 4, 6)];
-        let away = ReplicaStatus {
-            reachable: false,
-            ..replica(2, 5, 7)
-        };
-        let expired = ReplicaStatus {
-            expired_through_ms: 1,
-            ..replica(2, 5, 6)
-        };
-        let partial = ReplicaStatus {
-            partial: true,
-            ..replica(2, 5, 6)
-        };
-        let unheard = ReplicaStatus {
-            digest: Default::default(),
-            ..replica(2, 5, 7)
-        };
+        let away = ReplicaStatus { reachable: false, ..replica(2, 5, 7) };
+        let expired = ReplicaStatus { expired_through_ms: 1, ..replica(2, 5, 6) };
+        let partial = ReplicaStatus { partial: true, ..replica(2, 5, 6) };
+        let unheard = ReplicaStatus { digest: Default::default(), ..replica(2, 5, 7) };
         for other in [behind[1].clone(), away, expired, partial, unheard] {
             let comparison = outcome(Mode::Eventual, &[replica(1, 5, 7), other.clone()], false);
             assert_eq!(comparison.outcome, Outcome::Inconclusive, "{other:?}");
@@ -351,19 +315,13 @@ mod tests {
 
     #[test]
     fn those_that_were_reached_are_compared_when_one_is_not() {
-        let away = ReplicaStatus {
-            reachable: false,
-            ..replica(3, 0, 0)
-        };
+        let away = ReplicaStatus { reachable: false, ..replica(3, 0, 0) };
         for mode in [Mode::Strong, Mode::Eventual] {
             let states = |replicas: &[ReplicaStatus]| {
                 let comparison = outcome(mode, replicas, true);
                 assert_eq!(comparison.outcome, Outcome::Inconclusive, "{mode}");
                 let region = &comparison.regions[0];
-                replicas
-                    .iter()
-                    .map(|replica| region.state_of(replica))
-                    .collect::<Vec<_>>()
+                replicas.iter().map(|replica| region.state_of(replica)).collect::<Vec<_>>()
             };
             assert_eq!(
                 states(&[replica(1, 5, 7), replica(2, 5, 7), away.clone()]),
@@ -373,10 +331,7 @@ mod tests {
                 states(&[replica(1, 5, 7), replica(2, 4, 6), away.clone()]),
                 [State::Behind, State::Behind, State::Unreachable]
             );
-            let alone = ReplicaStatus {
-                reachable: false,
-                ..replica(2, 5, 7)
-            };
+            let alone = ReplicaStatus { reachable: false, ..replica(2, 5, 7) };
             assert_eq!(
                 states(&[replica(1, 5, 7), alone, away.clone()]),
                 [State::Alone, State::Unreachable, State::Unreachable]
@@ -389,10 +344,8 @@ mod tests {
         let replicas = [replica(1, 5, 7), replica(2, 5, 8), replica(3, 4, 7)];
         let comparison = outcome(Mode::Eventual, &replicas, false);
         assert_eq!(comparison.outcome, Outcome::Different);
-        let states: Vec<State> = replicas
-            .iter()
-            .map(|it| comparison.regions[0].state_of(it))
-            .collect();
+        let states: Vec<State> =
+            replicas.iter().map(|it| comparison.regions[0].state_of(it)).collect();
         assert_eq!(states, [State::Different, State::Different, State::Behind]);
     }
 
@@ -403,19 +356,15 @@ mod tests {
             let later = |checkpoints: [(u64, u8); 2]| {
                 let now = [replica(1, 29, 3), replica(2, 25, 4)].into_iter();
                 let replicas =
-                    now.zip(checkpoints)
-                        .map(|(now, (sequence, digest))| ReplicaStatus {
-                            checkpoint: Some(raft::Checkpoint {
-                                vector: vec![raft::VectorPart {
-                                    origin: 1,
-                                    sequence,
-                                }],
-                                applied_index: sequence,
-                                digest: vec![digest; 16].into(),
-                                ..Default::default()
-                            }),
-                            ..now
-                        });
+                    now.zip(checkpoints).map(|(now, (sequence, digest))| ReplicaStatus {
+                        checkpoint: Some(raft::Checkpoint {
+                            vector: vec![raft::VectorPart { origin: 1, sequence }],
+                            applied_index: sequence,
+                            digest: vec![digest; 16].into(),
+                            ..Default::default()
+                        }),
+                        ..now
+                    });
                 let region = RegionStatus {
                     region_id: 2,
                     mode: convert::mode_to_wire(mode),
@@ -427,30 +376,17 @@ mod tests {
             assert_eq!(later([(9, 7), (9, 7)]), Outcome::Equal, "{mode}");
             assert_eq!(later([(9, 7), (9, 8)]), Outcome::Different, "{mode}");
             assert_eq!(later([(9, 7), (10, 8)]), Outcome::Inconclusive, "{mode}");
-            assert_eq!(
-                later([(8, 7), (8, 7)]),
-                Outcome::Inconclusive,
-                "{mode}: too old"
-            );
+            assert_eq!(later([(8, 7), (8, 7)]), Outcome::Inconclusive, "{mode}: too old");
         }
     }
 
     #[test]
     fn a_strong_namespace_is_compared_once_nothing_moves() {
         let equal = [replica(1, 5, 7), replica(2, 5, 7)];
-        assert_eq!(
-            outcome(Mode::Strong, &equal, false).outcome,
-            Outcome::Inconclusive
-        );
+        assert_eq!(outcome(Mode::Strong, &equal, false).outcome, Outcome::Inconclusive);
         assert_eq!(outcome(Mode::Strong, &equal, true).outcome, Outcome::Equal);
         let different = [replica(1, 5, 7), replica(2, 5, 8)];
-        assert_eq!(
-            outcome(Mode::Strong, &different, false).outcome,
-            Outcome::Inconclusive
-        );
-        assert_eq!(
-            outcome(Mode::Strong, &different, true).outcome,
-            Outcome::Different
-        );
+        assert_eq!(outcome(Mode::Strong, &different, false).outcome, Outcome::Inconclusive);
+        assert_eq!(outcome(Mode::Strong, &different, true).outcome, Outcome::Different);
     }
 }

@@ -72,9 +72,7 @@ impl Scrubs {
         for (id, store) in &self.0 {
             for (region, found) in store.progress.iter().flat_map(|it| &it.corruption) {
                 corrupt = true;
-                exit::note(&format!(
-                    "flaredb: region {region} on store {id} is CORRUPT: {found}"
-                ));
+                exit::note(&format!("flaredb: region {region} on store {id} is CORRUPT: {found}"));
             }
             let why = match &store.progress {
                 Some(progress) if progress.done && progress.error.is_empty() => continue,

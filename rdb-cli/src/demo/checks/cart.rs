@@ -12,12 +12,7 @@ use std::time::Duration;
 const CONVERGES: Duration = Duration::from_secs(10);
 
 pub(super) fn check(cart: &Cart) -> [Finding; 4] {
-    [
-        needs_no_leader(&cart.leaderless),
-        both_sides_write(cart),
-        converges(cart),
-        newest_wins(cart),
-    ]
+    [needs_no_leader(&cart.leaderless), both_sides_write(cart), converges(cart), newest_wins(cart)]
 }
 
 fn needs_no_leader(side: &Side) -> Finding {
@@ -45,11 +40,7 @@ fn both_sides_write(cart: &Cart) -> Finding {
         None => None,
     };
     let seen = format!("{}, none rejected", counts.join(", "));
-    finding(
-        "eventual: both sides of a partition accept writes",
-        seen,
-        broken,
-    )
+    finding("eventual: both sides of a partition accept writes", seen, broken)
 }
 
 fn converges(cart: &Cart) -> Finding {
@@ -70,13 +61,8 @@ fn converges(cart: &Cart) -> Finding {
         grouped(keys as u64),
         spent(after)
     );
-    let late = (after > CONVERGES).then(|| {
-        format!(
-            "it took {}, and {} are promised",
-            spent(after),
-            spent(CONVERGES)
-        )
-    });
+    let late = (after > CONVERGES)
+        .then(|| format!("it took {}, and {} are promised", spent(after), spent(CONVERGES)));
     finding(PROMISE, seen, equal.or(late))
 }
 
@@ -102,9 +88,6 @@ fn newest_wins(cart: &Cart) -> Finding {
 
 /// What the first store that could be read holds.
 fn held(cart: &Cart) -> Option<BTreeMap<Bytes, Bytes>> {
-    let scan = cart
-        .replicas
-        .iter()
-        .find_map(|replica| replica.scan.as_ref().ok())?;
+    let scan = cart.replicas.iter().find_map(|replica| replica.scan.as_ref().ok())?;
     Some(scan.iter().cloned().collect())
 }

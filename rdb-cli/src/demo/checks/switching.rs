@@ -23,24 +23,16 @@ fn there_and_back(switched: &Switched) -> Finding {
         Err(_) => "not reached".to_owned(),
     };
     let [to_strong, back] = &switched.switches;
-    let seen = format!(
-        "strong after {}, back after {}",
-        switch(to_strong),
-        switch(back)
-    );
+    let seen = format!("strong after {}, back after {}", switch(to_strong), switch(back));
     let names = ["strong", "eventual"].iter().zip(&switched.switches);
     let mut broken = names.filter_map(|(name, switch)| match switch {
         Err(why) => Some(format!("it did not become {name}: {why}")),
-        Ok(switch) if switch.writes == 0 => Some(format!(
-            "no write was acknowledged during or after the switch to {name}"
-        )),
+        Ok(switch) if switch.writes == 0 => {
+            Some(format!("no write was acknowledged during or after the switch to {name}"))
+        }
         Ok(_) => None,
     });
-    finding(
-        "a namespace switches to strong and back under load",
-        seen,
-        broken.next(),
-    )
+    finding("a namespace switches to strong and back under load", seen, broken.next())
 }
 
 fn nothing_lost(switched: &Switched) -> Finding {
@@ -55,18 +47,12 @@ fn nothing_lost(switched: &Switched) -> Finding {
         let checked = found.clone().and_then(|found| items.verify(&found));
         checked.err().map(|why| format!("store {store}: {why}"))
     });
-    let idle = switched
-        .found
-        .is_empty()
-        .then(|| "no store was read: this proves nothing".to_owned());
+    let idle =
+        switched.found.is_empty().then(|| "no store was read: this proves nothing".to_owned());
     let seen = format!(
         "{} acknowledged writes checked on each of {} stores",
         grouped(items.acknowledged.len() as u64),
         switched.found.len()
     );
-    finding(
-        "a switch loses no acknowledged write",
-        seen,
-        when_strong.or(at_the_end).or(idle),
-    )
+    finding("a switch loses no acknowledged write", seen, when_strong.or(at_the_end).or(idle))
 }

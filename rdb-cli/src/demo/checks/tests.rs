@@ -9,14 +9,7 @@ use rdb_check::{Op, Outcome};
 const MS: Duration = Duration::from_millis(1);
 
 fn call(op: Op, outcome: Outcome, from_ns: u64, to_ns: u64) -> Call {
-    Call {
-        process: 1,
-        key: 3,
-        op,
-        invoked_ns: from_ns,
-        returned_ns: Some(to_ns),
-        outcome,
-    }
+    Call { process: 1, key: 3, op, invoked_ns: from_ns, returned_ns: Some(to_ns), outcome }
 }
 
 fn names(names: &[&str]) -> BTreeSet<String> {
@@ -40,11 +33,8 @@ fn good_cart() -> Cart {
         let own = format!("store-{id}/000001");
         Side {
             store: rdb_types::StoreId::new(id).unwrap(),
-            acknowledged: [
-                written("shared/00", value, version),
-                written(&own, "own", version + 1),
-            ]
-            .into(),
+            acknowledged: [written("shared/00", value, version), written(&own, "own", version + 1)]
+                .into(),
             writes: 2,
             rejected: None,
         }
@@ -60,10 +50,7 @@ fn good_cart() -> Cart {
         ]),
     };
     Cart {
-        leaderless: Side {
-            acknowledged: Default::default(),
-            ..side(2, "", 0)
-        },
+        leaderless: Side { acknowledged: Default::default(), ..side(2, "", 0) },
         sides: vec![side(1, "first", 10), side(2, "second", 20)],
         converged: Ok(MS * 300),
         conflicts: vec![(bytes("shared/00"), bytes("first"))],
@@ -75,9 +62,7 @@ fn good_cart() -> Cart {
 fn each_way_to_break_an_eventual_promise_is_found() {
     type Break = fn(&mut Cart);
     let ways: [(&str, Break); 10] = [
-        ("a dead leader stopped it", |cart| {
-            cart.leaderless.writes = 0
-        }),
+        ("a dead leader stopped it", |cart| cart.leaderless.writes = 0),
         ("took no part", |cart| cart.sides[0].writes = 0),
         ("rejected", |cart| {
             cart.sides[1].rejected = Some("NO_QUORUM".into());
@@ -114,12 +99,7 @@ fn each_way_to_break_an_eventual_promise_is_found() {
 
 /// Strong, and back; a register and two keys on the way.
 fn good_switches() -> Switched {
-    let way = Switch {
-        took: MS * 120,
-        paused: MS * 4,
-        longest_pause: MS * 9,
-        writes: 50,
-    };
+    let way = Switch { took: MS * 120, paused: MS * 4, longest_pause: MS * 9, writes: 50 };
     let found = || Ok(names(&["item/1", "item/2"]));
     let store = |id| rdb_types::StoreId::new(id).unwrap();
     Switched {
@@ -142,23 +122,17 @@ fn good_switches() -> Switched {
 fn every_promise_of_a_switch_can_break() {
     type Break = fn(&mut Switched);
     let ways: [(&str, Break); 7] = [
-        ("given up", |it| {
-            it.switches[0] = Err("store 2 is gone".into())
-        }),
+        ("given up", |it| it.switches[0] = Err("store 2 is gone".into())),
         ("no way back", |it| it.switches[1] = Err("too long".into())),
         ("no write", |it| {
-            it.switches[1] = it.switches[1]
-                .clone()
-                .map(|way| Switch { writes: 0, ..way });
+            it.switches[1] = it.switches[1].clone().map(|way| Switch { writes: 0, ..way });
         }),
         ("stale", |it| it.calls[1].outcome = Outcome::Read(None)),
         ("lost in the seal", |it| {
             it.missing_when_strong = names(&["item/1"]);
         }),
         ("lost on one store", |it| it.found[2].1 = Ok(names(&[]))),
-        ("not read back", |it| {
-            it.found[0].1 = Err("NOT_READY".into())
-        }),
+        ("not read back", |it| it.found[0].1 = Err("NOT_READY".into())),
     ];
     for (way, change) in ways {
         let mut evidence = good();
@@ -189,10 +163,7 @@ fn good() -> Evidence {
         unique_found: names(&["order/1", "order/2", "order/3"]),
         records: 10,
         records_found: 10,
-        bank: Ledger {
-            transfers: 5,
-            ..Ledger::default()
-        },
+        bank: Ledger { transfers: 5, ..Ledger::default() },
         balances: vec![Some(OPENING); ACCOUNTS as usize],
         isolated: Isolated {
             rejection: Some(rejection),
@@ -200,10 +171,7 @@ fn good() -> Evidence {
             others_wrote_after: Ok(MS * 500),
             reads_refused: 3,
             reads_outdated: 0,
-            stale_reads: vec![StaleRead {
-                age: MS * 900,
-                bound: MS * 1400,
-            }],
+            stale_reads: vec![StaleRead { age: MS * 900, bound: MS * 1400 }],
             stale_failed: None,
         },
         cart: good_cart(),
@@ -226,10 +194,7 @@ fn good() -> Evidence {
 }
 
 fn broken(evidence: &Evidence) -> Vec<String> {
-    check(evidence)
-        .into_iter()
-        .filter_map(|finding| finding.broken)
-        .collect()
+    check(evidence).into_iter().filter_map(|finding| finding.broken).collect()
 }
 
 #[test]
@@ -242,68 +207,29 @@ fn a_cluster_that_keeps_its_promises_passes() {
 fn every_promise_can_break() {
     type Break = fn(&mut Evidence);
     let table: &[(Break, &str)] = &[
-        (
-            |e| e.calls[1].outcome = Outcome::Read(None),
-            "not linearizable",
-        ),
-        (
-            |e| e.calls[1].outcome = Outcome::Read(Some(u64::MAX)),
-            "not linearizable",
-        ),
+        (|e| e.calls[1].outcome = Outcome::Read(None), "not linearizable"),
+        (|e| e.calls[1].outcome = Outcome::Read(Some(u64::MAX)), "not linearizable"),
         (|e| e.calls.truncate(1), "proves nothing"),
         (|e| assert!(e.unique_found.remove("order/2")), "order/2"),
-        (
-            |e| assert!(e.unique_found.insert("order/9".into())),
-            "order/9",
-        ),
-        (
-            |e| e.unique.acknowledged.clear(),
-            "nothing was acknowledged",
-        ),
-        (
-            |e| e.records_found = 9,
-            "10 records were acknowledged, 9 are there",
-        ),
-        (
-            |e| e.balances[0] = Some(OPENING - 7),
-            "the total is 11993, expected 12000",
-        ),
+        (|e| assert!(e.unique_found.insert("order/9".into())), "order/9"),
+        (|e| e.unique.acknowledged.clear(), "nothing was acknowledged"),
+        (|e| e.records_found = 9, "10 records were acknowledged, 9 are there"),
+        (|e| e.balances[0] = Some(OPENING - 7), "the total is 11993, expected 12000"),
         (|e| e.balances[0] = None, "accounts"),
         (|e| assert!(e.balances.pop().is_some()), "accounts"),
         (|e| e.bank.in_doubt = 7, "7 is in doubt"),
-        (
-            |e| e.bank.corrupt.push("account 3 holds x".into()),
-            "account 3",
-        ),
+        (|e| e.bank.corrupt.push("account 3 holds x".into()), "account 3"),
         (|e| e.bank.transfers = 0, "no money was moved"),
-        (
-            |e| e.leader_lost = None,
-            "no write was acknowledged any more",
-        ),
+        (|e| e.leader_lost = None, "no write was acknowledged any more"),
         (|e| e.isolated.rejection = None, "never said NO_QUORUM"),
-        (
-            |e| e.isolated.rejection.as_mut().unwrap().after = MS * 4001,
-            "NO_QUORUM came 4.0 s",
-        ),
+        (|e| e.isolated.rejection.as_mut().unwrap().after = MS * 4001, "NO_QUORUM came 4.0 s"),
         (|e| e.isolated.wrote_alone = 2, "acknowledged 2 writes"),
-        (
-            |e| e.isolated.reads_outdated = 1,
-            "returned what had been overwritten",
-        ),
+        (|e| e.isolated.reads_outdated = 1, "returned what had been overwritten"),
         (|e| e.isolated.reads_refused = 0, "proves nothing"),
-        (
-            |e| e.isolated.stale_reads[0].bound = MS * 899,
-            "said at most 899 ms",
-        ),
-        (
-            |e| e.isolated.stale_reads[0].age = Duration::ZERO,
-            "proves nothing",
-        ),
+        (|e| e.isolated.stale_reads[0].bound = MS * 899, "said at most 899 ms"),
+        (|e| e.isolated.stale_reads[0].age = Duration::ZERO, "proves nothing"),
         (|e| e.isolated.stale_failed = Some("gone".into()), "gone"),
-        (
-            |e| e.isolated.others_wrote_after = Err("late".into()),
-            "took no write: late",
-        ),
+        (|e| e.isolated.others_wrote_after = Err("late".into()), "took no write: late"),
         (|e| e.replicas[2] = replica(3, "ab"), "ab"),
         (|e| e.replicas[1].scan = Err("gone".into()), "gone"),
         (|e| e.replicas[1].scan.as_mut().unwrap().clear(), "store 2"),
@@ -319,9 +245,6 @@ fn every_promise_can_break() {
         spoil(&mut evidence);
         let broken = broken(&evidence);
         assert_eq!(broken.len(), 1, "case {number}: {broken:?}");
-        assert!(
-            broken[0].contains(word),
-            "case {number} ({word}): {broken:?}"
-        );
+        assert!(broken[0].contains(word), "case {number} ({word}): {broken:?}");
     }
 }

@@ -11,10 +11,8 @@ use std::io;
 use tonic::transport::Uri;
 
 /// The endpoint variables, in order of precedence.
-const ENDPOINTS: [(Key, &str); 2] = [
-    (Key::S3Endpoint, "AWS_ENDPOINT_URL_S3"),
-    (Key::Endpoint, "AWS_ENDPOINT_URL"),
-];
+const ENDPOINTS: [(Key, &str); 2] =
+    [(Key::S3Endpoint, "AWS_ENDPOINT_URL_S3"), (Key::Endpoint, "AWS_ENDPOINT_URL")];
 
 pub(super) struct Settings {
     builder: AmazonS3Builder,
@@ -44,14 +42,10 @@ impl Settings {
                 continue;
             };
             let value = value.to_str().ok_or(format!("{name} is not UTF-8"))?;
-            let is_header = matches!(
-                key,
-                Key::AccessKeyId | Key::Token | Key::Region | Key::DefaultRegion
-            );
+            let is_header =
+                matches!(key, Key::AccessKeyId | Key::Token | Key::Region | Key::DefaultRegion);
             if is_header && value.contains(char::is_control) {
-                return Err(format!(
-                    "{name} contains a line break or another control character"
-                ));
+                return Err(format!("{name} contains a line break or another control character"));
             }
             builder = builder.with_config(key, value);
         }
@@ -62,23 +56,17 @@ impl Settings {
         let given = |(key, name)| Some((key, name, builder.get_config_value(&key)?));
         let mut is_plain_http = false;
         if let Some((key, name, text)) = ENDPOINTS.into_iter().find_map(given) {
-            let url = parse_endpoint(&text).ok_or(format!(
-                "{name} is not a URL like https://HOST or http://HOST:PORT"
-            ))?;
+            let url = parse_endpoint(&text)
+                .ok_or(format!("{name} is not a URL like https://HOST or http://HOST:PORT"))?;
             is_plain_http = url.scheme() == "http";
             builder = builder.with_config(key, url).with_allow_http(is_plain_http);
         } else if let Some(region) = builder.get_config_value(&Key::Region)
             && (region.is_empty()
                 || region.contains(|c: char| !c.is_ascii_alphanumeric() && c != '-'))
         {
-            return Err(format!(
-                "AWS_REGION is {region:?}, not a name like us-east-1"
-            ));
+            return Err(format!("AWS_REGION is {region:?}, not a name like us-east-1"));
         }
-        Ok(Settings {
-            builder,
-            is_plain_http,
-        })
+        Ok(Settings { builder, is_plain_http })
     }
 
     /// Gives up on a silent connection early. An upload cannot, because it reads nothing until its part is sent.
@@ -181,10 +169,7 @@ mod tests {
             ("AWS_REQUEST_CHECKSUM_CALCULATION", "WHEN_REQUIRED", None),
         ] {
             let builder = parse(name, value.as_bytes()).unwrap().builder;
-            assert_eq!(
-                builder.get_config_value(&Key::Checksum).as_deref(),
-                expected
-            );
+            assert_eq!(builder.get_config_value(&Key::Checksum).as_deref(), expected);
         }
     }
 }

@@ -86,9 +86,7 @@ impl S3 {
 
     async fn wait_for(&self, request: Request) {
         let arrived = async || ensure(self.bucket().requests.contains(&request), "not yet");
-        eventually(TIMEOUT, "the request arrives", arrived)
-            .await
-            .unwrap();
+        eventually(TIMEOUT, "the request arrives", arrived).await.unwrap();
     }
 }
 
@@ -98,12 +96,7 @@ fn serve(mut stream: &TcpStream, bucket: &Mutex<Bucket>) -> io::Result<()> {
     let head = input.by_ref().lines().map_while(Result::ok);
     let head: Vec<String> = head.take_while(|line| !line.is_empty()).collect();
     let headers: BTreeMap<_, _> = head.iter().filter_map(|it| it.split_once(": ")).collect();
-    let mut body = vec![
-        0;
-        headers
-            .get("content-length")
-            .map_or(0, |it| it.parse().unwrap())
-    ];
+    let mut body = vec![0; headers.get("content-length").map_or(0, |it| it.parse().unwrap())];
     input.read_exact(&mut body)?;
     let line: Vec<&str> = head[0].split([' ', '?']).collect();
     let request = match line[0] {
@@ -119,21 +112,12 @@ fn serve(mut stream: &TcpStream, bucket: &Mutex<Bucket>) -> io::Result<()> {
         drop(bucket);
         return input.read_to_end(&mut body).map(drop);
     }
-    let version = if bucket.is_rewritten {
-        bucket.requests.len()
-    } else {
-        0
-    };
+    let version = if bucket.is_rewritten { bucket.requests.len() } else { 0 };
     let (mut status, mut extra) = (200, String::new());
     let reply: Vec<u8> = match request {
         Request::Get => {
-            let range = headers
-                .get("range")
-                .and_then(|it| it.split(['=', '-']).nth(1));
-            let (start, size) = (
-                range.map_or(0, |it| it.parse().unwrap()),
-                bucket.object.len(),
-            );
+            let range = headers.get("range").and_then(|it| it.split(['=', '-']).nth(1));
+            let (start, size) = (range.map_or(0, |it| it.parse().unwrap()), bucket.object.len());
             if range.is_some() {
                 status = 206;
                 extra = format!("content-range: bytes {start}-{}/{size}\r\n", size - 1);
@@ -181,10 +165,7 @@ async fn a_download_outlasts_the_retries_of_one_request_unless_the_object_change
 
     s3.bucket().is_rewritten = true;
     let mixed = s3.verify().output().await.unwrap();
-    assert!(
-        stderr(&mixed).contains("replaced during the download"),
-        "{mixed:?}"
-    );
+    assert!(stderr(&mixed).contains("replaced during the download"), "{mixed:?}");
 }
 
 #[tokio::test]
@@ -192,21 +173,10 @@ async fn unusable_settings_get_a_plain_error() {
     let s3 = S3::start(Bucket::default());
     for (endpoint, error) in [
         (s3.address.clone(), "AWS_ENDPOINT_URL is not a URL"),
-        (
-            format!("ftp://{}", s3.address),
-            "AWS_ENDPOINT_URL is not a URL",
-        ),
-        (
-            format!("https://{}", s3.address),
-            "install the package ca-certificates",
-        ),
+        (format!("ftp://{}", s3.address), "AWS_ENDPOINT_URL is not a URL"),
+        (format!("https://{}", s3.address), "install the package ca-certificates"),
     ] {
-        let ran = s3
-            .verify()
-            .env("AWS_ENDPOINT_URL", endpoint)
-            .output()
-            .await
-            .unwrap();
+        let ran = s3.verify().env("AWS_ENDPOINT_URL", endpoint).output().await.unwrap();
         assert_eq!(ran.status.code(), Some(1), "{ran:?}");
         assert!(stderr(&ran).contains(error), "{ran:?}");
     }
@@ -219,12 +189,7 @@ async fn a_signal_aborts_an_upload_at_any_stage() {
     let at = endpoints(&cluster);
     json(&at, &["put", "k", "v"]);
     for (command, signal, hangs, error) in [
-        (
-            &["backup", "create"][..],
-            "-TERM",
-            vec![Request::Part],
-            "is unchanged",
-        ),
+        (&["backup", "create"][..], "-TERM", vec![Request::Part], "is unchanged"),
         (&["export"], "-HUP", vec![Request::Part], "is unchanged"),
         (
             &["backup", "create"],
@@ -234,28 +199,17 @@ async fn a_signal_aborts_an_upload_at_any_stage() {
         ),
     ] {
         let stage = hangs[0];
-        let s3 = S3::start(Bucket {
-            hangs,
-            ..Bucket::default()
-        });
+        let s3 = S3::start(Bucket { hangs, ..Bucket::default() });
         // A test runner under `nohup` would pass on its ignored SIGHUP.
         let mut upload = s3.command("/usr/bin/env", &at);
-        let upload = upload
-            .args(["--default-signal", FLAREDB])
-            .args(command)
-            .arg(URL)
-            .spawn()
-            .unwrap();
+        let upload =
+            upload.args(["--default-signal", FLAREDB]).args(command).arg(URL).spawn().unwrap();
         s3.wait_for(stage).await;
-        let kill = Command::new("kill")
-            .args([signal, &upload.id().unwrap().to_string()])
-            .status();
+        let kill = Command::new("kill").args([signal, &upload.id().unwrap().to_string()]).status();
         assert!(kill.await.unwrap().success());
         s3.wait_for(Request::Abort).await;
-        let ended = tokio::time::timeout(TIMEOUT, upload.wait_with_output())
-            .await
-            .unwrap()
-            .unwrap();
+        let ended =
+            tokio::time::timeout(TIMEOUT, upload.wait_with_output()).await.unwrap().unwrap();
         assert_eq!(ended.status.code(), Some(1), "{ended:?}");
         assert!(stderr(&ended).contains(error), "{ended:?}");
         assert_eq!(s3.bucket().object, b"");
@@ -265,22 +219,15 @@ async fn a_signal_aborts_an_upload_at_any_stage() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_timer_backs_up_at_boot_to_a_prefix_with_a_trailing_slash() {
     let unit = include_str!("../../../../deploy/systemd/flaredb-backup.service");
-    let script = unit
-        .lines()
-        .find_map(|line| line.strip_prefix("ExecStart=/bin/sh -c '"));
-    let script = script
-        .unwrap()
-        .trim_end_matches('\'')
-        .replace("/usr/bin/flaredb", FLAREDB);
+    let script = unit.lines().find_map(|line| line.strip_prefix("ExecStart=/bin/sh -c '"));
+    let script = script.unwrap().trim_end_matches('\'').replace("/usr/bin/flaredb", FLAREDB);
     let script = script.replace("$$", "$").replace("%%", "%");
     let (s3, mut cluster) = (S3::start(Bucket::default()), prepare(2, &[]));
     cluster.start_all().await.unwrap();
     cluster.kill_all(&[0, 1]);
 
     let mut backup = s3.command("/bin/sh", &cluster.addr(0).to_string());
-    let backup = backup
-        .args(["-c", &script])
-        .env("BACKUP_TO", "s3://backups/flaredb/");
+    let backup = backup.args(["-c", &script]).env("BACKUP_TO", "s3://backups/flaredb/");
     let mut backup = backup.spawn().unwrap();
     let mut notes = tokio::io::BufReader::new(backup.stderr.take().unwrap()).lines();
     let note = notes.next_line().await.unwrap().unwrap();
@@ -288,15 +235,10 @@ async fn the_timer_backs_up_at_boot_to_a_prefix_with_a_trailing_slash() {
     // The local store comes up first, without a quorum.
     cluster.launch(0).unwrap();
     let alone = async || {
-        let ran = crate::run(
-            &cluster.addr(0).to_string(),
-            &["backup", "create", "/dev/null"],
-        );
+        let ran = crate::run(&cluster.addr(0).to_string(), &["backup", "create", "/dev/null"]);
         ensure(ran.err.contains("NO_QUORUM"), ran.err)
     };
-    eventually(TIMEOUT, "it has no quorum", alone)
-        .await
-        .unwrap();
+    eventually(TIMEOUT, "it has no quorum", alone).await.unwrap();
     cluster.launch(1).unwrap();
     let ended = tokio::time::timeout(TIMEOUT, backup.wait()).await.unwrap();
     assert!(ended.unwrap().success(), "{:?}", notes.next_line().await);

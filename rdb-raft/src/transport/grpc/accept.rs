@@ -149,10 +149,7 @@ impl<L: Listen> Stream for Incoming<L> {
                 }
             };
             let place = self.places.take();
-            if place
-                .as_ref()
-                .is_none_or(|place| place.kind() == Kind::Probation)
-            {
+            if place.as_ref().is_none_or(|place| place.kind() == Kind::Probation) {
                 self.say_full(from);
             }
             let Some(place) = place else {
@@ -242,10 +239,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Accepted<I> {
             };
             tracing::info!(from = %self.from, looks_like, "closing a connection to the gRPC port: it did not start with the HTTP/2 preface");
         }
-        Err(io::Error::new(
-            io::ErrorKind::InvalidData,
-            "invalid HTTP/2 preface",
-        ))
+        Err(io::Error::new(io::ErrorKind::InvalidData, "invalid HTTP/2 preface"))
     }
 }
 

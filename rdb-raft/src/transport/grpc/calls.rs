@@ -40,11 +40,7 @@ pub(super) struct Waiting {
 impl Calls {
     pub(super) fn new() -> Calls {
         // 0 is Hello's.
-        Calls {
-            next_id: 1,
-            queue: VecDeque::new(),
-            waiting: HashMap::new(),
-        }
+        Calls { next_id: 1, queue: VecDeque::new(), waiting: HashMap::new() }
     }
 
     /// How many there are.
@@ -62,28 +58,14 @@ impl Calls {
         let id = self.next_id;
         self.next_id += 1;
         request.id = id;
-        self.queue.push_back(Queued {
-            id,
-            deadline,
-            request,
-        });
-        self.waiting.insert(
-            id,
-            Waiting {
-                answer: Some(sender),
-                taken: false,
-            },
-        );
+        self.queue.push_back(Queued { id, deadline, request });
+        self.waiting.insert(id, Waiting { answer: Some(sender), taken: false });
         (id, receiver)
     }
 
     /// The next request to send, which says how long its caller waits from `now` on.
     pub(super) fn take(&mut self, now: Instant) -> Option<PeerRequest> {
-        let Queued {
-            id,
-            deadline,
-            mut request,
-        } = self.queue.pop_front()?;
+        let Queued { id, deadline, mut request } = self.queue.pop_front()?;
         match self.waiting.get_mut(&id) {
             Some(waiting) if waiting.answer.is_some() => waiting.taken = true,
             // Its caller gave the answer up: sent all the same, and forgotten.
@@ -146,19 +128,14 @@ mod tests {
     }
 
     fn ids(calls: &mut Calls, now: Instant) -> Vec<u64> {
-        std::iter::from_fn(|| calls.take(now))
-            .map(|request| request.id)
-            .collect()
+        std::iter::from_fn(|| calls.take(now)).map(|request| request.id).collect()
     }
 
     #[test]
     fn requests_are_taken_once_and_in_order() {
         let (mut calls, now) = (Calls::new(), Instant::now());
         let entered: Vec<_> = (0..4).map(|_| enter(&mut calls, now)).collect();
-        assert_eq!(
-            ids(&mut calls, now),
-            entered.iter().map(|(id, _)| *id).collect::<Vec<_>>()
-        );
+        assert_eq!(ids(&mut calls, now), entered.iter().map(|(id, _)| *id).collect::<Vec<_>>());
         assert_eq!((ids(&mut calls, now), calls.len()), (vec![], 4));
     }
 
@@ -171,10 +148,7 @@ mod tests {
         let later = now + Duration::from_millis(70);
         assert_eq!(calls.take(later).unwrap().timeout_ms, 30);
         assert_eq!(
-            calls
-                .take(later + Duration::from_secs(9))
-                .unwrap()
-                .timeout_ms,
+            calls.take(later + Duration::from_secs(9)).unwrap().timeout_ms,
             1,
             "0 would mean none"
         );
@@ -209,10 +183,7 @@ mod tests {
         let [(first, _a), (second, _b)] = std::array::from_fn(|_| enter(&mut calls, now));
         calls.abandon(first);
         assert_eq!(calls.len(), 2, "until it is sent it takes up room");
-        assert_eq!(
-            (ids(&mut calls, now), calls.len()),
-            (vec![first, second], 1)
-        );
+        assert_eq!((ids(&mut calls, now), calls.len()), (vec![first, second], 1));
         calls.abandon(second);
         assert_eq!(calls.len(), 0);
     }

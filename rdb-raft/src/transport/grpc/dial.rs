@@ -48,10 +48,8 @@ impl Dial for TcpWithTls {
 
 impl TcpWithTls {
     fn connect(&self, store: Option<StoreId>, endpoint: &Endpoint) -> Channel {
-        let (tls, tcp_timeout) = (
-            self.0.clone(),
-            endpoint.get_connect_timeout().unwrap_or(HANDSHAKE_TIMEOUT),
-        );
+        let (tls, tcp_timeout) =
+            (self.0.clone(), endpoint.get_connect_timeout().unwrap_or(HANDSHAKE_TIMEOUT));
         let connector = tower::service_fn(move |uri: Uri| {
             let tls = tls.clone();
             async move {
@@ -63,9 +61,7 @@ impl TcpWithTls {
                 connected.map(TokioIo::new)
             }
         });
-        let endpoint = endpoint
-            .clone()
-            .connect_timeout(tcp_timeout + HANDSHAKE_TIMEOUT);
+        let endpoint = endpoint.clone().connect_timeout(tcp_timeout + HANDSHAKE_TIMEOUT);
         endpoint.connect_with_connector_lazy(connector)
     }
 }

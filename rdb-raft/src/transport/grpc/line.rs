@@ -84,11 +84,7 @@ impl LaneClient {
             outbound: None,
             task: None,
         };
-        Arc::new(LaneClient {
-            lane,
-            link,
-            state: Mutex::new(state),
-        })
+        Arc::new(LaneClient { lane, link, state: Mutex::new(state) })
     }
 
     /// See [`crate::transport::Transport::call`].
@@ -105,11 +101,7 @@ impl LaneClient {
             Err(error) => return Box::pin(std::future::ready(Err(error))),
         };
         // Made before the future is first polled: a call that is dropped at once is given up, too.
-        let mut call = Call {
-            line: self,
-            id,
-            open: true,
-        };
+        let mut call = Call { line: self, id, open: true };
         Box::pin(async move {
             let outcome = timeout_at(deadline, answer).await;
             call.open = false;
@@ -129,11 +121,8 @@ impl LaneClient {
         body: peer_request::Body,
         deadline: Instant,
     ) -> Result<(u64, oneshot::Receiver<Answer>), TransportError> {
-        let request = PeerRequest {
-            region_id: region.0,
-            body: Some(body),
-            ..PeerRequest::default()
-        };
+        let request =
+            PeerRequest { region_id: region.0, body: Some(body), ..PeerRequest::default() };
         let (size_bytes, limit_bytes) =
             (request.encoded_len(), self.link.options.max_message_bytes);
         if size_bytes > limit_bytes {
@@ -176,10 +165,7 @@ impl LaneClient {
 
     /// One stream, from dialling to its end.
     async fn run(self: Arc<LaneClient>, attempt: u64) {
-        let outbound = Outbound {
-            line: Arc::clone(&self),
-            attempt,
-        };
+        let outbound = Outbound { line: Arc::clone(&self), attempt };
         let mut answers = match self.link.open(outbound).await {
             Ok(answers) => answers,
             Err(why) => return self.broken(attempt, &why),
@@ -265,9 +251,7 @@ impl LaneClient {
                 _ if was_open => {}
                 _ => state.failures = state.failures.saturating_add(1),
             }
-            state.phase = Phase::Backoff {
-                until: Instant::now() + back_off(state.failures),
-            };
+            state.phase = Phase::Backoff { until: Instant::now() + back_off(state.failures) };
             state.why = why.to_owned();
             let (waiting, outbound, _this_task) = state.end();
             (waiting, outbound, was_open, state.failures)
@@ -308,11 +292,7 @@ impl LaneClient {
     fn settle(&self, waiting: Vec<Waiting>, outbound: Option<Waker>, why: &str) {
         for Waiting { answer, taken } in waiting {
             if let Some(sender) = answer {
-                let error = if taken {
-                    self.no_answer(why)
-                } else {
-                    self.unreachable(why)
-                };
+                let error = if taken { self.no_answer(why) } else { self.unreachable(why) };
                 let _ = sender.send(Err(error)); // its caller may just have stopped waiting
             }
         }
@@ -326,24 +306,16 @@ impl LaneClient {
         if self.state.lock().calls.give_up(id) {
             self.no_answer(&format!("timed out after {after_ms} ms"))
         } else {
-            self.unreachable(&format!(
-                "the request could not be sent within {after_ms} ms"
-            ))
+            self.unreachable(&format!("the request could not be sent within {after_ms} ms"))
         }
     }
 
     fn no_answer(&self, why: &str) -> TransportError {
-        TransportError::NoAnswer {
-            to: self.link.to,
-            why: why.to_owned(),
-        }
+        TransportError::NoAnswer { to: self.link.to, why: why.to_owned() }
     }
 
     fn unreachable(&self, why: &str) -> TransportError {
-        TransportError::Unreachable {
-            to: self.link.to,
-            why: why.to_owned(),
-        }
+        TransportError::Unreachable { to: self.link.to, why: why.to_owned() }
     }
 }
 
@@ -393,8 +365,6 @@ impl Stream for Outbound {
 /// 20 ms doubling to 500 ms, somewhere in the upper half of it: stores that lost a peer in the same
 /// moment do not come back in the same moment.
 fn back_off(failures: u32) -> Duration {
-    let full = BACK_OFF_MIN
-        .saturating_mul(1 << failures.min(8))
-        .min(BACK_OFF_MAX);
+    let full = BACK_OFF_MIN.saturating_mul(1 << failures.min(8)).min(BACK_OFF_MAX);
     full / 2 + (full / 2).mul_f64(tasks::random().random())
 }

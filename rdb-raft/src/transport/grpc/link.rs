@@ -39,11 +39,7 @@ impl NoStream {
     /// A handshake that one side ended with an error. What passes by itself is no refusal.
     fn judged(by: &str, error: &Error) -> NoStream {
         let why = format!("{by}: {error}");
-        if error.is_passing() {
-            NoStream::NotYet(why)
-        } else {
-            NoStream::Refused(why)
-        }
+        if error.is_passing() { NoStream::NotYet(why) } else { NoStream::Refused(why) }
     }
 
     fn status(status: &Status) -> NoStream {
@@ -68,13 +64,7 @@ impl Link {
         options: GrpcOptions,
         dial: Arc<dyn Dial>,
     ) -> Arc<Link> {
-        Arc::new(Link {
-            to,
-            options,
-            handshake,
-            dial,
-            channel: Mutex::new(None),
-        })
+        Arc::new(Link { to, options, handshake, dial, channel: Mutex::new(None) })
     }
 
     /// Dials where necessary, says Hello and judges the reply, within the time for both. `requests`
@@ -87,10 +77,9 @@ impl Link {
         let address = self.handshake.address_of(self.to);
         let opened = match timeout(limit, self.shake_hands(requests)).await {
             Ok(opened) => opened,
-            Err(_elapsed) => Err(NoStream::Broken(format!(
-                "no handshake within {} ms",
-                limit.as_millis()
-            ))),
+            Err(_elapsed) => {
+                Err(NoStream::Broken(format!("no handshake within {} ms", limit.as_millis())))
+            }
         };
         if let (Err(NoStream::Broken(_) | NoStream::Refused(_)), Some(address)) = (&opened, address)
         {
@@ -104,10 +93,7 @@ impl Link {
         requests: impl Stream<Item = PeerRequest> + Send + 'static,
     ) -> Result<Streaming<PeerResponse>, NoStream> {
         let (mut client, dialed) = self.client().map_err(NoStream::Broken)?;
-        let hello = Hello {
-            dialed,
-            ..self.handshake.hello(self.to)
-        };
+        let hello = Hello { dialed, ..self.handshake.hello(self.to) };
         let hello = PeerRequest {
             timeout_ms: HANDSHAKE_TIMEOUT.as_millis() as u64,
             body: Some(peer_request::Body::Hello(hello)),
@@ -119,30 +105,21 @@ impl Link {
             .await
             .map_err(|status| NoStream::status(&status))?
             .into_inner();
-        let first = answers
-            .message()
-            .await
-            .map_err(|status| NoStream::status(&status))?;
+        let first = answers.message().await.map_err(|status| NoStream::status(&status))?;
         match first.and_then(|first| first.body) {
             Some(peer_response::Body::Hello(reply)) => {
                 match self.handshake.check_reply(self.to, &reply) {
                     Ok(()) => Ok(answers),
-                    Err(error) => Err(NoStream::judged(
-                        "this store rejected its handshake",
-                        &error,
-                    )),
+                    Err(error) => {
+                        Err(NoStream::judged("this store rejected its handshake", &error))
+                    }
                 }
             }
-            Some(peer_response::Body::Error(error)) => Err(NoStream::judged(
-                "it refused this store",
-                &Error::from_wire(error),
-            )),
-            Some(_) => Err(NoStream::Broken(
-                "it sent an unexpected response to Hello".to_owned(),
-            )),
-            None => Err(NoStream::Broken(
-                "it closed the stream during the handshake".to_owned(),
-            )),
+            Some(peer_response::Body::Error(error)) => {
+                Err(NoStream::judged("it refused this store", &Error::from_wire(error)))
+            }
+            Some(_) => Err(NoStream::Broken("it sent an unexpected response to Hello".to_owned())),
+            None => Err(NoStream::Broken("it closed the stream during the handshake".to_owned())),
         }
     }
 
@@ -161,10 +138,7 @@ impl Link {
                 channel
             }
         };
-        let max_bytes = self
-            .options
-            .max_message_bytes
-            .saturating_add(MESSAGE_SLACK_BYTES);
+        let max_bytes = self.options.max_message_bytes.saturating_add(MESSAGE_SLACK_BYTES);
         let client = PeerClient::new(channel)
             .max_decoding_message_size(max_bytes)
             .max_encoding_message_size(max_bytes);
@@ -207,11 +181,7 @@ pub fn explain(status: &Status) -> String {
         }
         cause = error.source();
     }
-    if text.is_empty() {
-        format!("{:?}", status.code())
-    } else {
-        text
-    }
+    if text.is_empty() { format!("{:?}", status.code()) } else { text }
 }
 
 #[cfg(test)]
@@ -223,10 +193,7 @@ mod tests {
     fn a_refusal_is_told_from_what_passes_by_its_kind_and_not_by_its_words() {
         let judged = |reason| NoStream::judged("it", &Error::new(reason, "REFUSED, it says"));
         assert!(matches!(judged(Reason::Refused), NoStream::Refused(_)));
-        assert!(matches!(
-            judged(Reason::InvalidArgument),
-            NoStream::Refused(_)
-        ));
+        assert!(matches!(judged(Reason::InvalidArgument), NoStream::Refused(_)));
         assert!(matches!(judged(Reason::NotReady), NoStream::NotYet(_)));
         let status = NoStream::status(&Status::unavailable("REFUSED, says a proxy"));
         assert!(matches!(status, NoStream::Broken(_)));
@@ -239,9 +206,7 @@ mod tests {
         #[error("transport error")]
         struct Opaque(#[source] std::io::Error);
         let mut status = Status::unavailable("tcp connect error");
-        status.set_source(std::sync::Arc::new(Opaque(std::io::Error::other(
-            "refused",
-        ))));
+        status.set_source(std::sync::Arc::new(Opaque(std::io::Error::other("refused"))));
         assert_eq!(explain(&status), "tcp connect error: refused");
     }
 }

@@ -66,11 +66,7 @@ impl Permits {
 
     /// With places for so many clients.
     pub fn new(max_clients: usize) -> Arc<Permits> {
-        Arc::new(Permits {
-            max_clients,
-            counts: Mutex::default(),
-            refused: AtomicU64::new(0),
-        })
+        Arc::new(Permits { max_clients, counts: Mutex::default(), refused: AtomicU64::new(0) })
     }
 
     /// How many clients may be connected.
@@ -97,9 +93,7 @@ impl Permits {
                 self.0.give_back();
             }
         }
-        self.take()
-            .map(Admitted)
-            .filter(|it| it.0.kind() == Kind::Client)
+        self.take().map(Admitted).filter(|it| it.0.kind() == Kind::Client)
     }
 
     /// A place for a connection that was just accepted; `None`: not even on probation.
@@ -246,9 +240,7 @@ mod tests {
     #[test]
     fn reserved_permits_are_bounded_and_last_while_they_are_used() {
         let permits = Permits::new(0);
-        let all: Vec<_> = (0..=Permits::ADMIN)
-            .map(|_| permits.take().unwrap())
-            .collect();
+        let all: Vec<_> = (0..=Permits::ADMIN).map(|_| permits.take().unwrap()).collect();
         let calls: Vec<_> = all.iter().map(Permit::start_admin_call).collect();
         assert_eq!(permits.open(Kind::Admin), Permits::ADMIN);
         assert!(all.iter().all(|permit| permit.is_over_limit()));

@@ -120,11 +120,7 @@ impl Peer for PeerService {
                 HANDSHAKE_TIMEOUT.as_millis()
             ))
         })??;
-        let Some(PeerRequest {
-            id,
-            body: Some(peer_request::Body::Hello(hello)),
-            ..
-        }) = first
+        let Some(PeerRequest { id, body: Some(peer_request::Body::Hello(hello)), .. }) = first
         else {
             return Err(Status::invalid_argument(
                 "the first message of a stream between stores must be Hello",
@@ -136,10 +132,7 @@ impl Peer for PeerService {
             }
             Err(error) => (None, peer_response::Body::Error(error.to_wire())),
         };
-        let first = PeerResponse {
-            id,
-            body: Some(body),
-        };
+        let first = PeerResponse { id, body: Some(body) };
         let Some(from) = accepted else {
             return Ok(Response::new(futures::stream::iter([Ok(first)]).boxed()));
         };
@@ -214,17 +207,11 @@ impl Stream for InboundStream {
 impl InboundStream {
     /// Hands a request over, in the order of the stream, and keeps what will be its answer.
     fn start(&mut self, request: PeerRequest) {
-        let PeerRequest {
-            id,
-            region_id,
-            timeout_ms,
-            body,
-        } = request;
+        let PeerRequest { id, region_id, timeout_ms, body } = request;
         let body = match body {
-            Some(peer_request::Body::Hello(_)) => Err(Error::invalid(
-                "body",
-                "Hello belongs at the start of a stream",
-            )),
+            Some(peer_request::Body::Hello(_)) => {
+                Err(Error::invalid("body", "Hello belongs at the start of a stream"))
+            }
             Some(body) => Ok(body),
             None => Err(Error::invalid(
                 "body",
@@ -236,9 +223,7 @@ impl InboundStream {
         self.running.push(match body {
             Err(error) => Box::pin(std::future::ready(Some(respond(id, Err(error), max_bytes)))),
             Ok(body) => {
-                let answer = self
-                    .handler
-                    .handle(self.from, RegionId(region_id), body, limit);
+                let answer = self.handler.handle(self.from, RegionId(region_id), body, limit);
                 Box::pin(async move {
                     let answer = timeout(limit, answer).await.ok()?;
                     Some(respond(id, answer, max_bytes))
@@ -250,10 +235,7 @@ impl InboundStream {
 
 fn respond(id: u64, answer: Result<peer_response::Body, Error>, max_bytes: usize) -> PeerResponse {
     let body = answer.unwrap_or_else(|error| peer_response::Body::Error(error.to_wire()));
-    let response = PeerResponse {
-        id,
-        body: Some(body),
-    };
+    let response = PeerResponse { id, body: Some(body) };
     let size_bytes = response.encoded_len();
     if size_bytes <= max_bytes {
         return response;
@@ -261,10 +243,7 @@ fn respond(id: u64, answer: Result<peer_response::Body, Error>, max_bytes: usize
     // What was asked for is done by now.
     let error = Error::over_limit("answer", max_bytes as u64, size_bytes as u64);
     let error = error.outcome(Outcome::Unknown);
-    PeerResponse {
-        id,
-        body: Some(peer_response::Body::Error(error.to_wire())),
-    }
+    PeerResponse { id, body: Some(peer_response::Body::Error(error.to_wire())) }
 }
 
 fn shutting_down() -> Status {

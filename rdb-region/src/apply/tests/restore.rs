@@ -20,10 +20,7 @@ impl Region {
     }
 
     fn finish(&mut self, restore_id: u64) -> Option<Reason> {
-        let finish = raft::FinishRestore {
-            namespace_id: 1,
-            restore_id,
-        };
+        let finish = raft::FinishRestore { namespace_id: 1, restore_id };
         reason(self.run(command::Kind::FinishRestore(finish)))
     }
 
@@ -35,10 +32,7 @@ impl Region {
             ..op(Kind::Put, &number.to_be_bytes(), b"v")
         };
         let results = self.writes(1, (0..count).map(put).collect());
-        results
-            .into_iter()
-            .find_map(Result::err)
-            .map(|error| error.reason)
+        results.into_iter().find_map(Result::err).map(|error| error.reason)
     }
 
     fn keys(&self) -> u64 {
@@ -65,12 +59,7 @@ fn repeated_steps_change_nothing() {
     assert_eq!(region.state.revision, 1003);
     assert_eq!(region.load(0, 9), Some(Reason::NotReady));
     assert_eq!(
-        (
-            region.begin(7),
-            region.finish(7),
-            region.finish(7),
-            region.begin(7)
-        ),
+        (region.begin(7), region.finish(7), region.finish(7), region.begin(7)),
         (None, None, None, None)
     );
     assert_eq!(region.load(7, 9), Some(Reason::AlreadyExists));
@@ -84,14 +73,7 @@ fn repeated_steps_change_nothing() {
 fn overlapping_and_unsorted_batches_count_each_key_once() {
     let mut region = Region::new();
     assert_eq!(region.begin(7), None);
-    for (batch, keys) in [
-        ("bbd", 2),
-        ("de", 3),
-        ("ab", 4),
-        ("fag", 6),
-        ("gb", 6),
-        ("cc", 7),
-    ] {
+    for (batch, keys) in [("bbd", 2), ("de", 3), ("ab", 4), ("fag", 6), ("gb", 6), ("cc", 7)] {
         let put = |key: u8| WriteOp {
             restore_id: 7,
             expires_at_ms: T0 + 60_000,
@@ -105,19 +87,13 @@ fn overlapping_and_unsorted_batches_count_each_key_once() {
 #[test]
 fn a_new_restore_clears_an_unfinished_one_in_batches() {
     let mut region = Region::new();
-    assert_eq!(
-        (region.begin(7), region.load(7, 5000), region.begin(8)),
-        (None, None, None)
-    );
+    assert_eq!((region.begin(7), region.load(7, 5000), region.begin(8)), (None, None, None));
     assert_eq!(region.keys(), 904);
     for id in [7, 8] {
         assert_eq!(region.load(id, 1), Some(Reason::AlreadyExists));
         assert_eq!(region.finish(id), Some(Reason::AlreadyExists));
     }
     region.state = RegionState::load(region.state.descriptor.clone(), &region.engine).unwrap();
-    assert_eq!(
-        (region.begin(8), region.load(8, 2), region.finish(8)),
-        (None, None, None)
-    );
+    assert_eq!((region.begin(8), region.load(8, 2), region.finish(8)), (None, None, None));
     assert_eq!(region.keys(), 2);
 }

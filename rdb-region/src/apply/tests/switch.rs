@@ -30,11 +30,7 @@ impl Replica {
         let members = members.unwrap();
         region.state.membership =
             rdb_raft::StoredMembership::new(Some(rdb_raft::log_id(1, 1)), members);
-        Replica {
-            region,
-            attempt: 0,
-            missing: Vec::new(),
-        }
+        Replica { region, attempt: 0, missing: Vec::new() }
     }
 
     fn namespace(&self) -> &NamespaceState {
@@ -62,9 +58,7 @@ impl Replica {
     }
 
     fn begin(&mut self) {
-        self.step(Step::BeginSeal(BeginSeal {
-            accept_missing: self.missing.clone(),
-        }));
+        self.step(Step::BeginSeal(BeginSeal { accept_missing: self.missing.clone() }));
     }
 
     /// Seals just what is here.
@@ -118,10 +112,7 @@ impl Replica {
     }
 
     fn in_epoch(&self, op: WriteOp) -> WriteOp {
-        WriteOp {
-            epoch: self.namespace().epoch.0,
-            ..op
-        }
+        WriteOp { epoch: self.namespace().epoch.0, ..op }
     }
 
     fn write(&mut self, at_ms: u64, op: WriteOp) -> Applied {
@@ -137,10 +128,7 @@ impl Replica {
     /// Live records, counted afresh.
     fn recount(&self) -> (u64, Digest) {
         let (mut keys, mut digest) = (0, Digest::default());
-        let range = KeyRange {
-            start: GlobalKey::namespace_start(ONE),
-            end: None,
-        };
+        let range = KeyRange { start: GlobalKey::namespace_start(ONE), end: None };
         for item in self.region.engine.scan(Family::Data, &range, false) {
             let (key, value) = item.unwrap();
             let record = Record::decode(value).unwrap();
@@ -153,10 +141,7 @@ impl Replica {
     }
 
     fn rows(&self, family: Family) -> usize {
-        self.region
-            .engine
-            .scan(family, &KeyRange::all(), false)
-            .count()
+        self.region.engine.scan(family, &KeyRange::all(), false).count()
     }
 }
 
@@ -171,10 +156,7 @@ fn what_a_namespace_holds_goes_along_both_ways() {
     assert_eq!(replica.namespace().mode, Mode::Eventual);
     let own = replica.own();
     assert_eq!((own.keys, own.digest), (2, replica.namespace().digest));
-    assert!(
-        own.last_stamp.0 >= strong.version,
-        "a write that comes is beyond all that was"
-    );
+    assert!(own.last_stamp.0 >= strong.version, "a write that comes is beyond all that was");
     replica.write_here(10, put(b"b", b"2"));
     replica.write_here(11, put(b"c", b"2"));
     replica.write_here(12, op(Kind::Delete, b"a", b""));
@@ -209,10 +191,7 @@ fn what_is_dead_is_swept_and_never_seen() {
         replica.write_here(1 + u64::from(key), put(&key.to_be_bytes(), b"v"));
     }
     for key in 0..300u32 {
-        replica.write_here(
-            400 + u64::from(key),
-            op(Kind::Delete, &key.to_be_bytes(), b""),
-        );
+        replica.write_here(400 + u64::from(key), op(Kind::Delete, &key.to_be_bytes(), b""));
     }
     replica.begin();
     replica.seal(0);
@@ -224,10 +203,7 @@ fn what_is_dead_is_swept_and_never_seen() {
     assert_eq!(replica.rows(Family::Expiry), 0, "a few batches are enough");
     assert_eq!(replica.rows(Family::Data), 2);
     assert!(!replica.region.state.unswept.contains(&ONE));
-    assert_eq!(
-        replica.value(&7u32.to_be_bytes()).as_deref(),
-        Some(&b"new"[..])
-    );
+    assert_eq!(replica.value(&7u32.to_be_bytes()).as_deref(), Some(&b"new"[..]));
     let state = replica.namespace();
     assert_eq!((state.keys, state.digest), replica.recount());
 }
@@ -235,10 +211,7 @@ fn what_is_dead_is_swept_and_never_seen() {
 #[test]
 fn what_expires_keeps_its_time_in_either_mode() {
     let mut replica = Replica::strong();
-    let ttl = |key: &[u8], ttl_ms| WriteOp {
-        ttl_ms,
-        ..put(key, b"v")
-    };
+    let ttl = |key: &[u8], ttl_ms| WriteOp { ttl_ms, ..put(key, b"v") };
     replica.write(0, ttl(b"strong", 1000));
     replica.open();
     replica.write_here(1, ttl(b"eventual", 2000));
@@ -254,9 +227,7 @@ fn what_expires_keeps_its_time_in_either_mode() {
     assert_eq!(replica.value(b"strong"), None);
     assert!(replica.value(b"eventual").is_some());
     // The other expires through the log, as if it had never been anywhere else.
-    let tick = raft::Tick {
-        stamp: stamp(2500).0,
-    };
+    let tick = raft::Tick { stamp: stamp(2500).0 };
     replica.region.run(command::Kind::Tick(tick));
     assert_eq!(replica.namespace().keys, 0);
     assert_eq!(replica.rows(Family::Expiry), 0);
@@ -300,11 +271,7 @@ fn set_aside(replica: &Replica) -> BTreeMap<u64, Bytes> {
 fn writes_that_were_set_aside_are_listed_in_any_mode_and_by_all_alike() {
     let mut replicas = [Replica::strong(), Replica::strong()];
     let tell = |replicas: &mut [Replica; 2], rows: Vec<raft::ConflictRow>| {
-        let told = raft::SetAside {
-            namespace_id: 1,
-            rows,
-            bound_bytes: 0,
-        };
+        let told = raft::SetAside { namespace_id: 1, rows, bound_bytes: 0 };
         for replica in replicas.iter_mut() {
             let answer = replica.region.run(command::Kind::SetAside(told.clone()));
             assert_eq!(answer, done());
@@ -338,18 +305,10 @@ fn writes_that_were_set_aside_are_listed_in_any_mode_and_by_all_alike() {
     assert_eq!(tell(&mut replicas, vec![lost(b"n", 80)]), 4);
 
     replicas.iter_mut().for_each(Replica::open);
-    let place = raft::ConflictPlace {
-        stamp: 77,
-        key: Bytes::from_static(b"k"),
-    };
-    let remove = raft::RemoveSetAside {
-        namespace_id: 1,
-        rows: vec![place.clone(), place],
-    };
+    let place = raft::ConflictPlace { stamp: 77, key: Bytes::from_static(b"k") };
+    let remove = raft::RemoveSetAside { namespace_id: 1, rows: vec![place.clone(), place] };
     for replica in &mut replicas {
-        let answer = replica
-            .region
-            .run(command::Kind::RemoveSetAside(remove.clone()));
+        let answer = replica.region.run(command::Kind::RemoveSetAside(remove.clone()));
         assert_eq!(answer, done());
     }
     assert_eq!(tell(&mut replicas, Vec::new()), 3);
@@ -363,10 +322,7 @@ fn what_a_replica_found_is_removed_by_its_owner() {
     replica.fold(|fold| fold.add_conflict(ONE, lost(b"k", 77)).unwrap());
     let remove = command::Kind::RemoveSetAside(raft::RemoveSetAside {
         namespace_id: 1,
-        rows: vec![raft::ConflictPlace {
-            stamp: 77,
-            key: Bytes::from_static(b"k"),
-        }],
+        rows: vec![raft::ConflictPlace { stamp: 77, key: Bytes::from_static(b"k") }],
     });
     assert_eq!(replica.region.run(remove.clone()), done());
     assert_eq!(replica.own().conflicts, 1);
@@ -415,14 +371,9 @@ fn a_write_that_was_applied_is_not_refused_when_its_repeat_comes_after_a_switch(
     let asked = replica.in_epoch(with_id(put(b"k", b"1"), b"an id"));
     let first = replica.region.write(1, asked.clone()).unwrap();
     replica.open();
-    let again = Applied {
-        replayed: true,
-        ..first
-    };
+    let again = Applied { replayed: true, ..first };
     assert_eq!(replica.region.write(2, asked).unwrap(), again);
-    let new = replica
-        .region
-        .write(3, with_id(put(b"k", b"2"), b"another"));
+    let new = replica.region.write(3, with_id(put(b"k", b"2"), b"another"));
     assert_eq!(new.unwrap_err().reason, Reason::ModeChanged);
 }
 
@@ -512,10 +463,7 @@ fn what_is_removed_while_a_store_is_missing_is_known_key_by_key() {
     assert!(replica.is_touched_since((last, stamp(1500)), b"buried"));
     // Also of a key that was not there, and of a record of the log that expires in an eventual time.
     replica.write(3100, op(Kind::Delete, b"absent", b""));
-    let short = WriteOp {
-        ttl_ms: 100,
-        ..put(b"short", b"v")
-    };
+    let short = WriteOp { ttl_ms: 100, ..put(b"short", b"v") };
     replica.write(3200, short);
     replica.open();
     replica.fold(|fold| assert!(fold.expire(ONE, T0 + 3500).unwrap()));
@@ -568,9 +516,7 @@ fn a_seal_that_is_given_up_leaves_everything_with_the_replica() {
     replica.write_here(1, put(b"k", b"v"));
     let before = replica.own();
     replica.begin();
-    replica.step(Step::AbortSeal(AbortSeal {
-        why: "store 3 does not answer".into(),
-    }));
+    replica.step(Step::AbortSeal(AbortSeal { why: "store 3 does not answer".into() }));
     let state = replica.namespace();
     assert_eq!((state.mode, state.epoch), (Mode::Eventual, Epoch(4)));
     assert_eq!(state.last_abort, "store 3 does not answer");
@@ -581,10 +527,7 @@ fn a_seal_that_is_given_up_leaves_everything_with_the_replica() {
 /// All rows of one kind or another, but for those that say what the region and its namespaces are.
 fn rows(replica: &Replica) -> Vec<(Family, Bytes, Bytes)> {
     let families = Family::ALL.into_iter();
-    let whole = KeyRange {
-        start: Bytes::new(),
-        end: None,
-    };
+    let whole = KeyRange { start: Bytes::new(), end: None };
     families
         .filter(|family| *family != Family::Region)
         .flat_map(|family| {
@@ -627,38 +570,19 @@ fn a_namespace_that_is_dropped_leaves_nothing_and_takes_nothing_of_another() {
     replica.write_here(4, op(Kind::Delete, b"l", b""));
     let mut own = replica.own();
     let mut batch = rdb_storage::WriteBatch::new();
-    let row = raft::ConflictRow {
-        key: Bytes::from_static(b"k"),
-        stamp: 7,
-        ..Default::default()
-    };
+    let row = raft::ConflictRow { key: Bytes::from_static(b"k"), stamp: 7, ..Default::default() };
     let region = rdb_types::RegionId(2);
     conflicts::ConflictChanges::default()
-        .add(
-            &replica.region.engine,
-            region,
-            ONE,
-            row,
-            &mut own,
-            &mut batch,
-        )
+        .add(&replica.region.engine, region, ONE, row, &mut own, &mut batch)
         .unwrap();
     own.write_row(region, ONE, &mut batch);
     replica.region.engine.write(&batch).unwrap();
-    let told = raft::SetAside {
-        namespace_id: 1,
-        rows: vec![lost(b"k", 8)],
-        bound_bytes: 0,
-    };
+    let told = raft::SetAside { namespace_id: 1, rows: vec![lost(b"k", 8)], bound_bytes: 0 };
     assert_eq!(replica.region.run(command::Kind::SetAside(told)), done());
     let families: BTreeSet<_> = rows(&replica).into_iter().map(|row| row.0.name()).collect();
-    for family in [
-        Family::Data,
-        Family::Expiry,
-        Family::RequestIds,
-        Family::OriginLog,
-        Family::Conflicts,
-    ] {
+    for family in
+        [Family::Data, Family::Expiry, Family::RequestIds, Family::OriginLog, Family::Conflicts]
+    {
         assert!(families.contains(family.name()), "{family} {families:?}");
     }
 
@@ -683,10 +607,7 @@ fn a_namespace_that_is_dropped_leaves_nothing_and_takes_nothing_of_another() {
     };
     assert_eq!(refused.reason, "NAMESPACE_NOT_FOUND");
     let late = replica.region.writes(9, vec![of(ONE, put(b"k", b"late"))]);
-    assert_eq!(
-        late[0].as_ref().unwrap_err().reason,
-        Reason::NamespaceNotFound
-    );
+    assert_eq!(late[0].as_ref().unwrap_err().reason, Reason::NamespaceNotFound);
     assert_eq!(rows(&replica), before);
 }
 

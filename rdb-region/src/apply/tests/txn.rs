@@ -40,9 +40,7 @@ fn put(key: &str, value: impl Into<Bytes>) -> TxnOp {
 #[test]
 fn operations_see_earlier_writes_and_share_one_revision() {
     let mut region = Region::new();
-    region
-        .txn(T0, [put("a/1", "old"), put("a/2", "gone")])
-        .unwrap();
+    region.txn(T0, [put("a/1", "old"), put("a/2", "gone")]).unwrap();
     let ops = [
         TxnOp::delete("a/2"),
         TxnOp::append("a/1", "er"),
@@ -58,10 +56,7 @@ fn operations_see_earlier_writes_and_share_one_revision() {
         .map(|it| (&it.value[..], it.revision, it.create_revision, it.version));
     assert_eq!(
         Vec::from_iter(found),
-        [
-            (&b"older"[..], 2, 1, done.version),
-            (b"-2", 2, 2, done.version)
-        ]
+        [(&b"older"[..], 2, 1, done.version), (b"-2", 2, 2, done.version)]
     );
     assert_eq!(region.state.revision, 2);
 }
@@ -73,11 +68,7 @@ fn an_error_or_a_limit_discards_every_write() {
     region
         .txn(
             T0,
-            [
-                put("text", "abc"),
-                put("max", i64::MAX.to_string()),
-                put("large", large.clone()),
-            ],
+            [put("text", "abc"), put("max", i64::MAX.to_string()), put("large", large.clone())],
         )
         .unwrap();
     let before = region.recount();
@@ -87,20 +78,10 @@ fn an_error_or_a_limit_discards_every_write() {
         (vec![TxnOp::append("large", "x")], "the limit is 1048576"),
         (vec![TxnOp::get("large"); 4], "bytes of results"),
         (vec![TxnOp::set_expiry("large", None); 65], "bytes read"),
-        (
-            (0..17)
-                .map(|at| put(&at.to_string(), large.clone()))
-                .collect(),
-            "bytes written",
-        ),
+        ((0..17).map(|at| put(&at.to_string(), large.clone())).collect(), "bytes written"),
     ] {
-        let error = region
-            .txn(T0 + 1, [put("first", "1")].into_iter().chain(ops))
-            .unwrap_err();
-        assert!(
-            error.message.contains(part) && !error.is_unknown(),
-            "{error}"
-        );
+        let error = region.txn(T0 + 1, [put("first", "1")].into_iter().chain(ops)).unwrap_err();
+        assert!(error.message.contains(part) && !error.is_unknown(), "{error}");
         assert_eq!((region.recount(), region.state.revision), (before, 1));
     }
 }
@@ -109,10 +90,7 @@ fn an_error_or_a_limit_discards_every_write() {
 fn compares_choose_the_list() {
     let mut region = Region::new();
     let version = region.txn(T0, [put("k", "m")]).unwrap().version;
-    let with = |relation: Relation, compare| Compare {
-        relation: relation.into(),
-        ..compare
-    };
+    let with = |relation: Relation, compare| Compare { relation: relation.into(), ..compare };
     for (compare, holds) in [
         (Compare::version("k", version), true),
         (Compare::version("k", 0), false),
@@ -135,10 +113,7 @@ fn compares_choose_the_list() {
             response(region.write(T0 + 1, op(&request.or_else([put("ran", "failure")]), "")))
                 .unwrap();
         assert_eq!(
-            (
-                done.succeeded,
-                region.get(b"ran").unwrap().value == "success"
-            ),
+            (done.succeeded, region.get(b"ran").unwrap().value == "success"),
             (holds, holds),
             "{compare:?}"
         );
@@ -151,16 +126,10 @@ fn a_retry_returns_the_first_response() {
     let request = TxnRequest::of([TxnOp::increment("n", 1), TxnOp::get("n")]);
     let first = response(region.write(T0, op(&request, "id"))).unwrap();
     region.txn(T0 + 1, [TxnOp::increment("n", 10)]).unwrap();
-    assert_eq!(
-        response(region.write(T0 + 2, op(&request, "id"))).unwrap(),
-        first
-    );
+    assert_eq!(response(region.write(T0 + 2, op(&request, "id"))).unwrap(), first);
     assert_eq!(region.get(b"n").unwrap().value, "11");
     let other = op(&TxnRequest::of([TxnOp::increment("n", 2)]), "id");
-    assert_eq!(
-        region.write(T0 + 3, other).unwrap_err().reason,
-        Reason::InvalidArgument
-    );
+    assert_eq!(region.write(T0 + 3, other).unwrap_err().reason, Reason::InvalidArgument);
 }
 
 #[test]
@@ -169,30 +138,12 @@ fn increments_keep_the_expiry_and_an_expired_key_is_missing() {
     region
         .txn(
             T0,
-            [
-                TxnOp::increment("n", 7),
-                TxnOp::set_expiry("n", Some(Duration::from_millis(100))),
-            ],
+            [TxnOp::increment("n", 7), TxnOp::set_expiry("n", Some(Duration::from_millis(100)))],
         )
         .unwrap();
-    assert_eq!(
-        region
-            .txn(T0 + 50, [TxnOp::increment("n", 1)])
-            .unwrap()
-            .results[0]
-            .value,
-        8
-    );
-    let done = region
-        .txn(
-            T0 + 100,
-            [TxnOp::get_prefix("n", 0), TxnOp::increment("n", 1)],
-        )
-        .unwrap();
-    assert_eq!(
-        (done.results[0].entries.len(), done.results[1].value),
-        (0, 1)
-    );
+    assert_eq!(region.txn(T0 + 50, [TxnOp::increment("n", 1)]).unwrap().results[0].value, 8);
+    let done = region.txn(T0 + 100, [TxnOp::get_prefix("n", 0), TxnOp::increment("n", 1)]).unwrap();
+    assert_eq!((done.results[0].entries.len(), done.results[1].value), (0, 1));
     assert_eq!(region.expiry_rows(), 0);
 }
 
@@ -200,19 +151,12 @@ fn increments_keep_the_expiry_and_an_expired_key_is_missing() {
 fn the_results_of_one_entry_are_bounded() {
     let mut region = Region::new();
     region.txn(T0, [put("large", vec![0; 1 << 20])]).unwrap();
-    let read = op(
-        &TxnRequest::of([TxnOp::get("large"), TxnOp::increment("n", 1)]),
-        "",
-    );
+    let read = op(&TxnRequest::of([TxnOp::get("large"), TxnOp::increment("n", 1)]), "");
     let results = region.writes(T0 + 1, vec![read; 10]);
-    let overloaded = results.iter().filter(|it| {
-        it.as_ref()
-            .is_err_and(|error| error.reason == Reason::Overloaded)
-    });
-    assert_eq!(
-        (overloaded.count(), region.get(b"n").unwrap().value),
-        (3, "7".into())
-    );
+    let overloaded = results
+        .iter()
+        .filter(|it| it.as_ref().is_err_and(|error| error.reason == Reason::Overloaded));
+    assert_eq!((overloaded.count(), region.get(b"n").unwrap().value), (3, "7".into()));
 }
 
 /// Several transactions in one entry read each other's writes before those reach the engine.
@@ -221,9 +165,7 @@ fn ranges_match_a_map_however_transactions_are_batched() {
     let (mut region, mut model) = (Region::new(), BTreeMap::<String, String>::new());
     let mut seed = 1_u64;
     let mut below = |bound: u64| {
-        seed = seed
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
+        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (seed >> 33) % bound
     };
     for round in 0..300 {

@@ -66,10 +66,7 @@ impl EventualApplier<'_> {
             else {
                 continue;
             };
-            if self
-                .ids
-                .knows(self.view, &self.fresh_ids, (region, namespace), &row.id)?
-            {
+            if self.ids.knows(self.view, &self.fresh_ids, (region, namespace), &row.id)? {
                 continue;
             }
             self.turn_ids(now, retention_ms);
@@ -81,8 +78,7 @@ impl EventualApplier<'_> {
                 now: Timestamp(response.stamp),
             };
             let applied = response.applied.unwrap_or_default();
-            self.ids
-                .remember(&mut self.batch, &mut self.fresh_ids, write, applied);
+            self.ids.remember(&mut self.batch, &mut self.fresh_ids, write, applied);
         }
         if let Some(through_ms) = unknown_through_ms
             && let Some(state) = self.change(namespace)
@@ -100,10 +96,8 @@ impl EventualApplier<'_> {
         };
         self.checkpoints.close();
         let entries = state.log_entries();
-        let ahead: Vec<(StoreId, u64)> = of
-            .iter()
-            .filter(|(origin, sequence)| *sequence > state.vector.get(*origin))
-            .collect();
+        let ahead: Vec<(StoreId, u64)> =
+            of.iter().filter(|(origin, sequence)| *sequence > state.vector.get(*origin)).collect();
         if let Some(state) = self.change(namespace).filter(|_| !ahead.is_empty()) {
             // Until their responses have come too.
             let last_ms = state.last_stamp.unix_ms();

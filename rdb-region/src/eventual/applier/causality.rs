@@ -147,11 +147,7 @@ impl EventualApplier<'_> {
         incoming: &Record,
         source: &Source<'_>,
     ) -> Result<(), StorageError> {
-        if self
-            .states
-            .get(&namespace)
-            .is_none_or(|state| state.conflicts == 0)
-        {
+        if self.states.get(&namespace).is_none_or(|state| state.conflicts == 0) {
             return Ok(());
         }
         let Source::Entry { seen } = source else {
@@ -162,9 +158,7 @@ impl EventualApplier<'_> {
                 || (incoming.stamp.store() == Some(dot.origin)
                     && incoming.origin_sequence > dot.sequence)
         };
-        let rows = self
-            .conflicts
-            .of_key(self.view, self.region, namespace, key)?;
+        let rows = self.conflicts.of_key(self.view, self.region, namespace, key)?;
         // An earlier build had writes here, too, that were set aside.
         for row in rows.into_iter().filter(|row| !row.set_aside) {
             let (Some(loser), Some(victor)) = (conflicts::loser(&row), conflicts::victor(&row))
@@ -174,8 +168,7 @@ impl EventualApplier<'_> {
             if saw(loser) && !saw(victor) {
                 self.touched.insert(namespace);
                 if let Some(state) = self.states.get_mut(&namespace) {
-                    self.conflicts
-                        .remove(self.region, namespace, &row, state, &mut self.batch);
+                    self.conflicts.remove(self.region, namespace, &row, state, &mut self.batch);
                 }
             }
         }
@@ -195,20 +188,13 @@ impl EventualApplier<'_> {
 
     /// Puts a write that lost into the conflict log, unless it was restored or overwritten in sequence.
     fn list(&mut self, namespace: NamespaceId, row: ConflictRow) -> Result<(), StorageError> {
-        let (place, id) = (
-            (layout::beside(self.region), namespace),
-            conflicts::restore_id(Timestamp(row.stamp)),
-        );
-        if self
-            .ids
-            .knows(self.view, &self.fresh_ids, place, id.as_bytes())?
-        {
+        let (place, id) =
+            ((layout::beside(self.region), namespace), conflicts::restore_id(Timestamp(row.stamp)));
+        if self.ids.knows(self.view, &self.fresh_ids, place, id.as_bytes())? {
             // It was restored where it was known first.
             return Ok(());
         }
-        let there = self
-            .conflicts
-            .of_key(self.view, self.region, namespace, &row.key)?;
+        let there = self.conflicts.of_key(self.view, self.region, namespace, &row.key)?;
         // A write in the log already may have overwritten this one in sequence.
         if let Some(dot) = conflicts::loser(&row) {
             for later in there.iter().filter(|later| later.stamp > row.stamp) {
@@ -228,8 +214,7 @@ impl EventualApplier<'_> {
         let excess = rows.len().saturating_sub(conflicts::ROWS_OF_KEY);
         if let Some(state) = self.states.get_mut(&namespace) {
             for oldest in rows.iter().take(excess) {
-                self.conflicts
-                    .remove(self.region, namespace, oldest, state, &mut self.batch);
+                self.conflicts.remove(self.region, namespace, oldest, state, &mut self.batch);
                 state.conflicts_dropped += 1;
             }
         }
@@ -250,14 +235,7 @@ impl EventualApplier<'_> {
         let Some(state) = self.states.get_mut(&namespace) else {
             return Ok(());
         };
-        self.conflicts.add(
-            self.view,
-            self.region,
-            namespace,
-            row,
-            state,
-            &mut self.batch,
-        )
+        self.conflicts.add(self.view, self.region, namespace, row, state, &mut self.batch)
     }
 
     /// Removes a row from the conflict log, if it is there.
@@ -270,14 +248,11 @@ impl EventualApplier<'_> {
         key: &Bytes,
         stamp: Timestamp,
     ) -> Result<(), StorageError> {
-        let rows = self
-            .conflicts
-            .of_key(self.view, self.region, namespace, key)?;
+        let rows = self.conflicts.of_key(self.view, self.region, namespace, key)?;
         for row in rows.iter().filter(|row| row.stamp == stamp.0) {
             self.touched.insert(namespace);
             if let Some(state) = self.states.get_mut(&namespace) {
-                self.conflicts
-                    .remove(self.region, namespace, row, state, &mut self.batch);
+                self.conflicts.remove(self.region, namespace, row, state, &mut self.batch);
             }
         }
         Ok(())
@@ -298,13 +273,6 @@ impl EventualApplier<'_> {
         let Some(state) = self.states.get_mut(&namespace) else {
             return Ok(());
         };
-        self.conflicts.bound(
-            self.view,
-            self.region,
-            namespace,
-            bound_bytes,
-            state,
-            &mut self.batch,
-        )
+        self.conflicts.bound(self.view, self.region, namespace, bound_bytes, state, &mut self.batch)
     }
 }

@@ -68,10 +68,7 @@ impl EventualApplier<'_> {
         }
         // What this batch has written is not in the view yet, and expires all the same.
         due.extend(self.fresh.iter().filter_map(|(global, record)| {
-            let at_ms = record
-                .as_ref()
-                .filter(|record| !record.tombstone)?
-                .expires_at_ms;
+            let at_ms = record.as_ref().filter(|record| !record.tombstone)?.expires_at_ms;
             let is_due = at_ms > state.expired_through_ms && at_ms <= limit_ms;
             (is_due && global.namespace() == namespace).then(|| (at_ms, global.clone()))
         }));
@@ -88,9 +85,7 @@ impl EventualApplier<'_> {
                 Some(record) if record.expires_at_ms == at_ms && !record.tombstone => {
                     self.bury(&global, &record);
                 }
-                _ => self
-                    .batch
-                    .delete(Family::Expiry, rows::expiring(self.region, at_ms, &global)),
+                _ => self.batch.delete(Family::Expiry, rows::expiring(self.region, at_ms, &global)),
             }
         }
         if let Some(state) = self.change(namespace) {
@@ -118,10 +113,7 @@ impl EventualApplier<'_> {
         if let Some(state) = self.states.get(&namespace) {
             self.checkpoints.bury(global, state, record);
         }
-        self.batch.delete(
-            Family::Expiry,
-            rows::expiring(region, record.expires_at_ms, global),
-        );
+        self.batch.delete(Family::Expiry, rows::expiring(region, record.expires_at_ms, global));
         if let Some(dot) = conflicts::dot(record) {
             self.batch.put(
                 Family::Expiry,
@@ -130,16 +122,14 @@ impl EventualApplier<'_> {
             );
         } else {
             self.batch.delete(Family::Data, global.as_bytes().clone());
-            self.batch
-                .note_replaced(Family::Data, record.size_bytes(&key));
+            self.batch.note_replaced(Family::Data, record.size_bytes(&key));
             self.fresh.insert(global.clone(), None);
             // It has no number by which others are asked whether they know, so that nothing else would tell of it. Who may
             // ask is what a seal has set aside: without one nobody.
             let state = self.states.get(&namespace);
             if let Some(state) = state.filter(|state| state.last_seal > Epoch(0)) {
                 let note = removals::note((state.epoch, record.stamp));
-                self.batch
-                    .put(Family::Expiry, rows::removed(region, global), note);
+                self.batch.put(Family::Expiry, rows::removed(region, global), note);
             }
         }
         let Some(state) = self.change(namespace).filter(|state| state.is_live(record)) else {
@@ -148,10 +138,7 @@ impl EventualApplier<'_> {
         state.digest.remove(&key, record);
         state.keys = state.keys.saturating_sub(1);
         state.bytes = state.bytes.saturating_sub(record.size_bytes(&key));
-        let at = At::Own {
-            dot: conflicts::dot(record),
-            buried_ms: record.expires_at_ms,
-        };
+        let at = At::Own { dot: conflicts::dot(record), buried_ms: record.expires_at_ms };
         let change = Change {
             epoch: state.epoch.max(record.epoch),
             revision: 0,
@@ -195,9 +182,8 @@ impl EventualApplier<'_> {
                 conflicts::dot(record)
                     .is_some_and(|dot| rows::dead(self.region, namespace, dot) == row)
             };
-            if let Some(record) = current
-                .as_ref()
-                .filter(|record| named(record) && !state.is_live(record))
+            if let Some(record) =
+                current.as_ref().filter(|record| named(record) && !state.is_live(record))
             {
                 let record = record.clone();
                 // The floor need not go beyond the seal with one from before it, and would not tell of it.
@@ -207,8 +193,7 @@ impl EventualApplier<'_> {
                         false => state.epoch,
                     };
                     let note = removals::note((removed_in, record.stamp));
-                    self.batch
-                        .put(Family::Expiry, rows::removed(self.region, &global), note);
+                    self.batch.put(Family::Expiry, rows::removed(self.region, &global), note);
                 }
                 self.replace(global, Some(record), None);
                 if let Some(state) = self.change(namespace) {
@@ -259,13 +244,9 @@ impl EventualApplier<'_> {
         for (origin, first, last) in &gone {
             if last - first <= MAX_POINT_DELETES {
                 // The engine measures only deleted ranges.
-                self.batch
-                    .note_replaced(Family::OriginLog, entry_bytes * (last - first));
+                self.batch.note_replaced(Family::OriginLog, entry_bytes * (last - first));
                 for sequence in first + 1..=*last {
-                    let dot = Dot {
-                        origin: *origin,
-                        sequence,
-                    };
+                    let dot = Dot { origin: *origin, sequence };
                     let entry = layout::entry(self.region, namespace, dot);
                     self.batch.delete(Family::OriginLog, entry);
                 }
@@ -309,11 +290,7 @@ impl EventualApplier<'_> {
         let first = state.truncated.get(origin) + 1;
         let range = layout::entries(self.region, namespace, origin, first, last);
         let (mut freed, mut through) = (0, None);
-        for item in self
-            .view
-            .scan(Family::OriginLog, &range, false)
-            .take(TRUNCATED_PER_BATCH)
-        {
+        for item in self.view.scan(Family::OriginLog, &range, false).take(TRUNCATED_PER_BATCH) {
             let (key, entry) = match item {
                 Ok(entry) => entry,
                 // Nobody can be sent what cannot be read.

@@ -7,14 +7,8 @@ fn hash(byte: u8) -> Bytes {
 }
 
 fn apply(tables: &mut MetaState, now_ms: u64, change: Change) -> Result<(), String> {
-    let command = ChangeAuth {
-        now_ms,
-        change: Some(change),
-    };
-    tables
-        .change_auth(&command)
-        .map(drop)
-        .map_err(|error| error.message)
+    let command = ChangeAuth { now_ms, change: Some(change) };
+    tables.change_auth(&command).map(drop).map_err(|error| error.message)
 }
 
 fn app() -> TokenRow {
@@ -29,28 +23,18 @@ fn app() -> TokenRow {
 }
 
 fn enabled() -> MetaState {
-    let mut tables = MetaState {
-        cluster: Some(Default::default()),
-        ..MetaState::default()
-    };
+    let mut tables = MetaState { cluster: Some(Default::default()), ..MetaState::default() };
     apply(&mut tables, 0, Change::RootFile(hash(1))).unwrap();
     apply(&mut tables, 0, Change::Create(app())).unwrap();
     tables
 }
 
 fn rotate(name: &str, byte: u8, overlap_ms: u64) -> Change {
-    Change::Rotate(Rotate {
-        name: name.to_owned(),
-        hash: hash(byte),
-        overlap_ms,
-    })
+    Change::Rotate(Rotate { name: name.to_owned(), hash: hash(byte), overlap_ms })
 }
 
 fn is_valid(tables: &MetaState, byte: u8, now_ms: u64) -> bool {
-    tables
-        .auth
-        .with_hash(&hash(byte), now_ms)
-        .is_some_and(|token| !token.has_expired(now_ms))
+    tables.auth.with_hash(&hash(byte), now_ms).is_some_and(|token| !token.has_expired(now_ms))
 }
 
 #[test]
@@ -71,24 +55,9 @@ fn a_revoked_secret_returns_neither_from_a_backup_nor_with_its_name() {
     let mut tables = enabled();
     apply(&mut tables, 0, rotate("app", 3, 500)).unwrap();
     apply(&mut tables, 0, Change::Revoke("app".to_owned())).unwrap();
-    assert!(
-        apply(&mut tables, 0, Change::Restore(app()))
-            .unwrap_err()
-            .contains("was revoked")
-    );
-    apply(
-        &mut tables,
-        0,
-        Change::Create(TokenRow {
-            hash: hash(4),
-            ..app()
-        }),
-    )
-    .unwrap();
-    assert_eq!(
-        [2, 3, 4].map(|byte| is_valid(&tables, byte, 0)),
-        [false, false, true]
-    );
+    assert!(apply(&mut tables, 0, Change::Restore(app())).unwrap_err().contains("was revoked"));
+    apply(&mut tables, 0, Change::Create(TokenRow { hash: hash(4), ..app() })).unwrap();
+    assert_eq!([2, 3, 4].map(|byte| is_valid(&tables, byte, 0)), [false, false, true]);
 }
 
 #[test]
@@ -102,21 +71,14 @@ fn the_root_token_changes_only_by_rotation_or_a_new_file() {
     };
     apply(&mut tables, 0, Change::Create(expiring)).unwrap();
     assert!(
-        apply(&mut tables, 0, Change::Revoke(ROOT.to_owned()))
-            .unwrap_err()
-            .contains("last one")
+        apply(&mut tables, 0, Change::Revoke(ROOT.to_owned())).unwrap_err().contains("last one")
     );
     apply(&mut tables, 0, rotate(ROOT, 5, 0)).unwrap();
     apply(&mut tables, 0, Change::Enable(hash(6))).unwrap();
     apply(&mut tables, 0, Change::RootFile(hash(1))).unwrap();
-    assert_eq!(
-        [1, 5, 6].map(|byte| is_valid(&tables, byte, 0)),
-        [false, true, false]
-    );
+    assert_eq!([1, 5, 6].map(|byte| is_valid(&tables, byte, 0)), [false, true, false]);
     assert!(
-        apply(&mut tables, 0, Change::RootFile(hash(2)))
-            .unwrap_err()
-            .contains("another token")
+        apply(&mut tables, 0, Change::RootFile(hash(2))).unwrap_err().contains("another token")
     );
     apply(&mut tables, 0, Change::RootFile(hash(7))).unwrap();
     assert_eq!([5, 7].map(|byte| is_valid(&tables, byte, 0)), [false, true]);

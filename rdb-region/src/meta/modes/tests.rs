@@ -25,19 +25,11 @@ fn three() -> MetaState {
 }
 
 fn member(store_id: u32) -> Member {
-    Member {
-        store_id,
-        store_uuid: format!("u{store_id}"),
-        address: format!("a:{store_id}"),
-    }
+    Member { store_id, store_uuid: format!("u{store_id}"), address: format!("a:{store_id}") }
 }
 
 fn declares(mode: i32) -> DeclaredNamespace {
-    DeclaredNamespace {
-        name: "logs".into(),
-        mode,
-        policies: None,
-    }
+    DeclaredNamespace { name: "logs".into(), mode, policies: None }
 }
 
 fn register(state: &mut MetaState, store: u32, mode: Option<i32>) -> NamespaceRow {
@@ -55,19 +47,11 @@ fn row(state: &MetaState) -> NamespaceRow {
 }
 
 fn ask(mode: i32, accept_missing: &[u32]) -> SetTarget {
-    SetTarget {
-        name: "logs".into(),
-        mode,
-        accept_missing: accept_missing.to_vec(),
-        cancel: false,
-    }
+    SetTarget { name: "logs".into(), mode, accept_missing: accept_missing.to_vec(), cancel: false }
 }
 
 fn cancel() -> SetTarget {
-    SetTarget {
-        cancel: true,
-        ..ask(0, &[])
-    }
+    SetTarget { cancel: true, ..ask(0, &[]) }
 }
 
 fn settle(state: &MetaState, attempt: u64, why: &str) -> SettleTarget {
@@ -89,11 +73,8 @@ fn a_new_namespace_is_settled_in_its_mode() {
     let state = three();
     assert_eq!(where_it_is(&row(&state)), (STRONG, STRONG, 0, 0));
     let mut state = state;
-    let create = raft::CreateNamespaceCommand {
-        name: "cart".into(),
-        mode: EVENTUAL,
-        ..Default::default()
-    };
+    let create =
+        raft::CreateNamespaceCommand { name: "cart".into(), mode: EVENTUAL, ..Default::default() };
     let (made, _) = state.create_namespace(&create).unwrap();
     assert_eq!(where_it_is(&made), (EVENTUAL, EVENTUAL, 0, 0));
 }
@@ -109,10 +90,7 @@ fn a_switch_is_asked_for_and_ends() {
     assert_eq!(where_it_is(&done), (EVENTUAL, EVENTUAL, 1, 1));
     assert_eq!(rows.len(), 1);
     let end = done.last_switch.clone().unwrap();
-    assert_eq!(
-        (end.attempt, end.from, end.to, end.done),
-        (1, STRONG, EVENTUAL, true)
-    );
+    assert_eq!((end.attempt, end.from, end.to, end.done), (1, STRONG, EVENTUAL, true));
     // What is repeated, and what comes late, changes nothing.
     assert!(state.settle_target(&command).unwrap().1.is_empty());
     let late = settle(&state, 1, "too late");
@@ -138,16 +116,10 @@ fn what_is_no_mode_and_what_is_no_namespace_is_refused() {
         assert_eq!(error.reason, Reason::InvalidArgument);
         assert_eq!(error.metadata["field"], "mode");
     }
-    let nobody = SetTarget {
-        name: "nobody".into(),
-        ..ask(EVENTUAL, &[])
-    };
+    let nobody = SetTarget { name: "nobody".into(), ..ask(EVENTUAL, &[]) };
     let error = state.set_target(&nobody).unwrap_err();
     assert_eq!(error.reason, Reason::NamespaceNotFound);
-    let nobody = SettleTarget {
-        namespace_id: 99,
-        ..settle(&state, 1, "")
-    };
+    let nobody = SettleTarget { namespace_id: 99, ..settle(&state, 1, "") };
     let error = state.settle_target(&nobody).unwrap_err();
     assert_eq!(error.reason, Reason::NamespaceNotFound);
 }
@@ -204,13 +176,9 @@ fn a_larger_set_of_missing_stores_is_a_new_attempt_and_a_smaller_one_joins() {
 fn missing_stores_are_members_and_leave_a_majority_and_mean_nothing_on_the_way_to_eventual() {
     let mut state = eventual();
     let before = row(&state);
-    for (mode, missing) in [
-        (STRONG, &[9][..]),
-        (STRONG, &[0]),
-        (STRONG, &[5000]),
-        (STRONG, &[1, 2]),
-        (EVENTUAL, &[3]),
-    ] {
+    for (mode, missing) in
+        [(STRONG, &[9][..]), (STRONG, &[0]), (STRONG, &[5000]), (STRONG, &[1, 2]), (EVENTUAL, &[3])]
+    {
         let error = state.set_target(&ask(mode, missing)).unwrap_err();
         assert_eq!(error.reason, Reason::InvalidArgument, "{missing:?}");
         assert_eq!(error.metadata["field"], "accept_missing");
@@ -228,10 +196,7 @@ fn a_cancelled_switch_is_undone_by_an_attempt_of_its_own() {
     assert_eq!(where_it_is(&back), (EVENTUAL, EVENTUAL, 3, 1));
     assert!(back.accept_missing.is_empty());
     let end = back.last_switch.clone().unwrap();
-    assert_eq!(
-        (end.attempt, end.done, end.why.as_str()),
-        (2, false, CANCELLED)
-    );
+    assert_eq!((end.attempt, end.done, end.why.as_str()), (2, false, CANCELLED));
     // Nothing more can be asked of it but to go where it goes.
     for command in [cancel(), ask(EVENTUAL, &[])] {
         let (again, rows) = state.set_target(&command).unwrap();
@@ -278,10 +243,7 @@ fn what_turns_back_to_strong_may_leave_a_store_behind() {
 }
 
 fn vote(store_id: u32) -> ModeVote {
-    ModeVote {
-        store_id,
-        mode: EVENTUAL,
-    }
+    ModeVote { store_id, mode: EVENTUAL }
 }
 
 #[test]

@@ -17,11 +17,7 @@ pub(super) struct ConflictId {
 
 impl ConflictId {
     pub(super) fn of(row: &MergedRow) -> ConflictId {
-        ConflictId {
-            region: row.region,
-            stamp: Timestamp(row.row.stamp),
-            key: row.row.key.clone(),
-        }
+        ConflictId { region: row.region, stamp: Timestamp(row.row.stamp), key: row.row.key.clone() }
     }
 
     /// Whether this is the row's id.

@@ -58,12 +58,7 @@ impl Listing {
         prefix: Bytes,
         replicas: Vec<(RegionId, StoreId)>,
     ) -> Result<(Listing, BTreeSet<StoreId>), Error> {
-        let mut listing = Listing {
-            stores,
-            namespace,
-            prefix,
-            logs: Vec::new(),
-        };
+        let mut listing = Listing { stores, namespace, prefix, logs: Vec::new() };
         let asked = replicas.iter().map(|(region, store)| {
             let page = listing.page(*region, *store, None);
             async move { (*region, *store, page.await) }
@@ -72,12 +67,7 @@ impl Listing {
         for (region, store, page) in futures::future::join_all(asked).await {
             match page {
                 Ok(page) => {
-                    let mut log = Log {
-                        region,
-                        store,
-                        rows: VecDeque::new(),
-                        after: None,
-                    };
+                    let mut log = Log { region, store, rows: VecDeque::new(), after: None };
                     log.take(page);
                     listing.logs.push(log);
                 }
@@ -111,10 +101,7 @@ impl Listing {
         });
         let stores = self.stores.clone();
         async move {
-            match stores
-                .ask(store, Lane::Bulk, region, read, PEER_TIMEOUT)
-                .await?
-            {
+            match stores.ask(store, Lane::Bulk, region, read, PEER_TIMEOUT).await? {
                 peer_response::Body::ReadConflicts(page) => Ok(page),
                 _ => Err("unexpected response".to_owned()),
             }
@@ -164,11 +151,7 @@ fn first(logs: &mut [Log]) -> Option<MergedRow> {
         };
         match &mut merged {
             None => {
-                merged = Some(MergedRow {
-                    region: log.region,
-                    row,
-                    stores: vec![log.store],
-                });
+                merged = Some(MergedRow { region: log.region, row, stores: vec![log.store] });
             }
             Some(merged) => {
                 merged.stores.push(log.store);
@@ -186,12 +169,7 @@ mod tests {
     use super::*;
 
     fn row(stamp: u64, key: &'static str, winner_stamp: u64) -> ConflictRow {
-        ConflictRow {
-            key: key.into(),
-            stamp,
-            winner_stamp,
-            ..Default::default()
-        }
+        ConflictRow { key: key.into(), stamp, winner_stamp, ..Default::default() }
     }
 
     fn log(region: u64, store: u64, rows: Vec<ConflictRow>) -> Log {

@@ -38,13 +38,9 @@ impl ConflictLogs {
             }
             dismissed += 1;
             let rows = pending.entry(row.region).or_default();
-            rows.push(ConflictPlace {
-                stamp: row.row.stamp,
-                key: row.row.key,
-            });
+            rows.push(ConflictPlace { stamp: row.row.stamp, key: row.row.key });
             if rows.len() >= PAGE_ROWS as usize {
-                self.remove(row.region, std::mem::take(rows), &mut not_removed)
-                    .await;
+                self.remove(row.region, std::mem::take(rows), &mut not_removed).await;
             }
             if selection.is_one() {
                 break;
@@ -55,9 +51,7 @@ impl ConflictLogs {
             self.remove(region, rows, &mut not_removed).await;
         }
         if not_removed.len() == self.members.len() {
-            let reasons = not_removed
-                .iter()
-                .map(|(store, why)| format!("store {store}: {why}"));
+            let reasons = not_removed.iter().map(|(store, why)| format!("store {store}: {why}"));
             let reasons = reasons.collect::<Vec<_>>().join("; ");
             let text = format!("no store removed all of the conflicts ({reasons}); try again");
             return Err(Error::new(Reason::NotReady, text).outcome(Outcome::Unknown));
@@ -65,10 +59,7 @@ impl ConflictLogs {
         let warnings = not_removed.into_iter().map(|(store, why)| {
             format!("store {store} may still list the dismissed conflicts ({why}); dismiss them again when it is available")
         });
-        Ok(DismissConflictsResponse {
-            dismissed,
-            warnings: warnings.collect(),
-        })
+        Ok(DismissConflictsResponse { dismissed, warnings: warnings.collect() })
     }
 
     /// Removes rows from every store, and adds those that fail to `not_removed`.
@@ -84,9 +75,7 @@ impl ConflictLogs {
                 rows: rows.clone(),
             });
             async move {
-                let answer = self
-                    .stores
-                    .ask(*store, Lane::Bulk, region, remove, PEER_TIMEOUT);
+                let answer = self.stores.ask(*store, Lane::Bulk, region, remove, PEER_TIMEOUT);
                 (*store, answer.await)
             }
         });

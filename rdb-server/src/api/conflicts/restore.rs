@@ -144,10 +144,7 @@ impl Restore<'_> {
                 Err(why) => {
                     self.response.skipped += 1;
                     let id = ConflictId::of(&row);
-                    warn(
-                        &mut self.response.warnings,
-                        format!("{id} is skipped: {why}"),
-                    );
+                    warn(&mut self.response.warnings, format!("{id} is skipped: {why}"));
                 }
             }
         }
@@ -178,25 +175,20 @@ impl Restore<'_> {
                         };
                         self.own.insert((row.region, row.row.key.clone()), own);
                     }
-                    done.entry(row.region).or_default().push(ConflictPlace {
-                        stamp: row.row.stamp,
-                        key: row.row.key,
-                    });
+                    done.entry(row.region)
+                        .or_default()
+                        .push(ConflictPlace { stamp: row.row.stamp, key: row.row.key });
                 }
                 // An earlier restore of it was applied, with more of its time to live left: the id names this write alone.
                 // (One that compares may have lost.)
                 Err(error)
                     if matches!(op.kind(), write_op::Kind::Put | write_op::Kind::Delete)
-                        && error
-                            .metadata
-                            .get("field")
-                            .is_some_and(|of| of == "request_id") =>
+                        && error.metadata.get("field").is_some_and(|of| of == "request_id") =>
                 {
                     self.response.restored += 1;
-                    done.entry(row.region).or_default().push(ConflictPlace {
-                        stamp: row.row.stamp,
-                        key: row.row.key,
-                    });
+                    done.entry(row.region)
+                        .or_default()
+                        .push(ConflictPlace { stamp: row.row.stamp, key: row.row.key });
                 }
                 Err(error) => refused = Some(error),
             }
@@ -256,24 +248,15 @@ impl Restore<'_> {
             None => own.deletion,
         });
         // Nobody looks at its value.
-        let standing = standing.map(|record| Record {
-            value: Bytes::new(),
-            ..record
-        });
+        let standing = standing.map(|record| Record { value: Bytes::new(), ..record });
         Ok(match own {
             Some(own) => KeyState {
                 before: own.before.clone(),
-                version: if own.deletion {
-                    Timestamp::ZERO
-                } else {
-                    own.version
-                },
+                version: if own.deletion { Timestamp::ZERO } else { own.version },
                 is_own: true,
             },
             None => KeyState {
-                version: standing
-                    .as_ref()
-                    .map_or(Timestamp::ZERO, |record| record.stamp),
+                version: standing.as_ref().map_or(Timestamp::ZERO, |record| record.stamp),
                 before: standing,
                 is_own: false,
             },

@@ -17,9 +17,7 @@ impl Selection {
         match (id, all, prefix.is_empty()) {
             ("", true, true) | ("", false, false) => Ok(Selection::Prefix(prefix.clone())),
             (id, false, true) if !id.is_empty() => ConflictId::parse(id).map(Selection::One),
-            _ => Err(invalid(
-                "give exactly one of: a conflict id, a key prefix, or `all`",
-            )),
+            _ => Err(invalid("give exactly one of: a conflict id, a key prefix, or `all`")),
         }
     }
 

@@ -66,10 +66,8 @@ impl Api {
             .and_then(move |message| reserve(api.clone(), account.clone(), message))
             .boxed();
         // Ends the requests, not the responses: an operation that was accepted still gets its result.
-        let mut requests = self
-            .access
-            .guard(&context, (Operation::Batch, caller.clone()), requests)
-            .boxed();
+        let mut requests =
+            self.access.guard(&context, (Operation::Batch, caller.clone()), requests).boxed();
         let (responses, reader) = mpsc::channel(BATCH_WINDOW);
         tokio::spawn(async move {
             let mut work = FuturesUnordered::new();
@@ -114,9 +112,7 @@ impl Api {
                 let _ = responses.send((Err(error), None)).await; // the reader may be gone
             }
         });
-        Ok(ReceiverStream::new(reader)
-            .map(|(response, _charge)| response)
-            .boxed())
+        Ok(ReceiverStream::new(reader).map(|(response, _charge)| response).boxed())
     }
 
     /// Validates the operations of a message and groups them.
@@ -160,9 +156,7 @@ impl Api {
         let rejected = (!rejected.is_empty()).then(|| async { response_of(rejected) }.boxed());
         let (api, context, caller) = (self.clone(), context.clone(), caller.clone());
         let execute = move |(key, group)| {
-            api.clone()
-                .execute_group(context.clone(), caller.clone(), key, group)
-                .boxed()
+            api.clone().execute_group(context.clone(), caller.clone(), key, group).boxed()
         };
         Box::new(rejected.into_iter().chain(groups.into_iter().map(execute)))
     }
@@ -222,10 +216,7 @@ async fn reserve<E: From<ApiError>>(
     }
     let decoded = size_of_val(&message.also[..]) + message.encoded_len();
     let mut charge = account.charge(decoded);
-    match charge
-        .reserve_by(decoded + bytes, api.default_deadline())
-        .await
-    {
+    match charge.reserve_by(decoded + bytes, api.default_deadline()).await {
         Ok(()) => Ok((message, Some(Arc::new(charge)))),
         Err(error) => Err(ApiError::idempotent(error.outcome(Outcome::NotApplied)).into()),
     }
@@ -310,17 +301,10 @@ fn response_of(results: Vec<OpResult>) -> kv::BatchResponse {
         let result = result.map(Done::into_response).unwrap_or_else(|failed| {
             batch_response::Result::Failure(failed.error.to_failure(failed.idempotent))
         });
-        kv::BatchResponse {
-            id,
-            result: Some(result),
-            also: Vec::new(),
-        }
+        kv::BatchResponse { id, result: Some(result), also: Vec::new() }
     });
     let first = responses.next().unwrap_or_default();
-    kv::BatchResponse {
-        also: responses.collect(),
-        ..first
-    }
+    kv::BatchResponse { also: responses.collect(), ..first }
 }
 
 #[cfg(test)]
@@ -345,11 +329,7 @@ mod tests {
             .collect();
         assert_eq!(
             said,
-            [
-                (7, None, true),
-                (9, Some("unknown"), true),
-                (11, Some("unknown"), false)
-            ]
+            [(7, None, true), (9, Some("unknown"), true), (11, Some("unknown"), false)]
         );
     }
 }

@@ -40,47 +40,24 @@ pub(super) struct GroupKey {
 
 #[derive(Clone)]
 pub(super) enum Validated {
-    Read {
-        namespace: String,
-        read: Read,
-    },
-    Write {
-        namespace: String,
-        op: WriteOp,
-        seen_epoch: u64,
-    },
+    Read { namespace: String, read: Read },
+    Write { namespace: String, op: WriteOp, seen_epoch: u64 },
 }
 
 pub(super) enum Group {
-    Reads {
-        namespace: String,
-        ids: Vec<u64>,
-        reads: Vec<Read>,
-    },
-    Writes {
-        namespace: String,
-        ids: Vec<u64>,
-        ops: Vec<(WriteOp, u64)>,
-    },
+    Reads { namespace: String, ids: Vec<u64>, reads: Vec<Read> },
+    Writes { namespace: String, ids: Vec<u64>, ops: Vec<(WriteOp, u64)> },
 }
 
 impl Validated {
     pub(super) fn into_group(self) -> Group {
         match self {
-            Validated::Read { namespace, read } => Group::Reads {
-                namespace,
-                ids: vec![0],
-                reads: vec![read],
-            },
-            Validated::Write {
-                namespace,
-                op,
-                seen_epoch,
-            } => Group::Writes {
-                namespace,
-                ids: vec![0],
-                ops: vec![(op, seen_epoch)],
-            },
+            Validated::Read { namespace, read } => {
+                Group::Reads { namespace, ids: vec![0], reads: vec![read] }
+            }
+            Validated::Write { namespace, op, seen_epoch } => {
+                Group::Writes { namespace, ids: vec![0], ops: vec![(op, seen_epoch)] }
+            }
         }
     }
 
@@ -104,11 +81,7 @@ impl Validated {
                     reads.push(read);
                 }
             }
-            Validated::Write {
-                namespace,
-                op,
-                seen_epoch,
-            } => {
+            Validated::Write { namespace, op, seen_epoch } => {
                 let key = GroupKey {
                     namespace: namespace.clone(),
                     timeout_ms,
@@ -136,9 +109,7 @@ pub(super) fn call_of(op: &batch_request::Op) -> Call<'_> {
         Op::Get(get) => Operation::Get.on(&get.namespace).prefix(&get.key),
         Op::Put(put) => Operation::Put.on(&put.namespace).prefix(&put.key),
         Op::Delete(delete) => Operation::Delete.on(&delete.namespace).prefix(&delete.key),
-        Op::CompareAndSwap(cas) => Operation::CompareAndSwap
-            .on(&cas.namespace)
-            .prefix(&cas.key),
+        Op::CompareAndSwap(cas) => Operation::CompareAndSwap.on(&cas.namespace).prefix(&cas.key),
     }
 }
 
@@ -154,16 +125,8 @@ impl Group {
         }
         let ids = vec![0; reads.len() + ops.len()];
         match ops.is_empty() {
-            true => Group::Reads {
-                namespace,
-                ids,
-                reads,
-            },
-            false => Group::Writes {
-                namespace,
-                ids,
-                ops,
-            },
+            true => Group::Reads { namespace, ids, reads },
+            false => Group::Writes { namespace, ids, ops },
         }
     }
 
@@ -194,32 +157,20 @@ impl Group {
     /// Executes the operations and returns their results in the same order.
     pub(super) async fn execute(self, router: &Router, deadline: Instant) -> Vec<OpResult> {
         match self {
-            Group::Reads {
-                namespace,
-                ids,
-                reads,
-            } => {
+            Group::Reads { namespace, ids, reads } => {
                 let found = router.read(&namespace, reads, deadline).await.into_iter();
                 let results =
                     found.map(|found| found.map(Done::Read).map_err(ApiError::idempotent));
                 ids.into_iter().zip(results).collect()
             }
-            Group::Writes {
-                namespace,
-                ids,
-                ops,
-            } => {
-                let kinds: Vec<_> = ops
-                    .iter()
-                    .map(|(op, _)| (op.kind(), !op.request_id.is_empty()))
-                    .collect();
+            Group::Writes { namespace, ids, ops } => {
+                let kinds: Vec<_> =
+                    ops.iter().map(|(op, _)| (op.kind(), !op.request_id.is_empty())).collect();
                 let written = router.write(&namespace, ops, deadline).await.into_iter();
-                let results = written
-                    .zip(kinds)
-                    .map(|(written, (kind, has_id))| match written {
-                        Ok(written) => Ok(Done::Written(kind, written)),
-                        Err(error) => Err(ApiError::new(error, has_id)),
-                    });
+                let results = written.zip(kinds).map(|(written, (kind, has_id))| match written {
+                    Ok(written) => Ok(Done::Written(kind, written)),
+                    Err(error) => Err(ApiError::new(error, has_id)),
+                });
                 ids.into_iter().zip(results).collect()
             }
         }
@@ -245,10 +196,7 @@ impl Group {
 fn read_response(found: Found) -> batch_response::Result {
     let receipt = Some(found.receipt);
     batch_response::Result::Get(match found.record {
-        None => kv::GetResponse {
-            receipt,
-            ..Default::default()
-        },
+        None => kv::GetResponse { receipt, ..Default::default() },
         Some(record) => kv::GetResponse {
             found: true,
             value: record.value,
@@ -262,10 +210,9 @@ fn read_response(found: Found) -> batch_response::Result {
 fn write_response(kind: Kind, written: Written) -> batch_response::Result {
     let (applied, receipt) = (written.applied, Some(written.receipt));
     match kind {
-        Kind::Put => batch_response::Result::Put(kv::PutResponse {
-            version: applied.version,
-            receipt,
-        }),
+        Kind::Put => {
+            batch_response::Result::Put(kv::PutResponse { version: applied.version, receipt })
+        }
         Kind::Delete => batch_response::Result::Delete(kv::DeleteResponse {
             existed: applied.existed,
             version: applied.version,
@@ -273,11 +220,8 @@ fn write_response(kind: Kind, written: Written) -> batch_response::Result {
         }),
         Kind::Txn => unreachable!("a batch carries no transactions"),
         Kind::CasPut | Kind::CasDelete => {
-            let new_version = if applied.swapped && kind == Kind::CasPut {
-                applied.version
-            } else {
-                0
-            };
+            let new_version =
+                if applied.swapped && kind == Kind::CasPut { applied.version } else { 0 };
             let current_version = if applied.swapped { 0 } else { applied.version };
             batch_response::Result::CompareAndSwap(kv::CompareAndSwapResponse {
                 success: applied.swapped,
@@ -325,14 +269,6 @@ mod tests {
                 Group::Reads { ids, .. } | Group::Writes { ids, .. } => (together.timeout_ms, ids),
             })
             .collect();
-        assert_eq!(
-            together,
-            [
-                (0, vec![1]),
-                (0, vec![2]),
-                (500, vec![3, 4]),
-                (500, vec![5, 6])
-            ]
-        );
+        assert_eq!(together, [(0, vec![1]), (0, vec![2]), (500, vec![3, 4]), (500, vec![5, 6])]);
     }
 }

@@ -67,11 +67,7 @@ impl Drop for Reservation<'_> {
 impl Api {
     /// Counts one operation against the rate of a namespace.
     pub(super) fn check_rate(&self, namespace: &str) -> Result<(), Error> {
-        match self
-            .namespaces
-            .tables()
-            .namespace(crate::api::operation::name_of(namespace))
-        {
+        match self.namespaces.tables().namespace(crate::api::operation::name_of(namespace)) {
             Some(row) if self.take_rate(row, 1) == 0 => Err(too_fast(row)),
             _ => Ok(()),
         }
@@ -97,13 +93,11 @@ impl Api {
     ) -> Vec<OpResult> {
         let ids = group.ids().to_vec();
         let admitted = self.take_rate(row, ids.len());
-        let mut errors: Vec<_> = (0..ids.len())
-            .map(|at| (at >= admitted).then(|| too_fast(row)))
-            .collect();
+        let mut errors: Vec<_> =
+            (0..ids.len()).map(|at| (at >= admitted).then(|| too_fast(row))).collect();
         let _reservation = match &group {
             Group::Writes { ops, .. } => {
-                self.reserve(row, &ops[..admitted], &mut errors, deadline)
-                    .await
+                self.reserve(row, &ops[..admitted], &mut errors, deadline).await
             }
             Group::Reads { .. } => None,
         };
@@ -112,13 +106,10 @@ impl Api {
             [] => Vec::new().into_iter(),
             _ => group.execute(&self.router, deadline).await.into_iter(),
         };
-        let merged = ids
-            .into_iter()
-            .zip(errors)
-            .filter_map(|(id, error)| match error {
-                Some(error) => Some((id, Err(ApiError::new(error, false)))),
-                None => results.next(),
-            });
+        let merged = ids.into_iter().zip(errors).filter_map(|(id, error)| match error {
+            Some(error) => Some((id, Err(ApiError::new(error, false)))),
+            None => results.next(),
+        });
         merged.collect()
     }
 
@@ -130,11 +121,7 @@ impl Api {
         errors: &mut [Option<Error>],
         deadline: Instant,
     ) -> Option<Reservation<'_>> {
-        let Quota {
-            max_keys,
-            max_bytes,
-            ..
-        } = row.quota?;
+        let Quota { max_keys, max_bytes, .. } = row.quota?;
         let limit = [max_keys, max_bytes].map(|limit| if limit == 0 { u64::MAX } else { limit });
         if limit == [u64::MAX; 2] {
             return None;
@@ -164,10 +151,9 @@ impl Api {
             let total = growth.iter().map(|it| it.1).fold([0; 2], plus);
             if (0..2).any(|at| most[at] + MARGIN * total[at] > limit[at]) {
                 // In a strong namespace, these reads also bring the counts up to date with the finished puts.
-                let reads = puts.iter().map(|(_, put)| Read {
-                    key: put.key.clone(),
-                    options: Default::default(),
-                });
+                let reads = puts
+                    .iter()
+                    .map(|(_, put)| Read { key: put.key.clone(), options: Default::default() });
                 let found = self.router.read(&row.name, reads.collect(), deadline).await;
                 for (((at, put), (_, size)), found) in puts.iter().zip(&mut growth).zip(found) {
                     match found.map(|found| found.record) {
@@ -195,11 +181,7 @@ impl Api {
                         errors[at] = Some(too_large(row, quota, used[over], limit[over]));
                     }
                     usage.admitted = plus(usage.admitted, size);
-                    return Some(Reservation {
-                        quotas: &self.quotas,
-                        namespace: row.id,
-                        size,
-                    });
+                    return Some(Reservation { quotas: &self.quotas, namespace: row.id, size });
                 }
             }
             tokio::time::sleep(RECHECK).await;
@@ -229,39 +211,26 @@ struct Stored {
 
 /// For a transaction, counts both lists and ignores its deletes.
 fn stored_by(write: &WriteOp) -> Vec<Stored> {
-    let stored = |key: &Bytes, value_bytes, appends| Stored {
-        key: key.clone(),
-        value_bytes,
-        appends,
-    };
+    let stored =
+        |key: &Bytes, value_bytes, appends| Stored { key: key.clone(), value_bytes, appends };
     let of_txn = |op: &Op| match op {
         Op::Put(put) => Some(stored(&put.key, put.value.len(), false)),
         Op::Append(append) => Some(stored(&append.key, append.value.len(), true)),
-        Op::Increment(increment) => Some(stored(
-            &increment.key,
-            increment.by.to_string().len(),
-            false,
-        )),
+        Op::Increment(increment) => {
+            Some(stored(&increment.key, increment.by.to_string().len(), false))
+        }
         _ => None,
     };
     match write.kind() {
         Kind::Put | Kind::CasPut => vec![stored(&write.key, write.value.len(), false)],
         Kind::Delete | Kind::CasDelete => Vec::new(),
-        Kind::Txn => write
-            .txn()
-            .unwrap_or_default()
-            .ops()
-            .filter_map(of_txn)
-            .collect(),
+        Kind::Txn => write.txn().unwrap_or_default().ops().filter_map(of_txn).collect(),
     }
 }
 
 fn exceeded(row: &NamespaceRow, quota: &str, limit: u64, text: String) -> Error {
     let error = Error::new(Reason::QuotaExceeded, text).with("namespace", &row.name);
-    error
-        .with("quota", quota)
-        .with("limit", limit)
-        .outcome(Outcome::NotApplied)
+    error.with("quota", quota).with("limit", limit).outcome(Outcome::NotApplied)
 }
 
 fn too_large(row: &NamespaceRow, quota: &str, used: u64, limit: u64) -> Error {

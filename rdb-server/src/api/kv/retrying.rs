@@ -55,10 +55,7 @@ pub(super) struct Backoff {
 
 impl Backoff {
     pub(super) fn until(deadline: Instant) -> Backoff {
-        Backoff {
-            pause: FIRST_PAUSE,
-            deadline,
-        }
+        Backoff { pause: FIRST_PAUSE, deadline }
     }
 
     /// `NO_QUORUM` comes after a wait of its own, so it is retried only to resolve an unknown outcome.
@@ -79,17 +76,13 @@ type Slot<T> = Result<T, Error>;
 impl Api {
     /// Checks that the caller has a valid token, if one is needed.
     pub(crate) fn connect(&self, context: &RequestContext) -> Result<(), Error> {
-        self.access
-            .authorize(context, &Operation::Connect.into())
-            .map(drop)
+        self.access.authorize(context, &Operation::Connect.into()).map(drop)
     }
 
     /// Like [`Api::connect`], but a denial is not audited.
     pub(crate) fn is_known(&self, context: &RequestContext) -> bool {
         // As for monitoring, the token need not be confirmed by a quorum.
-        self.access
-            .authenticate(context, Operation::Metrics)
-            .is_ok()
+        self.access.authenticate(context, Operation::Metrics).is_ok()
     }
 
     /// Checks that the caller can use a namespace.
@@ -115,12 +108,8 @@ impl Api {
         keys: &[Bytes],
     ) -> Vec<Result<Option<Record>, Error>> {
         let check = |caller: &Principal, key: &Bytes| {
-            self.access
-                .check(context, caller, &Operation::Get.on(namespace).prefix(key))?;
-            self.validate(Op::Get(kv::GetRequest {
-                key: key.clone(),
-                ..Default::default()
-            }))
+            self.access.check(context, caller, &Operation::Get.on(namespace).prefix(key))?;
+            self.validate(Op::Get(kv::GetRequest { key: key.clone(), ..Default::default() }))
         };
         let operations = vec![Operation::Get; keys.len()];
         let results = self.execute_retrying(context, namespace, operations, |caller| {
@@ -129,10 +118,7 @@ impl Api {
         let record = |result| match result {
             Ok(Done::Read(found)) => Ok(found.record),
             Ok(Done::Written(..)) => unreachable!("a read has a read's result"),
-            Err(Error {
-                reason: Reason::NamespaceNotFound,
-                ..
-            }) => Ok(None),
+            Err(Error { reason: Reason::NamespaceNotFound, .. }) => Ok(None),
             Err(error) => Err(error),
         };
         results.await.into_iter().map(record).collect()
@@ -183,17 +169,10 @@ impl Api {
                 request_id: self.new_request_id(),
                 ..self.checked_write(context, caller, namespace, write)?
             };
-            Ok(Validated::Write {
-                namespace: String::new(),
-                op,
-                seen_epoch: 0,
-            })
+            Ok(Validated::Write { namespace: String::new(), op, seen_epoch: 0 })
         };
         let results = self.execute_retrying(context, namespace, operations, |caller| {
-            writes
-                .into_iter()
-                .map(|write| check(caller, write))
-                .collect()
+            writes.into_iter().map(|write| check(caller, write)).collect()
         });
         let response = |done| match done {
             Done::Written(Kind::Txn, written) => response_of(written),
@@ -207,11 +186,7 @@ impl Api {
             }),
             Done::Read(_) => unreachable!("a write has a write's result"),
         };
-        results
-            .await
-            .into_iter()
-            .map(|result| result.and_then(response))
-            .collect()
+        results.await.into_iter().map(|result| result.and_then(response)).collect()
     }
 
     pub(super) fn checked_write(
@@ -228,30 +203,20 @@ impl Api {
                     .map(|()| self.txn_op(request));
             }
             Write::Put(key, value, expiry) => (Operation::Put, Kind::Put, key, value, expiry),
-            Write::Delete(key) => (
-                Operation::Delete,
-                Kind::Delete,
-                key,
-                Bytes::new(),
-                Expiry::Default,
-            ),
+            Write::Delete(key) => {
+                (Operation::Delete, Kind::Delete, key, Bytes::new(), Expiry::Default)
+            }
         };
-        self.access
-            .check(context, caller, &operation.on(namespace).prefix(&key))?;
+        self.access.check(context, caller, &operation.on(namespace).prefix(&key))?;
         let op = |ttl_ms| self.write_op(kind, key, value, ttl_ms, Bytes::new());
         // A negative time to live keeps the router from filling in the default.
         Ok(match expiry {
             Expiry::Default => op(0)?,
             Expiry::After(ttl_ms) => op(ttl_ms)?,
-            Expiry::Never => WriteOp {
-                ttl_ms: -1,
-                ..op(0)?
-            },
-            Expiry::At(at_ms) => WriteOp {
-                ttl_ms: -1,
-                expires_at_ms: at_ms.unsigned_abs(),
-                ..op(0)?
-            },
+            Expiry::Never => WriteOp { ttl_ms: -1, ..op(0)? },
+            Expiry::At(at_ms) => {
+                WriteOp { ttl_ms: -1, expires_at_ms: at_ms.unsigned_abs(), ..op(0)? }
+            }
         })
     }
 
@@ -259,12 +224,8 @@ impl Api {
     fn new_request_id(&self) -> Bytes {
         let mut unique = [0; 10];
         unique[..2].copy_from_slice(&self.store_id.get().to_be_bytes());
-        unique[2..].copy_from_slice(
-            &self
-                .next_request
-                .fetch_add(1, Ordering::Relaxed)
-                .to_be_bytes(),
-        );
+        unique[2..]
+            .copy_from_slice(&self.next_request.fetch_add(1, Ordering::Relaxed).to_be_bytes());
         let id = uuid::Builder::from_unix_timestamp_millis(self.router.unix_ms(), &unique);
         Bytes::copy_from_slice(id.as_uuid().as_bytes())
     }
@@ -280,22 +241,13 @@ impl Api {
         let started = Instant::now();
         let results = match self.admit_retrying(context, namespace).await {
             Ok((caller, deadline)) => {
-                self.attempt_all(context, &caller, namespace, check(&caller), deadline)
-                    .await
+                self.attempt_all(context, &caller, namespace, check(&caller), deadline).await
             }
             Err(error) => operations.iter().map(|_| Err(error.clone())).collect(),
         };
-        for kind in [
-            Operation::Get,
-            Operation::Put,
-            Operation::Delete,
-            Operation::Txn,
-        ] {
+        for kind in [Operation::Get, Operation::Put, Operation::Delete, Operation::Txn] {
             if operations.contains(&kind) {
-                let of_kind = results
-                    .iter()
-                    .zip(&operations)
-                    .filter(|(_, it)| **it == kind);
+                let of_kind = results.iter().zip(&operations).filter(|(_, it)| **it == kind);
                 Timed::since(&self.metrics, kind.name(), namespace, started)
                     .done_all(of_kind.map(|(result, _)| result.as_ref().err()));
             }
@@ -387,18 +339,11 @@ impl Api {
         keep: impl Fn(&[u8]) -> bool,
         reserve: impl Fn(usize) -> Result<(), Error>,
     ) -> Result<Vec<Bytes>, Error> {
-        let request = kv::ScanRequest {
-            keys_only: true,
-            ..request
-        };
+        let request = kv::ScanRequest { keys_only: true, ..request };
         let mut backoff =
             Backoff::until(context.deadline.unwrap_or_else(|| self.default_deadline()));
         let mut pages = loop {
-            match self
-                .scan(context, request.clone(), None)
-                .await
-                .map_err(|failed| failed.error)
-            {
+            match self.scan(context, request.clone(), None).await.map_err(|failed| failed.error) {
                 Ok(pages) => break pages,
                 Err(error) if error.reason == Reason::NamespaceNotFound => return Ok(Vec::new()),
                 Err(error) if backoff.may_retry(&error) => backoff.wait().await,
@@ -412,10 +357,8 @@ impl Api {
                 keys.push(entry.key);
             }
             if bytes > MAX_LISTED_BYTES {
-                let text = format!(
-                    "the keys exceed {} MiB: list them in pages",
-                    MAX_LISTED_BYTES >> 20
-                );
+                let text =
+                    format!("the keys exceed {} MiB: list them in pages", MAX_LISTED_BYTES >> 20);
                 return Err(Error::invalid("prefix", text).with("limit", MAX_LISTED_BYTES));
             }
             reserve(bytes)?;

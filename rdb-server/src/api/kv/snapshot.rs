@@ -37,10 +37,7 @@ impl Api {
             self.check_rate(namespace)?;
             let mut backoff = Backoff::until(deadline);
             let records = loop {
-                match self
-                    .router
-                    .snapshot(namespace, KeyRange::all(), needs_strong, deadline)
-                    .await
+                match self.router.snapshot(namespace, KeyRange::all(), needs_strong, deadline).await
                 {
                     Ok(records) => break Some(records),
                     Err(error) if error.reason == Reason::NamespaceNotFound => break None,
@@ -91,8 +88,7 @@ impl Snapshot {
 
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Record>, Error> {
         check_key(key, LARGEST_KEY.as_bytes())?;
-        self.check(Operation::Get, key)?
-            .map_or(Ok(None), |records| records.get(key))
+        self.check(Operation::Get, key)?.map_or(Ok(None), |records| records.get(key))
     }
 
     /// The records whose keys start with `prefix`.
@@ -107,17 +103,13 @@ impl Snapshot {
     pub(crate) fn count(&self) -> Result<u64, Error> {
         self.check(Operation::Scan, &[])?;
         let tables = self.api.namespaces.tables();
-        Ok(tables
-            .namespace(&self.namespace)
-            .map_or(0, |row| self.api.count(row).0))
+        Ok(tables.namespace(&self.namespace).map_or(0, |row| self.api.count(row).0))
     }
 
     /// Records the state of a key for [`Snapshot::has_changed`]. `None` if the namespace does not exist.
     pub(crate) fn mark(&self, key: &[u8]) -> Result<Option<KeyMark>, Error> {
         check_key(key, LARGEST_KEY.as_bytes())?;
-        self.check(Operation::Get, key)?
-            .map(|records| records.mark(key))
-            .transpose()
+        self.check(Operation::Get, key)?.map(|records| records.mark(key)).transpose()
     }
 
     pub(crate) fn has_changed(&self, key: &Bytes, before: Option<KeyMark>) -> Result<bool, Error> {
@@ -129,9 +121,7 @@ impl Snapshot {
 
     /// Checks the grant and the sizes of a write without making it.
     pub(crate) fn check_write(&self, write: Write) -> Result<(), Error> {
-        self.api
-            .checked_write(&self.context, &self.caller, &self.namespace, write)
-            .map(drop)
+        self.api.checked_write(&self.context, &self.caller, &self.namespace, write).map(drop)
     }
 
     /// Applies writes that were computed from this snapshot. A put or delete gets `MODE_CHANGED` after a mode switch.
@@ -143,8 +133,6 @@ impl Snapshot {
         let writes = writes.into_iter().map(|write| (epoch(&write), write));
         let writes = writes.map(|(epoch, write)| (write, epoch)).collect();
         drop(self.records);
-        self.api
-            .write_in_epochs(&self.context, &self.namespace, writes)
-            .await
+        self.api.write_in_epochs(&self.context, &self.namespace, writes).await
     }
 }

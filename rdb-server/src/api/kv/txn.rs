@@ -46,9 +46,7 @@ impl Api {
     ) -> Result<TxnResponse, Error> {
         self.check_txn(context, caller, &request.namespace, &request)?;
         let admit = |bytes| match &context.account {
-            Some(account) => account
-                .admit(bytes)
-                .map_err(|it| it.outcome(Outcome::NotApplied)),
+            Some(account) => account.admit(bytes).map_err(|it| it.outcome(Outcome::NotApplied)),
             None => Ok(()),
         };
         if !request.ops().any(Op::writes) {
@@ -91,19 +89,8 @@ impl Api {
     /// The log entry's form of a checked transaction.
     pub(super) fn txn_op(&self, request: TxnRequest) -> WriteOp {
         let key = request.bounds().0;
-        let TxnRequest {
-            compare,
-            success,
-            failure,
-            request_id,
-            ..
-        } = request;
-        let logged = TxnRequest {
-            compare,
-            success,
-            failure,
-            ..TxnRequest::default()
-        };
+        let TxnRequest { compare, success, failure, request_id, .. } = request;
+        let logged = TxnRequest { compare, success, failure, ..TxnRequest::default() };
         WriteOp {
             kind: Kind::Txn.into(),
             key,
@@ -121,22 +108,15 @@ impl Api {
         namespace: &str,
         request: &TxnRequest,
     ) -> Result<(), Error> {
-        self.validate_txn(request)
-            .map_err(|error| error.outcome(Outcome::NotApplied))?;
-        let compares = request
-            .compare
-            .iter()
-            .map(|it| Operation::Get.on(namespace).prefix(&it.key));
+        self.validate_txn(request).map_err(|error| error.outcome(Outcome::NotApplied))?;
+        let compares =
+            request.compare.iter().map(|it| Operation::Get.on(namespace).prefix(&it.key));
         let mut calls = compares.chain(request.ops().map(|op| call_of(namespace, op)));
         calls.try_for_each(|call| self.access.check(context, caller, &call))
     }
 
     fn validate_txn(&self, request: &TxnRequest) -> Result<(), Error> {
-        check_len(
-            "request_id",
-            &request.request_id,
-            request_id::MAX_BYTES as u64,
-        )?;
+        check_len("request_id", &request.request_id, request_id::MAX_BYTES as u64)?;
         for (field, count) in [
             ("compare", request.compare.len()),
             ("success", request.success.len()),
@@ -168,9 +148,7 @@ impl Api {
             Op::Range(range) | Op::DeleteRange(range) => {
                 check_range(&range.prefix, &range.start, &range.end)
             }
-            Op::Put(put) => self
-                .check_new_record(&put.key, &put.value)
-                .and(check_ttl(put.ttl_ms)),
+            Op::Put(put) => self.check_new_record(&put.key, &put.value).and(check_ttl(put.ttl_ms)),
             Op::Increment(increment) => self.check_new_record(&increment.key, &[]),
             Op::Append(append) => self.check_new_record(&append.key, &append.value),
             Op::SetExpiry(set)
@@ -188,16 +166,12 @@ impl Api {
 
 fn validate_compare(compare: &Compare) -> Result<(), Error> {
     if Relation::try_from(compare.relation).is_err() {
-        return Err(Error::invalid(
-            "relation",
-            format!("unknown relation {}", compare.relation),
-        ));
+        return Err(Error::invalid("relation", format!("unknown relation {}", compare.relation)));
     }
     match compare.target {
-        None => Err(Error::invalid(
-            "compare",
-            "a compare needs a version, a value, exists or a count",
-        )),
+        None => {
+            Err(Error::invalid("compare", "a compare needs a version, a value, exists or a count"))
+        }
         Some(Target::Count(_)) => check_range(&compare.key, &[], &[]),
         Some(_) => check_key(&compare.key, LARGEST_KEY.as_bytes()),
     }
@@ -207,14 +181,10 @@ fn validate_compare(compare: &Compare) -> Result<(), Error> {
 fn call_of<'a>(namespace: &'a str, op: &'a Op) -> Call<'a> {
     let (operation, key) = match op {
         Op::Range(it) => {
-            return Operation::Scan
-                .on(namespace)
-                .range(&it.prefix, &it.start, &it.end);
+            return Operation::Scan.on(namespace).range(&it.prefix, &it.start, &it.end);
         }
         Op::DeleteRange(it) => {
-            return Operation::Delete
-                .on(namespace)
-                .range(&it.prefix, &it.start, &it.end);
+            return Operation::Delete.on(namespace).range(&it.prefix, &it.start, &it.end);
         }
         Op::Get(get) => (Operation::Get, &get.key),
         Op::Delete(delete) => (Operation::Delete, &delete.key),
@@ -228,14 +198,8 @@ fn call_of<'a>(namespace: &'a str, op: &'a Op) -> Call<'a> {
 
 pub(super) fn response_of(written: Written) -> Result<TxnResponse, Error> {
     let response = TxnResponse::decode(written.applied.txn).map_err(|error| {
-        Error::new(
-            Reason::Corruption,
-            format!("the transaction's result is unreadable: {error}"),
-        )
-        .outcome(Outcome::Unknown)
+        Error::new(Reason::Corruption, format!("the transaction's result is unreadable: {error}"))
+            .outcome(Outcome::Unknown)
     })?;
-    Ok(TxnResponse {
-        receipt: Some(written.receipt),
-        ..response
-    })
+    Ok(TxnResponse { receipt: Some(written.receipt), ..response })
 }

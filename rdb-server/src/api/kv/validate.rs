@@ -28,10 +28,7 @@ pub(super) fn check_len(field: &str, bytes: &[u8], limit: u64) -> Result<(), Err
 
 pub(super) fn check_key(key: &[u8], limit: u64) -> Result<(), Error> {
     if key.is_empty() {
-        return Err(Error::invalid(
-            "key",
-            "the key is empty; a key has at least one byte",
-        ));
+        return Err(Error::invalid("key", "the key is empty; a key has at least one byte"));
     }
     check_len("key", key, limit)
 }
@@ -51,10 +48,7 @@ pub(super) fn check_ttl(ttl_ms: i64) -> Result<(), Error> {
 
 pub(super) fn check_range(prefix: &[u8], start: &[u8], end: &[u8]) -> Result<(), Error> {
     if !(prefix.is_empty() || start.is_empty() && end.is_empty()) {
-        return Err(Error::invalid(
-            "prefix",
-            "give a prefix, or start and end, not both",
-        ));
+        return Err(Error::invalid("prefix", "give a prefix, or start and end, not both"));
     }
     // The successor of the longest key is one byte longer than that key.
     let limit = LARGEST_KEY.as_bytes() + 1;
@@ -128,10 +122,7 @@ impl Api {
                 Self::check_read(&options)?;
                 Ok(Validated::Read {
                     namespace: get.namespace,
-                    read: Read {
-                        key: get.key,
-                        options,
-                    },
+                    read: Read { key: get.key, options },
                 })
             }
             batch_request::Op::Put(put) => {
@@ -139,11 +130,7 @@ impl Api {
                     self.write_op(Kind::Put, put.key, put.value, put.ttl_ms, put.request_id)?;
                 op.epoch = put.only_epoch;
                 op.after_version = put.after_version;
-                Ok(Validated::Write {
-                    namespace: put.namespace,
-                    op,
-                    seen_epoch: put.seen_epoch,
-                })
+                Ok(Validated::Write { namespace: put.namespace, op, seen_epoch: put.seen_epoch })
             }
             batch_request::Op::Delete(delete) => {
                 let mut op =
@@ -172,11 +159,7 @@ impl Api {
                 };
                 let mut op = self.write_op(kind, cas.key, value, cas.ttl_ms, cas.request_id)?;
                 op.expected_version = cas.expected_version;
-                Ok(Validated::Write {
-                    namespace: cas.namespace,
-                    op,
-                    seen_epoch: cas.seen_epoch,
-                })
+                Ok(Validated::Write { namespace: cas.namespace, op, seen_epoch: cas.seen_epoch })
             }
         }
     }
@@ -216,10 +199,6 @@ impl Api {
             true => Keys::Prefix(watch.prefix),
             false => Keys::One(watch.key),
         };
-        Ok(WatchSpec {
-            keys,
-            from_revision: watch.from_revision,
-            session: watch.session,
-        })
+        Ok(WatchSpec { keys, from_revision: watch.from_revision, session: watch.session })
     }
 }

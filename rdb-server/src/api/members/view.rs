@@ -21,11 +21,7 @@ const ALIVE_MS: u64 = 1500;
 pub(super) fn recorded(store: StoreId, row: &StoreRow) -> admin::MemberInfo {
     admin::MemberInfo {
         store_id: u32::from(store.get()),
-        address: row
-            .member
-            .as_ref()
-            .map(|it| it.address.clone())
-            .unwrap_or_default(),
+        address: row.member.as_ref().map(|it| it.address.clone()).unwrap_or_default(),
         http_address: row.http_address.clone(),
         version: row.version.clone(),
         state: row.state,
@@ -73,11 +69,7 @@ impl View {
     /// Rejects a join that could never finish because of an address, before it uses up a store id.
     pub(super) fn check_address(&self, address: &str) -> Result<(), Error> {
         // A member's status is ahead of the store table just after a restart.
-        let mut running = self
-            .statuses
-            .values()
-            .flatten()
-            .filter_map(|it| it.member.as_ref());
+        let mut running = self.statuses.values().flatten().filter_map(|it| it.member.as_ref());
         if let Some(member) = running.find(|member| is_wildcard(&member.address)) {
             return Err(refused(format!(
                 "store {id} advertises {}, which other stores cannot dial: restart store {id} with --advertise-addr HOST:PORT, then start this store again",
@@ -101,11 +93,7 @@ impl View {
             Ok(address) => Some(address.ip().is_loopback()),
             Err(_) => None,
         };
-        let mut members = self
-            .tables
-            .stores
-            .values()
-            .filter_map(|row| row.member.as_ref());
+        let mut members = self.tables.stores.values().filter_map(|row| row.member.as_ref());
         if is_loopback(address) == Some(true)
             && members.all(|it| is_loopback(&it.address) == Some(false))
         {
@@ -119,11 +107,8 @@ impl View {
     pub(super) fn check_quorum_without(&self, store: StoreId) -> Result<(), Error> {
         let mut voters = self.tables.voters();
         voters.remove(&store);
-        let down: BTreeSet<StoreId> = voters
-            .iter()
-            .copied()
-            .filter(|it| !self.responds(*it))
-            .collect();
+        let down: BTreeSet<StoreId> =
+            voters.iter().copied().filter(|it| !self.responds(*it)).collect();
         if down.is_empty() || down.len() * 2 < voters.len() {
             return Ok(());
         }
@@ -139,12 +124,7 @@ impl View {
         let eventual = convert::mode_to_wire(Mode::Eventual);
         let needs_fence = rows.any(|row| row.mode == eventual || row.target == eventual);
         let never_served = |row: &StoreRow| row.never_served || row.state() == MemberState::Joining;
-        let Some(target) = self
-            .tables
-            .stores
-            .get(&store)
-            .filter(|row| !never_served(row))
-        else {
+        let Some(target) = self.tables.stores.get(&store).filter(|row| !never_served(row)) else {
             return BTreeSet::new();
         };
         let is_accepted = |id: StoreId, row| is_abandoned(id, row) || is_abandoned(id, target);
@@ -167,11 +147,8 @@ impl View {
                 }
             };
             let is_leaving = self.tables.member(store)?.state() == MemberState::Leaving;
-            let cannot = if is_leaving {
-                "its removal is in progress, but cannot"
-            } else {
-                "cannot"
-            };
+            let cannot =
+                if is_leaving { "its removal is in progress, but cannot" } else { "cannot" };
             return Err(refused(format!(
                 "{cannot} drain store {store}, because {} not respond: start the missing stores, or pass --accept-missing. {effect}",
                 named(&missing)
@@ -181,11 +158,7 @@ impl View {
         if accept_missing && missing.is_empty() {
             missing.insert(store);
         }
-        let abandoned = self
-            .tables
-            .stores
-            .iter()
-            .filter(|(id, row)| is_abandoned(**id, row));
+        let abandoned = self.tables.stores.iter().filter(|(id, row)| is_abandoned(**id, row));
         missing.extend(abandoned.map(|(id, _)| *id));
         Ok(Leave {
             accept_missing: stores_to_wire(&missing),
@@ -232,11 +205,7 @@ impl View {
             } else {
                 self.silent_since_ms(store)
             },
-            pending: if is_removed {
-                Vec::new()
-            } else {
-                self.pending(store, row)
-            },
+            pending: if is_removed { Vec::new() } else { self.pending(store, row) },
             ..recorded(store, row)
         }
     }
@@ -245,16 +214,9 @@ impl View {
     fn pending(&self, store: StoreId, row: &StoreRow) -> Vec<String> {
         let (id, mut pending) = (u32::from(store.get()), Vec::new());
         let is_leaving = row.state() == MemberState::Leaving;
-        for region in self
-            .tables
-            .cluster
-            .iter()
-            .flat_map(|cluster| &cluster.regions)
-        {
+        for region in self.tables.cluster.iter().flat_map(|cluster| &cluster.regions) {
             // A store of release 0.1.0 reports no members, and then none can be changing.
-            let Some(report) = self
-                .newest_report(region.id)
-                .filter(|it| !it.replicas.is_empty())
+            let Some(report) = self.newest_report(region.id).filter(|it| !it.replicas.is_empty())
             else {
                 continue;
             };
@@ -267,10 +229,7 @@ impl View {
                 None if report.quorum => "the change is in progress".to_owned(),
                 None => "the region has no quorum".to_owned(),
             };
-            let drains = report
-                .namespaces
-                .iter()
-                .filter_map(|it| it.progress.as_ref());
+            let drains = report.namespaces.iter().filter_map(|it| it.progress.as_ref());
             if let Some(drain) = drains.filter(|_| is_leaving).find(|it| !it.why.is_empty()) {
                 why = format!("{why} ({})", drain.why);
             }
@@ -290,10 +249,8 @@ impl View {
 
     /// The report of a region's leader, or else of the replica that has applied most.
     fn newest_report(&self, region: u64) -> Option<&RegionReport> {
-        let statuses = self
-            .statuses
-            .iter()
-            .filter_map(|(id, status)| Some((id, status.as_ref().ok()?)));
+        let statuses =
+            self.statuses.iter().filter_map(|(id, status)| Some((id, status.as_ref().ok()?)));
         let reports =
             statuses.flat_map(|(id, status)| status.regions.iter().map(move |report| (id, report)));
         let reports = reports.filter(|(_, report)| report.region_id == region);

@@ -148,9 +148,7 @@ impl DryRun<'_> {
                 ),
                 false => String::new(),
             };
-            found.push(format!(
-                "store {store} cannot be reached ({why}): bring it back{or}"
-            ));
+            found.push(format!("store {store} cannot be reached ({why}): bring it back{or}"));
         }
         for region in regions {
             found.extend(region.obstacles(takes_part));
@@ -200,11 +198,7 @@ struct Region<'a> {
 
 impl<'a> Region<'a> {
     fn of(row: &NamespaceRow, id: RegionId, answers: &'a TimedStatuses) -> Region<'a> {
-        let mut region = Region {
-            id,
-            reports: BTreeMap::new(),
-            namespaces: BTreeMap::new(),
-        };
+        let mut region = Region { id, reports: BTreeMap::new(), namespaces: BTreeMap::new() };
         for (store, (status, _)) in answers {
             let regions = status.iter().flat_map(|status| &status.regions);
             for report in regions.filter(|report| report.region_id == id.0) {
@@ -257,11 +251,7 @@ impl<'a> Region<'a> {
             }
             let id = self.id;
             if report.fresh_copy_needed || report.partial {
-                let verb = if report.partial {
-                    "is receiving"
-                } else {
-                    "is waiting for"
-                };
+                let verb = if report.partial { "is receiving" } else { "is waiting for" };
                 found.push(format!(
                     "store {store} {verb} a snapshot resync of region {id}: retry when it is complete"
                 ));
@@ -283,11 +273,7 @@ pub(super) fn line(row: &NamespaceRow, target: Mode, plan: &Plan) -> String {
         "{} from {} to {target}: {}",
         row.name,
         text_of(row.mode),
-        if plan.would_succeed {
-            "would succeed".to_owned()
-        } else {
-            plan.obstacles.join("; ")
-        }
+        if plan.would_succeed { "would succeed".to_owned() } else { plan.obstacles.join("; ") }
     )
 }
 
@@ -299,23 +285,11 @@ mod tests {
 
     fn tables(mode: i32) -> MetaState {
         let mut tables = MetaState::default();
-        let region = |id| RegionDescriptor {
-            id,
-            ..Default::default()
-        };
+        let region = |id| RegionDescriptor { id, ..Default::default() };
         tables.init_cluster(&ClusterPlan {
-            members: (1..=3)
-                .map(|store_id| Member {
-                    store_id,
-                    ..Default::default()
-                })
-                .collect(),
+            members: (1..=3).map(|store_id| Member { store_id, ..Default::default() }).collect(),
             regions: vec![region(RegionId::META.0), region(2)],
-            namespaces: vec![DeclaredNamespace {
-                name: "logs".into(),
-                mode,
-                policies: None,
-            }],
+            namespaces: vec![DeclaredNamespace { name: "logs".into(), mode, policies: None }],
             default_mode: 1,
             ..Default::default()
         });
@@ -327,9 +301,7 @@ mod tests {
         NamespaceReport {
             namespace_id: 2,
             mode: 2,
-            vector: parts
-                .map(|(origin, sequence)| VectorPart { origin, sequence })
-                .collect(),
+            vector: parts.map(|(origin, sequence)| VectorPart { origin, sequence }).collect(),
             conflicts: sequences[0],
             ..Default::default()
         }
@@ -343,10 +315,7 @@ mod tests {
                 namespaces: vec![namespace],
                 ..Default::default()
             }],
-            clock: Some(ClockStatus {
-                skew_ms: Some(skew_ms),
-                ..Default::default()
-            }),
+            clock: Some(ClockStatus { skew_ms: Some(skew_ms), ..Default::default() }),
             ..Default::default()
         })
     }
@@ -378,11 +347,8 @@ mod tests {
 
     #[test]
     fn the_writes_that_any_replica_lacks_are_counted_once() {
-        let all = answers([
-            says(has([5, 2, 0]), 3),
-            says(has([4, 2, 1]), -20),
-            says(has([5, 0, 1]), 0),
-        ]);
+        let all =
+            answers([says(has([5, 2, 0]), 3), says(has([4, 2, 1]), -20), says(has([5, 0, 1]), 0)]);
         let plan = plan(&tables(2), Mode::Strong, &[], &all);
         // One of store 1, two of store 2, one of store 3.
         assert_eq!(plan.writes_to_exchange, 4);
@@ -396,26 +362,16 @@ mod tests {
     #[test]
     fn a_store_that_is_away_is_an_obstacle_on_the_way_to_strong_unless_it_may_be_missing() {
         let mut first = has([5, 0, 0]);
-        first.lags = vec![ReplicaLag {
-            store_id: 3,
-            writes: 70,
-            ..Default::default()
-        }];
+        first.lags = vec![ReplicaLag { store_id: 3, writes: 70, ..Default::default() }];
         let two = answers([says(first, 0), says(has([5, 0, 0]), 0), away()]);
         let with_it = plan(&tables(2), Mode::Strong, &[], &two);
         assert_eq!(with_it.unreachable_stores, [3]);
         assert_eq!(with_it.writes_to_exchange, 70);
         assert!(!with_it.would_succeed);
         let text = &with_it.obstacles[0];
-        assert!(
-            text.contains("store 3 cannot be reached (connection refused)"),
-            "{text}"
-        );
+        assert!(text.contains("store 3 cannot be reached (connection refused)"), "{text}");
         let without = plan(&tables(2), Mode::Strong, &[3], &two);
-        assert_eq!(
-            (without.would_succeed, without.writes_to_exchange),
-            (true, 0)
-        );
+        assert_eq!((without.would_succeed, without.writes_to_exchange), (true, 0));
         assert_eq!(without.unreachable_stores, [3]);
         let said = |plan: &Plan| plan.stops_working.join("\n");
         assert!(!said(&with_it).contains("quarantined"));
@@ -436,42 +392,23 @@ mod tests {
         let mut copying = has([1, 1, 1]);
         copying.fresh_copy_needed = true;
         let mut holds = has([1, 1, 1]);
-        holds.held = vec![HeldStream {
-            origin: 1,
-            held_ms: 1,
-            ahead_ms: 90_000,
-        }];
+        holds.held = vec![HeldStream { origin: 1, held_ms: 1, ahead_ms: 90_000 }];
         let all = answers([says(has([1, 1, 1]), 0), says(copying, 0), says(holds, 0)]);
         let waits = plan(&tables(2), Mode::Strong, &[], &all);
         assert_eq!(waits.obstacles.len(), 2, "{:?}", waits.obstacles);
         let mut half = has([1, 1, 1]);
         half.partial = true;
-        let behind = answers([
-            says(has([500_000, 1, 1]), 0),
-            says(half, 0),
-            says(has([1, 1, 1]), 0),
-        ]);
+        let behind =
+            answers([says(has([500_000, 1, 1]), 0), says(half, 0), says(has([1, 1, 1]), 0)]);
         let waits = plan(&tables(2), Mode::Strong, &[], &behind);
-        assert!(
-            waits.obstacles[0].contains("store 2 is receiving"),
-            "{waits:?}"
-        );
+        assert!(waits.obstacles[0].contains("store 2 is receiving"), "{waits:?}");
         assert!(waits.obstacles[1].contains("499999 writes"), "{waits:?}");
         let mut switching = tables(2);
-        let ask = SetTarget {
-            name: "logs".into(),
-            mode: 1,
-            ..Default::default()
-        };
+        let ask = SetTarget { name: "logs".into(), mode: 1, ..Default::default() };
         switching.set_target(&ask).unwrap();
         let refused = plan(&switching, Mode::Eventual, &[], &all);
         assert!(refused.obstacles[0].contains("--cancel"), "{refused:?}");
-        let alone = plan(
-            &tables(1),
-            Mode::Eventual,
-            &[],
-            &answers([away(), away(), away()]),
-        );
+        let alone = plan(&tables(1), Mode::Eventual, &[], &answers([away(), away(), away()]));
         assert_eq!(alone.obstacles, ["region 2 has no quorum"]);
     }
 
@@ -490,12 +427,7 @@ mod tests {
 
     #[test]
     fn what_is_there_already_needs_nothing() {
-        let plan = plan(
-            &tables(1),
-            Mode::Strong,
-            &[],
-            &answers([away(), away(), away()]),
-        );
+        let plan = plan(&tables(1), Mode::Strong, &[], &answers([away(), away(), away()]));
         assert!(plan.would_succeed);
         assert_eq!(plan.unreachable_stores, [1, 2, 3]);
         assert!(plan.stops_working.is_empty() && plan.starts_working.is_empty());

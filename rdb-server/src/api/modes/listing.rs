@@ -98,11 +98,7 @@ pub(super) fn of(
 fn given_up(row: &NamespaceRow) -> String {
     let end = row.last_switch.as_ref().filter(|end| !end.done);
     end.map_or_else(String::new, |end| {
-        format!(
-            "the last switch, to {}, was aborted: {}",
-            text_of(end.to),
-            end.why
-        )
+        format!("the last switch, to {}, was aborted: {}", text_of(end.to), end.why)
     })
 }
 
@@ -177,19 +173,12 @@ mod tests {
     const EVENTUAL: i32 = 2;
 
     fn declares(mode: i32) -> Vec<DeclaredNamespace> {
-        vec![DeclaredNamespace {
-            name: "logs".into(),
-            mode,
-            policies: None,
-        }]
+        vec![DeclaredNamespace { name: "logs".into(), mode, policies: None }]
     }
 
     fn tables() -> MetaState {
         let mut tables = MetaState::default();
-        let region = |id| RegionDescriptor {
-            id,
-            ..Default::default()
-        };
+        let region = |id| RegionDescriptor { id, ..Default::default() };
         tables.init_cluster(&ClusterPlan {
             members: (1..=3).map(member).collect(),
             regions: vec![region(1), region(2)],
@@ -204,10 +193,7 @@ mod tests {
     }
 
     fn member(store_id: u32) -> Member {
-        Member {
-            store_id,
-            ..Default::default()
-        }
+        Member { store_id, ..Default::default() }
     }
 
     fn register(tables: &mut MetaState, store: u32, mode: i32) {
@@ -260,11 +246,7 @@ mod tests {
         let mode = listed(&tables(), [agrees(), agrees(), agrees()]);
         assert!(!mode.mismatched && mode.mismatch.is_empty());
         assert_eq!((mode.epoch, mode.state), (5, State::Stable as i32));
-        assert!(
-            mode.stores
-                .iter()
-                .all(|store| store.mismatched_since_ms == 0)
-        );
+        assert!(mode.stores.iter().all(|store| store.mismatched_since_ms == 0));
     }
 
     #[test]
@@ -281,11 +263,7 @@ mod tests {
              the files agree; 2 of 3 stores vote for eventual by a changed declaration, and not yet store 2: the last vote, or \
              `flaredb ns set-mode logs eventual`, starts the switch"
         );
-        let since: Vec<i64> = mode
-            .stores
-            .iter()
-            .map(|store| store.mismatched_since_ms)
-            .collect();
+        let since: Vec<i64> = mode.stores.iter().map(|store| store.mismatched_since_ms).collect();
         assert_eq!(since, [9000, 0, 9000]);
         assert!(!mode.stores[2].reachable);
         assert_eq!(mode.stores[2].declared, EVENTUAL);
@@ -301,12 +279,8 @@ mod tests {
         let attempt = tables.namespace("logs").unwrap().attempt;
         assert_eq!(attempt, 1, "the votes have begun it");
         for (attempt, why) in [(attempt, "store 1 did not answer"), (attempt + 1, "")] {
-            let command = SettleTarget {
-                namespace_id: 2,
-                attempt,
-                why: why.into(),
-                waiting_for: vec![1],
-            };
+            let command =
+                SettleTarget { namespace_id: 2, attempt, why: why.into(), waiting_for: vec![1] };
             tables.settle_target(&command).unwrap();
         }
         let says = || says(EVENTUAL, 5, None);
@@ -337,20 +311,14 @@ mod tests {
         );
         assert_eq!(mode.stores[2].mismatched_since_ms, 700);
         // It does not answer any more: what it said last counts.
-        let mode = listed(
-            &tables,
-            [agrees(), says(STRONG, 5, Some(700)), Err("gone".into())],
-        );
+        let mode = listed(&tables, [agrees(), says(STRONG, 5, Some(700)), Err("gone".into())]);
         assert_eq!(
             mode.mismatch,
             "store 3 is unreachable, and in its last report applies strong (epoch 3 of region 2, where the cluster is at \
              5) (for 8 s); the cluster serves strong"
         );
         let of_it = &mode.stores[2];
-        assert_eq!(
-            (of_it.applied, of_it.epoch, of_it.mismatched_since_ms),
-            (STRONG, 3, 700)
-        );
+        assert_eq!((of_it.applied, of_it.epoch, of_it.mismatched_since_ms), (STRONG, 3, 700));
         assert!(!of_it.reachable);
         // It has caught up since, and that store has not looked yet.
         let mode = listed(&tables, [agrees(), says(STRONG, 5, Some(700)), agrees()]);

@@ -116,13 +116,7 @@ impl Switching {
             target,
             accept_missing: &accept_missing,
             meta_quorum,
-            timeout: self
-                .manager
-                .context()
-                .config
-                .load()
-                .consistency
-                .switch_timeout,
+            timeout: self.manager.context().config.load().consistency.switch_timeout,
         };
         let plan = asked.plan(&answers);
         tracing::info!(plan = %dry_run::line(row, target, &plan), "a switch was planned");
@@ -154,10 +148,7 @@ impl Switching {
         let (stores, tables) = (self.stores.clone(), self.namespaces.tables());
         async move {
             let statuses = stores.statuses(&tables).await.into_values();
-            statuses
-                .flatten()
-                .flat_map(|status| status.regions)
-                .collect()
+            statuses.flatten().flat_map(|status| status.regions).collect()
         }
         .boxed()
     }
@@ -170,10 +161,8 @@ fn validate(request: &UpdateNamespaceModeRequest) -> Result<SetTarget, Error> {
     let name = NamespaceName::of_request(&request.namespace)
         .map_err(|error| refused("namespace", error.to_string()))?;
     if request.cancel {
-        let odd = [
-            (request.dry_run, "dry_run"),
-            (!request.accept_missing.is_empty(), "accept_missing"),
-        ];
+        let odd =
+            [(request.dry_run, "dry_run"), (!request.accept_missing.is_empty(), "accept_missing")];
         if let Some((_, field)) = odd.into_iter().find(|(set, _)| *set) {
             let text = format!("{field} cannot be combined with cancel");
             return Err(refused(field, text));
@@ -215,11 +204,7 @@ fn progress(row: &NamespaceRow, views: &BTreeMap<RegionId, RegionView>) -> ModeC
         mode: row.mode,
         epoch: views.values().map(|view| view.epoch).max().unwrap_or(0),
         step: step.to_owned(),
-        remaining_writes: if going {
-            told().map(|of| of.remaining_writes).sum()
-        } else {
-            0
-        },
+        remaining_writes: if going { told().map(|of| of.remaining_writes).sum() } else { 0 },
         regions_done: (views.len() - left().count()) as u32,
         regions_total: views.len() as u32,
         write_pause_us: 0,
@@ -391,14 +376,8 @@ impl Watcher {
         let tables = self.switching.namespaces.tables();
         let views = loop {
             let others = self.switching.fetch_reports().await;
-            let views = regions(
-                self.id,
-                &data_regions(tables.cluster.as_ref()),
-                others.iter(),
-            );
-            let all_there = views
-                .values()
-                .all(|view| view.replicas_there == view.replicas);
+            let views = regions(self.id, &data_regions(tables.cluster.as_ref()), others.iter());
+            let all_there = views.values().all(|view| view.replicas_there == view.replicas);
             if all_there || began.elapsed() >= CATCH_UP_TIMEOUT {
                 break views;
             }
@@ -456,21 +435,13 @@ mod tests {
             from: EVENTUAL,
             to: STRONG,
             done,
-            why: if done {
-                ""
-            } else {
-                "region 2 waits for store 3"
-            }
-            .into(),
+            why: if done { "" } else { "region 2 waits for store 3" }.into(),
             waiting_for: if done { vec![] } else { vec![3] },
         }
     }
 
     fn with(row: NamespaceRow, end: SwitchEnd) -> NamespaceRow {
-        NamespaceRow {
-            last_switch: Some(end),
-            ..row
-        }
+        NamespaceRow { last_switch: Some(end), ..row }
     }
 
     #[test]
@@ -480,24 +451,12 @@ mod tests {
             (row(EVENTUAL, EVENTUAL, 3, 3), 4, AttemptState::Running(4)),
             (row(EVENTUAL, STRONG, 4, 3), 4, AttemptState::Running(4)),
             // What failed before is no matter of this one.
-            (
-                with(row(EVENTUAL, STRONG, 4, 3), end(2, false)),
-                4,
-                AttemptState::Running(4),
-            ),
+            (with(row(EVENTUAL, STRONG, 4, 3), end(2, false)), 4, AttemptState::Running(4)),
             // Somebody joined, with a store missing.
             (row(EVENTUAL, STRONG, 5, 3), 4, AttemptState::Running(5)),
-            (
-                with(row(STRONG, STRONG, 4, 4), end(4, true)),
-                4,
-                AttemptState::Done,
-            ),
+            (with(row(STRONG, STRONG, 4, 4), end(4, true)), 4, AttemptState::Done),
             // And back again already.
-            (
-                with(row(STRONG, EVENTUAL, 5, 4), end(4, true)),
-                4,
-                AttemptState::Done,
-            ),
+            (with(row(STRONG, EVENTUAL, 5, 4), end(4, true)), 4, AttemptState::Done),
             (
                 with(row(EVENTUAL, EVENTUAL, 5, 3), end(4, false)),
                 4,
@@ -509,16 +468,8 @@ mod tests {
                 AttemptState::Aborted(end(4, false)),
             ),
             // Who cancelled watches the way back.
-            (
-                with(row(EVENTUAL, EVENTUAL, 5, 3), end(4, false)),
-                5,
-                AttemptState::Running(5),
-            ),
-            (
-                with(row(EVENTUAL, EVENTUAL, 5, 5), end(4, false)),
-                5,
-                AttemptState::Done,
-            ),
+            (with(row(EVENTUAL, EVENTUAL, 5, 3), end(4, false)), 5, AttemptState::Running(5)),
+            (with(row(EVENTUAL, EVENTUAL, 5, 5), end(4, false)), 5, AttemptState::Done),
         ] {
             assert_eq!(attempt_state(&row, attempt), expected, "{row:?}");
         }
@@ -543,10 +494,7 @@ mod tests {
         // Without both there would be no majority.
         let error = aborted(&row, &end(4, false), &[2], 3);
         assert!(!error.message.contains("--accept-missing"), "{error}");
-        assert!(
-            error.message.contains("once store 3 is reachable"),
-            "{error}"
-        );
+        assert!(error.message.contains("once store 3 is reachable"), "{error}");
     }
 
     #[test]
@@ -574,19 +522,13 @@ mod tests {
         .into();
         let going = progress(&row(EVENTUAL, STRONG, 4, 3), &views);
         assert_eq!((going.regions_done, going.regions_total), (1, 2));
-        assert_eq!(
-            (going.step.as_str(), going.remaining_writes),
-            ("draining", 7)
-        );
+        assert_eq!((going.step.as_str(), going.remaining_writes), ("draining", 7));
         assert_eq!((going.waiting_for, going.epoch), (vec![3], 4));
         let back = progress(&row(EVENTUAL, EVENTUAL, 5, 3), &views);
         assert_eq!(back.step, "undoing");
         let views = [(RegionId(2), view(EVENTUAL, 3, Some(draining)))].into();
         let settled = progress(&row(EVENTUAL, EVENTUAL, 3, 3), &views);
-        assert_eq!(
-            (settled.step.as_str(), settled.remaining_writes),
-            ("done", 0)
-        );
+        assert_eq!((settled.step.as_str(), settled.remaining_writes), ("done", 0));
         let unheard = progress(&row(EVENTUAL, STRONG, 5, 3), &views);
         assert_eq!(unheard.step, "recorded");
     }
@@ -608,20 +550,11 @@ mod tests {
         };
         assert_eq!(field(request(0, false)), "mode");
         assert_eq!(field(request(3, false)), "mode");
-        let planned = UpdateNamespaceModeRequest {
-            dry_run: true,
-            ..request(0, true)
-        };
+        let planned = UpdateNamespaceModeRequest { dry_run: true, ..request(0, true) };
         assert_eq!(field(planned), "dry_run");
-        let without = UpdateNamespaceModeRequest {
-            accept_missing: vec![3],
-            ..request(0, true)
-        };
+        let without = UpdateNamespaceModeRequest { accept_missing: vec![3], ..request(0, true) };
         assert_eq!(field(without), "accept_missing");
-        let unnamed = UpdateNamespaceModeRequest {
-            namespace: "Logs".into(),
-            ..request(1, false)
-        };
+        let unnamed = UpdateNamespaceModeRequest { namespace: "Logs".into(), ..request(1, false) };
         assert_eq!(field(unnamed), "namespace");
     }
 }

@@ -25,10 +25,9 @@ impl Fixture {
 
     fn without(mut self, ids: &[u32]) -> Fixture {
         self.1.members.retain(|it| !ids.contains(&it.store_id));
-        self.1.removed.extend(ids.iter().map(|id| RemovedStore {
-            store_id: *id,
-            ..RemovedStore::default()
-        }));
+        self.1
+            .removed
+            .extend(ids.iter().map(|id| RemovedStore { store_id: *id, ..RemovedStore::default() }));
         self
     }
 
@@ -71,10 +70,7 @@ fn stopped(caller: &Cluster, called: &Cluster) -> (bool, bool) {
 }
 
 fn separate_from(cluster: &str) -> Configured {
-    Configured {
-        separate_from: vec![cluster.into()],
-        ..Configured::default()
-    }
+    Configured { separate_from: vec![cluster.into()], ..Configured::default() }
 }
 
 #[test]
@@ -102,10 +98,7 @@ fn separate_from_lets_an_empty_directory_bootstrap() {
 #[test]
 fn a_reused_address_alone_stops_nobody() {
     let caller = Fixture::new("a", &[1, 2, 3]).store(2);
-    let elsewhere = Member {
-        address: "elsewhere:1".into(),
-        ..member(1, "b1")
-    };
+    let elsewhere = Member { address: "elsewhere:1".into(), ..member(1, "b1") };
     let lone = Fixture::new("b", &[1]);
     for called in [
         lone.start(elsewhere, Configured::default()),
@@ -121,10 +114,8 @@ fn a_reused_address_alone_stops_nobody() {
 
 #[test]
 fn a_cluster_of_several_yields_only_to_a_majority_outside_it() {
-    let (first, called) = (
-        Fixture::new("a", &[1, 2, 3, 4, 5]),
-        Fixture::new("b", &[1, 2]).store(1),
-    );
+    let (first, called) =
+        (Fixture::new("a", &[1, 2, 3, 4, 5]), Fixture::new("b", &[1, 2]).store(1));
     for caller in [2, 3, 3, 4] {
         assert_eq!(stopped(&first.store(caller), &called), (false, false));
     }

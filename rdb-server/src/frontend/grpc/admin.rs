@@ -17,11 +17,7 @@ impl Admin for AdminService {
         request: Request<admin::ClusterStatusRequest>,
     ) -> Reply<admin::ClusterStatusResponse> {
         let (context, request) = accept(request);
-        reply(
-            self.api
-                .cluster_status(&context, request.routing_only)
-                .await,
-        )
+        reply(self.api.cluster_status(&context, request.routing_only).await)
     }
 
     async fn transfer_leader(
@@ -44,11 +40,7 @@ impl Admin for AdminService {
         let store = request.metadata().get(rdb_proto::STORE_ID_HEADER).cloned();
         let store = store.as_ref().map(|id| id.to_str().unwrap_or_default());
         let (context, request) = accept(request);
-        reply(
-            self.api
-                .set_log_level(&context, store, &request.level)
-                .await,
-        )
+        reply(self.api.set_log_level(&context, store, &request.level).await)
     }
 
     async fn advance_clock(

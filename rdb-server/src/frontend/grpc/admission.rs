@@ -53,8 +53,7 @@ impl AdmissionLayer {
             let credentials = Credentials::new(origin, authorization.map(HeaderValue::as_bytes));
             let context =
                 RequestContext::new(Caller::Grpc, None).with_credentials(credentials.clone());
-            self.api
-                .authenticate(&context, || (method, path.to_owned()))?;
+            self.api.authenticate(&context, || (method, path.to_owned()))?;
             // The handler need not hash the secret again.
             request.extensions_mut().insert(credentials);
         }
@@ -66,10 +65,7 @@ impl<S> Layer<S> for AdmissionLayer {
     type Service = Admission<S>;
 
     fn layer(&self, inner: S) -> Admission<S> {
-        Admission {
-            inner,
-            layer: self.clone(),
-        }
+        Admission { inner, layer: self.clone() }
     }
 }
 

@@ -42,11 +42,7 @@ impl Auth for AuthService {
         request: Request<auth::RestoreTokenRequest>,
     ) -> Reply<TokenChange> {
         let (context, request) = accept(request);
-        reply(
-            self.api
-                .restore_token(&context, request.token.unwrap_or_default())
-                .await,
-        )
+        reply(self.api.restore_token(&context, request.token.unwrap_or_default()).await)
     }
 
     async fn list_tokens(

@@ -24,9 +24,7 @@ impl Backup for BackupService {
         request: Request<backup::ConfirmRequest>,
     ) -> Reply<backup::ConfirmResponse> {
         let (context, request) = accept(request);
-        self.api
-            .confirm_backup(&context, request.created_at_ms)
-            .await?;
+        self.api.confirm_backup(&context, request.created_at_ms).await?;
         Ok(Response::new(backup::ConfirmResponse {}))
     }
 
@@ -35,11 +33,7 @@ impl Backup for BackupService {
         request: Request<backup::InspectRequest>,
     ) -> Reply<backup::InspectResponse> {
         let (context, request) = accept(request);
-        reply(
-            self.api
-                .inspect_restore(&context, &request.namespaces)
-                .await,
-        )
+        reply(self.api.inspect_restore(&context, &request.namespaces).await)
     }
 
     async fn restore(

@@ -24,10 +24,7 @@ pub(crate) struct ClusterIdLayer {
 
 impl ClusterIdLayer {
     pub(crate) fn new(cluster: Arc<Cluster>) -> ClusterIdLayer {
-        ClusterIdLayer {
-            cluster,
-            id: Arc::default(),
-        }
+        ClusterIdLayer { cluster, id: Arc::default() }
     }
 
     /// The cluster id, once this store has joined.
@@ -43,10 +40,7 @@ impl<S> Layer<S> for ClusterIdLayer {
     type Service = ClusterIdCheck<S>;
 
     fn layer(&self, inner: S) -> ClusterIdCheck<S> {
-        ClusterIdCheck {
-            inner,
-            layer: self.clone(),
-        }
+        ClusterIdCheck { inner, layer: self.clone() }
     }
 }
 

@@ -63,9 +63,7 @@ fn response(serving: Option<bool>) -> HealthCheckResponse {
         Some(false) => ServingStatus::NotServing,
         None => ServingStatus::ServiceUnknown,
     };
-    HealthCheckResponse {
-        status: status.into(),
-    }
+    HealthCheckResponse { status: status.into() }
 }
 
 #[tonic::async_trait]

@@ -34,13 +34,13 @@ pub(crate) fn join_client(dial: Arc<dyn Dial>) -> SendJoin {
             let mut client = JoinClient::new(channel.map_err(|error| error.to_string())?);
             match client.join(request).await {
                 Ok(reply) => Ok(reply.into_inner()),
-                Err(status) if status.code() == Code::Unimplemented => Err(
-                    "that store's release cannot add members: upgrade all stores first".to_owned(),
-                ),
-                Err(status) => Err(format!(
-                    "no store's gRPC port responds there ({})",
-                    explain(&status)
-                )),
+                Err(status) if status.code() == Code::Unimplemented => {
+                    Err("that store's release cannot add members: upgrade all stores first"
+                        .to_owned())
+                }
+                Err(status) => {
+                    Err(format!("no store's gRPC port responds there ({})", explain(&status)))
+                }
             }
         })
     })

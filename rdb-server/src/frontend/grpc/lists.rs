@@ -42,10 +42,7 @@ impl Input {
     /// A counter for one message, unless it has no repeated fields.
     pub(super) fn counter(&self) -> Option<ItemCounter> {
         let fields = &SCHEMA.messages[self.message][..];
-        (!fields.is_empty()).then(|| ItemCounter {
-            root: fields,
-            ..ItemCounter::default()
-        })
+        (!fields.is_empty()).then(|| ItemCounter { root: fields, ..ItemCounter::default() })
     }
 }
 
@@ -70,11 +67,7 @@ static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
     };
     let mut types = BTreeMap::new();
     for file in &set.file {
-        collect(
-            &format!(".{}", file.package()),
-            &file.message_type,
-            &mut types,
-        );
+        collect(&format!(".{}", file.package()), &file.message_type, &mut types);
     }
     let position = |name: &str| types.keys().position(|it| it == name);
     let field = |message: &str, field: &FieldDescriptorProto| Field {
@@ -99,10 +92,7 @@ static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
             }
         }
     }
-    Schema {
-        messages: messages.collect(),
-        inputs,
-    }
+    Schema { messages: messages.collect(), inputs }
 });
 
 type Types<'a> = BTreeMap<String, &'a DescriptorProto>;
@@ -116,10 +106,7 @@ fn collect<'a>(scope: &str, messages: &'a [DescriptorProto], types: &mut Types<'
 }
 
 fn has_list(field: &FieldDescriptorProto, types: &Types<'_>, depth: usize) -> bool {
-    let mut inner = types
-        .get(field.type_name())
-        .into_iter()
-        .flat_map(|it| &it.field);
+    let mut inner = types.get(field.type_name()).into_iter().flat_map(|it| &it.field);
     field.label() == Label::Repeated
         || depth == MAX_DEPTH
         || inner.any(|field| has_list(field, types, depth + 1))
@@ -188,9 +175,7 @@ impl ItemCounter {
                 let fields = field.message.map_or(&[][..], |at| &SCHEMA.messages[at]);
                 match fields.is_empty() || self.nested.len() == MAX_DEPTH {
                     true => self.skip = varint,
-                    false => self
-                        .nested
-                        .push((fields, self.offset.saturating_add(varint))),
+                    false => self.nested.push((fields, self.offset.saturating_add(varint))),
                 }
             }
         }
@@ -198,17 +183,11 @@ impl ItemCounter {
     }
 
     fn take_key(&mut self, key: u64) -> Result<(), Error> {
-        while self
-            .nested
-            .last()
-            .is_some_and(|(_, end)| *end < self.offset)
-        {
+        while self.nested.last().is_some_and(|(_, end)| *end < self.offset) {
             self.nested.pop();
         }
         let fields = self.nested.last().map_or(self.root, |(fields, _)| fields);
-        let field = fields
-            .iter()
-            .find(|it| it.number == key >> 3 && self.groups == 0);
+        let field = fields.iter().find(|it| it.number == key >> 3 && self.groups == 0);
         match key & 7 {
             0 => self.next = Next::Value,
             1 => self.skip = 8,
@@ -227,10 +206,7 @@ impl ItemCounter {
         let Some(limit) = field.limit else {
             return Ok(());
         };
-        let known = self
-            .counts
-            .iter()
-            .position(|(it, _)| std::ptr::eq(*it, field));
+        let known = self.counts.iter().position(|(it, _)| std::ptr::eq(*it, field));
         let at = known.unwrap_or_else(|| {
             self.counts.push((field, 0));
             self.counts.len() - 1
@@ -269,12 +245,7 @@ mod tests {
             value: [0x32, 0].repeat(70).into(),
             ..Default::default()
         };
-        kv::BatchRequest {
-            id: 300,
-            op: Some(kv::batch_request::Op::Put(put)),
-            also,
-            timeout_ms: 5,
-        }
+        kv::BatchRequest { id: 300, op: Some(kv::batch_request::Op::Put(put)), also, timeout_ms: 5 }
     }
 
     fn nested_items(message: &kv::BatchRequest) -> usize {
@@ -291,37 +262,22 @@ mod tests {
             })),
             ..Default::default()
         };
-        let switch = raft::UpdateNamespaceModeRequest {
-            accept_missing: vec![1, 2],
-            ..Default::default()
-        };
+        let switch =
+            raft::UpdateNamespaceModeRequest { accept_missing: vec![1, 2], ..Default::default() };
         // An unknown group that holds a field numbered like `also`, then one real item.
         let group = vec![0x7b, 0x32, 2, 0x0a, 0x7f, 0x7c, 0x32, 0];
         assert_eq!(kv::BatchRequest::decode(&group[..]).unwrap().also.len(), 1);
         for (path, message, items) in [
             (BATCH, nested.encode_to_vec(), 4),
             (BATCH, group, 1),
-            (
-                "/flaredb.backup.v1.Backup/Restore",
-                restore.encode_to_vec(),
-                3,
-            ),
-            (
-                "/flaredb.raft.v1.RaftService/UpdateNamespaceMode",
-                switch.encode_to_vec(),
-                2,
-            ),
+            ("/flaredb.backup.v1.Backup/Restore", restore.encode_to_vec(), 3),
+            ("/flaredb.raft.v1.RaftService/UpdateNamespaceMode", switch.encode_to_vec(), 2),
         ] {
             for piece in 1..=message.len() {
                 assert_eq!(count(path, &message, piece), Ok(items), "{path} {piece}");
             }
         }
-        assert!(
-            Input::of("/flaredb.kv.v1.Kv/Put")
-                .unwrap()
-                .counter()
-                .is_none()
-        );
+        assert!(Input::of("/flaredb.kv.v1.Kv/Put").unwrap().counter().is_none());
     }
 
     #[test]
@@ -338,10 +294,7 @@ mod tests {
     #[test]
     fn fuzz_the_count_against_prost() {
         let empty = kv::BatchRequest::default;
-        let small = kv::BatchRequest {
-            also: vec![empty(); 3],
-            ..empty()
-        };
+        let small = kv::BatchRequest { also: vec![empty(); 3], ..empty() };
         let seeds = [batch(vec![batch(vec![empty()]), small.clone()]), small];
         rdb_testkit::fuzz::fuzz(&seeds.map(|it| it.encode_to_vec()), |bytes| {
             let counted = count(BATCH, bytes, 7);

@@ -126,11 +126,7 @@ impl ClientLayer {
         has_tls: bool,
         buffers: Arc<ClientBuffers>,
     ) -> ClientLayer {
-        ClientLayer {
-            has_tls,
-            max_request_bytes,
-            buffers,
-        }
+        ClientLayer { has_tls, max_request_bytes, buffers }
     }
 
     /// Wraps a new connection. Every connection that the layer serves must pass through here.

@@ -185,9 +185,7 @@ mod tests {
     #[tokio::test]
     async fn messages_before_a_rejected_one_are_delivered() {
         let budget = ReceiveBudget::new(usize::MAX);
-        let good = [0, 1, 150, 0, 7]
-            .map(|items| message(&[0x32, 0].repeat(items)))
-            .concat();
+        let good = [0, 1, 150, 0, 7].map(|items| message(&[0x32, 0].repeat(items))).concat();
         let too_long = [&good[..], &[0, 0xff, 0, 0, 0]].concat();
         for piece in 1..=too_long.len() {
             let (delivered, code, _) = send(&budget, "Batch", &too_long, piece).await;

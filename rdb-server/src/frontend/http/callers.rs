@@ -20,10 +20,7 @@ pub(super) async fn screen(
     mut request: Request,
     next: Next,
 ) -> Response {
-    let remote = request
-        .extensions()
-        .get::<ConnectInfo<Remote>>()
-        .map(|remote| remote.0.clone());
+    let remote = request.extensions().get::<ConnectInfo<Remote>>().map(|remote| remote.0.clone());
     let account = remote.as_ref().map(|remote| remote.account(api.buffers()));
     let config = api.config();
     let is_loopback = remote
@@ -32,23 +29,14 @@ pub(super) async fn screen(
         .ip()
         .to_canonical()
         .is_loopback();
-    let authorization = request
-        .headers()
-        .get(header::AUTHORIZATION)
-        .map(HeaderValue::as_bytes);
+    let authorization = request.headers().get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
     let credentials = Credentials::new(remote.map(|remote| remote.origin), authorization);
     let (headers, is_page) = (request.headers(), request.uri().path() == "/docs");
-    let host = request
-        .uri()
-        .authority()
-        .map_or(text(headers, "host"), |authority| authority.as_str());
+    let host =
+        request.uri().authority().map_or(text(headers, "host"), |authority| authority.as_str());
     let verdict =
         check_host(headers, host, &config.http.allowed_hosts, is_loopback).and_then(|()| {
-            if request.method().is_safe() {
-                Ok(())
-            } else {
-                check_origin(headers, host)
-            }
+            if request.method().is_safe() { Ok(()) } else { check_origin(headers, host) }
         });
     let mut response = match (api.check_encrypted(credentials.origin.as_deref()), verdict) {
         (Err(error), _) => Problem::rejected(error)
@@ -83,18 +71,9 @@ pub(super) async fn screen(
     }
     // Clients control the content of responses.
     let headers = response.headers_mut();
-    headers.insert(
-        header::X_CONTENT_TYPE_OPTIONS,
-        HeaderValue::from_static("nosniff"),
-    );
-    let policy = if is_page {
-        "frame-ancestors 'none'"
-    } else {
-        "sandbox; default-src 'none'"
-    };
-    headers
-        .entry(header::CONTENT_SECURITY_POLICY)
-        .or_insert(HeaderValue::from_static(policy));
+    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    let policy = if is_page { "frame-ancestors 'none'" } else { "sandbox; default-src 'none'" };
+    headers.entry(header::CONTENT_SECURITY_POLICY).or_insert(HeaderValue::from_static(policy));
     response
 }
 
@@ -129,9 +108,7 @@ fn grpc_method(method: &Method, path: &str) -> &'static str {
 
 /// A header that is not text matches nothing.
 fn text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
-    headers
-        .get(name)
-        .map_or("", |value| value.to_str().unwrap_or("?"))
+    headers.get(name).map_or("", |value| value.to_str().unwrap_or("?"))
 }
 
 fn check_host(
@@ -146,19 +123,13 @@ fn check_host(
     };
     let name = name.trim_matches(['[', ']']).trim_end_matches('.');
     if !allowed.is_empty() {
-        let is_allowed = allowed
-            .iter()
-            .any(|it| it == "*" || it.eq_ignore_ascii_case(name));
-        return is_allowed
-            .then_some(())
-            .ok_or("this Host is not in http.allowed_hosts");
+        let is_allowed = allowed.iter().any(|it| it == "*" || it.eq_ignore_ascii_case(name));
+        return is_allowed.then_some(()).ok_or("this Host is not in http.allowed_hosts");
     }
     // Node's fetch sends Sec-Fetch-Mode alone, and PowerShell calls itself Mozilla. Neither names a rendering engine.
     let agent = text(headers, "user-agent");
     let is_browser = headers.contains_key(header::ORIGIN)
-        || (headers
-            .keys()
-            .any(|name| name.as_str().starts_with("sec-fetch-"))
+        || (headers.keys().any(|name| name.as_str().starts_with("sec-fetch-"))
             && !["node", "undici"].contains(&agent))
         || (agent.starts_with("Mozilla/") && !agent.contains("PowerShell/"));
     let is_local = name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok();
@@ -171,10 +142,7 @@ fn check_host(
 }
 
 fn check_origin(headers: &HeaderMap, host: &str) -> Result<(), &'static str> {
-    let is_same = match (
-        text(headers, "sec-fetch-site"),
-        headers.contains_key(header::ORIGIN),
-    ) {
+    let is_same = match (text(headers, "sec-fetch-site"), headers.contains_key(header::ORIGIN)) {
         // It is right even behind a proxy that rewrites Host.
         ("same-origin" | "none", _) | ("", false) => true,
         ("", true) => text(headers, "origin")
@@ -182,7 +150,5 @@ fn check_origin(headers: &HeaderMap, host: &str) -> Result<(), &'static str> {
             .is_some_and(|(_, origin)| origin.eq_ignore_ascii_case(host)),
         _ => false,
     };
-    is_same
-        .then_some(())
-        .ok_or("a page of another origin may not write")
+    is_same.then_some(()).ok_or("a page of another origin may not write")
 }

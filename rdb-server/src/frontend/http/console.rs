@@ -60,13 +60,9 @@ pub(super) fn routes() -> Router<Arc<Api>> {
     let pages = PAGES.map(|path| (path, include_str!("../../../console/index.html")));
     let router = ["/", "/ui", "/ui/namespaces", "/ui/namespaces/"]
         .iter()
-        .fold(Router::new(), |router, path| {
-            router.route(path, get(async || Redirect::to("/ui/")))
-        });
+        .fold(Router::new(), |router, path| router.route(path, get(async || Redirect::to("/ui/"))));
     let files = pages.iter().chain(FILES);
-    files.fold(router, |router, (path, text)| {
-        router.route(path, file(path, text))
-    })
+    files.fold(router, |router, (path, text)| router.route(path, file(path, text)))
 }
 
 fn file(path: &str, text: &'static str) -> MethodRouter<Arc<Api>> {

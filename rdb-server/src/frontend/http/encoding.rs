@@ -10,11 +10,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str};
 use rdb_runtime::error::Error;
 
 /// Everything except the unreserved characters of RFC 3986.
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
-    .remove(b'-')
-    .remove(b'.')
-    .remove(b'_')
-    .remove(b'~');
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// Decodes percent-encoding. `plus_is_space`: as in a form, that is in a query.
 ///
@@ -74,10 +70,7 @@ mod tests {
             let error = percent_decode("key", text, false).unwrap_err();
             assert_eq!(error.metadata["field"], "key", "{text}");
         }
-        assert_eq!(
-            &percent_decode("key", "a%2Fb+", false).unwrap()[..],
-            b"a/b+"
-        );
+        assert_eq!(&percent_decode("key", "a%2Fb+", false).unwrap()[..], b"a/b+");
         assert_eq!(&percent_decode("key", "a+b%2B", true).unwrap()[..], b"a b+");
         assert!(percent_decode_text("ns", "%FF", false).is_err());
     }

@@ -49,9 +49,7 @@ fn split_tag(text: &[u8]) -> Option<(&[u8], &[u8])> {
         let digits = text.iter().take_while(|byte| byte.is_ascii_digit()).count();
         return (digits > 0).then(|| text.split_at(digits));
     };
-    let end = quoted
-        .iter()
-        .position(|byte| matches!(byte, b'"' | b' ' | b'\t'))?;
+    let end = quoted.iter().position(|byte| matches!(byte, b'"' | b' ' | b'\t'))?;
     let (tag, after) = quoted.split_at(end);
     Some((tag, after.strip_prefix(b"\"")?))
 }
@@ -83,15 +81,7 @@ mod tests {
             assert_eq!(Tags::parse(list.as_bytes(), weak), Some(expected), "{list}");
         }
         assert_eq!(Tags::parse(b"*", false), Some(Tags::Any));
-        for garbage in [
-            "W/5",
-            "\"5",
-            "*, \"5\"",
-            "\"4\" \"5\"",
-            "\"a b\"",
-            "w/\"5\"",
-            "5x",
-        ] {
+        for garbage in ["W/5", "\"5", "*, \"5\"", "\"4\" \"5\"", "\"a b\"", "w/\"5\"", "5x"] {
             assert_eq!(Tags::parse(garbage.as_bytes(), true), None, "{garbage}");
         }
     }

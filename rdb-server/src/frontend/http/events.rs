@@ -40,14 +40,10 @@ pub(super) async fn respond<T: Send + 'static>(
     encode: fn(T) -> Result<Event, axum::Error>,
 ) -> Result<Response, Problem> {
     let first = items.next().await.transpose()?;
-    let events = stream::iter(first.map(Ok))
-        .chain(items)
-        .map(move |item| match item {
-            Ok(item) => encode(item),
-            Err(error) => Event::default()
-                .event("problem")
-                .json_data(Problem::from(error).document()),
-        });
+    let events = stream::iter(first.map(Ok)).chain(items).map(move |item| match item {
+        Ok(item) => encode(item),
+        Err(error) => Event::default().event("problem").json_data(Problem::from(error).document()),
+    });
     let keep_alive = axum::response::sse::KeepAlive::new().interval(KEEP_ALIVE);
     // Without this header, nginx buffers the events.
     let headers = [("x-accel-buffering", "no")];
@@ -73,11 +69,7 @@ pub(super) async fn keep_reconnecting(request: Request, next: Next) -> Response 
     let (mut head, problem) = response.into_parts();
     let problem = to_bytes(problem, usize::MAX).await.unwrap_or_default();
     let event = event.data(String::from_utf8_lossy(&problem));
-    for name in [
-        header::CONTENT_TYPE,
-        header::CONTENT_LENGTH,
-        header::RETRY_AFTER,
-    ] {
+    for name in [header::CONTENT_TYPE, header::CONTENT_LENGTH, header::RETRY_AFTER] {
         head.headers.remove(name);
     }
     let events = Sse::new(stream::iter([Ok::<_, Infallible>(event)]));

@@ -26,9 +26,7 @@ pub(super) fn parse<T: DeserializeOwned>(text: &[u8]) -> serde_json::Result<T> {
 fn normalize(field: &str, value: &mut Value) {
     let number = match value {
         Value::Object(fields) => {
-            return fields
-                .iter_mut()
-                .for_each(|(name, value)| normalize(name, value));
+            return fields.iter_mut().for_each(|(name, value)| normalize(name, value));
         }
         Value::Array(items) => return items.iter_mut().for_each(|item| normalize("", item)),
         Value::String(word) if matches!(field, "mode" | "durability") => {

@@ -112,20 +112,13 @@ pub(super) async fn get(
     let mut parse = || -> Result<_, Error> {
         let consistency = call.query.consistency()?;
         call.query.done()?;
-        Ok((
-            consistency,
-            call.session_context()?,
-            call.preconditions(false)?,
-        ))
+        Ok((consistency, call.session_context()?, call.preconditions(false)?))
     };
     let (consistency, context, mut preconditions) = parse().map_err(|error| Problem::of(&error))?;
     let message = kv::GetRequest {
         namespace: call.namespace.clone(),
         key: call.key.clone(),
-        read: Some(kv::ReadOptions {
-            consistency,
-            ..Default::default()
-        }),
+        read: Some(kv::ReadOptions { consistency, ..Default::default() }),
     };
     let found = api.get(&context, message).await?;
     let receipt = receipt_of(found.receipt, context.session(), true);
@@ -153,10 +146,7 @@ pub(super) async fn get(
         let admitted = account.admit(found.value.len());
         admitted.map_err(|error| Problem::of(&error))?;
     }
-    headers.insert(
-        header::CONTENT_TYPE,
-        HeaderValue::from_static("application/octet-stream"),
-    );
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
     Ok((headers, Body::from(found.value)).into_response())
 }
 
@@ -218,10 +208,7 @@ pub(super) async fn put(
     if let Ok(tag) = HeaderValue::try_from(etag(version)) {
         headers.insert(header::ETAG, tag);
     }
-    let body = Put {
-        version: version.into(),
-        receipt: Receipt::from(&receipt),
-    };
+    let body = Put { version: version.into(), receipt: Receipt::from(&receipt) };
     Ok((headers, Json(body)).into_response())
 }
 
@@ -271,11 +258,7 @@ pub(super) async fn delete(
     };
     let receipt = receipt_of(receipt, write.context.session(), false);
     let headers = write.response_headers(&receipt);
-    let body = Deleted {
-        existed,
-        version: version.into(),
-        receipt: Receipt::from(&receipt),
-    };
+    let body = Deleted { existed, version: version.into(), receipt: Receipt::from(&receipt) };
     Ok((headers, Json(body)).into_response())
 }
 
@@ -297,11 +280,8 @@ impl Write {
             if !request_id.is_empty() {
                 preconditions.check_repeatable()?;
             }
-            let ttl_ms = if has_value {
-                call.query.millis("ttl_ms", 0..=MAX_TTL_MS)?
-            } else {
-                None
-            };
+            let ttl_ms =
+                if has_value { call.query.millis("ttl_ms", 0..=MAX_TTL_MS)? } else { None };
             call.query.done()?;
             Ok(Write {
                 preconditions,

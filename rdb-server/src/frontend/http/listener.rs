@@ -71,10 +71,7 @@ pub(crate) async fn serve(
         inner: BoundedListener::new(port, config),
         tls,
     };
-    let served = axum::serve(
-        listener,
-        routes.into_make_service_with_connect_info::<Remote>(),
-    );
+    let served = axum::serve(listener, routes.into_make_service_with_connect_info::<Remote>());
     if let Err(error) = served.with_graceful_shutdown(stop.cancelled_owned()).await {
         tracing::error!(%error, "the HTTP port is closed");
     }
@@ -118,15 +115,7 @@ impl Listener for TlsListener {
         let (connection, from) = self.inner.accept().await;
         let close = connection.close.clone();
         let (stream, origin) = Stream::accept(connection, from, self.tls.as_ref(), Protocol::Http);
-        (
-            stream,
-            Remote {
-                origin,
-                listener: self.address,
-                close,
-                account: Arc::default(),
-            },
-        )
+        (stream, Remote { origin, listener: self.address, close, account: Arc::default() })
     }
 
     fn local_addr(&self) -> io::Result<Remote> {
@@ -187,10 +176,7 @@ impl BoundedListener {
             let request = self.config.load().consistency.request_timeout;
             let idle_for = IDLE_TIMEOUT.max(request.saturating_add(RESPONSE_GRACE));
             let close = CancellationToken::new();
-            let open = Activity {
-                moved: Instant::now(),
-                close: close.clone(),
-            };
+            let open = Activity { moved: Instant::now(), close: close.clone() };
             self.next += 1;
             self.open.lock().insert(self.next, open);
             let connection = Connection {
@@ -320,9 +306,7 @@ mod tests {
         let addr = listener.local_addr().unwrap();
         let client = TcpStream::connect(addr).await.unwrap();
         let (connection, _from) =
-            BoundedListener::new(listener, Arc::new(ArcSwap::from_pointee(config)))
-                .accept()
-                .await;
+            BoundedListener::new(listener, Arc::new(ArcSwap::from_pointee(config))).accept().await;
         (connection, client)
     }
 

@@ -28,9 +28,7 @@ pub(super) async fn list(
     request: Request,
 ) -> Result<Response, Problem> {
     let call = HttpRequest::plain_read(&api, request)?;
-    let found = api
-        .list_members(&call.context(), admin::ListMembersRequest::default())
-        .await?;
+    let found = api.list_members(&call.context(), admin::ListMembersRequest::default()).await?;
     Ok(Json(Members::from(found)).into_response())
 }
 
@@ -69,11 +67,7 @@ pub(super) async fn remove(
     });
     let (call, message) = parsed.map_err(Problem::rejected)?;
     let removal = api.remove_member(&call.context(), message).await?;
-    let status = if message.dry_run {
-        StatusCode::OK
-    } else {
-        StatusCode::ACCEPTED
-    };
+    let status = if message.dry_run { StatusCode::OK } else { StatusCode::ACCEPTED };
     Ok((status, Json(Removal::from(removal))).into_response())
 }
 
@@ -102,20 +96,13 @@ pub(super) async fn set_role(
     let mut call = HttpRequest::plain_write(&api, request)?;
     let store_id = store_id(&call).map_err(Problem::rejected)?;
     let Role { non_voting } = call.json().await?;
-    let message = admin::SetMemberRoleRequest {
-        store_id,
-        non_voting,
-    };
-    let warnings = api
-        .set_member_role(&call.context(), message)
-        .await?
-        .warnings;
+    let message = admin::SetMemberRoleRequest { store_id, non_voting };
+    let warnings = api.set_member_role(&call.context(), message).await?.warnings;
     Ok((StatusCode::ACCEPTED, Json(RoleChange { warnings })).into_response())
 }
 
 /// The path segment that other routes use for the namespace.
 fn store_id(call: &HttpRequest) -> Result<u32, Error> {
     let text = &call.namespace;
-    text.parse()
-        .map_err(|_| Error::invalid("id", format!("{text:?} is not a store id")))
+    text.parse().map_err(|_| Error::invalid("id", format!("{text:?} is not a store id")))
 }

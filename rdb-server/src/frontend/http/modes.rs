@@ -90,11 +90,7 @@ pub(super) async fn switch(
     if wait {
         let changes = api.update_namespace_mode(&call.context(), &message).await?;
         let encode = |change| Event::default().json_data(ModeChange::from(change));
-        return Ok((
-            StatusCode::ACCEPTED,
-            events::respond(changes, encode).await?,
-        )
-            .into_response());
+        return Ok((StatusCode::ACCEPTED, events::respond(changes, encode).await?).into_response());
     }
     let change = update_mode(&api, &call, message).await?;
     Ok(match change.plan {
@@ -106,10 +102,7 @@ pub(super) async fn switch(
 /// A store's id as the service takes it, which has fewer numbers than JSON.
 fn store_id(Number(number): Number) -> Result<u32, Error> {
     let id = StoreId::new(number).ok_or_else(|| {
-        let text = format!(
-            "{number} is not a store id: ids range from 1 to {}",
-            StoreId::MAX
-        );
+        let text = format!("{number} is not a store id: ids range from 1 to {}", StoreId::MAX);
         Error::invalid("accept_missing", text)
     })?;
     Ok(u32::from(id.get()))

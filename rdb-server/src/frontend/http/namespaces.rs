@@ -87,11 +87,8 @@ pub(super) async fn describe(
     request: Request,
 ) -> Result<Response, Problem> {
     let call = HttpRequest::plain_read(&api, request)?;
-    Ok(Json(Namespace::from(
-        api.describe_namespace(&call.context(), &call.namespace)
-            .await?,
-    ))
-    .into_response())
+    Ok(Json(Namespace::from(api.describe_namespace(&call.context(), &call.namespace).await?))
+        .into_response())
 }
 
 /// Replace a namespace's policies
@@ -147,9 +144,7 @@ pub(super) async fn change(
     let change: NamespaceChange = call.json().await?;
     let only = change.policies.0.names();
     if only.is_empty() {
-        let unchanged = api
-            .describe_namespace(&call.context(), &call.namespace)
-            .await?;
+        let unchanged = api.describe_namespace(&call.context(), &call.namespace).await?;
         return Ok(Json(Namespace::from(unchanged)).into_response());
     }
     update(&api, &call, change.policies.0.to_wire(), only).await
@@ -193,9 +188,7 @@ pub(super) async fn set_quota(
 ) -> Result<Response, Problem> {
     let mut call = HttpRequest::plain_write(&api, request)?;
     let change: QuotaChange = call.json().await?;
-    let updated = api
-        .set_quota(&call.context(), change.to_wire(call.namespace.clone()))
-        .await?;
+    let updated = api.set_quota(&call.context(), change.to_wire(call.namespace.clone())).await?;
     Ok(Json(Namespace::from(updated)).into_response())
 }
 
@@ -220,8 +213,7 @@ pub(super) async fn delete(
     request: Request,
 ) -> Result<Response, Problem> {
     let call = HttpRequest::plain_write(&api, request)?;
-    api.delete_namespace(&call.context(), &call.namespace)
-        .await?;
+    api.delete_namespace(&call.context(), &call.namespace).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
@@ -245,9 +237,7 @@ pub(super) async fn replication(
     request: Request,
 ) -> Result<Response, Problem> {
     let call = HttpRequest::plain_read(&api, request)?;
-    let regions = api
-        .replication_status(&call.context(), &call.namespace)
-        .await?;
+    let regions = api.replication_status(&call.context(), &call.namespace).await?;
     let regions = regions.into_iter().map(Into::into).collect();
     Ok(Json(Replication { regions }).into_response())
 }

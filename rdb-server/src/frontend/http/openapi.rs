@@ -65,34 +65,20 @@ pub(super) struct ApiDoc;
 /// The address names a namespace.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Path)]
-#[expect(
-    dead_code,
-    reason = "it describes a parameter, which `HttpRequest` reads"
-)]
+#[expect(dead_code, reason = "it describes a parameter, which `HttpRequest` reads")]
 pub(super) struct NamespacePath {
     /// The namespace: 1 to 64 of `a-z 0-9 _ . -`, starting with a letter
-    #[param(
-        pattern = "^[a-z][a-z0-9_.-]{0,63}$",
-        max_length = 64,
-        example = "default"
-    )]
+    #[param(pattern = "^[a-z][a-z0-9_.-]{0,63}$", max_length = 64, example = "default")]
     ns: String,
 }
 
 /// The address names a namespace and a key.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Path)]
-#[expect(
-    dead_code,
-    reason = "it describes parameters, which `HttpRequest` reads"
-)]
+#[expect(dead_code, reason = "it describes parameters, which `HttpRequest` reads")]
 pub(super) struct KeyPath {
     /// The namespace: 1 to 64 of `a-z 0-9 _ . -`, starting with a letter
-    #[param(
-        pattern = "^[a-z][a-z0-9_.-]{0,63}$",
-        max_length = 64,
-        example = "default"
-    )]
+    #[param(pattern = "^[a-z][a-z0-9_.-]{0,63}$", max_length = 64, example = "default")]
     ns: String,
     /// The key: any bytes, percent-encoded. A slash may be written as `%2F` or as it is. PUT accepts
     /// up to `limits.max_key` bytes
@@ -113,10 +99,7 @@ pub(super) struct RequestIdHeader {
 /// The preconditions of a request for a key.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
-#[expect(
-    dead_code,
-    reason = "it describes headers, which `Preconditions` reads"
-)]
+#[expect(dead_code, reason = "it describes headers, which `Preconditions` reads")]
 pub(super) struct PreconditionHeaders {
     /// Proceed only if the key has one of these versions, in `ETag` form: `"123", "456"`. `*` means
     /// any version, and `"0"` that the key does not exist. With a request id, name one version
@@ -159,32 +142,17 @@ const COMMON_ERRORS: [(u16, &str); 13] = [
         401,
         "UNAUTHENTICATED: auth is enabled, and the token is missing, unknown, expired or revoked",
     ),
-    (
-        403,
-        "PERMISSION_DENIED: the token lacks a grant, or the Host or Origin is not allowed",
-    ),
-    (
-        408,
-        "The body did not arrive within `consistency.request_timeout`",
-    ),
+    (403, "PERMISSION_DENIED: the token lacks a grant, or the Host or Origin is not allowed"),
+    (408, "The body did not arrive within `consistency.request_timeout`"),
     (
         409,
         "The request conflicts with the state of the namespace or cluster: WRONG_MODE, ALREADY_EXISTS, SWITCH_IN_PROGRESS, CLOCK_SKEW, ...",
     ),
-    (
-        414,
-        "The URL is longer than 65534 bytes; the response has no body",
-    ),
+    (414, "The URL is longer than 65534 bytes; the response has no body"),
     (429, "OVERLOADED or QUOTA_EXCEEDED"),
-    (
-        431,
-        "The headers are too long or too many; the response has no body",
-    ),
+    (431, "The headers are too long or too many; the response has no body"),
     (500, "CORRUPTION, or an internal error"),
-    (
-        501,
-        "UNIMPLEMENTED in this version, such as a transfer coding other than chunked",
-    ),
+    (501, "UNIMPLEMENTED in this version, such as a transfer coding other than chunked"),
     (
         503,
         "Temporarily unavailable: NO_QUORUM, NOT_READY, MODE_SWITCHING, ... `Retry-After` is sent only when a retry is safe",
@@ -207,9 +175,7 @@ impl IntoResponses for CommonErrors {
 fn problem(meaning: &str) -> ResponseBuilder {
     let schema = Ref::from_schema_name("Problem");
     let content = ContentBuilder::new().schema(Some(schema)).build();
-    ResponseBuilder::new()
-        .description(meaning)
-        .content(MEDIA_TYPE, content)
+    ResponseBuilder::new().description(meaning).content(MEDIA_TYPE, content)
 }
 
 /// What the macros cannot say.
@@ -221,10 +187,8 @@ impl Modify for Common {
         let token = SecurityRequirement::new("token", [""; 0]);
         api.security = Some(vec![SecurityRequirement::default(), token]);
         let components = api.components.get_or_insert_default();
-        components.add_security_scheme(
-            "token",
-            SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)),
-        );
+        components
+            .add_security_scheme("token", SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)));
         for (status, meaning) in COMMON_ERRORS {
             let response = match status {
                 // hyper sends these, without a body.
@@ -243,13 +207,7 @@ impl Modify for Common {
             }
         }
         let operations = api.paths.paths.values_mut().flat_map(|item| {
-            [
-                &mut item.get,
-                &mut item.put,
-                &mut item.post,
-                &mut item.patch,
-                &mut item.delete,
-            ]
+            [&mut item.get, &mut item.put, &mut item.post, &mut item.patch, &mut item.delete]
         });
         let mut operations: Vec<_> = operations.flatten().collect();
         for operation in &mut operations {
@@ -269,9 +227,8 @@ impl Modify for Common {
                 responses.insert("415".to_owned(), problem(meaning).into());
             }
         }
-        let parameters = operations
-            .into_iter()
-            .flat_map(|operation| operation.parameters.iter_mut().flatten());
+        let parameters =
+            operations.into_iter().flat_map(|operation| operation.parameters.iter_mut().flatten());
         for parameter in parameters {
             // A parameter that is optional is left out; there is no null in an address or a header.
             if let RefOr::T(parameter) = parameter

@@ -70,12 +70,7 @@ impl Preconditions {
         };
         let modified_since = date(headers, &header::IF_MODIFIED_SINCE)
             .filter(|_| !is_write && if_none_match.is_none());
-        Ok(Preconditions {
-            if_match,
-            if_none_match,
-            unmodified_since,
-            modified_since,
-        })
+        Ok(Preconditions { if_match, if_none_match, unmodified_since, modified_since })
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -154,11 +149,7 @@ impl Preconditions {
 
 /// The tags of a header, which may span several lines.
 fn tags(headers: &HeaderMap, name: &HeaderName, field: &str) -> Result<Option<Tags>, Error> {
-    let lines: Vec<&[u8]> = headers
-        .get_all(name)
-        .iter()
-        .map(|line| line.as_bytes())
-        .collect();
+    let lines: Vec<&[u8]> = headers.get_all(name).iter().map(|line| line.as_bytes()).collect();
     if lines.is_empty() {
         return Ok(None);
     }
@@ -223,9 +214,7 @@ pub(super) async fn guard(
     let names_a_store = request.uri().path().starts_with("/v1/members/");
     let call = HttpRequest::of(&api, request).map_err(reject)?;
     if !call.namespace.is_empty() && !names_a_store {
-        let found = api
-            .describe_namespace(&call.context(), &call.namespace)
-            .await;
+        let found = api.describe_namespace(&call.context(), &call.namespace).await;
         found.map_err(|failed| reject(failed.error))?;
     }
     Err(Problem::unversioned().with("outcome", Outcome::NotApplied.as_str()))

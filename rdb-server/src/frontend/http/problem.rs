@@ -218,13 +218,7 @@ impl Problem {
 
     /// The body.
     pub(super) fn document(&self) -> Document {
-        let Inner {
-            status,
-            reason,
-            detail,
-            retry_after,
-            ..
-        } = &*self.0;
+        let Inner { status, reason, detail, retry_after, .. } = &*self.0;
         let mut metadata = self.0.metadata.clone();
         Document {
             kind: format!("urn:flaredb:reason:{reason}"),
@@ -273,10 +267,7 @@ impl From<ApiError> for Problem {
     fn from(failed: ApiError) -> Problem {
         let retry_after = failed.error.retry_after(failed.idempotent);
         let error = failed.error;
-        let of_value = error
-            .metadata
-            .get("field")
-            .is_some_and(|field| field == "value");
+        let of_value = error.metadata.get("field").is_some_and(|field| field == "value");
         let http = match error.code() {
             Code::Unauthenticated => StatusCode::UNAUTHORIZED,
             Code::PermissionDenied => StatusCode::FORBIDDEN,
@@ -315,12 +306,7 @@ fn status_of(reason: Reason) -> StatusCode {
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
         let document = self.document();
-        let Inner {
-            status,
-            retry_after,
-            headers,
-            ..
-        } = *self.0;
+        let Inner { status, retry_after, headers, .. } = *self.0;
         // Text and numbers only: it cannot fail, and a refusal without words is one all the same.
         let text = serde_json::to_vec(&document).unwrap_or_default();
         let mut response = Response::new(Body::from(text));

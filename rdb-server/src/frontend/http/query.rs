@@ -82,11 +82,8 @@ impl Query {
         };
         let (low, high) = (*range.start(), *range.end());
         let digits = text.strip_prefix('-').unwrap_or(&text);
-        let number: Option<i64> = digits
-            .bytes()
-            .all(|byte| byte.is_ascii_digit())
-            .then(|| text.parse().ok())
-            .flatten();
+        let number: Option<i64> =
+            digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse().ok()).flatten();
         match number {
             Some(number) if range.contains(&number) => Ok(Some(number)),
             _ => Err(Error::invalid(
@@ -102,10 +99,9 @@ impl Query {
         match self.word(name)?.as_deref() {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
-            Some(text) => Err(Error::invalid(
-                name,
-                format!("{name} is {text:?}; it must be true or false"),
-            )),
+            Some(text) => {
+                Err(Error::invalid(name, format!("{name} is {text:?}; it must be true or false")))
+            }
         }
     }
 
@@ -144,10 +140,9 @@ impl Query {
     pub(super) fn done(&self) -> Result<(), Error> {
         match self.0.keys().next() {
             None => Ok(()),
-            Some(name) => Err(Error::invalid(
-                name,
-                format!("unknown parameter {name:?}; see /docs"),
-            )),
+            Some(name) => {
+                Err(Error::invalid(name, format!("unknown parameter {name:?}; see /docs")))
+            }
         }
     }
 }

@@ -108,10 +108,7 @@ impl HttpRequest {
             return Ok(None);
         };
         if given.next().is_some() {
-            return Err(Error::invalid(
-                name.as_str(),
-                format!("the header {name} is given twice"),
-            ));
+            return Err(Error::invalid(name.as_str(), format!("the header {name} is given twice")));
         }
         value.to_str().map(Some).map_err(|_| {
             Error::invalid(
@@ -168,9 +165,7 @@ impl HttpRequest {
 
     /// The text of a JSON body, up to the limit that `key` sets.
     pub(super) async fn json_text(&mut self, key: &str, limit: u64) -> Result<Bytes, Problem> {
-        let kind = self
-            .header(&header::CONTENT_TYPE)
-            .map_err(Problem::rejected)?;
+        let kind = self.header(&header::CONTENT_TYPE).map_err(Problem::rejected)?;
         let kind = kind.unwrap_or_default();
         let essence = kind.split(';').next().unwrap_or_default().trim();
         let is_json = essence.eq_ignore_ascii_case("application/json")

@@ -67,10 +67,7 @@ impl ScanParams {
             namespace: call.namespace.clone(),
         };
         query.done()?;
-        let options = kv::ReadOptions {
-            consistency: read,
-            ..Default::default()
-        };
+        let options = kv::ReadOptions { consistency: read, ..Default::default() };
         Ok((params, options))
     }
 
@@ -114,11 +111,8 @@ impl ScanParams {
 
     /// The address of what follows `last`.
     fn next(&self, last: &[u8]) -> String {
-        let mut text = format!(
-            "/v1/kv/{}?limit={}",
-            percent_encode(self.namespace.as_bytes()),
-            self.limit
-        );
+        let mut text =
+            format!("/v1/kv/{}?limit={}", percent_encode(self.namespace.as_bytes()), self.limit);
         let bytes = [
             ("prefix", Some(&self.prefix)),
             ("start", Some(&self.start)),
@@ -172,13 +166,9 @@ pub(super) async fn list(
 ) -> Result<Response, Problem> {
     let mut call = HttpRequest::of(&api, request).map_err(|error| Problem::of(&error))?;
     let (params, read) = ScanParams::of(&mut call).map_err(|error| Problem::of(&error))?;
-    let context = call
-        .session_context()
-        .map_err(|error| Problem::of(&error))?;
+    let context = call.session_context().map_err(|error| Problem::of(&error))?;
     let before = context.session().clone();
-    let mut pages = api
-        .scan(&context, params.scan(read), Some(PAGE_TIMEOUT))
-        .await?;
+    let mut pages = api.scan(&context, params.scan(read), Some(PAGE_TIMEOUT)).await?;
     // While nothing is sent, an error can still set the status.
     let first = match pages.next().await {
         Some(page) => page?,
@@ -190,16 +180,10 @@ pub(super) async fn list(
         written: 0,
         last: None,
         more: false,
-        receipt: kv::Receipt {
-            session: before.clone(),
-            ..Default::default()
-        },
+        receipt: kv::Receipt { session: before.clone(), ..Default::default() },
         before,
     };
-    let headers = [
-        (header::CONTENT_TYPE, "application/json"),
-        (header::CACHE_CONTROL, "no-store"),
-    ];
+    let headers = [(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")];
     let body = Body::from_stream(document(writer, first, pages));
     Ok((headers, body).into_response())
 }
@@ -325,10 +309,7 @@ mod tests {
     #[test]
     fn a_prefix_with_bounds_is_the_services_to_refuse_with_after_too() {
         for after in [None, Some("p1")] {
-            let params = ScanParams {
-                end: "p4".into(),
-                ..params("p", after, false)
-            };
+            let params = ScanParams { end: "p4".into(), ..params("p", after, false) };
             let scan = params.scan(kv::ReadOptions::default());
             assert_eq!((&scan.prefix[..], &scan.end[..]), (&b"p"[..], &b"p4"[..]));
         }

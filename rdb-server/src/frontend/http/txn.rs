@@ -49,11 +49,7 @@ pub(super) async fn run(
     let memory = text.len() + items * ITEM_BYTES;
     drop(text);
     call.received.resize(memory).map_err(Problem::rejected)?;
-    let request = TxnRequest {
-        namespace: call.namespace,
-        request_id,
-        ..request
-    };
+    let request = TxnRequest { namespace: call.namespace, request_id, ..request };
     let mut response = api.txn(&context, request.clone()).await?;
     let receipt = receipt_of(response.receipt.take(), context.session(), false);
     let headers = receipt_headers(&receipt);

@@ -123,10 +123,7 @@ impl<'de> Deserialize<'de> for Number {
                 if number.fract() == 0.0 && (0.0..=EXACT).contains(&number) {
                     return Ok(Number(number as u64));
                 }
-                Err(E::invalid_value(
-                    serde::de::Unexpected::Float(number),
-                    &self,
-                ))
+                Err(E::invalid_value(serde::de::Unexpected::Float(number), &self))
             }
 
             fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<Number, E> {

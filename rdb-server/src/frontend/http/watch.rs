@@ -71,22 +71,15 @@ pub(super) async fn stream(
 
 fn parse(call: &mut HttpRequest) -> Result<(kv::WatchRequest, Option<Duration>), Error> {
     let query = &mut call.query;
-    let (key, prefix, session) = (
-        query.bytes("key"),
-        query.bytes("prefix"),
-        query.bytes("session"),
-    );
+    let (key, prefix, session) =
+        (query.bytes("key"), query.bytes("prefix"), query.bytes("session"));
     let from_revision = query.number("from_revision", 0..=i64::MAX)?;
     let timeout_ms = query.millis("timeout_ms", 1..=MAX_TIMEOUT_MS)?;
     query.done()?;
     // A browser reconnects to the original URL, so the header must win.
     let (field, token, from_revision) = match call.header(&LAST_EVENT_ID)? {
         Some(id) if !id.is_empty() => ("Last-Event-ID", id.as_bytes(), None),
-        _ => (
-            "session",
-            session.as_deref().unwrap_or_default(),
-            from_revision,
-        ),
+        _ => ("session", session.as_deref().unwrap_or_default(), from_revision),
     };
     let session = BASE64_STANDARD.decode(token).map_err(|error| {
         let text = format!(

@@ -43,10 +43,7 @@ pub(super) struct KeyLocks(RandomState, Vec<Mutex<()>>);
 
 impl Default for KeyLocks {
     fn default() -> KeyLocks {
-        KeyLocks(
-            RandomState::new(),
-            (0..LOCKS).map(|_| Mutex::new(())).collect(),
-        )
+        KeyLocks(RandomState::new(), (0..LOCKS).map(|_| Mutex::new(())).collect())
     }
 }
 
@@ -61,9 +58,8 @@ impl KeyLocks {
             .iter()
             .filter(|(command, args)| command.writes && !is_blind(command.name, args));
         let keys = updates.flat_map(|(command, args)| command.keys_of(args));
-        let in_order: BTreeSet<usize> = keys
-            .map(|key| self.0.hash_one((namespace, key)) as usize % LOCKS)
-            .collect();
+        let in_order: BTreeSet<usize> =
+            keys.map(|key| self.0.hash_one((namespace, key)) as usize % LOCKS).collect();
         let mut guards = Vec::with_capacity(in_order.len());
         for at in in_order {
             guards.push(self.1[at].lock().await);
@@ -74,11 +70,7 @@ impl KeyLocks {
 
 impl Job {
     pub(super) fn of(commands: Vec<(&'static Command, Args)>) -> Job {
-        Job {
-            commands,
-            watched: Watched::new(),
-            is_optional: false,
-        }
+        Job { commands, watched: Watched::new(), is_optional: false }
     }
 
     /// Returns `None` if a watched key has changed.
@@ -104,10 +96,7 @@ impl Job {
         let arguments: usize = self.commands.iter().map(|(_, args)| args.len()).sum();
         let has_unknown_keys = |command: &Command| command.keys[0] == 0;
         arguments + self.watched.len() > INLINE_ARGUMENTS
-            || self
-                .commands
-                .iter()
-                .any(|(command, _)| has_unknown_keys(command))
+            || self.commands.iter().any(|(command, _)| has_unknown_keys(command))
     }
 }
 
@@ -118,34 +107,18 @@ fn too_contended() -> Failure {
 
 /// Returns the replies, or `None` if a watched key has changed.
 pub(super) async fn run(session: &Session, job: Job) -> Outcome<Option<Vec<Reply>>> {
-    let Session {
-        shared, namespace, ..
-    } = session;
-    let (context, deadline, job) = (
-        session.context(),
-        shared.api.default_deadline(),
-        Arc::new(job),
-    );
+    let Session { shared, namespace, .. } = session;
+    let (context, deadline, job) =
+        (session.context(), shared.api.default_deadline(), Arc::new(job));
     let _guards = timeout_at(deadline, shared.locks.lock(namespace, &job))
         .await
         .map_err(|_| too_contended())?;
     // Another attempt needs time to finish, or its outcome would be unknown.
-    let last_start = || {
-        deadline
-            - shared
-                .api
-                .config()
-                .consistency
-                .request_timeout
-                .min(MAX_TIMEOUT)
-                / 10
-    };
+    let last_start =
+        || deadline - shared.api.config().consistency.request_timeout.min(MAX_TIMEOUT) / 10;
     let (mut needs_strong, mut has_advanced_time, mut conflicts) = (false, false, 0);
     loop {
-        let snapshot = shared
-            .api
-            .snapshot(&context, namespace, needs_strong)
-            .await?;
+        let snapshot = shared.api.snapshot(&context, namespace, needs_strong).await?;
         let mut db = Db::new(session, snapshot);
         let (db, replies) = match (job.may_be_slow(), job.clone()) {
             (true, job) => {
@@ -178,10 +151,8 @@ pub(super) async fn run(session: &Session, job: Job) -> Outcome<Option<Vec<Reply
             }
             replies => replies?,
         };
-        if let Some(key) = db
-            .overdue
-            .as_ref()
-            .filter(|_| !has_advanced_time && db.snapshot.is_strong())
+        if let Some(key) =
+            db.overdue.as_ref().filter(|_| !has_advanced_time && db.snapshot.is_strong())
         {
             has_advanced_time = true;
             advance_time(session, &context, key).await;
@@ -225,24 +196,14 @@ fn commit_succeeded(
 async fn advance_time(session: &Session, context: &RequestContext, key: &Bytes) {
     let nothing = Write::Txn(TxnRequest::when([Compare::exists(key.clone(), true)], []));
     // If this fails, the key expires a little later.
-    session
-        .shared
-        .api
-        .write_all(context, &session.namespace, vec![nothing])
-        .await;
+    session.shared.api.write_all(context, &session.namespace, vec![nothing]).await;
 }
 
 /// Records the state of keys for `WATCH`.
 pub(super) async fn mark(session: &Session, keys: &[Bytes]) -> Outcome<Vec<Option<KeyMark>>> {
-    let snapshot = session
-        .shared
-        .api
-        .snapshot(&session.context(), &session.namespace, true)
-        .await?;
+    let snapshot =
+        session.shared.api.snapshot(&session.context(), &session.namespace, true).await?;
     let db = Db::new(session, snapshot);
     db.require_strong()?;
-    Ok(keys
-        .iter()
-        .map(|key| db.snapshot.mark(key))
-        .collect::<Result<_, _>>()?)
+    Ok(keys.iter().map(|key| db.snapshot.mark(key)).collect::<Result<_, _>>()?)
 }

@@ -44,30 +44,15 @@ const ALL: [i64; 3] = [1, -1, 1];
 const PAIRS: [i64; 3] = [1, -1, 2];
 
 const fn read(name: &'static str, arity: i64, keys: [i64; 3], run: DataFn) -> Command {
-    Command {
-        name,
-        arity,
-        keys,
-        writes: false,
-        handler: Handler::Data(run),
-    }
+    Command { name, arity, keys, writes: false, handler: Handler::Data(run) }
 }
 
 const fn write(name: &'static str, arity: i64, keys: [i64; 3], run: DataFn) -> Command {
-    Command {
-        writes: true,
-        ..read(name, arity, keys, run)
-    }
+    Command { writes: true, ..read(name, arity, keys, run) }
 }
 
 const fn other(name: &'static str, arity: i64, handler: Handler) -> Command {
-    Command {
-        name,
-        arity,
-        keys: NONE,
-        writes: false,
-        handler,
-    }
+    Command { name, arity, keys: NONE, writes: false, handler }
 }
 
 pub(super) static COMMANDS: &[Command] = &[
@@ -110,20 +95,14 @@ pub(super) static COMMANDS: &[Command] = &[
     other("scan", -2, Handler::Whole(scan::scan)),
     other("keys", 2, Handler::Whole(scan::keys)),
     other("dbsize", 1, Handler::Whole(scan::dbsize)),
-    Command {
-        writes: true,
-        ..other("flushdb", -1, Handler::Whole(scan::flushdb))
-    },
+    Command { writes: true, ..other("flushdb", -1, Handler::Whole(scan::flushdb)) },
     write("eval", -3, NONE, script::eval),
     write("evalsha", -3, NONE, script::eval),
     other("script", -2, Handler::Server(script::manage)),
     other("multi", 1, Handler::Control),
     other("exec", 1, Handler::Control),
     other("discard", 1, Handler::Control),
-    Command {
-        keys: ALL,
-        ..other("watch", -2, Handler::Control)
-    },
+    Command { keys: ALL, ..other("watch", -2, Handler::Control) },
     other("unwatch", 1, Handler::Plain(|_, _| Ok(Reply::ok()))),
     other("readonly", 1, Handler::Plain(|_, _| Ok(Reply::ok()))),
     other("quit", -1, Handler::Control),
@@ -136,11 +115,7 @@ pub(super) static COMMANDS: &[Command] = &[
     other("config", -2, Handler::Server(server::config)),
     other("info", -1, Handler::Plain(server::info)),
     other("ping", -1, Handler::Plain(server::ping)),
-    other(
-        "echo",
-        2,
-        Handler::Plain(|_, args| Ok(Reply::Bulk(args[1].clone()))),
-    ),
+    other("echo", 2, Handler::Plain(|_, args| Ok(Reply::Bulk(args[1].clone())))),
     other("time", 1, Handler::Plain(server::time)),
 ];
 
@@ -195,10 +170,7 @@ pub(super) fn find(args: &[Bytes]) -> Outcome<&'static Command> {
         Some(it) => wrong_arity(it.name),
         None => {
             let (name, shown) = (word(&args[0]), quoted(&args[0]));
-            match OUT_OF_SCOPE
-                .iter()
-                .find(|(_, names)| names.split(' ').any(|it| it == name))
-            {
+            match OUT_OF_SCOPE.iter().find(|(_, names)| names.split(' ').any(|it| it == name)) {
                 Some((kind, _)) => err(format_args!(
                     "unsupported command {shown}: FlareDB stores strings and does not support {kind}"
                 )),
@@ -222,20 +194,10 @@ impl Command {
         args: &'a [Bytes],
     ) -> impl Iterator<Item = &'a Bytes> + use<'a> {
         let [first, last, step] = match self.is_script() {
-            true => [
-                3,
-                parse_integer(&args[2])
-                    .unwrap_or(0)
-                    .max(0)
-                    .saturating_add(2),
-                1,
-            ],
+            true => [3, parse_integer(&args[2]).unwrap_or(0).max(0).saturating_add(2), 1],
             false => self.keys,
         };
         let end = usize::try_from(last).map_or(args.len(), |last| last.saturating_add(1));
-        args.iter()
-            .take(end)
-            .skip(first.max(1) as usize)
-            .step_by(step.max(1) as usize)
+        args.iter().take(end).skip(first.max(1) as usize).step_by(step.max(1) as usize)
     }
 }

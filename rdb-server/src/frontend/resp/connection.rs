@@ -70,12 +70,7 @@ pub(super) async fn serve(
                 }
             };
         }
-        let Connection {
-            session,
-            input,
-            parser,
-            ..
-        } = &mut connection;
+        let Connection { session, input, parser, .. } = &mut connection;
         sender.take(session, input.len() + parser.buffered_bytes());
         let was_logged_in = !must_log_in;
         must_log_in = !session.is_logged_in();
@@ -112,9 +107,7 @@ pub(super) async fn serve(
     let close = async {
         sender.send().await?;
         sender.writer.shutdown().await?;
-        tokio::io::copy(&mut reader, &mut tokio::io::sink())
-            .await
-            .map(drop)
+        tokio::io::copy(&mut reader, &mut tokio::io::sink()).await.map(drop)
     };
     match stop.is_cancelled() && is_flushed {
         true => Ok(()),
@@ -151,8 +144,7 @@ impl<W: AsyncWrite + Unpin> Sender<W> {
     }
 
     fn recharge(&mut self) {
-        self.charge
-            .resize(self.input_bytes + self.output.remaining());
+        self.charge.resize(self.input_bytes + self.output.remaining());
     }
 
     /// Sends all replies. Cancelling it loses nothing.
@@ -184,11 +176,7 @@ impl Connection {
         let session = &mut self.session;
         if self.commands.is_empty() && self.invalid.is_none() && !self.input.is_empty() {
             // A login changes the size limit, so nothing is parsed beyond one.
-            let mut free = if session.is_logged_in() {
-                READ_AHEAD_BYTES
-            } else {
-                1
-            };
+            let mut free = if session.is_logged_in() { READ_AHEAD_BYTES } else { 1 };
             let max_bytes = session.max_command_bytes();
             while free > 0 {
                 match self.parser.next(&mut self.input, max_bytes) {

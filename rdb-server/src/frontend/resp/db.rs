@@ -121,11 +121,7 @@ impl Db {
     /// The stored value, whatever this transaction has written.
     pub(super) fn read(&mut self, key: &Bytes) -> Result<Option<Value>, Error> {
         let record = self.snapshot.get(key)?;
-        self.note(
-            key,
-            record.as_ref(),
-            Read::Version(record.as_ref().map_or(0, |it| it.stamp.0)),
-        )?;
+        self.note(key, record.as_ref(), Read::Version(record.as_ref().map_or(0, |it| it.stamp.0)))?;
         Ok(record.map(|record| Value {
             bytes: record.value,
             expiry: match record.expires_at_ms {
@@ -170,11 +166,7 @@ impl Db {
             let record = self.snapshot.get(key)?;
             self.note(key, record.as_ref(), Read::Exists(true))?;
         }
-        for (key, value) in self
-            .writes
-            .iter()
-            .filter(|(key, _)| key.starts_with(&prefix))
-        {
+        for (key, value) in self.writes.iter().filter(|(key, _)| key.starts_with(&prefix)) {
             match value {
                 Some(_) => keys.insert(key.clone()),
                 None => keys.remove(key),
@@ -185,10 +177,7 @@ impl Db {
 
     /// Stores a value, or deletes the key if the value has already expired.
     pub(super) fn put(&mut self, key: &Bytes, bytes: Bytes, expiry: Expiry) -> Result<(), Error> {
-        if self
-            .expires_at(expiry)
-            .is_some_and(|at_ms| at_ms <= self.now_ms)
-        {
+        if self.expires_at(expiry).is_some_and(|at_ms| at_ms <= self.now_ms) {
             return self.delete(key);
         }
         self.write(key, Some(Value { bytes, expiry }))
@@ -202,13 +191,7 @@ impl Db {
         bytes: impl Into<Bytes>,
     ) -> Result<(), Error> {
         let expiry = old.map_or(Expiry::Default, |old| old.expiry);
-        self.write(
-            key,
-            Some(Value {
-                bytes: bytes.into(),
-                expiry,
-            }),
-        )
+        self.write(key, Some(Value { bytes: bytes.into(), expiry }))
     }
 
     pub(super) fn delete(&mut self, key: &Bytes) -> Result<(), Error> {
@@ -216,25 +199,20 @@ impl Db {
     }
 
     fn write(&mut self, key: &Bytes, value: Option<Value>) -> Result<(), Error> {
-        self.snapshot
-            .check_write(write_of(key.clone(), value.clone()))?;
+        self.snapshot.check_write(write_of(key.clone(), value.clone()))?;
         let size =
             |value: &Option<Value>| key.len() + value.as_ref().map_or(0, |it| it.bytes.len());
         let added = size(&value);
-        self.held_bytes -= self
-            .writes
-            .insert(key.clone(), value)
-            .map_or(0, |old| size(&old));
+        self.held_bytes -= self.writes.insert(key.clone(), value).map_or(0, |old| size(&old));
         self.hold(added)
     }
 
     /// The Unix time of an expiry in milliseconds, or `None` for never.
     pub(super) fn expires_at(&self, expiry: Expiry) -> Option<i64> {
         match expiry {
-            Expiry::Default => self
-                .snapshot
-                .default_ttl_ms()
-                .map(|ttl_ms| self.now_ms.saturating_add(ttl_ms)),
+            Expiry::Default => {
+                self.snapshot.default_ttl_ms().map(|ttl_ms| self.now_ms.saturating_add(ttl_ms))
+            }
             Expiry::Never => None,
             Expiry::After(ttl_ms) => Some(self.now_ms.saturating_add(ttl_ms)),
             Expiry::At(at_ms) => Some(at_ms),
@@ -246,28 +224,16 @@ impl Db {
         if !self.snapshot.is_strong() || self.writes.is_empty() {
             return (
                 self.snapshot,
-                self.writes
-                    .into_iter()
-                    .map(|(key, value)| write_of(key, value))
-                    .collect(),
+                self.writes.into_iter().map(|(key, value)| write_of(key, value)).collect(),
             );
         }
         let compares = self.reads.into_iter().map(|(key, read)| match read {
             Read::Version(version) => Compare::version(key, version),
             Read::Exists(exists) => Compare::exists(key, exists),
         });
-        let counts = self
-            .counts
-            .into_iter()
-            .map(|(prefix, count)| Compare::count(prefix, count));
-        let ops = self
-            .writes
-            .into_iter()
-            .flat_map(|(key, value)| ops_of(key, value));
-        (
-            self.snapshot,
-            vec![Write::Txn(TxnRequest::when(compares.chain(counts), ops))],
-        )
+        let counts = self.counts.into_iter().map(|(prefix, count)| Compare::count(prefix, count));
+        let ops = self.writes.into_iter().flat_map(|(key, value)| ops_of(key, value));
+        (self.snapshot, vec![Write::Txn(TxnRequest::when(compares.chain(counts), ops))])
     }
 }
 
@@ -279,28 +245,12 @@ fn write_of(key: Bytes, value: Option<Value>) -> Write {
 }
 
 fn ops_of(key: Bytes, value: Option<Value>) -> Vec<TxnOp> {
-    let Some(Value {
-        bytes: value,
-        expiry,
-    }) = value
-    else {
+    let Some(Value { bytes: value, expiry }) = value else {
         return vec![TxnOp::delete(key)];
     };
-    let put = |ttl_ms| {
-        Op::Put(Put {
-            key: key.clone(),
-            value,
-            ttl_ms,
-        })
-        .into()
-    };
+    let put = |ttl_ms| Op::Put(Put { key: key.clone(), value, ttl_ms }).into();
     let set_expiry = |expires_at_ms| {
-        Op::SetExpiry(SetExpiry {
-            key: key.clone(),
-            ttl_ms: 0,
-            expires_at_ms,
-        })
-        .into()
+        Op::SetExpiry(SetExpiry { key: key.clone(), ttl_ms: 0, expires_at_ms }).into()
     };
     match expiry {
         Expiry::Default => vec![put(0)],

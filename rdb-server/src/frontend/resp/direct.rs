@@ -30,24 +30,15 @@ pub(super) async fn run(session: &Session, commands: &mut VecDeque<Args>) -> Vec
         return get_all(session, commands.drain(..reads).collect()).await;
     }
     let now_ms = api.unix_ms();
-    let writes = commands
-        .iter()
-        .take(MAX_WRITES)
-        .map_while(|args| write_of(args, now_ms));
+    let writes = commands.iter().take(MAX_WRITES).map_while(|args| write_of(args, now_ms));
     let (writes, to_replies): (Vec<Write>, Vec<ToReply>) = writes.unzip();
     if writes.is_empty() {
         return Vec::new();
     }
     commands.drain(..writes.len());
-    let results = api
-        .write_all(&session.context(), &session.namespace, writes)
-        .await;
+    let results = api.write_all(&session.context(), &session.namespace, writes).await;
     let reply = |result: Result<rdb_proto::kv::TxnResponse, _>, to_reply: ToReply| -> Outcome {
-        Ok(result
-            .map_err(Failure::Api)?
-            .results
-            .first()
-            .map_or(Reply::Nil, to_reply))
+        Ok(result.map_err(Failure::Api)?.results.first().map_or(Reply::Nil, to_reply))
     };
     results
         .into_iter()
@@ -60,9 +51,7 @@ async fn get_all(session: &Session, gets: Vec<Args>) -> Vec<Reply> {
     let api = &session.shared.api;
     let keys: Vec<_> = gets.iter().map(|args| args[1].clone()).collect();
     let records = loop {
-        let records = api
-            .get_all(&session.context(), &session.namespace, &keys)
-            .await;
+        let records = api.get_all(&session.context(), &session.namespace, &keys).await;
         let found = records.iter().flatten().flatten();
         let bytes = found.map(|record| record.value.len()).sum();
         let Err(error) = session.reservation.cover(bytes) else {
@@ -75,23 +64,15 @@ async fn get_all(session: &Session, gets: Vec<Args>) -> Vec<Reply> {
         }
     };
     let now_ms = api.unix_ms().unsigned_abs();
-    if records
-        .iter()
-        .flatten()
-        .flatten()
-        .any(|record| (1..=now_ms).contains(&record.expires_at_ms))
+    if records.iter().flatten().flatten().any(|record| (1..=now_ms).contains(&record.expires_at_ms))
     {
-        let commands = gets
-            .into_iter()
-            .filter_map(|args| Some((commands::named(&args[0])?, args)))
-            .collect();
+        let commands =
+            gets.into_iter().filter_map(|args| Some((commands::named(&args[0])?, args))).collect();
         if let Ok(Some(replies)) = Box::pin(atomic::run(session, Job::of(commands))).await {
             return replies;
         }
     }
-    let values = records
-        .into_iter()
-        .map(|record| Ok(record?.map(|record| record.value).into()));
+    let values = records.into_iter().map(|record| Ok(record?.map(|record| record.value).into()));
     values.map(|outcome: Outcome| outcome.into()).collect()
 }
 
@@ -106,19 +87,16 @@ fn write_of(args: &Args, now_ms: i64) -> Option<(Write, ToReply)> {
     let txn = |op| Write::Txn(TxnRequest::of([op]));
     Some(match name {
         "set" | "setex" | "psetex" => {
-            let set = Set::parse(args, now_ms)
-                .ok()
-                .filter(Set::is_unconditional)?;
-            let expiry = set
-                .expiry
-                .filter(|expiry| !matches!(expiry, Expiry::At(_)))?;
+            let set = Set::parse(args, now_ms).ok().filter(Set::is_unconditional)?;
+            let expiry = set.expiry.filter(|expiry| !matches!(expiry, Expiry::At(_)))?;
             (Write::Put(key, set.value, expiry), |_| Reply::ok())
         }
         "del" | "unlink" if args.len() == 2 => (Write::Delete(key), |result| result.existed.into()),
-        "incr" | "decr" | "incrby" | "decrby" => (
-            txn(TxnOp::increment(key, increment_of(args).ok()?)),
-            |result| Reply::Integer(result.value),
-        ),
+        "incr" | "decr" | "incrby" | "decrby" => {
+            (txn(TxnOp::increment(key, increment_of(args).ok()?)), |result| {
+                Reply::Integer(result.value)
+            })
+        }
         "append" => (txn(TxnOp::append(key, args[2].clone())), |result| {
             Reply::Integer(result.length as i64)
         }),

@@ -23,10 +23,7 @@ impl Unit {
             "pxat" | "pexpireat" | "pexpiretime" => (1, true),
             _ => return None,
         };
-        Some(Unit {
-            milliseconds,
-            is_absolute,
-        })
+        Some(Unit { milliseconds, is_absolute })
     }
 
     fn of(command: &str) -> Unit {
@@ -61,10 +58,7 @@ fn invalid<T>(command: &str) -> Outcome<T> {
 pub(super) fn expire(db: &mut Db, args: &[Bytes]) -> Outcome {
     let mut given = [false; 4];
     for option in &args[3..] {
-        match ["nx", "xx", "gt", "lt"]
-            .iter()
-            .position(|name| *name == word(option))
-        {
+        match ["nx", "xx", "gt", "lt"].iter().position(|name| *name == word(option)) {
             Some(at) => given[at] = true,
             None => {
                 return err(format_args!(
@@ -101,10 +95,7 @@ pub(super) fn expire(db: &mut Db, args: &[Bytes]) -> Outcome {
 }
 
 pub(super) fn persist(db: &mut Db, args: &[Bytes]) -> Outcome {
-    let Some(old) = db
-        .get(&args[1])?
-        .filter(|old| db.expires_at(old.expiry).is_some())
-    else {
+    let Some(old) = db.get(&args[1])?.filter(|old| db.expires_at(old.expiry).is_some()) else {
         return Ok(false.into());
     };
     db.put(&args[1], old.bytes, Expiry::Never)?;
@@ -112,22 +103,13 @@ pub(super) fn persist(db: &mut Db, args: &[Bytes]) -> Outcome {
 }
 
 pub(super) fn ttl(db: &mut Db, args: &[Bytes]) -> Outcome {
-    let Unit {
-        milliseconds,
-        is_absolute,
-    } = Unit::of(&word(&args[0]));
-    Ok(Reply::Integer(
-        match db.get(&args[1])?.map(|value| db.expires_at(value.expiry)) {
-            None => -2,
-            Some(None) => -1,
-            Some(Some(at_ms)) => {
-                let ms = if is_absolute {
-                    at_ms
-                } else {
-                    (at_ms - db.now_ms).max(0)
-                };
-                ms.saturating_add(milliseconds / 2) / milliseconds
-            }
-        },
-    ))
+    let Unit { milliseconds, is_absolute } = Unit::of(&word(&args[0]));
+    Ok(Reply::Integer(match db.get(&args[1])?.map(|value| db.expires_at(value.expiry)) {
+        None => -2,
+        Some(None) => -1,
+        Some(Some(at_ms)) => {
+            let ms = if is_absolute { at_ms } else { (at_ms - db.now_ms).max(0) };
+            ms.saturating_add(milliseconds / 2) / milliseconds
+        }
+    }))
 }

@@ -18,13 +18,7 @@ impl Glob {
 
     /// What every match starts with.
     pub(super) fn prefix(&self) -> Bytes {
-        self.0.slice(
-            ..self
-                .0
-                .iter()
-                .take_while(|byte| !b"*?[\\".contains(byte))
-                .count(),
-        )
+        self.0.slice(..self.0.iter().take_while(|byte| !b"*?[\\".contains(byte)).count())
     }
 
     pub(super) fn matches(&self, mut text: &[u8]) -> bool {

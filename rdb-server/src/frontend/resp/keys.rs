@@ -23,14 +23,7 @@ pub(super) fn exists(db: &mut Db, args: &[Bytes]) -> Outcome {
 }
 
 pub(super) fn key_type(db: &mut Db, args: &[Bytes]) -> Outcome {
-    Ok(Reply::Status(
-        if db.exists(&args[1])? {
-            "string"
-        } else {
-            "none"
-        }
-        .to_owned(),
-    ))
+    Ok(Reply::Status(if db.exists(&args[1])? { "string" } else { "none" }.to_owned()))
 }
 
 pub(super) fn rename(db: &mut Db, args: &[Bytes]) -> Outcome {

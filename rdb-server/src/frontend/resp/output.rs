@@ -63,9 +63,7 @@ impl Buf for Output {
         let pieces = self.pieces.iter().map(|piece| &piece[..]);
         let chunks = pieces.chain([&self.tail[..]]).filter(|it| !it.is_empty());
         let filled = slices.iter_mut().zip(chunks);
-        filled
-            .map(|(slice, chunk)| *slice = IoSlice::new(chunk))
-            .count()
+        filled.map(|(slice, chunk)| *slice = IoSlice::new(chunk)).count()
     }
 
     fn advance(&mut self, mut bytes: usize) {

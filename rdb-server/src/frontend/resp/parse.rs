@@ -94,8 +94,7 @@ impl Parser {
                 Some(_) => return invalid("a bulk string does not end with CRLF"),
             }
             // A copy, so that a queued argument does not pin the whole input buffer.
-            self.args
-                .push(Bytes::copy_from_slice(&input[header..header + length]));
+            self.args.push(Bytes::copy_from_slice(&input[header..header + length]));
             input.advance(header + length + 2);
             (self.missing, self.bytes) = (self.missing - 1, bytes);
         }
@@ -105,16 +104,8 @@ impl Parser {
 
 /// The number in a line such as `$5`, and the size of that line.
 fn length(input: &[u8], error: &str) -> Result<Option<(i64, usize)>, Invalid> {
-    let Some(end) = input
-        .iter()
-        .take(MAX_HEADER_BYTES)
-        .position(|byte| *byte == b'\n')
-    else {
-        return if input.len() < MAX_HEADER_BYTES {
-            Ok(None)
-        } else {
-            invalid(error)
-        };
+    let Some(end) = input.iter().take(MAX_HEADER_BYTES).position(|byte| *byte == b'\n') else {
+        return if input.len() < MAX_HEADER_BYTES { Ok(None) } else { invalid(error) };
     };
     match input[1..end].strip_suffix(b"\r").and_then(parse_integer) {
         Some(number) => Ok(Some((number, end + 1))),
@@ -128,11 +119,7 @@ fn inline(input: &mut BytesMut, max_bytes: usize) -> Result<Option<Args>, Invali
     }
     let max_line = max_bytes.min(MAX_INLINE_BYTES);
     let Some(end) = input.iter().take(max_line).position(|byte| *byte == b'\n') else {
-        return if input.len() < max_line {
-            Ok(None)
-        } else {
-            invalid("too big inline request")
-        };
+        return if input.len() < max_line { Ok(None) } else { invalid("too big inline request") };
     };
     let line = input.split_to(end + 1);
     let is_http = match Vec::from_iter(line.trim_ascii().splitn(4, |byte| *byte == b' '))[..] {
@@ -165,10 +152,7 @@ fn words(mut rest: &[u8]) -> Option<Args> {
                 }
                 (Some(_), []) => return None,
                 (Some(quote), [close, after @ ..]) if quote == *close => {
-                    rest = after
-                        .first()
-                        .is_none_or(u8::is_ascii_whitespace)
-                        .then_some(after)?;
+                    rest = after.first().is_none_or(u8::is_ascii_whitespace).then_some(after)?;
                     break;
                 }
                 (Some(b'"'), [b'\\', b'x', high, low, ..]) if hex(high).and(hex(low)).is_some() => {
@@ -217,10 +201,7 @@ mod tests {
     fn arrays_and_inline_commands_parse_in_any_pieces() {
         for step in 1..SAMPLE.len() {
             let (commands, invalid) = parse(SAMPLE, step);
-            assert_eq!(
-                commands,
-                [vec!["GET", ""], vec!["set", "a'b", "A\n c"], vec!["PING"]]
-            );
+            assert_eq!(commands, [vec!["GET", ""], vec!["set", "a'b", "A\n c"], vec!["PING"]]);
             assert_eq!(invalid, None);
         }
     }
@@ -238,10 +219,7 @@ mod tests {
             &"a".repeat(1024),
             &("a ".repeat(32) + "\n"),
         ] {
-            assert!(
-                matches!(parse(text.as_bytes(), 1).1, Some(Invalid::Protocol(_))),
-                "{text:?}"
-            );
+            assert!(matches!(parse(text.as_bytes(), 1).1, Some(Invalid::Protocol(_))), "{text:?}");
         }
     }
 
@@ -254,12 +232,7 @@ mod tests {
                 text[rng.below(SAMPLE.len() as u64) as usize] =
                     SAMPLE[rng.below(SAMPLE.len() as u64) as usize];
             }
-            assert_eq!(
-                parse(&text, 1),
-                parse(&text, text.len()),
-                "{}",
-                text.escape_ascii()
-            );
+            assert_eq!(parse(&text, 1), parse(&text, text.len()), "{}", text.escape_ascii());
         }
     }
 }

@@ -48,9 +48,7 @@ pub(super) fn syntax_error<T>() -> Outcome<T> {
 }
 
 pub(super) fn wrong_arity<T>(name: &str) -> Outcome<T> {
-    err(format_args!(
-        "wrong number of arguments for '{name}' command"
-    ))
+    err(format_args!("wrong number of arguments for '{name}' command"))
 }
 
 /// The start of an argument, for an error message.
@@ -88,10 +86,7 @@ fn describe(error: &Error) -> String {
         (tonic::Code::PermissionDenied, _) => format!("NOPERM {text}"),
         (_, Reason::InvalidArgument | Reason::Refused) => format!("ERR {text}"),
         (_, Reason::WrongMode) => {
-            let name = error
-                .metadata
-                .get("namespace")
-                .map_or("NAME", String::as_str);
+            let name = error.metadata.get("namespace").map_or("NAME", String::as_str);
             format!(
                 "WRONGMODE conditional and read-modify-write commands need a strong namespace, and {name} is eventual: SELECT a strong one, or run `flaredb ns set-mode {name} strong`"
             )
@@ -150,9 +145,7 @@ impl Reply {
             Reply::Aborted if !is_resp3 => return tail.extend_from_slice(b"*-1\r\n"),
             Reply::Array(items) => {
                 tail.extend_from_slice(format!("*{}\r\n", items.len()).as_bytes());
-                return items
-                    .into_iter()
-                    .for_each(|item| item.encode(is_resp3, output));
+                return items.into_iter().for_each(|item| item.encode(is_resp3, output));
             }
             Reply::Bulk(value) if value.len() >= SHARED_BYTES => {
                 tail.extend_from_slice(format!("${}\r\n", value.len()).as_bytes());
@@ -164,10 +157,7 @@ impl Reply {
             }
             _ => resp2::encode::extend_encode(tail, &self.into_resp2(), false),
         };
-        assert!(
-            encoded.is_ok(),
-            "the output grows to fit a reply: {encoded:?}"
-        );
+        assert!(encoded.is_ok(), "the output grows to fit a reply: {encoded:?}");
     }
 
     fn into_resp2(self) -> Resp2 {
@@ -180,9 +170,7 @@ impl Reply {
             Reply::Nil | Reply::Aborted => Resp2::Null,
             Reply::Array(items) => Resp2::Array(items.into_iter().map(Reply::into_resp2).collect()),
             Reply::Map(pairs) => {
-                let items = pairs
-                    .into_iter()
-                    .flat_map(|(name, value)| [Reply::text(name), value]);
+                let items = pairs.into_iter().flat_map(|(name, value)| [Reply::text(name), value]);
                 Resp2::Array(items.map(Reply::into_resp2).collect())
             }
         }
@@ -191,14 +179,8 @@ impl Reply {
     fn into_resp3(self) -> Resp3 {
         let attributes = None;
         match self {
-            Reply::Status(text) => Resp3::SimpleString {
-                data: one_line(text).into(),
-                attributes,
-            },
-            Reply::Error(text) => Resp3::SimpleError {
-                data: one_line(text).into(),
-                attributes,
-            },
+            Reply::Status(text) => Resp3::SimpleString { data: one_line(text).into(), attributes },
+            Reply::Error(text) => Resp3::SimpleError { data: one_line(text).into(), attributes },
             Reply::Integer(data) => Resp3::Number { data, attributes },
             Reply::Bulk(data) => Resp3::BlobString { data, attributes },
             Reply::Verbatim(text) => Resp3::VerbatimString {
@@ -215,10 +197,7 @@ impl Reply {
                 let pairs = pairs
                     .into_iter()
                     .map(|(name, value)| (Reply::text(name).into_resp3(), value.into_resp3()));
-                Resp3::Map {
-                    data: pairs.collect(),
-                    attributes,
-                }
+                Resp3::Map { data: pairs.collect(), attributes }
             }
         }
     }

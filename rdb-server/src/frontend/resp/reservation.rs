@@ -33,10 +33,7 @@ impl Reservation {
         let account = buffers.open();
         Reservation {
             buffers: buffers.clone(),
-            state: Mutex::new(State {
-                charge: account.charge(0),
-                wanted: None,
-            }),
+            state: Mutex::new(State { charge: account.charge(0), wanted: None }),
             account,
         }
     }

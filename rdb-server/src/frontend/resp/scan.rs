@@ -60,10 +60,7 @@ impl Default for Cursors {
 
 impl CursorTable {
     fn remove(&mut self, cursor: u64) {
-        self.bytes -= self
-            .positions
-            .remove(&cursor)
-            .map_or(0, |position| position.size());
+        self.bytes -= self.positions.remove(&cursor).map_or(0, |position| position.size());
     }
 
     fn evict(&mut self) {
@@ -79,10 +76,7 @@ impl Cursors {
     fn resume(&self, cursor: u64, namespace: &str) -> Option<Bytes> {
         let mut table = self.0.lock();
         table.evict();
-        let position = table
-            .positions
-            .get(&cursor)
-            .filter(|it| it.namespace == namespace)?;
+        let position = table.positions.get(&cursor).filter(|it| it.namespace == namespace)?;
         let (key, previous) = (position.key.clone(), position.previous);
         table.remove(previous);
         Some(key)
@@ -116,12 +110,8 @@ impl Scan {
         let Ok(cursor) = String::from_utf8_lossy(&args[1]).parse() else {
             return err("invalid cursor");
         };
-        let mut scan = Scan {
-            cursor,
-            pattern: Glob::new(&"*".into())?,
-            count: 10,
-            wants_strings: true,
-        };
+        let mut scan =
+            Scan { cursor, pattern: Glob::new(&"*".into())?, count: 10, wants_strings: true };
         for option in args[2..].chunks(2) {
             match (&*word(&option[0]), &option[1..]) {
                 ("match", [pattern]) => scan.pattern = Glob::new(pattern)?,
@@ -136,9 +126,7 @@ impl Scan {
     }
 
     fn reply(&self, cursor: u64, keys: impl IntoIterator<Item = Bytes>) -> Reply {
-        let keys = keys
-            .into_iter()
-            .filter(|key| self.wants_strings && self.pattern.matches(key));
+        let keys = keys.into_iter().filter(|key| self.wants_strings && self.pattern.matches(key));
         Reply::Array(vec![Reply::text(cursor), Reply::bulks(keys)])
     }
 }
@@ -168,11 +156,7 @@ pub(super) fn scan(db: &mut Db, args: &[Bytes]) -> Outcome {
 
 pub(super) fn keys(db: &mut Db, args: &[Bytes]) -> Outcome {
     let pattern = Glob::new(&args[1])?;
-    Ok(Reply::bulks(
-        db.keys(pattern.prefix())?
-            .into_iter()
-            .filter(|key| pattern.matches(key)),
-    ))
+    Ok(Reply::bulks(db.keys(pattern.prefix())?.into_iter().filter(|key| pattern.matches(key))))
 }
 
 pub(super) fn dbsize(db: &mut Db, _: &[Bytes]) -> Outcome {
@@ -198,11 +182,8 @@ impl Session {
                 Ok(Reply::bulks(keys.await?))
             }
             "dbsize" => {
-                let snapshot = self
-                    .shared
-                    .api
-                    .snapshot(&self.context(), &self.namespace, false)
-                    .await?;
+                let snapshot =
+                    self.shared.api.snapshot(&self.context(), &self.namespace, false).await?;
                 Ok((snapshot.count()? as usize).into())
             }
             _ => {
@@ -229,10 +210,7 @@ impl Session {
     }
 
     fn range(&self, prefix: &Bytes, from: Bytes, limit: u32) -> ScanRequest {
-        let (start, end) = (
-            from.max(prefix.clone()),
-            prefix_end(prefix).unwrap_or_default(),
-        );
+        let (start, end) = (from.max(prefix.clone()), prefix_end(prefix).unwrap_or_default());
         ScanRequest {
             namespace: self.namespace.clone(),
             start,
@@ -251,11 +229,7 @@ impl Session {
     ) -> Outcome<(Vec<Bytes>, Option<Bytes>)> {
         let request = self.range(prefix, from, count + 1);
         let mut keys = self.list_keys(request, |_| true).await?;
-        let next = if keys.len() > count as usize {
-            keys.pop()
-        } else {
-            None
-        };
+        let next = if keys.len() > count as usize { keys.pop() } else { None };
         Ok((keys, next))
     }
 
@@ -263,15 +237,10 @@ impl Session {
         let cursors = &self.shared.cursors;
         let from = match scan.cursor {
             0 => Bytes::new(),
-            cursor => cursors
-                .resume(cursor, &self.namespace)
-                .map_or_else(unknown_cursor, Ok)?,
+            cursor => cursors.resume(cursor, &self.namespace).map_or_else(unknown_cursor, Ok)?,
         };
         let (keys, next) = self.page(&scan.pattern.prefix(), from, scan.count).await?;
-        Ok(scan.reply(
-            next.map_or(0, |key| cursors.save(scan.cursor, &self.namespace, &key)),
-            keys,
-        ))
+        Ok(scan.reply(next.map_or(0, |key| cursors.save(scan.cursor, &self.namespace, &key)), keys))
     }
 
     async fn flush(&self) -> Outcome<()> {
@@ -280,11 +249,7 @@ impl Session {
             let keys;
             (keys, next) = self.page(&Bytes::new(), from, FLUSH_BATCH).await?;
             let deletes = keys.into_iter().map(Write::Delete).collect();
-            for result in self
-                .shared
-                .api
-                .write_all(&self.context(), &self.namespace, deletes)
-                .await
+            for result in self.shared.api.write_all(&self.context(), &self.namespace, deletes).await
             {
                 result?;
             }

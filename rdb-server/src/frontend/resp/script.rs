@@ -39,20 +39,13 @@ struct Cache {
 
 impl Default for Scripts {
     fn default() -> Scripts {
-        Scripts {
-            cache: Mutex::default(),
-            threads: Semaphore::new(THREADS),
-        }
+        Scripts { cache: Mutex::default(), threads: Semaphore::new(THREADS) }
     }
 }
 
 fn sha1_hex(bytes: &[u8]) -> String {
     let digest = ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, bytes);
-    digest
-        .as_ref()
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect()
+    digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 impl Scripts {
@@ -75,10 +68,8 @@ impl Scripts {
         while cache.bytes > MAX_CACHED_BYTES
             && let Some(oldest) = cache.order.pop_front()
         {
-            cache.bytes -= cache
-                .sources
-                .remove(&oldest)
-                .map_or(0, |source| source.len() + ENTRY_BYTES);
+            cache.bytes -=
+                cache.sources.remove(&oldest).map_or(0, |source| source.len() + ENTRY_BYTES);
         }
         Ok(digest)
     }
@@ -112,10 +103,7 @@ pub(super) fn manage(session: &mut Session, args: &[Bytes]) -> Outcome {
     match (&*word(&args[1]), &args[2..]) {
         ("load", [source]) => scripts.load(source).map(Reply::text),
         ("exists", digests @ [_, ..]) => Ok(Reply::Array(
-            digests
-                .iter()
-                .map(|digest| scripts.find(digest).is_some().into())
-                .collect(),
+            digests.iter().map(|digest| scripts.find(digest).is_some().into()).collect(),
         )),
         ("flush", [] | [_]) => {
             *scripts.cache.lock() = Cache::default();

@@ -16,20 +16,13 @@ const MAX_NAME_BYTES: usize = 1024;
 const MAX_DESCRIBED: usize = 1024;
 
 pub(super) fn unknown_subcommand<T>(args: &[Bytes]) -> Outcome<T> {
-    err(format_args!(
-        "unknown subcommand or wrong number of arguments for {}",
-        quoted(&args[1])
-    ))
+    err(format_args!("unknown subcommand or wrong number of arguments for {}", quoted(&args[1])))
 }
 
 /// The user name is ignored: a secret identifies its token.
 fn log_in(session: &mut Session, secret: &[u8]) -> Outcome<()> {
     let credentials = session.credentials.with_secret(secret);
-    match session
-        .shared
-        .api
-        .connect(&session.context().with_credentials(credentials.clone()))
-    {
+    match session.shared.api.connect(&session.context().with_credentials(credentials.clone())) {
         Ok(()) => session.credentials = credentials,
         Err(error) if error.is_denial() => {
             return Err(Failure::Command(format!(
@@ -61,9 +54,7 @@ pub(super) fn hello(session: &mut Session, args: &[Bytes]) -> Outcome {
         None => session.is_resp3,
         Some(Some(version @ 2..=3)) => version == 3,
         Some(Some(_)) => {
-            return Err(Failure::Command(
-                "NOPROTO unsupported protocol version".to_owned(),
-            ));
+            return Err(Failure::Command("NOPROTO unsupported protocol version".to_owned()));
         }
         Some(None) => return err("Protocol version is not an integer or out of range"),
     };
@@ -76,10 +67,7 @@ pub(super) fn hello(session: &mut Session, args: &[Bytes]) -> Outcome {
                 rest
             }
             _ => {
-                return err(format_args!(
-                    "Syntax error in HELLO option {}",
-                    quoted(option)
-                ));
+                return err(format_args!("Syntax error in HELLO option {}", quoted(option)));
             }
         };
     }
@@ -130,38 +118,24 @@ pub(super) fn client(session: &mut Session, args: &[Bytes]) -> Outcome {
 pub(super) fn command(_: &mut Session, args: &[Bytes]) -> Outcome {
     let describe = |command: &Command| {
         let flag = Reply::Status(if command.writes { "write" } else { "readonly" }.to_owned());
-        let head = [
-            Reply::text(command.name),
-            Reply::Integer(command.arity),
-            Reply::Array(vec![flag]),
-        ];
+        let head =
+            [Reply::text(command.name), Reply::Integer(command.arity), Reply::Array(vec![flag])];
         // ACL categories, tips, key specifications and subcommands.
         let lists = vec![Reply::Array(Vec::new()); 4];
         Reply::Array(
-            head.into_iter()
-                .chain(command.keys.map(Reply::Integer))
-                .chain(lists)
-                .collect(),
+            head.into_iter().chain(command.keys.map(Reply::Integer)).chain(lists).collect(),
         )
     };
-    match (
-        args.get(1).map(|it| word(it)).as_deref(),
-        args.get(2..).unwrap_or_default(),
-    ) {
+    match (args.get(1).map(|it| word(it)).as_deref(), args.get(2..).unwrap_or_default()) {
         (None | Some("info"), []) => Ok(Reply::Array(COMMANDS.iter().map(describe).collect())),
-        (Some("info"), names) if names.len() > MAX_DESCRIBED => err(format_args!(
-            "COMMAND INFO takes at most {MAX_DESCRIBED} names"
-        )),
+        (Some("info"), names) if names.len() > MAX_DESCRIBED => {
+            err(format_args!("COMMAND INFO takes at most {MAX_DESCRIBED} names"))
+        }
         (Some("info"), names) => Ok(Reply::Array(
-            names
-                .iter()
-                .map(|name| commands::named(name).map_or(Reply::Nil, describe))
-                .collect(),
+            names.iter().map(|name| commands::named(name).map_or(Reply::Nil, describe)).collect(),
         )),
         (Some("count"), []) => Ok(COMMANDS.len().into()),
-        (Some("list"), []) => Ok(Reply::bulks(
-            COMMANDS.iter().map(|command| command.name.into()),
-        )),
+        (Some("list"), []) => Ok(Reply::bulks(COMMANDS.iter().map(|command| command.name.into()))),
         (Some("getkeys"), call @ [_, ..]) => {
             Ok(Reply::bulks(commands::find(call)?.keys_of(call).cloned()))
         }
@@ -175,11 +149,8 @@ pub(super) fn config(session: &mut Session, args: &[Bytes]) -> Outcome {
         return err("only CONFIG GET is supported; configure FlareDB with its flags or file");
     }
     let config = session.shared.api.config();
-    let databases = config
-        .resp
-        .databases
-        .last_key_value()
-        .map_or(1, |(last, _)| u64::from(*last) + 1);
+    let databases =
+        config.resp.databases.last_key_value().map_or(1, |(last, _)| u64::from(*last) + 1);
     let settings = [
         ("appendonly", "yes".to_owned()),
         ("databases", databases.to_string()),
@@ -187,25 +158,16 @@ pub(super) fn config(session: &mut Session, args: &[Bytes]) -> Outcome {
         ("maxmemory", "0".to_owned()),
         ("maxmemory-policy", "noeviction".to_owned()),
         ("notify-keyspace-events", String::new()),
-        (
-            "proto-max-bulk-len",
-            config.limits.max_value.as_bytes().to_string(),
-        ),
+        ("proto-max-bulk-len", config.limits.max_value.as_bytes().to_string()),
         ("save", String::new()),
         ("timeout", "0".to_owned()),
     ];
-    let patterns = args[2..]
-        .iter()
-        .map(|pattern| Glob::new(&pattern.to_ascii_lowercase().into()));
+    let patterns = args[2..].iter().map(|pattern| Glob::new(&pattern.to_ascii_lowercase().into()));
     let patterns = patterns.collect::<Outcome<Vec<_>>>()?;
     let wanted = settings
         .into_iter()
         .filter(|(name, _)| patterns.iter().any(|it| it.matches(name.as_bytes())));
-    Ok(Reply::Map(
-        wanted
-            .map(|(name, value)| (name, Reply::text(value)))
-            .collect(),
-    ))
+    Ok(Reply::Map(wanted.map(|(name, value)| (name, Reply::text(value))).collect()))
 }
 
 pub(super) fn info(shared: &Shared, args: &[Bytes]) -> Outcome {
@@ -225,10 +187,7 @@ pub(super) fn info(shared: &Shared, args: &[Bytes]) -> Outcome {
                 shared.permits.max_clients()
             ),
         ),
-        (
-            "Memory",
-            "maxmemory:0\nmaxmemory_policy:noeviction".to_owned(),
-        ),
+        ("Memory", "maxmemory:0\nmaxmemory_policy:noeviction".to_owned()),
         ("Persistence", "loading:0".to_owned()),
         ("Replication", "role:master\nconnected_slaves:0".to_owned()),
         ("Cluster", "cluster_enabled:0".to_owned()),
@@ -242,9 +201,8 @@ pub(super) fn info(shared: &Shared, args: &[Bytes]) -> Outcome {
             })
     };
     let sections = sections.iter().filter(|(title, _)| is_wanted(title));
-    let texts: Vec<String> = sections
-        .map(|(title, lines)| format!("# {title}\n{lines}\n"))
-        .collect();
+    let texts: Vec<String> =
+        sections.map(|(title, lines)| format!("# {title}\n{lines}\n")).collect();
     Ok(Reply::Verbatim(texts.join("\n").replace('\n', "\r\n")))
 }
 
@@ -258,8 +216,5 @@ pub(super) fn ping(_: &Shared, args: &[Bytes]) -> Outcome {
 
 pub(super) fn time(shared: &Shared, _: &[Bytes]) -> Outcome {
     let now_ms = shared.api.unix_ms();
-    Ok(Reply::Array(vec![
-        Reply::text(now_ms / 1000),
-        Reply::text(now_ms % 1000 * 1000),
-    ]))
+    Ok(Reply::Array(vec![Reply::text(now_ms / 1000), Reply::text(now_ms % 1000 * 1000)]))
 }

@@ -143,10 +143,7 @@ impl Session {
             let is_data = matches!(command.handler, Handler::Data(_)) && !command.is_script();
             (is_data && !direct::takes(args, now_ms)).then(|| (command, args.clone()))
         });
-        let job = Job {
-            is_optional: true,
-            ..Job::of(merged.collect())
-        };
+        let job = Job { is_optional: true, ..Job::of(merged.collect()) };
         let count = job.commands.len();
         if count < 2 {
             return Vec::new();
@@ -191,9 +188,7 @@ impl Session {
             (Handler::Data(_), None) => {
                 let job = Job::of(vec![(command, args)]);
                 let replies = atomic::run(self, job).await?;
-                Ok(replies
-                    .and_then(|mut replies| replies.pop())
-                    .unwrap_or(Reply::Nil))
+                Ok(replies.and_then(|mut replies| replies.pop()).unwrap_or(Reply::Nil))
             }
         }
     }
@@ -268,23 +263,12 @@ impl Session {
 
     async fn exec(&mut self) -> Outcome {
         let (multi, watched) = self.end_transaction();
-        let Some(Multi {
-            queue: commands,
-            has_error: false,
-        }) = multi
-        else {
+        let Some(Multi { queue: commands, has_error: false }) = multi else {
             return Err(Failure::Command(
                 "EXECABORT Transaction discarded because of previous errors.".to_owned(),
             ));
         };
-        let replies = atomic::run(
-            self,
-            Job {
-                watched,
-                ..Job::of(commands)
-            },
-        )
-        .await?;
+        let replies = atomic::run(self, Job { watched, ..Job::of(commands) }).await?;
         Ok(replies.map_or(Reply::Aborted, Reply::Array))
     }
 

@@ -99,9 +99,8 @@ impl Set {
         }
         if let Some(option) = expiry_option {
             let given = Unit::named(&option).zip(amount);
-            set.expiry = given
-                .map(|(unit, amount)| unit.positive(amount, &name, now_ms))
-                .transpose()?;
+            set.expiry =
+                given.map(|(unit, amount)| unit.positive(amount, &name, now_ms)).transpose()?;
         }
         Ok(set)
     }
@@ -116,11 +115,7 @@ pub(super) fn set(db: &mut Db, args: &[Bytes]) -> Outcome {
     if !set.is_unconditional() {
         db.require_strong()?;
     }
-    let old = if set.returns_old {
-        db.bytes(key)?
-    } else {
-        None
-    };
+    let old = if set.returns_old { db.bytes(key)? } else { None };
     let is_allowed = match &set.condition {
         None => true,
         Some(Condition::Missing) => !db.exists(key)?,
@@ -135,11 +130,7 @@ pub(super) fn set(db: &mut Db, args: &[Bytes]) -> Outcome {
             db.update(key, old.as_ref(), set.value)?;
         }
     }
-    Ok(if set.returns_old {
-        old.into()
-    } else {
-        Reply::ok()
-    })
+    Ok(if set.returns_old { old.into() } else { Reply::ok() })
 }
 
 fn pairs(args: &[Bytes]) -> Outcome<&[[Bytes; 2]]> {
@@ -176,10 +167,7 @@ pub(super) fn getdel(db: &mut Db, args: &[Bytes]) -> Outcome {
 }
 
 pub(super) fn getex(db: &mut Db, args: &[Bytes]) -> Outcome {
-    let given = match (
-        args.get(2).map(|option| word(option)).as_deref(),
-        &args[2..],
-    ) {
+    let given = match (args.get(2).map(|option| word(option)).as_deref(), &args[2..]) {
         (None, _) => return get(db, args),
         (Some("persist"), [_]) => None,
         (Some(unit @ ("ex" | "px" | "exat" | "pxat")), [_, amount]) => {
@@ -187,9 +175,8 @@ pub(super) fn getex(db: &mut Db, args: &[Bytes]) -> Outcome {
         }
         _ => return syntax_error(),
     };
-    let expiry = given.map_or(Ok(Expiry::Never), |(unit, amount)| {
-        unit.positive(amount, "getex", db.now_ms)
-    })?;
+    let expiry = given
+        .map_or(Ok(Expiry::Never), |(unit, amount)| unit.positive(amount, "getex", db.now_ms))?;
     let Some(old) = db.get(&args[1])? else {
         return Ok(Reply::Nil);
     };
@@ -203,9 +190,7 @@ pub(super) fn getex(db: &mut Db, args: &[Bytes]) -> Outcome {
 pub(super) fn increment_of(args: &[Bytes]) -> Outcome<i64> {
     let amount = args.get(2).map_or(Ok(1), |amount| integer(amount))?;
     match word(&args[0]).starts_with("decr") {
-        true => amount
-            .checked_neg()
-            .map_or_else(|| err("decrement would overflow"), Ok),
+        true => amount.checked_neg().map_or_else(|| err("decrement would overflow"), Ok),
         false => Ok(amount),
     }
 }
@@ -222,29 +207,21 @@ pub(super) fn incr(db: &mut Db, args: &[Bytes]) -> Outcome {
 
 pub(super) fn incrbyfloat(db: &mut Db, args: &[Bytes]) -> Outcome {
     let float = |text: &[u8]| {
-        let number = std::str::from_utf8(text)
-            .ok()
-            .and_then(|text| text.parse::<f64>().ok());
+        let number = std::str::from_utf8(text).ok().and_then(|text| text.parse::<f64>().ok());
         number
             .filter(|number| !number.is_nan())
             .map_or_else(|| err("value is not a valid float"), Ok)
     };
     db.require_strong()?;
     let old = db.get(&args[1])?;
-    let terms = [
-        old.as_ref().map_or(Ok(0.0), |old| float(&old.bytes))?,
-        float(&args[2])?,
-    ];
+    let terms = [old.as_ref().map_or(Ok(0.0), |old| float(&old.bytes))?, float(&args[2])?];
     let sum = terms[0] + terms[1];
     if !sum.is_finite() {
         return err("increment would produce NaN or Infinity");
     }
     // A sum has no more decimals than its terms. Rounding to them makes 0.1 + 0.2 give 0.3, as in Redis.
-    let decimals = |term: f64| {
-        term.to_string()
-            .split_once('.')
-            .map_or(0, |(_, fraction)| fraction.len())
-    };
+    let decimals =
+        |term: f64| term.to_string().split_once('.').map_or(0, |(_, fraction)| fraction.len());
     let decimals = decimals(terms[0]).max(decimals(terms[1])).min(17);
     let text = (float(format!("{sum:.decimals$}").as_bytes())? + 0.0).to_string();
     db.update(&args[1], old.as_ref(), text.clone())?;

@@ -86,18 +86,11 @@ pub(super) async fn compare(
     }
     let turn = {
         let mut comparing = shared.comparing.lock();
-        comparing
-            .entry(from)
-            .or_insert(AdmissionLimiter::new(1))
-            .take(1, 0)
+        comparing.entry(from).or_insert(AdmissionLimiter::new(1)).take(1, 0)
     };
     shared.serves_sync(namespace, from);
-    let _turn = turn.map_err(|_| {
-        Error::new(
-            Reason::Overloaded,
-            "an earlier comparison is still being read",
-        )
-    })?;
+    let _turn = turn
+        .map_err(|_| Error::new(Reason::Overloaded, "an earlier comparison is still being read"))?;
     let view = shared.core.engine.snapshot();
     // The vector of this very moment: a record beyond it would count on one side and not on the other.
     let state = EventualState::load(shared.region, namespace, view.as_ref())?;
@@ -106,10 +99,7 @@ pub(super) async fn compare(
         .await
         .map_err(|error| Error::new(Reason::NotReady, error.to_string()))??;
     // What was read may be newer than what is synced. It leaves only behind a sync that began after it.
-    let barrier = shared
-        .core
-        .committer
-        .commit(WriteBatch::new(), Durability::Synced);
+    let barrier = shared.core.committer.commit(WriteBatch::new(), Durability::Synced);
     barrier.await.map_err(Error::from)?;
     reply.vector = vector_to_wire(&state.vector);
     reply.beyond = vector_to_wire(&state.partial);
@@ -188,14 +178,8 @@ fn ranges(
         |key| GlobalKey::new(namespace, &key).as_bytes().clone(),
     );
     let user = |key: &Bytes| key.slice(rdb_types::key::PREFIX_BYTES.min(key.len())..);
-    let range = KeyRange {
-        start: first.clone(),
-        end: held.end.clone(),
-    };
-    let mut found = vec![RangeDigest {
-        start: user(&first),
-        ..RangeDigest::default()
-    }];
+    let range = KeyRange { start: first.clone(), end: held.end.clone() };
+    let mut found = vec![RangeDigest { start: user(&first), ..RangeDigest::default() }];
     let (mut digest, mut bytes) = (Digest::default(), 0);
     for item in view.scan(Family::Data, &range, false) {
         let (key, record) = item?;
@@ -209,10 +193,7 @@ fn ranges(
                 return Ok((found, Some(key)));
             }
             (digest, bytes) = (Digest::default(), 0);
-            found.push(RangeDigest {
-                start: key.clone(),
-                ..RangeDigest::default()
-            });
+            found.push(RangeDigest { start: key.clone(), ..RangeDigest::default() });
         }
         digest.add_stored(&key, &record);
         bytes += key.len() + record.len();
@@ -238,12 +219,7 @@ pub(super) async fn take(
         return Ok(SyncedRange::default());
     };
     let range = held(shared, namespace);
-    let taking = SyncSession {
-        shared,
-        from,
-        namespace,
-        epoch: served.epoch,
-    };
+    let taking = SyncSession { shared, from, namespace, epoch: served.epoch };
     let before = shared.state(namespace);
     let mut came = SyncedRange::default();
     let mut start: Option<Bytes> = None;
@@ -272,10 +248,7 @@ pub(super) async fn take(
         let (mut of, mut beyond) = (read(&reply.vector)?, read(&reply.beyond)?);
         // It is done by now, or an earlier build that does not say what is beyond: its next report tells.
         if need == (Need::Copy { of_partial: true }) && whole.is_none() && beyond.is_empty() {
-            return Err(Error::new(
-                Reason::NotReady,
-                "its own anti-entropy sync has just ended",
-            ));
+            return Err(Error::new(Reason::NotReady, "its own anti-entropy sync has just ended"));
         }
         if shared.serves(namespace) != Some(served) || reply.epoch != served.epoch.0 {
             return Err(Error::new(Reason::StaleEpoch, "the namespace was switched"));
@@ -283,30 +256,19 @@ pub(super) async fn take(
         let whole = whole.get_or_insert_with(|| of.clone());
         let mut records = reply.records;
         if need == Need::Repair {
-            (of, beyond) = (
-                of.meet(&shared.state(namespace).vector),
-                VersionVector::new(),
-            );
+            (of, beyond) = (of.meet(&shared.state(namespace).vector), VersionVector::new());
             records.retain(|stored| !is_beyond(stored, &of));
         }
         came.records += records.len() as u64;
         start = if reply.more { Some(reply.resume) } else { next };
         let mut brought = of.clone();
         brought.join(&beyond);
-        taking
-            .merge(Piece::Records {
-                records,
-                of,
-                beyond,
-            })
-            .await?;
+        taking.merge(Piece::Records { records, of, beyond }).await?;
         if start.is_none() {
             if need != Need::Repair {
                 taking.conflicts(&before.vector, &brought).await?;
                 taking.merge(Piece::Whole(whole.clone())).await?;
-                taking
-                    .request_ids(whole, before.unanswered_through_ms)
-                    .await?;
+                taking.request_ids(whole, before.unanswered_through_ms).await?;
             }
             return Ok(came);
         }
@@ -340,12 +302,8 @@ impl SyncSession<'_> {
     }
 
     async fn merge(&self, piece: Piece) -> Result<(), Error> {
-        let job = |reply| Job::SyncedRange {
-            namespace: self.namespace,
-            epoch: self.epoch,
-            piece,
-            reply,
-        };
+        let job =
+            |reply| Job::SyncedRange { namespace: self.namespace, epoch: self.epoch, piece, reply };
         self.shared.do_job(job).await
     }
 
@@ -398,10 +356,7 @@ mod tests {
         let mut batch = WriteBatch::new();
         for key in keys {
             let global = GlobalKey::new(NAMESPACE, &key.to_be_bytes());
-            let record = Record {
-                value: vec![b'v'; value_bytes].into(),
-                ..Record::default()
-            };
+            let record = Record { value: vec![b'v'; value_bytes].into(), ..Record::default() };
             batch.put(Family::Data, global.as_bytes().clone(), record.encode());
         }
         engine.write(&batch).expect("memory");
@@ -414,10 +369,7 @@ mod tests {
         let (mut records, mut largest, mut start) = (0, 0, None);
         loop {
             let (ranges, next) = ranges(ours, &held, start, NAMESPACE).expect("memory");
-            let request = CompareRange {
-                ranges,
-                ..CompareRange::default()
-            };
+            let request = CompareRange { ranges, ..CompareRange::default() };
             let reply = differing(theirs, NAMESPACE, &held, &request).expect("memory");
             let bytes = reply.records.iter().map(|stored| stored.record.len()).sum();
             records += reply.records.len();
@@ -434,11 +386,9 @@ mod tests {
     #[test]
     fn large_records_come_in_answers_that_a_store_takes() {
         let theirs = replica(0..600, 60_000);
-        for (ours, brought) in [
-            (replica(0..0, 0), 600),
-            (replica(0..600, 1), 600),
-            (replica(0..600, 60_000), 0),
-        ] {
+        for (ours, brought) in
+            [(replica(0..0, 0), 600), (replica(0..600, 1), 600), (replica(0..600, 60_000), 0)]
+        {
             let (records, largest) = exchanged(&ours, &theirs);
             assert_eq!(records, brought);
             assert!(largest <= 2 * REPLY_BYTES + 120_000, "{largest}");

@@ -40,15 +40,8 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from
 
 /// What came back.
 enum Answer {
-    Pushed {
-        runs: Vec<Run>,
-        bytes: usize,
-        reply: Result<peer_response::Body, TransportError>,
-    },
-    Reports {
-        asked: Instant,
-        reply: Result<peer_response::Body, TransportError>,
-    },
+    Pushed { runs: Vec<Run>, bytes: usize, reply: Result<peer_response::Body, TransportError> },
+    Reports { asked: Instant, reply: Result<peer_response::Body, TransportError> },
 }
 
 /// Sends to `to` until the region stops, or until nobody is a member under that id any more.
@@ -135,10 +128,7 @@ impl Link {
         patience: Duration,
     ) -> BoxFuture<'static, Result<peer_response::Body, TransportError>> {
         let shared = &self.shared;
-        shared
-            .core
-            .transport
-            .call(self.to, lane, shared.region, request, patience)
+        shared.core.transport.call(self.to, lane, shared.region, request, patience)
     }
 
     fn ask(&self) -> BoxFuture<'static, Answer> {
@@ -146,12 +136,7 @@ impl Link {
         // Not behind what is pushed.
         let question = peer_request::Body::Reports(raft::ReportsRequest {});
         let reply = self.call(Lane::Control, question, ASKED);
-        Box::pin(async move {
-            Answer::Reports {
-                asked,
-                reply: reply.await,
-            }
-        })
+        Box::pin(async move { Answer::Reports { asked, reply: reply.await } })
     }
 
     fn reported(&mut self, asked: Instant, reply: Result<peer_response::Body, TransportError>) {
@@ -166,10 +151,7 @@ impl Link {
             let Some((namespace, report)) = report_from_wire(wire) else {
                 continue;
             };
-            if shared
-                .serves(namespace)
-                .is_none_or(|served| served.epoch != report.epoch)
-            {
+            if shared.serves(namespace).is_none_or(|served| served.epoch != report.epoch) {
                 self.outbox.forget(namespace);
                 continue;
             }
@@ -298,25 +280,13 @@ impl Link {
             growing: shared.core.disk_levels.own() == Level::Normal,
         });
         let reply = self.call(Lane::Origins, push, TIMEOUT);
-        Some(Box::pin(async move {
-            Answer::Pushed {
-                runs,
-                bytes,
-                reply: reply.await,
-            }
-        }))
+        Some(Box::pin(async move { Answer::Pushed { runs, bytes, reply: reply.await } }))
     }
 
     /// The first entries of a run, some `room` bytes of them; and the number of the last.
     fn read(&self, run: Run, room: usize) -> Option<(Vec<bytes::Bytes>, usize, u64)> {
         let shared = &self.shared;
-        let range = layout::entries(
-            shared.region,
-            run.namespace,
-            run.origin,
-            run.first,
-            run.last,
-        );
+        let range = layout::entries(shared.region, run.namespace, run.origin, run.first, run.last);
         let (mut entries, mut size, mut last) = (Vec::new(), 0, None);
         for item in shared.core.engine.scan(Family::OriginLog, &range, false) {
             // What cannot be read is not sent; who has it by now passes it on.

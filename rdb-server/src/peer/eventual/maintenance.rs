@@ -154,9 +154,7 @@ impl MaintenanceWorker {
         let (reports, mut syncing) = (shared.reports.lock(), shared.syncing.lock());
         syncing.retain(|(of, store), asked| {
             let is_catching_up = || {
-                let responds = reports
-                    .age(namespace, *store, now)
-                    .is_some_and(|age| age < RECENT);
+                let responds = reports.age(namespace, *store, now).is_some_and(|age| age < RECENT);
                 responds && reports.lag(namespace, *store, state).writes > CAUGHT_UP_WRITES
             };
             *of != namespace || now - *asked < RECENT || is_catching_up()
@@ -182,15 +180,8 @@ impl MaintenanceWorker {
         }
         let shared = &self.shared;
         let (mut others, retired, missing) = shared.core.cell.with(|summary| {
-            let due = summary
-                .namespaces
-                .get(&namespace)
-                .and_then(|it| it.fence_due.clone());
-            (
-                summary.members().all,
-                summary.retired.clone(),
-                due.unwrap_or_default(),
-            )
+            let due = summary.namespaces.get(&namespace).and_then(|it| it.fence_due.clone());
+            (summary.members().all, summary.retired.clone(), due.unwrap_or_default())
         });
         let is_gone = |origin: &StoreId| {
             !others.contains(origin) || (retired.contains(origin) && missing.contains(origin))
@@ -202,14 +193,8 @@ impl MaintenanceWorker {
             .collect();
         others.retain(|store| *store != shared.core.me && !missing.contains(store));
         lost.retain(|(origin, _)| {
-            let own = Dot {
-                origin: *origin,
-                sequence: state.vector.get(*origin),
-            };
-            shared
-                .reports
-                .lock()
-                .is_last(namespace, served.epoch, own, &others, Instant::now())
+            let own = Dot { origin: *origin, sequence: state.vector.get(*origin) };
+            shared.reports.lock().is_last(namespace, served.epoch, own, &others, Instant::now())
         });
         if lost.is_empty() {
             return Ok(());
@@ -217,14 +202,7 @@ impl MaintenanceWorker {
         let lost: VersionVector = lost.into_iter().collect();
         tracing::warn!(region = shared.region.0, namespace = shared.name_of(namespace), through = %lost, "the source of an anti-entropy sync was removed: keeping the part of its writes that arrived");
         let (epoch, piece) = (served.epoch, Piece::Whole(lost));
-        shared
-            .do_job(|reply| Job::SyncedRange {
-                namespace,
-                epoch,
-                piece,
-                reply,
-            })
-            .await
+        shared.do_job(|reply| Job::SyncedRange { namespace, epoch, piece, reply }).await
     }
 
     /// Says when a replica is further behind than the namespace's objective.

@@ -85,9 +85,8 @@ impl PastResponses {
             // What is too old to be told here, the log's own table judges.
             Ok(Known::New) | Err(_) => {
                 let made_ms = id.made_at_ms();
-                let unknown_through_ms = self
-                    .unanswered_through_ms
-                    .max(self.ids.forgotten_through_ms);
+                let unknown_through_ms =
+                    self.unanswered_through_ms.max(self.ids.forgotten_through_ms);
                 if made_ms.is_none_or(|made_ms| made_ms > unknown_through_ms)
                     || !matches!(look_up(&self.log_ids, self.region)?, Ok(Known::New))
                 {
@@ -104,8 +103,6 @@ impl PastResponses {
                 .outcome(Outcome::Unknown));
             }
         };
-        Ok(Some(WriteResult {
-            outcome: Some(outcome),
-        }))
+        Ok(Some(WriteResult { outcome: Some(outcome) }))
     }
 }

@@ -62,10 +62,7 @@ pub(super) async fn answer(shared: &Arc<Shared>, ask: AskSealing) -> Result<Seal
     } else {
         work(shared, namespace, epoch, SealWork::Look).await?;
     }
-    let barrier = shared
-        .core
-        .committer
-        .commit(WriteBatch::new(), Durability::Synced);
+    let barrier = shared.core.committer.commit(WriteBatch::new(), Durability::Synced);
     barrier.await.map_err(Error::from)?;
     let state = shared.state(namespace);
     // The epoch has not ended meanwhile, so this is what was asked for.
@@ -75,20 +72,14 @@ pub(super) async fn answer(shared: &Arc<Shared>, ask: AskSealing) -> Result<Seal
     if ask.promise && state.vector != fence {
         return Err(Error::new(
             Reason::NotReady,
-            format!(
-                "this replica holds {} and the fence is {fence}",
-                state.vector
-            ),
+            format!("this replica holds {} and the fence is {fence}", state.vector),
         ));
     }
     let reply = reply_of(epoch, &state);
     Ok(SealingReply {
         // The region's time goes on from here: what readers have found expired does not come back with it. Not by what is buried,
         // which has to be the same whenever it is asked for.
-        last_stamp: state
-            .last_stamp
-            .at_unix_ms_or_later(shared.core.clock.stamping_ms())
-            .0,
+        last_stamp: state.last_stamp.at_unix_ms_or_later(shared.core.clock.stamping_ms()).0,
         ..reply
     })
 }
@@ -107,10 +98,7 @@ fn reply_of(epoch: Epoch, state: &EventualState) -> SealingReply {
 }
 
 fn stale(namespace: NamespaceId, epoch: Epoch) -> Error {
-    Error::new(
-        Reason::StaleEpoch,
-        format!("namespace {namespace} is beyond epoch {epoch} here"),
-    )
+    Error::new(Reason::StaleEpoch, format!("namespace {namespace} is beyond epoch {epoch} here"))
 }
 
 /// Waits until this replica's log is at an epoch.
@@ -143,14 +131,7 @@ async fn work(
     epoch: Epoch,
     work: SealWork,
 ) -> Result<bool, Error> {
-    shared
-        .do_job(|reply| Job::Seal {
-            namespace,
-            epoch,
-            work,
-            reply,
-        })
-        .await
+    shared.do_job(|reply| Job::Seal { namespace, epoch, work, reply }).await
 }
 
 /// Fetches what is missing up to the fence.
@@ -191,11 +172,7 @@ async fn gather(
                 shared,
                 namespace,
                 epoch,
-                SealWork::Gather {
-                    origin,
-                    entries,
-                    fence: fence.clone(),
-                },
+                SealWork::Gather { origin, entries, fence: fence.clone() },
             )
             .await?;
         }
@@ -215,10 +192,7 @@ async fn fetch_from(
         )
     };
     let request = peer_request::Body::FetchOrigins(fetch);
-    let reply = shared
-        .core
-        .transport
-        .call(holder, Lane::Origins, shared.region, request, TIMEOUT);
+    let reply = shared.core.transport.call(holder, Lane::Origins, shared.region, request, TIMEOUT);
     match reply.await {
         Ok(peer_response::Body::FetchOrigins(reply)) if !reply.entries.is_empty() => {
             Ok(reply.entries)

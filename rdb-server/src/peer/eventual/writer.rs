@@ -80,9 +80,7 @@ impl AtSync {
             Ok(()) => answers.into_iter().for_each(|answer| answer.send(shared)),
             Err(error) => {
                 let refusal = Error::from(error.clone()).outcome(Outcome::Unknown);
-                answers
-                    .into_iter()
-                    .for_each(|answer| answer.job.refuse(&refusal));
+                answers.into_iter().for_each(|answer| answer.job.refuse(&refusal));
             }
         }
     }
@@ -97,10 +95,7 @@ struct Carried {
 /// The task. Ends with the region.
 pub(super) async fn run(shared: Arc<Shared>, mut inbox: mpsc::Receiver<Job>) {
     let mut carried = match load_ids(shared.region, shared.core.engine.as_ref()) {
-        Ok(ids) => Carried {
-            ids,
-            checkpoints: Checkpoints::default(),
-        },
+        Ok(ids) => Carried { ids, checkpoints: Checkpoints::default() },
         Err(error) => return stop_store(&shared, &error.to_string()),
     };
     for namespace in shared.served().into_keys() {
@@ -127,11 +122,8 @@ pub(super) async fn run(shared: Arc<Shared>, mut inbox: mpsc::Receiver<Job>) {
                 bytes += job.bytes();
                 batch.push(job);
             }
-            let loaded = prefetch(
-                &shared.core.engine,
-                &mut batch.iter().flat_map(Job::keys),
-                Readers::Many,
-            );
+            let loaded =
+                prefetch(&shared.core.engine, &mut batch.iter().flat_map(Job::keys), Readers::Many);
             loaded.await;
             let mut written_to: BTreeMap<NamespaceId, u64> = BTreeMap::new();
             for job in &batch {
@@ -165,15 +157,10 @@ async fn reserve(
     carried: &mut Carried,
     written_to: BTreeMap<NamespaceId, u64>,
 ) -> Result<(), String> {
-    let lacking = written_to
-        .into_iter()
-        .filter(|(namespace, count)| !has_room(shared, *namespace, *count));
+    let lacking =
+        written_to.into_iter().filter(|(namespace, count)| !has_room(shared, *namespace, *count));
     let jobs: Vec<Job> = lacking
-        .map(|(namespace, count)| Job::Reserve {
-            namespace,
-            count,
-            reply: oneshot::channel().0,
-        })
+        .map(|(namespace, count)| Job::Reserve { namespace, count, reply: oneshot::channel().0 })
         .collect();
     if jobs.is_empty() {
         return Ok(());
@@ -181,9 +168,7 @@ async fn reserve(
     do_batch(shared, carried, jobs).await?;
     let committer = &shared.core.committer;
     // What fails here fails the writes, too.
-    let _ = committer
-        .commit(WriteBatch::new(), Durability::Synced)
-        .await;
+    let _ = committer.commit(WriteBatch::new(), Durability::Synced).await;
     Ok(())
 }
 
@@ -194,9 +179,7 @@ fn has_room(shared: &Shared, namespace: NamespaceId, count: u64) -> bool {
     };
     let bound = {
         let durable = shared.durable.read();
-        durable
-            .get(&namespace)
-            .map_or(0, |state| state.sequence_bound)
+        durable.get(&namespace).map_or(0, |state| state.sequence_bound)
     };
     shared.written.read().get(&namespace).is_some_and(|state| {
         let last = state.vector.get(shared.core.me);
@@ -208,12 +191,7 @@ fn has_room(shared: &Shared, namespace: NamespaceId, count: u64) -> bool {
 
 /// A job that changes nothing but what entering a namespace does.
 fn look(namespace: NamespaceId) -> Job {
-    Job::Seal {
-        namespace,
-        epoch: Epoch(0),
-        work: SealWork::Look,
-        reply: oneshot::channel().0,
-    }
+    Job::Seal { namespace, epoch: Epoch(0), work: SealWork::Look, reply: oneshot::channel().0 }
 }
 
 fn stop_store(shared: &Shared, why: &str) {
@@ -222,11 +200,7 @@ fn stop_store(shared: &Shared, why: &str) {
     }
     tracing::error!(region = shared.region.0, why, "the region has stopped");
     let _ = shared.core.fatal.send(Some(
-        format!(
-            "the eventual namespaces of region {} have stopped: {why}",
-            shared.region
-        )
-        .into(),
+        format!("the eventual namespaces of region {} have stopped: {why}", shared.region).into(),
     ));
 }
 
@@ -251,12 +225,8 @@ async fn do_batch(
     fold.resume(std::mem::take(&mut carried.checkpoints));
     fold.knowing(shared.core.cell.with(|summary| summary.ids));
     fold.expect(records, bytes);
-    let mut round = Round {
-        shared,
-        fold: &mut fold,
-        stamps: Ok(Timestamp::ZERO),
-        converged: BTreeMap::new(),
-    };
+    let mut round =
+        Round { shared, fold: &mut fold, stamps: Ok(Timestamp::ZERO), converged: BTreeMap::new() };
     let mut answers = Vec::with_capacity(writes.len() + others.len());
     let written_to: BTreeSet<NamespaceId> = writes.iter().filter_map(Job::written_to).collect();
     let after: Vec<Timestamp> = writes.iter().flat_map(Job::after).collect();
@@ -304,11 +274,8 @@ async fn do_batch(
         return Ok(());
     }
     shared.core.clock.observe(folded.largest);
-    let states: BTreeMap<NamespaceId, Arc<EventualState>> = folded
-        .states
-        .into_iter()
-        .map(|(namespace, state)| (namespace, Arc::new(state)))
-        .collect();
+    let states: BTreeMap<NamespaceId, Arc<EventualState>> =
+        folded.states.into_iter().map(|(namespace, state)| (namespace, Arc::new(state))).collect();
     let (written, was_written) = oneshot::channel();
     let at_sync = Arc::new(AtSync::default());
     let (durable, committed, waiting) = (states.clone(), shared.clone(), at_sync.clone());
@@ -327,9 +294,8 @@ async fn do_batch(
                 let mut known = committed.durable.write();
                 let me = committed.core.me;
                 let own = |state: Option<&Arc<EventualState>>| state.map(|it| it.vector.get(me));
-                let is_more = durable
-                    .iter()
-                    .any(|(of, state)| own(Some(state)) > own(known.get(of)));
+                let is_more =
+                    durable.iter().any(|(of, state)| own(Some(state)) > own(known.get(of)));
                 known.extend(durable);
                 drop(known);
                 committed.core.cell.history().release(&until_synced);
@@ -349,11 +315,7 @@ async fn do_batch(
         Ok(Err(error)) => {
             history.release(&hold);
             let full = error.is_no_space();
-            let outcome = if full {
-                Outcome::NotApplied
-            } else {
-                Outcome::Unknown
-            };
+            let outcome = if full { Outcome::NotApplied } else { Outcome::Unknown };
             let refusal = Error::from(error.clone()).outcome(outcome);
             for answer in answers {
                 answer.job.refuse(&refusal);
@@ -381,15 +343,12 @@ async fn do_batch(
     });
     let now_ms = shared.core.clock.corrected_ms();
     for (namespace, stamps) in converged {
-        let ages = stamps
-            .iter()
-            .map(|stamp| now_ms.saturating_sub(stamp.unix_ms()));
+        let ages = stamps.iter().map(|stamp| now_ms.saturating_sub(stamp.unix_ms()));
         let after: Vec<Duration> = ages.map(Duration::from_millis).collect();
         counters.converged(namespace, &after);
     }
-    let (early, late): (Vec<_>, Vec<_>) = answers
-        .into_iter()
-        .partition(|answer| answer.is_early(shared));
+    let (early, late): (Vec<_>, Vec<_>) =
+        answers.into_iter().partition(|answer| answer.is_early(shared));
     for answer in early {
         answer.send(shared);
     }

@@ -22,10 +22,7 @@ impl StrongCore {
             Ok(command) => command,
             Err(error) => {
                 refuse_all(batch, &error);
-                return Attempt {
-                    again: Vec::new(),
-                    pause: false,
-                };
+                return Attempt { again: Vec::new(), pause: false };
             }
         };
         let write = self.raft.propose(command);
@@ -33,35 +30,22 @@ impl StrongCore {
             for waiting in batch {
                 waiting.refuse_lost(&self.quorum, Outcome::Unknown);
             }
-            return Attempt {
-                again: Vec::new(),
-                pause: false,
-            };
+            return Attempt { again: Vec::new(), pause: false };
         };
         match written {
             Ok(response) => {
                 answer(batch, response.0.outcome);
-                Attempt {
-                    again: Vec::new(),
-                    pause: false,
-                }
+                Attempt { again: Vec::new(), pause: false }
             }
             // Said before the entry was appended: it is in no log.
-            Err(ProposeError::NotLeader) => Attempt {
-                again: batch,
-                pause: true,
-            },
+            Err(ProposeError::NotLeader) => Attempt { again: batch, pause: true },
             // Appended and then overwritten here; another replica may still hold it.
-            Err(ProposeError::Discarded) => self.after_unknown(
-                batch,
-                "the leader was deposed while the write was in flight",
-            ),
+            Err(ProposeError::Discarded) => {
+                self.after_unknown(batch, "the leader was deposed while the write was in flight")
+            }
             Err(ProposeError::Stopped(error)) => {
                 refuse_all(batch, &error.outcome(Outcome::Unknown));
-                Attempt {
-                    again: Vec::new(),
-                    pause: false,
-                }
+                Attempt { again: Vec::new(), pause: false }
             }
         }
     }
@@ -76,11 +60,7 @@ impl StrongCore {
             } else {
                 let clause = Outcome::Unknown.clause("it");
                 let said = why.contains(&clause);
-                let clause = if said {
-                    String::new()
-                } else {
-                    format!(": {clause}")
-                };
+                let clause = if said { String::new() } else { format!(": {clause}") };
                 let error = Error::new(
                     Reason::OutcomeUnknown,
                     format!("{why}{clause}; repeat it only with its request id, or read first"),
@@ -93,13 +73,7 @@ impl StrongCore {
 
     /// The log entry for a batch: all of its operations with stamps of their own.
     async fn command_of(&self, batch: &mut [Waiting]) -> Result<Command, Error> {
-        if let [
-            Waiting {
-                work: Work::Command { command, .. },
-                ..
-            },
-        ] = batch
-        {
+        if let [Waiting { work: Work::Command { command, .. }, .. }] = batch {
             return Ok(Command(command.clone()));
         }
         let ops: Vec<WriteOp> = batch
@@ -110,8 +84,7 @@ impl StrongCore {
             })
             .cloned()
             .collect();
-        self.clock
-            .observe(self.cell.with(|summary| summary.last_stamp));
+        self.clock.observe(self.cell.with(|summary| summary.last_stamp));
         let stamp = self
             .clock
             .reserve(ops.len() as u64)
@@ -122,40 +95,26 @@ impl StrongCore {
             request_id_retention_ms: self.settings.request_id_retention.as_millis() as u64,
             ops,
         };
-        Ok(Command::encode(&raft::Command {
-            kind: Some(command::Kind::Writes(writes)),
-        }))
+        Ok(Command::encode(&raft::Command { kind: Some(command::Kind::Writes(writes)) }))
     }
 
     pub(super) async fn forward(self: Arc<Self>, leader: StoreId, batch: Vec<Waiting>) -> Attempt {
-        let latest = batch
-            .iter()
-            .map(|waiting| waiting.deadline)
-            .max()
-            .unwrap_or_else(Instant::now);
+        let latest =
+            batch.iter().map(|waiting| waiting.deadline).max().unwrap_or_else(Instant::now);
         let timeout = latest.saturating_duration_since(Instant::now());
         let request = match batch.as_slice() {
-            [
-                Waiting {
-                    work: Work::Command { command, .. },
-                    ..
-                },
-            ] => peer_request::Body::Propose(raft::Propose {
-                command: command.clone(),
-            }),
+            [Waiting { work: Work::Command { command, .. }, .. }] => {
+                peer_request::Body::Propose(raft::Propose { command: command.clone() })
+            }
             _ => {
                 let ops = batch.iter().flat_map(|waiting| match &waiting.work {
                     Work::Writes { ops, .. } => ops.as_slice(),
                     Work::Command { .. } => &[],
                 });
-                peer_request::Body::Write(raft::WriteForward {
-                    ops: ops.cloned().collect(),
-                })
+                peer_request::Body::Write(raft::WriteForward { ops: ops.cloned().collect() })
             }
         };
-        let call = self
-            .transport
-            .call(leader, Lane::Forward, self.region, request, timeout);
+        let call = self.transport.call(leader, Lane::Forward, self.region, request, timeout);
         let repeatable = batch.iter().all(Waiting::repeatable);
         let call = async {
             tokio::select! {
@@ -169,10 +128,7 @@ impl StrongCore {
             for waiting in batch {
                 waiting.refuse_lost(&self.quorum, Outcome::Unknown);
             }
-            return Attempt {
-                again: Vec::new(),
-                pause: false,
-            };
+            return Attempt { again: Vec::new(), pause: false };
         };
         match answered {
             Ok(peer_response::Body::Write(reply)) => {
@@ -226,10 +182,7 @@ impl StrongCore {
                 refuse_all(batch, &error.outcome(Outcome::NotApplied))
             }
         }
-        Attempt {
-            again: Vec::new(),
-            pause: false,
-        }
+        Attempt { again: Vec::new(), pause: false }
     }
 
     /// Resolves when another store than `leader` has led for a moment: after an orderly hand-over the
@@ -295,11 +248,7 @@ fn not_known(result: &mut WriteResult) {
         ),
         _ => return,
     };
-    let error = Error {
-        reason,
-        message: text.to_owned(),
-        ..error
-    };
+    let error = Error { reason, message: text.to_owned(), ..error };
     *result = error.outcome(Outcome::Unknown).to_write_result();
 }
 
@@ -351,10 +300,8 @@ pub fn result_of(result: WriteResult) -> Result<write_result::Applied, Error> {
     match result.outcome {
         Some(write_result::Outcome::Applied(applied)) => Ok(applied),
         Some(write_result::Outcome::Error(error)) => Err(Error::from_wire(error)),
-        None => Err(
-            Error::new(Reason::OutcomeUnknown, "empty response from the leader")
-                .outcome(Outcome::Unknown),
-        ),
+        None => Err(Error::new(Reason::OutcomeUnknown, "empty response from the leader")
+            .outcome(Outcome::Unknown)),
     }
 }
 
@@ -364,10 +311,9 @@ mod tests {
 
     #[test]
     fn a_leader_that_does_not_know_an_earlier_attempt_does_not_say_that_there_was_none() {
-        for (refused, told) in [
-            (Reason::NoSpace, Reason::NoSpace),
-            (Reason::RequestIdExpired, Reason::OutcomeUnknown),
-        ] {
+        for (refused, told) in
+            [(Reason::NoSpace, Reason::NoSpace), (Reason::RequestIdExpired, Reason::OutcomeUnknown)]
+        {
             let error = Error::new(refused, "refused").outcome(Outcome::NotApplied);
             let mut result = error.to_write_result();
             not_known(&mut result);

@@ -106,11 +106,7 @@ enum Completion {
 /// The task. Ends with the region.
 pub async fn run(core: DriverCore) {
     let mut orders = core.orders.subscribe();
-    let mut driver = Driver {
-        core,
-        driven: BTreeMap::new(),
-        under_way: FuturesUnordered::new(),
-    };
+    let mut driver = Driver { core, driven: BTreeMap::new(), under_way: FuturesUnordered::new() };
     loop {
         let rest = if driver.driven.is_empty() { IDLE } else { BUSY };
         tokio::select! {
@@ -146,12 +142,7 @@ struct Seen {
 
 impl Seen {
     fn facts<'f>(&'f self, namespace: NamespaceId, order: &'f DesiredMode) -> Facts<'f> {
-        Facts {
-            namespace,
-            state: &self.state,
-            order,
-            members: &self.members,
-        }
+        Facts { namespace, state: &self.state, order, members: &self.members }
     }
 }
 
@@ -182,8 +173,7 @@ impl Driver {
             return;
         }
         let orders = self.core.orders.all();
-        self.driven
-            .retain(|namespace, _| orders.contains_key(namespace));
+        self.driven.retain(|namespace, _| orders.contains_key(namespace));
         let mut fences = 0;
         for (namespace, order) in orders {
             let Some(seen) = see(peer, namespace) else {
@@ -245,13 +235,7 @@ impl Driver {
 
     fn take(&mut self, peer: &Arc<Peer>, came: Completion) {
         match came {
-            Completion::Answer {
-                namespace,
-                from,
-                round,
-                took,
-                answer,
-            } => {
+            Completion::Answer { namespace, from, round, took, answer } => {
                 let (Some(seen), Some(driven)) =
                     (see(peer, namespace), self.driven.get_mut(&namespace))
                 else {
@@ -267,11 +251,7 @@ impl Driver {
                 self.publish(namespace, &seen);
                 self.perform(peer, namespace, effects);
             }
-            Completion::Proposed {
-                namespace,
-                result,
-                was_abort,
-            } => {
+            Completion::Proposed { namespace, result, was_abort } => {
                 if let Err(error) = &result {
                     tracing::debug!(
                         region = peer.id().0,
@@ -324,10 +304,7 @@ impl Driver {
             let answer = peer.handle(to, request, ASKED);
             Box::pin(async move { answer.await.map_err(|error| error.to_string()) })
         } else {
-            let answer = self
-                .core
-                .transport
-                .call(to, Lane::Control, peer.id(), request, ASKED);
+            let answer = self.core.transport.call(to, Lane::Control, peer.id(), request, ASKED);
             Box::pin(async move { answer.await.map_err(|error| error.to_string()) })
         };
         Box::pin(async move {
@@ -337,13 +314,7 @@ impl Driver {
                 Ok(Err(why)) => Err(why),
                 Err(_) => Err(format!("no answer within {} ms", ASKED.as_millis())),
             };
-            Completion::Answer {
-                namespace,
-                from: to,
-                round,
-                took: asked.elapsed(),
-                answer,
-            }
+            Completion::Answer { namespace, from: to, round, took: asked.elapsed(), answer }
         })
     }
 }
@@ -381,9 +352,7 @@ fn propose(
     };
     Box::pin(async move {
         let (attempt, epoch) = (step.attempt, step.expected_epoch);
-        let command = raft::Command {
-            kind: Some(command::Kind::SwitchStep(step)),
-        };
+        let command = raft::Command { kind: Some(command::Kind::SwitchStep(step)) };
         let result = match peer.command(command, Instant::now() + PROPOSED).await {
             Ok(command_outcome::Outcome::Error(error)) => Err(Error::from_wire(error)),
             Ok(_) => Ok(()),
@@ -408,10 +377,6 @@ fn propose(
             }
             _ => {}
         }
-        Completion::Proposed {
-            namespace,
-            result,
-            was_abort: !why.is_empty(),
-        }
+        Completion::Proposed { namespace, result, was_abort: !why.is_empty() }
     })
 }

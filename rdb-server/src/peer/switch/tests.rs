@@ -14,11 +14,7 @@ fn vector(parts: &[(u64, u64)]) -> VersionVector {
 }
 
 fn held(parts: &[(u64, u64)], digest: u128) -> Result<Held, String> {
-    Ok(Held {
-        vector: vector(parts),
-        digest: Digest(digest),
-        ..Held::default()
-    })
+    Ok(Held { vector: vector(parts), digest: Digest(digest), ..Held::default() })
 }
 
 /// A region of three replicas, its log, and its leader.
@@ -36,15 +32,8 @@ impl Region {
         let three: BTreeSet<StoreId> = [1, 2, 3].map(store).into();
         Region {
             state: NamespaceState::new(mode),
-            order: DesiredMode {
-                target,
-                attempt: 1,
-                accept_missing: BTreeSet::new(),
-            },
-            members: Members {
-                voters: three.clone(),
-                all: three,
-            },
+            order: DesiredMode { target, attempt: 1, accept_missing: BTreeSet::new() },
+            members: Members { voters: three.clone(), all: three },
             drive: SwitchMachine::default(),
             asked: Vec::new(),
             told: String::new(),
@@ -98,11 +87,7 @@ impl Region {
         writeln!(
             self.told,
             "> {name}: {}{} in epoch {}",
-            if state.sealing.is_some() {
-                "sealing "
-            } else {
-                ""
-            },
+            if state.sealing.is_some() { "sealing " } else { "" },
             state.mode,
             state.epoch
         )
@@ -114,9 +99,7 @@ impl Region {
     }
 
     fn patience_is_over(&mut self) {
-        self.run("patience is over", |drive, facts| {
-            drive.patience_is_over(facts)
-        });
+        self.run("patience is over", |drive, facts| drive.patience_is_over(facts));
     }
 
     fn answer(&mut self, from: u64, answer: Result<Held, String>) {
@@ -128,19 +111,14 @@ impl Region {
     /// Given in the present epoch, unless it says another.
     fn answer_of(&mut self, from: u64, round: u64, answer: Result<Held, String>) {
         let answer = answer.map(|held| match held.epoch {
-            Epoch(0) => Held {
-                epoch: self.state.epoch,
-                ..held
-            },
+            Epoch(0) => Held { epoch: self.state.epoch, ..held },
             _ => held,
         });
         let event = match &answer {
             Ok(held) => format!("{from} holds {}", held.vector),
             Err(why) => format!("{from}: {why}"),
         };
-        self.run(&event, |drive, facts| {
-            drive.heard(facts, store(from), round, answer)
-        });
+        self.run(&event, |drive, facts| drive.heard(facts, store(from), round, answer));
     }
 
     fn told(&self) -> Vec<&str> {
@@ -153,10 +131,7 @@ fn strong_to_eventual_is_one_step() {
     let mut region = Region::new(Mode::Strong, Mode::Eventual);
     region.look();
     region.look();
-    assert_eq!(
-        region.told(),
-        ["< look", "> SetEventual: eventual in epoch 2", "< look"]
-    );
+    assert_eq!(region.told(), ["< look", "> SetEventual: eventual in epoch 2", "< look"]);
 }
 
 #[test]
@@ -219,10 +194,7 @@ fn writes_go_on_while_a_replica_is_missing_or_far_behind() {
     let progress = region.drive.progress(facts);
     assert_eq!(progress.step, "draining");
     assert_eq!(progress.why, "store 3: 8990 writes are missing there");
-    assert_eq!(
-        (progress.remaining_writes, progress.waiting_for),
-        (8990, vec![3])
-    );
+    assert_eq!((progress.remaining_writes, progress.waiting_for), (8990, vec![3]));
 }
 
 #[test]
@@ -230,10 +202,7 @@ fn fewer_writes_may_be_missing_where_they_are_large() {
     for (entry_bytes, begins) in [(100, true), (500_000, false)] {
         let mut region = Region::new(Mode::Eventual, Mode::Strong);
         region.look();
-        let large = Held {
-            entry_bytes,
-            ..held(&[(1, 100)], 0).unwrap()
-        };
+        let large = Held { entry_bytes, ..held(&[(1, 100)], 0).unwrap() };
         region.answer(1, Ok(large));
         region.answer(2, held(&[(1, 100)], 0));
         region.answer(3, held(&[(1, 60)], 0));
@@ -251,10 +220,7 @@ fn a_store_that_may_be_missing_takes_part_if_it_can() {
         region.answer(2, held(&[(1, 9)], 0));
         region.answer(3, answer);
         let last = region.told().pop().unwrap().to_owned();
-        assert_eq!(
-            last,
-            format!("> BeginSeal without {without}: sealing eventual in epoch 2")
-        );
+        assert_eq!(last, format!("> BeginSeal without {without}: sealing eventual in epoch 2"));
     }
 }
 
@@ -272,10 +238,7 @@ fn a_store_that_only_a_copy_can_help_is_not_sealed_with() {
         region.look();
         let gone = |through| {
             let held = held(&[(1, 9)], 0).unwrap();
-            Ok(Held {
-                truncated: vector(&[(1, through)]),
-                ..held
-            })
+            Ok(Held { truncated: vector(&[(1, through)]), ..held })
         };
         region.answer(1, gone(7));
         region.answer(2, gone(6));
@@ -290,10 +253,7 @@ fn a_store_whose_missing_writes_one_log_still_has_takes_part() {
     region.look();
     let gone = |through| {
         let held = held(&[(1, 9)], 0).unwrap();
-        Ok(Held {
-            truncated: vector(&[(1, through)]),
-            ..held
-        })
+        Ok(Held { truncated: vector(&[(1, through)]), ..held })
     };
     region.answer(1, gone(7));
     region.answer(2, gone(5));
@@ -309,10 +269,7 @@ fn a_store_whose_missing_writes_one_log_still_has_takes_part() {
             members: &region.members,
         };
         let (_, round) = *region.asked.last().unwrap();
-        let answer = Held {
-            epoch: region.state.epoch,
-            ..held(&[(1, 5)], 0).unwrap()
-        };
+        let answer = Held { epoch: region.state.epoch, ..held(&[(1, 5)], 0).unwrap() };
         let mut effects = region.drive.heard(facts, store(3), round, Ok(answer));
         match effects.pop() {
             Some(Effect::Ask { to, ask, .. }) => (to, ask),
@@ -322,10 +279,7 @@ fn a_store_whose_missing_writes_one_log_still_has_takes_part() {
     assert_eq!(to, store(3));
     assert_eq!(
         ask.holders,
-        [OriginHolder {
-            origin: 1,
-            store_id: 2
-        }],
+        [OriginHolder { origin: 1, store_id: 2 }],
         "whose log goes back far enough"
     );
 }
@@ -381,10 +335,7 @@ fn answers_that_come_late_do_not_count() {
     for id in [1, 2, 3] {
         region.answer_of(id, old, held(&[(1, 9)], 0));
     }
-    assert!(
-        region.told().iter().all(|line| line.starts_with('<')),
-        "of an earlier round"
-    );
+    assert!(region.told().iter().all(|line| line.starts_with('<')), "of an earlier round");
     region.state.epoch = Epoch(9);
     region.state.sealing = None;
     region.answer(1, held(&[(1, 9)], 0));
@@ -406,10 +357,7 @@ fn answers_of_an_earlier_epoch_do_not_count_whatever_round_they_name() {
     region.told.clear();
     let before_the_seal = || {
         let held = held(&[(1, 9)], 0).unwrap();
-        Ok(Held {
-            epoch: Epoch(1),
-            ..held
-        })
+        Ok(Held { epoch: Epoch(1), ..held })
     };
     region.answer(1, held(&[(1, 9)], 0));
     region.answer(2, before_the_seal());
@@ -437,11 +385,7 @@ fn replicas_that_differ_are_not_sealed() {
         region.answer(id, held(&[(1, 9)], u128::from(id / 3)));
     }
     assert!(
-        region
-            .told()
-            .pop()
-            .unwrap()
-            .starts_with("> AbortSeal \"stores 1, 2, 3 have seen the same")
+        region.told().pop().unwrap().starts_with("> AbortSeal \"stores 1, 2, 3 have seen the same")
     );
 }
 
@@ -466,20 +410,14 @@ fn a_new_leader_goes_on_from_what_the_log_says() {
     region.drive = SwitchMachine::default();
     region.told.clear();
     region.look();
-    assert_eq!(
-        region.told(),
-        ["< look", "> ask all: what do you hold in epoch 2"]
-    );
+    assert_eq!(region.told(), ["< look", "> ask all: what do you hold in epoch 2"]);
 }
 
 #[test]
 fn a_cancelled_switch_ends_the_seal_and_tells_every_region() {
     let mut region = sealing();
-    region.order = DesiredMode {
-        target: Mode::Eventual,
-        attempt: 2,
-        accept_missing: BTreeSet::new(),
-    };
+    region.order =
+        DesiredMode { target: Mode::Eventual, attempt: 2, accept_missing: BTreeSet::new() };
     region.look();
     region.look();
     assert_eq!(
@@ -494,10 +432,7 @@ fn a_cancelled_switch_ends_the_seal_and_tells_every_region() {
     // One that was not being sealed is told, too, so that nothing older comes back.
     let mut region = Region::new(Mode::Eventual, Mode::Eventual);
     region.look();
-    assert_eq!(
-        region.told().pop().unwrap(),
-        "> AbortSeal \"\": eventual in epoch 1"
-    );
+    assert_eq!(region.told().pop().unwrap(), "> AbortSeal \"\": eventual in epoch 1");
     assert_eq!(region.state.attempt, 1);
 }
 

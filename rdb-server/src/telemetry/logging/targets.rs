@@ -74,19 +74,13 @@ mod tests {
         for (filter, expected) in [
             ("info,rdb_server=debug", [true, true, true]),
             ("info,rdb_server::raft=debug", [true, false, false]),
-            (
-                "rdb_server::raft=debug,rdb_server=warn",
-                [true, false, false],
-            ),
+            ("rdb_server::raft=debug,rdb_server=warn", [true, false, false]),
             ("rdb_server::raft::inbound=debug", [true, false, false]),
             ("rdb_server::raft::log_store=debug", [false, false, false]),
             ("rdb_raft=off,rdb_server=debug", [false, false, true]),
             ("debug,rdb_server::raft=off", [false, true, true]),
             ("rdb_server::peer::watching=debug", [false, false, true]),
-            (
-                "rdb_server=warn,rdb_server::peer::monitor=debug",
-                [false, false, true],
-            ),
+            ("rdb_server=warn,rdb_server::peer::monitor=debug", [false, false, true]),
         ] {
             assert_eq!(passes(filter), expected, "{filter}");
         }

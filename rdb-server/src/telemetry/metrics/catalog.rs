@@ -47,78 +47,38 @@ pub const CATALOG: &[Exported] = &[
     of("flaredb_namespace_quota_keys", Gauge, &["namespace"]),
     of("flaredb_namespace_quota_bytes", Gauge, &["namespace"]),
     of("flaredb_namespace_quota_rate", Gauge, &["namespace"]),
-    of(
-        "flaredb_quota_rejections_total",
-        Counter,
-        &["namespace", "quota"],
-    ),
+    of("flaredb_quota_rejections_total", Counter, &["namespace", "quota"]),
     of("flaredb_token_expiry_timestamp_seconds", Gauge, &["token"]),
     of("flaredb_token_ttl_seconds", Gauge, &["token"]),
-    of(
-        "flaredb_replication_lag_seconds",
-        Gauge,
-        &["namespace", "store"],
-    ),
-    of(
-        "flaredb_replication_lag_writes",
-        Gauge,
-        &["namespace", "store"],
-    ),
-    of(
-        "flaredb_replication_lag_objective_seconds",
-        Gauge,
-        &["namespace"],
-    ),
-    of(
-        "flaredb_replication_lag_breaches_total",
-        Counter,
-        &["namespace", "store"],
-    ),
+    of("flaredb_replication_lag_seconds", Gauge, &["namespace", "store"]),
+    of("flaredb_replication_lag_writes", Gauge, &["namespace", "store"]),
+    of("flaredb_replication_lag_objective_seconds", Gauge, &["namespace"]),
+    of("flaredb_replication_lag_breaches_total", Counter, &["namespace", "store"]),
     of("flaredb_convergence_seconds", Histogram, &["namespace"]),
     of("flaredb_quorum_available", Gauge, &["region"]),
     of("flaredb_raft_is_leader", Gauge, &["region"]),
     of("flaredb_raft_term", Gauge, &["region"]),
     of("flaredb_raft_commit_index", Gauge, &["region"]),
     of("flaredb_raft_applied_index", Gauge, &["region"]),
-    of(
-        "flaredb_raft_follower_lag_entries",
-        Gauge,
-        &["region", "store"],
-    ),
+    of("flaredb_raft_follower_lag_entries", Gauge, &["region", "store"]),
     of("flaredb_waiting_writes", Gauge, &["region"]),
-    of(
-        "flaredb_requests_total",
-        Counter,
-        &["method", "namespace", "code"],
-    ),
+    of("flaredb_requests_total", Counter, &["method", "namespace", "code"]),
     of("flaredb_request_seconds", Histogram, &["method", "mode"]),
     of("flaredb_quorum_rejections_total", Counter, &["namespace"]),
     of("flaredb_no_space_rejections_total", Counter, &["namespace"]),
     of("flaredb_conflicts_total", Counter, &["namespace"]),
     of("flaredb_conflicts_listed", Gauge, &["namespace"]),
     of("flaredb_conflicts_dropped_total", Counter, &["namespace"]),
-    of(
-        "flaredb_clock_skew_rejections_total",
-        Counter,
-        &["namespace"],
-    ),
+    of("flaredb_clock_skew_rejections_total", Counter, &["namespace"]),
     of("flaredb_held_streams", Gauge, &["namespace", "store"]),
     of("flaredb_replica_repairs_total", Counter, &["namespace"]),
-    of(
-        "flaredb_mode_switches_total",
-        Counter,
-        &["namespace", "from", "to", "outcome"],
-    ),
+    of("flaredb_mode_switches_total", Counter, &["namespace", "from", "to", "outcome"]),
     of(
         "flaredb_mode_switch_write_pause_seconds",
         Histogram,
         &["namespace", "from", "to", "outcome"],
     ),
-    of(
-        "flaredb_mode_switch_under_way_seconds",
-        Gauge,
-        &["namespace", "from", "to"],
-    ),
+    of("flaredb_mode_switch_under_way_seconds", Gauge, &["namespace", "from", "to"]),
     of("flaredb_store_contact_age_seconds", Gauge, &["store"]),
     of("flaredb_last_backup_timestamp_seconds", Gauge, &[]),
     of("flaredb_clock_off", Gauge, &[]),
@@ -131,11 +91,7 @@ pub const CATALOG: &[Exported] = &[
     of("flaredb_watch_cuts_total", Counter, &[]),
     of("flaredb_storage_damaged_reads_total", Counter, &["region"]),
     of("flaredb_last_scrub_timestamp_seconds", Gauge, &[]),
-    of(
-        "flaredb_tls_expiry_timestamp_seconds",
-        Gauge,
-        &["certificate"],
-    ),
+    of("flaredb_tls_expiry_timestamp_seconds", Gauge, &["certificate"]),
     of("flaredb_storage_disk_bytes", Gauge, &[]),
     of("flaredb_storage_free_bytes", Gauge, &[]),
     of("flaredb_storage_total_bytes", Gauge, &[]),
@@ -189,12 +145,7 @@ mod tests {
         let names: BTreeSet<_> = CATALOG.iter().map(|it| it.name).collect();
         assert_eq!(names.len(), CATALOG.len());
         for it in CATALOG {
-            assert_eq!(
-                it.name.ends_with("_total"),
-                it.kind == Counter,
-                "{}",
-                it.name
-            );
+            assert_eq!(it.name.ends_with("_total"), it.kind == Counter, "{}", it.name);
             assert!(!it.labels.contains(&"key"), "{}", it.name);
         }
     }

@@ -70,19 +70,14 @@ impl Collector for Machine {
 }
 
 fn of_store(encoder: &mut DescriptorEncoder<'_>, manager: &Arc<PeerManager>) -> fmt::Result {
-    let info = Info::new([
-        ("version", crate::version::VERSION),
-        ("commit", crate::version::COMMIT),
-    ]);
+    let info =
+        Info::new([("version", crate::version::VERSION), ("commit", crate::version::COMMIT)]);
     let help = "Build information";
     info.encode(encoder.encode_descriptor("build", help, None, info.metric_type())?)?;
     let uptime = std::iter::once((Vec::new(), manager.uptime()));
     seconds(encoder, "uptime", "Uptime of this store", uptime)?;
     let tables = Namespaces::new(manager.clone()).tables();
-    let others = tables
-        .stores
-        .keys()
-        .filter(|store| **store != manager.context().me);
+    let others = tables.stores.keys().filter(|store| **store != manager.context().me);
     seconds(
         encoder,
         "store_contact_age",
@@ -126,11 +121,7 @@ fn of_sizes(
     let committer = manager.context().committer.stats();
     let (context, total) = (manager.context(), engine.total_disk_bytes);
     let rows: [Row; 18] = [
-        (
-            "storage_disk_bytes",
-            "Bytes of the database on disk",
-            Some(engine.disk_bytes),
-        ),
+        ("storage_disk_bytes", "Bytes of the database on disk", Some(engine.disk_bytes)),
         (
             "storage_free_bytes",
             "Bytes that can still be written to the file system of the data directory",
@@ -156,16 +147,8 @@ fn of_sizes(
             "0: normal. 1: the disk is full and new data is rejected. 2: half of the reserve is used, and replication from stores that still accept data is also rejected",
             Some(u64::from(context.disk_levels.own().to_wire())),
         ),
-        (
-            "storage_memtable_bytes",
-            "Bytes of writes held in memory",
-            Some(engine.memtable_bytes),
-        ),
-        (
-            "storage_cache_bytes",
-            "Bytes of the block cache in use",
-            Some(engine.cache_bytes),
-        ),
+        ("storage_memtable_bytes", "Bytes of writes held in memory", Some(engine.memtable_bytes)),
+        ("storage_cache_bytes", "Bytes of the block cache in use", Some(engine.cache_bytes)),
         (
             "storage_record_cache_bytes",
             "Bytes of the record cache in use",
@@ -191,21 +174,13 @@ fn of_sizes(
             "1 while the storage engine delays or blocks writes until flushes or compactions catch up",
             Some(u64::from(engine.write_stalled)),
         ),
-        (
-            "process_resident_memory_bytes",
-            "Resident memory of the process",
-            process.resident_bytes,
-        ),
+        ("process_resident_memory_bytes", "Resident memory of the process", process.resident_bytes),
         (
             "process_anonymous_memory_bytes",
             "Resident memory that is not backed by files",
             process.anonymous_bytes,
         ),
-        (
-            "process_open_files",
-            "Open file descriptors",
-            process.open_files,
-        ),
+        ("process_open_files", "Open file descriptors", process.open_files),
         (
             "process_max_files",
             "Limit on open file descriptors; absent if unlimited",
@@ -254,21 +229,9 @@ fn of_counters(
             "Reads that missed the caches and went to a file",
             engine.blocking_reads,
         ),
-        (
-            "storage_written_bytes",
-            "Bytes of batches written",
-            engine.written_bytes,
-        ),
-        (
-            "storage_syncs",
-            "Syncs of the write-ahead log",
-            engine.syncs,
-        ),
-        (
-            "storage_commit_submissions",
-            "Batches submitted to the committer",
-            committer.submissions,
-        ),
+        ("storage_written_bytes", "Bytes of batches written", engine.written_bytes),
+        ("storage_syncs", "Syncs of the write-ahead log", engine.syncs),
+        ("storage_commit_submissions", "Batches submitted to the committer", committer.submissions),
         (
             "storage_commit_groups",
             "Group commits; batches per group shows how well syncs are shared",
@@ -281,11 +244,7 @@ fn of_counters(
         counter.encode(descriptor)?;
     }
     let times = [
-        (
-            "process_cpu",
-            "Total CPU time of all threads",
-            process.cpu_seconds,
-        ),
+        ("process_cpu", "Total CPU time of all threads", process.cpu_seconds),
         (
             "storage_write_stall",
             "Time that writes have waited for flushes or compactions",

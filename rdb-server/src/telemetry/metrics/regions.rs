@@ -124,16 +124,8 @@ fn encode_watches(encoder: &mut DescriptorEncoder<'_>, watches: &Watches) -> fmt
     let descriptor = encoder.encode_descriptor(name, help, None, open.metric_type())?;
     open.encode(descriptor)?;
     for (name, help, count) in [
-        (
-            "watch_events",
-            "Changes delivered to watches",
-            watches.events(),
-        ),
-        (
-            "watch_cuts",
-            "Watches that were ended because they were read too slowly",
-            watches.cut(),
-        ),
+        ("watch_events", "Changes delivered to watches", watches.events()),
+        ("watch_cuts", "Watches that were ended because they were read too slowly", watches.cut()),
     ] {
         let counter = ConstCounter::new(count);
         let descriptor = encoder.encode_descriptor(name, help, None, counter.metric_type())?;
@@ -150,21 +142,13 @@ fn encode_namespaces(
     type Field = fn(&Totals) -> u64;
     let fields: [(&str, &str, Field); 3] = [
         ("namespace_keys", "Records on this store", |of| of.keys),
-        (
-            "namespace_bytes",
-            "Bytes of keys and values on this store",
-            |of| of.bytes,
-        ),
-        (
-            "namespace_epoch",
-            "Mode epoch, which increases with every step of a mode switch",
-            |of| of.epoch,
-        ),
+        ("namespace_bytes", "Bytes of keys and values on this store", |of| of.bytes),
+        ("namespace_epoch", "Mode epoch, which increases with every step of a mode switch", |of| {
+            of.epoch
+        }),
     ];
     for (name, help, field) in fields {
-        let rows = totals
-            .iter()
-            .map(|(name, of)| (labelled(name), number(field(of))));
+        let rows = totals.iter().map(|(name, of)| (labelled(name), number(field(of))));
         gauges(encoder, name, help, rows)?;
     }
     let modes = totals.iter().map(|(name, of)| {
@@ -205,10 +189,8 @@ fn encode_namespaces(
     });
     let help = "Age of the oldest write that another replica has not acknowledged to this store";
     seconds(encoder, "replication_lag", help, oldest)?;
-    let (name, help) = (
-        "conflicts_dropped",
-        "Writes evicted from this store's conflict log by its size limit",
-    );
+    let (name, help) =
+        ("conflicts_dropped", "Writes evicted from this store's conflict log by its size limit");
     let counter = ConstCounter::new(0u64);
     let mut descriptor = encoder.encode_descriptor(name, help, None, counter.metric_type())?;
     for (name, of) in listing() {
@@ -223,51 +205,34 @@ impl Collector for Regions {
         let Some(manager) = self.manager.upgrade() else {
             return Ok(());
         };
-        let reports: Vec<_> = manager
-            .peers()
-            .iter()
-            .map(|peer| (peer.report(), peer.quorum().is_leader()))
-            .collect();
+        let reports: Vec<_> =
+            manager.peers().iter().map(|peer| (peer.report(), peer.quorum().is_leader())).collect();
         let region = |id: u64| vec![("region", id.to_string())];
         type Field = fn(&(rdb_proto::raft::RegionReport, bool)) -> u64;
         let fields: [(&str, &str, Field); 6] = [
-            (
-                "waiting_writes",
-                "Client writes in flight on this store",
-                |(report, _)| report.waiting_writes,
-            ),
-            (
-                "quorum_available",
-                "1 while a leader with a quorum is known",
-                |(report, _)| u64::from(report.quorum),
-            ),
-            (
-                "raft_is_leader",
-                "1 on the store that leads the region",
-                |(_, leads)| u64::from(*leads),
-            ),
-            ("raft_term", "Term of the region's leader", |(report, _)| {
-                report.term
+            ("waiting_writes", "Client writes in flight on this store", |(report, _)| {
+                report.waiting_writes
             }),
-            (
-                "raft_commit_index",
-                "Last log index known to be committed",
-                |(report, _)| report.commit_index,
-            ),
-            (
-                "raft_applied_index",
-                "Last log index applied here",
-                |(report, _)| report.applied_index,
-            ),
+            ("quorum_available", "1 while a leader with a quorum is known", |(report, _)| {
+                u64::from(report.quorum)
+            }),
+            ("raft_is_leader", "1 on the store that leads the region", |(_, leads)| {
+                u64::from(*leads)
+            }),
+            ("raft_term", "Term of the region's leader", |(report, _)| report.term),
+            ("raft_commit_index", "Last log index known to be committed", |(report, _)| {
+                report.commit_index
+            }),
+            ("raft_applied_index", "Last log index applied here", |(report, _)| {
+                report.applied_index
+            }),
         ];
         for (name, help, field) in fields {
             gauges(
                 &mut encoder,
                 name,
                 help,
-                reports
-                    .iter()
-                    .map(|report| (region(report.0.region_id), number(field(report)))),
+                reports.iter().map(|report| (region(report.0.region_id), number(field(report)))),
             )?;
         }
         let followers = manager.peers().into_iter().flat_map(|peer| {

@@ -18,10 +18,7 @@ pub(super) struct Series<L, M> {
 
 impl<L, M> Clone for Series<L, M> {
     fn clone(&self) -> Self {
-        Series {
-            all: self.all.clone(),
-            new: self.new,
-        }
+        Series { all: self.all.clone(), new: self.new }
     }
 }
 
@@ -34,10 +31,7 @@ impl<L, M> fmt::Debug for Series<L, M> {
 impl<L: Eq + Hash, M: Clone> Series<L, M> {
     /// Without any yet; `new` begins one.
     pub(super) fn new(new: fn() -> M) -> Series<L, M> {
-        Series {
-            all: Arc::default(),
-            new,
-        }
+        Series { all: Arc::default(), new }
     }
 
     /// That of these labels.
@@ -45,11 +39,7 @@ impl<L: Eq + Hash, M: Clone> Series<L, M> {
         if let Some(metric) = self.all.read().get(&labels) {
             return metric.clone();
         }
-        self.all
-            .write()
-            .entry(labels)
-            .or_insert_with(self.new)
-            .clone()
+        self.all.write().entry(labels).or_insert_with(self.new).clone()
     }
 
     /// Those of all labels.

@@ -31,9 +31,7 @@ impl Served {
 
     /// Records that `max_rate` rejected an operation.
     pub(super) fn throttled(&self, namespace: &str) {
-        self.update(namespace, |counts| {
-            *counts.throttled_at.lock() = Some(Instant::now())
-        });
+        self.update(namespace, |counts| *counts.throttled_at.lock() = Some(Instant::now()));
     }
 
     fn update(&self, namespace: &str, change: impl FnOnce(&Counts)) {

@@ -191,13 +191,7 @@ impl Model for GcModel {
     type Action = Action;
 
     fn init_states(&self) -> Vec<World> {
-        let first = Write {
-            time: 0,
-            origin: LOG,
-            sequence: 0,
-            stamp: 0,
-            deletion: false,
-        };
+        let first = Write { time: 0, origin: LOG, sequence: 0, stamp: 0, deletion: false };
         let mut nodes = [Node::default(); REPLICAS as usize];
         for (me, node) in (0..REPLICAS).zip(&mut nodes) {
             // All who go by the log begin with what it brought while it was strong.
@@ -251,10 +245,7 @@ impl GcModel {
         if world.left.crashes == 0 {
             // What is synced later is only told later.
             for node in &mut world.nodes {
-                node.durable = Replica {
-                    stuck: false,
-                    ..node.written
-                };
+                node.durable = Replica { stuck: false, ..node.written };
             }
         }
         for me in 0..REPLICAS {
@@ -329,11 +320,7 @@ impl GcModel {
             Action::Crash(me) => {
                 world.left.crashes -= 1;
                 let node = world.node_mut(me);
-                *node = Node {
-                    written: node.durable,
-                    durable: node.durable,
-                    ..Node::default()
-                };
+                *node = Node { written: node.durable, durable: node.durable, ..Node::default() };
             }
             Action::Join => {
                 world.left.joins -= 1;
@@ -360,10 +347,7 @@ impl GcModel {
             step: Some(step),
         };
         world.log.append(Entry::step(&step), self.rules);
-        assert!(
-            world.log.last().change.is_some(),
-            "the step must take effect"
-        );
+        assert!(world.log.last().change.is_some(), "the step must take effect");
     }
 
     /// How a seal comes about is the other world's to show: here all that take part hold the fence, and go on
@@ -372,12 +356,7 @@ impl GcModel {
         world.left.turns -= 1;
         let missing = (0..REPLICAS).filter(|who| without.has(*who)).map(store);
         let missing = stores_to_wire(&missing.collect());
-        self.step(
-            world,
-            Step::BeginSeal(BeginSeal {
-                accept_missing: missing,
-            }),
-        );
+        self.step(world, Step::BeginSeal(BeginSeal { accept_missing: missing }));
         let sealing = world.log.last().state.sealing.clone().unwrap();
         let takes_part = |who: &u8| sealing.participants.contains(&store(*who));
         let participants: Vec<u8> = (0..REPLICAS).filter(takes_part).collect();

@@ -23,10 +23,7 @@ pub fn all() -> Vec<Property<GcModel>> {
             })
         }),
         always("nothing acknowledged is lost", |model, world| {
-            world
-                .writes
-                .iter()
-                .all(|write| is_kept(model, world, *write))
+            world.writes.iter().all(|write| is_kept(model, world, *write))
         }),
         always("a number is given once", |_, world| {
             let number = |write: &Write| (write.origin, write.sequence);
@@ -98,9 +95,7 @@ fn has_dropped(world: &World, mine: &Replica) -> bool {
 /// The fence that ended the time of a write, if a replica knows of one.
 fn fence_of(world: &World, write: Write, applied: u8) -> Option<Vector> {
     let fences = &world.log.at(applied).state.fences;
-    let fence = fences
-        .iter()
-        .find(|fence| fence.epoch.0 > u64::from(write.time))?;
+    let fence = fences.iter().find(|fence| fence.epoch.0 > u64::from(write.time))?;
     Some(Vector::from_real(&fence.vector))
 }
 

@@ -207,20 +207,11 @@ impl World {
         let mine = *self.written(me);
         let before = self.log.at(mine.applied);
         let place = self.log.at(mine.applied + 1);
-        let left_out = before
-            .seen
-            .sealing
-            .is_some_and(|participants| !participants.has(me));
-        let mut next = Replica {
-            applied: mine.applied + 1,
-            ..mine
-        };
+        let left_out = before.seen.sealing.is_some_and(|participants| !participants.has(me));
+        let mut next = Replica { applied: mine.applied + 1, ..mine };
         match &place.change {
             Some((Change::Sealed, _)) if left_out => {
-                next = Replica {
-                    stuck: true,
-                    ..mine
-                };
+                next = Replica { stuck: true, ..mine };
             }
             Some((Change::Opened, _)) => {
                 // The origin of a store that has left leaves all vectors with this entry: so its id is free again.

@@ -21,11 +21,7 @@ pub(super) struct Run {
 
 impl Run {
     pub(super) fn new(name: &str, target: Target) -> Run {
-        Run {
-            name: name.to_owned(),
-            target,
-            id: rand::random::<u64>().max(1),
-        }
+        Run { name: name.to_owned(), target, id: rand::random::<u64>().max(1) }
     }
 
     /// Makes the namespace strong, closes it to clients, and deletes what an unfinished restore left.
@@ -89,8 +85,6 @@ impl Run {
                 return Ok(());
             }
         }
-        Err(Error::Io(
-            "the store stopped during a mode switch".to_owned(),
-        ))
+        Err(Error::Io("the store stopped during a mode switch".to_owned()))
     }
 }

@@ -70,12 +70,7 @@ impl Meter {
     /// Meters the response to a call. If it is `rejectable`, a message that is not admitted ends the
     /// call with `OVERLOADED`.
     pub(super) fn response(&self, body: Body, call: Charge, rejectable: bool) -> Body {
-        Body::new(ResponseBody {
-            body,
-            account: self.account.clone(),
-            rejectable,
-            _call: call,
-        })
+        Body::new(ResponseBody { body, account: self.account.clone(), rejectable, _call: call })
     }
 }
 
@@ -204,18 +199,10 @@ pub(crate) struct Metered<I> {
 
 impl<I: Connected<ConnectInfo = Arc<Permit>>> Metered<I> {
     pub(super) fn new(io: I, account: Arc<Account>) -> Metered<I> {
-        let unread = Mutex::new(Unread {
-            bytes: 0,
-            behind: 0,
-            charge: account.charge(0),
-        });
+        let unread = Mutex::new(Unread { bytes: 0, behind: 0, charge: account.charge(0) });
         Metered {
             evicted: Box::pin(account.evicted()),
-            meter: Arc::new(Meter {
-                permit: io.connect_info(),
-                account,
-                unread,
-            }),
+            meter: Arc::new(Meter { permit: io.connect_info(), account, unread }),
             io,
         }
     }
@@ -232,9 +219,7 @@ impl<I> Metered<I> {
             return poll;
         }
         ready!(self.evicted.as_mut().poll(context));
-        Poll::Ready(Err(io::Error::other(
-            "the client does not read its responses",
-        )))
+        Poll::Ready(Err(io::Error::other("the client does not read its responses")))
     }
 }
 

@@ -127,9 +127,7 @@ impl From<admin::StoreSummary> for Store {
             http_address: status.as_ref().map(|status| status.http_address.clone()),
             round_trip_us: status.as_ref().map(|status| {
                 let times = status.round_trip_us.iter();
-                times
-                    .map(|(store, us)| (store.to_string(), (*us).into()))
-                    .collect()
+                times.map(|(store, us)| (store.to_string(), (*us).into())).collect()
             }),
             version: status.map(|status| status.version),
             clock_off: clock.map(|clock| clock.off),

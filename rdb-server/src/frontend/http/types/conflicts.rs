@@ -33,11 +33,8 @@ pub(crate) struct Conflict {
 impl From<raft::Conflict> for Conflict {
     fn from(it: raft::Conflict) -> Conflict {
         let (key, key_base64) = text_or_base64(&it.key);
-        let (value, value_base64) = if it.deletion {
-            (None, None)
-        } else {
-            text_or_base64(&it.value)
-        };
+        let (value, value_base64) =
+            if it.deletion { (None, None) } else { text_or_base64(&it.value) };
         Conflict {
             id: it.id,
             key,
@@ -57,10 +54,7 @@ impl From<raft::Conflict> for Conflict {
 
 /// A list of conflicts.
 #[derive(ToSchema)]
-#[expect(
-    dead_code,
-    reason = "it describes what `conflicts` writes piece by piece"
-)]
+#[expect(dead_code, reason = "it describes what `conflicts` writes piece by piece")]
 pub(crate) struct ConflictList {
     conflicts: Vec<Conflict>,
     /// Whether the list was truncated at `limit`.
@@ -96,11 +90,7 @@ pub(crate) struct Restored {
 
 impl From<raft::RestoreConflictResponse> for Restored {
     fn from(it: raft::RestoreConflictResponse) -> Restored {
-        Restored {
-            restored: it.restored.into(),
-            skipped: it.skipped.into(),
-            warnings: it.warnings,
-        }
+        Restored { restored: it.restored.into(), skipped: it.skipped.into(), warnings: it.warnings }
     }
 }
 
@@ -126,9 +116,6 @@ pub(crate) struct Dismissed {
 
 impl From<raft::DismissConflictsResponse> for Dismissed {
     fn from(it: raft::DismissConflictsResponse) -> Dismissed {
-        Dismissed {
-            dismissed: it.dismissed.into(),
-            warnings: it.warnings,
-        }
+        Dismissed { dismissed: it.dismissed.into(), warnings: it.warnings }
     }
 }

@@ -90,11 +90,8 @@ impl Entry {
     /// `keys_only`: the value was not asked for.
     pub(crate) fn of(entry: &kv::KeyValue, keys_only: bool) -> Entry {
         let (key, key_base64) = text_or_base64(&entry.key);
-        let (value, value_base64) = if keys_only {
-            (None, None)
-        } else {
-            text_or_base64(&entry.value)
-        };
+        let (value, value_base64) =
+            if keys_only { (None, None) } else { text_or_base64(&entry.value) };
         Entry {
             key,
             key_base64,

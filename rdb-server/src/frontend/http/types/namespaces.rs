@@ -147,10 +147,7 @@ pub(crate) struct Namespace {
 
 impl From<raft::Namespace> for Namespace {
     fn from(it: raft::Namespace) -> Namespace {
-        let (policies, quota) = (
-            it.policies.unwrap_or_default(),
-            it.quota.unwrap_or_default(),
-        );
+        let (policies, quota) = (it.policies.unwrap_or_default(), it.quota.unwrap_or_default());
         Namespace {
             id: it.id,
             name: it.name,

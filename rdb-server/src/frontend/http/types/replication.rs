@@ -65,9 +65,7 @@ impl From<raft::Checkpoint> for Checkpoint {
         let parts = it.vector.into_iter();
         Checkpoint {
             at_ms: it.at_ms.into(),
-            vector: parts
-                .map(|part| (part.origin, part.sequence.into()))
-                .collect(),
+            vector: parts.map(|part| (part.origin, part.sequence.into())).collect(),
             applied_index: it.applied_index.into(),
             digest: hexadecimal(&it.digest),
             keys: it.keys.into(),
@@ -109,9 +107,7 @@ impl From<raft::ReplicaStatus> for Replica {
             last_contact_ms: it.last_contact_ms.into(),
             lag_writes: it.lag_writes.into(),
             lag_ms: it.lag_ms.into(),
-            vector: vector
-                .map(|(origin, sequence)| (origin, sequence.into()))
-                .collect(),
+            vector: vector.map(|(origin, sequence)| (origin, sequence.into())).collect(),
             applied_index: it.applied_index.into(),
             digest: hexadecimal(&it.digest),
             checkpoint: it.checkpoint.map(Checkpoint::from),

@@ -67,9 +67,9 @@ fn list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
                 }
             }
             match items.next_element::<IgnoredAny>()? {
-                Some(_) => Err(de::Error::custom(format_args!(
-                    "a list has more than {MAX_ITEMS} items"
-                ))),
+                Some(_) => {
+                    Err(de::Error::custom(format_args!("a list has more than {MAX_ITEMS} items")))
+                }
                 None => Ok(list),
             }
         }
@@ -283,15 +283,13 @@ fn optional(
         (text, None) => Ok(text.map(Bytes::from)),
         (None, Some(encoded)) => match BASE64_STANDARD.decode(encoded) {
             Ok(bytes) => Ok(Some(bytes.into())),
-            Err(error) => Err(Error::invalid(
-                field,
-                format!("{field}_base64 is not base64: {error}"),
-            )),
+            Err(error) => {
+                Err(Error::invalid(field, format!("{field}_base64 is not base64: {error}")))
+            }
         },
-        (Some(_), Some(_)) => Err(Error::invalid(
-            field,
-            format!("give {field} or {field}_base64, not both"),
-        )),
+        (Some(_), Some(_)) => {
+            Err(Error::invalid(field, format!("give {field} or {field}_base64, not both")))
+        }
     }
 }
 
@@ -310,9 +308,7 @@ impl Txn {
     }
 
     pub(crate) fn into_request(self) -> Result<kv::TxnRequest, Error> {
-        let compare = convert("compare", self.compare, |Object(compare)| {
-            compare.into_wire()
-        })?;
+        let compare = convert("compare", self.compare, |Object(compare)| compare.into_wire())?;
         let success = convert("success", self.success, TxnOp::into_wire)?;
         let failure = convert("failure", self.failure, TxnOp::into_wire)?;
         Ok(kv::TxnRequest::when(compare, success).or_else(failure))
@@ -326,10 +322,8 @@ fn convert<T, W>(
     into_wire: fn(T) -> Result<W, Error>,
 ) -> Result<Vec<W>, Error> {
     let converted = items.into_iter().enumerate().map(|(at, item)| {
-        into_wire(item).map_err(|error| Error {
-            message: format!("{list}[{at}]: {}", error.message),
-            ..error
-        })
+        into_wire(item)
+            .map_err(|error| Error { message: format!("{list}[{at}]: {}", error.message), ..error })
     });
     converted.collect()
 }
@@ -390,10 +384,9 @@ impl TxnOp {
                 ttl_ms: milliseconds(it.ttl_ms.map(|ttl| ttl.0)),
             })
             .into(),
-            TxnOp::Append(Object(it)) => kv::TxnOp::append(
-                key(it.key, it.key_base64)?,
-                value(it.value, it.value_base64)?,
-            ),
+            TxnOp::Append(Object(it)) => {
+                kv::TxnOp::append(key(it.key, it.key_base64)?, value(it.value, it.value_base64)?)
+            }
             TxnOp::Increment(Object(it)) => {
                 let by = match it.by.unwrap_or(Signed::Number(1)) {
                     Signed::Number(by) => by,
@@ -455,17 +448,11 @@ pub(crate) struct TxnResult {
 
 impl TxnOutcome {
     pub(crate) fn of(request: &kv::TxnRequest, response: &kv::TxnResponse) -> TxnOutcome {
-        let ops = if response.succeeded {
-            &request.success
-        } else {
-            &request.failure
-        };
+        let ops = if response.succeeded { &request.success } else { &request.failure };
         let results = ops.iter().flat_map(|op| &op.op).zip(&response.results);
         TxnOutcome {
             succeeded: response.succeeded,
-            results: results
-                .map(|(op, result)| TxnResult::of(op, result))
-                .collect(),
+            results: results.map(|(op, result)| TxnResult::of(op, result)).collect(),
             version: response.version.into(),
             receipt: Receipt::from(&response.receipt.clone().unwrap_or_default()),
         }
@@ -475,43 +462,16 @@ impl TxnOutcome {
 impl TxnResult {
     fn of(op: &Op, result: &kv::TxnResult) -> TxnResult {
         let entries = |keys_only| {
-            Some(
-                result
-                    .entries
-                    .iter()
-                    .map(|entry| Entry::of(entry, keys_only))
-                    .collect(),
-            )
+            Some(result.entries.iter().map(|entry| Entry::of(entry, keys_only)).collect())
         };
-        let of_key = TxnResult {
-            existed: Some(result.existed),
-            ..TxnResult::default()
-        };
-        let of_range = TxnResult {
-            more: Some(result.more),
-            ..TxnResult::default()
-        };
+        let of_key = TxnResult { existed: Some(result.existed), ..TxnResult::default() };
+        let of_range = TxnResult { more: Some(result.more), ..TxnResult::default() };
         match op {
-            Op::Get(_) => TxnResult {
-                entries: entries(false),
-                ..of_key
-            },
-            Op::Range(range) => TxnResult {
-                entries: entries(range.keys_only),
-                ..of_range
-            },
-            Op::DeleteRange(_) => TxnResult {
-                deleted: Some(result.deleted.into()),
-                ..of_range
-            },
-            Op::Increment(_) => TxnResult {
-                value: Some(result.value.into()),
-                ..of_key
-            },
-            Op::Append(_) => TxnResult {
-                length: Some(result.length.into()),
-                ..of_key
-            },
+            Op::Get(_) => TxnResult { entries: entries(false), ..of_key },
+            Op::Range(range) => TxnResult { entries: entries(range.keys_only), ..of_range },
+            Op::DeleteRange(_) => TxnResult { deleted: Some(result.deleted.into()), ..of_range },
+            Op::Increment(_) => TxnResult { value: Some(result.value.into()), ..of_key },
+            Op::Append(_) => TxnResult { length: Some(result.length.into()), ..of_key },
             Op::Put(_) | Op::Delete(_) | Op::SetExpiry(_) => of_key,
         }
     }

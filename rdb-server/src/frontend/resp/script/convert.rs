@@ -22,9 +22,7 @@ impl Budget {
     pub(super) fn visit(&mut self, value: &Value, depth: usize) -> mlua::Result<()> {
         self.used += size_of::<Reply>() + value.as_string().map_or(0, |text| text.as_bytes().len());
         if self.used > MAX_MEMORY_BYTES || depth > MAX_DEPTH {
-            return Err(mlua::Error::runtime(
-                "a value is too large or too deeply nested",
-            ));
+            return Err(mlua::Error::runtime("a value is too large or too deeply nested"));
         }
         match self.used > self.limit {
             true => Err(needs_memory()),
@@ -74,20 +72,15 @@ fn convert(value: &Value, depth: usize, budget: &mut Budget) -> mlua::Result<Rep
         Value::Number(number) => Reply::Integer(*number as i64),
         Value::String(_) => argument(value).into(),
         Value::Table(table) => {
-            for (field, reply) in [
-                ("err", Reply::Error as fn(String) -> Reply),
-                ("ok", Reply::Status),
-            ] {
+            for (field, reply) in
+                [("err", Reply::Error as fn(String) -> Reply), ("ok", Reply::Status)]
+            {
                 let found = table.raw_get(field)?;
                 if let Value::String(text) = &found {
-                    return budget
-                        .visit(&found, depth)
-                        .map(|()| reply(text.to_string_lossy()));
+                    return budget.visit(&found, depth).map(|()| reply(text.to_string_lossy()));
                 }
             }
-            let items = table
-                .sequence_values()
-                .map(|item| convert(&item?, depth + 1, budget));
+            let items = table.sequence_values().map(|item| convert(&item?, depth + 1, budget));
             Reply::Array(items.collect::<mlua::Result<_>>()?)
         }
         _ => Reply::Nil,

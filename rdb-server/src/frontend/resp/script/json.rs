@@ -14,17 +14,12 @@ pub(super) fn encode(value: &Value, memory_limit: usize) -> mlua::Result<String>
 
 pub(super) fn decode(lua: &Lua, text: &[u8], memory_limit: usize) -> mlua::Result<Value> {
     if text.len() > MAX_TEXT_BYTES {
-        return Err(mlua::Error::runtime(format!(
-            "cjson decodes at most {MAX_TEXT_BYTES} bytes"
-        )));
+        return Err(mlua::Error::runtime(format!("cjson decodes at most {MAX_TEXT_BYTES} bytes")));
     }
     if text.len() * (MAX_MEMORY_BYTES / MAX_TEXT_BYTES) > memory_limit {
         return Err(needs_memory());
     }
-    from_json(
-        lua,
-        serde_json::from_slice(text).map_err(mlua::Error::runtime)?,
-    )
+    from_json(lua, serde_json::from_slice(text).map_err(mlua::Error::runtime)?)
 }
 
 fn to_json(value: &Value, depth: usize, budget: &mut Budget) -> mlua::Result<Json> {
@@ -38,9 +33,7 @@ fn to_json(value: &Value, depth: usize, budget: &mut Budget) -> mlua::Result<Jso
         Value::Number(number) if number.is_finite() => (*number).into(),
         Value::String(text) => Json::String(text.to_str()?.to_owned()),
         Value::Table(table) if is_array(table) => {
-            let items = table
-                .sequence_values()
-                .map(|item| to_json(&item?, depth + 1, budget));
+            let items = table.sequence_values().map(|item| to_json(&item?, depth + 1, budget));
             Json::Array(items.collect::<mlua::Result<_>>()?)
         }
         Value::Table(table) => {
@@ -73,9 +66,7 @@ fn from_json(lua: &Lua, json: Json) -> mlua::Result<Value> {
         Json::String(text) => Value::String(lua.create_string(text)?),
         Json::Array(items) => {
             let table = lua.create_table()?;
-            items
-                .into_iter()
-                .try_for_each(|item| table.raw_push(from_json(lua, item)?))?;
+            items.into_iter().try_for_each(|item| table.raw_push(from_json(lua, item)?))?;
             Value::Table(table)
         }
         Json::Object(fields) => {

@@ -18,24 +18,13 @@ pub(super) fn try_match(
     is_global: bool,
     check: &dyn Fn() -> Checked<()>,
 ) -> Checked<()> {
-    let (pattern, is_anchored) = pattern
-        .strip_prefix(b"^")
-        .map_or((pattern, false), |rest| (rest, true));
+    let (pattern, is_anchored) =
+        pattern.strip_prefix(b"^").map_or((pattern, false), |rest| (rest, true));
     if pattern.contains(&0) {
-        return Err(mlua::Error::runtime(
-            "a pattern cannot contain a zero byte; use %z",
-        ));
+        return Err(mlua::Error::runtime("a pattern cannot contain a zero byte; use %z"));
     }
-    let matcher = Matcher {
-        text,
-        check,
-        steps: Cell::new(0),
-    };
-    let start = if start < 0 {
-        start + text.len() as i64
-    } else {
-        start - 1
-    };
+    let matcher = Matcher { text, check, steps: Cell::new(0) };
+    let start = if start < 0 { start + text.len() as i64 } else { start - 1 };
     let mut at = (start.max(0) as usize).min(text.len());
     while at <= text.len() {
         let end = matcher.end_of_match(at, pattern, &mut Vec::new(), 0)?;
@@ -256,11 +245,7 @@ mod tests {
                     .collect()
             };
             let (pattern, text) = (draw(&items, 6), draw(&["a", "a", "b", "1", "-", "."], 8));
-            let matcher = Matcher {
-                text: text.as_bytes(),
-                check: &|| Ok(()),
-                steps: Cell::new(0),
-            };
+            let matcher = Matcher { text: text.as_bytes(), check: &|| Ok(()), steps: Cell::new(0) };
             let ours = matcher.end_of_match(0, pattern.as_bytes(), &mut Vec::new(), 0);
             let theirs =
                 find.call::<(Option<usize>, Option<usize>)>((&*text, format!("^{pattern}")));

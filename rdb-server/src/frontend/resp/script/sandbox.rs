@@ -53,10 +53,9 @@ impl Limits {
     fn check(&self) -> mlua::Result<()> {
         match self.failure.get() {
             Some(error) => Err(mlua::Error::runtime(error)),
-            None if self.started.elapsed() > self.timeout => self.exceeded(format!(
-                "time limit of {:?} (resp.script_timeout)",
-                self.timeout
-            )),
+            None if self.started.elapsed() > self.timeout => {
+                self.exceeded(format!("time limit of {:?} (resp.script_timeout)", self.timeout))
+            }
             None => Ok(()),
         }
     }
@@ -73,18 +72,12 @@ pub(super) fn needs_memory() -> mlua::Error {
 }
 
 fn compile(source: &[u8], memory_bytes: usize) -> mlua::Result<(Lua, Function)> {
-    let lua = Lua::new_with(
-        StdLib::TABLE | StdLib::STRING | StdLib::MATH,
-        LuaOptions::default(),
-    )?;
+    let lua = Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::default())?;
     lua.set_memory_limit(memory_bytes)?;
     // The Lua 5.1 parser does not protect the chunk's name from the collector (CVE-2025-49844).
     lua.gc_stop();
-    let script = lua
-        .load(source)
-        .set_name("@user_script")
-        .set_mode(ChunkMode::Text)
-        .into_function()?;
+    let script =
+        lua.load(source).set_name("@user_script").set_mode(ChunkMode::Text).into_function()?;
     Ok((lua, script))
 }
 
@@ -92,12 +85,10 @@ fn compile(source: &[u8], memory_bytes: usize) -> mlua::Result<(Lua, Function)> 
 pub(super) fn check(source: &[u8]) -> Outcome<()> {
     match compile(source, MAX_MEMORY_BYTES) {
         Ok(_) => Ok(()),
-        Err(mlua::Error::SyntaxError { message, .. }) => err(format_args!(
-            "Error compiling script (new function): {message}"
-        )),
-        Err(error) => err(format_args!(
-            "Error compiling script (new function): {error}"
-        )),
+        Err(mlua::Error::SyntaxError { message, .. }) => {
+            err(format_args!("Error compiling script (new function): {message}"))
+        }
+        Err(error) => err(format_args!("Error compiling script (new function): {error}")),
     }
 }
 
@@ -108,11 +99,7 @@ pub(super) fn run(db: &mut Db, source: &[u8], keys: &[Bytes], arguments: &[Bytes
     let limits = Rc::new(Limits {
         timeout,
         started: Instant::now(),
-        memory_bytes: if is_reserved {
-            MAX_MEMORY_BYTES
-        } else {
-            UNRESERVED_BYTES
-        },
+        memory_bytes: if is_reserved { MAX_MEMORY_BYTES } else { UNRESERVED_BYTES },
         failure: OnceCell::new(),
         is_out_of_memory: Cell::new(false),
     });
@@ -141,20 +128,14 @@ fn execute(
     inputs: [(&str, &[Bytes]); 2],
 ) -> mlua::Result<Reply> {
     let (lua, script) = compile(source, limits.memory_bytes)?;
-    let prelude = lua
-        .load(include_str!("sandbox.lua"))
-        .set_name("@sandbox")
-        .into_function()?;
+    let prelude = lua.load(include_str!("sandbox.lua")).set_name("@sandbox").into_function()?;
     lua.gc_restart();
     for (name, values) in inputs {
-        lua.globals()
-            .set(name, to_lua(&lua, Reply::bulks(values.iter().cloned()))?)?;
+        lua.globals().set(name, to_lua(&lua, Reply::bulks(values.iter().cloned()))?)?;
     }
     let hooked = limits.clone();
     let triggers = HookTriggers::new().every_nth_instruction(HOOK_INTERVAL);
-    lua.set_hook(triggers, move |_, _| {
-        hooked.check().map(|()| VmState::Continue)
-    })?;
+    lua.set_hook(triggers, move |_, _| hooked.check().map(|()| VmState::Continue))?;
     lua.scope(|scope| {
         let host = lua.create_table()?;
         host.set(

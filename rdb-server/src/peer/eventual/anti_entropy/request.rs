@@ -131,10 +131,7 @@ mod tests {
                 _ => (0, None),
             };
             sleep(Duration::from_secs(after_s)).await;
-            error.map_or(
-                Ok(peer_response::Body::CompareRange(Default::default())),
-                Err,
-            )
+            error.map_or(Ok(peer_response::Body::CompareRange(Default::default())), Err)
         };
         ask(peer_request::Body::CompareRange(Default::default()), call).await
     }
@@ -144,13 +141,7 @@ mod tests {
         fn busy() -> Option<TransportError> {
             Some(TransportError::Refused(Error::new(Reason::Overloaded, "")))
         }
-        let slow = of_store(|since| {
-            if since.is_zero() {
-                (30, None)
-            } else {
-                (0, busy())
-            }
-        });
+        let slow = of_store(|since| if since.is_zero() { (30, None) } else { (0, busy()) });
         slow.await.unwrap();
         of_store(|_| (0, busy())).await.unwrap_err();
     }

@@ -35,9 +35,7 @@ pub(in crate::peer::eventual) async fn serve(
     let page = tasks::blocking(move || page(&source, &read, &through)).await;
     let page = page.map_err(|error| Error::new(Reason::NotReady, error.to_string()))??;
     let committer = &shared.core.committer;
-    committer
-        .commit(WriteBatch::new(), Durability::Synced)
-        .await?;
+    committer.commit(WriteBatch::new(), Durability::Synced).await?;
     Ok(page)
 }
 
@@ -46,14 +44,8 @@ fn page(
     read: &ReadRequestIds,
     through: &VersionVector,
 ) -> Result<ReadRequestIdsReply, StorageError> {
-    let (namespace, view) = (
-        NamespaceId(read.namespace_id),
-        shared.core.engine.snapshot(),
-    );
-    let (ids, state) = (
-        load_ids(shared.region, view.as_ref())?,
-        shared.state(namespace),
-    );
+    let (namespace, view) = (NamespaceId(read.namespace_id), shared.core.engine.snapshot());
+    let (ids, state) = (load_ids(shared.region, view.as_ref())?, shared.state(namespace));
     // Later writes reach the caller through the logs. It must not acknowledge their retries before that.
     let later = state.vector.iter().filter_map(|(origin, _)| {
         let first = shared.first_stamp(namespace, origin, through.get(origin) + 1, &state)?;
@@ -84,10 +76,7 @@ fn page(
                 .and_then(|origin| later.get(&origin))
                 .is_none_or(|later| stamp < *later)
             {
-                reply.rows.push(Row {
-                    id: key.slice(prefix.len()..),
-                    response: Some(response),
-                });
+                reply.rows.push(Row { id: key.slice(prefix.len()..), response: Some(response) });
             }
         }
     }

@@ -22,11 +22,7 @@ type Reply<T> = oneshot::Sender<Result<T, Error>>;
 /// What the writer is asked to do.
 pub(in crate::peer::eventual) enum Job {
     /// Writes of clients.
-    Writes {
-        ops: Vec<WriteOp>,
-        reply: Reply<Vec<WriteResult>>,
-        _slots: AdmissionPermit,
-    },
+    Writes { ops: Vec<WriteOp>, reply: Reply<Vec<WriteResult>>, _slots: AdmissionPermit },
     /// Entries that another store brought.
     Push {
         from: StoreId,
@@ -69,34 +65,19 @@ pub(in crate::peer::eventual) enum Job {
         reply: Reply<bool>,
     },
     /// Conflicts that were restored.
-    RemoveConflicts {
-        namespace: NamespaceId,
-        rows: Vec<(Bytes, Timestamp)>,
-        reply: Reply<()>,
-    },
+    RemoveConflicts { namespace: NamespaceId, rows: Vec<(Bytes, Timestamp)>, reply: Reply<()> },
 }
 
 /// What a copy brings, in this order.
 pub(in crate::peer::eventual) enum Piece {
     /// Records. `of` is what the other had applied, `beyond` what may be among them besides.
-    Records {
-        records: Vec<StoredRecord>,
-        of: VersionVector,
-        beyond: VersionVector,
-    },
+    Records { records: Vec<StoredRecord>, of: VersionVector, beyond: VersionVector },
     /// Conflicts that the other lists; what was here before the copy, and up to where writes may have been among the records.
-    Conflicts {
-        rows: Vec<ConflictRow>,
-        had: VersionVector,
-        brought: VersionVector,
-    },
+    Conflicts { rows: Vec<ConflictRow>, had: VersionVector, brought: VersionVector },
     /// All of these writes are here.
     Whole(VersionVector),
     /// Responses to the writes that came. The last page says which older request ids remain unknown.
-    RequestIds {
-        rows: Vec<read_request_ids_reply::Row>,
-        unknown_through_ms: Option<u64>,
-    },
+    RequestIds { rows: Vec<read_request_ids_reply::Row>, unknown_through_ms: Option<u64> },
 }
 
 /// Work for a seal.
@@ -104,11 +85,7 @@ pub(in crate::peer::eventual) enum SealWork {
     /// None: what was under way before it is done when it is answered.
     Look,
     /// Take entries of an origin up to the fence.
-    Gather {
-        origin: StoreId,
-        entries: Vec<Bytes>,
-        fence: VersionVector,
-    },
+    Gather { origin: StoreId, entries: Vec<Bytes>, fence: VersionVector },
     /// Bury what expires up to this time.
     Bury { cut_ms: u64 },
 }
@@ -119,11 +96,9 @@ impl Job {
         let (ops, runs, records, synced): (&[_], &[_], &[_], _) = match self {
             Job::Writes { ops, .. } => (ops, &[], &[], 0),
             Job::Push { runs, .. } => (&[], runs, &[], 0),
-            Job::SyncedRange {
-                namespace,
-                piece: Piece::Records { records, .. },
-                ..
-            } => (&[], &[], records, namespace.0),
+            Job::SyncedRange { namespace, piece: Piece::Records { records, .. }, .. } => {
+                (&[], &[], records, namespace.0)
+            }
             _ => (&[], &[], &[], 0),
         };
         let key = |namespace, key: &[u8]| GlobalKey::new(NamespaceId(namespace), key);
@@ -132,29 +107,25 @@ impl Job {
             entries.map(move |entry| key(run.namespace_id, &entry.key))
         });
         let written = ops.iter().map(move |op| key(op.namespace_id, &op.key));
-        written
-            .chain(pushed)
-            .chain(records.iter().map(move |record| key(synced, &record.key)))
+        written.chain(pushed).chain(records.iter().map(move |record| key(synced, &record.key)))
     }
 
     /// What it weighs in a batch.
     pub(super) fn bytes(&self) -> usize {
         match self {
             Job::Writes { ops, .. } => ops.iter().map(|op| op.key.len() + op.value.len()).sum(),
-            Job::Push { runs, .. } => runs
-                .iter()
-                .flat_map(|run| run.entries.iter().map(Bytes::len))
-                .sum(),
+            Job::Push { runs, .. } => {
+                runs.iter().flat_map(|run| run.entries.iter().map(Bytes::len)).sum()
+            }
             Job::SyncedRange { piece, .. } => match piece {
                 Piece::Records { records, .. } => records.iter().map(|it| it.record.len()).sum(),
                 Piece::Conflicts { rows, .. } => rows.iter().map(|row| row.value.len()).sum(),
                 Piece::Whole(_) => 0,
                 Piece::RequestIds { rows, .. } => rows.iter().map(|row| row.id.len()).sum(),
             },
-            Job::Seal {
-                work: SealWork::Gather { entries, .. },
-                ..
-            } => entries.iter().map(Bytes::len).sum(),
+            Job::Seal { work: SealWork::Gather { entries, .. }, .. } => {
+                entries.iter().map(Bytes::len).sum()
+            }
             Job::Keep { .. }
             | Job::Reserve { .. }
             | Job::Seal { .. }
@@ -167,10 +138,7 @@ impl Job {
         match self {
             Job::Writes { ops, .. } => ops.len(),
             Job::Push { runs, .. } => runs.iter().map(|run| run.entries.len()).sum(),
-            Job::SyncedRange {
-                piece: Piece::Records { records, .. },
-                ..
-            } => records.len(),
+            Job::SyncedRange { piece: Piece::Records { records, .. }, .. } => records.len(),
             _ => 0,
         }
     }
@@ -253,11 +221,7 @@ impl Answer {
                             (served.epoch.0, vector)
                         });
                         let (epoch, vector) = told.unwrap_or_default();
-                        NamespaceVector {
-                            namespace_id: namespace.0,
-                            epoch,
-                            vector,
-                        }
+                        NamespaceVector { namespace_id: namespace.0, epoch, vector }
                     })
                     .collect();
                 drop(reply.send(Ok(PushOriginsReply { vectors })));
@@ -286,10 +250,9 @@ impl Answer {
     /// Whether it need not wait for the sync.
     pub(super) fn is_early(&self, shared: &Shared) -> bool {
         match &self.came {
-            JobOutcome::Writes {
-                early: Some((namespace, last)),
-                ..
-            } => *last < shared.durable_state(*namespace).sequence_bound,
+            JobOutcome::Writes { early: Some((namespace, last)), .. } => {
+                *last < shared.durable_state(*namespace).sequence_bound
+            }
             _ => false,
         }
     }

@@ -65,30 +65,20 @@ impl Round<'_, '_> {
         match job {
             Job::Writes { ops, .. } => self.writes(ops),
             Job::Push { from, runs, .. } => self.push(*from, runs),
-            Job::SyncedRange {
-                namespace,
-                epoch,
-                piece,
-                ..
-            } => {
+            Job::SyncedRange { namespace, epoch, piece, .. } => {
                 let served = self.enter_open(*namespace);
                 if served.is_none_or(|served| served.epoch != *epoch) {
                     return Ok(Err(self.switching(*namespace)));
                 }
                 let merged = match piece {
-                    Piece::Records {
-                        records,
-                        of,
-                        beyond,
-                    } => self.copied(*namespace, records, (of, beyond))?,
+                    Piece::Records { records, of, beyond } => {
+                        self.copied(*namespace, records, (of, beyond))?
+                    }
                     Piece::Conflicts { rows, had, brought } => {
                         Ok(self.fold.adopt_conflicts(*namespace, rows, had, brought)?)
                     }
                     Piece::Whole(whole) => self.end_copy(*namespace, whole),
-                    Piece::RequestIds {
-                        rows,
-                        unknown_through_ms,
-                    } => {
+                    Piece::RequestIds { rows, unknown_through_ms } => {
                         let retention_ms = self.retention_ms();
                         Ok(self.fold.adopt_request_ids(
                             *namespace,
@@ -114,8 +104,7 @@ impl Round<'_, '_> {
                 }
                 let mut all = self.fold.expire(*namespace, *expired_through_ms)?;
                 if all {
-                    self.fold
-                        .expired_elsewhere(*namespace, *expired_elsewhere_ms);
+                    self.fold.expired_elsewhere(*namespace, *expired_elsewhere_ms);
                 }
                 if let Some(settled) = settled {
                     all &= self.fold.forget(*namespace, settled)?;
@@ -124,17 +113,13 @@ impl Round<'_, '_> {
                 self.bound_conflicts(*namespace)?;
                 Ok(Ok(JobOutcome::Kept(all)))
             }
-            Job::Reserve {
-                namespace, count, ..
-            } => {
+            Job::Reserve { namespace, count, .. } => {
                 if self.enter_open(*namespace).is_some() {
                     self.fold.reserve(*namespace, *count);
                 }
                 Ok(Ok(JobOutcome::Kept(true)))
             }
-            Job::RemoveConflicts {
-                namespace, rows, ..
-            } => {
+            Job::RemoveConflicts { namespace, rows, .. } => {
                 if self.enter_open(*namespace).is_none() {
                     return Ok(Err(self.switching(*namespace)));
                 }
@@ -143,12 +128,7 @@ impl Round<'_, '_> {
                 }
                 Ok(Ok(JobOutcome::Done))
             }
-            Job::Seal {
-                namespace,
-                epoch,
-                work,
-                ..
-            } => self.seal(*namespace, *epoch, work),
+            Job::Seal { namespace, epoch, work, .. } => self.seal(*namespace, *epoch, work),
         }
     }
 
@@ -174,12 +154,7 @@ impl Round<'_, '_> {
         let served = self.enter(namespace);
         // After `enter`: a period that began after the retirement is never seen without it.
         let me = self.shared.core.me;
-        if self
-            .shared
-            .core
-            .cell
-            .with(|summary| summary.retired.contains(&me))
-        {
+        if self.shared.core.cell.with(|summary| summary.retired.contains(&me)) {
             return Ok(Err(Error::leaving(me)));
         }
         let seen = self.fold.state(namespace).map(|state| state.last_stamp);
@@ -209,22 +184,15 @@ impl Round<'_, '_> {
             });
         }
         self.stamps = Ok(stamp);
-        let last = self
-            .fold
-            .state(namespace)
-            .map_or(0, |state| state.vector.get(self.shared.core.me));
-        Ok(Ok(JobOutcome::Writes {
-            results,
-            early: relaxed.then_some((namespace, last)),
-        }))
+        let last =
+            self.fold.state(namespace).map_or(0, |state| state.vector.get(self.shared.core.me));
+        Ok(Ok(JobOutcome::Writes { results, early: relaxed.then_some((namespace, last)) }))
     }
 
     /// It would lose to what its session has seen.
     fn out_of_reach(&self, op: &WriteOp) -> Error {
         let clock = &self.shared.core.clock;
-        let ahead_ms = Timestamp(op.after_version)
-            .unix_ms()
-            .saturating_sub(clock.unix_ms());
+        let ahead_ms = Timestamp(op.after_version).unix_ms().saturating_sub(clock.unix_ms());
         Error::new(
             Reason::ClockSkew,
             format!(
@@ -269,10 +237,7 @@ impl Round<'_, '_> {
         if !covers(&self.shared.core.descriptor, global.as_bytes()) {
             return Err(Error::new(
                 Reason::NotReady,
-                format!(
-                    "region {} does not hold this key; try again",
-                    self.shared.region
-                ),
+                format!("region {} does not hold this key; try again", self.shared.region),
             )
             .outcome(Outcome::NotApplied));
         }
@@ -366,13 +331,7 @@ impl Round<'_, '_> {
                     break;
                 }
             }
-            match self.fold.merge(
-                namespace,
-                origin,
-                entry,
-                Bytes::clone(encoded),
-                retention_ms,
-            )? {
+            match self.fold.merge(namespace, origin, entry, Bytes::clone(encoded), retention_ms)? {
                 Merged::Applied if entry.filler_from == 0 => {
                     self.converged.entry(namespace).or_default().push(stamp);
                 }
@@ -407,11 +366,9 @@ impl Round<'_, '_> {
                 let all = self.fold.expire(namespace, *cut_ms)?;
                 Ok(Ok(JobOutcome::Kept(all)))
             }
-            SealWork::Gather {
-                origin,
-                entries,
-                fence,
-            } => self.gather(namespace, *origin, entries, fence),
+            SealWork::Gather { origin, entries, fence } => {
+                self.gather(namespace, *origin, entries, fence)
+            }
         }
     }
 
@@ -441,8 +398,7 @@ impl Round<'_, '_> {
                 return refuse("one has a timestamp beyond the clock skew limit");
             }
             let merged =
-                self.fold
-                    .merge(namespace, origin, &entry, encoded.clone(), retention_ms)?;
+                self.fold.merge(namespace, origin, &entry, encoded.clone(), retention_ms)?;
             if merged == Merged::Gap {
                 return refuse("one before them is missing");
             }
@@ -457,11 +413,7 @@ impl Round<'_, '_> {
         let why = format!(
             "store {from} holds write {theirs} of this store in namespace {namespace}, and this disk ends at {own}: it is older than what the cluster has seen. Was it restored from an older copy? Bring back the directory that was used last, or replace this store: start one with a new --store-id, --join and --replace"
         );
-        tracing::error!(
-            region = self.shared.region.0,
-            why,
-            "this store cannot continue"
-        );
+        tracing::error!(region = self.shared.region.0, why, "this store cannot continue");
         let _ = self.shared.core.fatal.send(Some(why.into()));
     }
 
@@ -513,10 +465,7 @@ impl Round<'_, '_> {
             let record = match Record::decode(stored.record.clone()) {
                 Ok(record) if covers(&self.shared.core.descriptor, global.as_bytes()) => record,
                 Ok(_) => {
-                    return Ok(Err(Error::invalid(
-                        "records",
-                        "one lies outside of the region",
-                    )));
+                    return Ok(Err(Error::invalid("records", "one lies outside of the region")));
                 }
                 Err(error) => return Ok(Err(Error::invalid("records", error.to_string()))),
             };
