@@ -276,7 +276,7 @@ async fn an_unfinished_restore_can_be_aborted() {
     assert!(run(&at, &["status"]).out().contains(advice));
     assert!(run(&at, &["get", "k"]).err.contains(advice));
 
-    json(&at, &["ns", "delete", "kept", "--yes"]);
+    assert_eq!(run(&at, &["ns", "delete", "kept", "--yes"]).code, 0);
     let backup = run(&at, &["backup", "create", "-"]);
     assert!(backup.code == 1 && backup.err.contains(advice), "{}", backup.err);
     put(&client, "kept", "k", "v").await;
