@@ -22,10 +22,10 @@ const SPLIT_KEY: &str = r#"a split key ("NAMESPACE_ID/KEY")"#;
 const LOG_LEVEL: &str =
     "a log level (off, error, warn, info, debug, trace; or target=level after commas)";
 
-/// A value on its way into the configuration.
+/// A raw configuration value.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Value {
-    /// Text of a variable or a flag: no type yet.
+    /// Untyped text from an environment variable or a flag.
     Bare(String),
     /// A TOML string.
     Text(String),
@@ -35,14 +35,14 @@ pub(crate) enum Value {
     Boolean(bool),
     /// A TOML array.
     List(Vec<Value>),
-    /// A TOML value that no key takes, by the name of its type.
+    /// The name of a TOML type that no key accepts.
     Other(&'static str),
 }
 
 type Read<T> = Result<T, Problem>;
 
 impl Value {
-    /// `text` or `Bare` as a string; `expected` describes the key in the error.
+    /// Returns `Text` or `Bare` as a string. `expected` describes the key in the error.
     fn as_text(&self, expected: &'static str) -> Read<&str> {
         match self {
             Self::Bare(text) | Self::Text(text) => Ok(text),
@@ -52,7 +52,7 @@ impl Value {
         }
     }
 
-    /// The value has the wrong type for a key that is `expected`.
+    /// Builds the wrong-type error for a key that takes `expected`.
     pub(crate) fn not(&self, expected: &'static str) -> Problem {
         let found = match self {
             Self::Bare(text) => quoted(text),
@@ -65,7 +65,7 @@ impl Value {
         Problem::WrongType { expected, found }
     }
 
-    /// Text that can stand in a log line or on a status page.
+    /// Text that is safe to show in a log line or on a status page.
     pub(crate) fn name(&self) -> Read<String> {
         let text = self.as_text("a name in quotes")?;
         if text.is_empty() || text.chars().any(char::is_control) {
@@ -74,7 +74,7 @@ impl Value {
         Ok(text.to_owned())
     }
 
-    /// One of a few words; `parse` knows them, `words` names them for the error.
+    /// A keyword. `parse` recognizes it, and `words` lists the choices for the error.
     pub(crate) fn word<T>(&self, parse: fn(&str) -> Option<T>, words: &'static str) -> Read<T> {
         let text = self.as_text(words)?;
         parse(&text.trim().to_ascii_lowercase()).ok_or_else(|| bad(text, words))
@@ -255,13 +255,13 @@ impl Value {
         }
     }
 
-    /// What may stand before a log line: levels, and levels per target.
+    /// A log filter: a level, or levels per target.
     pub(crate) fn log_level(&self) -> Read<String> {
         let text = self.as_text(LOG_LEVEL)?;
         parse_log_level(text).ok_or_else(|| bad(text, LOG_LEVEL))
     }
 
-    /// Split keys, each once; text separates them by commas.
+    /// Distinct split keys: an array, or text that separates them by commas.
     pub(crate) fn split_keys(&self) -> Read<Vec<SplitKey>> {
         const EXPECTED: &str = r#"an array of split keys (["NAMESPACE_ID/KEY"])"#;
         let texts: Vec<&str> = match self {
@@ -285,7 +285,7 @@ impl Value {
     }
 }
 
-/// Quotes `text` on one line, and cuts what nobody would read to the end.
+/// Quotes `text` on one line, and truncates it if it is long.
 pub(crate) fn quoted(text: &str) -> String {
     const SHOWN_CHARS: usize = 100;
     if text.chars().count() <= SHOWN_CHARS {
@@ -303,7 +303,7 @@ fn out_of_range(found: &str, min: &impl ToString, max: &impl ToString) -> Proble
     Problem::OutOfRange { found: found.to_owned(), min: min.to_string(), max: max.to_string() }
 }
 
-/// A name as DNS has it (underscores too: container networks use them), or an IP address.
+/// Whether `host` is a DNS name or an IP address. Underscores are allowed, because container networks use them.
 fn is_host(host: &str) -> bool {
     if let Some(v6) = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
         return v6.parse::<Ipv6Addr>().is_ok();

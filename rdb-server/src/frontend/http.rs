@@ -53,7 +53,7 @@ use rdb_runtime::error::Error;
 use rdb_types::Reason;
 use std::sync::Arc;
 
-/// The routes. Each of `/v1` stands in [`openapi::ApiDoc`], too; a test compares them.
+/// Builds the router. Every `/v1` route must also be in [`openapi::ApiDoc`]; a test compares them.
 pub(crate) fn routes(api: Arc<Api>) -> Router {
     let key = || get(kv::get).put(kv::put).delete(kv::delete);
     Router::new()
@@ -89,9 +89,9 @@ pub(crate) fn routes(api: Arc<Api>) -> Router {
         .merge(console::routes())
         // Covers the routes above. The routes of a key evaluate their own preconditions.
         .route_layer(middleware::from_fn_with_state(api.clone(), preconditions::guard))
-        // A key that is written down without %2F is the same key.
+        // A slash in a key may be written with or without %2F.
         .route("/v1/kv/{ns}/{*key}", key())
-        // The empty key: refused as such, and not as an address that is not there.
+        // Rejects the empty key as invalid, not as an unknown route.
         .route("/v1/kv/{ns}/", key())
         .with_state(api.clone())
         .fallback(async |request: Request| Problem::no_route(request.uri().path()))

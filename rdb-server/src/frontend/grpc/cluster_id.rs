@@ -15,7 +15,7 @@ use tonic::body::Body;
 use tonic::codegen::http::{HeaderValue, Request, Response};
 use tower::{Layer, Service};
 
-/// Puts [`ClusterIdCheck`] around tonic's services.
+/// Wraps tonic's services in [`ClusterIdCheck`].
 #[derive(Clone)]
 pub(crate) struct ClusterIdLayer {
     cluster: Arc<Cluster>,
@@ -44,7 +44,7 @@ impl<S> Layer<S> for ClusterIdLayer {
     }
 }
 
-/// The layer around one connection's services.
+/// The middleware instance for one connection.
 #[derive(Clone)]
 pub(crate) struct ClusterIdCheck<S> {
     inner: S,

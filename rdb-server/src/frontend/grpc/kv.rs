@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Request, Status, Streaming};
 
-/// How long the reader of a scan that cannot resume may take for a page. It may be uploading over a slow link.
+/// The page timeout of a scan that cannot resume. Its reader may be uploading over a slow link.
 const SINGLE_SNAPSHOT_PAGE_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(crate) struct KvService {

@@ -39,7 +39,7 @@ use tonic::codegen::http::{HeaderMap, Request, Response};
 use tonic::{Code, Status};
 use tower::{Layer, Service};
 
-/// How long a message may take to arrive: what has come of it is held meanwhile.
+/// The timeout for receiving a message. The partial message stays in memory until then.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The largest message of a call that needs no credentials, such as a health check.
@@ -55,7 +55,7 @@ const SERVICES: [&str; 6] = [
     admin_server::SERVICE_NAME,
 ];
 
-/// Calls that change nothing, so that one without an answer has no outcome to speak of.
+/// Read-only methods. Their timeouts report no outcome.
 const READS: [&str; 16] = [
     "Status",
     "ListTokens",
@@ -111,7 +111,7 @@ pub(crate) fn accept<T>(request: tonic::Request<T>) -> (RequestContext, T) {
     (context, request.into_inner())
 }
 
-/// Puts the [`ClientMiddleware`] around tonic's services.
+/// Wraps tonic's services in [`ClientMiddleware`].
 #[derive(Clone, Debug)]
 pub(crate) struct ClientLayer {
     has_tls: bool,
@@ -120,7 +120,7 @@ pub(crate) struct ClientLayer {
 }
 
 impl ClientLayer {
-    /// For services that decode messages of at most `max_request_bytes`.
+    /// Creates the layer for services that decode messages of at most `max_request_bytes`.
     pub(crate) fn new(
         max_request_bytes: u64,
         has_tls: bool,
@@ -148,7 +148,7 @@ impl<S> Layer<S> for ClientLayer {
     }
 }
 
-/// The layer around one connection's services.
+/// The middleware instance for one connection.
 #[derive(Clone, Debug)]
 pub(crate) struct ClientMiddleware<S> {
     inner: S,
@@ -224,7 +224,7 @@ where
     ) -> BoxFuture<'static, Result<Response<Body>, S::Error>> {
         let Some(method) = client_method(request.uri().path()) else {
             let (call, limit) = (self.inner.call(request), self.max_request_bytes);
-            // tonic knows no such service, and says nothing but that.
+            // For an unknown service, tonic returns only a bare `UNIMPLEMENTED`.
             return Box::pin(async move {
                 let response = call.await?;
                 let unknown = bare_status(response.headers())
@@ -245,8 +245,7 @@ where
         let max_request_bytes = self.max_request_bytes;
         Box::pin(async move {
             let mut call = std::pin::pin!(call);
-            // tonic's timer runs for the whole timeout and looks at this future first, so this one is
-            // always the first to be over.
+            // tonic's timer runs for the full timeout and polls this future first, so this timer always fires first.
             let due = timeout.map(|timeout| started + shortened(timeout, 20));
             let arrived = started + RECEIVE_TIMEOUT;
             let first = due.map_or(arrived, |due| due.min(arrived));
@@ -277,13 +276,12 @@ where
     }
 }
 
-/// The method that a path names, if it is one of a service for clients.
+/// Returns the method in `path`, if it belongs to a client-facing service.
 pub(super) fn client_method(path: &str) -> Option<&str> {
     let (service, method) = path.strip_prefix('/')?.split_once('/')?;
     SERVICES.contains(&service).then_some(method)
 }
 
-/// The service that a path names.
 pub(super) fn service_of(path: &str) -> Option<&str> {
     let (service, _) = path.strip_prefix('/')?.split_once('/')?;
     Some(service)
@@ -302,7 +300,7 @@ fn bare_status(headers: &HeaderMap) -> Option<Status> {
 ///
 /// `status` must come from tonic's decoder: it was made before any service saw the message.
 pub(super) fn convert_decode_error(status: &Status, max_request_bytes: u64) -> Option<Error> {
-    // Ours, which the decoder passed on.
+    // A FlareDB error that the decoder passed through.
     if !status.details().is_empty() {
         return None;
     }
@@ -422,7 +420,7 @@ mod tests {
         }
     }
 
-    /// Regression: a call without a deadline whose message never came to its end was held for ever, with up to 4 MiB.
+    /// Regression: a call with no deadline and an incomplete message held up to 4 MiB forever.
     #[tokio::test(start_paused = true)]
     async fn a_message_that_does_not_arrive_ends_its_call_and_slow_work_does_not() {
         let layer = ClientLayer::new(4 << 20, false, ClientBuffers::new(64 << 20));

@@ -106,7 +106,7 @@ fn grpc_method(method: &Method, path: &str) -> &'static str {
     }
 }
 
-/// A header that is not text matches nothing.
+/// Returns a header's value. A value that is not text becomes `?`, which matches nothing.
 fn text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
     headers.get(name).map_or("", |value| value.to_str().unwrap_or("?"))
 }
@@ -143,7 +143,7 @@ fn check_host(
 
 fn check_origin(headers: &HeaderMap, host: &str) -> Result<(), &'static str> {
     let is_same = match (text(headers, "sec-fetch-site"), headers.contains_key(header::ORIGIN)) {
-        // It is right even behind a proxy that rewrites Host.
+        // Sec-Fetch-Site is correct even behind a proxy that rewrites Host.
         ("same-origin" | "none", _) | ("", false) => true,
         ("", true) => text(headers, "origin")
             .split_once("://")

@@ -59,13 +59,13 @@ pub(super) async fn list(
     let message = raft::ListConflictsRequest {
         namespace: call.namespace.clone(),
         prefix,
-        // One more than is shown, to know whether there are more.
+        // One extra row shows whether there are more.
         limit: u32::try_from(limit.saturating_add(1)).unwrap_or(u32::MAX),
     };
     let (mut rows, missing) = api.list_conflicts(&call.context(), &message).await?;
     let missing: Vec<String> = missing.iter().map(ToString::to_string).collect();
     let missing = format!("[{}]", missing.join(","));
-    // While nothing is sent, an error can still set the status.
+    // Until the response starts, an error can still set the status code.
     let first = rows.next().await.transpose()?;
     let rows = futures::stream::iter(first.map(Ok)).chain(rows);
     let mut written = 0;

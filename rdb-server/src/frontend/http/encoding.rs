@@ -12,10 +12,10 @@ use rdb_runtime::error::Error;
 /// Everything except the unreserved characters of RFC 3986.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
-/// Decodes percent-encoding. `plus_is_space`: as in a form, that is in a query.
+/// Decodes percent-encoding. Set `plus_is_space` for a query string, which uses form encoding.
 ///
 /// # Errors
-/// A percent sign without two hexadecimal digits, named with `field`.
+/// A percent sign is not followed by two hexadecimal digits. The error names `field`.
 pub(super) fn percent_decode(field: &str, text: &str, plus_is_space: bool) -> Result<Bytes, Error> {
     // The library passes a malformed escape through, which would silently address another key.
     let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
@@ -32,10 +32,10 @@ pub(super) fn percent_decode(field: &str, text: &str, plus_is_space: bool) -> Re
     })
 }
 
-/// As [`percent_decode`], for what has to be text.
+/// Like [`percent_decode`], but requires UTF-8.
 ///
 /// # Errors
-/// As there, or it is not UTF-8.
+/// The encoding is malformed, or the result is not UTF-8.
 pub(super) fn percent_decode_text(
     field: &str,
     text: &str,
@@ -46,12 +46,12 @@ pub(super) fn percent_decode_text(
         .map_err(|_| Error::invalid(field, format!("{field} is not UTF-8 text")))
 }
 
-/// Percent-encodes all but what every part of an address may hold.
+/// Percent-encodes every byte except the unreserved characters.
 pub(super) fn percent_encode(bytes: &[u8]) -> String {
     percent_encoding::percent_encode(bytes, ESCAPED).to_string()
 }
 
-/// Bytes as two fields of a JSON object, of which one is there: as text, or as base64.
+/// Returns `(text, base64)` JSON fields for the bytes. Exactly one is set.
 pub(super) fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
     match std::str::from_utf8(bytes) {
         Ok(text) => (Some(text.to_owned()), None),

@@ -32,10 +32,10 @@ pub(crate) struct Meter {
     unread: Mutex<Unread>,
 }
 
-/// The request bytes that wait in h2.
+/// The request bytes buffered in h2.
 struct Unread {
     bytes: usize,
-    /// Request bodies that may have data to take.
+    /// The number of request bodies that may have unread data.
     behind: usize,
     charge: Charge,
 }
@@ -74,12 +74,12 @@ impl Meter {
     }
 }
 
-/// Observes the wakeups of one request body, which tell that data has arrived for it.
+/// Observes the wakeups of one request body. A wakeup means that data has arrived for it.
 struct Reader {
     meter: Arc<Meter>,
     /// Whether the body is left out of [`Unread::behind`]. Changed only under that lock.
     waiting: AtomicBool,
-    /// Whether it was woken since the start of the last poll.
+    /// Whether the body was woken since the start of the last poll.
     woken: AtomicBool,
     task: AtomicWaker,
 }
@@ -105,7 +105,7 @@ impl Wake for Reader {
     }
 }
 
-/// h2 can wake a body after it was dropped, so only the last reference settles the count.
+/// h2 can wake a body after it was dropped, so only the last reference updates the count.
 impl Drop for Reader {
     fn drop(&mut self) {
         self.meter.update(|unread| self.set_waiting(unread));
