@@ -39,23 +39,23 @@ pub const MAX_CONNECTIONS: usize = 256;
 /// How long an HTTP connection may be idle. Longer than common scrape intervals.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long the answer may take, once the time of a request is up.
+/// Extra time for sending the response after the request timeout.
 const RESPONSE_GRACE: Duration = Duration::from_secs(5);
 
-/// What the kernel holds of a connection for its reader; it doubles that for its own books. 5 MB/s over 50 ms, and with all
-/// connections 64 MiB.
+/// The socket's send buffer size, which the kernel doubles for bookkeeping. It allows 5 MB/s at a 50 ms round trip, and
+/// takes 64 MiB for all connections.
 const SEND_BUFFER: usize = 128 << 10;
 
-/// How long a connection that was told to close is waited for. It only has to be polled once.
+/// How long to wait for an evicted connection to close. It needs only one poll.
 const EVICTION_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// An open connection, as the port sees it.
+/// The registry entry of an open connection.
 struct Activity {
     moved: Instant,
     close: CancellationToken,
 }
 
-/// All that are open, by number.
+/// The open connections, by number.
 type Registry = Arc<Mutex<BTreeMap<u64, Activity>>>;
 
 /// Serves `routes` until `stop` is cancelled.
@@ -100,7 +100,7 @@ impl Connected<IncomingStream<'_, TlsListener>> for Remote {
     }
 }
 
-/// Adds TLS inside the bounds, so that they cover the handshake.
+/// Adds TLS inside `BoundedListener`, so that the limits cover the handshake.
 struct TlsListener {
     inner: BoundedListener,
     address: SocketAddr,
@@ -123,7 +123,7 @@ impl Listener for TlsListener {
     }
 }
 
-/// Accepts from a port within the bounds.
+/// A listener that enforces the connection limit and the idle timeout.
 struct BoundedListener {
     listener: TcpListener,
     config: LiveConfig,
@@ -133,7 +133,6 @@ struct BoundedListener {
 }
 
 impl BoundedListener {
-    /// Over a bound port.
     fn new(listener: TcpListener, config: LiveConfig) -> BoundedListener {
         BoundedListener {
             listener,
@@ -161,7 +160,7 @@ impl BoundedListener {
 
     async fn accept(&mut self) -> (Connection, SocketAddr) {
         loop {
-            // Its errors are logged and waited out there.
+            // axum's `accept` logs errors and retries.
             let (stream, from) = Listener::accept(&mut self.listener).await;
             let Some(permit) = self.permit().await else {
                 tracing::debug!(%from, limit = MAX_CONNECTIONS, "connection rejected: too many HTTP connections");
@@ -172,7 +171,7 @@ impl BoundedListener {
             }
             // TLS writes a response in several records, which must not wait for each other.
             let _ = stream.set_nodelay(true);
-            // Nothing moves while a request is worked on.
+            // A connection has no traffic while its request is processed.
             let request = self.config.load().consistency.request_timeout;
             let idle_for = IDLE_TIMEOUT.max(request.saturating_add(RESPONSE_GRACE));
             let close = CancellationToken::new();
@@ -213,7 +212,7 @@ impl Drop for Connection {
 }
 
 impl Connection {
-    /// Bytes came, or were taken.
+    /// Records traffic in either direction, and resets the idle timer.
     fn moved(&mut self) {
         let now = Instant::now();
         self.idle.as_mut().reset(now + self.idle_for);
@@ -222,7 +221,7 @@ impl Connection {
         }
     }
 
-    /// Waits, as long as nothing moves, until it is to be closed.
+    /// Returns an error once the connection is evicted or has been idle for too long.
     fn poll_closed<T>(&mut self, context: &mut Context<'_>) -> Poll<io::Result<T>> {
         let why = if self.closed.as_mut().poll(context).is_ready() {
             "evicted to free a connection or memory"
@@ -310,7 +309,7 @@ mod tests {
         (connection, client)
     }
 
-    /// Whether a read waits; else it failed.
+    /// Returns true if a read is pending, and false if it timed out.
     async fn waits(connection: &mut Connection) -> bool {
         match poll!(pin!(connection.read_u8())) {
             Poll::Pending => true,
@@ -321,7 +320,7 @@ mod tests {
         }
     }
 
-    /// A download that took longer than half a minute was cut in the middle, however fast its reader was.
+    /// Regression: a download that took over 30 seconds was disconnected, however fast its reader was.
     #[tokio::test(start_paused = true)]
     async fn a_transfer_takes_as_long_as_it_takes() {
         let (mut connection, mut client) = connected().await;
@@ -336,7 +335,7 @@ mod tests {
         assert!(!waits(&mut connection).await, "now nothing moved");
     }
 
-    /// Regression: a request that took longer than half a minute had no answer.
+    /// Regression: a request that took over 30 seconds got no response.
     #[tokio::test(start_paused = true)]
     async fn a_request_is_waited_for_as_long_as_it_may_take() {
         let mut config = Config::default();
@@ -349,8 +348,8 @@ mod tests {
         assert!(!waits(&mut connection).await);
     }
 
-    /// One that took less than a third of what the kernel had buffered, 1.2 MB, was taken for none. What it has to take within
-    /// the limit is what counts here, not the time: the kernel's clock is not ours to stop.
+    /// Regression: a client that read less than a third of the kernel's buffer (1.2 MB) looked idle. The test measures
+    /// the bytes it must read, not the time, because the kernel's clock cannot be paused.
     #[tokio::test]
     async fn a_slow_reader_makes_room_soon() {
         let (mut connection, mut client) = connected().await;
@@ -362,7 +361,7 @@ mod tests {
             loop {
                 client.read_exact(&mut piece).await.unwrap();
                 taken += piece.len();
-                // How long the kernel may take to see it.
+                // Allows the kernel time to notice the read.
                 let room = timeout(Duration::from_millis(100), connection.write(&whole));
                 if room.await.is_ok_and(|written| written.unwrap() > 0) {
                     break;

@@ -230,7 +230,7 @@ impl Modify for Common {
         let parameters =
             operations.into_iter().flat_map(|operation| operation.parameters.iter_mut().flatten());
         for parameter in parameters {
-            // A parameter that is optional is left out; there is no null in an address or a header.
+            // An optional parameter is omitted. URLs and headers have no null.
             if let RefOr::T(parameter) = parameter
                 && let Some(RefOr::T(Schema::Object(object))) = &mut parameter.schema
                 && let SchemaType::Array(types) = &object.schema_type
@@ -244,7 +244,7 @@ impl Modify for Common {
 
 /// The document.
 pub(super) fn text() -> String {
-    // Nothing in it can fail to be JSON; a document that is not there is found by the first who looks.
+    // Serialization cannot fail, and an empty document would be noticed at once.
     let mut text = ApiDoc::openapi().to_pretty_json().unwrap_or_default();
     text.push('\n');
     text
@@ -259,7 +259,7 @@ pub(super) async fn document() -> Response {
 pub(super) async fn page() -> Response {
     let headers = [
         (header::CONTENT_TYPE, "text/html; charset=utf-8"),
-        // It runs its own script and asks this store, and nothing else.
+        // The page may only run its own script and call this store.
         (
             header::CONTENT_SECURITY_POLICY,
             "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",

@@ -31,7 +31,7 @@ pub(super) struct Preconditions {
     modified_since: Option<SystemTime>,
 }
 
-/// What preconditions are compared with.
+/// The resource that preconditions are evaluated against.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Resource {
     /// A key at this version; 0 if it does not exist.
@@ -94,7 +94,7 @@ impl Preconditions {
         };
         // Not rounded to the second, so that a change within the date's second counts.
         let modified_after = |date: SystemTime| match resource {
-            // It may have been deleted since.
+            // The key may have been deleted since the date.
             Resource::Key(0) => Some(true),
             Resource::Key(version) => {
                 Some(UNIX_EPOCH + Duration::from_millis(Timestamp(version).unix_ms()) > date)

@@ -197,7 +197,7 @@ impl Problem {
 
     /// The body is larger than it may be. Nothing of it was kept.
     pub(super) fn too_large(field: &str, key: &str, limit: u64) -> Problem {
-        // Some limits are no setting.
+        // Some limits are not configurable.
         let or = match key.contains('.') {
             true => ", or raise the limit on all stores",
             false => "",
@@ -307,7 +307,7 @@ impl IntoResponse for Problem {
     fn into_response(self) -> Response {
         let document = self.document();
         let Inner { status, retry_after, headers, .. } = *self.0;
-        // Text and numbers only: it cannot fail, and a refusal without words is one all the same.
+        // Strings and numbers always serialize, and the status code would report the error even without a body.
         let text = serde_json::to_vec(&document).unwrap_or_default();
         let mut response = Response::new(Body::from(text));
         *response.status_mut() = status;
@@ -316,7 +316,7 @@ impl IntoResponse for Problem {
         answer.insert(header::CONTENT_TYPE, HeaderValue::from_static(MEDIA_TYPE));
         answer.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         if let Some(delay) = retry_after {
-            // Whole seconds, and never less than the delay.
+            // Rounded up to whole seconds.
             let seconds = delay.as_millis().div_ceil(1000).max(1) as u64;
             answer.insert(header::RETRY_AFTER, HeaderValue::from(seconds));
         }

@@ -11,12 +11,12 @@ use rdb_runtime::error::Error;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-/// Parameters that were not looked at yet.
+/// The parameters that the handler has not consumed yet.
 #[derive(Debug)]
 pub(super) struct Query(BTreeMap<String, Bytes>);
 
 impl Query {
-    /// Reads what stands behind the question mark.
+    /// Parses a query string, without the question mark.
     pub(super) fn parse(raw: Option<&str>) -> Result<Query, Error> {
         let mut found = BTreeMap::new();
         for part in raw.unwrap_or_default().split('&') {
@@ -33,12 +33,12 @@ impl Query {
         Ok(Query(found))
     }
 
-    /// A parameter that is any bytes.
+    /// Takes a parameter as raw bytes.
     pub(super) fn bytes(&mut self, name: &str) -> Option<Bytes> {
         self.0.remove(name)
     }
 
-    /// The same, left there for another look.
+    /// Returns a parameter without consuming it.
     pub(super) fn peek(&self, name: &str) -> Option<Bytes> {
         self.0.get(name).cloned()
     }
@@ -71,7 +71,7 @@ impl Query {
         self.number(name, range)
     }
 
-    /// A parameter that is a number of this range.
+    /// Takes a parameter that is an integer in `range`.
     pub(super) fn number(
         &mut self,
         name: &str,
@@ -94,7 +94,7 @@ impl Query {
         }
     }
 
-    /// A parameter that is `true` or `false`; `false` where it is not given.
+    /// Takes a parameter that is `true` or `false`. The default is `false`.
     pub(super) fn flag(&mut self, name: &str) -> Result<bool, Error> {
         match self.word(name)?.as_deref() {
             None | Some("false") => Ok(false),
@@ -105,7 +105,7 @@ impl Query {
         }
     }
 
-    /// A parameter that says yes by being there, unless it has a value that says no.
+    /// Takes a parameter that is true when present, unless its value is `false` or `0`.
     pub(super) fn switch(&mut self, name: &str) -> Result<bool, Error> {
         match self.word(name)?.as_deref() {
             None | Some("false" | "0") => Ok(false),
@@ -117,7 +117,7 @@ impl Query {
         }
     }
 
-    /// The parameter `consistency`, as the services take it.
+    /// Takes the `consistency` parameter as its protobuf value.
     pub(super) fn consistency(&mut self) -> Result<i32, Error> {
         let consistency = match self.word("consistency")?.as_deref() {
             None | Some("default") => Consistency::Default,
@@ -133,10 +133,10 @@ impl Query {
         Ok(consistency as i32)
     }
 
-    /// All that the route knows were looked at.
+    /// Checks that every parameter was consumed.
     ///
     /// # Errors
-    /// One is left.
+    /// An unknown parameter remains.
     pub(super) fn done(&self) -> Result<(), Error> {
         match self.0.keys().next() {
             None => Ok(()),
