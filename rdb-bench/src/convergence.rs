@@ -4,12 +4,12 @@ use rdb_testkit::metrics::Sample;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Counts of a histogram, by the upper bound of their bucket, in seconds.
+/// Cumulative histogram counts, keyed by the bucket's upper bound in seconds.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Buckets(BTreeMap<u64, u64>);
 
 impl Buckets {
-    /// Those of `flaredb_convergence_seconds` of a namespace, of all stores together.
+    /// Sums a namespace's `flaredb_convergence_seconds` buckets over all stores.
     pub(crate) fn of(samples: &[Sample], namespace: &str) -> Buckets {
         let mut all: BTreeMap<u64, u64> = BTreeMap::new();
         for sample in samples {
@@ -24,7 +24,7 @@ impl Buckets {
         Buckets(all)
     }
 
-    /// What was counted since `before`.
+    /// The increase since `before`.
     #[must_use]
     pub(crate) fn since(&self, before: &Buckets) -> Buckets {
         let earlier = |bound| before.0.get(bound).copied().unwrap_or(0);
@@ -36,19 +36,18 @@ impl Buckets {
         )
     }
 
-    /// Counts those of `more` in.
     pub(crate) fn add(&mut self, more: &Buckets) {
         for (bound, count) in &more.0 {
             *self.0.entry(*bound).or_default() += count;
         }
     }
 
-    /// How many writes were counted.
+    /// The total number of writes.
     pub(crate) fn count(&self) -> u64 {
         self.0.values().next_back().copied().unwrap_or(0)
     }
 
-    /// The upper bound, in seconds, of the bucket that holds this part of them; `None`: none were.
+    /// The upper bound, in seconds, of the bucket that holds the quantile. `None` if the histogram is empty.
     pub(crate) fn quantile(&self, part: f64) -> Option<f64> {
         let wanted = (self.count() as f64 * part).ceil() as u64;
         let found = self.0.iter().find(|(_, count)| **count >= wanted);

@@ -28,11 +28,11 @@ mod proto {
     tonic::include_proto!("etcdserverpb");
 }
 
-/// Callers that share a connection. One connection is served by one goroutine on etcd's side, so many
-/// callers on one would measure that; etcd's own benchmark uses several, too.
+/// etcd serves a connection with one goroutine, which would be the bottleneck with many callers. Its own benchmark also
+/// uses several connections.
 const CALLERS_PER_CONNECTION: usize = 16;
 
-/// The cluster.
+/// A running three-node etcd cluster.
 pub struct Etcd {
     pub(crate) cluster: Cluster,
     pub(crate) endpoints: Vec<String>,
@@ -41,7 +41,7 @@ pub struct Etcd {
     version: String,
 }
 
-/// A caller.
+/// A client of etcd's KV service.
 #[derive(Clone)]
 pub struct EtcdCaller(KvClient<Channel>);
 
@@ -78,7 +78,7 @@ impl Etcd {
         Servers::of(&self.cluster, "etcd", &self.version, durability)
     }
 
-    /// A caller at each node, in the order of their numbers.
+    /// Connects one caller to each node, in node order.
     pub async fn caller_at_each_node(&self) -> Result<Vec<EtcdCaller>, Error> {
         let mut each = Vec::new();
         for endpoint in &self.endpoints {
@@ -128,21 +128,20 @@ pub(crate) async fn callers(endpoint: &str, count: usize) -> Result<Vec<EtcdCall
 }
 
 impl EtcdCaller {
-    /// Reads linearizably: the revision of the last change, and the value; `None`: the key is absent.
+    /// Reads a key's mod revision and value linearizably. `None` if the key is absent.
     pub async fn read(&self, key: Bytes) -> Result<Option<(i64, Bytes)>, String> {
         let first = self.range(key, Bytes::new(), false).await?.pop();
         Ok(first.map(|pair| (pair.mod_revision, pair.value)))
     }
 
-    /// Removes a key; an absent one is no error.
+    /// Deletes a key. An absent key is not an error.
     pub async fn delete(&self, key: Bytes) -> Result<(), String> {
         let request = proto::DeleteRangeRequest { key };
         let answer = self.0.clone().delete_range(request).await;
         answer.map(drop).map_err(|status| status.to_string())
     }
 
-    /// Writes if the last change of the key is this revision (0: only while it is absent); whether it
-    /// was.
+    /// Writes if the key's mod revision is `revision` (0 means absent). Returns whether it wrote.
     pub async fn swap(&self, key: Bytes, revision: i64, value: Bytes) -> Result<bool, String> {
         use proto::compare::{CompareResult, CompareTarget, TargetUnion};
         use proto::request_op::Request;
@@ -162,7 +161,7 @@ impl EtcdCaller {
         Ok(answer.into_inner().succeeded)
     }
 
-    /// All keys from `key` to before `range_end`, linearizably.
+    /// Lists the keys in `key..range_end` linearizably.
     pub async fn keys(&self, key: Bytes, range_end: Bytes) -> Result<Vec<Bytes>, String> {
         let pairs = self.range(key, range_end, true).await?;
         Ok(pairs.into_iter().map(|pair| pair.key).collect())

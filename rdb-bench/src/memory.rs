@@ -57,7 +57,7 @@ pub async fn measure(args: &Args, print: impl Fn(String)) -> Result<(), Error> {
         }
         let peak = peak_mib(&cluster);
 
-        // Before the store can find itself idle and flush its write buffers.
+        // Kill the store before it goes idle and flushes its write buffers.
         cluster.kill(0);
         let began = Instant::now();
         cluster.restart(0).await?;

@@ -7,7 +7,7 @@ use crate::summary::Line;
 
 const TEXT: &str = "#737d89";
 const WIDTH: usize = 760;
-/// Where the bars start, and the length of a workload's longest.
+/// The x position of the bars, and the length of a workload's longest bar.
 const LEFT: usize = 210;
 const LONGEST: f64 = 250.0;
 /// The height of a bar with its gap.
