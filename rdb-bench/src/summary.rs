@@ -28,7 +28,7 @@ pub(crate) struct Line {
     pub(crate) errors: u64,
     /// The throughput of the workload's first system over this one's. `None` for the first.
     pub(crate) ratio: Option<Spread>,
-    /// The same for the 99th percentile.
+    /// The same ratio for p99 latency.
     pub(crate) p99_ratio: Option<Spread>,
 }
 

@@ -153,7 +153,7 @@ async fn switches(
             sleep(CALM).await;
             load.waits.begin();
             let pause = switch(client, NAMESPACE, to).await?;
-            // A write that waited for the end of it is acknowledged after it.
+            // A write that was blocked by the switch is acknowledged after the switch ends.
             sleep(CALM).await;
             let gap = load.waits.longest();
             progress(format!(

@@ -10,7 +10,7 @@ use std::time::Instant;
 /// The number of callers that write the keys.
 pub(crate) const LOADERS: usize = 256;
 
-/// How callers reach a system.
+/// The client side of a system under test.
 #[derive(Clone)]
 pub(crate) enum Access {
     FlareDb(Namespace),
@@ -22,7 +22,7 @@ pub(crate) enum Access {
 /// A system with its keys.
 #[derive(Clone)]
 pub(crate) struct Target {
-    /// Its name in the table.
+    /// The name in the results table.
     pub(crate) system: String,
     pub(crate) servers: Servers,
     pub(crate) access: Access,

@@ -16,7 +16,7 @@ fn bench(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_rdb-bench")).args(args).output().expect("rdb-bench starts")
 }
 
-/// The store to run against. `cargo test` of the workspace has built it; of this crate alone has not.
+/// The server binary, built on demand. A workspace `cargo test` builds it, but a test of this crate alone does not.
 fn rdb_server() -> PathBuf {
     let program = Path::new(env!("CARGO_BIN_EXE_rdb-bench")).with_file_name("rdb-server");
     if !program.exists() {

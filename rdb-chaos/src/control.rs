@@ -17,20 +17,19 @@ use rdb_testkit::workload::transfers::{Rewrite, Transfers};
 use rdb_testkit::workload::{Workload, WorkloadOptions};
 use std::time::Duration;
 
-/// Writes that a control sees, at least.
+/// The minimum number of writes in a control run.
 const WRITES: usize = 600;
-/// Reads at the store that is isolated, at least.
+/// The minimum number of reads at the isolated store.
 const READS_WHILE_ISOLATED: usize = 6;
 
 fn options(seed: u64) -> WorkloadOptions {
     WorkloadOptions { keys: 5, ..load_options(seed) }
 }
 
-/// A healthy etcd passes. `None`: there is none on this machine.
+/// Checks that a healthy etcd passes. Returns `None` if etcd is not installed.
 ///
 /// # Errors
-///
-/// When it does not run, or does not pass.
+/// etcd does not start, or its history fails a check.
 pub async fn healthy_etcd(seed: u64) -> Result<Option<String>, Error> {
     let Some(program) = find_on_path("etcd") else {
         return Ok(None);
@@ -47,21 +46,20 @@ pub async fn healthy_etcd(seed: u64) -> Result<Option<String>, Error> {
     Ok(Some(load.stop().await?.check(&nodes).await?))
 }
 
-/// Clients that treat stale reads as linearizable are caught, with a follower isolated.
+/// Checks that the checker catches stale reads posing as linearizable while a follower is isolated.
 ///
 /// # Errors
-///
-/// When they are not: the harness proves nothing.
+/// The stale reads are not caught, so the harness proves nothing.
 pub async fn stale_reads(seed: u64, cluster: &TestbedOptions) -> Result<String, Error> {
     let cluster = Testbed::start(cluster).await?;
     let options = WorkloadOptions {
-        // A write at the store that is isolated hangs as long, and a read has its turn after it.
+        // A write at the isolated store blocks for this long, and delays its client's next read.
         timeout: Duration::from_secs(2),
         ..options(seed)
     };
     let clients = FlareDb::clients(&cluster.endpoints(), &options)?;
     let broken = clients.into_iter().map(|client| client.with_reads(Consistency::Stale));
-    // The pinned ones come last, one for each store.
+    // The pinned clients come last, one per store.
     let roaming = options.clients as u64;
     let load = Workload::start(broken.collect(), options);
     load.more(WRITES / 4).await?;
@@ -69,8 +67,8 @@ pub async fn stale_reads(seed: u64, cluster: &TestbedOptions) -> Result<String, 
     let follower = (leader + 1) % STORES;
     cluster.isolate(follower)?;
     load.more(WRITES / 2).await?;
-    // Its own client may hang in its writes for as long as the others need for theirs. A read of it now is
-    // mostly of a key that was written since the partition; a key that is new by then may not have been.
+    // The follower's client may have been blocked in writes while the others finished theirs, so wait for its reads.
+    // Most of them hit a key written since the partition, but a newly rotated key may be unwritten.
     let at_follower = roaming + follower as u64;
     load.more_reads_of(at_follower, READS_WHILE_ISOLATED).await?;
     cluster.heal()?;
@@ -89,11 +87,10 @@ pub async fn stale_reads(seed: u64, cluster: &TestbedOptions) -> Result<String, 
     }
 }
 
-/// Each bug in the bank's transfers is caught.
+/// Checks that each bug injected into the bank's transfers is caught.
 ///
 /// # Errors
-///
-/// When one is not.
+/// A bug is not caught.
 pub async fn broken_transfers(seed: u64, cluster: &TestbedOptions) -> Result<String, Error> {
     let bugs: [(&str, Rewrite); 3] = [
         ("split", |mut transfer| {

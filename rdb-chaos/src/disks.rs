@@ -10,9 +10,9 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-/// Several times what a run of hours needs, and an image is sparse.
+/// Several times the space that a run of hours needs. The image is sparse.
 const SIZE_MIB: u64 = 4096;
-/// What takes up the rest.
+/// The file that occupies the free space.
 const FILLER: &str = "filler";
 
 /// The disks of a cluster.
@@ -22,11 +22,10 @@ pub struct Disks {
 }
 
 impl Disks {
-    /// Mounts one at each of these directories, which it makes.
+    /// Creates each directory and mounts a file system on it.
     ///
     /// # Errors
-    ///
-    /// Why it cannot be done here.
+    /// The reason why this machine cannot mount them.
     pub fn mount(dirs: &[PathBuf]) -> Result<Disks, String> {
         if !rustix::process::geteuid().is_root() {
             return Err("mounting needs root".to_owned());
@@ -35,7 +34,7 @@ impl Disks {
             ("ext4 on loop devices", mount_image as fn(&Path) -> Result<(), String>),
             ("tmpfs", mount_tmpfs),
         ] {
-            // From here on dropped, and so unmounted, whatever fails.
+            // If a later mount fails, dropping this unmounts the earlier ones.
             let mut disks = Disks { mounts: Vec::new(), kind };
             let mounted = dirs.iter().try_for_each(|dir| {
                 fs::create_dir_all(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
@@ -52,26 +51,25 @@ impl Disks {
         Err("no kind of file system can be mounted".to_owned())
     }
 
-    /// What they are.
+    /// The file system type, for the report.
     pub fn kind(&self) -> &'static str {
         self.kind
     }
 
-    /// Where a disk is mounted.
+    /// A disk's mount point.
     pub fn path(&self, disk: usize) -> &Path {
         &self.mounts[disk]
     }
 
-    /// Takes up all the space on a store's disk.
+    /// Fills a store's disk.
     ///
     /// # Errors
-    ///
-    /// When there is still some.
+    /// The filler file cannot be created, or the free space cannot be read.
     pub fn fill(&self, store: usize) -> Result<(), Error> {
         let cannot = |error: &dyn std::fmt::Display| Error::because("cannot fill the disk", error);
         let path = self.mounts[store].join(FILLER);
         let mut file = File::create(&path).map_err(|error| cannot(&error))?;
-        // The store goes on writing meanwhile: what it took is not there any more, so try again with less.
+        // The store keeps writing and may take space first, so retry with smaller allocations.
         let mut begin = 0;
         for _ in 0..100 {
             let space = statvfs(&path).map_err(|error| cannot(&error))?;
@@ -86,18 +84,17 @@ impl Disks {
                 }
             }
         }
-        // Where `fallocate` leaves a rest, bytes go in.
+        // Fill whatever `fallocate` left with ordinary writes.
         std::io::Seek::seek(&mut file, std::io::SeekFrom::End(0))
             .map_err(|error| cannot(&error))?;
         while file.write_all(&[0; 4096]).is_ok() {}
         Ok(())
     }
 
-    /// Gives the space back.
+    /// Frees the space that `fill` took.
     ///
     /// # Errors
-    ///
-    /// When the filler cannot be removed.
+    /// The filler file cannot be removed.
     pub fn empty(&self, store: usize) -> Result<(), Error> {
         fs::remove_file(self.mounts[store].join(FILLER))
             .map_err(|error| Error::because("cannot remove the filler", error))
@@ -109,7 +106,7 @@ impl Drop for Disks {
         for mount in &self.mounts {
             let mount = mount.display();
             if command(&format!("umount {mount}")).is_err() {
-                // Somebody looks into it: out of sight now, gone when they leave.
+                // The mount is busy. Detach it now; it is released when its last user exits.
                 let _ = command(&format!("umount --lazy {mount}"));
             }
         }

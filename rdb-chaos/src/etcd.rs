@@ -14,7 +14,7 @@ fn failed(text: String) -> CallError {
     CallError {
         reason: "ETCD".to_owned(),
         text,
-        // It does not say.
+        // etcd's errors do not say whether the write was applied.
         not_applied: false,
     }
 }
@@ -43,7 +43,7 @@ impl Registers for EtcdRegisters {
     }
 
     async fn keys(&self, prefix: &str) -> Result<BTreeSet<String>, CallError> {
-        // The prefix ends in `/`; `0` follows it.
+        // The prefix ends in `/`, and `0` is the next ASCII character.
         let end = format!("{}0", prefix.trim_end_matches('/'));
         let keys = self.0.keys(prefix.to_owned().into(), end.into());
         let keys = keys.await.map_err(failed)?;

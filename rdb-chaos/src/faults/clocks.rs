@@ -16,17 +16,16 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Offsets, as libfaketime writes them.
+/// Clock offsets in libfaketime's syntax.
 const OFFSETS: [&str; 8] = ["+0.5", "-0.5", "+30", "-30", "+1h", "-1h", "+10y", "-10y"];
 
-/// Versions may be that far ahead of where they were, and of the time that has passed since: twice
-/// `max_clock_skew`, what a leader before may have been behind and one now may be ahead.
+/// The most that timestamps may advance beyond the elapsed time. It is twice `max_clock_skew`, because the earlier
+/// leader may have been behind and the current one may be ahead.
 const BEYOND_MS: i64 = 1_000;
 
-/// See the module.
 pub(super) struct Clocks {
     store: usize,
-    /// When it starts, and what it jumps to.
+    /// The offset at startup, and the offset after the jump.
     offsets: [&'static str; 2],
     lasts: Duration,
 }
@@ -40,14 +39,14 @@ impl Clocks {
         }
     }
 
-    /// Where libfaketime looks every second.
+    /// The offset file, which libfaketime rereads every second.
     fn file(&self, cluster: &Testbed) -> PathBuf {
         cluster.dir().join(format!("clock-{}", self.store + 1))
     }
 
     fn set(&self, cluster: &Testbed, offset: &str) -> Result<(), Error> {
         let file = self.file(cluster);
-        // Renamed over: it never reads half of it.
+        // Replace the file atomically, so that libfaketime never reads a partial one.
         let new = file.with_extension("new");
         fs::write(&new, format!("{offset}\n"))
             .and_then(|()| fs::rename(&new, &file))
@@ -55,8 +54,8 @@ impl Clocks {
     }
 }
 
-/// The time in the version of a write, in milliseconds: above 12 bits of counter and 10 of store id.
-/// `None`: it was not taken, which the load checks.
+/// Writes a key and returns the physical time of its version, in milliseconds. The low 22 bits are the counter (12) and
+/// the store id (10). `None` if the write failed; the workload checks availability.
 async fn timestamp_ms(cluster: &Testbed) -> Option<i64> {
     let client = security::client(ClientOptions::new(cluster.endpoints())).ok()?;
     let options = PutOptions { timeout: Some(Duration::from_secs(3)), ..PutOptions::default() };
@@ -107,7 +106,7 @@ impl Fault for Clocks {
         Box::pin(async move {
             ctx.cluster.wait_ready(self.store).await?;
             tokio::time::sleep(self.lasts / 3).await;
-            // With this clock it leads, too, or is asked to.
+            // Try to transfer leadership to the skewed store.
             let (before, began) = (timestamp_ms(ctx.cluster).await, Instant::now());
             let leader = ctx.cluster.leader_of(DATA).await?;
             let client = ctx.cluster.client_of(leader);

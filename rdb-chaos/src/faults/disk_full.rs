@@ -13,14 +13,13 @@ use rdb_testkit::security;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Of one value; it does not compress.
+/// The size of one incompressible value.
 const LARGE: usize = 256 << 10;
-/// More than a store takes in advance.
+/// The number of bytes to write: more than a store preallocates.
 const ENOUGH: usize = 160 << 20;
-/// Until that is written.
+/// The time limit for writing `ENOUGH` bytes.
 const LONGEST: Duration = Duration::from_secs(25);
 
-/// See the module.
 pub(super) struct DiskFull {
     store: usize,
     rng: Rng,
@@ -79,18 +78,18 @@ impl Fault for DiskFull {
 
     fn watch<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, String> {
         Box::pin(async move {
-            // Through the others: this one may hang.
+            // Write through the other stores, because this one may hang.
             let mut endpoints = ctx.cluster.endpoints();
             endpoints.remove(self.store);
             let writer = security::client(ClientOptions::new(endpoints))?;
             let (began, mut written) = (Instant::now(), 0);
             while began.elapsed() < self.lasts || (written < ENOUGH && began.elapsed() < LONGEST) {
-                // A few keys: they take no more space in the end.
+                // Overwrite a few keys, so that the live data stays small.
                 let key = format!("large/{}", written / LARGE % 8);
                 let options =
                     PutOptions { timeout: Some(Duration::from_secs(2)), ..PutOptions::default() };
                 let value = self.value();
-                // That writes go on is checked by the load.
+                // The workload checks write availability.
                 let _ = writer.put("default", key, value, options).await;
                 written += LARGE;
                 self.still_runs(ctx)?;
@@ -111,7 +110,7 @@ impl Fault for DiskFull {
             if let Ok(disks) = ctx.cluster.disks() {
                 disks.empty(ctx.cluster.host_of(self.store))?;
             }
-            // It may have ended in this very moment, and be found so a little later.
+            // The store may have just exited, which takes a moment to detect.
             tokio::time::sleep(Duration::from_millis(300)).await;
             self.still_runs(ctx)
         })

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Until a store has ended or serves. The limits of what follows are the runner's.
+/// The timeout for the store to exit or serve. The runner enforces the later limits.
 const SETTLES: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,7 +27,6 @@ enum FileKind {
     Anywhere,
 }
 
-/// See the module.
 pub(super) struct FlippedBit {
     store: usize,
     kind: FileKind,
@@ -39,7 +38,7 @@ pub(super) struct FlippedBit {
 struct Flipped {
     path: PathBuf,
     offset: u64,
-    /// What is there now.
+    /// The byte after the flip.
     byte: u8,
     bit: u8,
 }
@@ -60,7 +59,7 @@ impl FlippedBit {
         }
     }
 
-    /// Flips a bit of a file that is not empty, of the kind that was drawn if there is one.
+    /// Flips a bit in a non-empty file, of the chosen kind if one exists.
     fn flip(&mut self, data_dir: &Path) -> Result<String, Error> {
         let mut files = Vec::new();
         list(data_dir, &mut files);
@@ -88,7 +87,7 @@ impl FlippedBit {
     }
 }
 
-/// Every file below `dir` that is not empty.
+/// Collects the non-empty files under `dir`.
 fn list(dir: &Path, files: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         match entry.metadata() {
@@ -105,14 +104,13 @@ fn fits(kind: FileKind, path: &Path) -> bool {
         FileKind::WriteAheadLog => name.ends_with(".log"),
         FileKind::SortedFile => name.ends_with(".sst"),
         FileKind::Manifest => name.starts_with("MANIFEST") || name == "CURRENT" || name == "STORE",
-        // Not RocksDB's own diary, which nobody reads.
+        // Skip RocksDB's info log, which is never read back.
         FileKind::Anywhere => !name.starts_with("LOG"),
     }
 }
 
 impl Flipped {
-    /// Puts the bit back, if the byte is still there: the store may have removed the file, or have
-    /// written it anew.
+    /// Restores the bit, unless the store has deleted or rewritten the file.
     fn put_back(&self) -> std::io::Result<()> {
         let mut now = [0];
         let file = match fs::OpenOptions::new().read(true).write(true).open(&self.path) {
@@ -191,7 +189,7 @@ impl Fault for FlippedBit {
 
     fn heal<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, ()> {
         Box::pin(async move {
-            // A store that met corruption later on may stop, too.
+            // The store may have detected the corruption later and exited.
             if let Some(status) = ctx.cluster.node_mut(self.store).ended()? {
                 clean_exit(ctx.cluster, self.store, status)?;
             }

@@ -7,7 +7,6 @@ use rdb_testkit::rng::Rng;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// See the module.
 pub(super) struct Freeze {
     lasts: Duration,
     frozen: usize,
@@ -15,7 +14,7 @@ pub(super) struct Freeze {
 
 impl Freeze {
     pub(super) fn new(rng: &mut Rng, longest: Duration) -> Freeze {
-        // Most are about as long as an election and the client's time-outs; one in four is anything.
+        // Most freezes are on the scale of an election and the client's timeouts. One in four lasts up to a minute.
         let high = if rng.below(4) == 0 { 60_000 } else { 12_000 };
         Freeze { lasts: millis(rng, 1000, high).min(longest), frozen: 0 }
     }

@@ -15,7 +15,6 @@ enum Victim {
     All,
 }
 
-/// See the module.
 pub(super) struct Kill {
     victim: Victim,
     down: Duration,

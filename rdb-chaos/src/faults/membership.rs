@@ -127,7 +127,7 @@ impl Change {
         ctx.cluster.destroy(self.leaver)
     }
 
-    /// Performs a stage that is the operator's to perform, or waits for the cluster to reach it.
+    /// Performs an operator's stage, or waits for the cluster to reach an automatic one.
     async fn reach(&self, stage: Stage, cluster: &mut Testbed) -> Result<(), Error> {
         match stage {
             Stage::JoinerLaunched => {

@@ -12,35 +12,33 @@ use rdb_testkit::rng::Rng;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A store without a quorum says so within this.
+/// The target time for a store without a quorum to report NO_QUORUM.
 const DETECTION_TARGET: Duration = Duration::from_secs(5);
-/// The limit is that many times the aim: machines are slow and busy.
+/// The hard limit is this multiple of the target, to allow for slow or busy machines.
 const TIMEOUT_FACTOR: u32 = 3;
-/// Eventual writes that each store takes meanwhile.
+/// The number of eventual writes that each store must accept during the partition.
 const TAKEN: usize = 10;
-/// Of one question.
 const ASK: Duration = Duration::from_secs(3);
 
-/// Who does not hear whom.
+/// The links that a partition blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shape {
-    /// The leader is alone.
+    /// The leader is isolated.
     Leader,
-    /// A follower is alone.
+    /// A follower is isolated.
     Follower,
-    /// The leader and a follower do not hear each other; the third hears and is heard by both.
+    /// The leader and a follower cannot reach each other. Both still reach the third store.
     Pair,
-    /// Nobody hears a store, which hears all.
+    /// One store's outgoing traffic is dropped. It still receives.
     OneWay,
-    /// Everybody is alone.
+    /// Every store is isolated.
     All,
 }
 
-/// See the module.
 pub(super) struct Partition {
     shape: Shape,
     lasts: Duration,
-    /// Which of those that the shape leaves open.
+    /// Selects the affected store when the shape allows several.
     choice: usize,
     /// Stores that have no quorum.
     alone: Vec<usize>,
@@ -66,7 +64,7 @@ impl Partition {
         self.alone = match self.shape {
             Shape::Leader => vec![leader],
             Shape::Follower => vec![follower],
-            // Who may lead after this is not for us to say.
+            // The next leader is unpredictable, so no store is expected to lack a quorum.
             Shape::Pair | Shape::OneWay => Vec::new(),
             Shape::All => (0..STORES).collect(),
         };
@@ -81,7 +79,7 @@ impl Partition {
         }
     }
 
-    /// Asks a store that is alone until it says so.
+    /// Probes an isolated store until it reports NO_QUORUM.
     async fn expect_no_quorum(&self, cluster: &Testbed, store: usize) -> Result<String, Error> {
         let client = cluster.client_of(store);
         let limit = self.at + DETECTION_TARGET * TIMEOUT_FACTOR;
@@ -94,7 +92,7 @@ impl Partition {
                     let took = self.at.elapsed();
                     return Ok(format!("store {} NO_QUORUM after {took:.1?}", store + 1));
                 }
-                // It does not know yet. What it answers meanwhile the checker checks.
+                // The store has not detected the partition yet. The checker verifies its responses until then.
                 _ if asked < limit => tokio::time::sleep(Duration::from_millis(100)).await,
                 _ => {
                     return Err(Error::Broken(format!(
@@ -162,7 +160,7 @@ impl Fault for Partition {
             for (from, to) in &blocked_links {
                 ctx.cluster.block(*from, *to)?;
             }
-            // From here on nothing passes; before, the way of one may have been cut and of another not.
+            // Start timing only now that every link is blocked.
             self.at = Instant::now();
             let told: Vec<String> = blocked_links
                 .iter()

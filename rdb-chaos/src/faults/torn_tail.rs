@@ -21,14 +21,13 @@ enum Tail {
     Garbage,
 }
 
-/// See the module.
 pub(super) struct TornTail {
     store: usize,
     tail: Tail,
     bytes: u64,
     rng: Rng,
     lasts: Duration,
-    /// The file, and how long it was.
+    /// The torn file and its original length.
     torn: Option<(PathBuf, u64)>,
 }
 
@@ -44,7 +43,7 @@ impl TornTail {
         }
     }
 
-    /// What is appended to a log that begins like this.
+    /// The bytes to append to `log`.
     fn tail(&mut self, log: &[u8]) -> Vec<u8> {
         match self.tail {
             Tail::HalfARecord => half_a_record(log),
@@ -54,14 +53,14 @@ impl TornTail {
     }
 }
 
-/// A record of RocksDB's log: 4 bytes of checksum, 2 of length, 1 of type, then so many bytes.
+/// The size of a RocksDB log record's header: checksum (4 bytes), length (2) and type (1). The payload follows.
 const HEADER: usize = 7;
-/// None of them crosses the border of a block; the last few bytes of one that hold no header are zeros.
+/// The log's block size. No record crosses a block boundary, and a trailer too short for a header is zero-filled.
 const BLOCK: usize = 32 << 10;
 
-/// What a writer had written of its next record behind this log when it was cut off in the middle: the
-/// header of the log's first record, for as much as its block has space for, and half of that. A record
-/// that said it were longer than its block is none that a writer writes, and rightly taken for corruption.
+/// A partial record, as an interrupted writer would leave at the end of `log`: the first record's header, with its
+/// length capped to fit the block, and half of that payload. A writer never produces a length that exceeds the block,
+/// so a store would rightly treat one as corruption.
 fn half_a_record(log: &[u8]) -> Vec<u8> {
     let Some((header, rest)) = log.split_at_checked(HEADER) else {
         return Vec::new();
@@ -72,7 +71,7 @@ fn half_a_record(log: &[u8]) -> Vec<u8> {
     let length = length.min(space - HEADER).min(rest.len());
     let mut tail = vec![0; zeros];
     if length == 0 {
-        // No half of nothing: cut off in the header.
+        // There is no payload to halve, so truncate the header.
         tail.extend(&header[..HEADER / 2]);
         return tail;
     }
@@ -88,7 +87,7 @@ fn newest_log(data_dir: &Path) -> Result<PathBuf, Error> {
     let db = data_dir.join("db");
     let entries = fs::read_dir(&db).map_err(|error| Error::because(db.display(), error))?;
     let logs = entries.flatten().map(|entry| entry.path());
-    // Numbers of six digits: the order of names is theirs.
+    // File numbers are padded to six digits, so names sort in numeric order.
     logs.filter(|path| path.extension().is_some_and(|it| it == "log"))
         .max()
         .ok_or_else(|| Error::Harness(format!("{} has no write-ahead log", db.display())))
@@ -178,8 +177,8 @@ mod tests {
         assert_eq!(half_a_record(&[]), [0u8; 0]);
     }
 
-    /// A run of `make chaos-short` took a store for broken that rejected half a record of 32 KiB, 4 KiB before
-    /// the end of a block: no writer leaves that, so no store need take it for torn.
+    /// A partial record of 32 KiB that starts 4 KiB before the end of a block is corruption, not a torn write. A store
+    /// may reject it, so the fault must not produce it.
     #[test]
     fn half_a_record_stays_within_its_block_and_says_more_than_is_there() {
         let first = BLOCK - HEADER;
@@ -195,7 +194,7 @@ mod tests {
             let there = whole.len() - begin;
             assert_eq!(begin / BLOCK, (whole.len() - 1) / BLOCK, "{left} bytes left");
             let Some(length) = whole.get(begin + 4..begin + 6) else {
-                continue; // cut off in its header
+                continue; // truncated in its header
             };
             let says = HEADER + usize::from(u16::from_le_bytes([length[0], length[1]]));
             assert!(says > there && says <= BLOCK - begin % BLOCK, "{left} bytes left");
