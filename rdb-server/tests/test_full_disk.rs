@@ -25,13 +25,13 @@ use support::small_disk::{Filler, on_a_small_disk};
 use support::wait::eventually;
 use tonic::Code;
 
-/// Of one value; it does not compress.
+/// Size of one incompressible value.
 const VALUE_BYTES: usize = 128 << 10;
-/// RocksDB looks for room every five seconds once it found none, and a busy machine is slow.
+/// After ENOSPC, RocksDB checks for free space every five seconds, and a busy machine is slow.
 const PATIENCE: Duration = Duration::from_secs(90);
-/// So that all of it fits on a small disk several times.
+/// Small enough to fit on the test disk several times.
 const RESERVE: &str = "32MiB";
-/// Of stores that share a disk: each of them counts on all that is free.
+/// Reserve for stores that share a disk. It is larger because each store counts all free space as its own.
 const SHARED_RESERVE: &str = "96MiB";
 
 fn value(number: u64) -> Vec<u8> {
@@ -51,7 +51,7 @@ fn occupy(disk: &Path, mib: usize) {
     std::fs::write(disk.join("occupied"), vec![0; mib << 20]).unwrap();
 }
 
-/// Stores, some of them with their data on `disk`, ready.
+/// Starts `count` stores and waits until they are ready. Those listed in `on_it` keep their data on `disk`.
 async fn start_on(disk: &Path, count: usize, on_it: &[usize]) -> Cluster {
     let reserve = match on_it {
         [_] => RESERVE,
@@ -88,7 +88,7 @@ fn assert_no_space(refusal: &Refusal) {
     assert!(refusal.message.contains("resumes automatically"), "{refusal:?}");
 }
 
-/// Puts until it is refused for want of room; how many were taken.
+/// Puts values until one fails with `NO_SPACE`, and returns the number of that value.
 async fn fill(store: &Plain, from: u64) -> u64 {
     let began = Instant::now();
     for number in from.. {
@@ -110,7 +110,6 @@ async fn fill(store: &Plain, from: u64) -> u64 {
     unreachable!("no disk is endless")
 }
 
-/// Every store that should run does.
 fn assert_alive(cluster: &mut Cluster) {
     for store in 0..cluster.len() {
         cluster.node_mut(store).check_running().unwrap();
@@ -148,7 +147,7 @@ async fn put_soon(store: &Plain, number: u64) {
     println!("data is taken again after {:?}", began.elapsed());
 }
 
-/// A line of `/readyz?verbose`, of a store that is ready.
+/// Asserts that the store is ready, and returns the disk space line of `/readyz?verbose`.
 async fn disk_line(cluster: &Cluster, store: usize) -> String {
     let answer = http::get(cluster.http_addr(store), "/readyz?verbose").await.unwrap();
     assert_eq!(answer.status, 200, "{}", answer.body);
@@ -171,7 +170,7 @@ fn a_store_that_filled_its_disk_reads_deletes_and_goes_on_once_there_is_room() {
         let written = fill(&store, 0).await;
         assert!(written > 300, "only {written} fitted");
 
-        // Full: what grows is refused, in either mode; what does not goes on.
+        // The disk is full. Writes that add data are rejected in either mode, and other requests succeed.
         assert_found(&store, 0).await;
         assert_found(&store, written - 1).await;
         delete(&store, 0).await;
@@ -190,7 +189,7 @@ fn a_store_that_filled_its_disk_reads_deletes_and_goes_on_once_there_is_room() {
         );
         cluster.says(0, "the disk is full").await;
 
-        // Another program takes all that is left: the reserve is given up, and deletes go on in it.
+        // Another program takes the remaining space. The store releases its reserve, so deletes still work.
         let filler = Filler::take_all(&disk);
         for number in 1..20 {
             delete_soon(&store, number).await;
@@ -199,7 +198,7 @@ fn a_store_that_filled_its_disk_reads_deletes_and_goes_on_once_there_is_room() {
         assert_no_space(&put(&store, written).await.unwrap_err());
         assert_alive(&mut cluster);
 
-        // It goes again, and nothing else was done: the level is as before.
+        // Removing the filler only restores the previous disk space level.
         filler.give_back();
         let deleted = written * 9 / 10;
         for number in 20..deleted {
@@ -215,7 +214,7 @@ fn a_store_that_filled_its_disk_reads_deletes_and_goes_on_once_there_is_room() {
         })
         .await;
 
-        // What was acknowledged is there after a crash, too.
+        // Acknowledged writes also survive a crash.
         cluster.kill(0);
         cluster.restart(0).await;
         let store = Plain::on(&cluster, 0).await;
@@ -236,7 +235,7 @@ fn a_store_starts_on_a_full_disk_and_serves_reads_and_deletes() {
         for number in 0..50 {
             put(&store, number).await.unwrap();
         }
-        // Stopped in order it has emptied a file whose room another program then takes.
+        // A clean shutdown truncates a file, and the filler then takes that space too.
         for (in_order, number) in [(false, 7), (true, 8)] {
             eventually(PATIENCE, "a reserve is held", async || {
                 match metric(&cluster, 0, "flaredb_storage_reserve_held_bytes").await {
@@ -311,7 +310,7 @@ fn a_region_goes_on_without_the_store_whose_disk_is_full() {
         let store = Plain::on(&cluster, 0).await;
         put(&store, 0).await.unwrap();
         let filler = Filler::take_all(&disk);
-        // Whoever led gives the lead away; meanwhile it may refuse.
+        // The full store transfers leadership. Writes may be rejected in the meantime.
         let began = Instant::now();
         eventually(PATIENCE, "another store leads", async || {
             put_soon(&store, 1).await;
@@ -353,7 +352,7 @@ fn stores_that_share_a_full_disk_read_and_delete_and_go_on() {
         let mut written = fill(&store, 0).await;
         for asked in 0..3 {
             let store = Plain::on(&cluster, asked).await;
-            // A compaction that was under way may have given room back since.
+            // A running compaction may have freed space since the last put.
             written = fill(&store, written).await;
             assert_found(&store, written / 2).await;
             delete_soon(&store, asked as u64).await;

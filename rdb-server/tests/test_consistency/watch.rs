@@ -20,7 +20,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status, Streaming};
 
-/// A watch at one store, without the client's going on.
+/// A raw watch stream on one store, without the client's automatic resume.
 struct Stream(Streaming<WatchResponse>);
 
 impl Stream {
@@ -33,7 +33,7 @@ impl Stream {
         Ok(Stream(kv.watch(request).await?.into_inner()))
     }
 
-    /// Begun: the first message has come, which tells where it stands.
+    /// Opens a watch and waits for its first message, which carries the starting position.
     async fn begin(cluster: &Cluster, store: usize, namespace: &str) -> (Stream, WatchResponse) {
         let request = WatchRequest { namespace: namespace.to_owned(), ..Default::default() };
         let mut stream = Stream::open(cluster, store, request).await.unwrap();
@@ -47,7 +47,7 @@ impl Stream {
         message.expect("a message every 2 s").map(Option::unwrap)
     }
 
-    /// Reads until this many events have come, and the message that brought the last.
+    /// Reads `count` events. Also returns the message that carried the last one.
     async fn events(&mut self, count: usize) -> (Vec<String>, WatchResponse) {
         let mut events = Vec::new();
         loop {
@@ -60,7 +60,7 @@ impl Stream {
         }
     }
 
-    /// What it ends with.
+    /// Reads until the stream fails, and returns the error.
     async fn refusal(&mut self) -> Refusal {
         loop {
             if let Err(status) = self.message().await {
@@ -96,7 +96,7 @@ async fn metric(cluster: &Cluster, store: usize, name: &str) -> u64 {
     cluster.metric(store, name).await.unwrap() as u64
 }
 
-/// Writes numbers until it is told to stop; gives revision and value of each write that was acknowledged.
+/// Writes numbers until `stop` is set. Returns each acknowledged write by revision.
 async fn write(client: Client, namespace: &str, stop: Arc<AtomicBool>) -> BTreeMap<u64, String> {
     let mut written = BTreeMap::new();
     for number in 0u64.. {
@@ -112,7 +112,7 @@ async fn write(client: Client, namespace: &str, stop: Arc<AtomicBool>) -> BTreeM
     written
 }
 
-/// Reads until an event shows like this.
+/// Reads until an event is displayed as `last`.
 async fn read_until(
     mut messages: impl futures::Stream<Item = Result<WatchResponse, ClientError>> + Unpin,
     last: &str,
@@ -132,7 +132,8 @@ async fn read_until(
     events
 }
 
-/// Elections and other entries that change no record pass, and history begins anew with every start.
+/// The in-memory history starts over at each restart. A watch still resumes if the skipped entries, such as elections,
+/// changed no record.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_goes_on_after_restarts_with_no_write_between_them() {
     let mut cluster = Cluster::start(1, &[]).await;
@@ -150,7 +151,7 @@ async fn a_watch_goes_on_after_restarts_with_no_write_between_them() {
     assert_eq!(watch.events(1).await.0, ["k=after"]);
 }
 
-/// The options are those of the command line, which does not wait for stores to be started.
+/// Uses the options of the CLI, which does not wait for stores to start.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_waits_for_its_only_store_until_its_timeout() {
     let mut cluster = Cluster::start(1, &[]).await;
@@ -173,8 +174,8 @@ async fn a_watch_waits_for_its_only_store_until_its_timeout() {
     let down = Instant::now();
     let ended = async { while let Some(Ok(_)) = hasty.next().await {} };
     timeout(PATIENT, ended).await.expect("its time is up");
-    // Five attempts take a fifth of a second at most. The last wait, half a second at most, is not begun where it would
-    // end behind the time.
+    // Five attempts take at most 200 ms. The last backoff, at most 500 ms, is skipped if it would end after the
+    // deadline.
     assert!(down.elapsed() >= Duration::from_secs(1), "it gave up");
     cluster.restart(0).await;
     client.put("default", "b", "2", PutOptions::default()).await.unwrap();
@@ -183,14 +184,14 @@ async fn a_watch_waits_for_its_only_store_until_its_timeout() {
     assert_eq!(events, ["a=1", "b=2"]);
 }
 
-/// One watch that is open while the leader is killed twice, and one that only begins then.
+/// One watch stays open while the leader is killed twice. Another starts afterwards.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_tells_every_strong_change_once_whoever_is_killed() {
     let mut cluster = Cluster::start(3, &[]).await;
     let client = cluster.client();
     let first = client.put("default", "first", "", PutOptions::default()).await.unwrap();
     let from_revision = first.receipt.unwrap().revision;
-    // On the store that leads, so that it is killed under the watch.
+    // Watch on the leader, so that the kill breaks the stream.
     let leader = cluster.leader_of(DATA).await;
     let watcher =
         Client::new(rdb_client::ClientOptions::new(cluster.endpoints_from(leader))).unwrap();
@@ -227,7 +228,7 @@ async fn a_watch_tells_every_strong_change_once_whoever_is_killed() {
     }
 }
 
-/// Of one key and of a prefix, at a follower; deletes and compare-and-swaps; revisions, tokens, progress.
+/// Covers key and prefix watches, followers, deletes, compare-and-swaps, revisions, tokens and progress notifications.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_store_tells_what_was_asked_for_from_where_it_was_asked_for() {
     let cluster = Cluster::start(3, &["--watch-history", "40"]).await;
@@ -253,10 +254,10 @@ async fn any_store_tells_what_was_asked_for_from_where_it_was_asked_for() {
     assert_eq!(last.revision, begin.revision + 4);
     assert_eq!(one.events(2).await.0, ["b=1", "b=2"]);
     assert_eq!(prefix.events(2).await.0, ["-a", "ab=1"]);
-    // What was not for it moves it, too.
+    // Changes outside the watched key also advance its revision.
     let quiet = one.message().await.unwrap();
     assert!(quiet.events.is_empty() && quiet.revision == last.revision, "{quiet:?}");
-    // A read goes by a watch's token.
+    // A watch token works as the session token of a read.
     let read = rdb_proto::kv::ReadOptions {
         session: last.session.clone(),
         ..crate::support::calls::stale()
@@ -264,7 +265,7 @@ async fn any_store_tells_what_was_asked_for_from_where_it_was_asked_for() {
     let read = Plain::on(&cluster, follower).await.get_as("ab", read).await.unwrap();
     assert!(read.found);
 
-    // Beyond the history.
+    // Resume from a position that the history no longer covers.
     for number in 0..60 {
         store.put("c", &number.to_string()).await.unwrap();
     }
@@ -304,7 +305,7 @@ async fn any_store_tells_what_was_asked_for_from_where_it_was_asked_for() {
         there.insert(refusal.metadata["revision"].parse::<u64>().unwrap());
     }
     assert_eq!(there.len(), 1, "{there:?}");
-    // The next one is not ahead: it is what comes.
+    // The next revision is accepted although it does not exist yet.
     let next = WatchRequest { from_revision: there.first().unwrap() + 1, ..Default::default() };
     let mut next = Stream::open(&cluster, follower, next).await.unwrap();
     Plain::on(&cluster, leader).await.put("a", "next").await.unwrap();
@@ -312,13 +313,13 @@ async fn any_store_tells_what_was_asked_for_from_where_it_was_asked_for() {
     assert!(metric(&cluster, follower, "flaredb_watch_events_total").await >= 6);
 }
 
-/// The regions of a watch are told side by side, and the token goes on in each.
+/// Events from different regions interleave, and the token resumes each region.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_spans_regions_and_goes_on_in_each() {
     let cluster = Cluster::start(3, &["--bootstrap-split", "1/m"]).await;
     let store = Plain::on(&cluster, 0).await;
     store.put("a", "0").await.unwrap();
-    // From now on: that store has it by now.
+    // The watch starts at the store's current state, so make sure that the store has applied the write.
     Plain::on(&cluster, 1).await.get("a").await.unwrap();
     let (mut stream, _) = Stream::begin(&cluster, 1, "").await;
     for key in ["b", "x", "c", "y"] {
@@ -343,13 +344,13 @@ async fn a_watch_spans_regions_and_goes_on_in_each() {
     assert_eq!(events, ["d=1", "z=1"]);
     let several = WatchRequest { from_revision: 1, ..Default::default() };
     refused(&cluster, 0, several).await.field("from_revision");
-    // One key lies in one.
+    // A single key is in one region, so `from_revision` is allowed.
     let one = WatchRequest { from_revision: 1, key: "y".into(), ..Default::default() };
     let mut one = Stream::open(&cluster, 0, one).await.unwrap();
     assert_eq!(one.events(1).await.0, ["y=1"]);
 }
 
-/// Writes of this store and of others, while it is cut off and after; expiry; going on at another store.
+/// Covers local and remote writes during and after a partition, expiry, and resuming on another store.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_eventual_watch_tells_what_becomes_visible_here() {
     let cluster = declared_meshed("eventual", &[]).await;
@@ -376,7 +377,7 @@ async fn an_eventual_watch_tells_what_becomes_visible_here() {
     stores[1].put("theirs", "2").await.unwrap();
     let request =
         WatchRequest { namespace: NAME.to_owned(), session: token.session, ..Default::default() };
-    // A store that is cut off from what was seen tells what it has, and the rest when it comes.
+    // A partitioned store that is behind the token delivers what it has, and the rest once it arrives.
     let mut elsewhere = Stream::open(&cluster, 2, request.clone()).await.unwrap();
     assert_eq!(elsewhere.events(1).await.0, ["cut=off"]);
     let mut on = Stream::open(&cluster, 1, request).await.unwrap();
@@ -403,7 +404,7 @@ async fn a_strong_watch_tells_what_expires() {
     assert_eq!(events, ["short=v", "~short"]);
     let expiry = last.events.last().unwrap().kv.clone().unwrap();
     assert_eq!(expiry.version, put.version);
-    // The token knows that it was told; a revision does not.
+    // A token records that the expiry was delivered. A revision does not.
     let on = |request: WatchRequest| Stream::open(&cluster, 0, request);
     let mut by_token =
         on(WatchRequest { session: last.session, ..Default::default() }).await.unwrap();
@@ -414,7 +415,7 @@ async fn a_strong_watch_tells_what_expires() {
     assert_eq!(by_revision.events(2).await.0, ["~short", "b=1"]);
 }
 
-/// A watch that nobody reads costs a store nothing, and ends with a word that says so.
+/// An unread watch does not accumulate events in the store, and ends with `OVERLOADED`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_that_is_not_read_is_cut_and_harms_nobody() {
     let cluster = Cluster::start(3, &["--watch-history", "100"]).await;
@@ -456,7 +457,7 @@ async fn a_watch_that_is_not_read_is_cut_and_harms_nobody() {
     .await;
 }
 
-/// A switch ends a watch, after all that came before it; the client's goes on and misses nothing.
+/// A switch ends a stream after all earlier events. The client resumes and misses nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_switch_ends_a_watch_and_the_client_goes_on() {
     let cluster = declared_meshed("strong", &[]).await;
@@ -502,7 +503,7 @@ async fn a_switch_ends_a_watch_and_the_client_goes_on() {
     println!("{} writes, {} changes told", written.len(), events.len());
 }
 
-/// What its caller said how long; and a store that leaves says so.
+/// A watch ends at the caller's deadline, or with `NOT_READY` when its store shuts down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_ends_with_its_time_and_with_its_store() {
     let mut cluster = Cluster::start(1, &[]).await;

@@ -77,7 +77,7 @@ async fn repeated_request_id_is_applied_once() {
         )
         .await;
     }
-    // An id names one write: another one under it is a mistake, not a repeat.
+    // A request id identifies one write. Reusing it for a different write is an error.
     let refusal = refused(store.put_as(put("k", "something else", "id-put")).await);
     refusal
         .is(Code::InvalidArgument, "INVALID_ARGUMENT")
@@ -116,7 +116,7 @@ async fn repeated_request_id_is_applied_once() {
         .await;
     }
 
-    // The same at the same moment, everywhere: one of them is applied, all get its answer.
+    // Send the same request to all stores at once. It is applied once, and all get the same response.
     let stores =
         [Plain::on(&cluster, 0).await, Plain::on(&cluster, 1).await, Plain::on(&cluster, 2).await];
     for round in 0..20 {
@@ -161,7 +161,7 @@ async fn expired_keys_never_come_back() {
     let lifetime_ms = got.expires_at_ms - rdb_types::Timestamp(put.version).unix_ms() as i64;
     assert_eq!(lifetime_ms, 1500, "the lifetime counts from the write's own stamp");
 
-    // Nobody writes: time goes on by itself. What is gone once stays gone, at every store.
+    // Keys expire without further writes. An expired key stays absent on every store.
     for (number, store) in stores.iter().enumerate() {
         eventually(PATIENT, &format!("the key expires at store {}", number + 1), async || {
             let got = store.get("soon").await.map_err(|status| status.to_string())?;
@@ -170,7 +170,7 @@ async fn expired_keys_never_come_back() {
         .await;
     }
     assert_expired(&stores, true).await;
-    // Absent is absent: for compare-and-swap, too.
+    // Compare-and-swap also treats an expired key as absent.
     assert!(stores[1].cas("again", 0, "anew", "").await.unwrap().success);
     assert!(stores[1].delete("again", "").await.unwrap().existed);
 
@@ -204,7 +204,7 @@ async fn expired_keys_never_come_back() {
     }
 }
 
-/// `first`: the last of them may expire only now; later none may be seen again, not even for a moment.
+/// With `first`, some keys may still be about to expire. Otherwise no expired key may be visible, even briefly.
 async fn assert_expired(stores: &[Plain], first: bool) {
     for (number, store) in stores.iter().enumerate() {
         assert!(!store.get("soon").await.unwrap().found, "it came back at reader {number}");
@@ -261,7 +261,7 @@ async fn namespace_created_by_first_write_is_usable_at_once_everywhere() {
             "namespaces do not share keys"
         );
     }
-    // Everybody writes first: there is one namespace, and every write is in it.
+    // Concurrent first writes create a single namespace that holds all of them.
     let names: Vec<Plain> = stores.iter().map(|store| store.namespace("contended")).collect();
     let writes = names
         .iter()

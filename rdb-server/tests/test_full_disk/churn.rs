@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// Large values that each kind of removal leaves behind: 4 MiB.
 const VALUES: u64 = 32;
-/// What a store with almost no live data may occupy.
+/// Upper bound on the disk use of a store with almost no live data.
 const SMALL_BYTES: f64 = (3 << 20) as f64;
 
 async fn put(client: &Client, namespace: &str, key: String, value: Vec<u8>, ttl: Option<Duration>) {

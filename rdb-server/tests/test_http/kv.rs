@@ -1,4 +1,4 @@
-//! One key: values, versions, preconditions, ids, sessions.
+//! Single-key requests: values, versions, preconditions, request ids and sessions.
 
 use crate::one;
 use crate::support::cluster::Cluster;
@@ -19,7 +19,7 @@ async fn a_value_comes_back_as_it_was_written_with_its_version_as_etag() {
     let read = get(&cluster, "/v1/kv/default/k").await;
     assert_eq!(read.is(200).bytes, value);
     assert_eq!(read.header("etag"), written.header("etag"));
-    // Never anything that a browser would run.
+    // A browser must never execute a value.
     assert_eq!(read.header("content-type"), "application/octet-stream");
     assert_eq!(read.header("x-content-type-options"), "nosniff");
     assert_eq!(read.header("flaredb-mode"), "strong");
@@ -37,7 +37,7 @@ async fn a_value_comes_back_as_it_was_written_with_its_version_as_etag() {
 async fn an_empty_value_is_a_value() {
     let cluster = one().await;
     put(&cluster, "/v1/kv/default/empty", b"").await.is(200);
-    // Without a body at all, too.
+    // A PUT without a body also stores an empty value.
     let bare = ask(&cluster, 0, "PUT", "/v1/kv/default/bare").send().await;
     bare.is(200);
     for key in ["empty", "bare"] {
@@ -63,7 +63,7 @@ async fn keys_are_percent_encoded_bytes_and_a_slash_may_stand_as_it_is() {
     assert_eq!(get(&cluster, "/v1/kv/default/a/b").await.is(200).text(), "0");
     assert_eq!(get(&cluster, "/v1/kv/default/a/").await.is(200).text(), "6");
     assert_eq!(get(&cluster, "/v1/kv/default/a%2fb").await.is(200).text(), "0");
-    // Letters may be encoded; a plus is no space here.
+    // Letters may be percent-encoded. In a path, `+` is not a space.
     assert_eq!(get(&cluster, "/v1/kv/%64efault/%61+b").await.is(200).text(), "4");
     assert_eq!(get(&cluster, "/v1/kv/default/a%2Bb").await.is(200).text(), "4");
 }
@@ -116,7 +116,7 @@ async fn if_match_writes_and_deletes_only_the_version_that_it_names() {
     }
 }
 
-/// RFC 9110: it holds where there is anything.
+/// RFC 9110: `If-Match: *` holds if the key exists.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn if_match_star_changes_only_what_is_there() {
     let cluster = one().await;
@@ -130,7 +130,7 @@ async fn if_match_star_changes_only_what_is_there() {
     }
     get(&cluster, path).await.refused(404, "KEY_NOT_FOUND");
     put(&cluster, path, b"1").await.is(200);
-    // Whoever else writes: each of them finds something, and takes nothing of the others' for lost.
+    // Concurrent writers all succeed: the key always exists, so another write is no conflict.
     let writers = (0..8).map(|writer: u8| {
         let request = any("PUT").body(&[b'a' + writer]);
         async move { request.send().await.is(200).header("etag").to_owned() }
@@ -140,7 +140,7 @@ async fn if_match_star_changes_only_what_is_there() {
     assert!(tags.iter().any(|tag| tag == last.header("etag")));
     let distinct: std::collections::BTreeSet<_> = tags.iter().collect();
     assert_eq!(distinct.len(), tags.len(), "{tags:?}");
-    // A repeat would be compared with what it wrote itself.
+    // A request id is rejected, because a retry would be compared with the version that it wrote itself.
     let named = any("PUT").header("FlareDB-Request-Id", "id").body(b"x");
     let problem = named.send().await.invalid("If-Match");
     assert_eq!(problem["outcome"], "not_applied");
@@ -228,13 +228,13 @@ async fn a_write_that_is_repeated_under_its_request_id_is_done_once() {
     unseen.invalid("flaredb-request-id");
 }
 
-/// Also where the clock of the second store is behind, as clocks may be.
+/// Holds even if the second store's clock is behind, within the allowed skew.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_later_write_of_a_session_wins_whichever_store_takes_it() {
     let mut cluster = Cluster::start(3, &["--namespace-mode", "cart=eventual"]).await;
-    // Without libfaketime clocks differ by less, and the test sees less.
+    // Without libfaketime the skew is smaller, and the test is weaker.
     cluster.restart_with_clock(2, "-0.3").await;
-    // A store that has just started stamps ahead of its clock for half a second.
+    // For half a second after a start, a store's timestamps are ahead of its clock.
     let began = std::time::Instant::now();
     for number in 0.. {
         if began.elapsed() > Duration::from_secs(3) {
@@ -262,7 +262,7 @@ async fn a_session_reads_its_own_writes_at_another_store() {
         let written = ask(&cluster, 0, "PUT", path).body(value.as_bytes()).send().await;
         assert_eq!(written.is(200).header("flaredb-mode"), "eventual");
         let session = written.header("flaredb-session");
-        // The write after it keeps what the session has seen.
+        // A later write carries the session's position forward.
         let other = ask(&cluster, 1, "PUT", "/v1/kv/cart/other")
             .header("FlareDB-Session", session)
             .body(b"o");
@@ -288,7 +288,7 @@ async fn an_eventual_namespace_refuses_preconditions_and_linearizable_reads_with
     let problem = create.body(b"v").send().await.refused(409, "WRONG_MODE");
     assert_eq!(problem["outcome"], "not_applied");
     assert_eq!(problem["metadata"]["mode"], "eventual");
-    // Nobody knows which of its versions counts.
+    // An eventual namespace has no authoritative version to compare with.
     let any = ask(&cluster, 0, "DELETE", "/v1/kv/cart/k").header("If-Match", "*");
     any.send().await.refused(409, "WRONG_MODE");
     let read = get(&cluster, "/v1/kv/cart/k?consistency=linearizable").await;
@@ -306,7 +306,7 @@ async fn a_value_over_the_limit_is_413_however_it_is_sent() {
     assert_eq!(problem["field"], "value");
     assert_eq!(problem["metadata"]["limit"], "4096");
     assert_eq!(problem["outcome"], "not_applied");
-    // In pieces, without saying how much it will be.
+    // A chunked body, with no declared length.
     let addr = cluster.http_addr(0);
     let mut chunked = format!(
         "PUT {path} HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -320,7 +320,7 @@ async fn a_value_over_the_limit_is_413_however_it_is_sent() {
     chunked.extend_from_slice(b"0\r\n\r\n");
     let refused = raw(addr, &chunked).await;
     assert_eq!(refused.refused(413, "INVALID_ARGUMENT")["field"], "value");
-    // One that waits to be asked for it is not asked.
+    // With `Expect: 100-continue`, the request is rejected before the body is sent.
     let waits = format!(
         "PUT {path} HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\nExpect: 100-continue\r\nContent-Length: 99999999\r\n\r\n"
     );
@@ -384,7 +384,7 @@ async fn without_a_quorum_a_write_is_503_and_says_when_to_try_again() {
     let stale = get(&cluster, "/v1/kv/default/k?consistency=stale").await;
     assert_eq!(stale.is(200).text(), "v");
     assert_ne!(stale.header("flaredb-staleness-ms"), "0");
-    // What must work when nothing else does.
+    // Diagnostic endpoints must work without a quorum.
     get(&cluster, "/v1/cluster").await.is(200);
     get(&cluster, "/v1/namespaces/default/replication").await.is(200);
     let plan = ask(&cluster, 0, "PUT", "/v1/namespaces/default/mode?dry_run=true");

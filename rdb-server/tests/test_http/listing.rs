@@ -1,4 +1,4 @@
-//! Many keys: pages, order, bytes, streams.
+//! Key listings: pagination, order, binary data and streaming.
 
 use crate::one;
 use crate::support::cluster::Cluster;
@@ -38,7 +38,7 @@ async fn a_listing_goes_on_at_next_until_there_is_no_more() {
     }
     let range = get(&cluster, "/v1/kv/default?start=p/2&end=p/4").await.json();
     assert_eq!(keys(&range), ["p/2", "p/3"]);
-    // Exactly as many as there are: no page follows.
+    // The limit equals the number of keys, so there is no next page.
     let all = get(&cluster, "/v1/kv/default?limit=7").await.json();
     assert_eq!((keys(&all).len(), &all["next"]), (7, &Value::Null));
 }
@@ -74,7 +74,7 @@ async fn text_is_text_and_other_bytes_are_base64_and_numbers_are_strings() {
     }
     let only = get(&cluster, "/v1/kv/default?keys_only=true").await.json();
     assert!(only["entries"][0].get("value").is_none());
-    // A key that is no text goes on in an address, too.
+    // The `next` URL also works after a key that is not UTF-8.
     let first = get(&cluster, "/v1/kv/default?limit=1&reverse=true").await.json();
     let rest = get(&cluster, first["next"].as_str().unwrap()).await.json();
     assert_eq!(keys(&rest), ["k\"\n"]);
