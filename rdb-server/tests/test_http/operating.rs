@@ -29,13 +29,13 @@ async fn namespaces_are_created_listed_described_and_changed() {
     assert_eq!(names, ["default", "cart", "plain"]);
     let path = "/v1/namespaces/cart";
     assert_eq!(get(&cluster, path).await.is(200).json()["policies"]["durability"], "relaxed");
-    // PATCH changes what it names; numbers may be text, as they are shown.
+    // PATCH changes only the policies that it names. Numbers may be strings, as in responses.
     let change = |method: &str, body: &str| ask(&cluster, 0, method, path).json(body);
     let patched = change("PATCH", r#"{"policies":{"max_lag_ms":"5000"}}"#).send().await;
     let policies = patched.is(200).json()["policies"].clone();
     assert_eq!((&policies["max_lag_ms"], &policies["ttl_ms"]), (&"5000".into(), &"60000".into()));
     assert_eq!(policies["durability"], "relaxed");
-    // PUT replaces all.
+    // PUT replaces all policies.
     let replaced = change("PUT", r#"{"policies":{"max_lag_ms":7000}}"#).send().await;
     let policies = replaced.is(200).json()["policies"].clone();
     assert_eq!((&policies["max_lag_ms"], &policies["ttl_ms"]), (&"7000".into(), &"0".into()));
@@ -83,7 +83,7 @@ async fn a_body_that_is_no_json_of_the_call_is_refused_and_says_why() {
         r#"{"name":"n","policies":{"ttl_ms":-1}}"#,
         r#"{"name":"n","policies":{"ttl_ms":"1e3"}}"#,
         "\u{FEFF}{\"name\":\"n\"}",
-        // The fields of an object by their order, which is no object.
+        // An array of positional fields is not accepted in place of an object.
         r#"["arr1","strong",null]"#,
         r#"{"name":"n","policies":["sync",null,null,null]}"#,
         r#""n""#,
@@ -135,7 +135,7 @@ async fn a_mode_is_planned_switched_and_seen_to_be_switched() {
     .await;
     let read = get(&cluster, "/v1/kv/cart/k").await;
     assert_eq!((read.is(200).text().as_str(), read.header("flaredb-mode")), ("v", "eventual"));
-    // There is none under way any more: nothing is cancelled, and that is no error.
+    // No switch is in progress, so cancelling does nothing and succeeds.
     let cancel = ask(&cluster, 0, "DELETE", path).send().await.is(202).json();
     assert_eq!(cancel["step"], "nothing to cancel");
     switch("?dry_run=1", r#"{"mode":"strong"}"#).send().await.invalid("dry_run");
@@ -159,7 +159,7 @@ async fn a_switch_that_waits_for_a_store_is_cancelled() {
     cluster.kill(2);
     let path = "/v1/namespaces/cart/mode";
     let taken = ask(&cluster, 0, "PUT", path).json(r#"{"mode":"strong"}"#);
-    // The store that was killed may have led the region of the tables.
+    // The killed store may have been the leader of the meta region.
     eventually(SWITCHED, "it is asked for", async || {
         let answer = taken.send().await;
         ensure(answer.status == 202, answer.text())

@@ -38,7 +38,7 @@ async fn the_document_says_every_route_and_method_that_there_is() {
     let paths = document["paths"].as_object().unwrap();
     for (path, methods) in paths {
         let methods = methods.as_object().unwrap();
-        // A watch would not end.
+        // Without a timeout, a watch would never end.
         let path = path.replace("watch/{ns}", "watch/{ns}?timeout_ms=1");
         let path = path.replace("{ns}", "default").replace("{key}", "k");
         for method in ["get", "put", "post", "patch", "delete"] {
@@ -131,7 +131,7 @@ async fn readyz_verbose_has_a_line_for_each_check() {
     }
     let senseless = get(&cluster, "/readyz?verbose=perhaps").await;
     senseless.invalid("verbose");
-    // A mode that is declared and is not the cluster's is a warning: the store serves.
+    // A declared mode that differs from the cluster's is only a warning. The store stays ready.
     let switch = ask(&cluster, 0, "PUT", "/v1/namespaces/cart/mode").json(r#"{"mode":"strong"}"#);
     put(&cluster, "/v1/kv/cart/k", b"v").await.is(200);
     switch.send().await.is(202);

@@ -87,7 +87,7 @@ async fn every_other_route_evaluates_preconditions() {
         for (method, operation) in methods.as_object().unwrap() {
             assert!(operation["responses"]["412"].is_object(), "{method} {path}");
             if !path.contains("{key}") {
-                // A watch would not end.
+                // Without a timeout, a watch would never end.
                 let path = path.replace("watch/{ns}", "watch/{ns}?timeout_ms=1");
                 routes.push((method.to_uppercase(), path));
             }

@@ -5,7 +5,7 @@ use crate::support::http;
 use serde_json::Value;
 use std::net::SocketAddr;
 
-/// A request that is being put together.
+/// An HTTP request builder.
 #[derive(Clone, Debug)]
 pub(crate) struct Ask {
     addr: SocketAddr,
@@ -26,7 +26,7 @@ impl std::ops::Deref for Answer {
     }
 }
 
-/// To a store of a cluster, by position.
+/// Starts a request to the store at index `store`.
 pub(crate) fn ask(cluster: &Cluster, store: usize, method: &str, path: &str) -> Ask {
     Ask {
         addr: cluster.http_addr(store),
@@ -95,14 +95,14 @@ impl Answer {
         serde_json::from_slice(&self.bytes).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 
-    /// It was done, with this status.
+    /// Asserts the status code.
     #[track_caller]
     pub(crate) fn is(&self, status: u16) -> &Answer {
         assert_eq!(self.status, status, "{} {:?}", self.text(), self.headers);
         self
     }
 
-    /// It is a refusal: this status and reason, in the form of all refusals.
+    /// Asserts a well-formed problem document with this status and reason, and returns it.
     #[track_caller]
     pub(crate) fn refused(&self, status: u16, reason: &str) -> Value {
         self.is(status);
@@ -112,7 +112,7 @@ impl Answer {
         assert_eq!(problem["status"], status, "{problem}");
         assert_eq!(problem["type"], format!("urn:flaredb:reason:{reason}"));
         assert!(problem["detail"].as_str().is_some_and(|it| !it.is_empty()), "{problem}");
-        // Retry-After and its exact form go together.
+        // `Retry-After` and `retry_after_ms` are both present or both absent.
         assert_eq!(
             self.headers.contains_key("retry-after"),
             problem.get("retry_after_ms").is_some(),
@@ -121,7 +121,7 @@ impl Answer {
         problem
     }
 
-    /// It is refused for this field.
+    /// Asserts a 400 `INVALID_ARGUMENT` error that names `field`.
     #[track_caller]
     pub(crate) fn invalid(&self, field: &str) -> Value {
         let problem = self.refused(400, "INVALID_ARGUMENT");

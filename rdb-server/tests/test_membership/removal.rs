@@ -29,7 +29,7 @@ async fn a_drain_loses_nothing_and_other_stores_clients_do_not_notice() {
         WatchRequest { namespace: "cart".into(), key: "watched".into(), ..WatchRequest::default() };
     let mut watch = stays.kv.clone().watch(request).await.unwrap().into_inner();
 
-    // Neither writer retries. The one on the leaving store writes until it is told to go elsewhere.
+    // Neither writer retries. The one on the leaving store stops at its first rejection.
     let done = Arc::new(AtomicBool::new(false));
     let undisturbed = async {
         while !done.load(Ordering::Relaxed) {
@@ -90,7 +90,7 @@ async fn a_partitioned_store_is_replaced_and_its_late_writes_stay_out() {
     put(&doomed, "late", "1").await;
     doomed.delete("shared", "").await.unwrap();
 
-    // The refusal did not use up the id.
+    // The rejected join did not use up the id.
     cluster.restart(early).await;
     cluster.says(early, "last_heard=20").await;
     assert_eq!(cluster.report(early, DATA).await.unwrap().voters, [1, 2, 4]);

@@ -7,8 +7,8 @@ use futures::future::join_all;
 use rdb_testkit::mesh::Mesh;
 use std::time::Duration;
 
-/// The simulator's `slow_network` test also checks that the leaders stay, which a busy machine
-/// cannot promise with the default timers.
+/// The simulator's `slow_network` test also checks that leadership is stable. A busy machine cannot guarantee that with
+/// the default timers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stores_200_ms_apart_form_a_cluster_and_serve() {
     let mut cluster = Cluster::prepare(3, &[]);

@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use tonic::Code;
 
 const MIB: u64 = 1 << 20;
-/// For a store to work through thousands of requests on a busy machine.
+/// Time for a store to process thousands of requests on a busy machine.
 const BULK_TIMEOUT: Duration = Duration::from_secs(90);
 
 fn batch(op: Op) -> kv::BatchRequest {
@@ -35,7 +35,7 @@ fn connections(wanted: u64) -> u64 {
     wanted.min(files.saturating_sub(1024).max(100))
 }
 
-/// The clients ask for 2.5 GiB, on the leader.
+/// The clients request 2.5 GiB in total from the leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_thousand_slow_clients_take_bounded_memory_and_cause_no_election() {
     let count = connections(10_000);

@@ -19,7 +19,7 @@ async fn check(cluster: &Cluster, more: &[&str]) -> Exit {
     run_to_exit(&args, START).await
 }
 
-/// Every file below `dir`, with its time of modification.
+/// Lists every file below `dir` with its modification time.
 fn files(dir: &Path) -> Vec<(PathBuf, SystemTime)> {
     let mut found = vec![(dir.to_owned(), dir.metadata().unwrap().modified().unwrap())];
     for entry in fs::read_dir(dir).into_iter().flatten() {

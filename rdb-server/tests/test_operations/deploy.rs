@@ -15,7 +15,7 @@ fn read(path: &str) -> String {
     fs::read_to_string(root.join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
-/// Every word that begins as our metrics do.
+/// Returns every word in `text` that starts with `flaredb_`.
 fn names(text: &str) -> BTreeSet<String> {
     let is_part = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
     let mut names = BTreeSet::new();
@@ -33,7 +33,7 @@ fn series() -> BTreeSet<String> {
     CATALOG.iter().flat_map(Exported::series).collect()
 }
 
-/// The queries of a dashboard, panel by panel; of rows the panels in them.
+/// Returns the panel title and expression of each dashboard query, including panels nested in rows.
 fn queries(dashboard: &Value) -> Vec<(String, String)> {
     let mut found = Vec::new();
     let mut panels: Vec<&Value> = dashboard["panels"].as_array().unwrap().iter().collect();
@@ -47,7 +47,7 @@ fn queries(dashboard: &Value) -> Vec<(String, String)> {
     found
 }
 
-/// The values of a key in the rules, one a line.
+/// Returns the value of every `key: value` line in a YAML file.
 fn all_of<'a>(rules: &'a str, key: &str) -> Vec<&'a str> {
     let lines = rules.lines().map(|line| line.trim_start().trim_start_matches("- "));
     lines.filter_map(|line| line.strip_prefix(key)?.strip_prefix(": ")).collect()
@@ -82,14 +82,14 @@ fn every_metric_of_the_contract_is_on_the_dashboard() {
         })
         .collect();
     assert!(missing.is_empty(), "not on the dashboard: {missing:?}");
-    // Panels have their own ids, and none is empty.
+    // Panel ids are unique.
     let ids: Vec<&Value> =
         dashboard["panels"].as_array().unwrap().iter().map(|panel| &panel["id"]).collect();
     let distinct: BTreeSet<String> = ids.iter().map(|id| id.to_string()).collect();
     assert_eq!(ids.len(), distinct.len());
 }
 
-/// A dashboard with a slip in a query is an empty panel, and nobody knows why. Where there is no promtool this says so.
+/// A malformed query shows up only as an empty panel. Skipped with a message if promtool is missing.
 #[test]
 fn every_query_of_the_dashboard_is_promql() {
     let dashboard: Value = serde_json::from_str(&read("deploy/grafana/flaredb.json")).unwrap();
@@ -97,7 +97,7 @@ fn every_query_of_the_dashboard_is_promql() {
     let found = queries(&dashboard);
     assert!(found.len() > 40, "only {} queries", found.len());
     for (number, (_, query)) in found.iter().enumerate() {
-        // As Grafana fills them in.
+        // Substitute the variables as Grafana does.
         let query = query.replace("$__rate_interval", "5m");
         let query = query.replace("$job", "flaredb").replace("$namespace", ".*");
         let query = Value::from(query);

@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 
 const LEAVING: &str = "[-] leaving: this store is shutting down";
 
-/// Until `/readyz` says that the store leaves.
+/// Waits until `/readyz` reports that the store is shutting down.
 async fn told(addr: SocketAddr) {
     eventually(PATIENT, "/readyz says that it leaves", async || {
         let page = http::get(addr, "/readyz").await?;
@@ -20,8 +20,8 @@ async fn told(addr: SocketAddr) {
     .await;
 }
 
-/// A request that was begun makes the drain last: the port's usual server is over and waits for it, and whoever comes new is
-/// answered all the same.
+/// An in-flight request prolongs the drain. The main HTTP server has stopped accepting and waits for it, but new
+/// connections still get a response.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn probes_are_answered_while_a_store_drains_and_what_was_begun_is_finished() {
     let mut cluster = Cluster::start(1, &[]).await;
@@ -29,13 +29,13 @@ async fn probes_are_answered_while_a_store_drains_and_what_was_begun_is_finished
     let mut begun = TcpStream::connect(addr).await.unwrap();
     let head = "PUT /v1/kv/default/k HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\nExpect: 100-continue\r\n\r\n";
     begun.write_all(head.as_bytes()).await.unwrap();
-    // Its answer means that the request was taken up.
+    // `100 Continue` shows that the store has started to handle the request.
     let mut go_on = [0; 25];
     begun.read_exact(&mut go_on).await.unwrap();
     assert_eq!(&go_on, b"HTTP/1.1 100 Continue\r\n\r\n");
 
     cluster.node(0).signal("TERM").unwrap();
-    // Said by who answers last alone, so the port's usual server is over.
+    // Only the shutdown responder returns this error, so the main HTTP server has stopped accepting.
     eventually(PATIENT, "requests are refused", async || {
         let page = http::get(addr, "/v1/kv/default/k").await?;
         ensure(page.status == 503 && page.body.contains("NOT_READY"), format!("{page:?}"))
@@ -60,13 +60,13 @@ async fn probes_are_answered_while_a_store_drains_and_what_was_begun_is_finished
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_serves_on_for_its_shutdown_delay_and_a_second_signal_cuts_it_short() {
-    // Longer than anybody here is patient.
+    // The delay is longer than any timeout in this test.
     let mut cluster = Cluster::start(3, &["--shutdown-delay", "1m"]).await;
     let leader = cluster.leader_of(crate::support::cluster::DATA).await;
     let addr = cluster.http_addr(leader);
     cluster.node(leader).signal("TERM").unwrap();
     told(addr).await;
-    // It has given its lead away, and serves: a load balancer has not looked yet.
+    // The store has transferred leadership but still serves, because a load balancer may not have noticed yet.
     let plain = Plain::on(&cluster, leader).await;
     eventually(PATIENT, "it serves on", async || {
         let put = plain.put("k", "v").await;
