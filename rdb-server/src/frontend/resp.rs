@@ -48,7 +48,7 @@ use tokio_util::sync::CancellationToken;
 /// After this long without traffic, the kernel checks that the client still exists.
 const KEEPALIVE: Duration = Duration::from_secs(300);
 
-/// What all connections share.
+/// State shared by all connections.
 struct Shared {
     api: Arc<Api>,
     permits: Arc<Permits>,
@@ -76,7 +76,7 @@ pub(crate) async fn serve(
     });
     let mut connections = JoinSet::new();
     for id in 1.. {
-        // This logs and waits out accept errors.
+        // axum's `accept` logs errors and retries.
         let accepted = stop.run_until_cancelled(axum::serve::Listener::accept(&mut listener));
         let Some((socket, from)) = accepted.await else {
             break;

@@ -25,21 +25,20 @@ use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 
-/// A request's own id, which makes a repeat safe.
+/// The header with the request id, which makes a retry safe.
 pub(super) const REQUEST_ID: HeaderName = HeaderName::from_static("flaredb-request-id");
-/// The token of a session, base64.
+/// The header with the session token, in base64.
 pub(super) const SESSION: HeaderName = HeaderName::from_static("flaredb-session");
 
-/// The largest JSON body: a hundred times the largest that makes sense.
+/// The size limit of a JSON body: a hundred times the largest reasonable one.
 const MAX_JSON_BYTES: usize = 64 << 10;
 
-/// A request.
+/// A request with its path and query parsed, and its body not yet read.
 pub(super) struct HttpRequest {
-    /// The namespace of the address; empty where it has none.
+    /// The namespace in the path, or empty if there is none.
     pub(super) namespace: String,
     /// The path after the namespace, including slashes.
     pub(super) key: Bytes,
-    /// The query parameters.
     pub(super) query: Query,
     headers: HeaderMap,
     credentials: Credentials,
@@ -51,7 +50,7 @@ pub(super) struct HttpRequest {
 }
 
 impl HttpRequest {
-    /// Reads all but the body.
+    /// Parses everything except the body.
     pub(super) fn of(api: &Api, request: Request) -> Result<HttpRequest, Error> {
         let deadline = api.default_deadline();
         let (head, body) = request.into_parts();
@@ -101,7 +100,7 @@ impl HttpRequest {
         RequestContext::new(Caller::Http, None).with_credentials(self.credentials.clone())
     }
 
-    /// A header that may be given once, as text.
+    /// Returns a header as text. A repeated header is an error.
     pub(super) fn header(&self, name: &HeaderName) -> Result<Option<&str>, Error> {
         let mut given = self.headers.get_all(name).iter();
         let Some(value) = given.next() else {
@@ -123,10 +122,10 @@ impl HttpRequest {
         Preconditions::of(&self.headers, is_write)
     }
 
-    /// The id of the request; empty: it has none.
+    /// Returns the request id, or empty bytes if there is none.
     pub(super) fn request_id(&self) -> Result<Bytes, Error> {
         let id = self.header(&REQUEST_ID)?.unwrap_or_default();
-        // A header cannot hold all bytes; those that it can but nobody sees are a mistake.
+        // A header can hold spaces and tabs, but in an id they are a mistake.
         if !id.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(Error::invalid(
                 REQUEST_ID.as_str(),
@@ -152,12 +151,12 @@ impl HttpRequest {
         self.context().with_session(token.into())
     }
 
-    /// The body, any bytes: a value.
+    /// Reads the body as a raw value.
     pub(super) async fn value(&mut self, limit: u64) -> Result<Bytes, Problem> {
         self.body("value", "limits.max_value", limit).await
     }
 
-    /// The body, JSON.
+    /// Reads the body as JSON.
     pub(super) async fn json<T: DeserializeOwned>(&mut self) -> Result<T, Problem> {
         let text = self.json_text("this call", MAX_JSON_BYTES as u64).await?;
         json::parse(&text).map_err(invalid_json)
@@ -170,7 +169,7 @@ impl HttpRequest {
         let essence = kind.split(';').next().unwrap_or_default().trim();
         let is_json = essence.eq_ignore_ascii_case("application/json")
             || essence.eq_ignore_ascii_case("application/merge-patch+json");
-        // A page of another site can have a browser send everything but this.
+        // A cross-site page can make a browser send other content types, but not JSON.
         if !is_json {
             return Err(Problem::not_json(kind));
         }
@@ -206,7 +205,7 @@ impl HttpRequest {
         self.check_body_is_plain()?;
         let too_large = || Problem::too_large(field, key, limit);
         let body = std::mem::take(self.body.get_mut());
-        // Said before it is sent: whoever waits for `100 Continue` need not send it.
+        // Checks the declared length first, so that a client waiting for `100 Continue` need not send the body.
         let announced = http_body::Body::size_hint(&body).lower();
         if announced > limit {
             return Err(too_large());
@@ -237,7 +236,7 @@ impl HttpRequest {
     }
 }
 
-/// The rejection of a body that cannot be parsed.
+/// The error for a body that cannot be parsed.
 pub(super) fn invalid_json(error: serde_json::Error) -> Problem {
     let text = format!("invalid request body: {error}; see /docs");
     Problem::rejected(Error::invalid("body", text))

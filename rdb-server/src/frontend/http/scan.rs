@@ -51,7 +51,7 @@ struct ScanParams {
 impl ScanParams {
     fn of(call: &mut HttpRequest) -> Result<(ScanParams, kv::ReadOptions), Error> {
         let query = &mut call.query;
-        // Kept as it was given, for the address of what follows.
+        // Kept verbatim for the URL of the next page.
         let consistency = query.peek("consistency");
         let read = query.consistency()?;
         let limit = query.number("limit", 1..=MAX_LIMIT)?;
@@ -89,10 +89,10 @@ impl ScanParams {
         let bounded = !scan.start.is_empty() || !scan.end.is_empty();
         if !scan.prefix.is_empty() {
             if bounded {
-                // Refused there, as without `after`.
+                // The API rejects a prefix with bounds, as it does without `after`.
                 return scan;
             }
-            // The service takes a prefix or bounds; a listing that goes on has both.
+            // The API takes a prefix or bounds, but a later page needs both. Convert the prefix to bounds.
             scan.end = prefix_end(&scan.prefix).unwrap_or_default();
             scan.start = std::mem::take(&mut scan.prefix);
         }
@@ -169,7 +169,7 @@ pub(super) async fn list(
     let context = call.session_context().map_err(|error| Problem::of(&error))?;
     let before = context.session().clone();
     let mut pages = api.scan(&context, params.scan(read), Some(PAGE_TIMEOUT)).await?;
-    // While nothing is sent, an error can still set the status.
+    // Until the response starts, an error can still set the status code.
     let first = match pages.next().await {
         Some(page) => page?,
         None => kv::ScanResponse::default(),
@@ -300,7 +300,7 @@ mod tests {
         assert_eq!((&scan.start[..], &scan.end[..]), (&b"p"[..], &b"p1"[..]));
         let scan = params("", Some("p1"), true).scan(kv::ReadOptions::default());
         assert_eq!((&scan.start[..], &scan.end[..]), (&b""[..], &b"p1"[..]));
-        // From outside of the prefix: nothing is listed twice, and nothing beyond.
+        // An `after` outside the prefix does not widen the range.
         let scan = params("p", Some("a"), false).scan(kv::ReadOptions::default());
         assert_eq!((&scan.start[..], &scan.end[..]), (&b"p"[..], &b"q"[..]));
         assert_eq!(scan.limit, 3);

@@ -24,7 +24,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep, timeout_at};
 
 const LOCKS: usize = 4096;
-/// The pause after a conflict is random, up to this much for each conflict so far.
+/// The backoff after a conflict is random, up to this duration per conflict so far.
 const BACKOFF_STEP: Duration = Duration::from_millis(2);
 /// A job with more arguments than this runs on a blocking thread.
 const INLINE_ARGUMENTS: usize = 256;
