@@ -8,31 +8,31 @@ use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 use tonic::Code;
 
-/// 1: anything that has no code of its own.
+/// 1: any error without a more specific code.
 pub(crate) const ERROR: u8 = 1;
-/// 2: the command line or the request is not well formed.
+/// 2: the command line or the request is malformed.
 pub(crate) const USAGE: u8 = 2;
 /// 3: the key or the namespace does not exist.
 pub(crate) const NOT_FOUND: u8 = 3;
-/// 4: no store answers, or the stores have no quorum.
+/// 4: no store responds, or the stores have no quorum.
 pub(crate) const UNAVAILABLE: u8 = 4;
 /// 5: a compare-and-swap or a transaction's compare failed, or a lock is held.
 pub(crate) const LOST: u8 = 5;
 
-/// For `--help`.
+/// The exit codes, as listed in `--help`.
 pub(crate) const TABLE: &str = "Exit codes: 0 done, 1 error, 2 usage, 3 not found, 4 unavailable or no quorum, \
                                 5 compare-and-swap failed, compare did not hold, or lock is held.";
 
-/// Why a command did not do what it was asked to.
+/// The reason that a command failed.
 #[derive(Debug)]
 pub(crate) enum Error {
-    /// What the client said.
+    /// An error from the client library.
     Client(Box<ClientError>),
-    /// What was asked makes no sense.
+    /// The arguments are invalid.
     Usage(String),
-    /// A file or a stream.
+    /// Reading or writing a file or a stream failed.
     Io(String),
-    /// Who read our output went away. Not worth a word.
+    /// The reader of stdout closed the pipe. This is not reported.
     BrokenPipe,
 }
 
@@ -69,7 +69,7 @@ impl fmt::Display for Error {
             Error::Client(error) if error.is_denied() && error.outcome != Outcome::Unknown => {
                 error.fmt(f)
             }
-            // What an HTTP/1 server's words look like to a gRPC library.
+            // The gRPC library reports this error for an HTTP/1 response.
             Error::Client(error) if error.message.contains("compression flag") => write!(
                 f,
                 "{error}\n  The endpoint does not speak gRPC. If it is a store's HTTP port (50061 \
@@ -101,7 +101,7 @@ impl fmt::Display for Error {
     }
 }
 
-/// What became of a change, where the store knows it and its text does not say so.
+/// Describes the outcome of a write, if the store reported one and `message` does not mention it.
 fn unsaid_outcome(message: &str, metadata: &BTreeMap<String, String>) -> Option<&'static str> {
     let outcome = metadata.get("outcome")?;
     if message.contains("applied") {
@@ -135,7 +135,7 @@ fn client_code(error: &ClientError) -> u8 {
     }
 }
 
-/// Says on stderr what went wrong, and gives the exit code.
+/// Prints the error to stderr and returns its exit code.
 pub(crate) fn report(error: &Error) -> ExitCode {
     if !matches!(error, Error::BrokenPipe) {
         note(&format!("flaredb: {error}"));
@@ -143,19 +143,19 @@ pub(crate) fn report(error: &Error) -> ExitCode {
     ExitCode::from(code(error))
 }
 
-/// Whether whoever sits at the terminal says yes. Where nobody does, the command itself says it.
+/// Asks for confirmation. Returns `true` without asking if stdin is not a terminal.
 pub(crate) fn confirmed(question: &str) -> bool {
     if !io::stdin().is_terminal() {
         return true;
     }
     let _ = write!(io::stderr().lock(), "{question} [y/N] ");
     let mut answer = String::new();
-    // An error, or the end of the input, is no yes.
+    // A read error or the end of the input counts as no.
     let _ = io::stdin().read_line(&mut answer);
     matches!(answer.trim().to_lowercase().as_str(), "y" | "yes")
 }
 
-/// A line for people, beside the data. A closed stderr has nobody to tell.
+/// Prints a line to stderr, ignoring write errors.
 pub(crate) fn note(line: &str) {
     let _ = writeln!(io::stderr().lock(), "{line}");
 }

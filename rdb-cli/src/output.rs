@@ -9,17 +9,16 @@ use comfy_table::{ColumnConstraint, ContentArrangement, Table, presets};
 use serde_json::Value;
 use std::io::{self, BufWriter, IsTerminal, Write};
 
-/// Rows of a table that are laid out together. A longer result is several tables, so that it appears
-/// while it is read and is never held whole.
+/// Rows per table. A longer result is printed as several tables, so that it streams and is never held in memory whole.
 const ROWS_TOGETHER: usize = 1000;
 
-/// Characters of a cell that are shown.
+/// The maximum number of characters shown in a cell.
 const CELL: usize = 1000;
 
-/// Columns of a terminal that does not say how wide it is.
+/// The width assumed for a terminal that does not report one.
 const UNKNOWN_COLUMNS: u16 = 80;
 
-/// A result on its way out.
+/// Writes a command's results to stdout.
 pub(crate) struct Output {
     out: BufWriter<io::StdoutLock<'static>>,
     format: Format,
@@ -29,23 +28,23 @@ pub(crate) struct Output {
     is_list: bool,
 }
 
-/// One result, in every form.
+/// One result, in every output format.
 pub(crate) struct Item {
     /// Cells, in the order of the header.
     pub(crate) row: Vec<String>,
-    /// The document.
+    /// The JSON document.
     pub(crate) json: Value,
-    /// What raw prints, without the line's end.
+    /// The raw format, without the trailing newline.
     pub(crate) raw: Vec<u8>,
 }
 
 impl Output {
-    /// For one result. `default` stands where the user chose nothing.
+    /// Output for a single result. Without a `chosen` format, a terminal gets a table and a pipe gets `jsonl`.
     pub(crate) fn one(chosen: Option<Format>, header: &'static [&'static str]) -> Output {
         Output::new(chosen, header, false)
     }
 
-    /// For any number of results: json is an array.
+    /// Output for any number of results. The `json` format prints an array.
     pub(crate) fn list(chosen: Option<Format>, header: &'static [&'static str]) -> Output {
         Output::new(chosen, header, true)
     }
@@ -62,23 +61,21 @@ impl Output {
         }
     }
 
-    /// Whether this is for people or for pipes, and not a document: what belongs to the whole result is
-    /// then said on stderr.
+    /// Whether the format is table or raw. In these formats, information about the whole result goes to stderr.
     pub(crate) fn is_text(&self) -> bool {
         matches!(self.format, Format::Table | Format::Raw)
     }
 
-    /// Whether this is columns for people.
     pub(crate) fn is_table(&self) -> bool {
         matches!(self.format, Format::Table)
     }
 
-    /// Brings what was added to its reader, where it is written as it comes.
+    /// Flushes the results added so far, in formats that stream.
     pub(crate) fn flush(&mut self) -> Result<(), Error> {
         self.out.flush().map_err(write_failed)
     }
 
-    /// A line beside the columns, for what comes one by one and is not to wait for others.
+    /// Writes a line that bypasses the table, for results that must appear one by one.
     pub(crate) fn line(&mut self, text: &str) -> Result<(), Error> {
         writeln!(self.out, "{text}").map_err(write_failed)
     }
@@ -103,7 +100,7 @@ impl Output {
         done.map_err(write_failed)
     }
 
-    /// Ends the output; not to be forgotten, or the last lines are missing.
+    /// Finishes the output. Without this call, the last lines are lost.
     pub(crate) fn end(mut self) -> Result<(), Error> {
         let done = match self.format {
             Format::Table if self.rows.is_empty() && self.written > 0 => Ok(()),
@@ -121,7 +118,7 @@ impl Output {
     }
 }
 
-/// A cell as long as people read. Laying out a longer one takes a time that grows with its square.
+/// Truncates a long cell, because layout time is quadratic in its length.
 fn shortened(cell: String) -> String {
     match cell.char_indices().nth(CELL) {
         None => cell,
@@ -132,7 +129,7 @@ fn shortened(cell: String) -> String {
     }
 }
 
-/// Bytes as they are, for `get`: nothing added, but a line's end where a person reads it.
+/// Prints bytes unchanged, for `get`. Adds a missing final newline only on a terminal.
 pub(crate) fn raw(bytes: &[u8]) -> Result<(), Error> {
     let mut out = io::stdout().lock();
     let ends_line = !out.is_terminal() || bytes.ends_with(b"\n");
@@ -142,22 +139,22 @@ pub(crate) fn raw(bytes: &[u8]) -> Result<(), Error> {
         .map_err(write_failed)
 }
 
-/// Text, a line's end added.
+/// Prints `text` and a newline.
 pub(crate) fn line(text: &str) -> Result<(), Error> {
     writeln!(io::stdout().lock(), "{text}").map_err(write_failed)
 }
 
-/// Columns without lines around them; no wider than the terminal.
+/// Renders a borderless table that fits the terminal's width.
 pub(crate) fn table(header: &[&str], rows: Vec<Vec<String>>) -> String {
     table_within(Table::new().width(), header, rows)
 }
 
-/// `terminal_columns`: as the terminal says; `None` off a terminal, where no line is broken.
+/// `terminal_columns` is the reported width, or `None` if there is no terminal. With `None`, lines are not wrapped.
 fn table_within(terminal_columns: Option<u16>, header: &[&str], rows: Vec<Vec<String>>) -> String {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Dynamic);
     match terminal_columns {
-        // It does not know (a container's, an editor's terminal): that is not one letter a line.
+        // Some container and editor terminals report a width of 0, which would wrap after every character.
         Some(0) => drop(table.set_width(UNKNOWN_COLUMNS)),
         Some(columns) => drop(table.set_width(columns)),
         None => {}
@@ -166,7 +163,7 @@ fn table_within(terminal_columns: Option<u16>, header: &[&str], rows: Vec<Vec<St
     table.add_rows(rows);
     for (column, header) in table.column_iter_mut().zip(header) {
         column.set_padding((0, 2));
-        // Somebody copies it.
+        // Never wrap an id, because users copy it.
         if *header == "ID" {
             column.set_constraint(ColumnConstraint::ContentWidth);
         }
@@ -174,7 +171,7 @@ fn table_within(terminal_columns: Option<u16>, header: &[&str], rows: Vec<Vec<St
     table.lines().map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join("\n")
 }
 
-/// Whether colours are welcome on stdout: a terminal, and no NO_COLOR (<https://no-color.org>).
+/// Whether to use colours: stdout is a terminal and NO_COLOR is unset or empty (<https://no-color.org>).
 pub(crate) fn colours() -> bool {
     io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }

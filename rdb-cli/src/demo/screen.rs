@@ -19,26 +19,26 @@ impl Screen {
         Screen { started: Instant::now(), bar }
     }
 
-    /// A line, with the time since the start before it.
+    /// Prints a line, prefixed with the elapsed time.
     pub(super) fn say(&self, text: impl Display) -> Result<(), Error> {
         let seconds = self.started.elapsed().as_secs_f64();
         self.plain(&format!("[{seconds:5.1} s] {text}"))
     }
 
-    /// A line as it is.
+    /// Prints a line without a prefix.
     pub(super) fn plain(&self, text: &str) -> Result<(), Error> {
         self.bar.suspend(|| output::line(text))
     }
 
-    /// What is going on until the next line.
+    /// Shows a spinner with a description of the current step.
     pub(super) fn doing(&self, text: impl Into<String>) {
         self.bar.set_style(ProgressStyle::default_spinner());
         self.bar.set_message(text.into());
     }
 
-    /// The same where it is known how much there is to do; count with the bar that this returns.
+    /// Shows a progress bar of `total` steps, and returns it for the caller to advance.
     pub(super) fn counting(&self, what: &'static str, total: u64) -> ProgressBar {
-        // The template is a constant that the library accepts; the default stands in for it otherwise.
+        // The template is a valid constant, so the fallback to the default style is never used.
         let style = ProgressStyle::with_template("{msg} {bar:30} {pos}/{len} {per_sec}");
         self.bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
         self.bar.reset();
@@ -47,7 +47,7 @@ impl Screen {
         self.bar.clone()
     }
 
-    /// Takes the bar away.
+    /// Removes the progress bar.
     pub(super) fn clear(&self) {
         self.bar.finish_and_clear();
     }
@@ -63,7 +63,7 @@ impl Drop for Screen {
     }
 }
 
-/// A number for people: 12,345.
+/// Formats a number with thousands separators: 12,345.
 pub(super) fn grouped(number: impl TryInto<u64>) -> String {
     let digits = number.try_into().unwrap_or(u64::MAX).to_string();
     let mut text = String::new();
@@ -76,7 +76,7 @@ pub(super) fn grouped(number: impl TryInto<u64>) -> String {
     text
 }
 
-/// A time for people: 850 us, 12 ms, 2.1 s.
+/// Formats a duration: 850 us, 12 ms, 2.1 s.
 pub(super) fn spent(time: Duration) -> String {
     match time.as_micros() {
         micros @ 0..1_000 => format!("{micros} us"),

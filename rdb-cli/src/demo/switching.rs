@@ -23,12 +23,12 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Clients of each workload.
 const CLIENTS: usize = 4;
-/// Few, so that clients contend.
+/// The number of registers is small, so that clients contend.
 const REGISTERS: u64 = 4;
 
 /// The observations of this step.
 pub(super) struct Switched {
-    /// To strong, and back.
+    /// The switch to strong, then the switch back.
     pub(super) switches: [Result<Switch, String>; 2],
     /// The register calls, all made in strong mode.
     pub(super) calls: Vec<Call>,

@@ -26,7 +26,7 @@ impl View {
         .await
     }
 
-    /// The store that leads the data, by the newest term that any replica knows of.
+    /// The data region leader with the highest term that any replica reports.
     pub(super) fn leader(&self) -> Option<StoreId> {
         let newest = self
             .reports()
@@ -45,7 +45,7 @@ impl View {
         committed
     }
 
-    /// Whether a store has applied all of that.
+    /// Whether `store` has applied every region up to its index in `committed`.
     pub(super) fn has_applied(&self, store: StoreId, committed: &BTreeMap<u64, u64>) -> bool {
         committed.iter().all(|(region, index)| {
             self.reports().any(|(of, report)| {
@@ -54,8 +54,7 @@ impl View {
         })
     }
 
-    /// What a store's replica of a namespace adds up to, for each region: how far it has applied, and
-    /// the digest of what it holds.
+    /// The region id, applied index and digest of each of a store's replicas of a namespace.
     pub(super) fn digests(
         &self,
         store: StoreId,
@@ -80,7 +79,7 @@ impl View {
         }
     }
 
-    /// Whether every store answers and has applied the same.
+    /// Whether every store responds and has applied the whole log.
     pub(super) fn is_caught_up(&self, cluster: &Cluster) -> bool {
         let committed = self.committed();
         let all_last = self.reports().all(|(_, report)| report.last_index == report.applied_index);
@@ -89,7 +88,7 @@ impl View {
             && cluster.ids().into_iter().all(|store| self.has_applied(store, &committed))
     }
 
-    /// The reports on data regions, of all stores that answered.
+    /// The data region reports of all stores that responded.
     fn reports(&self) -> impl Iterator<Item = (StoreId, &RegionReport)> {
         let stores = self
             .0
