@@ -67,7 +67,7 @@ fn run_with_input(endpoint: &str, args: &[&str], input: &[u8]) -> Ran {
     let mut command = flaredb(endpoint);
     command.args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
-    // A command that does not read its input has closed it.
+    // The write fails if the command exits without reading stdin.
     let _ = child.stdin.take().unwrap().write_all(input);
     let output = child.wait_with_output().unwrap();
     Ran {
@@ -77,7 +77,7 @@ fn run_with_input(endpoint: &str, args: &[&str], input: &[u8]) -> Ran {
     }
 }
 
-/// A port that answers every connection as an HTTP/1 server answers a gRPC client, and hangs up.
+/// Returns the address of a listener that sends an HTTP/1 error on every connection, then closes it.
 fn http_port() -> String {
     use std::io::{Read, Write};
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -99,7 +99,7 @@ fn an_endpoint_that_is_the_http_port_is_suspected() {
     assert!(ran.err.contains("--http-addr"), "{}", ran.err);
 }
 
-/// Nothing listens there: the port was free a moment ago, and it is not among those given out next.
+/// Returns an address with no listener. The port was just released, and the OS does not reuse it soon.
 fn nowhere() -> String {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     listener.local_addr().unwrap().to_string()
@@ -187,7 +187,7 @@ fn what_is_not_well_formed_is_exit_code_2_and_nothing_on_stdout() {
         &["conflicts", "n", "restore", "1-2-3", "--all"],
         &["conflicts", "n", "--prefix", "??", "--base64-key"],
         &["top", "--interval", "0s"],
-        // Nothing to draw on: said before any store is asked.
+        // `top` needs a terminal, and checks that before it contacts a store.
         &["top"],
     ];
     for args in wrong {
@@ -340,7 +340,7 @@ fn scans_in_every_format() {
 fn a_stale_read_says_how_old_it_may_be() {
     let running = Store::start();
     let at = &*running.address;
-    // Two pages of the test's store, the second with the greater bound.
+    // The mock store returns two pages, and the second has the larger staleness bound.
     for number in 0..150 {
         running.net.state().put(format!("k{number:03}").as_bytes(), b"v");
     }
@@ -361,7 +361,7 @@ fn a_stale_read_says_how_old_it_may_be() {
             assert_eq!(run(at, &args).err, "", "{fresh}");
         }
     }
-    // Where no entry says it, either.
+    // An empty scan also reports the bound.
     for format in ["jsonl", "json", "table", "raw"] {
         let none = run(at, &["scan", "--stale", "--prefix", "zzz", "-o", format]);
         assert!(none.err.contains("ms old"), "{format}: {}", none.err);
@@ -480,7 +480,7 @@ fn the_status_begins_with_a_verdict() {
 #[test]
 fn what_a_store_does_not_do_yet_it_says_itself() {
     let running = Store::start();
-    // Where nobody can be asked, the command itself is the word.
+    // Without a terminal, the command does not ask for confirmation.
     let ran = run(&running.address, &["ns", "delete", "logs"]);
     assert_eq!((ran.code, ran.out()), (1, ""), "{}", ran.err);
     assert!(ran.err.contains("deleting a namespace failed"), "{}", ran.err);
@@ -490,7 +490,7 @@ fn what_a_store_does_not_do_yet_it_says_itself() {
 fn a_switch_is_shown_to_its_end() {
     let running = Store::start();
     let ns = |args: &[&str]| run(&running.address, &[&["ns", "set-mode"], args].concat());
-    // Off a terminal: a line for each change on stderr, the last one as the result; in JSON all of them.
+    // Without a terminal, each step is a line on stderr and the last step is the result. JSON output has all steps.
     let table = ns(&["cart", "strong", "-o", "table"]);
     assert_eq!(table.code, 0, "{}", table.err);
     assert!(table.out().contains("strong") && table.out().contains("12.3 ms"), "{}", table.out());
@@ -523,7 +523,7 @@ fn a_switch_is_shown_to_its_end() {
     }
 }
 
-/// A switch needs no store that watches it: where the asked one goes away, another is asked, which joins it.
+/// A switch does not depend on the store that reports it. If that store fails, the command resumes through another.
 #[test]
 fn a_switch_is_followed_past_the_loss_of_the_stores_that_were_asked() {
     let running = Store::start();
@@ -531,7 +531,7 @@ fn a_switch_is_followed_past_the_loss_of_the_stores_that_were_asked() {
     assert_eq!((followed.code, followed.out()), (0, "done\n"), "{}", followed.err);
 }
 
-/// What the last store that was asked did not do is no news of a switch that was recorded before.
+/// A later request that was not applied says nothing about a switch that is already recorded.
 #[test]
 fn a_switch_that_nobody_can_be_asked_about_any_more_goes_on() {
     let running = Store::start();
@@ -657,11 +657,11 @@ fn manual_pages() {
         let page = std::fs::read_to_string(pages.join(format!("{name}.1")));
         page.unwrap_or_else(|error| panic!("{name}: {error}"))
     };
-    // One for each command that the help lists.
+    // Every command in the help has a page.
     let help = run("x:1", &["--help"]);
     let listed = help.out().split("Commands:\n").nth(1).unwrap();
     let listed = listed.lines().take_while(|line| !line.is_empty());
-    // What is further in goes on with the line above.
+    // Lines with a deeper indent continue the previous line.
     let commands: Vec<&str> = listed
         .filter(|line| !line.starts_with("   "))
         .filter_map(|line| line.split_whitespace().next())
@@ -689,12 +689,12 @@ fn manual_pages() {
     assert!(ran.err.contains("cannot write manual pages to"), "{}", ran.err);
 }
 
-/// What bash offers for the last of these words. Called as bash calls it, in a directory with one file.
+/// Returns bash's completions for the last of `words`, in a directory that contains one file.
 fn bash_offers(words: &[&str]) -> Vec<String> {
     let script = run("x:1", &["completion", "bash"]);
     let (dir, file) = (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
     std::fs::write(dir.path().join("a-file"), "").unwrap();
-    // `complete` exists; `compopt` works only while a person presses tab.
+    // `compopt` works only during interactive completion, so it is stubbed. `complete` needs no stub.
     let mut asked = String::from("compopt() { :; }\n");
     asked += script.out();
     asked += "\nCOMP_WORDS=(\"$@\"); COMP_CWORD=$(($# - 1)); COMPREPLY=()\n";
@@ -786,7 +786,7 @@ fn conflicts_are_listed_and_restored_in_every_format() {
     );
     let unknown = run(&["conflicts", "cart", "restore", "2-0-6b"]);
     assert_eq!((unknown.code, unknown.out()), (2, ""), "{}", unknown.err);
-    // Only those that were chosen: the store knows none of another prefix.
+    // `--prefix` limits `--all`. The mock store has no conflicts with another prefix.
     for (prefix, code) in [("k", 0), ("x", 2)] {
         let some = run(&["conflicts", "cart", "--prefix", prefix, "restore", "--all"]);
         assert_eq!(some.code, code, "{}", some.err);
@@ -821,7 +821,7 @@ fn verify_tells_by_its_exit_code_whether_replicas_agree() {
     }
 }
 
-/// It tells what comes as it comes, ends with Ctrl-C as with a success, and says how to go on.
+/// A watch prints events as they arrive. On Ctrl-C it exits with 0 and prints how to resume.
 #[test]
 fn a_watch_goes_on_until_it_is_interrupted() {
     use std::io::{BufRead, BufReader};
@@ -863,7 +863,7 @@ fn a_watch_of_a_quiet_namespace_ends_with_its_reader() {
         .unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     assert_eq!(lines.next().unwrap().unwrap(), "put\tk\tv");
-    // The store tells nothing after its second event.
+    // The mock store sends nothing after its second event.
     assert_eq!(lines.next().unwrap().unwrap(), "delete\tk\t");
     drop(lines);
     let until = Instant::now() + Duration::from_secs(20);

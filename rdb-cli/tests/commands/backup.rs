@@ -52,7 +52,7 @@ async fn a_backup_restores_everything_into_a_cluster_of_another_size() {
     json(&from, &["ns", "create", "empty", "--mode", "eventual"]);
     put_all(&source, "bank", numbered(1500, 1000)).await;
     json(&from, &["put", "expiring", "v", "--ttl", "1h"]);
-    // Records from before this keep having no expiry.
+    // Records written before this update still have no expiry.
     json(&from, &["ns", "update", "bank", "--ttl", "7d"]);
     json(&from, &["ns", "update", "cart", "--durability", "relaxed", "--max-lag", "5s"]);
     for store in 0..2 {
@@ -259,7 +259,7 @@ async fn an_unfinished_restore_can_be_aborted() {
             step: Some(step),
         })
     };
-    // One entry clears fewer records than these.
+    // An abort needs more than one log entry to clear this many records.
     let loaded = numbered(5000, 1).map(|(key, value)| Record {
         key: key.into(),
         value: value.into(),
@@ -270,7 +270,7 @@ async fn an_unfinished_restore_can_be_aborted() {
         step(namespace, Step::Begin(Begin::default())).await.unwrap();
         step(namespace, loaded.clone()).await.unwrap();
     }
-    // This one stopped just before its last step.
+    // Simulates a restore that stopped just before its last step.
     json(&at, &["ns", "set-mode", "cart", "eventual"]);
     let advice = "`flaredb backup restore --abort`";
     assert!(run(&at, &["status"]).out().contains(advice));
@@ -308,7 +308,7 @@ async fn a_survivor_without_a_quorum_gives_a_stale_backup_and_export() {
     json(&at, &["backup", "create", "--stale", &file]);
     assert_eq!(json(&at, &["status"])["last_backup_ms"], "0");
 
-    // A restarted survivor has never met a leader.
+    // After a restart, the survivor has had no contact with a leader.
     assert!(old.stop(0).await.unwrap().success());
     old.kill(1);
     old.launch(0).unwrap();
