@@ -41,7 +41,7 @@ async fn the_level_changes_at_run_time_and_a_reload_puts_the_configured_one_into
     })
     .await;
 
-    // What is none is refused, and changes nothing.
+    // An invalid level is rejected and changes nothing.
     for wrong in ["verbose", "info,", "a b=info"] {
         refused(set(&cluster, wrong).await)
             .is(Code::InvalidArgument, "INVALID_ARGUMENT")
@@ -49,7 +49,7 @@ async fn the_level_changes_at_run_time_and_a_reload_puts_the_configured_one_into
     }
     assert_eq!(set(&cluster, "").await.unwrap().level, "trace");
 
-    // The file says info still: reading it again puts that into force.
+    // The file still says `info`, so a reload restores that level.
     cluster.node(0).signal("HUP").unwrap();
     eventually(PATIENT, "a reload puts info into force", async || {
         let now = set(&cluster, "").await.map_err(|status| status.to_string())?;

@@ -13,24 +13,24 @@ use std::net::SocketAddr;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex};
 
-/// A store that tells everything it can into a pipe.
+/// A store that logs at trace level into a pipe.
 struct Talker {
     process: Child,
-    /// Ports and directory.
+    /// Owns the ports and the data directory.
     cluster: Cluster,
     pipe: Option<PipeReader>,
 }
 
 impl Drop for Talker {
     fn drop(&mut self) {
-        // Both fail only for a process that is gone.
+        // Both calls fail only if the process has already exited.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
 }
 
 impl Talker {
-    /// Both of its outputs are the pipe, as under most supervisors.
+    /// Starts a store with stdout and stderr on the same pipe, as under most supervisors.
     fn start() -> Talker {
         let cluster = Cluster::prepare(1, &["--log-level", "trace,openraft=trace"]);
         let (pipe, end) = std::io::pipe().unwrap();
@@ -57,7 +57,7 @@ impl Talker {
         rdb_testkit::wait::ensure(answer.status == 200, answer.body)
     }
 
-    /// Serves until more was said than the pipe and the queue hold.
+    /// Sends requests until the log overflows both the pipe and the queue.
     async fn talk_into_the_void(&self) {
         eventually(PATIENT, "it is ready", async || {
             match http::get(self.http(), "/readyz").await?.status {
@@ -76,7 +76,7 @@ impl Talker {
         }
     }
 
-    /// All lines from now on, as they come.
+    /// Starts a thread that collects the pipe's lines as they arrive.
     fn read(&mut self) -> Arc<Mutex<Vec<String>>> {
         let (lines, pipe) = (Arc::<Mutex<Vec<String>>>::default(), self.pipe.take());
         let read = lines.clone();
@@ -103,7 +103,7 @@ impl Talker {
     }
 }
 
-/// The first line with this text at `from` or later.
+/// Waits for a line that contains `text`, at index `from` or later, and returns its index.
 async fn wait_for(lines: &Mutex<Vec<String>>, from: usize, text: &str) -> usize {
     eventually(PATIENT, text, async || {
         let lines = lines.lock().unwrap();
@@ -120,7 +120,7 @@ async fn a_store_whose_log_is_not_read_goes_on_and_tells_how_much_was_dropped() 
 
     let lines = store.read();
     let told = wait_for(&lines, 0, "log lines were dropped").await;
-    // Lines go on behind it, to the last one.
+    // Logging continues after the gap, up to the final line.
     store.signal("-HUP");
     let again = wait_for(&lines, told, "rdb_server::store::reload").await;
     store.put().await.unwrap();
@@ -143,7 +143,7 @@ async fn a_store_whose_log_is_not_read_leaves_in_order() {
     assert_eq!(store.end().await.code(), Some(0));
 }
 
-/// What a process of the test below does; by itself nothing.
+/// The child process of the test below. Does nothing when run directly.
 #[test]
 fn a_process_that_panics() {
     let format = match std::env::var("LOG_READER_FORMAT").as_deref() {

@@ -10,22 +10,22 @@ pub(crate) fn samples(page: &str) -> Vec<Sample> {
     rdb_testkit::metrics::parse(page).unwrap()
 }
 
-/// The metric that a sample is of.
+/// Finds the catalog entry that a sample name belongs to.
 pub(crate) fn metric_of(sample: &str) -> Option<&'static Exported> {
     CATALOG.iter().find(|it| it.series().iter().any(|name| name == sample))
 }
 
-/// What many pages of many stores showed.
+/// Values and labels seen across scrapes of several stores.
 #[derive(Default)]
 pub(crate) struct Seen {
-    /// Of each series of each store: every value that it had.
+    /// Every value seen, by store, metric and labels.
     values: BTreeMap<(usize, String, String), BTreeSet<String>>,
-    /// Of each metric: the sets of labels that it came with.
+    /// The sets of label names seen for each metric.
     labels: BTreeMap<&'static str, BTreeSet<Vec<String>>>,
 }
 
 impl Seen {
-    /// Takes up a page.
+    /// Records one scrape.
     pub(crate) fn add(&mut self, store: usize, page: &str) {
         for sample in samples(page) {
             let metric = metric_of(&sample.name);
@@ -35,7 +35,7 @@ impl Seen {
                 names.retain(|name| name != "le");
             }
             self.labels.entry(metric.name).or_default().insert(names);
-            // Of a histogram what was counted says whether it moved.
+            // A histogram has changed if its `_count` has.
             if metric.kind != Kind::Histogram || sample.name.ends_with("_count") {
                 let series = format!("{:?}", sample.labels);
                 let key = (store, metric.name.to_owned(), series);
@@ -44,18 +44,18 @@ impl Seen {
         }
     }
 
-    /// With which labels a metric came.
+    /// Returns the sets of label names seen for a metric.
     pub(crate) fn labels(&self, metric: &str) -> BTreeSet<Vec<String>> {
         self.labels.get(metric).cloned().unwrap_or_default()
     }
 
-    /// Whether some series of a metric had two values.
+    /// Whether any series of a metric changed its value.
     pub(crate) fn moved(&self, metric: &str) -> bool {
         let mut of = self.values.iter().filter(|((_, name, _), _)| name == metric);
         of.any(|(_, values)| values.len() > 1)
     }
 
-    /// Whether some store showed a metric with these labels, among others.
+    /// Whether any store exported a series of this metric with at least these labels.
     pub(crate) fn came(&self, metric: &str, labels: &[(&str, &str)]) -> bool {
         let mut of = self.values.keys().filter(|(_, name, _)| name == metric);
         of.any(|(_, _, series)| {

@@ -6,7 +6,7 @@ use crate::support::http;
 use std::path::PathBuf;
 use tokio::net::{TcpStream, UnixDatagram};
 
-/// The service manager's end.
+/// The service manager's end of the notification socket.
 struct Manager {
     socket: UnixDatagram,
     path: PathBuf,
@@ -22,7 +22,7 @@ impl Manager {
         ("NOTIFY_SOCKET".to_owned(), self.path.display().to_string())
     }
 
-    /// The lines of messages, up to the one with this line.
+    /// Collects notification lines, up to and including the first message with a `wanted` line.
     async fn until(&self, wanted: impl Fn(&str) -> bool) -> Vec<String> {
         let mut heard = Vec::new();
         let wait = async {
@@ -53,7 +53,7 @@ async fn it_is_told_of_the_start_a_reload_and_the_end() {
 
     let heard = manager.until(|line| line == "READY=1").await;
     assert_eq!(heard, ["READY=1"], "the first word");
-    // At that very moment, without another try.
+    // The ports accept connections as soon as `READY=1` is sent, without a retry.
     TcpStream::connect(cluster.addr(0)).await.unwrap();
     let alive = http::get(cluster.http_addr(0), "/livez").await.unwrap();
     assert_eq!(alive.status, 200);
@@ -74,7 +74,7 @@ async fn it_is_told_of_the_start_a_reload_and_the_end() {
     assert_eq!(ended.code(), Some(0));
 }
 
-/// A start that a service manager waits for ends although the cluster cannot begin yet.
+/// The store sends `READY=1` before the cluster has formed, so the service manager does not wait for other stores.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_waits_for_the_others_is_up_and_says_for_whom_it_waits() {
     let mut cluster = Cluster::prepare(3, &[]);
@@ -104,7 +104,7 @@ async fn a_store_that_does_not_start_is_never_ready_and_says_why() {
     cluster.node_mut(0).set_env(vec![manager.env()]);
     cluster.launch(0);
     let ended = cluster.node_mut(0).wait_exit(PATIENT).await.unwrap();
-    // systemd restarts no 1: deploy/systemd/flaredb.service.
+    // `deploy/systemd/flaredb.service` does not restart after exit code 1.
     assert_eq!(ended.code(), Some(1));
     drop(taken);
     let heard = manager.until(|line| line.starts_with("STATUS=")).await;

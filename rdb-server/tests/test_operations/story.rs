@@ -22,7 +22,7 @@ use tonic::Status;
 const STRONG: i32 = 1;
 const EVENTUAL: i32 = 2;
 
-/// Parts of every key and of every value that the story writes: nothing else says either.
+/// Markers in every key and value that the test writes. They occur nowhere else.
 const KEY: &str = "kQ7zpassport";
 const VALUE: &str = "vX9wsalary";
 
@@ -53,26 +53,26 @@ pub(crate) const CONTRACT: &[(&str, &[&str])] = &[
     ("flaredb_namespace_bytes", &["namespace"]),
 ];
 
-/// What need not move in this story, and the values that it may have.
+/// Metrics that need not change in this test, and their allowed values. An empty list allows any.
 const STILL: &[(&str, &[&str])] = &[
     ("flaredb_build_info", &["1"]),
     ("flaredb_clock_max_skew_ms", &["500"]),
-    // Nobody damages a disk here: test_consistency/damage.rs does.
+    // test_consistency/damage.rs covers corruption.
     ("flaredb_storage_damaged_reads_total", &["0"]),
-    // Nor does one lose a directory: rdb-storage/tests/recovery.rs does.
+    // rdb-storage/tests/recovery.rs covers a lost directory.
     ("flaredb_storage_background_errors_total", &["0"]),
     ("flaredb_storage_pending_compaction_bytes", &["0"]),
     // Too little is written and deleted here: rdb-storage/tests/recovery/ and test_full_disk/churn.rs cover these.
     ("flaredb_storage_write_stalled", &["0"]),
     ("flaredb_storage_write_stall_seconds_total", &["0.0"]),
     ("flaredb_storage_skipped_tombstones_total", &[]),
-    // tampered.rs has a disk that holds something else.
+    // tampered.rs covers diverged replicas.
     ("flaredb_replica_repairs_total", &["0"]),
     ("flaredb_connections_refused_total", &["0"]),
-    // Its log is a file: log_reader.rs has a pipe that nobody reads.
+    // The log is a file here. log_reader.rs covers an unread pipe.
     ("flaredb_log_dropped_lines_total", &["0"]),
     ("flaredb_conflicts_dropped_total", &["0"]),
-    // No disk is full here: test_full_disk.rs fills some.
+    // test_full_disk.rs covers full disks.
     ("flaredb_no_space_rejections_total", &["0"]),
     ("flaredb_storage_room_level", &["0"]),
     ("flaredb_storage_reserve_bytes", &[]),
@@ -81,16 +81,16 @@ const STILL: &[(&str, &[&str])] = &[
     ("flaredb_last_scrub_timestamp_seconds", &["0"]),
     // rdb-cli/tests/commands/backup.rs makes backups.
     ("flaredb_last_backup_timestamp_seconds", &["0"]),
-    // Nobody watches here: test_consistency/watch.rs does.
+    // test_consistency/watch.rs covers watches.
     ("flaredb_watch_streams", &["0"]),
     ("flaredb_watch_events_total", &["0"]),
     ("flaredb_watch_cuts_total", &["0"]),
-    // Too short to be met at a scrape.
+    // Nonzero too briefly for a scrape to catch.
     ("flaredb_waiting_writes", &["0"]),
     ("flaredb_storage_queued_bytes", &["0"]),
-    // There while there is something to tell: that it came is enough.
+    // Exported only while it applies, so its presence is enough.
     ("flaredb_replication_lag_objective_seconds", &["0.3"]),
-    // As the machine is.
+    // These depend on the machine.
     ("flaredb_storage_total_bytes", &[]),
     ("flaredb_process_max_files", &[]),
     ("flaredb_storage_table_reader_bytes", &[]),
@@ -99,7 +99,7 @@ const STILL: &[(&str, &[&str])] = &[
     ("flaredb_process_threads", &[]),
 ];
 
-/// What moves by coming: the labels under which it has to.
+/// A metric that is checked by presence, and the label sets that must appear.
 type Came = (&'static str, &'static [&'static [(&'static str, &'static str)]]);
 const COMES: &[Came] = &[
     (
@@ -124,7 +124,7 @@ const COMES: &[Came] = &[
         "flaredb_mode_switch_write_pause_seconds",
         &[&[("namespace", "cart"), ("from", "eventual"), ("outcome", "done")]],
     ),
-    // What they count is moved by requests; what is refused is told apart.
+    // Rejected requests are counted under their own status code.
     (
         "flaredb_requests_total",
         &[
@@ -138,11 +138,11 @@ const COMES: &[Came] = &[
     ),
 ];
 
-/// The event that comes only where a replica is seen between two leaders, which may be too short to be met: if it
-/// is said, then with these fields.
+/// An optional event, with the fields it must have if logged. It occurs only if a replica is observed between two
+/// leaders, which may be too brief.
 const BY_CHANCE: (&str, &[&str]) = ("leader lost", &["region", "term", "lost"]);
 
-/// The events of the story, at least: the message, and the fields that it has to bring.
+/// Events that must be logged: the message and its required fields.
 const EVENTS: &[(&str, &[&str])] = &[
     ("listening", &["store", "addr", "http_addr"]),
     ("member of the cluster", &["cluster", "members", "regions"]),
@@ -196,12 +196,12 @@ const EVENTS: &[(&str, &[&str])] = &[
     ("stopped", &[]),
 ];
 
-/// A cluster that is watched.
+/// A cluster and the metrics scraped from it.
 struct Story {
     cluster: Cluster,
     config: PathBuf,
     seen: Seen,
-    /// Where the configuration is.
+    /// Holds the configuration file.
     _dir: TempDir,
 }
 
@@ -241,7 +241,7 @@ impl Story {
         story
     }
 
-    /// Every store that runs, as it is now.
+    /// Scrapes every running store.
     async fn scrape(&mut self) {
         for store in 0..self.cluster.len() {
             if self.cluster.is_running(store) {
@@ -251,7 +251,7 @@ impl Story {
         }
     }
 
-    /// Scrapes a store until a sample is as it should be.
+    /// Scrapes a store until a sample matches the predicate.
     async fn until(&mut self, store: usize, what: &str, is: impl Fn(&Sample) -> bool) {
         let (cluster, seen) = (&self.cluster, &mut self.seen);
         eventually(PATIENT, what, async || {
@@ -288,7 +288,7 @@ impl Story {
         Ok(())
     }
 
-    /// Writes, reads and compare-and-swap, with no fault at all.
+    /// Runs writes, reads and compare-and-swaps without faults.
     async fn requests(&mut self) {
         let bank = self.on(0, "bank").await;
         for name in ["a", "b", "c"] {
@@ -309,7 +309,7 @@ impl Story {
             }
             cart.get_as(&key("0-0"), stale()).await.unwrap();
         }
-        // Names that do not exist are no labels.
+        // Unknown namespace names do not become label values.
         let nobody = self.on(1, "nobody").await;
         refused(nobody.get(&key("a")).await);
         self.until(1, "flaredb_convergence_seconds of writes of other stores", |it| {
@@ -328,11 +328,11 @@ impl Story {
         self.scrape().await;
     }
 
-    /// A store is cut off and both sides go on; then it is healed.
+    /// Isolates a store, writes on both sides, and heals the partition.
     async fn a_cut(&mut self) {
         self.cluster.move_leader(DATA, 0).await;
         let (here, there) = (self.on(0, "cart").await, self.on(2, "cart").await);
-        // A store that has never said what it has is behind by nobody knows how much.
+        // The lag of a store is unknown until it has reported its version vector.
         let of_third = |it: &Sample| it.label("store") == Some("3");
         self.until(0, "flaredb_replication_lag_writes before the cut", |it| {
             it.name == "flaredb_replication_lag_writes" && of_third(it)
@@ -371,8 +371,7 @@ impl Story {
             })
             .await;
         }
-        // Enough for the log to be behind by more than it keeps, and more than the connection holds: a
-        // snapshot comes.
+        // Write more than the Raft log retains and the connection buffers, to force a snapshot.
         let bank = self.on(0, "bank").await;
         for turn in 0..900 {
             let name = format!("many-{turn}");
@@ -405,7 +404,7 @@ impl Story {
         self.scrape().await;
     }
 
-    /// There and back; and one that cannot end.
+    /// Switches to strong and back, then starts a switch that must abort.
     async fn switches(&mut self) {
         self.switch("cart", STRONG).await.unwrap();
         self.scrape().await;
@@ -449,7 +448,7 @@ impl Story {
         .await;
     }
 
-    /// A store's configuration says something else for a while.
+    /// Makes one store's declared mode differ from the cluster's for a while.
     async fn a_mismatch(&mut self) {
         for (mode, wanted) in [("eventual", 1.0), ("strong", 0.0)] {
             declare(&self.config, mode);
@@ -463,7 +462,7 @@ impl Story {
         }
     }
 
-    /// The leader is killed, then the quorum, and all come back.
+    /// Kills the leader, then a second store to lose the quorum, and restarts both.
     async fn crashes(&mut self) {
         let leader = self.cluster.leader_of(DATA).await;
         self.cluster.kill(leader);
@@ -488,7 +487,7 @@ impl Story {
         self.scrape().await;
     }
 
-    /// One store's clock is an hour ahead. Needs libfaketime, as the harness of faults does.
+    /// Sets one store's clock an hour ahead. Returns false if libfaketime is missing.
     async fn a_wrong_clock(&mut self) -> bool {
         if !self.cluster.restart_with_clock(2, "+3600s").await {
             return false;
@@ -540,7 +539,7 @@ async fn every_metric_moves_every_decision_is_logged_and_no_key_or_value_is_show
     story.crashes().await;
     let clocks = story.a_wrong_clock().await;
     if !clocks {
-        // Shown although the test passes: .config/nextest.toml.
+        // `.config/nextest.toml` shows this output even though the test passes.
         println!(
             "\nSKIPPED: no store had a wrong clock, because libfaketime is not installed (scripts/test-setup.sh): \
              what is counted and logged of clocks was not seen to move\n"
@@ -551,8 +550,8 @@ async fn every_metric_moves_every_decision_is_logged_and_no_key_or_value_is_show
     for it in CATALOG {
         let labels = story.seen.labels(it.name);
         let expected: Vec<String> = it.labels.iter().map(|label| (*label).to_owned()).collect();
-        // A stream is held only where a clock jumps while it runs, or a disk says that one did: tampered.rs.
-        // test_security has certificates, quotas and tokens.
+        // A stream is held only after a clock jump at run time, or one recorded on disk: see tampered.rs. test_security
+        // covers certificates, quotas and tokens.
         if ["_held_streams", "_tls_", "_quota_", "_token_"]
             .iter()
             .any(|part| it.name.contains(part))
@@ -575,7 +574,7 @@ async fn every_metric_moves_every_decision_is_logged_and_no_key_or_value_is_show
             None if !story.seen.moved(it.name) => wrong.push(format!("{} did not move", it.name)),
             Some((_, may)) if !may.is_empty() => {
                 let odd: Vec<_> = story.seen.values(it.name).into_iter().collect();
-                // Some of them may move: only what has another value in the end is told.
+                // These metrics may change. Report only one that stayed at a value that is not allowed.
                 if !story.seen.moved(it.name) && odd.iter().any(|value| !may.contains(value)) {
                     wrong.push(format!("{}: {odd:?}, not {may:?}", it.name));
                 }
@@ -594,7 +593,7 @@ async fn every_metric_moves_every_decision_is_logged_and_no_key_or_value_is_show
     judge_logs(&story.cluster);
 }
 
-/// Every line is JSON, nothing of a key or a value is in any, and each decision is there with its fields.
+/// Checks that every line is JSON, that none contains a key or value, and that each event is logged with its fields.
 fn judge_logs(cluster: &Cluster) {
     let mut events: BTreeMap<String, Vec<Value>> = BTreeMap::new();
     for store in 0..cluster.len() {

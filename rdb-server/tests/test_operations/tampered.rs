@@ -13,10 +13,10 @@ use rdb_storage::{Engine, Family, RocksEngine, RocksOptions, View, WriteBatch};
 use rdb_testkit::wait::ensure;
 use rdb_types::{Dot, GlobalKey, NamespaceId, Record, RegionId, StoreId, Timestamp};
 
-/// The store whose disk is wrong, by position; its id is one more.
+/// Index of the store whose data is tampered with. Its id is one higher.
 const WRONG: usize = 2;
 
-/// Waits until one of these stores shows a metric of a namespace above 0.
+/// Waits until one of these stores reports a value above 0 for the metric with these labels.
 async fn moves(cluster: &Cluster, stores: &[usize], name: &str, labels: &[(&str, &str)]) {
     eventually(PATIENT, name, async || {
         let mut seen = Vec::new();
@@ -32,7 +32,7 @@ async fn moves(cluster: &Cluster, stores: &[usize], name: &str, labels: &[(&str,
     .await;
 }
 
-/// Takes a record out of a replica that says, with its digest, that it never had it.
+/// Removes a record from a replica and updates the digest, as if the replica had never had it.
 fn lose(engine: &RocksEngine, namespace: NamespaceId, key: &str) {
     let region = RegionId(DATA);
     let global = GlobalKey::new(namespace, key.as_bytes());
@@ -48,7 +48,7 @@ fn lose(engine: &RocksEngine, namespace: NamespaceId, key: &str) {
     engine.write(&batch).unwrap();
 }
 
-/// Has the last write that the store took itself come from an hour ahead.
+/// Moves the timestamp of the store's last own write an hour ahead.
 fn postdate(engine: &RocksEngine, namespace: NamespaceId) {
     let (region, origin) = (RegionId(DATA), StoreId::new(WRONG as u64 + 1).unwrap());
     let state = EventualState::load(region, namespace, engine).unwrap();
@@ -84,7 +84,7 @@ async fn a_disk_that_is_wrong_is_counted_and_mended_or_held() {
     lose(&engine, cart_id, "kept");
     postdate(&engine, logs_id);
     drop(engine);
-    // Not sooner: what the store sent last is on its way until the links have noticed that it is gone.
+    // Do not heal earlier: the store's last messages stay in flight until the links notice that it is down.
     cluster.mesh().heal();
     cluster.restart(WRONG).await;
 
@@ -131,12 +131,13 @@ async fn has_kept(cart: &Plain) {
     .await;
 }
 
-/// Regression: it went on to acknowledge writes, into files that no process can open again.
+/// Regression: the store kept acknowledging writes into files that no process could reopen.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_whose_data_directory_is_removed_ends_and_says_why() {
     let mut cluster = Cluster::start(1, &[]).await;
     let node = cluster.node_mut(0);
-    // By this file a store knows its directory again. Without the rest the database may end it before that is missed.
+    // The store recognizes its directory by this file. If the rest were removed too, the database might stop the store
+    // first.
     std::fs::remove_file(node.data_dir().join("STORE")).unwrap();
     let ended = node.wait_exit(PATIENT).await.unwrap();
     assert!(!ended.success(), "{ended}");

@@ -169,7 +169,7 @@ async fn a_key_is_gone_as_soon_as_its_time_has_passed() {
     let mut connection = redis.connect(0).await;
     for (read, missing) in [("GET k", "$-1"), ("EXISTS k", ":0"), ("SET k w NX", "+OK")].repeat(3) {
         connection.expect(&[("SET k v PX 20", "+OK")]).await;
-        // The passing of this time is what is tested.
+        // The test is about elapsed time, so it has to sleep.
         tokio::time::sleep(Duration::from_millis(25)).await;
         connection.expect(&[(read, missing)]).await;
     }
