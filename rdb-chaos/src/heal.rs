@@ -23,51 +23,51 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 const NAMESPACE: &str = "healed";
-/// Callers of each side.
+/// Concurrent callers on each side.
 const CALLERS: usize = 256;
-/// One of so many keys is written on both sides; the others on one.
+/// One key in this many is written on both sides. The others are written on one.
 const SHARED: u64 = 10;
-/// Until a write, or a page of the last scan, is answered; machines are busy.
+/// The timeout of a write or of a page of the final scan. It allows for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Between two looks at the load.
+/// The interval between progress reports while writing.
 const LOOK: Duration = Duration::from_secs(5);
-/// Between two looks at the lag; and how much longer than the last, of the time since the heal, until the
-/// next is told.
+/// The polling interval for lag. A report is printed when the time since healing has grown by a factor of
+/// `REPORT_BACKOFF`.
 const LOOK_HEALED: Duration = Duration::from_millis(250);
 const REPORT_BACKOFF: f64 = 1.05;
 
-/// What is done.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct HealOptions {
     /// Records that each side writes.
     pub records: u64,
-    /// Of each value.
+    /// The size of each value.
     pub value_bytes: usize,
-    /// How long after the heal all have to be equal.
+    /// The time limit for convergence after healing.
     pub within: Duration,
-    /// No store may hold more memory; `None`: any amount.
+    /// The resident memory limit of each store, if any.
     pub resident_mib: Option<u64>,
-    /// What it runs on.
+    /// The testbed to run on.
     pub cluster: TestbedOptions,
 }
 
-/// What came of it, for the reader.
+/// The results of a successful run.
 #[derive(Clone, Debug)]
 pub struct Healed {
-    /// From the heal until all replicas said the same.
+    /// The time from healing until all replicas were equal.
     pub equal_after: Duration,
-    /// Of each store, the most between the first write and the end, in MiB.
+    /// Each store's peak resident memory from the first write on, in MiB.
     pub resident_mib: [u64; STORES],
-    /// Keys of the namespace.
+    /// The number of keys in the namespace.
     pub keys: u64,
-    /// Writes that lost on a key that both sides wrote: listed, and pushed out of the list by its bound.
+    /// Losing writes to shared keys: the number in the conflict log, and the number evicted by its size limit.
     pub conflicts: (u64, u64),
 }
 
-/// Writes on both sides of a partition, heals it, and checks. `progress` gets every line for the reader.
+/// Writes on both sides of a partition, heals it, and checks convergence. `progress` receives each line of the report.
 ///
 /// # Errors
-/// A promise broke, or it could not be done; with the place where logs and data were kept.
+/// A check failed or the harness could not run. The path is the directory with the kept logs and data.
 pub async fn heal(
     options: &HealOptions,
     progress: &dyn Fn(String),
@@ -98,7 +98,7 @@ async fn on_cluster(
     ));
     let sides = write(options, cluster, &clients, &mut memory, progress).await?;
 
-    // What every replica has to have: all that the others accepted while they did not hear it.
+    // The target version vector: everything that any store accepted during the partition.
     let all = eventually(TIMEOUT, "every store reports its version vector", async || {
         let mut all = Vector::default();
         for replica in replicas(cluster).await.into_iter() {
@@ -156,7 +156,7 @@ async fn on_cluster(
     })
 }
 
-/// A client for each store, that knows no other one.
+/// One client pinned to each store.
 fn clients(cluster: &Testbed) -> Result<Vec<Client>, Error> {
     let endpoints = cluster.endpoints().into_iter();
     endpoints
@@ -171,7 +171,7 @@ fn clients(cluster: &Testbed) -> Result<Vec<Client>, Error> {
         .collect()
 }
 
-/// Makes the namespace, and waits until every store serves it.
+/// Creates the namespace and waits until every store serves it.
 async fn serve(clients: &[Client]) -> Result<(), Error> {
     let harness = |error| Error::because("no eventual namespace", error);
     clients[0].create_namespace(NAMESPACE, Some(Mode::Eventual), None).await.map_err(harness)?;
@@ -182,16 +182,16 @@ async fn serve(clients: &[Client]) -> Result<(), Error> {
     Ok(())
 }
 
-/// What a side wrote.
+/// The writes of one side of the partition.
 #[derive(Default)]
 struct Side {
     next: AtomicU64,
     acknowledged: AtomicU64,
-    /// Versions of its keys that the other side wrote, too, by their number.
+    /// The version of each write to a shared key, by record number.
     versions: parking_lot::Mutex<BTreeMap<u64, u64>>,
 }
 
-/// The key of a record of a side, and what it holds.
+/// The key and value of a side's record.
 fn record(side: usize, number: u64, value_bytes: usize) -> (String, Bytes) {
     let key = if number.is_multiple_of(SHARED) {
         format!("both/{number:010}")
@@ -203,7 +203,7 @@ fn record(side: usize, number: u64, value_bytes: usize) -> (String, Bytes) {
     (key, value.into())
 }
 
-/// Has both sides write all their records.
+/// Writes all records on both sides.
 async fn write(
     options: &HealOptions,
     cluster: &Testbed,
@@ -267,7 +267,7 @@ async fn write(
     Ok(sides)
 }
 
-/// What a store says of its own replica.
+/// Fetches a store's status of its own replica.
 async fn replica(cluster: &Testbed, store: usize) -> Result<ReplicaStatus, String> {
     let status = cluster.client_of(store).replication_status(NAMESPACE).await;
     let regions = status.map_err(|error| error.to_string())?;
@@ -282,7 +282,7 @@ async fn replicas(cluster: &Testbed) -> Vec<Result<ReplicaStatus, String>> {
     futures::future::join_all((0..STORES).map(|store| replica(cluster, store))).await
 }
 
-/// Up to which number the writes of each store are there.
+/// A version vector: the last sequence number of each origin.
 #[derive(Default)]
 struct Vector(BTreeMap<u32, u64>);
 
@@ -294,7 +294,7 @@ impl Vector {
         }
     }
 
-    /// Writes that a replica does not have.
+    /// The number of writes that a replica lacks.
     fn missing(&self, replica: &ReplicaStatus) -> u64 {
         let of = |(origin, last): (&u32, &u64)| {
             last.saturating_sub(replica.vector.get(origin).copied().unwrap_or(0))
@@ -311,7 +311,7 @@ fn lags(replicas: &[Result<ReplicaStatus, String>], all: &Vector) -> String {
     lags.collect::<Vec<_>>().join(" ")
 }
 
-/// One of the replicas, if all have everything and say the same.
+/// Returns the first replica if all have caught up to `all` and are equal.
 fn same(replicas: &[Result<ReplicaStatus, String>], all: &Vector) -> Result<ReplicaStatus, String> {
     let replicas: Vec<&ReplicaStatus> = replicas
         .iter()
@@ -336,7 +336,7 @@ fn same(replicas: &[Result<ReplicaStatus, String>], all: &Vector) -> Result<Repl
     Ok(first.clone())
 }
 
-/// Reads all keys at a store. Their number, if each holds what was acknowledged.
+/// Scans a store and checks that every key has its acknowledged value. Returns the number of keys.
 async fn read(
     client: &Client,
     options: &HealOptions,
@@ -348,7 +348,7 @@ async fn read(
     };
     let mut entries = client.scan(NAMESPACE, scan);
     let versions: Vec<_> = sides.iter().map(|side| side.versions.lock().clone()).collect();
-    // In the order of keys: those of both sides, "ready", those of one, those of the other.
+    // Expected key order: shared keys, "ready", side 1's keys, side 2's keys.
     let shared = (0..options.records).step_by(SHARED as usize);
     let shared = shared.map(|number| {
         let winner = usize::from(versions[1].get(&number) > versions[0].get(&number));

@@ -158,7 +158,7 @@ async fn chaos(args: Run) -> Result<bool, Error> {
                 summary.rounds(),
                 summary.skipped()
             );
-            // Nothing injected is nothing proven.
+            // A run that injected no fault proves nothing.
             summary.rounds() > 0
         }
         Ended::Broken { error, kept } => {

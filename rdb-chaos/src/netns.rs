@@ -7,25 +7,24 @@ use crate::run_dir::{bridge, command, namespace};
 use rdb_testkit::Error;
 use std::net::SocketAddr;
 
-/// Of every store, in its own namespace.
+/// Every store uses the same ports, each in its own network namespace.
 const PORT: u16 = 50051;
 const HTTP_PORT: u16 = 50052;
-/// Nobody's: locally administered.
+/// An unused, locally administered MAC address.
 const NOBODY: &str = "02:00:00:00:de:ad";
 
-/// The namespaces; removed when this is dropped.
+/// A set of bridged network namespaces, removed on drop.
 pub struct Namespaces {
     count: usize,
-    /// `10.213.N`.
+    /// The subnet prefix, `10.213.N`.
     net: String,
 }
 
 impl Namespaces {
-    /// Makes them.
+    /// Creates `count` namespaces and their bridge.
     ///
     /// # Errors
-    ///
-    /// Why it cannot be done here: not root, no iproute2, a kernel without bridges.
+    /// The process is not root, iproute2 is missing, or the kernel lacks bridges.
     pub fn make(count: usize) -> Result<Namespaces, String> {
         if !rustix::process::geteuid().is_root() {
             return Err("network namespaces need root".to_owned());
@@ -36,7 +35,7 @@ impl Namespaces {
             .map(|turn| format!("10.213.{}", turn % 256))
             .find(|net| !used.contains(&format!(" {net}.")))
             .ok_or("every network 10.213.N.0/24 is in use")?;
-        // From here on dropped, and so removed, whatever fails.
+        // Construct this first, so that its drop cleans up if `connect` fails.
         let namespaces = Namespaces { count, net };
         namespaces.connect()?;
         Ok(namespaces)
@@ -60,12 +59,12 @@ impl Namespaces {
         Ok(())
     }
 
-    /// Where clients and stores dial a store.
+    /// A store's gRPC address, for clients and other stores.
     pub fn addr(&self, store: usize) -> SocketAddr {
         self.at(store, PORT)
     }
 
-    /// Where probes dial it.
+    /// A store's HTTP address, for probes.
     pub fn http_addr(&self, store: usize) -> SocketAddr {
         self.at(store, HTTP_PORT)
     }
@@ -77,16 +76,15 @@ impl Namespaces {
         SocketAddr::from(([next(), next(), next(), store as u8 + 1], port))
     }
 
-    /// What makes a process run in the namespace of a store.
+    /// The command prefix that runs a process in a store's namespace.
     pub fn wrapper(&self, store: usize) -> Vec<String> {
         vec!["nsenter".to_owned(), format!("--net=/run/netns/{}", namespace(store))]
     }
 
-    /// Packets of `from` to `to` are lost.
+    /// Drops all packets from `from` to `to`.
     ///
     /// # Errors
-    ///
-    /// What `ip` said.
+    /// The `ip` command fails.
     pub fn block(&self, from: usize, to: usize) -> Result<(), Error> {
         let (namespace, ip) = (namespace(from), self.at(to, 0).ip());
         command(&format!(
@@ -96,11 +94,10 @@ impl Namespaces {
         .map_err(Error::Harness)
     }
 
-    /// No packets are lost any more.
+    /// Unblocks every link.
     ///
     /// # Errors
-    ///
-    /// What `ip` said.
+    /// The `ip` command fails.
     pub fn heal(&self) -> Result<(), Error> {
         for from in 0..self.count {
             let namespace = namespace(from);
@@ -113,7 +110,7 @@ impl Namespaces {
 
 impl Drop for Namespaces {
     fn drop(&mut self) {
-        // The cables go with their ends.
+        // Deleting a namespace also deletes its veth pair.
         for store in 0..self.count {
             let _ = command(&format!("ip netns del {}", namespace(store)));
         }

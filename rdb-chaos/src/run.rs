@@ -21,31 +21,31 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Writes that are acknowledged before a fault and after its healing.
+/// The number of acknowledged writes to wait for before a fault and after healing it.
 const CALM_WRITES: usize = 60;
-/// A store that serves answers a scan at once; the rest is for a busy machine.
+/// The scan timeout. A serving store responds at once; the margin is for a busy machine.
 const SCAN: Duration = Duration::from_secs(30);
 
-/// What to run.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct RunOptions {
-    /// Everything that is drawn is drawn from this.
+    /// The seed of all random choices.
     pub seed: u64,
     /// Kinds of faults to choose from.
     pub kinds: Vec<Kind>,
-    /// No freeze or partition lasts longer.
+    /// The maximum duration of a freeze or partition.
     pub longest: Duration,
-    /// No round begins later than this after the start.
+    /// No round starts after this much time.
     pub time: Option<Duration>,
-    /// No more rounds than this, the skipped ones included.
+    /// The maximum number of rounds, including skipped ones.
     pub rounds: Option<u32>,
-    /// The limits are that many times the targets.
+    /// Timeouts as a multiple of the recovery targets.
     pub timeout_factor: u32,
-    /// On what.
+    /// The testbed to run on.
     pub cluster: TestbedOptions,
 }
 
-/// The load of a run: enough to see, little enough to be checked.
+/// The strong workload: heavy enough to expose bugs, and light enough to check.
 pub fn load_options(seed: u64) -> WorkloadOptions {
     WorkloadOptions {
         pinned: 3,
@@ -56,8 +56,8 @@ pub fn load_options(seed: u64) -> WorkloadOptions {
     }
 }
 
-/// The load on an eventual namespace, or on one that is eventual now and then: a caller for each store, which knows no other
-/// one and puts each key once. So every store has something to tell the others, and nothing replaces what was acknowledged.
+/// The workload for an eventual or switching namespace. Each store has one pinned client, which writes each key once.
+/// So every store has writes to replicate, and no acknowledged value is overwritten.
 pub fn eventual_options(namespace: &str, seed: u64) -> WorkloadOptions {
     WorkloadOptions {
         clients: 0,
@@ -73,7 +73,7 @@ pub fn eventual_options(namespace: &str, seed: u64) -> WorkloadOptions {
 const EVENTUAL: &str = "eventual";
 const SWITCHED: &str = "switched";
 
-/// What goes on beside the faults.
+/// The workloads that run during the faults.
 struct Loads {
     strong: Load,
     eventual: Load,
@@ -82,36 +82,37 @@ struct Loads {
     bank: Transfers,
 }
 
-/// What came of a run.
+/// The outcome of a run.
 #[derive(Debug)]
 pub enum Ended {
-    /// Everything held.
+    /// Every check passed.
     Held(Summary),
-    /// Something did not.
+    /// A check failed, or the harness could not run.
     Broken {
-        /// What, and in which round.
+        /// The failure, with its round.
         error: Error,
-        /// Logs, data and the history, if there was a cluster.
+        /// The directory with the logs, data and history, if a cluster was started.
         kept: Option<PathBuf>,
     },
 }
 
-/// The times of a run.
+/// Round counts and worst recovery times for each kind of fault.
 #[derive(Debug, Default)]
 pub struct Summary {
     kinds: BTreeMap<&'static str, Times>,
 }
 
-/// Of one kind of fault.
+/// The statistics of one kind of fault.
 #[derive(Clone, Debug, Default)]
 struct Times {
     rounds: u32,
     skipped: u32,
-    /// Writes again after the beginning, after healing; all stores ready after healing.
+    /// Worst times until writes resume after injection, until they resume after healing, and until all stores are ready
+    /// after healing.
     during: Option<Duration>,
     after: Duration,
     ready: Duration,
-    /// Rounds in which a target was missed (and the limit kept).
+    /// Rounds that missed a target but met the timeout.
     slow: u32,
 }
 
@@ -121,7 +122,7 @@ impl Summary {
         self.kinds.values().map(|times| times.rounds).sum()
     }
 
-    /// Rounds that could not be done here.
+    /// Rounds skipped because this machine does not support the fault.
     pub fn skipped(&self) -> u32 {
         self.kinds.values().map(|times| times.skipped).sum()
     }
@@ -157,7 +158,7 @@ impl fmt::Display for Summary {
     }
 }
 
-/// Runs. `progress` gets every line for the reader.
+/// Runs the fault schedule. `progress` receives each line of the report.
 pub async fn run(options: &RunOptions, progress: &dyn Fn(String)) -> Ended {
     let mut summary = Summary::default();
     match on_cluster(options, &mut summary, progress).await {
@@ -178,7 +179,7 @@ async fn on_cluster(
     let loads = Loads::start(&cluster, options.seed).await;
     let loads = loads.map_err(|error| (error, None))?;
     let held = rounds(options, &mut cluster, &loads, summary, progress).await;
-    // No mode changes while what was seen is checked.
+    // Stop switching modes before the histories are checked.
     let switches = match held {
         Ok(()) => {
             async { Ok(format!("{}\n{}", loads.switching.stop().await?, loads.bank.stop().await?)) }
@@ -224,7 +225,7 @@ impl Loads {
         })
     }
 
-    /// Makes an eventual namespace, and has it written.
+    /// Creates an eventual namespace and starts a workload on it.
     async fn eventual(cluster: &Testbed, namespace: &str, seed: u64) -> Result<Load, Error> {
         let options = eventual_options(namespace, seed);
         let client = cluster.client_of(0);
@@ -244,7 +245,7 @@ async fn rounds(
     let mut schedule = Schedule::new(options.seed, &options.kinds, options.longest);
     let (started, mut round) = (Instant::now(), 0);
 
-    // Also when the first faults are skipped: there is something to judge.
+    // Ensure that there is a history to check, even if the first faults are skipped.
     loads.strong.more(2 * CALM_WRITES).await?;
     loads.switching.more(2).await?;
     loop {
@@ -278,7 +279,7 @@ async fn rounds(
     }
 }
 
-/// A fault from its beginning until everything is as it was; what there is to tell of it.
+/// Injects a fault, heals it and waits for full recovery. Returns the round's report.
 async fn one_round(
     options: &RunOptions,
     fault: &mut dyn Fault,
@@ -339,7 +340,7 @@ async fn one_round(
         line(&mut report, &format!("calls that failed meanwhile: {}", failed.join(", ")));
     }
 
-    // Whatever was acknowledged by now is at every store.
+    // Every store must have every write acknowledged so far.
 
     for (store, reader) in (1..).zip(&readers(ctx.cluster, ctx.load)?) {
         let lost = eventually(SCAN, "a scan of what was acknowledged", async || {
@@ -354,7 +355,7 @@ async fn one_round(
     }
     converged(ctx.cluster, ctx.eventual).await?;
     loads.bank.more(5).await?;
-    // What the fault interrupted, and one to the other mode.
+    // Wait for the switch that the fault interrupted, and for one in the other direction.
     loads.switching.more(2).await?;
     converged(ctx.cluster, &loads.switched).await?;
     for store in 0..STORES {
@@ -370,7 +371,7 @@ async fn one_round(
     Ok(report)
 }
 
-/// A line below the head of a round.
+/// Appends an indented line to a round's report.
 fn line(report: &mut String, text: &str) {
     if !report.is_empty() {
         report.push('\n');
@@ -402,7 +403,7 @@ async fn final_checks(
     Ok(format!("{report}; {switches}\nreplicas: {replicas}"))
 }
 
-/// The history, a call a line, for whoever looks into a violation.
+/// Writes the history to `history.txt`, one call per line, for debugging a violation.
 pub(crate) fn write_history(loaded: &History, dir: &Path) {
     let mut text = String::from("# invoked_ns returned_ns process key operation: outcome\n");
     for call in loaded.recorder.calls() {
@@ -413,6 +414,6 @@ pub(crate) fn write_history(loaded: &History, dir: &Path) {
             call.invoked_ns, call.process, call.key, call.op, call.outcome
         );
     }
-    // It is a help; the verdict is report without it.
+    // Best effort: the verdict is reported even without the file.
     let _ = fs::write(dir.join("history.txt"), text);
 }

@@ -19,14 +19,13 @@ pub struct RunDir {
 }
 
 impl RunDir {
-    /// Makes it: `parent/flaredb-chaos-PID`. Removes what dead runs left there and in the network.
+    /// Creates `parent/flaredb-chaos-PID-N`. First removes the directories and network devices of dead runs.
     ///
     /// # Errors
-    ///
-    /// When it cannot be made.
+    /// The directory cannot be created.
     pub fn make(parent: &Path) -> Result<RunDir, Error> {
         sweep(parent);
-        // Several clusters of one run (the control) follow each other.
+        // One process may start several clusters in sequence, as `control` does.
         let path = (0..)
             .map(|turn| parent.join(format!("{DIR}{}-{turn}", std::process::id())))
             .find(|path| !path.exists())
@@ -39,12 +38,12 @@ impl RunDir {
         Ok(RunDir { path, keep: false })
     }
 
-    /// Where it is.
+    /// The directory's path.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// It stays.
+    /// Keeps the directory after drop.
     pub fn keep(&mut self) {
         self.keep = true;
     }
@@ -53,7 +52,7 @@ impl RunDir {
 impl Drop for RunDir {
     fn drop(&mut self) {
         if !self.keep && !std::thread::panicking() {
-            // What is left is in a place for temporary files.
+            // Best effort: any leftovers are in a temporary directory.
             let _ = fs::remove_dir_all(&self.path);
         }
     }
@@ -64,12 +63,12 @@ pub(crate) fn namespace(store: usize) -> String {
     format!("{NAMESPACE}{}-{}", std::process::id(), store + 1)
 }
 
-/// The bridge of this process; a name of a network device has 15 characters at most.
+/// The name of this process's bridge. Network device names are limited to 15 characters.
 pub(crate) fn bridge() -> String {
     format!("{BRIDGE}{}", std::process::id())
 }
 
-/// Runs a command; an error is what it said.
+/// Runs a command. Returns its stdout, or its stderr as the error.
 pub(crate) fn command(line: &str) -> Result<String, String> {
     let words: Vec<&str> = line.split_whitespace().collect();
     let Some((program, args)) = words.split_first() else {
@@ -88,9 +87,9 @@ pub(crate) fn command(line: &str) -> Result<String, String> {
     }
 }
 
-/// Removes what dead runs left behind. What cannot be removed is in nobody's way: names differ.
+/// Removes the leftovers of dead runs. Failures are harmless, because each run uses its own names.
 fn sweep(parent: &Path) {
-    // Nobody but root made any, and nobody else can remove them.
+    // Only root can create or remove namespaces.
     for name in command("ip netns list").unwrap_or_default().lines() {
         let name = name.split(' ').next().unwrap_or_default();
         let owner = name.strip_prefix(NAMESPACE).and_then(|rest| rest.split('-').next());
@@ -123,15 +122,13 @@ fn sweep(parent: &Path) {
     }
 }
 
-/// The file that says why a directory was kept: such a one is its reader's to remove.
+/// The file that records why a directory was kept. `sweep` leaves such directories for the user to remove.
 pub(crate) const KEPT: &str = "WHY";
 
-/// Whether this is the directory of a run that is over.
 fn owner_is_dead(dir: &str) -> bool {
     dir.strip_prefix(DIR).and_then(|rest| rest.split('-').next()).is_some_and(is_dead)
 }
 
-/// Whether this is the id of a process that is gone.
 fn is_dead(pid: &str) -> bool {
     pid.parse::<u32>().is_ok_and(|pid| !Path::new(&format!("/proc/{pid}")).exists())
 }
@@ -156,7 +153,7 @@ mod tests {
     #[test]
     fn what_a_dead_run_left_is_removed_and_what_is_kept_or_in_use_is_not() {
         let parent = tempfile::tempdir().unwrap();
-        // Beyond the largest process id of Linux.
+        // Larger than any Linux process id.
         let [dead, kept] = [DIR, DIR].map(|prefix| format!("{prefix}4194999"));
         let (dead, kept) = (parent.path().join(dead), parent.path().join(kept + "-1"));
         let used = parent.path().join(format!("{DIR}{}-7", std::process::id()));

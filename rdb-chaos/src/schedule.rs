@@ -6,7 +6,7 @@ use crate::faults::{Fault, Kind};
 use rdb_testkit::rng::Rng;
 use std::time::Duration;
 
-/// Faults without end.
+/// An endless sequence of faults.
 pub struct Schedule {
     rng: Rng,
     kinds: Vec<Kind>,
@@ -15,7 +15,7 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Of these kinds (at least one), each lasting no longer than `longest` where that is open.
+    /// Creates a schedule of `kinds`, which must not be empty. `longest` caps the faults whose duration is adjustable.
     pub fn new(seed: u64, kinds: &[Kind], longest: Duration) -> Schedule {
         Schedule { rng: Rng::new(seed), kinds: kinds.to_vec(), deck: Vec::new(), longest }
     }
@@ -30,7 +30,7 @@ impl Iterator for Schedule {
             self.rng.shuffle(&mut self.deck);
         }
         let kind = self.deck.pop()?;
-        // Rng of its own: how much a fault draws changes nothing for the next.
+        // Each fault gets its own RNG, so the number of values it draws does not affect later faults.
         let mut rng = Rng::new(self.rng.draw());
         Some((kind, kind.make(&mut rng, self.longest)))
     }

@@ -2,7 +2,7 @@
 //!
 //! A write that is lost, applied twice or based on a stale read changes the total.
 
-/// What the transferring clients observed.
+/// The observations of the transferring clients.
 #[derive(Debug, Clone, Default)]
 pub struct Ledger {
     /// Completed transfers.

@@ -4,71 +4,70 @@
 
 use std::fmt::{self, Debug};
 
-/// What one replica said about itself.
+/// One replica's digest and contents.
 #[derive(Debug, Clone)]
 pub struct Replica<D, K, V> {
-    /// Its name in the report.
+    /// The name in the report.
     pub name: String,
-    /// Its digest, or why there is none. Digests can be compared only at an equal index or cut: put
-    /// that into `D`, as in `(applied_index, digest)`, and a difference there is a difference.
+    /// The digest, or the error from fetching it. Digests are comparable only at the same index or version vector.
+    /// Include that in `D`, as in `(applied_index, digest)`, so that a mismatch there also fails.
     pub digest: Result<D, String>,
-    /// Everything it holds, in the order of keys, or why that could not be read.
+    /// All records in key order, or the error from the scan.
     pub scan: Result<Vec<(K, V)>, String>,
 }
 
-/// One reason not to call the replicas equal.
+/// A reason why the replicas do not count as equal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Problem {
     /// Fewer than two replicas: nothing was compared.
     NothingToCompare {
-        /// How many there were.
+        /// The number of replicas.
         replicas: usize,
     },
-    /// A replica could not be asked.
+    /// A replica could not be read.
     Unreadable {
-        /// Its name.
+        /// The replica's name.
         replica: String,
-        /// What could not be had: its digest or its scan.
+        /// The missing part: `digest` or `scan`.
         what: &'static str,
-        /// What it answered instead.
+        /// The error.
         why: String,
     },
-    /// A scan whose keys do not ascend: the store is damaged, or the scan.
+    /// A scan's keys are not strictly ascending, so the store or the scan is corrupt.
     Unordered {
-        /// Its name.
+        /// The replica's name.
         replica: String,
-        /// The key that does not come after the one before it.
+        /// The first key that is out of order.
         key: String,
     },
     /// Two digests differ.
     Digests {
-        /// The replica compared with: the first that could be asked.
+        /// The reference replica: the first with a digest.
         first: String,
-        /// The one that differs.
+        /// The replica that differs.
         second: String,
-        /// What they are.
+        /// The digests of `first` and `second`.
         digests: [String; 2],
     },
     /// Two scans differ.
     Scans {
-        /// The replica compared with: the first that could be asked.
+        /// The reference replica: the first with a valid scan.
         first: String,
-        /// The one that differs.
+        /// The replica that differs.
         second: String,
-        /// In how many keys.
+        /// The number of keys that differ.
         keys: usize,
         /// The smallest of these keys.
         key: String,
-        /// What each holds there; `None`: nothing.
+        /// Each replica's value for `key`, or `None` if it is absent.
         values: [Option<String>; 2],
     },
 }
 
-/// Compares every replica with the first one that could be asked.
+/// Compares every replica with the first readable one.
 ///
 /// # Errors
-///
-/// Every reason not to call them equal, at least one.
+/// All the problems found. The list is never empty.
 pub fn check<D, K, V>(replicas: &[Replica<D, K, V>]) -> Result<(), Vec<Problem>>
 where
     D: PartialEq + Debug,
@@ -141,7 +140,7 @@ where
     let mut keys = 0;
     let mut smallest = None;
     loop {
-        // The smaller key comes next; where both scans have it, from both.
+        // Advance the scan with the smaller key, or both if the keys are equal.
         let (left, right) = match (a.peek(), b.peek()) {
             (None, None) => break,
             (Some(left), Some(right)) if left.0 == right.0 => (a.next(), b.next()),
@@ -243,7 +242,7 @@ mod tests {
 
     #[test]
     fn scans_that_differ_under_equal_digests_are_found() {
-        // left, right -> keys that differ, the smallest, what each holds there
+        // Each case: the two scans, then the number of differing keys, the smallest one, and its two values.
         type Case = (&'static [(&'static str, u64)], &'static [(&'static str, u64)]);
         type Expected = (usize, &'static str, [Option<&'static str>; 2]);
         let table: [(Case, Expected); 6] = [

@@ -3,24 +3,23 @@
 
 use std::fmt;
 
-/// How far a counter is off.
+/// A final value outside the allowed range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Violation {
-    /// The sum of the increments that were acknowledged: the least it may be.
+    /// The sum of the acknowledged increments, which is the lower bound.
     pub acknowledged: u64,
-    /// The sum of those of unknown outcome: so much more it may be.
+    /// The sum of the increments with unknown outcome. The value may exceed the lower bound by this much.
     pub unknown: u64,
-    /// What it was found at.
+    /// The counter's final value.
     pub found: u64,
 }
 
-/// Judges the value `found` after all increments ended.
+/// Checks the value `found` after all increments have ended.
 ///
 /// # Errors
-///
-/// Acknowledged increments are missing, or some counted twice.
+/// Acknowledged increments are missing, or some were counted twice.
 pub fn check(acknowledged: u64, unknown: u64, found: u64) -> Result<(), Violation> {
-    // Saturated, the upper bound is beyond what can be found anyway.
+    // Saturating is safe: `found` cannot exceed `u64::MAX`.
     let most = acknowledged.saturating_add(unknown);
     if (acknowledged..=most).contains(&found) {
         Ok(())

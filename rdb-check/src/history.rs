@@ -2,29 +2,29 @@
 
 use std::fmt;
 
-/// A value of a register, named by a number. Whoever records a history maps the bytes it writes to
-/// numbers; histories say most when every write has a number of its own.
+/// A register value. The recorder of a history maps the bytes that it writes to numbers. Checking is most effective
+/// when every write has a unique number.
 pub type Value = u64;
 
-/// What a call asked of its register. An absent key is a register that holds `None`.
+/// An operation on a register. An absent key is a register that holds `None`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Op {
-    /// Return what the register holds.
+    /// Returns the register's value.
     Read,
-    /// Make it hold this value.
+    /// Sets the register.
     Write(Value),
-    /// Make it hold `to`, if it holds `from`.
+    /// Sets the register to `to` if it holds `from`.
     Cas {
-        /// What the register has to hold; `None`: the key has to be absent.
+        /// The expected value. `None` requires the key to be absent.
         from: Option<Value>,
-        /// What it holds afterwards.
+        /// The new value.
         to: Value,
     },
-    /// Make it hold nothing.
+    /// Clears the register.
     Delete,
 }
 
-/// How a call ended, as far as its caller can know.
+/// A call's outcome, as its client observed it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Outcome {
     /// The read returned this.
@@ -33,7 +33,7 @@ pub enum Outcome {
     Done,
     /// The compare-and-swap was not applied, *and* the register did not hold `from` at that point.
     CasLost,
-    /// Certainly not applied (refused, say). It tells nothing else, and is ignored.
+    /// Definitely not applied, for example because it was rejected. The checker ignores the call.
     NotApplied,
     /// May take effect at any time after its invocation, also after the call returned, or never:
     /// timed out, connection lost, or still running when the recording ended.
@@ -43,25 +43,23 @@ pub enum Outcome {
 /// One call of one client, from invocation to return.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Call {
-    /// Which client made it. Only for the reader of an explanation: real-time order is what counts.
+    /// The client that made the call. Used only in explanations; the checker uses real-time order.
     pub process: u64,
-    /// Which register. Two keys must never share a number, or their histories are mixed up.
+    /// The register. Two keys must never share a number, or their histories would be mixed.
     pub key: u64,
-    /// What it asked for.
+    /// The requested operation.
     pub op: Op,
-    /// When it was invoked, in nanoseconds of any monotonic clock that all calls share.
+    /// The invocation time, in nanoseconds on a monotonic clock that all calls share.
     pub invoked_ns: u64,
-    /// When it returned, by the same clock; `None`: not before the recording ended. Meaningless when
-    /// the outcome is [`Outcome::Unknown`]. A call returning at the very instant at which another
-    /// is invoked counts as concurrent with it.
+    /// The return time on the same clock, or `None` if the recording ended first. Ignored when the outcome is
+    /// [`Outcome::Unknown`]. A call that returns at the instant when another is invoked is concurrent with it.
     pub returned_ns: Option<u64>,
-    /// How it ended.
+    /// The observed outcome.
     pub outcome: Outcome,
 }
 
 impl Call {
-    /// Says what is wrong with a call that no client can have made: an outcome that its operation
-    /// does not have, or a return before the invocation.
+    /// Rejects an impossible call: an outcome that its operation cannot have, or a return before the invocation.
     pub(crate) fn validate(&self) -> Result<(), String> {
         let possible = match (self.op, self.outcome) {
             (_, Outcome::NotApplied | Outcome::Unknown) => true,
@@ -82,7 +80,7 @@ impl Call {
     }
 }
 
-/// Writes a register's content for a reader: the number, or `nil`.
+/// Displays a register's value: the number, or `nil`.
 pub(crate) struct Held(pub(crate) Option<Value>);
 
 impl fmt::Display for Held {

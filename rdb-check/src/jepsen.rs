@@ -21,36 +21,36 @@ use std::path::Path;
 
 use crate::history::{Call, Op, Outcome, Value};
 
-/// Why a log could not be read.
+/// An error from reading a log.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The file could not be read, or is not text.
     #[error("{file}: cannot be read: {source}")]
     Read {
-        /// As the caller named it.
+        /// The file name that the caller gave.
         file: String,
-        /// What the system said.
+        /// The I/O error.
         source: io::Error,
     },
     /// A line is not an event, or an event that cannot follow those before it.
     #[error("{file}:{line}: {what}")]
     Line {
-        /// As the caller named it.
+        /// The file name that the caller gave.
         file: String,
-        /// The first line is 1.
+        /// The line number, starting at 1.
         line: u64,
-        /// What is wrong with the line.
+        /// A description of the problem.
         what: String,
     },
-    /// No event at all: a log that was cut to nothing must not pass as a good history.
+    /// The log has no events. A log that was truncated to nothing must not pass as a valid history.
     #[error("{file}: holds no event; a history in Jepsen's log format was expected")]
     Empty {
-        /// As the caller named it.
+        /// The file name that the caller gave.
         file: String,
     },
 }
 
-/// Reads a log file: [`parse`].
+/// Reads a log file and passes it to [`parse`].
 pub fn read_file(path: &Path) -> Result<Vec<Call>, Error> {
     let file = path.display().to_string();
     match fs::read_to_string(path) {
@@ -59,16 +59,14 @@ pub fn read_file(path: &Path) -> Result<Vec<Call>, Error> {
     }
 }
 
-/// Reads the text of a log of one register, which gets the key 0. `file` is for error messages.
+/// Parses the log of one register, which gets key 0. `file` is used in error messages.
 ///
-/// Times are line numbers. `:fail :cas [from to]` lost, as the register did not hold `from`;
-/// another `:fail` (`:fail :read :timed-out`) says only that nothing was applied. `:info`, and a
-/// call that never ended, are unknown.
+/// Line numbers serve as times. `:fail :cas [from to]` means that the register did not hold `from`. Any other `:fail`,
+/// such as `:fail :read :timed-out`, means only that nothing was applied. `:info` and calls that never complete have an
+/// unknown outcome.
 ///
 /// # Errors
-///
-/// On the first line that is not an event, completes no call, or completes another than the one
-/// its process has in flight.
+/// The first line that is not an event, or that does not match its process's call in flight.
 pub fn parse(file: &str, text: &str) -> Result<Vec<Call>, Error> {
     let mut calls: Vec<Call> = Vec::new();
     let mut open: HashMap<u64, usize> = HashMap::new();
@@ -120,7 +118,7 @@ fn apply(
         Kind::Ok if call.op == Op::Read => Outcome::Read(content(value)?),
         Kind::Ok if repeats() => Outcome::Done,
         Kind::Fail if repeats() && matches!(call.op, Op::Cas { .. }) => Outcome::CasLost,
-        // `:fail` with a reason, or of a read or write: it was not applied, and nothing is known.
+        // A `:fail` with a reason, or of a read or write, was not applied and reveals nothing about the register.
         Kind::Fail if repeats() || value.starts_with(':') => Outcome::NotApplied,
         Kind::Info if repeats() || value.starts_with(':') => Outcome::Unknown,
         _ => {
@@ -196,7 +194,7 @@ fn name_of(op: Op) -> &'static str {
     }
 }
 
-/// What an invocation asks for.
+/// Parses the operation of an invocation.
 fn invoked_op(function: &str, value: &str) -> Result<Op, String> {
     match function {
         ":read" if value == "nil" || value.is_empty() => Ok(Op::Read),
