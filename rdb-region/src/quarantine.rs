@@ -18,10 +18,10 @@ use rdb_proto::raft::{ConflictRow, OriginEntry, RegionDescriptor};
 use rdb_storage::{Family, KeyRange, StorageError, View, WriteBatch};
 use rdb_types::{GlobalKey, NamespaceId, Record, RegionId, Timestamp, VersionVector};
 
-/// Bytes of rows in one batch, at most one row more.
+/// A batch holds this many bytes of rows, plus at most one row.
 const BATCH_BYTES: usize = 4 << 20;
 
-/// Why a write is in the list.
+/// The reason recorded with each quarantined write.
 const REASON: &str =
     "it was not exchanged before a switch to strong or a removal went ahead without this store";
 
@@ -30,12 +30,12 @@ pub(crate) struct FenceScan {
     region: RegionId,
     namespace: NamespaceId,
     fence: VersionVector,
-    /// What is still to be looked through: entries of logs, and records. The last one first.
+    /// Origin log and record ranges still to scan, taken from the end.
     left: Vec<(Family, KeyRange)>,
 }
 
 impl FenceScan {
-    /// A walk at its beginning. `own` is the namespace as it is on disk.
+    /// Starts a scan. `own` is the namespace's state on disk.
     pub(crate) fn new(
         descriptor: &RegionDescriptor,
         namespace: NamespaceId,
@@ -47,7 +47,8 @@ impl FenceScan {
         held.join(&own.partial);
         let beyond = || held.iter().filter(|(origin, last)| *last > fence.get(*origin));
         let mut left = Vec::new();
-        // Where a log is shorter than that, or a copy brought records without one, the records tell the rest.
+        // Scan the records too if a log was truncated beyond the fence, or if a sync brought records without log
+        // entries.
         if beyond().any(|(origin, _)| own.truncated.get(origin) > fence.get(origin))
             || !own.partial.is_empty()
         {
@@ -55,7 +56,7 @@ impl FenceScan {
                 start: GlobalKey::namespace_start(namespace),
                 end: GlobalKey::namespace_end(namespace),
             };
-            // Numbers of another region's logs say nothing here.
+            // Sequence numbers from another region's logs are meaningless here.
             left.push((Family::Data, rows::intersect(descriptor, &whole)));
         }
         left.extend(beyond().map(|(origin, last)| {
@@ -66,10 +67,10 @@ impl FenceScan {
         FenceScan { region, namespace, fence, left }
     }
 
-    /// The next rows for the list; `None` behind the last one.
+    /// Returns the next batch of rows for the list, or `None` at the end.
     ///
     /// # Errors
-    /// Reading failed, or what was read is damaged.
+    /// Reading failed, or the data is corrupt.
     pub(crate) fn next_batch(
         &mut self,
         view: &dyn View,
@@ -135,23 +136,22 @@ impl FenceScan {
 
 /// Checks quarantined writes against the installed snapshot.
 pub(crate) struct SnapshotCheck {
-    /// What is still to be looked through.
+    /// The range still to check.
     left: Option<KeyRange>,
     region: RegionId,
     namespace: NamespaceId,
 }
 
 impl SnapshotCheck {
-    /// A look at its beginning.
     pub(crate) fn new(region: RegionId, namespace: NamespaceId) -> SnapshotCheck {
         SnapshotCheck { left: Some(layout::all_untold(region, namespace)), region, namespace }
     }
 
-    /// Takes writes off the list that the copy holds under the same stamp, and notes with the others what stands in
-    /// their place; some at a time, `None` behind the last one.
+    /// Returns the next batch, or `None` at the end. It releases writes that the snapshot holds with the same
+    /// timestamp, and records the winning write in the other rows.
     ///
     /// # Errors
-    /// Reading failed, or what was read is damaged.
+    /// Reading failed, or the data is corrupt.
     pub(crate) fn next_batch(
         &mut self,
         view: &dyn View,
@@ -168,7 +168,7 @@ impl SnapshotCheck {
                 return Ok(Some(batch));
             }
             bytes += at.len() + stored.len();
-            // The mark of an earlier build says nothing that could be compared.
+            // An earlier build wrote empty markers, which have nothing to compare.
             if stored.is_empty() {
                 continue;
             }

@@ -10,16 +10,16 @@ use bytes::Bytes;
 use rdb_storage::{Family, StorageError, View};
 use rdb_types::{Epoch, GlobalKey, Record, RegionId, Timestamp};
 
-/// The note of a removal.
+/// Encodes a removal marker.
 pub fn note((epoch, stamp): (Epoch, Timestamp)) -> Bytes {
     [epoch.0.to_be_bytes(), stamp.0.to_be_bytes()].concat().into()
 }
 
-/// The epoch in which a key was removed under which nothing counts, or the last in which it may have been, and the stamp
-/// of what removed it. `None`: it is not noted; what went without a note, [`NamespaceState::removed_in`] tells.
+/// For a key without a live record, returns the latest epoch in which it may have been removed and the timestamp of the
+/// removal. Returns `None` if there is no marker; [`NamespaceState::removed_in`] covers unmarked removals.
 ///
 /// # Errors
-/// The disk does not give the row, or not what was written.
+/// Reading failed, or the row is corrupt.
 pub fn removed_in(
     view: &dyn View,
     region: RegionId,
@@ -31,7 +31,7 @@ pub fn removed_in(
             let what = format!("a dead record of region {region}");
             StorageError::corruption(what, error.to_string())
         })?;
-        // It died in the time that the last seal has ended, or before, and is not swept yet.
+        // The record died no later than the period that the last seal ended, and is not swept yet.
         return Ok(Some((state.before_last_seal(), dead.stamp)));
     }
     let Some(note) = view.get(Family::Expiry, &layout::removed(region, global))? else {

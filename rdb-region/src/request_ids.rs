@@ -16,35 +16,35 @@ use rdb_storage::{Family, StorageError, View, WriteBatch};
 use rdb_types::{NamespaceId, Reason, RegionId, RequestId, Timestamp};
 use xxhash_rust::xxh3::Xxh3;
 
-/// Ids in one generation at most. Some 70 bytes each on disk; two generations are kept.
+/// Maximum ids per generation. Each takes about 70 bytes on disk, and two generations are kept.
 pub(crate) const MAX_IDS_PER_GENERATION: u64 = 4_000_000;
 
 /// The state of the request-id table, stored in the region's row.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct IdTable {
-    /// Number of the current generation; the one before it is kept too.
+    /// Number of the current generation. The previous one is also kept.
     pub generation: u64,
-    /// Unix milliseconds (of stamps) at which the current one began.
+    /// Start of the current generation, in Unix milliseconds taken from HLC timestamps.
     pub started_ms: u64,
-    /// Ids in the current one.
+    /// Number of ids in the current generation.
     pub count: u64,
-    /// An id that was made at or before this time may have been forgotten.
+    /// Ids created at or before this time may have expired.
     pub forgotten_through_ms: u64,
 }
 
-/// The rows that a batch under way adds to the table, by their keys.
+/// The rows that the current batch adds to the table, by key.
 pub type FreshIds = foldhash::HashMap<Bytes, raft::RequestIdRow>;
 
-/// What is known about an id.
+/// The result of a request id lookup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Known {
     /// Not seen: the write is new.
     New,
-    /// Answered before, for the same request.
+    /// The same request was already applied, with this result.
     Answered(Applied),
 }
 
-/// What a write asks for, in 64 bits: tells a repeat from a second use of the same id.
+/// Hashes a write to 64 bits, to distinguish a retry from a reuse of the id for another write.
 pub fn fingerprint(op: &raft::WriteOp) -> u64 {
     let mut hash = Xxh3::new();
     hash.update(&(op.kind as u64).to_le_bytes());
@@ -59,15 +59,15 @@ pub fn fingerprint(op: &raft::WriteOp) -> u64 {
 /// A write with a request id.
 #[derive(Clone, Copy)]
 pub struct IdentifiedWrite<'a> {
-    /// Where it is applied.
+    /// The region that applies the write.
     pub region: RegionId,
-    /// In which namespace.
+    /// The write's namespace.
     pub namespace: NamespaceId,
-    /// Of what it asks for; see [`fingerprint`].
+    /// The write's [`fingerprint`].
     pub fingerprint: u64,
-    /// The id.
+    /// The request id.
     pub id: &'a RequestId,
-    /// The stamp that it gets if it is new.
+    /// The timestamp that the write gets if it is new.
     pub now: Timestamp,
 }
 
@@ -84,16 +84,16 @@ impl IdentifiedWrite<'_> {
 }
 
 impl IdTable {
-    /// The generations that are remembered, the current one first.
+    /// The retained generations, newest first.
     pub(crate) fn remembered(&self) -> impl Iterator<Item = u64> {
         [Some(self.generation), self.generation.checked_sub(1)].into_iter().flatten()
     }
 
-    /// The stamp under which a request with this id was applied, of whatever kind it was; `None`: it was not,
-    /// or it is forgotten.
+    /// Returns the timestamp at which a request of any kind with this id was applied. Returns `None` if it was not
+    /// applied or the id has expired.
     ///
     /// # Errors
-    /// Reading failed, or what was read is damaged.
+    /// Reading failed, or the data is corrupt.
     pub fn applied_at(
         &self,
         view: &dyn View,
@@ -110,7 +110,7 @@ impl IdTable {
         Ok(None)
     }
 
-    /// Whether a request with this id was applied, in the batch under way or before.
+    /// Whether a request with this id was applied, in the current batch or earlier.
     ///
     /// # Errors
     /// Reading failed.
@@ -130,7 +130,7 @@ impl IdTable {
         Ok(false)
     }
 
-    /// Looks an id up, first among the ids of the batch under way, then on disk.
+    /// Looks up an id, first in the current batch and then on disk.
     pub fn look_up(
         &self,
         view: &dyn View,
@@ -175,7 +175,7 @@ impl IdTable {
         Ok(Ok(Known::New))
     }
 
-    /// Remembers an answer.
+    /// Records the result of a write under its id.
     pub fn remember(
         &mut self,
         batch: &mut WriteBatch,
@@ -194,8 +194,8 @@ impl IdTable {
         self.count += 1;
     }
 
-    /// Begins a new generation when the current one is old or full, and forgets the one before the
-    /// last. Called once for every batch of writes, before its ids are looked up.
+    /// Starts a new generation if the current one is old or full, and drops the previous one. Called once per write
+    /// batch, before its ids are looked up.
     pub(crate) fn turn_over(
         &mut self,
         batch: &mut WriteBatch,
@@ -217,11 +217,11 @@ impl IdTable {
                 layout::request_ids(region, forgotten),
                 layout::request_ids(region, forgotten + 1),
             );
-            // Every id that was applied before the current generation began is gone with it.
+            // This drops every id applied before the current generation began.
             self.forgotten_through_ms = self.forgotten_through_ms.max(self.started_ms);
         }
         self.generation += 1;
-        // Eventual writes of long ago come late, and make no generation older than it is.
+        // Old eventual writes can arrive late, and must not backdate a generation.
         self.started_ms = self.started_ms.max(now.unix_ms());
         self.count = 0;
     }

@@ -29,22 +29,22 @@ use rdb_types::{
 
 pub use rdb_types::SessionToken;
 
-/// In the metadata of a `SESSION_LOST`: the token to go on with, base64.
+/// Metadata key of the replacement token (base64) in a `SESSION_LOST` error.
 const FRESH: &str = "session";
 
 /// A session token presented by a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Token {
-    /// Of an answer.
+    /// A token from a receipt.
     Session(SessionToken),
-    /// Of a watch.
+    /// A token from a watch.
     Watch(WatchToken),
 }
 
-/// Reads a token that came back; `None`: none did.
+/// Decodes a client's token. Returns `None` for empty input.
 ///
 /// # Errors
-/// It is none.
+/// The token is malformed.
 pub fn decode(bytes: &[u8]) -> Result<Option<Token>, Error> {
     if bytes.is_empty() {
         return Ok(None);
@@ -95,50 +95,50 @@ pub fn decode_for(
     })
 }
 
-/// What a replica knows of a namespace in a region.
+/// A replica's state for one namespace in a region.
 #[derive(Clone, Copy, Debug)]
 pub struct LocalState<'h> {
-    /// Which region.
+    /// The region.
     pub region: RegionId,
-    /// Which namespace.
+    /// The namespace.
     pub namespace: NamespaceId,
-    /// What the log says of it; `None`: nothing yet.
+    /// The namespace's replicated state, or `None` if it is not installed yet.
     pub state: Option<&'h NamespaceState>,
-    /// Of the region.
+    /// The region's revision.
     pub revision: u64,
     /// The eventual writes that can be read here.
     pub vector: &'h VersionVector,
 }
 
-/// Whether a read may go on.
+/// Whether a read may proceed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// All that the session has seen is here.
+    /// The replica has everything that the session has seen.
     Ready,
-    /// It is not, and will be.
+    /// The replica must catch up first.
     Wait(Missing),
-    /// The session has seen writes that were set aside, or so long ago that nobody can tell.
+    /// The session has seen writes that were quarantined, or that are too old to verify.
     Lost {
-        /// What to go on with.
+        /// The replacement token.
         fresh: SessionToken,
-        /// How many writes; `None`: nobody can tell.
+        /// The number of lost writes, or `None` if unknown.
         writes: Option<u64>,
     },
 }
 
-/// What a session has seen, and this replica not yet.
+/// State that the session has seen and this replica has not.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Missing {
-    /// A change of mode.
+    /// A mode switch.
     Epoch(Epoch),
-    /// Writes that came through the log.
+    /// Writes in the Raft log.
     Revision(u64),
-    /// Writes that other replicas took.
+    /// Eventual writes accepted by other replicas.
     Writes(VersionVector),
 }
 
-/// Judges a token. One of another region says nothing here, and one of another namespace only how far the
-/// region was.
+/// Checks a token against the replica's state. A token from another region imposes nothing. A token from another
+/// namespace imposes only its revision.
 pub fn judge(token: &SessionToken, here: LocalState<'_>) -> Verdict {
     if token.region() != here.region {
         return Verdict::Ready;
@@ -172,7 +172,7 @@ pub fn judge(token: &SessionToken, here: LocalState<'_>) -> Verdict {
         }
         if let Some(seen) = token.writes(last_seal)
             && !here.vector.covers(seen)
-            // In a strong one it was compared with the fence.
+            // In a strong namespace, the writes were compared with the fence above.
             && state.is_none_or(|state| state.mode == Mode::Eventual)
         {
             return Verdict::Wait(Missing::Writes(seen.clone()));
@@ -184,18 +184,18 @@ pub fn judge(token: &SessionToken, here: LocalState<'_>) -> Verdict {
     Verdict::Ready
 }
 
-/// The fence that ended the eventual time after a seal; `None`: it is not remembered.
+/// Returns the fence that ended the eventual period after seal `since`, if it is still retained.
 fn end_of(since: Epoch, fences: &[Fence]) -> Option<&Fence> {
     let before = fences.iter().position(|fence| fence.epoch == since);
     match before {
         Some(at) => fences.get(at + 1),
-        // The first time of all, while no fence was forgotten.
+        // The first period, provided that no fence has been dropped yet.
         None if since == Epoch(0) && fences.len() < FENCES_KEPT => fences.first(),
         None => None,
     }
 }
 
-/// The refusal of a read whose time is up before this replica has seen it.
+/// The error for a read that timed out before this replica caught up with its session.
 pub fn not_seen(store: StoreId, here: LocalState<'_>, missing: &Missing) -> Error {
     let refuse = |has: String, seen: String| {
         Error::new(
@@ -220,7 +220,7 @@ pub fn not_seen(store: StoreId, here: LocalState<'_>, missing: &Missing) -> Erro
     }
 }
 
-/// The refusal of a read whose session has seen what was set aside since.
+/// The error for a read whose session has seen writes that were later quarantined.
 pub fn lost(region: RegionId, name: &str, fresh: &SessionToken, writes: Option<u64>) -> Error {
     let error = match writes {
         Some(writes) => Error::new(
@@ -302,7 +302,7 @@ mod tests {
 
     #[test]
     fn an_epoch_that_is_higher_here_is_no_obstacle_and_an_abort_ends_no_time() {
-        // Seen before a seal that was begun and given up.
+        // The writes were seen before a seal that began and was aborted.
         let seen = token(1).with_writes(Epoch(0), &vector(&[(1, 5)]));
         for epoch in [1, 2, 3] {
             let mut state = state(Mode::Eventual, epoch, &[]);
@@ -321,7 +321,7 @@ mod tests {
         let seen = token(1).with_writes(Epoch(0), &vector(&[(1, 5), (3, 2)]));
         let covers: &[(u64, u64)] = &[(1, 6), (3, 2)];
         let leaves_out: &[(u64, u64)] = &[(1, 6), (3, 1)];
-        // The numbers of later times go on beyond what was set aside, and prove nothing.
+        // Later periods continue the sequence numbers past quarantined writes, so their vectors prove nothing.
         let later: &[(u64, u64)] = &[(1, 9), (3, 9)];
         for (mode, epoch) in [(Mode::Strong, 3), (Mode::Eventual, 4)] {
             let kept = state(mode, epoch, &[(3, covers)]);
@@ -354,7 +354,7 @@ mod tests {
             judged(&fresh, &left_out, 7, &[(1, 7)]),
             Verdict::Wait(Missing::Writes(_))
         ));
-        // What it saw last is judged once that time has ended, too.
+        // The latest writes are also checked once their period has ended.
         let sealed = state(Mode::Strong, 6, &[(3, &[(1, 6)]), (6, &[(1, 8)])]);
         assert_eq!(judged(&fresh, &sealed, 7, &[]), Verdict::Ready);
     }
@@ -364,7 +364,7 @@ mod tests {
         let ends: Vec<(u64, &[(u64, u64)])> =
             (1..=FENCES_KEPT as u64).map(|seal| (3 * seal, &[(1, 9)][..])).collect();
         let full = state(Mode::Strong, 3 * FENCES_KEPT as u64, &ends);
-        // Of the first time that is remembered nobody can tell any more which fence ended it.
+        // The fence that ended these periods can no longer be identified.
         for since in [0, 1] {
             let seen = token(1).with_writes(Epoch(since), &vector(&[(1, 1)]));
             let Verdict::Lost { fresh, writes } = judged(&seen, &full, 0, &[]) else {
@@ -379,7 +379,7 @@ mod tests {
 
     #[test]
     fn no_token_is_answered_with_the_same_loss_for_ever() {
-        // None of these was ever given out.
+        // No store ever issued these tokens.
         let made_up = [
             token(3).with_writes(Epoch(3), &vector(&[(1, 99)])),
             token(3).with_writes(Epoch(u64::MAX), &vector(&[(1, 99)])),

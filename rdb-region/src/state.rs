@@ -26,37 +26,38 @@ use tokio::time::Instant;
 /// A namespace within a region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NamespaceState {
-    /// How it is served here.
+    /// The namespace's mode in this region.
     pub mode: Mode,
-    /// Grows with every step of a mode change.
+    /// Incremented by every step of a mode switch.
     pub epoch: Epoch,
-    /// Of its live records in this region.
+    /// Digest of the live records in this region.
     pub digest: Digest,
-    /// Records.
+    /// Number of records.
     pub keys: u64,
     /// Bytes of keys and values.
     pub bytes: u64,
-    /// The highest attempt of a switch that the region was told: steps of a lower one do nothing.
+    /// The highest switch attempt that the region has seen. Steps of lower attempts have no effect.
     pub attempt: u64,
-    /// While it is being sealed: eventual, and taking no writes.
+    /// Set during a seal. The namespace is then eventual, but accepts no writes.
     pub sealing: Option<Sealing>,
-    /// The last seals, oldest first.
+    /// The fences of the latest seals, oldest first.
     pub fences: Vec<Fence>,
-    /// Records that expire up to this time (Unix), and tombstones, are left from an eventual time: they count as absent, also
-    /// where they still stand on a disk.
+    /// Tombstones, and records that expire up to this Unix time, are left over from an eventual period. They count as
+    /// absent even if they are still on disk.
     pub buried_through_ms: u64,
-    /// Why the last seal was given up; empty: none was since the last change of mode.
+    /// Why the last seal was aborted. Empty if none was aborted since the last mode change.
     pub last_abort: String,
-    /// The last epoch in which a record was, or may have been, removed with nothing left in its place, not even a note.
+    /// The last epoch in which a record may have been removed without leaving a tombstone or removal marker.
     pub removed_in: Epoch,
-    /// How many removals were noted key by key, while there are or may come writes that were set aside. `None`: none is.
+    /// Number of removal markers, kept while quarantined writes exist or may still arrive. `None` if no markers are
+    /// kept.
     pub removals_noted: Option<u64>,
-    /// How much its list of writes that were set aside holds.
+    /// The size of the list of quarantined writes.
     pub set_aside: Quarantine,
-    /// The place in the log right behind the last change of a record, for watches that go on after a restart: the entry,
-    /// and how many changes it made. `None`: an older build, which did not note it, wrote the row.
+    /// The log position just after the last record change, as the entry's index and its number of changes. Watches use
+    /// it to resume after a restart. `None` if an older build wrote the row.
     pub changed: Option<(u64, u32)>,
-    /// Its last restore from a backup.
+    /// The last restore from a backup.
     pub restore: Option<raft::RestoreRow>,
     /// Set if a store was retired during this eventual period, which must therefore end with a seal: the stores that the
     /// seal may leave out.
@@ -66,18 +67,18 @@ pub struct NamespaceState {
 /// Size accounting for the bounded, replicated list of quarantined writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Quarantine {
-    /// Writes in it.
+    /// Number of writes in the list.
     pub rows: u64,
-    /// Their bytes.
+    /// Total size of those writes.
     pub bytes: u64,
-    /// Writes that its bound pushed out.
+    /// Number of writes evicted because the list was full.
     pub dropped: u64,
 }
 
-/// A seal that was begun.
+/// A seal in progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sealing {
-    /// The replicas that have to promise.
+    /// The replicas whose promises the seal requires.
     pub participants: BTreeSet<StoreId>,
 }
 
@@ -86,15 +87,15 @@ pub struct Sealing {
 pub struct Fence {
     /// The epoch that the seal began.
     pub epoch: Epoch,
-    /// All writes up to here were taken along, and none beyond.
+    /// The seal includes exactly the writes up to this vector.
     pub vector: VersionVector,
 }
 
-/// Fences that are remembered, for sessions that slept through a seal.
+/// Number of fences retained for sessions that were idle during a seal.
 pub(crate) const FENCES_KEPT: usize = 8;
 
 impl NamespaceState {
-    /// A namespace that was just installed, under the first epoch that its name has there.
+    /// A newly installed namespace, starting at the first epoch assigned to its name.
     pub fn installed(mode: Mode, first_epoch: u64) -> NamespaceState {
         NamespaceState { epoch: Epoch(first_epoch).max(Epoch::FIRST), ..NamespaceState::new(mode) }
     }
@@ -127,21 +128,22 @@ impl NamespaceState {
         restore.is_some_and(|restore| restore.phase() != raft::restore_row::Phase::Finished)
     }
 
-    /// The epoch of the last seal; 0: there was none. Two replicas that are not strong and agree in it hold
-    /// parts of one eventual time.
+    /// The epoch of the last seal, or 0 if there was none. Two non-strong replicas that agree on it are in the same
+    /// eventual period.
     pub fn last_seal(&self) -> Epoch {
         self.fences.last().map_or(Epoch(0), |fence| fence.epoch)
     }
 
-    /// The last epoch of the time that the last seal has ended.
+    /// The last epoch of the period that the last seal ended.
     pub(crate) fn before_last_seal(&self) -> Epoch {
         Epoch(self.last_seal().0.saturating_sub(1))
     }
 
-    /// Whether a key was, or may have been, written to since the seal that left out a write of this epoch and stamp, or by a
-    /// newer one beside it: with `standing` under it by now, or, where that is known, the epoch and the stamp with which it was
-    /// `removed`. `removed_through`: of an eventual namespace, what may be under
-    /// tombstones that this replica has dropped.
+    /// Whether a key may have been written since the seal that excluded a write with this epoch and timestamp, or by a
+    /// newer concurrent write.
+    ///
+    /// `standing` is the key's current record. `removed` is the epoch and timestamp of its removal, if known. In an
+    /// eventual namespace, `removed_through` covers the writes that garbage-collected tombstones may have hidden.
     pub fn is_touched_since(
         &self,
         (epoch, stamp): (Epoch, Timestamp),
@@ -150,12 +152,13 @@ impl NamespaceState {
         removed_through: &VersionVector,
     ) -> bool {
         let seal = self.fences.iter().find(|fence| fence.epoch > epoch);
-        // Of a seal that is not remembered any more nobody knows.
+        // If the seal's fence is no longer retained, assume the earliest possible epoch.
         let seal = seal.map_or(Epoch(epoch.0 + 1), |fence| fence.epoch);
-        // One of the same time that is older has lost to it already.
+        // An older write of the same period has already lost to this one.
         let is_newer = |(of, at): (Epoch, Timestamp)| of >= seal || at > stamp;
         let Some(record) = standing else {
-            // An eventual time begins with the fence before it as what is removed: nothing beyond is.
+            // An eventual period starts with `removed_through` equal to the previous fence: nothing beyond it is
+            // removed yet.
             let fence = self.fences.last().map(|fence| &fence.vector);
             let dropped = self.mode == Mode::Eventual && fence != Some(removed_through);
             return dropped || self.removed_in >= seal || removed.is_some_and(is_newer);
@@ -163,7 +166,7 @@ impl NamespaceState {
         is_newer((record.epoch, record.stamp))
     }
 
-    /// Whether a strong namespace counts this record, in its digest and for those who ask.
+    /// Whether the record is live in a strong namespace, both for the digest and for reads.
     pub fn counts(&self, record: &Record) -> bool {
         !record.tombstone
             && (record.expires_at_ms == 0 || record.expires_at_ms > self.buried_through_ms)
@@ -207,7 +210,7 @@ impl NamespaceState {
         }
     }
 
-    /// Reads the stored form; `None` where it makes no sense.
+    /// Decodes the stored form. Returns `None` if it is invalid.
     pub fn from_row(row: &raft::RegionNamespaceRow) -> Option<NamespaceState> {
         let sealing = match &row.sealing {
             None => None,
@@ -246,12 +249,12 @@ impl NamespaceState {
     }
 }
 
-/// Stores as they go out.
+/// Encodes a set of store ids.
 pub fn stores_to_wire(stores: &BTreeSet<StoreId>) -> Vec<u32> {
     stores.iter().map(|store| u32::from(store.get())).collect()
 }
 
-/// Stores that came in; `None`: one of them cannot be.
+/// Decodes a set of store ids. Returns `None` if one is invalid.
 pub fn stores_from_wire(stores: &[u32]) -> Option<BTreeSet<StoreId>> {
     let stores = stores.iter();
     stores.map(|id| StoreId::new(u64::from(*id))).collect()
@@ -268,7 +271,7 @@ pub struct RegionState {
     pub membership: StoredMembership,
     /// Stores that accept no more eventual writes, because they are leaving or have left.
     pub retired: BTreeSet<StoreId>,
-    /// The largest stamp applied: the region's time, by which expiry is judged.
+    /// The largest timestamp applied. This is the region's time, which determines expiry.
     pub last_stamp: Timestamp,
     /// Count of strong writes that took effect.
     pub revision: u64,
@@ -276,15 +279,15 @@ pub struct RegionState {
     pub ids: IdTable,
     /// Every namespace that was installed here, and not dropped.
     pub namespaces: BTreeMap<NamespaceId, NamespaceState>,
-    /// Those that were deleted, with their last epochs; 0: it was never installed. Ids are never used again,
-    /// so nothing of them ever is.
+    /// Deleted namespaces with their last epochs (0 if never installed). Ids are never reused, so these are never
+    /// installed again.
     pub dropped: BTreeMap<NamespaceId, Epoch>,
-    /// Strong namespaces of which the dead of their last eventual time may still stand here. This replica's
-    /// own affair: nobody sees them.
+    /// Strong namespaces that may still hold dead records from their last eventual period. Local to this replica, and
+    /// invisible to clients.
     pub unswept: BTreeSet<NamespaceId>,
-    /// In the meta region, what its rows say.
+    /// The cluster metadata. Set only in the meta region.
     pub meta: Option<Arc<MetaState>>,
-    /// The last ones that were taken. Not stored.
+    /// The latest checkpoints. Not persisted.
     pub checkpoints: StrongCheckpoints,
 }
 
@@ -307,7 +310,7 @@ pub fn time_and_revision(
 }
 
 impl RegionState {
-    /// Before the first entry.
+    /// The state before the first entry.
     pub fn empty(descriptor: RegionDescriptor) -> RegionState {
         let is_meta = descriptor.id == RegionId::META.0;
         RegionState {
@@ -330,8 +333,8 @@ impl RegionState {
         }
     }
 
-    /// Takes checkpoints if the last entry has brought the region's time, which was `before`, to when they are due: at the same
-    /// entry on every replica.
+    /// Takes checkpoints if the last entry moved the region's time from `before` past a due time. Every replica does so
+    /// at the same entry.
     pub(crate) fn take_checkpoints(&mut self, before: Timestamp) {
         let at_ms = due_ms(self.last_stamp.unix_ms());
         if at_ms <= before.unix_ms() {
@@ -356,18 +359,18 @@ impl RegionState {
         RegionId(self.descriptor.id)
     }
 
-    /// Who replicates the region, as of the last membership applied.
+    /// The region's members, as of the last membership entry applied.
     pub fn members(&self) -> Members {
         members(&self.membership)
     }
 
-    /// Whether a namespace's records are the log's.
+    /// Whether the namespace is strong, so that the Raft log determines its records.
     pub fn is_strong(&self, namespace: NamespaceId) -> bool {
         let state = self.namespaces.get(&namespace);
         state.is_some_and(|state| state.mode == Mode::Strong)
     }
 
-    /// Reads what is on disk.
+    /// Loads the state from disk.
     pub fn load(
         descriptor: RegionDescriptor,
         view: &dyn View,
@@ -424,7 +427,7 @@ impl RegionState {
         Ok(state)
     }
 
-    /// Adds the row of a namespace to the batch that made it true.
+    /// Adds the namespace's row to the batch that changes the namespace.
     pub(crate) fn write_namespace_row(&self, namespace: NamespaceId, batch: &mut WriteBatch) {
         let dropped = || {
             let epoch = self.dropped.get(&namespace)?.0;
@@ -437,7 +440,7 @@ impl RegionState {
         }
     }
 
-    /// Adds the region's own row to the batch that made it true.
+    /// Adds the region's row to the batch that changes the region.
     pub fn write_row(&self, batch: &mut WriteBatch) {
         let row = raft::RegionRow {
             applied: self.applied.as_ref().map(wire::log_id_to_wire),
@@ -453,7 +456,7 @@ impl RegionState {
         batch.put(Family::Region, layout::region(self.id()), row.encode_to_vec());
     }
 
-    /// What readers need.
+    /// Builds the summary for readers.
     pub fn summary(&self) -> Summary {
         Summary {
             applied_index: self.applied.map_or(0, |id| id.index),
@@ -484,7 +487,7 @@ fn members(stored: &StoredMembership) -> Members {
     }
 }
 
-/// What readers of a region need to know about its data.
+/// The region state that readers need.
 #[derive(Clone, Debug)]
 pub struct Summary {
     /// Index of the last entry applied; 0: none.
@@ -499,39 +502,39 @@ pub struct Summary {
     pub revision: u64,
     /// Every namespace that was installed here, and not dropped.
     pub namespaces: BTreeMap<NamespaceId, NamespaceState>,
-    /// Those that were deleted, with their last epochs.
+    /// Deleted namespaces with their last epochs.
     pub dropped: BTreeMap<NamespaceId, Epoch>,
-    /// Where the table of request ids stands.
+    /// The state of the request-id table.
     pub ids: IdTable,
-    /// Whether the dead of an eventual time may still stand here, in a namespace that is strong by now.
+    /// Whether a strong namespace may still hold dead records from an eventual period.
     pub unswept: bool,
-    /// In the meta region, what its rows say.
+    /// The cluster metadata. Set only in the meta region.
     pub meta: Option<Arc<MetaState>>,
-    /// The last ones that were taken.
+    /// The latest checkpoints.
     pub checkpoints: StrongCheckpoints,
-    /// Grows when a snapshot begins to replace the data, and again when it has: odd in between. Rows that
-    /// were read are to be believed only if this was even before and is the same after.
+    /// Incremented when a snapshot install starts and again when it ends, so it is odd in between. A read is valid only
+    /// if this was even before it and is unchanged after it.
     pub installs: u64,
-    /// Eventual namespaces whose own data is being replaced, too: nobody reads or writes them.
+    /// Eventual namespaces whose local data is also being replaced. They serve no reads or writes.
     pub replacing: BTreeSet<NamespaceId>,
-    /// Why this replica waits for a fresh copy of the region: until it has one it serves nothing.
+    /// The reason why this replica needs a snapshot resync. It serves nothing until the resync completes.
     pub fresh_copy: Option<String>,
-    /// How long the last change of mode kept writes out here.
+    /// Per namespace, how long the last mode switch blocked writes here.
     pub pauses: BTreeMap<NamespaceId, Pause>,
 }
 
 impl Summary {
-    /// Who replicates the region, as of the last entry applied.
+    /// The region's members, as of the last entry applied.
     pub fn members(&self) -> Members {
         members(&self.membership)
     }
 }
 
-/// How long writes were refused here for a change of mode.
+/// The time for which a mode switch blocked writes on this replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pause {
-    /// Since when they are; `None`: they are not.
+    /// Start of the current pause, if writes are blocked.
     pub since: Option<Instant>,
-    /// How long they were the last time.
+    /// Length of the last pause.
     pub last: Duration,
 }

@@ -30,22 +30,22 @@ use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Digest, Epoch, Mode, NamespaceId, Reason, StoreId};
 use std::collections::BTreeSet;
 
-/// What a step changed.
+/// The effect of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Nothing but the attempt.
+    /// Only the attempt was recorded.
     Told,
-    /// Every replica takes writes from here on.
+    /// Every replica accepts writes from now on.
     Opened,
-    /// No replica takes writes from here on.
+    /// No replica accepts writes from now on.
     Begun,
     /// The eventual period has ended. The namespace is strong from here on, unless the seal reopens it.
     Sealed,
-    /// The seal was given up: every replica takes writes again.
+    /// The seal was aborted, and every replica accepts writes again.
     Aborted,
 }
 
-/// Takes a step, or says why it does not count. A step that does not count changes nothing.
+/// Applies a step, or returns why it is invalid. An invalid step changes nothing.
 pub fn take(
     state: &mut NamespaceState,
     members: &Members,
@@ -138,10 +138,10 @@ pub fn take(
     Ok(change)
 }
 
-/// Whether a replica may become strong with what it holds, when a seal takes effect that counts.
+/// Checks that a replica may become strong with its current data when a valid seal is applied.
 ///
 /// # Errors
-/// Why not, in words: it needs a fresh copy.
+/// The reason why the replica needs a snapshot resync.
 pub fn may_go_on(
     state: &NamespaceState,
     me: StoreId,
@@ -166,16 +166,15 @@ pub fn may_go_on(
     Ok(())
 }
 
-/// Whether two replicas hold parts of one eventual time of a namespace, so that what one holds may be merged
-/// into the other.
+/// Whether two replicas are in the same eventual period of a namespace, so that their data may be merged.
 pub fn same_time(one: &NamespaceState, other: &NamespaceState) -> bool {
     one.mode == Mode::Eventual
         && other.mode == Mode::Eventual
         && one.last_seal() == other.last_seal()
 }
 
-/// The fence that ended the eventual time which a replica is still in, as a later state of the namespace
-/// tells; `None`: the later state is of the same time, or strong before it.
+/// Returns the fence in `later` that ended the eventual period of `earlier`. Returns `None` if `later` is in the same
+/// period, or in the strong period before it.
 pub fn fence_after<'s>(earlier: &NamespaceState, later: &'s NamespaceState) -> Option<&'s Fence> {
     let last = earlier.last_seal();
     later.fences.iter().find(|fence| fence.epoch > last)

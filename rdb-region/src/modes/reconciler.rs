@@ -16,24 +16,24 @@ use rdb_types::RegionId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// What is to be done about a namespace.
+/// The reconciler's next action for a namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// All regions have followed: the attempt has ended.
+    /// Complete the attempt: every region has followed it.
     Settle,
-    /// It took too long.
+    /// Abort the attempt: it timed out.
     GiveUp {
-        /// What kept it.
+        /// The reason for the delay.
         why: String,
         /// The stores that it waited for.
         waiting_for: Vec<u32>,
     },
-    /// Nothing now.
+    /// No action for now.
     Wait,
 }
 
-/// What is to be done about a namespace. `seen_for`: how long this store has led the meta region and known
-/// the row's attempt.
+/// Decides the next action for a namespace. `seen_for` is how long this store has known the row's attempt as leader of
+/// the meta region.
 pub fn next(
     row: &NamespaceRow,
     regions: &BTreeMap<RegionId, RegionView>,
@@ -46,7 +46,7 @@ pub fn next(
     let mut left =
         regions.iter().filter(|(_, region)| !region.followed(row.target, row.attempt)).peekable();
     if left.peek().is_none() {
-        // No region at all: the map of regions is not known here yet.
+        // The region map is not known here yet if it is empty.
         return if regions.is_empty() { Next::Wait } else { Next::Settle };
     }
     if being_undone(row) || seen_for < switch_timeout {
@@ -69,13 +69,13 @@ pub fn next(
     }
 }
 
-/// What the leader of a region says of this very attempt.
+/// Returns the region leader's progress report if it is for this attempt.
 pub fn progress_of(region: &RegionView, attempt: u64) -> Option<&SwitchProgress> {
     let progress = region.progress.as_ref();
     progress.filter(|progress| progress.attempt == attempt)
 }
 
-/// What keeps a region, as its leader says it; of a single store without naming it twice.
+/// Returns the leader's reason for the delay. Strips the store prefix if it waits for a single store.
 pub fn why_of(progress: &SwitchProgress) -> &str {
     let why = progress.why.as_str();
     match progress.waiting_for.as_slice() {
@@ -84,7 +84,7 @@ pub fn why_of(progress: &SwitchProgress) -> &str {
     }
 }
 
-/// What keeps a region, in words.
+/// Describes why a region has not followed the attempt.
 fn reason(id: RegionId, region: &RegionView, attempt: u64) -> String {
     if region.replicas == 0 {
         return format!("no store reports the state of region {id}");
@@ -141,22 +141,22 @@ mod tests {
         let to_strong = row(EVENTUAL, STRONG, 4, 3);
         let undone = row(EVENTUAL, EVENTUAL, 5, 3);
         for (row, regions, over) in [
-            // Nothing is asked for.
+            // No switch is requested.
             (row(STRONG, STRONG, 3, 3), &[at(STRONG, 3)][..], false),
             (row(STRONG, STRONG, 0, 0), &[at(STRONG, 0)], false),
-            // Not begun, not all, all.
+            // Not started, partly done, done.
             (to_strong.clone(), &[at(EVENTUAL, 3)], false),
             (to_strong.clone(), &[sealing(4)], false),
             (to_strong.clone(), &[at(STRONG, 4), at(EVENTUAL, 4)], false),
             (to_strong.clone(), &[at(STRONG, 4), at(STRONG, 4)], true),
-            // It is where it should be by an earlier attempt: a step of that may still be under way.
+            // An earlier attempt reached the target mode, but one of its steps may still be in flight.
             (to_strong.clone(), &[at(STRONG, 3)], false),
-            // A later one was asked for meanwhile, as this region knows already.
+            // This region has already seen a later attempt.
             (to_strong.clone(), &[at(STRONG, 5)], true),
-            // Nobody reports, or the regions are not known.
+            // No replica reports, or the regions are unknown.
             (to_strong.clone(), &[RegionView::default()], false),
             (to_strong, &[], false),
-            // The way back.
+            // Rollback.
             (undone.clone(), &[at(STRONG, 4), at(EVENTUAL, 5)], false),
             (undone.clone(), &[sealing(4), at(EVENTUAL, 5)], false),
             (undone, &[at(EVENTUAL, 5), at(EVENTUAL, 5)], true),

@@ -11,19 +11,19 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// When the switches that are under way were first seen.
+/// The time at which each switch in progress was first seen.
 #[derive(Debug, Default)]
 pub struct SwitchTimes(BTreeMap<NamespaceId, Begun>);
 
 #[derive(Debug)]
 struct Begun {
-    /// Grows when a switch ends: then what is under way is another one.
+    /// Increases when a switch ends, which distinguishes it from the next one.
     settled_attempt: u64,
     at: Instant,
 }
 
 impl SwitchTimes {
-    /// Looks at all rows.
+    /// Updates the timers from the rows of all namespaces.
     pub fn look<'a>(&mut self, rows: impl Iterator<Item = &'a NamespaceRow>, now: Instant) {
         let mut before = std::mem::take(&mut self.0);
         for row in rows.filter(|row| !row.deleted && under_way(row)) {
@@ -35,7 +35,7 @@ impl SwitchTimes {
         }
     }
 
-    /// What is under way, and for how long.
+    /// Returns the elapsed time of each switch in progress.
     pub fn under_way(&self, now: Instant) -> BTreeMap<NamespaceId, Duration> {
         let begun = self.0.iter();
         begun.map(|(id, begun)| (*id, now.saturating_duration_since(begun.at))).collect()
@@ -64,7 +64,7 @@ mod tests {
         assert_eq!(seen(row(3, 2), 10), Some(1));
         assert_eq!(seen(row(3, 2), 15), Some(6));
         assert_eq!(seen(row(4, 2), 20), Some(11), "given up, and being undone");
-        // It ended and another one began between two looks.
+        // One switch ended and another began between two updates.
         assert_eq!(seen(row(5, 4), 30), Some(1));
         assert_eq!(seen(row(5, 5), 40), None);
     }

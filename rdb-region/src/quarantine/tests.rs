@@ -8,7 +8,7 @@ const REGION: RegionId = RegionId(2);
 const NAMESPACE: NamespaceId = NamespaceId(7);
 const FENCE: u64 = 3;
 const WRITES: u64 = 40;
-/// The log begins behind this one; what was before is in the records alone.
+/// The log is truncated through this sequence number. Earlier writes exist only as records.
 const TRUNCATED: u64 = 10;
 const VALUE: usize = 512 << 10;
 
@@ -29,7 +29,7 @@ fn stamp(sequence: u64) -> Timestamp {
     Timestamp(sequence << 10 | u64::from(origin().get()))
 }
 
-/// A replica that holds so many writes of one origin, each of a key of its own.
+/// A replica with `WRITES` writes from one origin, each to a different key.
 fn replica() -> MemoryEngine {
     let engine = MemoryEngine::new();
     let mut batch = WriteBatch::new();
@@ -76,7 +76,7 @@ fn walk(engine: &MemoryEngine) -> FenceScan {
     FenceScan::new(&descriptor(), NAMESPACE, fence, &own)
 }
 
-/// Walks on and gives how many batches it took.
+/// Runs a scan to its end and returns the number of batches.
 fn finish(
     engine: &MemoryEngine,
     mut next: impl FnMut() -> Result<Option<WriteBatch>, StorageError>,
@@ -120,7 +120,7 @@ fn what_is_set_aside_comes_in_bounded_batches_and_is_whole_after_a_crash_between
     }
 }
 
-/// The copy holds one of them, has another write in the place of the next, and nothing in that of the others.
+/// The snapshot contains one of the writes, overwrites the next, and lacks the other keys.
 #[test]
 fn what_the_fresh_copy_holds_all_the_same_is_not_set_aside() {
     let engine = replica();
@@ -138,7 +138,7 @@ fn what_the_fresh_copy_holds_all_the_same_is_not_set_aside() {
         }
     }
     engine.write(&batch).unwrap();
-    // A crash in the middle of it has it done again.
+    // A crash midway repeats the check.
     let mut compared = SnapshotCheck::new(REGION, NAMESPACE);
     let first = compared.next_batch(&engine).unwrap().unwrap();
     engine.write(&first).unwrap();
