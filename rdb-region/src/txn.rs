@@ -20,13 +20,13 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-/// The most compares, operations in one list, and keys in all ranges together.
+/// Maximum number of compares, of operations in one list, and of keys in all ranges together.
 pub const MAX_ITEMS: usize = 1 << 16;
-/// The most bytes in the results.
+/// Maximum total size of the results.
 pub const MAX_RESULT_BYTES: usize = 4 << 20;
-/// The most bytes of keys and values that one revision changes.
+/// Maximum bytes of keys and values that one revision changes.
 const MAX_WRITTEN_BYTES: usize = 16 << 20;
-/// The most bytes of keys and values that the compares and operations read.
+/// Maximum bytes of keys and values that the compares and operations read.
 const MAX_READ_BYTES: usize = 64 << 20;
 
 /// New records by key. `None` deletes the key.
@@ -62,12 +62,12 @@ impl Records for NoRecords {
     }
 }
 
-/// What the records that a transaction writes have in common.
+/// Metadata shared by all records that a transaction writes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Commit {
-    /// Their version.
+    /// The version of the records.
     pub stamp: Timestamp,
-    /// Their revision.
+    /// The revision of the records.
     pub revision: u64,
     /// The namespace's epoch.
     pub epoch: Epoch,
@@ -162,7 +162,7 @@ struct Used {
     read_bytes: usize,
     result_bytes: usize,
     range_keys: usize,
-    /// The sum of the keys in ranges, which a delete-range writes.
+    /// Total size of the keys in ranges, which a delete-range writes.
     range_key_bytes: usize,
 }
 

@@ -29,49 +29,49 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-/// How far beyond the present the persisted bound lies. A restart goes on above the bound, and may have to wait for most
-/// of it.
+/// Distance from the present to the persisted bound. A restart continues above the bound, and may have to wait for most
+/// of this window.
 const BOUND_WINDOW_MS: u64 = 500;
-/// The same for a clock that is ahead of time: its stamps follow each other, and a restart must take it no further ahead.
+/// The window for a hybrid clock that is ahead of physical time. Its timestamps are consecutive, and a restart must not
+/// push it further ahead.
 const BOUND_WINDOW_AHEAD_MS: u64 = 20;
-/// How long a store that has just joined waits for a majority's word on its clock before it stamps.
+/// How long a store that has just joined waits for a majority to confirm its clock before it issues timestamps.
 const CONFIRM: Duration = Duration::from_secs(2);
-/// How long of that an eventual write waits. Who can be asked has answered by then; it needs nobody's word,
-/// and a store that is alone has to take it within the shortest deadlines that callers have.
+/// The part of that time for which an eventual write waits. Reachable stores have answered by then. The write needs no
+/// confirmation, and an isolated store must accept it within the shortest client deadlines.
 const CONFIRM_WRITES: Duration = Duration::from_millis(500);
 
 /// Time since the machine booted. Process restarts and wall clock changes do not affect it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Uptime {
-    /// Which run of which machine: another one for each start of it.
+    /// The boot id, which changes with every boot.
     pub run: u128,
-    /// Milliseconds since then, sleep included.
+    /// Milliseconds since boot, including sleep.
     pub ms: u64,
 }
 
-/// What was agreed to is written again when it has moved by more than this.
+/// The agreed time is persisted again when it has moved by more than this.
 const AGREED_WITHIN_MS: u64 = 20;
 
 /// A source of physical time.
 pub trait PhysicalClock: Send + Sync + 'static {
-    /// How long the machine has run; `None`: it does not say.
+    /// Returns the machine's uptime, or `None` if it is unavailable.
     fn uptime(&self) -> Option<Uptime>;
-    /// Milliseconds since the Unix epoch: monotonic time, counted on from the wall clock at the start.
-    /// Never goes back, never steps.
+    /// Milliseconds since the Unix epoch: the wall time at startup plus the monotonic time since. Never steps or goes
+    /// back.
     fn unix_ms(&self) -> u64;
-    /// What the wall clock shows now, in milliseconds since the Unix epoch. May step either way.
+    /// The current wall time, in milliseconds since the Unix epoch. May step in either direction.
     fn wall_unix_ms(&self) -> u64;
 }
 
-/// Monotonic time plus the offset that the wall clock had at the start: a step of the wall clock
-/// while the store runs does not move it.
+/// Monotonic time plus the wall clock's offset at startup. Later wall clock steps do not affect it.
 pub struct SystemClock {
     started: Instant,
     started_unix_ms: u64,
 }
 
 impl SystemClock {
-    /// Begins at what the wall clock shows.
+    /// Starts at the current wall time.
     pub fn new() -> SystemClock {
         SystemClock { started: Instant::now(), started_unix_ms: wall_unix_ms() }
     }
@@ -90,7 +90,7 @@ impl Default for SystemClock {
 }
 
 impl PhysicalClock for SystemClock {
-    /// As Linux tells it in `/proc`, to hundredths of a second.
+    /// Reads `/proc` on Linux, with a resolution of 10 ms.
     fn uptime(&self) -> Option<Uptime> {
         let run = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
         let passed = std::fs::read_to_string("/proc/uptime").ok()?;
@@ -114,15 +114,15 @@ impl PhysicalClock for SystemClock {
 /// partitioned stays skewed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// No majority has had its say since the store joined; until this moment that is waited for.
+    /// No majority has evaluated the clock since the store joined. The store waits for one until this deadline.
     Unconfirmed(Instant),
-    /// Its own time may be used.
+    /// Local time may be used.
     Fine,
-    /// A majority is against it.
+    /// A majority disagrees with the clock.
     Off(Skew),
 }
 
-/// What a majority last agreed to, as it is kept on disk: the machine's time of day at the start of a run of it.
+/// The persisted time that a majority last agreed to, as the Unix time at which the machine booted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Agreed {
     run: u128,
@@ -142,22 +142,22 @@ impl Agreed {
         })
     }
 
-    /// Whether it tells the same time as another, but for what reading a clock costs.
+    /// Whether both give the same time, within the error of reading a clock.
     fn is_near(self, other: Agreed) -> bool {
         self.run == other.run
             && self.began_unix_ms.abs_diff(other.began_unix_ms) <= AGREED_WITHIN_MS
     }
 }
 
-/// What the clock has heard from others, and made of it.
+/// The readings of other stores' clocks, and the state derived from them.
 struct Comparison {
     readings: Readings,
     standing: Standing,
-    /// What a majority last agreed to; `None`: nothing since the disk was new.
+    /// The time that a majority last agreed to. `None` if none has since the data directory was created.
     agreed: Option<Agreed>,
-    /// What was added to monotonic time since the start, in milliseconds.
+    /// Adjustment added to monotonic time since startup, in milliseconds.
     offset_ms: i64,
-    /// A step of the wall clock was told of that was not followed.
+    /// Whether an ignored wall clock step was already logged.
     told_step: bool,
 }
 
@@ -166,23 +166,22 @@ pub struct StoreClock {
     store: StoreId,
     physical: Arc<dyn PhysicalClock>,
     compared: Mutex<Comparison>,
-    /// Woken when the standing was found out for the first time.
+    /// Notified when the skew state becomes known.
     confirmed: Notify,
-    /// What the time of day was at the least when monotonic time was zero: what a store goes by that nobody has
-    /// confirmed since it started.
+    /// A lower bound on the Unix time at monotonic time zero. The store uses it until its clock is confirmed.
     known_since_ms: i64,
-    /// That was agreed to, and is not only what the last stamps tell.
+    /// Whether that bound is an agreed time, rather than derived from the last timestamps.
     knows_time: bool,
     hybrid: Mutex<HybridClock>,
     committer: Committer,
     raising: Arc<AtomicBool>,
-    /// The largest bound that was made; held until the committer has it, so that the disk ends with it.
+    /// The largest bound created. The lock is held until the committer has the bound, so that the largest one is
+    /// written last.
     made: Mutex<u64>,
 }
 
 impl StoreClock {
-    /// Goes on above the bound that is on disk. It takes itself for the clock of a store alone until
-    /// [`StoreClock::joined`].
+    /// Opens the clock above the persisted bound. It acts as the clock of a single store until [`StoreClock::joined`].
     pub fn open(
         store: StoreId,
         physical: Arc<dyn PhysicalClock>,
@@ -203,8 +202,8 @@ impl StoreClock {
         let agreed = engine
             .get(Family::Region, &layout::row("agreed-time"))?
             .and_then(|stored| Agreed::from_bytes(&stored));
-        // On the same run of the machine the time that was agreed to has gone on. Else, and where a container counts its
-        // uptime anew, nothing is known but that the last stamps are past.
+        // Within the same boot, the agreed time has advanced with the uptime. After a reboot, or in a container whose
+        // uptime restarts, all that is known is that the last timestamps are in the past.
         let uptime = physical.uptime();
         if uptime.is_none() {
             tracing::info!(
@@ -218,7 +217,8 @@ impl StoreClock {
             }
             _ => 0,
         };
-        // The bound lies a window beyond it, and a little where stamps were borrowed.
+        // The bound is one window ahead of the agreed time, or slightly more if timestamps were borrowed from the
+        // future.
         let known_ms = if agreed_ms.saturating_add(2 * BOUND_WINDOW_MS) >= bound_ms {
             agreed_ms
         } else {
@@ -245,8 +245,8 @@ impl StoreClock {
         }))
     }
 
-    /// The store belongs to a cluster of `stores`: with three or more it has to be confirmed before its
-    /// own time gets into a stamp. Called before anything is stamped.
+    /// Sets the cluster size. With three or more stores, the clock must be confirmed before timestamps use local time.
+    /// Call this before any timestamp is issued.
     pub fn joined(&self, stores: usize) {
         let mut compared = self.compared.lock();
         compared.readings = Readings::new(stores, compared.readings.max_skew_ms());
@@ -260,12 +260,12 @@ impl StoreClock {
         self.compared.lock().readings.set_others(others);
     }
 
-    /// Whose clock it is.
+    /// The store that owns this clock.
     pub fn store(&self) -> StoreId {
         self.store
     }
 
-    /// Physical time, in milliseconds since the Unix epoch. Not to be stamped with: it may be wrong.
+    /// Physical time, in milliseconds since the Unix epoch. It may be wrong, so do not use it for timestamps.
     pub fn unix_ms(&self) -> u64 {
         self.unix_ms_at(self.compared.lock().offset_ms)
     }
@@ -279,18 +279,17 @@ impl StoreClock {
         self.physical.unix_ms()
     }
 
-    /// Another store said that it is `its_unix_ms`, when asked at `asked_ms` of
-    /// [`StoreClock::monotonic_ms`]; its answer has just come.
+    /// Records another store's time, `its_unix_ms`, from a response that has just arrived. `asked_ms` is the
+    /// [`StoreClock::monotonic_ms`] at which the request was sent.
     pub fn heard(&self, store: StoreId, asked_ms: u64, its_unix_ms: u64) {
         let answered_ms = self.monotonic_ms();
         let readings = &mut self.compared.lock().readings;
         readings.note(store, asked_ms, answered_ms, its_unix_ms);
     }
 
-    /// Follows a step of the wall clock if a majority went the same way, and finds out how the clock
-    /// stands.
+    /// Adopts a wall clock step if a majority agrees with it, and updates the skew state.
     pub fn compare(&self) {
-        // In this order: whatever comes between the two, what is agreed on is never ahead.
+        // Read in this order, so that a delay between the two reads never puts the agreed time ahead.
         let (before_ms, uptime) = (self.physical.unix_ms(), self.physical.uptime());
         let mut compared = self.compared.lock();
         let now_ms = self.physical.unix_ms();
@@ -328,7 +327,7 @@ impl StoreClock {
         if let Some(agreed) = agreed {
             let mut batch = WriteBatch::new();
             batch.put(Family::Region, layout::row("agreed-time"), agreed.to_bytes());
-            // Lost, it is found out again.
+            // No sync is needed: a lost value is determined again.
             self.committer.submit(batch, Durability::Written, Box::new(drop));
         }
         self.confirmed.notify_waiters();
@@ -347,7 +346,8 @@ impl StoreClock {
             );
             compared.offset_ms = wall_offset_ms;
             compared.told_step = false;
-            // Set back, it goes on beyond what it gave out, and does not wait to be overtaken by time.
+            // After a backward step, continue above the issued timestamps without waiting for physical time to catch
+            // up.
             self.hybrid.lock().forgive();
         } else if step_ms.unsigned_abs() <= readings.max_skew_ms() {
             compared.told_step = false;
@@ -360,12 +360,12 @@ impl StoreClock {
         }
     }
 
-    /// How the clock stands to the others.
+    /// The current skew state.
     pub fn standing(&self) -> Standing {
         self.compared.lock().standing
     }
 
-    /// How far this store's clock is off, if a majority of the others is against it.
+    /// Returns the skew if a majority of the stores disagrees with this clock.
     pub fn off(&self) -> Option<Skew> {
         match self.standing() {
             Standing::Off(skew) => Some(skew),
@@ -373,25 +373,26 @@ impl StoreClock {
         }
     }
 
-    /// How far it is from the middle of all clocks that were read lately; `None`: none was.
+    /// The distance from the median of the recently read clocks, or `None` without recent readings.
     pub fn skew(&self) -> Option<Skew> {
         let compared = self.compared.lock();
         let now_ms = self.physical.unix_ms();
         compared.readings.skew(now_ms, compared.offset_ms)
     }
 
-    /// Moves the clock past a stamp that was seen.
+    /// Advances the clock past an observed timestamp.
     pub fn observe(&self, seen: Timestamp) {
         self.hybrid.lock().observe(seen);
     }
 
-    /// The hybrid clock's present time, in milliseconds since the Unix epoch: the largest stamp seen, or
-    /// [`StoreClock::corrected_ms`].
+    /// The hybrid clock's current time, in milliseconds since the Unix epoch: the later of the largest timestamp seen
+    /// and [`StoreClock::corrected_ms`].
     pub fn hybrid_ms(&self) -> u64 {
         self.last_ms().max(self.corrected_ms())
     }
 
-    /// Physical time, in milliseconds since the Unix epoch; for a store that is off, what the others make of it. For telling ages.
+    /// Physical time in milliseconds since the Unix epoch, corrected to the other stores' time if this one is skewed.
+    /// Used to compute ages.
     pub fn corrected_ms(&self) -> u64 {
         let compared = self.compared.lock();
         let wrong_by_ms = match compared.standing {
@@ -405,16 +406,16 @@ impl StoreClock {
         self.hybrid.lock().last().unix_ms()
     }
 
-    /// How many milliseconds a stamp of another store is ahead of the hybrid clock, if that is more than
-    /// twice `max_clock_skew`: it must not be observed, and its origin's stream is held.
+    /// Returns how many milliseconds another store's timestamp is ahead of the hybrid clock, if that exceeds twice
+    /// `max_clock_skew`. Such a timestamp must not be observed, and its origin's stream is paused.
     pub fn is_wild(&self, stamp: Timestamp) -> Option<u64> {
         let ahead_ms = stamp.unix_ms().saturating_sub(self.hybrid_ms());
         let max_skew_ms = self.compared.lock().readings.max_skew_ms();
         (ahead_ms > 2 * max_skew_ms).then_some(ahead_ms)
     }
 
-    /// Whether a client can have seen this stamp: it is no further ahead of time than another store's clock may be. What was
-    /// observed counts for nothing here, or clients could drive the clock on.
+    /// Whether a client can have seen this timestamp, that is, it is no further ahead than another store's clock may
+    /// be. Observed timestamps are ignored, or clients could push the clock forward.
     pub fn is_near(&self, seen: Timestamp) -> bool {
         let compared = self.compared.lock();
         let offset_ms = match compared.standing {
@@ -425,15 +426,16 @@ impl StoreClock {
         seen.unix_ms() <= self.unix_ms_at(offset_ms) + skew_ms
     }
 
-    /// The time that the next stamp of a strong region would bear, in milliseconds since the Unix epoch:
-    /// what time-outs in the data are judged by, so that a clock which is off moves nothing.
+    /// The time of a strong region's next timestamp, in milliseconds since the Unix epoch. Expiry is evaluated against
+    /// it, so a skewed clock has no effect.
     pub fn stamping_ms(&self) -> u64 {
         self.own_time_ms().unwrap_or_else(|| self.last_ms())
     }
 
-    /// From when on times to live count at the least, in milliseconds since the Unix epoch: a store that starts alone after its
-    /// machine did stamps with times that are past, and what it takes would be over before it comes. Its wall clock is all
-    /// that is left to go by then. 0: stamps tell the time.
+    /// The earliest start for a TTL, in milliseconds since the Unix epoch, or 0 if timestamps are current.
+    ///
+    /// A store that starts alone after a reboot issues timestamps in the past, so its writes could expire before they
+    /// arrive. It then has only its wall clock to rely on.
     pub fn lives_from_ms(&self) -> u64 {
         match self.standing() {
             Standing::Unconfirmed(_) if !self.knows_time => self.unix_ms(),
@@ -441,8 +443,8 @@ impl StoreClock {
         }
     }
 
-    /// This store's own time, if it may get into the stamps of strong regions. Without a majority's word since the start
-    /// it is what was agreed to before, or at least what has passed.
+    /// Local time, if strong regions may use it for timestamps. Until a majority confirms the clock, this is the
+    /// previously agreed time or a lower bound on the present.
     fn own_time_ms(&self) -> Option<u64> {
         let compared = self.compared.lock();
         match compared.standing {
@@ -455,22 +457,25 @@ impl StoreClock {
         }
     }
 
-    /// Reserves `count` consecutive stamps for entries of a strong region's log and returns the first.
-    /// Waits for the disk when the bound is used up, and for physical time when the clock has run too far
-    /// ahead of it. While the clock is off, these are the smallest stamps beyond the last one: the log goes on, and no
-    /// wild time gets into it. One that was not confirmed since the start goes on from what was agreed to before.
+    /// Reserves `count` consecutive timestamps for a strong region's log entries and returns the first.
+    ///
+    /// Waits for the disk if the bound is exhausted, and for physical time if the clock is too far ahead of it. A
+    /// skewed clock issues the smallest timestamps after the last one, so the log advances without skewed times. An
+    /// unconfirmed clock continues from the previously agreed time.
     pub async fn reserve(self: &Arc<Self>, count: u64) -> Result<Timestamp, StorageError> {
         self.wait_confirmed(CONFIRM).await;
         self.give_out(count, || Ok(self.own_time_ms())).await
     }
 
-    /// Reserves `count` consecutive stamps for eventual writes and returns the first; waits as
-    /// [`StoreClock::reserve`] does, but shorter for others. What the wall clock of a store alone shows gets into no stamp:
-    /// its hybrid clock gives stamps to logs as well, which others apply whatever they say, and then they hold no
-    /// stream of it any more.
+    /// Reserves `count` consecutive timestamps for eventual writes and returns the first. Waits like
+    /// [`StoreClock::reserve`], but less long for confirmation.
+    ///
+    /// An isolated store's wall time is never used. The same hybrid clock also timestamps Raft entries, which other
+    /// stores apply unconditionally. After that they would no longer pause its streams.
     ///
     /// # Errors
-    /// `CLOCK_SKEW` while the clock is off: nothing else would bound its stamps. The disk fails.
+    /// `CLOCK_SKEW` while the clock is skewed, because nothing else would bound its timestamps. Also fails if the disk
+    /// does.
     pub async fn stamp_writes(self: &Arc<Self>, count: u64) -> Result<Timestamp, Error> {
         self.wait_confirmed(CONFIRM_WRITES).await;
         let time = || match self.off() {
@@ -496,8 +501,8 @@ impl StoreClock {
         .outcome(Outcome::NotApplied)
     }
 
-    /// Returns once a majority had its say on this clock, or has taken longer for it, since the store joined,
-    /// than `at_most`, which is no more than [`CONFIRM`].
+    /// Waits until a majority has evaluated this clock, or until `at_most` after the store joined. `at_most` must not
+    /// exceed [`CONFIRM`].
     async fn wait_confirmed(&self, at_most: Duration) {
         loop {
             let woken = self.confirmed.notified();
@@ -510,7 +515,8 @@ impl StoreClock {
         }
     }
 
-    /// Gives out stamps at the physical time that `time` says; `None`: none, but the next ones.
+    /// Issues timestamps at the physical time that `time` returns. If it returns `None`, issues the successors of the
+    /// last timestamp.
     async fn give_out<E: From<StorageError>>(
         self: &Arc<Self>,
         count: u64,
@@ -547,8 +553,8 @@ impl StoreClock {
         }
     }
 
-    /// `now_ms`: the physical time that stamps bear, if they do: a wrong one must not become a bound,
-    /// above which the next start goes on. All that is reserved lies below it.
+    /// Creates the next bound, which is above all reserved timestamps. `now_ms` is the physical time if timestamps use
+    /// it. A wrong time must not become the bound, because a restart continues above it.
     fn next_bound(&self, made: &mut u64, now_ms: Option<u64>) -> (u64, WriteBatch) {
         let window_ms = self.window_ms(now_ms);
         let now_ms = now_ms.unwrap_or_default();
@@ -560,7 +566,7 @@ impl StoreClock {
         (bound_ms, batch)
     }
 
-    /// How far beyond the last stamp the next bound lies.
+    /// The distance from the last timestamp to the next bound.
     fn window_ms(&self, now_ms: Option<u64>) -> u64 {
         let last_ms = self.last_ms();
         match now_ms {
@@ -569,7 +575,7 @@ impl StoreClock {
         }
     }
 
-    /// Raises the bound before anybody has to wait for it: when half of it is left.
+    /// Raises the bound in the background when half of the window is left, so that callers need not wait.
     fn raise_ahead(self: &Arc<Self>, now_ms: Option<u64>) {
         let enough_ms = self.window_ms(now_ms) / 2;
         if self.hybrid.lock().bound_left_ms() > enough_ms

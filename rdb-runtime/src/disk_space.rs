@@ -41,32 +41,32 @@ use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// R is at most this part of the file system.
+/// R is capped at the file system's size divided by this.
 const RESERVE_CAP_DIVISOR: u64 = 10;
-/// The part of R that the file holds, and that leaving a level takes more than entering it.
+/// R divided by this is both the size of the reserve file and the hysteresis between levels.
 const QUARTER: u64 = 4;
-/// What a store said of its room counts for so long. Stores ask each other every second.
+/// Validity of another store's reported level. Stores poll each other every second.
 const FRESH: Duration = Duration::from_secs(5);
 
-/// How full a disk is.
+/// The disk space level of a store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
-    /// There is room.
+    /// Enough space is available.
     #[default]
     Normal,
-    /// The reserve begins: nothing grows any more by clients of this store.
+    /// Available space is below the reserve. The store rejects new client data.
     AlmostFull,
-    /// Half of the reserve is gone, or all of it.
+    /// Less than half of the reserve is left, or a write ran out of space.
     Full,
 }
 
 impl Level {
-    /// As it goes over the wire.
+    /// Encodes the level.
     pub fn to_wire(self) -> u32 {
         self as u32
     }
 
-    /// From the wire; what a newer build says worse than out is out.
+    /// Decodes a level. Unknown levels from newer builds count as `Full`.
     pub fn from_wire(level: u32) -> Level {
         match level {
             0 => Level::Normal,
@@ -76,24 +76,24 @@ impl Level {
     }
 }
 
-/// How much is to be kept on a file system of this size: R.
+/// The effective reserve R on a file system of this size.
 pub fn kept_bytes(reserve_bytes: u64, total_bytes: u64) -> u64 {
     reserve_bytes.min(total_bytes / RESERVE_CAP_DIVISOR)
 }
 
-/// How much of it the file holds.
+/// The size of the reserve file for a given R.
 pub fn held_bytes(kept_bytes: u64) -> u64 {
     kept_bytes / QUARTER
 }
 
-/// What to do with the reserve file.
+/// An action on the reserve file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Nothing.
+    /// Leave the file unchanged.
     Keep,
-    /// Hold so much.
+    /// Resize the file to this many bytes.
     Hold(u64),
-    /// Give it up.
+    /// Release the file.
     GiveUp,
 }
 
@@ -104,7 +104,8 @@ pub struct SpaceMonitor {
 }
 
 impl SpaceMonitor {
-    /// What a look at the disk says. `stalled`: a write found no room, and waits for some.
+    /// Returns the level and the reserve file action for a measurement. `stalled` means that a write ran out of space
+    /// and is waiting.
     pub fn look(
         &mut self,
         space: Option<Space>,
@@ -119,7 +120,7 @@ impl SpaceMonitor {
         let kept = kept_bytes(reserve_bytes, space.total_bytes);
         let (to_hold, more) = (held_bytes(kept), kept / QUARTER);
         let room = space.free_bytes.saturating_add(held);
-        // Where the level that it is in begins lies a quarter higher.
+        // Leaving the current level takes R/4 more than its threshold.
         let below = |limit: u64, already: bool| room < limit + if already { more } else { 0 };
         self.level = if stalled || below(kept / 2, self.level == Level::Full) {
             Level::Full
@@ -142,19 +143,19 @@ impl SpaceMonitor {
     }
 }
 
-/// What a region's leader knows of a voter.
+/// A voter's disk state, as known to the region's leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Voter {
-    /// It has room, or has not said that it has not.
+    /// The voter has not reported low disk space.
     Normal,
-    /// It said that it is short or out of room.
+    /// The voter reported `AlmostFull` or `Full`.
     AlmostFull,
-    /// Nothing is heard of it.
+    /// The voter does not respond.
     Silent,
 }
 
-/// Whether a quorum of these voters has room. Where there is none because too few are heard of, room is not
-/// what is missing.
+/// Whether disk space lets a region accept new data: a quorum of its voters is `Normal`. Also true if too few voters
+/// respond for any quorum, because space is then not the problem.
 pub fn judge_region(voters: &[Voter]) -> bool {
     let needed = voters.len() / 2 + 1;
     let count = |what| voters.iter().filter(|voter| **voter == what).count();
@@ -186,30 +187,30 @@ impl DiskLevels {
         Level::from_wire(u32::from(self.own.load(Ordering::Relaxed)))
     }
 
-    /// Whether not even a delete finds room here.
+    /// Whether the local disk is too full even for deletes.
     pub fn stalled(&self) -> bool {
         self.stalled.load(Ordering::Relaxed)
     }
 
-    /// This store was looked at.
+    /// Records the local disk's state.
     pub fn set_own(&self, level: Level, stalled: bool) {
         self.own.store(level as u8, Ordering::Relaxed);
         self.stalled.store(stalled, Ordering::Relaxed);
     }
 
-    /// Another store said how it is.
+    /// Records the level that another store reported.
     pub fn heard(&self, store: StoreId, level: Level) {
         self.others.lock().insert(store, (level, Instant::now()));
     }
 
-    /// Whether any other store is known to be short now.
+    /// Whether any other store recently reported low disk space.
     pub fn any_short(&self) -> bool {
         let known = self.others.lock();
         let mut known = known.values();
         known.any(|(level, at)| *level != Level::Normal && at.elapsed() < FRESH)
     }
 
-    /// What is known of another store now.
+    /// Another store's level, or `Normal` without a recent report.
     pub fn of(&self, store: StoreId) -> Level {
         let known = self.others.lock().get(&store).copied();
         known.filter(|(_, at)| at.elapsed() < FRESH).map_or(Level::Normal, |(level, _)| level)
@@ -219,14 +220,14 @@ impl DiskLevels {
 /// Why writes are rejected for lack of disk space.
 #[derive(Clone, Debug)]
 pub struct NoSpace {
-    /// What is told.
+    /// The error returned to the client.
     pub error: Error,
-    /// Deletes, too.
+    /// Whether deletes are rejected too.
     pub deletes: bool,
 }
 
 impl NoSpace {
-    /// This store takes no more data into an eventual namespace.
+    /// This store rejects new data for eventual namespaces.
     pub fn here(me: StoreId, region: RegionId) -> NoSpace {
         let why = format!(
             "the disk of store {me} is full: free space is below the reserve (storage.reserve), \
@@ -237,7 +238,7 @@ impl NoSpace {
         NoSpace::new(region, &[me], &why, next, false)
     }
 
-    /// Not even a delete can be written.
+    /// This store cannot write even deletes.
     pub fn stalled(me: StoreId, region: RegionId) -> NoSpace {
         let why = format!(
             "the disk of store {me} is full, including its reserve, so it rejects all writes"
@@ -246,7 +247,7 @@ impl NoSpace {
         NoSpace::new(region, &[me], &why, next, true)
     }
 
-    /// A strong region takes no more data: of its voters, these are short of room.
+    /// A strong region rejects new data because the voters in `short` are low on space.
     pub fn in_region(region: RegionId, short: &[StoreId]) -> NoSpace {
         let names: Vec<String> = short.iter().map(StoreId::to_string).collect();
         let (stores, have) = match short {
@@ -263,7 +264,7 @@ impl NoSpace {
         NoSpace::new(region, short, &why, next, false)
     }
 
-    /// The namespace is eventual: another store takes the write by itself.
+    /// Marks the namespace as eventual, so another store may accept the write.
     pub fn of_eventual(mut self) -> NoSpace {
         self.error = self.error.with("mode", Mode::Eventual);
         self
@@ -282,12 +283,12 @@ impl NoSpace {
     }
 }
 
-/// Whether a write makes what is stored larger. A delete that is logged does, too, by little and for a while.
+/// Whether a write adds data. Deletes do not count, although a logged one briefly takes a little space.
 fn grows(op: &WriteOp) -> bool {
     match op.kind() {
         write_op::Kind::Put | write_op::Kind::CasPut => true,
         write_op::Kind::Delete | write_op::Kind::CasDelete => false,
-        // What a transaction reads is stored with its request id.
+        // A transaction's reads are stored with its request id.
         write_op::Kind::Txn => {
             op.txn().is_some_and(|txn| txn.ops().any(|op| op.stores() || !op.writes()))
         }
@@ -303,7 +304,7 @@ pub struct WriteFilter {
 }
 
 impl WriteFilter {
-    /// Takes out what is refused; the rest is to be written.
+    /// Removes the rejected writes, and returns the rest to be written.
     pub fn new(ops: Vec<WriteOp>, no_room: NoSpace) -> (WriteFilter, Vec<WriteOp>) {
         let refused: Vec<bool> = ops.iter().map(|op| no_room.deletes || grows(op)).collect();
         let taken = ops
@@ -315,7 +316,7 @@ impl WriteFilter {
         (WriteFilter { refused, no_room }, taken)
     }
 
-    /// All answers in the order of the request.
+    /// Merges the rejections with the results of the accepted writes, in request order.
     pub fn answers(self, taken: Vec<WriteResult>) -> Vec<WriteResult> {
         let mut taken = taken.into_iter();
         let refusal = self.no_room.error.to_write_result();

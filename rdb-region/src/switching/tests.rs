@@ -44,7 +44,7 @@ fn open() -> Step {
     Step::SetEventual(SetEventual {})
 }
 
-/// Takes steps one after the other and tells what became of each.
+/// Applies the steps in order and describes the outcome of each.
 fn story(state: &mut NamespaceState, steps: Vec<SwitchStep>) -> Vec<String> {
     let mut told = Vec::new();
     for step in steps {
@@ -101,14 +101,14 @@ fn what_was_delayed_does_not_come_back() {
         &mut state,
         vec![
             step(1, 1, begin(&[])),
-            // A second leader began the same.
+            // A second leader proposes the same step.
             step(1, 1, begin(&[])),
             step(1, 2, abort("why")),
-            // A seal of the epoch that was given up, and a beginning of an attempt that was cancelled.
+            // A seal for the aborted epoch, then a `BeginSeal` of a superseded attempt.
             step(1, 2, seal(&[1, 2, 3])),
             step(2, 3, abort("")),
             step(1, 3, begin(&[])),
-            // It does not fit the state.
+            // These steps are invalid in this state.
             step(2, 3, open()),
             step(2, 3, seal(&[1, 2, 3])),
         ],

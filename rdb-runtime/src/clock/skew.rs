@@ -15,14 +15,14 @@ use rdb_types::StoreId;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Readings that are older than this do not count, in milliseconds. They are taken every second.
+/// Maximum age of a usable reading, in milliseconds. Readings are taken every second.
 pub(crate) const FRESH_MS: u64 = 5_000;
-/// A longer round trip tells of a pause (a frozen process), not of a clock; in milliseconds.
+/// Maximum round trip of a reading, in milliseconds. A longer one indicates a paused process and is ignored.
 pub const LONGEST_TRIP_MS: u64 = 1_000;
-/// Readings are whole milliseconds, cut off at both ends.
+/// Both ends truncate their readings to whole milliseconds.
 const RESOLUTION_MS: u64 = 1;
 
-/// How far this store's clock is ahead of the others, in milliseconds; negative: behind.
+/// Milliseconds by which this store's clock is ahead of the others. Negative if it is behind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Skew(pub i64);
 
@@ -37,22 +37,22 @@ impl fmt::Display for Skew {
 /// The result of comparing the local clock with the readings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// No majority without this store can be against it.
+    /// No majority of other stores can disagree with this clock.
     Fine,
-    /// A majority without this store is against it.
+    /// A majority of other stores disagrees with this clock.
     Off(Skew),
-    /// It hangs on stores that were not heard of lately.
+    /// The result depends on stores without a recent reading.
     Unknown,
 }
 
-/// What another store's clock said.
+/// One reading of another store's clock.
 #[derive(Clone, Copy, Debug)]
 struct Reading {
-    /// Its time less this store's monotonic time.
+    /// The other store's time minus local monotonic time.
     offset_ms: i64,
-    /// Half of the round trip: its time may be that much earlier or later.
+    /// The uncertainty in either direction: half the round trip.
     error_ms: u64,
-    /// When it was taken, in monotonic time.
+    /// The monotonic time of the reading.
     at_ms: u64,
 }
 
@@ -71,18 +71,18 @@ impl Readings {
         self.latest.retain(|store, _| others.contains(store));
     }
 
-    /// No readings yet, in a cluster of `stores` (this one counts).
+    /// Creates an empty set for a cluster of `stores`, including this one.
     pub fn new(stores: usize, max_skew_ms: u64) -> Readings {
         Readings { stores: stores.max(1), max_skew_ms, latest: BTreeMap::new() }
     }
 
-    /// How far clocks may be apart, in milliseconds.
+    /// The allowed difference between clocks, in milliseconds.
     pub(crate) fn max_skew_ms(&self) -> u64 {
         self.max_skew_ms
     }
 
-    /// Takes in that `store` said `its_unix_ms`, asked and answered at these moments of this store's
-    /// monotonic time. It is taken for its time in the middle between them.
+    /// Records that `store` reported `its_unix_ms`. `asked_ms` and `answered_ms` are local monotonic times, and the
+    /// reading is attributed to their midpoint.
     pub fn note(&mut self, store: StoreId, asked_ms: u64, answered_ms: u64, its_unix_ms: u64) {
         let trip_ms = answered_ms.saturating_sub(asked_ms);
         if trip_ms > LONGEST_TRIP_MS {
@@ -97,7 +97,7 @@ impl Readings {
         self.latest.insert(store, reading);
     }
 
-    /// Judges a clock that is `offset_ms` ahead of this store's monotonic time.
+    /// Evaluates a clock that is `offset_ms` ahead of local monotonic time.
     pub fn judge(&self, now_ms: u64, offset_ms: i64) -> Verdict {
         let (mut earlier, mut later, mut heard) = (0, 0, 0);
         for reading in self.fresh(now_ms) {
@@ -109,7 +109,7 @@ impl Readings {
         }
         let unheard = (self.stores - 1).saturating_sub(heard);
         if earlier.max(later) >= self.majority() {
-            // Somebody was heard of, so there is a middle.
+            // There is at least one reading, so the median exists.
             return Verdict::Off(self.skew(now_ms, offset_ms).unwrap_or(Skew(0)));
         }
         if earlier.max(later) + unheard >= self.majority() {
@@ -118,8 +118,8 @@ impl Readings {
         Verdict::Fine
     }
 
-    /// Whether a clock at `to_ms` is one of a majority that agree within `max_clock_skew`, and one at
-    /// `from_ms` is not: then a step from here to there is right.
+    /// Whether a step from `from_ms` to `to_ms` is correct: a majority agrees with the new offset within
+    /// `max_clock_skew`, and none agrees with the old one.
     pub(crate) fn agree_to_move(&self, now_ms: u64, from_ms: i64, to_ms: i64) -> bool {
         let near = |offset_ms: i64, of_errors: u64| {
             let bound_ms = |reading: &Reading| self.max_skew_ms + reading.error_ms * of_errors;
@@ -127,12 +127,12 @@ impl Readings {
             let near = others.filter(|it| it.offset_ms.abs_diff(offset_ms) <= bound_ms(it));
             1 + near.count() >= self.majority()
         };
-        // In doubt, it stays.
+        // When in doubt, keep the current offset.
         near(to_ms, 0) && !near(from_ms, 1)
     }
 
-    /// How far a clock at `offset_ms` is from the middle of all that were heard of lately, itself
-    /// included; `None`: nobody was. Of two in the middle, the nearer one counts.
+    /// The distance of a clock at `offset_ms` from the median of itself and the recent readings. With two middle
+    /// values, uses the nearer one. Returns `None` without recent readings.
     pub fn skew(&self, now_ms: u64, offset_ms: i64) -> Option<Skew> {
         let others = self.fresh(now_ms);
         let mut leads: Vec<i64> = others.map(|it| it.offset_ms.saturating_sub(offset_ms)).collect();
@@ -150,7 +150,6 @@ impl Readings {
         self.latest.values().filter(move |reading| now_ms.saturating_sub(reading.at_ms) <= FRESH_MS)
     }
 
-    /// Stores that make a majority of all.
     fn majority(&self) -> usize {
         self.stores / 2 + 1
     }
@@ -173,8 +172,7 @@ mod tests {
         StoreId::new(id as u64).unwrap()
     }
 
-    /// Readings of stores 2, 3, ... that are ahead of a clock at offset 0 by this much, exact but for
-    /// the grain.
+    /// Readings of stores 2, 3, ... that are ahead of a clock at offset 0 by `leads`, exact up to the resolution.
     fn heard(stores: usize, leads: &[i64]) -> Readings {
         let mut readings = Readings::new(stores, MAX);
         for (at, lead) in leads.iter().enumerate() {
@@ -216,7 +214,7 @@ mod tests {
     fn the_error_of_a_reading_is_half_its_round_trip() {
         let mut readings = Readings::new(3, MAX);
         for id in [2, 3] {
-            // In the middle of 300 ms its clock was ahead by 640 ms: or by anything from 490 ms on.
+            // Ahead by 640 ms at the midpoint of a 300 ms round trip, so possibly by as little as 490 ms.
             readings.note(store(id), NOW, NOW + 300, NOW + 150 + 640);
         }
         assert_eq!(readings.judge(NOW, 0), Verdict::Fine);
@@ -266,8 +264,7 @@ mod tests {
         assert!(readings.skew(NOW, i64::MIN).is_some());
     }
 
-    /// What the store at `me` hears of the others when all clocks are `clocks` and `trips` are the times
-    /// of the round trips and how much of each is the way there.
+    /// The readings that store `me` takes of `clocks`. Each of `trips` is a round-trip time and its outbound part.
     fn of(clocks: &[i64], me: usize, trips: &[(u64, u64)]) -> Readings {
         let mut readings = Readings::new(clocks.len(), MAX);
         for (at, clock) in clocks.iter().enumerate().filter(|(at, _)| *at != me) {
@@ -324,7 +321,7 @@ mod tests {
             let readings = of(&clocks, 0, &[(0, 0)]);
             if readings.agree_to_move(NOW, 0, step) {
                 prop_assert_eq!(readings.judge(NOW, step), Verdict::Fine);
-                // And back again is no step to follow.
+                // The reverse step is not adopted.
                 prop_assert!(!readings.agree_to_move(NOW, step, 0));
             }
         }

@@ -9,12 +9,12 @@ use tokio::time::advance;
 const NOW: u64 = EPOCH_UNIX_MS + 100_000_000_000;
 const HOUR: i64 = 3_600_000;
 
-/// A clock whose hands are moved by the test, beside monotonic time that stands unless it is moved.
+/// A clock whose wall time and monotonic time change only when the test moves them.
 #[derive(Default)]
 struct ManualClock {
     monotonic_ms: AtomicU64,
     wall_ahead_ms: AtomicI64,
-    /// What the machine had run for when monotonic time was zero, and its how manieth run that is.
+    /// The uptime at monotonic time zero. `run` is the boot id.
     up_ms: i64,
     run: u128,
 }
@@ -44,12 +44,12 @@ fn store(id: u64) -> StoreId {
     StoreId::new(id).unwrap()
 }
 
-/// The clock of store 1, which began at this time, on this disk.
+/// The clock of store 1 on this engine, started at `began_ms`.
 fn clock_on(engine: Arc<MemoryEngine>, began_ms: u64) -> Place {
     clock_of(engine, began_ms, 1, 0)
 }
 
-/// As [`clock_on`], on a machine that has run for so long, in this run of it.
+/// Like [`clock_on`], with the given boot id and uptime.
 fn clock_of(engine: Arc<MemoryEngine>, began_ms: u64, run: u128, up_ms: i64) -> Place {
     let hands =
         Arc::new(ManualClock { up_ms: up_ms - began_ms as i64, run, ..ManualClock::default() });
@@ -65,7 +65,7 @@ fn clock_at(began_ms: u64) -> Place {
 }
 
 impl Place {
-    /// Stores 2, 3, ... say that they are at these times.
+    /// Records these times as the readings of stores 2, 3, ...
     fn hear(&self, times_ms: &[u64]) {
         for (id, at_ms) in (2..).zip(times_ms) {
             self.clock.heard(store(id), self.clock.monotonic_ms(), *at_ms);
@@ -88,8 +88,8 @@ fn ahead(by_ms: i64) -> u64 {
     NOW.saturating_add_signed(by_ms)
 }
 
-/// A bound lies half a second ahead. Where its sync took longer, time had passed it, and the next one was written, and the next:
-/// a store with a slow disk stamped nothing at all. Found by seed 6000279 of 15 s.
+/// The bound is half a second ahead. If its sync takes longer, time has already passed it. Writing another bound each
+/// time would keep a store with a slow disk from issuing any timestamp.
 #[tokio::test]
 async fn a_stamp_waits_for_one_sync_however_long_that_takes() {
     let Place { hands, engine, .. } = clock_at(NOW);
@@ -115,7 +115,7 @@ async fn a_store_alone_believes_itself() {
     place.clock.joined(1);
     assert_eq!(place.clock.standing(), Standing::Fine);
     assert_eq!(place.clock.reserve(1).await.unwrap().unix_ms(), NOW);
-    // One of two, too: nobody could tell which of them is wrong.
+    // So does one of two stores, because neither can be outvoted.
     place.clock.joined(2);
     place.hear(&[ahead(HOUR)]);
     assert_eq!(place.clock.stamp_writes(1).await.unwrap().unix_ms(), NOW);
@@ -136,14 +136,14 @@ async fn a_clock_that_is_off_refuses_eventual_writes_and_gets_into_no_strong_sta
     assert_eq!(said("outcome"), Some("not_applied"));
     assert!(refusal.message.contains("NTP"), "{}", refusal.message);
 
-    // A region's last stamp, made by a store whose clock is right.
+    // A region's last timestamp, issued by a store with a correct clock.
     place.clock.observe(Timestamp::pack(NOW - 70, 5, store(2)));
     let given = place.clock.reserve(3).await.unwrap();
     assert_eq!((given.unix_ms(), given.counter()), (NOW - 70, 6));
     assert_eq!(place.clock.stamping_ms(), NOW - 70);
     let next = place.clock.reserve(1).await.unwrap();
     assert_eq!((next.unix_ms(), next.counter()), (NOW - 70, 9));
-    // Nor into the bound, above which the next start goes on.
+    // The skewed time stays out of the bound too, because a restart continues above it.
     assert!(place.bound_ms() < NOW + 1_000, "{}", place.bound_ms());
 }
 
@@ -167,8 +167,8 @@ async fn the_wait_for_a_majority_is_bounded() {
     let place = clock_at(NOW);
     place.clock.joined(3);
     let began = Instant::now();
-    // Alone it takes eventual writes, and its own time into no stamp: the next one of a strong region would
-    // go on from there, and its followers would take it for the present.
+    // An isolated store accepts eventual writes, but keeps its own time out of timestamps. A strong region's next
+    // timestamp would continue from there, and its followers would take that for the present.
     place.clock.observe(Timestamp::pack(NOW - 70, 5, store(2)));
     let eventual = place.clock.stamp_writes(1).await.unwrap();
     let waited = began.elapsed();
@@ -239,13 +239,12 @@ async fn a_wild_stamp_is_told_by_the_time_of_the_others() {
     place.hear(&[NOW, NOW]);
     assert_eq!(place.clock.is_wild(of(NOW + 1000)), None);
     assert_eq!(place.clock.is_wild(of(NOW + 1001)), Some(1001));
-    // What was seen is part of the clock.
+    // Observed timestamps advance the clock.
     place.clock.observe(of(NOW + 900));
     assert_eq!(place.clock.hybrid_ms(), NOW + 900);
     assert_eq!(place.clock.is_wild(of(NOW + 1900)), None);
 
-    // A store that is behind does not take everybody's stamps for wild, nor one that is ahead a wild
-    // one for right.
+    // A store that is behind still accepts correct timestamps, and one that is ahead still detects skewed ones.
     for wrong in [-HOUR, HOUR] {
         let place = clock_at(ahead(wrong));
         place.clock.joined(3);
@@ -263,7 +262,8 @@ async fn a_restart_goes_on_above_the_bound() {
     assert!(again.clock.reserve(1).await.unwrap() > given);
 }
 
-/// What was written meanwhile elsewhere would win over all that such a store takes, and its leases would never end.
+/// Otherwise, writes made elsewhere in the meantime would win over all of this store's writes, and its leases would
+/// never expire.
 #[tokio::test(start_paused = true)]
 async fn a_store_that_restarts_alone_goes_on_from_the_time_that_was_agreed_to() {
     let before = clock_of(Arc::new(MemoryEngine::new()), NOW, 1, 5_000);
@@ -272,7 +272,7 @@ async fn a_store_that_restarts_alone_goes_on_from_the_time_that_was_agreed_to() 
     let given = before.clock.stamp_writes(1).await.unwrap();
     let later = |place: &Place| place.hands.monotonic_ms.fetch_add(10_000, Ordering::Relaxed);
 
-    // A minute later, and somebody has set the machine's clock wrong.
+    // A minute later, with the wall clock set wrong.
     let again = clock_of(before.engine.clone(), ahead(HOUR), 1, 65_000);
     again.clock.joined(3);
     let alone = again.clock.stamp_writes(1).await.unwrap();
@@ -281,8 +281,8 @@ async fn a_store_that_restarts_alone_goes_on_from_the_time_that_was_agreed_to() 
     assert_eq!(again.clock.stamping_ms(), NOW + 70_000);
     assert_eq!(again.clock.reserve(1).await.unwrap().unix_ms(), NOW + 70_000);
 
-    // After a start of the machine, or of a container that counts by itself, nobody knows how long it was away: time
-    // goes on from the last stamps.
+    // After a reboot, or in a container with its own uptime, the downtime is unknown. Time continues from the last
+    // timestamps.
     let mut last = given;
     for run in [2, 1] {
         let rebooted = clock_of(before.engine.clone(), ahead(HOUR), run, 1_000);
@@ -295,7 +295,7 @@ async fn a_store_that_restarts_alone_goes_on_from_the_time_that_was_agreed_to() 
     }
 }
 
-/// A clock that is ahead of time gives out as many stamps as are asked for, and a restart takes it hardly further ahead.
+/// A hybrid clock that is ahead of physical time issues any number of timestamps, and a restart barely advances it.
 #[tokio::test(start_paused = true)]
 async fn restarts_take_a_clock_that_is_ahead_no_further() {
     let mut place = clock_at(NOW);

@@ -15,7 +15,7 @@ fn look(judge: &mut SpaceMonitor, free_mib: u64, held_mib: u64) -> (Level, Actio
 fn a_disk_fills_and_empties_with_a_step_between_entering_and_leaving() {
     let mut judge = SpaceMonitor::default();
     for (free, held, level, act) in [
-        // What is to be held is held as soon as there is room for it above the reserve.
+        // The reserve file is allocated as soon as it fits on top of the reserve.
         (310, 0, Level::Normal, Action::Keep),
         (320, 0, Level::Normal, Action::Hold(64 * MIB)),
         (900, 64, Level::Normal, Action::Keep),
@@ -24,7 +24,7 @@ fn a_disk_fills_and_empties_with_a_step_between_entering_and_leaving() {
         (255, 64, Level::AlmostFull, Action::Keep),
         (64, 64, Level::AlmostFull, Action::Keep),
         (63, 64, Level::Full, Action::Keep),
-        // Given up: what it held is room like any other, so the level does not change by it.
+        // Releasing the file does not change the level, because its space already counted as available.
         (15, 64, Level::Full, Action::GiveUp),
         (79, 0, Level::Full, Action::Keep),
         (191, 0, Level::Full, Action::Keep),
@@ -41,12 +41,12 @@ fn a_disk_fills_and_empties_with_a_step_between_entering_and_leaving() {
 fn a_write_that_found_no_room_gets_the_reserve_at_once() {
     let mut judge = SpaceMonitor::default();
     let space = Space { free_bytes: 5_000 * MIB, total_bytes: 100_000 * MIB };
-    // A quota, say, of which the file system does not tell.
+    // For example, a quota that the file system does not report.
     let found = judge.look(Some(space), 64 * MIB, true, RESERVE);
     assert_eq!(found, (Level::Full, Action::GiveUp));
     let found = judge.look(Some(space), 0, false, RESERVE);
     assert_eq!(found, (Level::Normal, Action::Hold(64 * MIB)));
-    // Nobody knows how much room there is.
+    // Free space is unknown.
     assert_eq!(judge.look(None, 0, true, RESERVE), (Level::Full, Action::Keep));
     assert_eq!(judge.look(None, 0, false, RESERVE), (Level::Normal, Action::Keep));
 }
@@ -60,7 +60,7 @@ fn a_small_file_system_keeps_a_tenth_and_none_keeps_none() {
     assert_eq!(judge.look(small(9), 0, false, RESERVE).0, Level::AlmostFull);
     assert_eq!(judge.look(small(0), 0, false, 0), (Level::Normal, Action::Keep));
     assert_eq!(judge.look(small(0), 0, true, 0), (Level::Full, Action::Keep));
-    // What another configuration held is given back with the next look that finds room.
+    // A file left by another configuration is released at the next measurement with enough space.
     assert_eq!(judge.look(small(50), MIB, false, 0), (Level::Normal, Action::Hold(0)));
 }
 
@@ -73,10 +73,10 @@ fn a_region_takes_data_while_a_quorum_has_room() {
         (&[Normal, Normal, AlmostFull], true),
         (&[Normal, AlmostFull, AlmostFull], false),
         (&[AlmostFull, AlmostFull, AlmostFull], false),
-        // The one that is short would have to take part in everything.
+        // Every quorum would need the voter that is low on space.
         (&[Normal, Silent, AlmostFull], false),
         (&[Normal, Normal, Silent], true),
-        // No quorum at all is another matter, and said in other words.
+        // A missing quorum is reported with a different error.
         (&[AlmostFull, Silent, Silent], true),
         (&[Normal, Silent, Silent], true),
         (&[Normal, Normal, Normal, AlmostFull, AlmostFull], true),
