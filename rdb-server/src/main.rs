@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// A fifth less work for each write than with that of the C library; RocksDB's allocations are its own as well.
+/// Takes a fifth less work per write than the C library's allocator. RocksDB uses it too.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -29,7 +29,7 @@ const EXIT_RESTARTABLE: u8 = 3;
 
 fn main() -> ExitCode {
     let code = run_process();
-    // Whoever returned early has said his last word; else what waits is written.
+    // Flushes pending log lines, unless an early return has already ended logging.
     logging::end(None);
     code
 }
@@ -41,7 +41,7 @@ fn run_process() -> ExitCode {
     let (mut loaded, origins) = match loaded {
         Ok(loaded) => loaded,
         Err(errors) => {
-            // The file's own word on the format is not known: it may be what is wrong.
+            // The file's log format is unknown, because the file may be the invalid part.
             let format = cli.log_format.clone().or_else(|| {
                 let mut variables = config::process_env();
                 variables.find(|(name, _)| name == "FLAREDB_LOG__FORMAT").map(|(_, value)| value)
@@ -49,7 +49,7 @@ fn run_process() -> ExitCode {
             let is_json = format.is_some_and(|format| format.trim().eq_ignore_ascii_case("json"));
             if is_json && !cli.check_config && !cli.print_config {
                 let log = LogConfig { format: LogFormat::Json, ..LogConfig::default() };
-                // An error means that nobody could be told.
+                // If logging cannot start, there is nowhere to report that.
                 let _ = logging::start(&log);
                 for error in errors.as_slice() {
                     tracing::error!("{error}");
@@ -95,7 +95,8 @@ fn run_process() -> ExitCode {
     runtime.block_on(run(loaded, cli, level))
 }
 
-/// This machine, noting whether a name failed to resolve. It may resolve later, as in a container that has just started.
+/// A `Host` for this machine that records whether a name failed to resolve. The name may resolve later, as in a
+/// container that has just started.
 #[derive(Default)]
 struct LookupTracker {
     has_failed: Cell<bool>,
@@ -197,8 +198,7 @@ fn report(cli: &Cli, mut config: Config, origins: &Origins, mut warnings: Vec<St
     }
 }
 
-/// The last word of a process that cannot start or go on: a line as plain as it can be, or in JSON where
-/// whoever reads the log expects nothing else.
+/// Reports why the process cannot start or continue, as a plain line or in JSON if that is the log format.
 fn fail_with(why: &str, is_restartable: bool) -> ExitCode {
     service_manager::failed(why);
     logging::end(Some(why));
@@ -218,8 +218,8 @@ fn exit_code(is_restartable: bool) -> ExitCode {
 
 async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode {
     let mut options = StoreOptions::new(loaded.config);
-    // A failed sync is final: what was written since the last good one may be gone, and only a restart
-    // finds out. Nothing is tried again. Damage is still there after a restart.
+    // A failed sync is never retried: writes since the last successful one may be lost, and only a restart can find
+    // out. Corruption survives a restart.
     options.on_fatal = Box::new(|error| {
         let code = if error.is_corruption() { EXIT_PERMANENT } else { EXIT_RESTARTABLE };
         fail(&format!("the disk can no longer be trusted: {error}"));
@@ -255,7 +255,7 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
                 }
                 _ = hangup.recv() => {
                     service_manager::reloading();
-                    // What came of it is in the log.
+                    // The result is logged.
                     drop(store.reload());
                     service_manager::ready();
                 }
@@ -269,7 +269,7 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
         let linger = rdb_server::server::REMOVAL_LINGER * u32::from(store.has_left());
         tokio::select! {
             _ = async { tokio::join!(store.leave(), tokio::time::sleep(linger)) } => {}
-            // Whoever asks twice does not want to wait.
+            // A second signal skips the wait.
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
@@ -282,7 +282,7 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
     }
 }
 
-/// Reads the configuration again, and takes up the log level, which is the process's.
+/// Reloads the configuration, and applies its log level to the whole process.
 fn read_again(cli: &Cli, level: &LogLevel) -> Result<NewConfig, Vec<String>> {
     let loaded = config::load(cli, config::process_env(), |path| std::fs::read(path));
     let mut loaded = loaded.map_err(|errors| {

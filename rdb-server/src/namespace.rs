@@ -29,7 +29,7 @@ const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(2);
 )]
 pub(crate) enum Lookup {
     Found(NamespaceRow),
-    /// It has never existed, and a write that stores a value would create it in this mode.
+    /// The namespace has never existed. A write that stores a value would create it in this mode.
     Absent(Mode),
 }
 
@@ -40,7 +40,7 @@ pub struct Namespaces {
 }
 
 impl Namespaces {
-    /// Over the peers of this store.
+    /// Creates the resolver over this store's peers.
     pub fn new(manager: Arc<PeerManager>) -> Namespaces {
         Namespaces { manager }
     }
@@ -50,14 +50,15 @@ impl Namespaces {
         meta.ok_or_else(|| Error::joining().outcome(Outcome::NotApplied))
     }
 
-    /// A namespace as this store knows it. Where a region has let go of it already, the tables here are behind.
+    /// Looks a namespace up in the local metadata. If a region has already dropped it, the metadata is stale and the
+    /// result is `None`.
     fn known(&self, name: &NamespaceName) -> Option<NamespaceRow> {
         let tables = self.tables();
         let row = tables.namespace(name.as_str())?;
         (!self.manager.has_dropped(NamespaceId(row.id))).then(|| row.clone())
     }
 
-    /// The cluster's tables as far as this store has applied them.
+    /// The cluster metadata as applied on this store.
     pub fn tables(&self) -> Arc<MetaState> {
         self.manager
             .peer(RegionId::META)
@@ -84,7 +85,7 @@ impl Namespaces {
         }
     }
 
-    /// Names and policies of all namespaces, as far as this store has applied the tables.
+    /// The names and policies of all namespaces, from the local metadata.
     pub fn policies(&self) -> BTreeMap<NamespaceId, (String, Policies)> {
         let tables = self.tables();
         let rows = tables.namespaces.iter().filter(|(_, row)| !row.deleted);
@@ -95,7 +96,7 @@ impl Namespaces {
         .collect()
     }
 
-    /// What all namespaces shall be, as far as this store has applied the tables.
+    /// The desired mode of every namespace, from the local metadata.
     pub fn orders(&self) -> BTreeMap<NamespaceId, DesiredMode> {
         let tables = self.tables();
         let rows = tables.namespaces.iter().filter(|(_, row)| !row.deleted);
@@ -111,13 +112,13 @@ impl Namespaces {
         .collect()
     }
 
-    /// Where the tables stand, for [`Namespaces::changed`].
+    /// The applied index of the metadata, for [`Namespaces::changed`].
     pub fn applied_index(&self) -> u64 {
         let peer = self.manager.peer(RegionId::META);
         peer.map_or(0, |peer| peer.cell().applied_index())
     }
 
-    /// Waits until the tables may have changed since they stood at `seen`, and no longer than `limit`.
+    /// Waits until the metadata is applied past index `seen`, for at most `limit`.
     pub async fn changed(&self, seen: u64, limit: Duration) {
         let Some(peer) = self.manager.peer(RegionId::META) else {
             return tokio::time::sleep(limit).await;
@@ -129,7 +130,7 @@ impl Namespaces {
         }
     }
 
-    /// Waits until this store's copy holds everything that was committed.
+    /// Waits until the local metadata includes everything committed, and returns it.
     pub(crate) async fn refresh(&self, deadline: Instant) -> Result<Arc<MetaState>, Error> {
         self.meta_peer()?.barrier(deadline).await?;
         Ok(self.tables())
@@ -152,10 +153,10 @@ impl Namespaces {
         }
     }
 
-    /// As [`Namespaces::refresh`], or, where that cannot be, what this store has: for whoever wants to see what is wrong.
+    /// Like [`Namespaces::refresh`], but falls back to the local metadata, so that diagnostics keep working.
     ///
     /// # Errors
-    /// It has nothing.
+    /// The refresh failed, and this store has no metadata yet.
     pub(crate) async fn refresh_or_own(&self, deadline: Instant) -> Result<Arc<MetaState>, Error> {
         match self.refresh(deadline).await {
             Ok(tables) => Ok(tables),
@@ -175,7 +176,7 @@ impl Namespaces {
         })
     }
 
-    /// The namespace of a read, or `NAMESPACE_NOT_FOUND`.
+    /// Finds the namespace of a read, or fails with `NAMESPACE_NOT_FOUND`.
     pub async fn find(&self, name: &str, deadline: Instant) -> Result<NamespaceRow, Error> {
         let name = Self::parse(name)?;
         if let Some(row) = self.known(&name) {
@@ -188,17 +189,16 @@ impl Namespaces {
         tables.namespace(name.as_str()).cloned().ok_or_else(|| meta::not_found(name.as_str()))
     }
 
-    /// The namespace of a read that may be stale: this store's copy alone is asked, so that it works
-    /// without a quorum, too.
+    /// Finds the namespace of a stale read. Uses only the local metadata, so it works without a quorum.
     ///
     /// # Errors
-    /// There is none, or this store cannot know yet.
+    /// The namespace does not exist, or this store cannot know yet.
     pub(crate) fn find_local(&self, name: &str) -> Result<NamespaceRow, Error> {
         let name = Self::parse(name)?;
         if let Some(row) = self.known(&name) {
             return Ok(row);
         }
-        // What is not in a copy that nobody has confirmed since the start may be there all the same.
+        // If the local metadata has not been confirmed since the start, the namespace may still exist.
         match self.meta_peer()?.staleness() {
             Some(_) => Err(meta::not_found(name.as_str())),
             None => Err(Error::new(
@@ -221,7 +221,7 @@ impl Namespaces {
         if let Some(row) = self.known(&parsed) {
             return Ok(Lookup::Found(row));
         }
-        // `default` is there once the cluster is.
+        // `default` is created with the cluster.
         if parsed.as_str() == NamespaceName::DEFAULT
             || !self.manager.context().config.load().consistency.auto_create
         {
@@ -255,13 +255,14 @@ impl Namespaces {
         .map_err(|error| not_created(parsed.as_str(), error))
     }
 
-    /// Changes the table of namespaces. Who is answered here finds the change here: what he writes next goes by it.
+    /// Proposes a change to the namespace table and waits for it to apply locally, so that the caller's next write sees
+    /// it.
     async fn change(&self, kind: command::Kind, deadline: Instant) -> Result<NamespaceRow, Error> {
         let command = raft::Command { kind: Some(kind) };
         let peer = self.meta_peer()?;
         let outcome = peer.command(command, deadline).await?;
-        // The leader has applied it, this store perhaps not yet. It is done in any case, and where this store cannot
-        // follow now, it is no failure of the change.
+        // The leader has applied the change, but this store may lag. The change has succeeded even if this store cannot
+        // catch up now.
         let _ = peer.barrier(deadline).await;
         match outcome {
             command_outcome::Outcome::Namespace(row) => Ok(row),
@@ -306,11 +307,10 @@ impl Namespaces {
         Ok(row)
     }
 
-    /// Says what a namespace shall become. Its regions follow by themselves, and what is said here stays
-    /// true whatever becomes of the one who said it.
+    /// Records a namespace's target mode. Its regions then switch on their own, even if the caller fails.
     ///
     /// # Errors
-    /// There is no such namespace, it may not be asked for now, or the meta region has no quorum.
+    /// There is no such namespace, the switch is not allowed now, or the meta region has no quorum.
     pub async fn set_target(
         &self,
         set: raft::SetTarget,
@@ -331,7 +331,7 @@ impl Namespaces {
         Ok(row)
     }
 
-    /// Says that an attempt has ended.
+    /// Records that a switch attempt has ended.
     ///
     /// # Errors
     /// The meta region has no quorum.
@@ -343,7 +343,8 @@ impl Namespaces {
         self.change(command::Kind::SettleTarget(settle), deadline).await
     }
 
-    /// Creates a namespace and installs it in its regions. What the request leaves open is as all configurations declare it.
+    /// Creates a namespace and installs it in its regions. If the request has no mode, unset settings come from the
+    /// declaration that all stores share.
     pub async fn create(
         &self,
         mut create: CreateNamespaceCommand,
@@ -364,8 +365,8 @@ impl Namespaces {
             .map_err(may_exist)?;
         tracing::info!(namespace = %row.name, id = row.id, mode = convert::mode(row.mode).map_or("none", Mode::as_str), from_default = row.from_default, "namespace created or already present");
         for peer in self.manager.data_peers() {
-            // The namespace exists from here on; a region that cannot be told now is told by the first
-            // write to it, or by the reconciler.
+            // The namespace now exists. If a region is unavailable, the first write to it or the reconciler installs it
+            // there.
             if let Err(error) = self.install(&peer, &row, deadline).await {
                 tracing::warn!(namespace = %row.name, region = peer.id().0, %error, "could not install the namespace in the region yet");
             }
@@ -373,7 +374,7 @@ impl Namespaces {
         Ok(row)
     }
 
-    /// Tells a region of a namespace, unless it knows.
+    /// Installs a namespace in a region. Idempotent.
     pub async fn install(
         &self,
         peer: &Arc<Peer>,
@@ -392,12 +393,12 @@ impl Namespaces {
         }
     }
 
-    /// Deletes a namespace: its name stands for nothing once this returns, and its regions let go of what they
-    /// hold of it, at once where they can.
+    /// Deletes a namespace. Its name no longer resolves once this returns. Its regions drop its data, immediately if
+    /// they can.
     ///
     /// # Errors
-    /// There is no such namespace, it may not be deleted (now), a store does not know yet what that is, or the
-    /// meta region has no quorum.
+    /// There is no such namespace, it cannot be deleted in its current state, a store is too old to support deletion,
+    /// or the meta region has no quorum.
     pub async fn delete(&self, name: &str, deadline: Instant) -> Result<(), Error> {
         let name = Self::parse(name)?.as_str().to_owned();
         let tables = self.refresh(deadline).await;
@@ -418,17 +419,17 @@ impl Namespaces {
         Ok(())
     }
 
-    /// The namespace, if it is deleted: what became of a deletion whose answer was lost.
+    /// Returns the namespace's row if it is deleted. Resolves a deletion whose outcome is unknown.
     async fn deleted(&self, id: Option<NamespaceId>, deadline: Instant) -> Option<NamespaceRow> {
         let tables = self.refresh(deadline).await.ok()?;
         let row = tables.namespaces.get(&id?)?;
         row.deleted.then(|| row.clone())
     }
 
-    /// Has all regions let go of a deleted namespace, and notes that they have.
+    /// Drops a deleted namespace from every region, and records that in the meta region.
     async fn finish_deletion(&self, row: &NamespaceRow, deadline: Instant) -> Result<(), Error> {
         let namespace = NamespaceId(row.id);
-        // A region that was never told of it has none.
+        // A region that never installed the namespace has no epoch for it.
         let mut last_epoch = row.first_epoch;
         for region in data_regions(self.tables().cluster.as_ref()) {
             let peer = self.manager.peer(region).ok_or_else(|| {
@@ -455,8 +456,8 @@ impl Namespaces {
         self.change(command::Kind::SettleDeletion(settle), deadline).await.map(drop)
     }
 
-    /// Tells regions of the namespaces that they do not know yet, and has them let go of those that are
-    /// deleted. Repeated by the meta region's leader for ever: it looks at states, not at events.
+    /// Installs missing namespaces in the regions and drops deleted ones. Level-triggered: the meta region's leader
+    /// calls it periodically.
     pub(crate) async fn reconcile(&self, deadline: Instant) -> Result<(), Error> {
         let tables = self.tables();
         for row in tables.namespaces.values() {
@@ -475,8 +476,7 @@ impl Namespaces {
     }
 }
 
-/// Says what is not known of a creation in words of its own: the region that was asked knows only that it
-/// was to change a table.
+/// Explains an unknown outcome in terms of the creation. The meta region's error describes only a generic command.
 fn may_exist(mut error: Error) -> Error {
     if error.is_unknown() {
         error.message.push_str("; the namespace may have been created");
@@ -484,7 +484,7 @@ fn may_exist(mut error: Error) -> Error {
     error
 }
 
-/// As [`may_exist`], of a deletion.
+/// Like [`may_exist`], for a deletion.
 fn may_be_deleted(mut error: Error) -> Error {
     if error.is_unknown() {
         error.message.push_str("; the namespace may have been deleted: `flaredb ns list` shows it");
@@ -492,7 +492,7 @@ fn may_be_deleted(mut error: Error) -> Error {
     error
 }
 
-/// As [`may_exist`], of a switch.
+/// Like [`may_exist`], for a mode switch.
 fn may_switch(mut error: Error) -> Error {
     if error.is_unknown() {
         error.message.push_str(
@@ -502,8 +502,8 @@ fn may_switch(mut error: Error) -> Error {
     error
 }
 
-/// What a write hears whose namespace was not there and could not be created. What is unknown of the
-/// creation is not unknown of the write.
+/// The error for a write whose namespace could not be created automatically. The write is not applied, even if the
+/// outcome of the creation is unknown.
 fn not_created(name: &str, mut error: Error) -> Error {
     error.message = format!(
         "could not create namespace {name:?} automatically: {}; {}",

@@ -65,49 +65,49 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// What all peers of a store share.
+/// State shared by all peers of a store.
 pub struct PeerContext {
-    /// This store.
+    /// This store's id.
     pub me: StoreId,
-    /// Its disk.
+    /// The storage engine.
     pub engine: Arc<dyn Engine>,
     /// The thread that makes batches durable.
     pub committer: Committer,
-    /// Its clock.
+    /// The store's clock.
     pub clock: Arc<StoreClock>,
-    /// The way to other stores.
+    /// The transport to other stores.
     pub transport: SharedTransport,
-    /// Who they are.
+    /// The cluster's members.
     pub cluster: Arc<Cluster>,
-    /// When each other store was heard of.
+    /// The time of the last contact with each other store.
     pub contacts: Arc<Contacts>,
-    /// How this store and the others are off for room.
+    /// The disk space level of each store.
     pub disk_levels: Arc<DiskLevels>,
-    /// The room of its disk, and what is kept of it.
+    /// The disk's free space and its reserve.
     pub reserve: Arc<dyn Reserve>,
-    /// How much is to be kept.
+    /// The size of the disk reserve.
     pub reserve_bytes: u64,
-    /// Where the pieces of a snapshot wait until all are there.
+    /// Holds the chunks of an incoming snapshot until it is complete.
     pub spool: Arc<dyn SnapshotSpool>,
-    /// Raft's times and sizes.
+    /// Raft timeouts and size limits.
     pub raft: RaftSettings,
-    /// The configuration in force.
+    /// The live configuration.
     pub config: LiveConfig,
-    /// What the store runs.
+    /// The store's background tasks.
     pub tasks: Tasks,
-    /// Told when a region can no longer take part: this process has to start again.
+    /// Set when a region can no longer participate and the process must restart.
     pub fatal: watch::Sender<Option<Ending>>,
-    /// Writes in one log entry at most.
+    /// The maximum number of writes in one log entry.
     pub max_batch: usize,
-    /// Operations that may wait in one region.
+    /// The maximum number of queued operations per region.
     pub max_inflight: usize,
     /// How long request ids are remembered.
     pub request_id_retention: Duration,
-    /// Policies of namespaces.
+    /// The policies of each namespace.
     pub policies: Arc<PolicyTable>,
-    /// What the cluster's tables want of namespaces.
+    /// The desired mode of each namespace, from the cluster metadata.
     pub orders: Arc<DesiredState>,
-    /// Who counts what happens to eventual writes.
+    /// Metrics for eventual writes.
     pub counters: Arc<dyn Counters>,
 }
 
@@ -126,12 +126,12 @@ pub struct Peer {
     eventual: Eventual,
     quorum: Arc<QuorumWatch>,
     disk_levels: Arc<DiskLevels>,
-    /// What followers are told of this replica when it leads.
+    /// The quorum state that this replica reports to followers while it leads.
     view: Arc<QuorumView>,
     contacts: Arc<Contacts>,
     commits: Mutex<Commits>,
     damage: Arc<Corruption>,
-    /// Snapshots for other replicas, which the log is kept for.
+    /// Snapshots in flight to other replicas. The log is retained for them.
     snapshots_in_flight: InFlightSnapshots,
     progress: Progress,
     /// While this replica leads: what each store's membership change is waiting for.
@@ -141,7 +141,7 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// Opens the region from disk and takes part in it. `founders`: its first voters.
+    /// Opens the region from disk and starts the replica. `founders` are the region's initial voters.
     pub async fn start(
         context: &PeerContext,
         cluster: ClusterTag,
@@ -153,7 +153,7 @@ impl Peer {
         let is_founder = founders.contains(&context.me);
         let mut opened = Consensus::open(context, &descriptor, is_founder, &damage, &stop).await?;
         if opened.is_ahead_of_log().await {
-            // It has taken a fresh copy while it was opened, and the library believes that the log goes as far.
+            // A snapshot was installed during open, so openraft's last log id is ahead of the log.
             opened.raft.shutdown().await;
             opened = Consensus::open(context, &descriptor, is_founder, &damage, &stop).await?;
         }
@@ -264,7 +264,7 @@ impl Peer {
         Ok(peer)
     }
 
-    /// Forms the group, on the store that bootstraps. Does nothing when that was done before.
+    /// Forms the Raft group on the bootstrapping store. Idempotent.
     pub async fn initialize(&self, members: BTreeMap<u64, StoreNode>) -> Result<(), Error> {
         self.raft.initialize(members).await
     }
@@ -279,7 +279,7 @@ impl Peer {
         self.cluster
     }
 
-    /// Id and range.
+    /// The region's id and key range.
     pub fn descriptor(&self) -> &raft::RegionDescriptor {
         &self.descriptor
     }
@@ -289,27 +289,27 @@ impl Peer {
         layout::covers(&self.descriptor, global)
     }
 
-    /// What was applied.
+    /// The summary of the applied state.
     pub fn cell(&self) -> &SummaryCell {
         &self.cell
     }
 
-    /// Who leads, and whether it can.
+    /// Tracks the region's leader and whether it has a quorum.
     pub fn quorum(&self) -> &QuorumWatch {
         &self.quorum
     }
 
-    /// What is known to be damaged here.
+    /// The corruption found in this replica.
     pub fn damage(&self) -> &Corruption {
         &self.damage
     }
 
-    /// A frozen moment of the store's data.
+    /// A point-in-time view of the store's data.
     pub fn snapshot(&self) -> Arc<dyn View> {
         self.engine.snapshot()
     }
 
-    /// Operations that wait here now.
+    /// The number of queued operations.
     pub fn waiting(&self) -> usize {
         self.queue.waiting() + self.eventual.waiting()
     }
@@ -328,7 +328,8 @@ impl Peer {
         self.write_new(ops, false, deadline).await
     }
 
-    /// Writes what was not answered before, in an eventual time of its namespace. What a follower cannot judge the leader does.
+    /// Writes the operations that were not already answered during an eventual period of their namespace. If a follower
+    /// cannot check an operation, the leader does.
     async fn write_unanswered(
         &self,
         ops: Vec<WriteOp>,
@@ -366,7 +367,7 @@ impl Peer {
                         proposer = Proposer::Elsewhere;
                         None
                     }
-                    // Whether it was applied then is what cannot be read.
+                    // The record of whether it was applied in that period is unreadable.
                     Some(Err(error)) => Some(error.outcome(Outcome::Unknown).to_write_result()),
                 };
                 if known.is_none() {
@@ -378,7 +379,7 @@ impl Peer {
             let mut written = match count {
                 0 => Vec::new(),
                 _ => match self.queue.write(new, proposer, deadline).await {
-                    // This replica leads by now: it judges them itself.
+                    // This replica has become the leader, so it checks the operations itself.
                     Err(error) if error.reason == Reason::NotLeader && !forwarded => {
                         if !error.is_unknown() {
                             continue;
@@ -387,7 +388,7 @@ impl Peer {
                         let error = Error::new(Reason::OutcomeUnknown, text);
                         vec![error.outcome(Outcome::Unknown).to_write_result(); count]
                     }
-                    // The others have their answers.
+                    // The other operations keep their earlier results.
                     Err(error) if !forwarded && count < results.len() => {
                         vec![error.to_write_result(); count]
                     }
@@ -402,13 +403,13 @@ impl Peer {
         }
     }
 
-    /// Gets a command into the region's log and brings back what apply answered.
+    /// Proposes a command to the region's log and returns the result of applying it.
     pub async fn command(
         &self,
         command: raft::Command,
         deadline: Instant,
     ) -> Result<command_outcome::Outcome, Error> {
-        // The name may have been given to another namespace meanwhile.
+        // A deletion must not be retried: the name may belong to a new namespace by then.
         let once = matches!(command.kind, Some(raft::command::Kind::DeleteNamespace(_)));
         let encoded = command.encode_to_vec().into();
         self.queue.command(encoded, once, Proposer::Any, deadline).await
@@ -419,8 +420,8 @@ impl Peer {
         self.reads.barrier(false, deadline).await
     }
 
-    /// Why this replica is not fit for linearizable reads now although it hears its leader: it is being
-    /// filled by a snapshot, or has not applied what was committed a while ago. `None`: it keeps up.
+    /// Returns why this replica cannot serve linearizable reads although it hears its leader: it is installing a
+    /// snapshot, or has not applied entries committed a while ago. `None` if it is caught up.
     pub fn behind(&self) -> Option<String> {
         if self.settled().is_err() {
             return Some("a snapshot is being installed here".to_owned());
@@ -428,12 +429,12 @@ impl Peer {
         self.reads.behind()
     }
 
-    /// How old the data here may be at most; `None`: not known.
+    /// An upper bound on the age of the local data, or `None` if unknown.
     pub fn staleness(&self) -> Option<Duration> {
         self.reads.staleness()
     }
 
-    /// A request of another store. Queued when this returns.
+    /// Handles a request from another store. The request is queued by the time this returns.
     pub fn handle(
         self: &Arc<Self>,
         from: StoreId,
@@ -443,7 +444,7 @@ impl Peer {
         if let peer_request::Body::Append(append) = &request {
             self.quorum.heard_leader(Duration::from_millis(append.quorum_age_ms));
             if !self.log.agrees(append) {
-                // The process ends; see [`monitor`].
+                // The process will exit; see [`monitor`].
                 let message = format!(
                     "region {} has a divergent history on this store; stopping the store",
                     self.id()
@@ -456,7 +457,7 @@ impl Peer {
             && transfer.to == u64::from(self.me.get())
             && self.is_resyncing()
         {
-            // Elected it could answer nobody before it has its copy.
+            // As leader, it could serve no requests until its resync completes.
             let declined = raft::TransferLeaderReply { accepted: false };
             let declined = peer_response::Body::TransferLeader(declined);
             return Box::pin(std::future::ready(Ok(declined)));
@@ -513,8 +514,8 @@ impl Peer {
         self.namespace(namespace).is_some_and(|(mode, _)| mode == Mode::Strong)
     }
 
-    /// Takes writes off this replica's lists, each by its owner: what was set aside is the log's, and so is all of a
-    /// strong namespace; what this replica found in an eventual time is its own.
+    /// Removes writes from the conflict log. Quarantined writes, and all entries of a strong namespace, are removed
+    /// through Raft. Conflicts that this replica detected in an eventual namespace are removed locally.
     async fn remove_conflicts(
         &self,
         remove: raft::RemoveConflicts,
@@ -546,15 +547,15 @@ impl Peer {
         self.eventual.remove_conflicts(namespace, rows).await
     }
 
-    /// Who leads the region, as a refusal; `None`: this replica does.
+    /// Returns the not-leader error, or `None` if this replica leads.
     pub(crate) fn led_elsewhere(&self) -> Option<Error> {
         (!self.quorum.is_leader()).then(|| self.quorum.not_leader())
     }
 
-    /// Hands the lead over, if this replica has it: to the given store, or to any other voter.
+    /// Transfers leadership, if this replica leads, to the given store or to any other voter.
     ///
     /// # Errors
-    /// The given store cannot lead the region: a leader that gives its lead to nobody takes no more writes.
+    /// The given store is not a voter. A transfer to it would leave the leader accepting no writes.
     pub async fn transfer_leader(&self, to: Option<StoreId>) -> Result<bool, Error> {
         if !self.quorum.is_leader() {
             return Ok(false);
@@ -583,7 +584,7 @@ impl Peer {
         Ok(true)
     }
 
-    /// Stops taking part.
+    /// Stops the replica.
     pub async fn shutdown(&self) {
         self.stop.cancel();
         self.raft.shutdown().await;

@@ -8,7 +8,7 @@ use rdb_types::Reason;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Bytes of operations that may wait in one queue.
+/// The maximum total size of the operations in one queue.
 const QUEUE_BYTES: usize = 64 << 20;
 
 /// Limits queued operations and bytes. Clones share the counts.
@@ -39,15 +39,15 @@ impl Drop for AdmissionPermit {
 }
 
 impl AdmissionLimiter {
-    /// Of a queue in which so many operations may wait.
+    /// Creates a limiter for at most `max_ops` operations.
     pub fn new(max_ops: usize) -> AdmissionLimiter {
         AdmissionLimiter { max_ops, count: Arc::default() }
     }
 
-    /// Counts writes in.
+    /// Admits writes.
     ///
     /// # Errors
-    /// Too much waits already.
+    /// The queue is full.
     pub fn take(&self, ops: usize, bytes: usize) -> Result<AdmissionPermit, Error> {
         self.count_in(ops, bytes).map_err(|(before, bytes_before)| {
             let message = format!(
@@ -58,10 +58,10 @@ impl AdmissionLimiter {
         })
     }
 
-    /// Counts reads in, by their keys: what they find is bounded where it is answered.
+    /// Admits reads, counting only their keys. Response sizes are limited where the reads are answered.
     ///
     /// # Errors
-    /// Too many are under way already.
+    /// Too many reads are in flight.
     pub(crate) fn take_reads(
         &self,
         reads: usize,
@@ -80,12 +80,12 @@ impl AdmissionLimiter {
         Error::new(Reason::Overloaded, message).with("limit", self.max_ops)
     }
 
-    /// `Err`: how many there are, and of how many bytes, which leaves no place.
+    /// Acquires a permit. Over the limit, returns the operations and bytes already admitted.
     fn count_in(&self, ops: usize, bytes: usize) -> Result<AdmissionPermit, (usize, usize)> {
         let before = self.count.ops.fetch_add(ops, Ordering::AcqRel);
         let bytes_before = self.count.bytes.fetch_add(bytes, Ordering::AcqRel);
         let slots = AdmissionPermit { ops, bytes, count: self.count.clone() };
-        // A request that is larger than all that may wait is let in, too, once half of the places are free.
+        // A request larger than the whole limit is admitted once the queue is half empty.
         let ops = match ops > self.max_ops {
             true => self.max_ops / 2,
             false => ops,
@@ -96,7 +96,7 @@ impl AdmissionLimiter {
         Ok(slots)
     }
 
-    /// Operations that wait now.
+    /// The number of operations currently admitted.
     pub fn waiting(&self) -> usize {
         self.count.ops.load(Ordering::Acquire)
     }

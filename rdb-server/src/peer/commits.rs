@@ -5,19 +5,19 @@
 use std::collections::VecDeque;
 use tokio::time::Instant;
 
-/// Looks that are remembered: enough for an age of months to be right within a fifth.
+/// The number of samples kept: enough to estimate an age of months to within 20%.
 const LOOKS: usize = 128;
 
-/// How far the log was committed, and when.
+/// Timestamped samples of the commit index.
 #[derive(Debug, Default)]
 pub(super) struct Commits {
     looks: VecDeque<(u64, Instant)>,
-    /// Where the log was committed to when this replica began to lead.
+    /// The commit index when this replica became leader.
     led_from: Option<u64>,
 }
 
 impl Commits {
-    /// The log is committed up to `index` now.
+    /// Records that the log is committed up to `index` at `now`.
     pub(super) fn note(&mut self, index: u64, leads: bool, now: Instant) {
         self.led_from = leads.then(|| self.led_from.unwrap_or(index));
         if self.looks.back().is_some_and(|(last, _)| *last >= index) {
@@ -29,7 +29,7 @@ impl Commits {
         self.looks.push_back((index, now));
     }
 
-    /// Leaves out the look that is missed least: the gap that it leaves is the smallest part of its age.
+    /// Drops the sample whose removal leaves the smallest gap relative to its age.
     fn forget_one(&mut self, now: Instant) {
         let part = |at: usize| {
             let age = |at: usize| (now - self.looks[at].1).as_secs_f64();
@@ -41,8 +41,8 @@ impl Commits {
         }
     }
 
-    /// What a replica lacks that has said to hold the log up to `matching`: entries, and since when the first of them was
-    /// committed. Of one that has said nothing since this replica leads, it is what was committed since.
+    /// Returns the lag of a replica whose log matches up to `matching`: the number of missing entries, and when the
+    /// first was committed. If it has not reported to this leader, the lag counts from the start of this leadership.
     pub(super) fn missing(&self, matching: Option<u64>) -> (u64, Option<Instant>) {
         let Some((committed, _)) = self.looks.back() else {
             return (0, None);

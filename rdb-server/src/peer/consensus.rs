@@ -14,7 +14,7 @@ use rdb_types::{Reason, RegionId};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
-/// A region's consensus, its log and its state machine.
+/// A region's Raft node, log and state machine.
 pub(super) struct Consensus {
     pub(super) raft: Replica<RegionMachine>,
     pub(super) cell: Arc<SummaryCell>,
@@ -25,7 +25,7 @@ pub(super) struct Consensus {
 }
 
 impl Consensus {
-    /// Reads what is on disk, and applies what was committed.
+    /// Loads the region from disk and applies the committed entries.
     pub(super) async fn open(
         context: &PeerContext,
         descriptor: &raft::RegionDescriptor,
@@ -86,7 +86,7 @@ impl Consensus {
         Ok(Consensus { raft, cell, log, snapshots_in_flight, view, network })
     }
 
-    /// Whether more was applied than the log has.
+    /// Whether the applied index is past the end of the log.
     pub(super) async fn is_ahead_of_log(&self) -> bool {
         self.log.last_index().await < self.cell.applied_index()
     }

@@ -11,24 +11,24 @@ use std::collections::BTreeSet;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// What was read when damage was found.
+/// The kind of read that found corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReadKind {
     /// One record.
     Record,
     /// A range of records.
     Scan,
-    /// What expires next.
+    /// The next records to expire.
     Expiry,
-    /// What an eventual write, or one of another store, changes.
+    /// The record that a local or replicated eventual write changes.
     Changed,
-    /// Eventual writes, or a snapshot, that other stores are to get.
+    /// Eventual writes or a snapshot to send to other stores.
     Sent,
     /// Every row, by a scrub.
     Scrub,
 }
 
-/// The findings of one region.
+/// The corruption found in one region.
 #[derive(Debug)]
 pub struct Corruption {
     region: RegionId,
@@ -38,7 +38,7 @@ pub struct Corruption {
 }
 
 impl Corruption {
-    /// Nothing found yet.
+    /// Creates the state with no corruption recorded.
     pub fn none(region: RegionId) -> Corruption {
         Corruption {
             region,
@@ -48,10 +48,10 @@ impl Corruption {
         }
     }
 
-    /// Passes on what a read brought; damage is remembered.
+    /// Passes a read's result through, and records any corruption.
     ///
     /// # Errors
-    /// That of the read, for the caller.
+    /// The read's error, converted for the caller.
     pub fn check<T>(&self, read: ReadKind, result: Result<T, StorageError>) -> Result<T, Error> {
         result.map_err(|error| {
             self.met(read, &error);
@@ -59,15 +59,15 @@ impl Corruption {
         })
     }
 
-    /// Remembers an error of a read that nobody waits for, if it is damage.
+    /// Records the error of a background read, if it indicates corruption.
     pub fn met(&self, read: ReadKind, error: &StorageError) {
-        // A disk that does not give what it holds is as bad as one that gives something else.
+        // An unreadable disk counts the same as one that returns wrong data.
         if error.is_bad_read() {
             self.note(read, error.to_string());
         }
     }
 
-    /// A record whose bytes are sound and mean nothing.
+    /// Records a record that was read intact but cannot be decoded, and returns the error.
     pub fn record(&self, read: ReadKind, error: &rdb_types::record::RecordError) -> Error {
         let text = format!("a record in region {} cannot be read: {error}", self.region);
         self.note(read, text.clone());
@@ -84,15 +84,15 @@ impl Corruption {
                 "stored data is corrupt: this replica gives up leadership and is not ready; the other stores keep serving"
             );
         }
-        let _ = self.first.set(text); // the first one stays
+        let _ = self.first.set(text); // only the first is kept
     }
 
-    /// What was found first.
+    /// The description of the first corruption found.
     pub fn first(&self) -> Option<&str> {
         self.first.get().map(String::as_str)
     }
 
-    /// Reads that met damage.
+    /// The number of reads that found corruption.
     pub fn found(&self) -> u64 {
         self.found.load(Ordering::Relaxed)
     }

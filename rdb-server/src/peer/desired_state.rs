@@ -12,11 +12,11 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The desired mode of one namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DesiredMode {
-    /// In which mode.
+    /// The mode to reach.
     pub target: Mode,
-    /// Grows with every change of the target; what regions were told under a lower one does not count.
+    /// Increases with every change of the target. It supersedes whatever regions received under a lower attempt.
     pub attempt: u64,
-    /// Stores without which it may become strong; what only they hold is set aside.
+    /// Stores that a switch to strong does not wait for. Writes that only they hold are quarantined.
     pub accept_missing: BTreeSet<StoreId>,
 }
 
@@ -30,7 +30,7 @@ impl Default for DesiredState {
 }
 
 impl DesiredState {
-    /// Takes up what the cluster's tables say; wakes who waits if anything is new.
+    /// Replaces the desired modes, and wakes subscribers if anything changed.
     pub fn set(&self, orders: BTreeMap<NamespaceId, DesiredMode>) {
         self.0.send_if_modified(|known| {
             let changed = *known != orders;
@@ -39,12 +39,12 @@ impl DesiredState {
         });
     }
 
-    /// All orders as they are now.
+    /// The current desired modes.
     pub fn all(&self) -> BTreeMap<NamespaceId, DesiredMode> {
         self.0.borrow().clone()
     }
 
-    /// Tells of changes.
+    /// Subscribes to changes.
     pub fn subscribe(&self) -> watch::Receiver<BTreeMap<NamespaceId, DesiredMode>> {
         self.0.subscribe()
     }

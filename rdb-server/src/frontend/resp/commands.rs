@@ -14,13 +14,13 @@ type DataFn = fn(&mut Db, &[Bytes]) -> Outcome;
 /// How a command runs. Each function gets the arguments with the command's name first.
 #[derive(Clone, Copy)]
 pub(super) enum Handler {
-    /// On some keys.
+    /// Runs on the keys that it names.
     Data(DataFn),
-    /// On all keys. The function serves transactions; otherwise the session works in pages.
+    /// Runs on all keys. The function is used in transactions; otherwise the session works in pages.
     Whole(DataFn),
-    /// Without keys or session.
+    /// Needs no keys and no session.
     Plain(fn(&Shared, &[Bytes]) -> Outcome),
-    /// On the session, and never in a transaction.
+    /// Runs on the session, and never in a transaction.
     Server(fn(&mut Session, &[Bytes]) -> Outcome),
     Select,
     /// Starts or ends a transaction, and is never queued.
@@ -119,7 +119,7 @@ pub(super) static COMMANDS: &[Command] = &[
     other("time", 1, Handler::Plain(server::time)),
 ];
 
-/// Redis commands for what FlareDB does not have.
+/// Unsupported Redis commands, by feature.
 const OUT_OF_SCOPE: [(&str, &str); 6] = [
     (
         "hashes",

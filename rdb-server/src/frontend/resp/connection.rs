@@ -27,7 +27,7 @@ const READ_AHEAD_BYTES: usize = 256 << 10;
 const READ_BYTES: usize = 16 << 10;
 /// How long a connection may take to authenticate, where that is required.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the last replies may take. Closing a socket with unread input would discard them.
+/// The time limit for delivering the last replies. Closing a socket with unread input would discard them.
 const LINGER: Duration = Duration::from_secs(1);
 
 pub(super) async fn serve(
@@ -115,7 +115,7 @@ pub(super) async fn serve(
     }
 }
 
-/// The replies on their way to the socket, and the charge for all of the connection's buffers.
+/// The unsent replies, and the charge for all of the connection's buffers.
 struct Sender<W> {
     writer: W,
     output: Output,
@@ -166,7 +166,7 @@ struct Connection {
     parser: Parser,
     input: BytesMut,
     commands: VecDeque<parse::Args>,
-    /// What follows `commands` in the input.
+    /// The parse error that follows `commands` in the input.
     invalid: Option<Invalid>,
 }
 

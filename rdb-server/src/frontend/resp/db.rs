@@ -1,4 +1,4 @@
-//! What data commands work on: a snapshot, the writes made on top of it, and a record of what was read.
+//! The state that data commands work on: a snapshot, the writes made on top of it, and the read set.
 //!
 //! Invariant: if the compares of [`Db::into_commit`] hold, every read would still give the same result.
 
@@ -118,7 +118,7 @@ impl Db {
         Ok(())
     }
 
-    /// The stored value, whatever this transaction has written.
+    /// Reads the stored value, ignoring this transaction's writes.
     pub(super) fn read(&mut self, key: &Bytes) -> Result<Option<Value>, Error> {
         let record = self.snapshot.get(key)?;
         self.note(key, record.as_ref(), Read::Version(record.as_ref().map_or(0, |it| it.stamp.0)))?;

@@ -15,7 +15,7 @@ use rdb_proto::kv::{TxnOp, TxnRequest, TxnResult};
 use std::collections::VecDeque;
 
 const MAX_WRITES: usize = 512;
-/// The values that a batch of reads may return, at the largest size allowed. The router allows no more.
+/// The total size of the values in a batch of reads, assuming the largest allowed value. The router allows no more.
 const MAX_READ_BYTES: u64 = 32 << 20;
 
 type ToReply = fn(&TxnResult) -> Reply;

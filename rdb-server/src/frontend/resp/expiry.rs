@@ -7,7 +7,7 @@ use crate::api::Expiry;
 use bytes::Bytes;
 use rdb_types::namespace::MAX_TTL_MS;
 
-/// How a command or option counts time.
+/// The time unit of a command or option, and whether its times are absolute.
 #[derive(Clone, Copy)]
 pub(super) struct Unit {
     milliseconds: i64,

@@ -16,14 +16,14 @@ impl Glob {
         }
     }
 
-    /// What every match starts with.
+    /// The literal prefix of every match.
     pub(super) fn prefix(&self) -> Bytes {
         self.0.slice(..self.0.iter().take_while(|byte| !b"*?[\\".contains(byte)).count())
     }
 
     pub(super) fn matches(&self, mut text: &[u8]) -> bool {
         let mut pattern = &self.0[..];
-        // Only the last star ever needs to take more.
+        // Backtracking only ever needs to extend the last star.
         let mut star: Option<(&[u8], &[u8])> = None;
         loop {
             if let [b'*', rest @ ..] = pattern {

@@ -8,7 +8,7 @@ use redis_protocol::resp2::types::BytesFrame as Resp2;
 use redis_protocol::resp3::types::{BytesFrame as Resp3, VerbatimStringFormat};
 use redis_protocol::{resp2, resp3};
 
-/// A value of this size is sent from its own buffer.
+/// A value of at least this size is sent from its own buffer.
 const SHARED_BYTES: usize = 16 << 10;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub(super) enum Reply {
     Error(String),
     Integer(i64),
     Bulk(Bytes),
-    /// Text for people.
+    /// Human-readable text.
     Verbatim(String),
     Nil,
     /// The reply of an `EXEC` whose watched keys changed.
@@ -126,7 +126,7 @@ impl Reply {
         Reply::Array(values.into_iter().map(Reply::Bulk).collect())
     }
 
-    /// Roughly the memory that it takes.
+    /// The approximate size in memory.
     pub(super) fn size(&self) -> usize {
         size_of::<Reply>()
             + match self {

@@ -19,9 +19,9 @@ use tokio::sync::Semaphore;
 
 const MAX_CACHED_BYTES: usize = 16 << 20;
 const MAX_SCRIPT_BYTES: usize = 256 << 10;
-/// What a cache entry takes beside its source.
+/// The overhead of a cache entry, excluding its source.
 const ENTRY_BYTES: usize = 256;
-/// Scripts and large transactions that run at once.
+/// The maximum number of scripts and large transactions that run concurrently.
 const THREADS: usize = 8;
 
 pub(super) struct Scripts {

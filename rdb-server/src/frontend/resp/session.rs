@@ -38,7 +38,7 @@ pub(super) struct Session {
     multi: Option<Multi>,
     watched: Watched,
     queued_bytes: usize,
-    /// How many of the next commands failed as one transaction.
+    /// The number of upcoming commands that failed as a merged transaction and must run one by one.
     unmerged: usize,
 }
 
@@ -77,7 +77,7 @@ impl Session {
     }
 
     pub(super) fn is_logged_in(&mut self) -> bool {
-        // Auth needs TLS, so a plaintext login never ends.
+        // Auth requires TLS, so a plaintext login never expires.
         let is_permanent = self.has_logged_in && !self.origin.is_encrypted();
         self.has_logged_in = is_permanent || self.shared.api.is_known(&self.context());
         self.has_logged_in
@@ -165,7 +165,8 @@ impl Session {
             if let Some(multi) = &mut self.multi {
                 multi.has_error = true;
             }
-            // AUTH is not allowed in a transaction, so one whose token has ended must still close.
+            // AUTH is not allowed in a transaction, so EXEC and DISCARD must end it even if the token is no longer
+            // valid.
             if commands::find(&args).is_ok_and(|it| matches!(it.name, "exec" | "discard")) {
                 self.end_transaction();
             }

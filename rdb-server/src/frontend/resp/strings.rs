@@ -186,7 +186,7 @@ pub(super) fn getex(db: &mut Db, args: &[Bytes]) -> Outcome {
     Ok(Reply::Bulk(old.bytes))
 }
 
-/// What `INCR`, `DECR`, `INCRBY` or `DECRBY` adds.
+/// The amount that `INCR`, `DECR`, `INCRBY` or `DECRBY` adds.
 pub(super) fn increment_of(args: &[Bytes]) -> Outcome<i64> {
     let amount = args.get(2).map_or(Ok(1), |amount| integer(amount))?;
     match word(&args[0]).starts_with("decr") {

@@ -26,10 +26,10 @@ use std::time::{Duration, Instant};
 pub(super) const MAX_MEMORY_BYTES: usize = 32 << 20;
 /// The memory limit of a script's first run.
 const UNRESERVED_BYTES: usize = 4 << 20;
-/// Instructions between looks at the clock. One of them may be a library call on megabytes.
+/// Instructions between checks of the time limit. One of them may be a library call on megabytes.
 const HOOK_INTERVAL: u32 = 100;
 
-/// Why a script must stop.
+/// A script's limits, and the failure that stopped it.
 struct Limits {
     timeout: Duration,
     started: Instant,
