@@ -28,12 +28,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 use watches::Watches;
 
-/// What the store says of itself when another one asks for its status.
+/// This store's identity, as reported in its status.
 #[derive(Clone, Debug, Default)]
 pub struct StoreFacts {
     /// Id, disk, address.
     pub member: raft::Member,
-    /// Where its HTTP port is.
+    /// The address of the HTTP port.
     pub http_address: String,
 }
 
@@ -55,7 +55,7 @@ pub struct PeerManager {
 }
 
 impl PeerManager {
-    /// No peers yet.
+    /// Creates a manager with no peers.
     pub fn new(
         context: PeerContext,
         cluster: Arc<Cluster>,
@@ -95,12 +95,12 @@ impl PeerManager {
         &self.scrubs
     }
 
-    /// What all peers share.
+    /// The context shared by all peers.
     pub fn context(&self) -> &PeerContext {
         &self.context
     }
 
-    /// Starts the peer of a region, unless it runs already.
+    /// Starts the peer of a region, unless it is already running.
     pub async fn open(&self, descriptor: raft::RegionDescriptor) -> Result<Arc<Peer>, Error> {
         let region = RegionId(descriptor.id);
         if let Some(peer) = self.peer(region) {
@@ -125,7 +125,7 @@ impl PeerManager {
         self.peers.read().values().cloned().collect()
     }
 
-    /// Whether a region here has let go of a namespace that was deleted.
+    /// Whether any local region has dropped this deleted namespace.
     pub fn has_dropped(&self, namespace: NamespaceId) -> bool {
         let peers = self.peers.read();
         let dropped = |peer: &Arc<Peer>| peer.cell().with(|s| s.dropped.contains_key(&namespace));
@@ -140,8 +140,8 @@ impl PeerManager {
         peers
     }
 
-    /// The peers of the regions that hold a range of global keys, in their order, each with its part. `None`: not all of
-    /// them are open here yet, as after a start.
+    /// The peers that hold a range of global keys, in key order, each with its part of the range. Returns `None` if
+    /// some are not open yet, as after a restart.
     pub(crate) fn peers_of_range(&self, range: &KeyRange) -> Option<Vec<(Arc<Peer>, KeyRange)>> {
         let peers = self.data_peers();
         let parts = layout::parts(peers.iter().map(|peer| peer.descriptor()), range)?;
@@ -149,7 +149,7 @@ impl PeerManager {
         Some(held.filter(|(_, part)| !part.is_empty()).collect())
     }
 
-    /// What this store's replicas of the data regions know of themselves.
+    /// The status reports of the local data region replicas.
     pub(crate) fn data_reports(&self) -> Vec<raft::RegionReport> {
         self.data_peers().iter().map(|peer| peer.report()).collect()
     }
@@ -159,23 +159,23 @@ impl PeerManager {
         self.peers.read().values().find(|peer| peer.covers(global)).cloned()
     }
 
-    /// How long ago another store was heard of; of one that never was, how long this store has run.
+    /// Time since the last contact with a store, or this store's uptime if there has been none.
     pub(crate) fn contact_age(&self, store: StoreId) -> Duration {
         let age = self.contacts.age(store);
         age.unwrap_or_else(|| self.started.elapsed())
     }
 
-    /// For how long this store has run.
+    /// Time since this store started.
     pub fn uptime(&self) -> Duration {
         self.started.elapsed()
     }
 
-    /// Looks at the disk for [`PeerManager::status`], which is asked for where nobody may wait. Waits for the disk.
+    /// Samples disk usage for [`PeerManager::status`], whose callers must not block. Blocks on disk I/O.
     pub(crate) fn look_at_disk(&self) {
         self.disk.look(self.context.engine.as_ref());
     }
 
-    /// What this store says of itself.
+    /// This store's status.
     pub fn status(&self) -> raft::StoreStatus {
         let disk = self.disk.last();
         let disk = disk.map(|disk| raft::DiskStatus {
@@ -185,7 +185,7 @@ impl PeerManager {
             stalled: self.context.disk_levels.stalled(),
             ..disk
         });
-        // Without a disk of its own it is a guest in somebody's process, whose memory says nothing of it.
+        // A store without a disk is embedded in another process, so the process's memory usage is not its own.
         let resident_bytes = disk.and_then(|_| Process::now().resident_bytes);
         let under_way = self.switches().under_way(Instant::now()).into_iter();
         let switches = under_way.map(|(id, since)| raft::SwitchUnderWay {
@@ -222,13 +222,12 @@ impl PeerManager {
         }
     }
 
-    /// Which stores disagree with the cluster about modes, as far as this one looks after them. Held for
-    /// moments only.
+    /// The mode mismatches that this store tracks. Hold the lock only briefly.
     pub fn mismatches(&self) -> MutexGuard<'_, Mismatches> {
         self.mismatches.lock()
     }
 
-    /// Which switches of modes are under way, and since when. Held for moments only.
+    /// The mode switches in progress and their start times. Hold the lock only briefly.
     pub fn switches(&self) -> MutexGuard<'_, SwitchTimes> {
         self.switches.lock()
     }
@@ -244,7 +243,7 @@ impl PeerManager {
         }
     }
 
-    /// The namespaces that the configuration in force declares.
+    /// The namespaces declared in the current configuration.
     pub fn declared(&self) -> Vec<raft::DeclaredNamespace> {
         let config = self.context.config.load();
         let with_mode = config
@@ -265,12 +264,12 @@ impl PeerManager {
             .collect()
     }
 
-    /// What this store says of itself in the store table.
+    /// This store's entry for the store table.
     pub fn facts(&self) -> &StoreFacts {
         &self.facts
     }
 
-    /// Hands over what this store leads, so that its going costs nobody an election.
+    /// Transfers leadership of all regions that this store leads, so that its shutdown causes no election.
     pub async fn hand_over(&self, limit: Duration) {
         let deadline = Instant::now() + limit;
         for peer in self.peers() {
@@ -286,7 +285,7 @@ impl PeerManager {
         {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        // What was taken before is answered before the streams are cut.
+        // Answer accepted requests before the streams close.
         while Instant::now() < deadline && self.peers().iter().any(|peer| peer.waiting() > 0) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -296,7 +295,7 @@ impl PeerManager {
     /// Stops all peers.
     pub async fn shutdown(&self) {
         self.watches.close();
-        // Together: one that waits for the disk keeps none of the others.
+        // Stop them concurrently, so that a peer blocked on the disk does not delay the others.
         let peers = self.peers();
         futures::future::join_all(peers.iter().map(|peer| peer.shutdown())).await;
         self.peers.write().clear();
@@ -343,7 +342,7 @@ impl PeerHandler for PeerManager {
         }
         match self.peer(region) {
             Some(peer) => {
-                // Whoever brought the request: what it starts is this store's.
+                // Tasks spawned for the request belong to this store, whichever task delivered it.
                 let tasks = self.context.tasks.clone();
                 let answer = tasks.within(|| peer.handle(from, request, timeout));
                 Box::pin(async move { tasks.enter(answer).await })

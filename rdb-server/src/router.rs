@@ -36,7 +36,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
-/// A staleness bound that is not known: nothing was heard of a leader since the start.
+/// The staleness bound when it is unknown: no leader has been heard from since startup.
 pub(crate) const STALENESS_UNKNOWN_MS: u64 = u64::MAX;
 
 /// One read.
@@ -44,48 +44,48 @@ pub(crate) const STALENESS_UNKNOWN_MS: u64 = u64::MAX;
 pub struct Read {
     /// The user's key.
     pub key: Bytes,
-    /// How.
+    /// Consistency and session options.
     pub options: kv::ReadOptions,
 }
 
-/// What a read found.
+/// The result of a read.
 #[derive(Clone, Debug)]
 pub struct Found {
     /// The record, unless absent or expired.
     pub record: Option<Record>,
-    /// How it was served.
+    /// The response metadata.
     pub receipt: Receipt,
 }
 
-/// What a write did.
+/// The result of a write.
 #[derive(Clone, Debug)]
 pub struct Written {
-    /// As apply answered.
+    /// The result from the state machine.
     pub applied: Applied,
-    /// How it was served.
+    /// The response metadata.
     pub receipt: Receipt,
 }
 
-/// What a scan asks for; bounds are user keys.
+/// The parameters of a scan. Bounds are user keys.
 #[derive(Clone, Debug, Default)]
 pub struct ScanSpec {
     /// Inclusive.
     pub start: Bytes,
     /// Exclusive; `None`: the end of the namespace.
     pub end: Option<Bytes>,
-    /// 0: all.
+    /// Maximum number of entries, or 0 for no limit.
     pub limit: usize,
-    /// From the end.
+    /// Scan in descending key order.
     pub reverse: bool,
-    /// Values stay empty.
+    /// Omit the values.
     pub keys_only: bool,
-    /// How.
+    /// Consistency and session options.
     pub options: kv::ReadOptions,
-    /// For how long its reader may take no page.
+    /// The longest time that the reader may go without taking a page.
     pub patience: PageTimeout,
 }
 
-/// Takes requests to regions.
+/// Routes requests to regions.
 #[derive(Clone)]
 pub struct Router {
     me: StoreId,
@@ -95,17 +95,17 @@ pub struct Router {
     reads: AdmissionLimiter,
 }
 
-/// How often a read begins anew because the namespace was switched under it.
+/// Maximum attempts of a read whose namespace switches mode while it waits.
 const SWITCHES_UNDER_A_READ: usize = 8;
-/// How often a record is read again that was read while others became visible.
+/// Maximum re-reads of a record when other writes become visible during the read.
 const READ_AGAIN: usize = 3;
-/// How long a read waits at most until this replica has seen what its session has.
+/// The longest that a read waits for this replica to catch up with its session.
 const CATCH_UP: Duration = Duration::from_secs(2);
-/// Bytes of values in the answer to one request, at most one value more: a request of a megabyte may name keys
-/// with a hundred gigabytes.
+/// Limit on the value bytes in one response, exceeded by at most one value. A 1 MB request can name keys that hold 100
+/// GB.
 const ANSWER_BYTES: usize = 32 << 20;
 
-/// Whether a region has let go of the namespace.
+/// Whether the error says that a region has dropped the namespace.
 fn is_gone(error: &Error) -> bool {
     error.reason == Reason::NamespaceNotFound
 }
@@ -122,7 +122,7 @@ fn too_large_together() -> Error {
 }
 
 impl Router {
-    /// Over the peers of this store.
+    /// Creates a router over this store's peers.
     pub fn new(me: StoreId, manager: Arc<PeerManager>, namespaces: Namespaces) -> Router {
         Router {
             me,
@@ -133,12 +133,12 @@ impl Router {
         }
     }
 
-    /// The namespaces that requests name.
+    /// The namespace catalog.
     pub fn namespaces(&self) -> &Namespaces {
         &self.namespaces
     }
 
-    /// What time it is, by this store's clock.
+    /// The current time by this store's clock.
     pub fn unix_ms(&self) -> u64 {
         self.manager.context().clock.unix_ms()
     }
@@ -146,7 +146,7 @@ impl Router {
     /// This store's replica of a region.
     ///
     /// # Errors
-    /// It is not open here yet.
+    /// The region is not open here yet.
     pub fn peer(&self, region: RegionId) -> Result<Arc<Peer>, Error> {
         self.manager.peer(region).ok_or_else(|| {
             Error::new(Reason::NotReady, format!("region {region} is not open here yet; try again"))
@@ -176,7 +176,7 @@ impl Router {
         }
     }
 
-    /// Reads keys of one namespace, with one barrier for each region. Answers in the order asked.
+    /// Reads keys of one namespace, with one barrier per region. Results are in request order.
     pub async fn read(
         &self,
         namespace: &str,
@@ -220,8 +220,8 @@ impl Router {
         self.or_created_again(&row, answers, without_outcome, deadline).await
     }
 
-    /// What to say instead of that a namespace was deleted, where its name stands for another one by now, which this store
-    /// had not heard of: it has then, and a repeat finds that one.
+    /// The retryable error that replaces "namespace deleted" if the namespace was recreated without this store's
+    /// knowledge. Refreshes the catalog, so a retry finds the new namespace.
     async fn created_again(
         &self,
         row: &NamespaceRow,
@@ -266,15 +266,15 @@ impl Router {
                 Mode::Strong => peer.stored(global.as_bytes())?,
                 Mode::Eventual => peer.own(namespace, global.as_bytes())?,
             };
-            // Of one moment: the token covers what was found to be gone, and nothing that came behind it, which whoever watches
-            // from here is to be told.
+            // The token and the record must be from the same moment. The token must cover a deletion that was observed,
+            // but no later write, which a watch from this token has to deliver.
             let after = seen();
             if after.token == before.token || again == 0 {
                 break (stored, after);
             }
             (before, again) = (after, again - 1);
         };
-        // What is known of the region follows its data: what was read may be newer.
+        // The region's summary lags its data, so the record may be newer than the token.
         if let Some(record) = &stored {
             look.token.saw(record, look.since);
         }
@@ -287,7 +287,7 @@ impl Router {
         Ok(Found { record, receipt })
     }
 
-    /// The answers, with the refusal of [`Self::created_again`] in the place of those that a namespace is gone.
+    /// Replaces "namespace deleted" errors with that of [`Self::created_again`], if there is one.
     async fn or_created_again<T>(
         &self,
         row: &NamespaceRow,
@@ -304,7 +304,7 @@ impl Router {
         answers
     }
 
-    /// The refusal of what reads, or that of [`Self::created_again`].
+    /// Returns the error of [`Self::created_again`] if there is one, and otherwise the read's own.
     async fn unless_created_again(
         &self,
         row: &NamespaceRow,
@@ -315,7 +315,7 @@ impl Router {
         again.map_or(error, without_outcome)
     }
 
-    /// Waits until the region may be read here as asked, in the mode that it has by then.
+    /// Waits until the region can serve the read locally. Starts over if the mode changes meanwhile.
     async fn settled(
         &self,
         peer: Arc<Peer>,
@@ -333,8 +333,8 @@ impl Router {
             if (now.mode, now.epoch) == (place.mode, place.epoch) {
                 return Ok((now, settled?));
             }
-            // While it waited the namespace was switched. What a barrier made sure of before holds in the
-            // new mode, too: this store has applied everything that was committed when the read began.
+            // The namespace switched mode during the wait. An earlier barrier still holds in the new mode: this store
+            // has applied everything that was committed when the read began.
             place = now;
         }
         Err(Error::new(
@@ -347,7 +347,7 @@ impl Router {
         .with("state", place.state()))
     }
 
-    /// Waits until the region may be read here as asked, in the mode that it has now.
+    /// Waits until the region can serve the read locally in its current mode.
     async fn settle(
         &self,
         place: &Route,
@@ -381,7 +381,7 @@ impl Router {
             let until = *waits.catch_up.get_or_insert(until);
             self.caught_up(peer, row, token, until).await?;
         }
-        // Read before the data is: a bound may be too large, never too small.
+        // Computed before the data is read: the bound may be too large, but never too small.
         let staleness_ms = match place.mode {
             Mode::Strong if linearizable => 0,
             Mode::Strong => bound_ms(peer.staleness()),
@@ -390,11 +390,11 @@ impl Router {
         Ok(ReadBarrier { staleness_ms, token })
     }
 
-    /// Waits, boundedly, until what is written to a key here is newer than all that a session has seen. In a strong
-    /// namespace the log sees to that, and in an eventual one what was set aside stands in nobody's way.
+    /// Waits, for a bounded time, until a local write to the key would be newer than everything the session has seen.
+    /// In a strong namespace the log guarantees this. In an eventual one, quarantined writes are not waited for.
     ///
     /// # Errors
-    /// `STALE_REPLICA`: this replica has not seen it in time.
+    /// `STALE_REPLICA`: this replica did not catch up in time.
     pub(crate) async fn behind_session(
         &self,
         namespace: &str,
@@ -402,7 +402,7 @@ impl Router {
         session: &[u8],
         deadline: Instant,
     ) -> Result<(), Error> {
-        // The write itself says what is wrong with the namespace, or creates it.
+        // The write itself reports the namespace error, or creates the namespace.
         let Ok(row) = self.namespaces.find(namespace, deadline).await else {
             return Ok(());
         };
@@ -420,7 +420,7 @@ impl Router {
         }
     }
 
-    /// Waits until this replica has seen what a session has.
+    /// Waits until this replica has caught up with a session.
     async fn caught_up(
         &self,
         peer: &Peer,
@@ -432,7 +432,7 @@ impl Router {
         let mut applied = peer.cell().subscribe();
         let mut batches = peer.eventual().subscribe();
         loop {
-            // Before what the log says is looked at: it may be older than that, never newer.
+            // Read the vector before the log's state: it may be older than that state, but never newer.
             let vector = match peer.cell().with(|summary| {
                 let state = summary.namespaces.get(&namespace);
                 state.is_some_and(|state| state.mode == Mode::Eventual)
@@ -471,13 +471,13 @@ impl Router {
     }
 }
 
-/// What the reads of one request wait for, and how long: all of them together no longer than one.
+/// Barriers and deadlines shared by the reads of one request, so that together they wait no longer than one read.
 struct Waits {
-    /// The answer of each region's barrier, once one of them has asked.
+    /// The barrier result of each region, filled on first use.
     barriers: BTreeMap<u64, Result<u64, Error>>,
-    /// Until this replica has heard of a change of mode.
+    /// The deadline for this replica to learn of a mode change.
     reach: Instant,
-    /// Until it has seen what sessions have; `None`: none has asked.
+    /// The deadline for catching up with sessions, set on first use.
     catch_up: Option<Instant>,
     deadline: Instant,
 }
@@ -493,10 +493,10 @@ impl Waits {
     }
 }
 
-/// What came of waiting for a read.
+/// The result of waiting until a read can be served.
 struct ReadBarrier {
     staleness_ms: u64,
-    /// What the session had seen, all of which can be read here.
+    /// The session's token. Everything that it covers is readable here.
     token: Option<SessionToken>,
 }
 

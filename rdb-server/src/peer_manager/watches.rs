@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
-/// Watches of one store at once.
+/// Maximum concurrent watches per store.
 pub(crate) const WATCHES: usize = 1024;
 
 /// The watches of a store.
@@ -33,22 +33,22 @@ impl Default for Watches {
 }
 
 impl Watches {
-    /// Ends all of them, and begins no more: they never end by themselves.
+    /// Ends all watches and rejects new ones. Watches never end by themselves.
     pub fn close(&self) {
         self.0.stop.cancel();
     }
 
-    /// Watches that are open.
+    /// The number of open watches.
     pub fn open(&self) -> u64 {
         (WATCHES - self.0.places.available_permits()) as u64
     }
 
-    /// Changes that were told.
+    /// The number of events delivered.
     pub fn events(&self) -> u64 {
         self.0.events.load(Ordering::Relaxed)
     }
 
-    /// Watches that were ended because they were read too slowly.
+    /// The number of watches cancelled because they were read too slowly.
     pub fn cut(&self) -> u64 {
         self.0.cut.load(Ordering::Relaxed)
     }

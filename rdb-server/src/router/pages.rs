@@ -14,30 +14,29 @@ use rdb_types::Reason;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
-/// A scan whose reader takes no page for this long is ended: it holds a snapshot. Comes with a request of this process, where
-/// somebody else looks whether the reader takes anything at all.
+/// Aborts a scan whose reader takes no page for this long, because the scan pins a snapshot. An in-process request can
+/// override it when another layer detects stalled readers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PageTimeout(pub Duration);
 
 impl Default for PageTimeout {
-    /// With any reader.
+    /// The timeout for ordinary readers.
     fn default() -> PageTimeout {
         PageTimeout(Duration::from_secs(30))
     }
 }
-/// Pages that wait for the reader.
+/// Pages buffered for the reader.
 const WAITING: usize = 2;
 
-/// A scan, as its reader sees it.
+/// The reader's end of a scan.
 pub struct Pages<Page = ScanResponse> {
     pages: mpsc::Receiver<Page>,
-    /// How it ended; `None`: that was said.
+    /// The scan's final result, or `None` once it has been returned.
     end: Option<oneshot::Receiver<Result<(), Error>>>,
 }
 
 impl<Page: Send + 'static> Pages<Page> {
-    /// Has `read` called, where it may wait for the disk, for each page until there is none. `permit` is held
-    /// until the last one is taken.
+    /// Calls `read` on a blocking thread until it returns no page. Holds `permit` until the last page is sent.
     pub(super) fn send(
         read: impl FnMut() -> Result<Option<Page>, Error> + Send + 'static,
         permit: OwnedSemaphorePermit,
@@ -47,13 +46,13 @@ impl<Page: Send + 'static> Pages<Page> {
         let (ended, end) = oneshot::channel();
         tasks::spawn(async move {
             let _permit = permit;
-            // A reader that is gone asks for nothing any more.
+            // The reader may be gone.
             let _ = ended.send(send_all(read, &room, patience).await);
         });
         Pages { pages, end: Some(end) }
     }
 
-    /// The next page; `None` behind the last. An error is the last item.
+    /// The next page, or `None` after the last. An error is the last item.
     pub async fn next(&mut self) -> Option<Result<Page, Error>> {
         if let Some(page) = self.pages.recv().await {
             return Some(Ok(page));
@@ -87,7 +86,7 @@ async fn send_all<Page: Send + 'static>(
         match room.send_timeout(page, patience.0).await {
             Ok(()) => {}
             Err(mpsc::error::SendTimeoutError::Timeout(_)) => return Err(too_slow(patience)),
-            // Nobody hears of it.
+            // The reader is gone.
             Err(mpsc::error::SendTimeoutError::Closed(_)) => return Ok(()),
         }
     }
@@ -142,7 +141,7 @@ mod tests {
         (count, None)
     }
 
-    /// A client whose output stalled for half a minute was told of two pages, and then that these were all.
+    /// Regression: a client that stalled for 30 s received two pages and then a normal end of stream.
     #[tokio::test(start_paused = true)]
     async fn a_reader_that_stalls_is_told_that_it_was_cut() {
         let (mut pages, places) = pages(9, Ok(()));
@@ -170,7 +169,7 @@ mod tests {
         let (mut broken, _places) = pages(5, Err(damaged));
         let (count, error) = read_all(&mut broken).await;
         assert_eq!((count, error.map(|error| error.reason)), (5, Some(Reason::Corruption)));
-        // A reading that panics says nothing of itself.
+        // A read that panics sends no result.
         let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
         let mut stopped =
             Pages::send(|| panic!("as a defect would"), permit, PageTimeout::default());

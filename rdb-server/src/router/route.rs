@@ -15,25 +15,25 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// How long a request waits at most for a change of mode that its client has seen elsewhere. A follower hears
-/// what is committed with the next heartbeat; one that takes longer is told from those that do not.
+/// The longest that a request waits for a mode change that its client has seen elsewhere. A follower learns of a commit
+/// with the next heartbeat, so a longer delay means that it is lagging.
 pub(super) const REACH: Duration = Duration::from_millis(150);
 
 /// How long the leader may take to confirm that there is no later epoch. That needs two round trips.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(600);
 
-/// A region as it serves a namespace.
+/// A region, with the mode and epoch in which it serves a namespace.
 #[derive(Clone)]
 pub(super) struct Route {
     pub(super) peer: Arc<Peer>,
     pub(super) mode: Mode,
     pub(super) epoch: u64,
-    /// It takes no writes, and will be strong in moments.
+    /// The namespace accepts no writes and is about to become strong.
     pub(super) sealing: bool,
 }
 
 impl Route {
-    /// The mode, as refusals say it.
+    /// The mode as it appears in error metadata.
     pub(super) fn state(&self) -> &'static str {
         match self.sealing {
             true => "sealing",
@@ -42,8 +42,8 @@ impl Route {
     }
 }
 
-/// How a region serves a namespace: as its own log says, or as the tables say where that has not heard
-/// of it yet.
+/// Resolves the route from the region's own state, or from the catalog row if the region does not know the namespace
+/// yet.
 pub(super) fn place_in(
     peer: Arc<Peer>,
     row: &NamespaceRow,
@@ -66,7 +66,7 @@ pub(super) fn place_in(
     });
     let (mode, epoch, sealing) = said?.unwrap_or((
         convert::mode(row.mode).unwrap_or_default(),
-        // A region that was not told of the namespace yet is told by the first write.
+        // The first write installs the namespace in a region that does not know it yet.
         Epoch(row.first_epoch).max(Epoch::FIRST),
         false,
     ));
@@ -82,8 +82,8 @@ pub(super) fn place_in(
     Ok(Route { peer, mode, epoch: epoch.0, sealing })
 }
 
-/// As [`place_in`]. Where the caller has seen an epoch that the region has not come to, its leader is asked: `confirmed` says
-/// that there is none, as after the cluster was put back from a copy.
+/// Like [`place_in`], but asks the leader if the caller has seen an epoch that the region has not reached. `confirmed`
+/// in the error means that no such epoch exists, as after the cluster was restored from a backup.
 pub(super) async fn placed(
     peer: Arc<Peer>,
     row: &NamespaceRow,
@@ -113,7 +113,7 @@ fn waits_for_copy(peer: &Peer, why: &str) -> Error {
     .outcome(Outcome::NotApplied)
 }
 
-/// The region has let go of the namespace, whatever this store's copy of the tables says.
+/// The error for a namespace that the region has dropped, even if this store's catalog still lists it.
 pub(super) fn deleted(name: &str) -> Error {
     Error::new(
         Reason::NamespaceNotFound,
@@ -135,7 +135,7 @@ pub(super) fn not_installed(peer: &Peer, row: &NamespaceRow) -> Error {
     .with("region", peer.id())
 }
 
-/// Whether an operation can be done in the mode and the epoch that a namespace is in.
+/// Checks that an operation is allowed in the namespace's mode and epoch.
 pub(super) fn fits(place: &Route, row: &NamespaceRow, op: &WriteOp) -> Result<(), Error> {
     if op.epoch != 0 && op.epoch != place.epoch {
         return Err(Error::new(
@@ -169,7 +169,7 @@ pub(super) fn strong_only(op: &WriteOp) -> Option<&'static str> {
     }
 }
 
-/// The refusal of what only a strong namespace does: one that is being sealed will be, in moments.
+/// The error for an operation that needs a strong namespace. It is retryable while the namespace is being sealed.
 pub(super) fn not_strong(place: &Route, row: &NamespaceRow, what: &str, hint: &str) -> Error {
     if place.sealing {
         return Error::new(
@@ -193,7 +193,7 @@ pub(super) fn not_strong(place: &Route, row: &NamespaceRow, what: &str, hint: &s
     .with("hint", hint)
 }
 
-/// Waits a moment until a region's log gets to an epoch of a namespace.
+/// Waits briefly for a region to reach an epoch of a namespace.
 pub(super) async fn reach(peer: &Peer, namespace: NamespaceId, epoch: u64, deadline: Instant) {
     let reached = || {
         peer.cell().with(|summary| {
@@ -206,19 +206,19 @@ pub(super) async fn reach(peer: &Peer, namespace: NamespaceId, epoch: u64, deadl
     }
     let mut applied = peer.cell().subscribe();
     let waited = async { while !reached() && applied.changed().await.is_ok() {} };
-    // Whoever asks looks himself how far it got.
+    // The caller checks which epoch was reached.
     let _ = timeout_at(deadline.min(Instant::now() + REACH), waited).await;
 }
 
-/// By what time expiry is judged. Taken before the data is read: a record that is renewed meanwhile is there in the one
-/// form or the other.
+/// The time against which expiry is checked. Take it before reading the data, so that a record renewed meanwhile is
+/// visible in its old or its new form.
 pub(super) fn time_of(place: &Route, namespace: NamespaceId) -> Timestamp {
     match place.mode {
         Mode::Strong => place.peer.cell().with(|summary| summary.last_stamp),
         Mode::Eventual => {
             let eventual = place.peer.eventual();
             let state = eventual.state(namespace);
-            // What had expired in the strong time before it, by the leader's clock, stays so.
+            // Records that expired by the leader's clock in the preceding strong period stay expired.
             eventual
                 .read_stamp()
                 .max(state.last_stamp)
@@ -229,16 +229,17 @@ pub(super) fn time_of(place: &Route, namespace: NamespaceId) -> Timestamp {
 
 /// Determines which of a region's records are currently visible.
 pub(super) struct Visibility {
-    /// What whoever sees them has seen.
+    /// The session token that covers the visible records.
     pub(super) token: SessionToken,
     /// The last seal, while the namespace is eventual.
     pub(super) since: Option<Epoch>,
-    /// While this replica takes a copy: up to where it holds everything. Newer records came ahead of others.
+    /// During an anti-entropy sync, the vector up to which this replica is complete. Newer records arrived out of
+    /// order.
     pub(super) whole: Option<VersionVector>,
 }
 
-/// Taken before or after a record was read or written, and with what the session had seen before. The namespace may
-/// have been switched since `place` was: the token is then of what is known now, which is no less.
+/// Captures visibility before or after a read or write, merged with the session's earlier token. If the namespace has
+/// switched since `place` was resolved, the token reflects the current state, which covers at least as much.
 pub(super) fn look(
     place: &Route,
     namespace: NamespaceId,
@@ -258,7 +259,7 @@ pub(super) fn look(
     }
     let state = peer.eventual().state(namespace);
     let since = state.last_seal;
-    // Of what a restart skipped nothing can be missed.
+    // Sequence numbers skipped by a restart hold no writes to miss.
     let seen = state.skipped.trimmed(&state.vector);
     let mut token = token(epoch.max(since)).with_writes(since, &seen);
     let asked = asked.filter(|asked| (asked.region(), asked.namespace()) == (peer.id(), namespace));

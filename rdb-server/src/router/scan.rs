@@ -27,17 +27,17 @@ use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
-/// Bytes of entries in one page of a scan: with its receipt a message of 1 MiB.
+/// Maximum entry bytes in a page. With its receipt, the page fits a 1 MiB message.
 const PAGE_BYTES: usize = (1 << 20) - 1024;
-/// Bytes that are read for one page: values that are not asked for, and what is gone, are read, too.
+/// Maximum bytes read for one page, including omitted values and deleted or expired records.
 const READ_BYTES: usize = 16 << 20;
-/// What an entry weighs beside its key and value.
+/// The size of an entry in addition to its key and value.
 const ENTRY_BYTES: usize = 48;
-/// Scans under way at once. Each holds a snapshot for as long as its reader takes.
+/// Maximum concurrent scans. Each pins a snapshot until its reader finishes.
 pub(super) const SCANS: usize = 64;
 
 impl Router {
-    /// Scans a namespace: one frozen moment of all regions that hold the range, in pages.
+    /// Scans a namespace in pages, from one snapshot of all regions that hold the range.
     pub async fn scan(
         &self,
         namespace: &str,
@@ -101,7 +101,7 @@ impl Router {
         if empty {
             range.end = Some(range.start.clone());
         }
-        // Nothing can be in an empty range, and the answer has a receipt all the same.
+        // An empty range has no entries, but the response still needs a receipt.
         let held = match empty {
             true => self.manager.peer_of_key(&range.start).map(|peer| vec![(peer, range)]),
             false => self.manager.peers_of_range(&range),
@@ -155,7 +155,7 @@ pub(super) fn freeze<'p>(
     let view = parts.peek().ok_or_else(Error::joining)?.peer.snapshot();
     for part in parts {
         part.peer.still(part.installs)?;
-        // What had expired at the moment that is read, not before or after it.
+        // Check expiry against the snapshot's own time.
         if part.receipt.mode == convert::mode_to_wire(Mode::Strong) {
             (part.now, part.revision) = time_and_revision(part.peer.id(), view.as_ref())?;
         }
@@ -171,25 +171,26 @@ pub(super) struct Part {
     pub(super) range: KeyRange,
     /// See [`Peer::settled`] and [`Peer::own_settled`].
     installs: u64,
-    /// The region's time: what has expired by then is not there.
+    /// The region's time. Records that have expired by then are hidden.
     pub(super) now: Timestamp,
     /// The region's revision in the snapshot; 0 in an eventual namespace.
     pub(super) revision: u64,
-    /// How the region serves it.
+    /// The response metadata for this region.
     pub(super) receipt: Receipt,
-    /// What whoever reads it has seen.
+    /// The session token for a reader of this part.
     pub(super) token: SessionToken,
     /// See [`super::route::Visibility`].
     since: Option<Epoch>,
-    /// See there.
+    /// See `Visibility::whole`.
     whole: Option<VersionVector>,
-    /// When the receipt was made, which says how old the data may be by then.
+    /// The time at which the receipt's staleness bound was computed.
     taken: Instant,
 }
 
 impl Part {
-    /// Whether a token may say that a record was seen. Of one that came by a copy it cannot: that would say so of all
-    /// that its origin wrote before, and whoever watches from there is never told what the copy brings later.
+    /// Whether the session token may cover this record. It must not if the record came from an unfinished anti-entropy
+    /// sync. The token would then cover all earlier writes of that origin, and a watch from it would miss those that
+    /// the sync delivers later.
     fn tells(&self, record: &Record) -> bool {
         let Some(whole) = &self.whole else {
             return true;
@@ -199,7 +200,7 @@ impl Part {
     }
 }
 
-/// A scan under way.
+/// A scan in progress.
 struct Reading {
     view: Arc<dyn View>,
     parts: VecDeque<Part>,
@@ -209,11 +210,10 @@ struct Reading {
     keys_only: bool,
 }
 
-/// What reading a page came to.
 struct Page {
     entries: Vec<KeyValue>,
     receipt: Receipt,
-    /// Where the part goes on; `None`: it was read to its end.
+    /// The remaining range of the part, or `None` if it is exhausted.
     rest: Option<KeyRange>,
 }
 
@@ -240,7 +240,8 @@ impl Reading {
             } else if let Some(range) = rest {
                 self.parts.push_front(Part { range, ..part });
             }
-            // Also an empty page: its reader hears that the scan goes on, and this side whether he is there.
+            // Send an empty page too: the reader learns that the scan is alive, and the sender learns whether the
+            // reader is.
             let has_seen = !entries.is_empty() || receipt.hidden_version > 0;
             if has_seen || self.parts.is_empty() || has_rest {
                 return Ok(Some(kv::ScanResponse { entries, receipt: Some(receipt) }));
@@ -261,7 +262,7 @@ impl Reading {
 
     fn read_entries(&self, part: &Part, token: &mut SessionToken) -> Result<Page, Error> {
         let mut page = Page { entries: Vec::new(), receipt: part.receipt.clone(), rest: None };
-        // A linearizable scan is as old as its beginning, whatever comes.
+        // A linearizable scan keeps a bound of 0: it is defined as of its start.
         let bound_ms = &mut page.receipt.staleness_bound_ms;
         if *bound_ms > 0 {
             *bound_ms = bound_ms.saturating_add(part.taken.elapsed().as_millis() as u64);
@@ -284,8 +285,8 @@ impl Reading {
                 page.rest = Some(from(&part.range, key, self.reverse));
                 return Ok(page);
             }
-            // What is known of the region follows its data: what was read may be newer, and what is gone
-            // was seen to be gone.
+            // The region's summary lags its data, so the record may be newer than the token. Observing a deletion also
+            // counts as a read.
             token.saw(&record, part.since.filter(|_| part.tells(&record)));
             if !is_there {
                 page.receipt.hidden_version = page.receipt.hidden_version.max(record.stamp.0);
@@ -312,7 +313,7 @@ impl Reading {
     }
 }
 
-/// What is left of `range` when `key` is the next to be read.
+/// The remainder of `range` when `key` is the next key to read.
 fn from(range: &KeyRange, key: Bytes, reverse: bool) -> KeyRange {
     if !reverse {
         return KeyRange { start: key, end: range.end.clone() };

@@ -39,32 +39,32 @@ use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
-/// A watch that has nothing to tell says so after this long.
+/// An idle watch sends a progress notification after this long.
 pub(crate) const PROGRESS: Duration = Duration::from_secs(2);
 
-/// What a watch asks for.
+/// The parameters of a watch.
 #[derive(Clone, Debug)]
 pub struct WatchSpec {
-    /// Which keys.
+    /// The keys to watch.
     pub keys: Keys,
-    /// The first revision that is wanted; 0: does not say.
+    /// The first revision to deliver, or 0 if unspecified.
     pub from_revision: u64,
-    /// A token of an answer, or of a watch; empty: none.
+    /// The session token of a response or a watch message, or empty.
     pub session: Bytes,
 }
 
-/// A watch.
+/// An open watch.
 pub struct ActiveWatch {
     watches: Watches,
     namespace: NamespaceId,
     name: String,
     keys: Keys,
     regions: Vec<Region>,
-    /// Which region is looked at first, so that a busy one does not hide the others.
+    /// The region to poll first. It rotates, so that a busy region does not starve the others.
     turn: usize,
-    /// When it has to tell something.
+    /// The time at which the next message is due.
     due: Instant,
-    /// When its caller stops to listen.
+    /// The caller's deadline for the whole watch.
     until: Option<Instant>,
     ended: bool,
     _place: OwnedSemaphorePermit,
@@ -77,10 +77,10 @@ struct Region {
 }
 
 impl Router {
-    /// Begins a watch. `deadline`: until when that may take; `until`: when it ends.
+    /// Starts a watch. `deadline` limits the setup, and `until` the watch itself.
     ///
     /// # Errors
-    /// What is asked for makes no sense, or is not held any more.
+    /// The request is invalid, or its start position is no longer retained.
     pub async fn watch(
         &self,
         namespace: &str,
@@ -108,7 +108,7 @@ impl Router {
         for peer in peers {
             let token = session::decode_in(peer.cluster(), &spec.session)?;
             let from = begin(&token, spec.from_revision, peer.id(), namespace)?;
-            // Before it is looked at: nothing that grows meanwhile is missed.
+            // Subscribe before reading the history, so that no change is missed.
             let grown = peer.cell().history().subscribe();
             let cursor = match self.cursor(&peer, &row, from, deadline).await {
                 Ok(cursor) => cursor,
@@ -130,7 +130,7 @@ impl Router {
         })
     }
 
-    /// The regions that hold keys of a watch; `None`: not all of them are open here yet.
+    /// The regions that hold the watched keys, or `None` if some are not open here yet.
     fn peers_of(&self, namespace: NamespaceId, keys: &Keys) -> Option<Vec<Arc<Peer>>> {
         let global = |key: &[u8]| GlobalKey::new(namespace, key).as_bytes().clone();
         let range = match keys {
@@ -179,14 +179,14 @@ impl Router {
                 Err(error) if error.reason == Reason::SessionLost => {
                     return Err(compacted(peer, row, None));
                 }
-                // In an eventual namespace nobody need wait for what another store alone has: what it brings is
-                // told when it comes.
+                // An eventual watch need not wait for writes that only another store has. They are delivered when they
+                // arrive.
                 Err(error) if error.metadata.contains_key("missing") => {}
                 Err(error) => return Err(error),
             }
         }
         let history = peer.cell().history();
-        // Looked at last: what the token names has been applied by now.
+        // Read the state last: everything that the token covers has been applied by now.
         let state = peer.cell().with(|summary| summary.namespaces.get(&namespace).cloned());
         let state = state.unwrap_or_else(|| rdb_region::state::NamespaceState::new(served.mode));
         let first = Epoch(row.first_epoch).max(Epoch::FIRST);
@@ -200,7 +200,8 @@ impl Router {
             return Err(compacted(peer, row, history.oldest(namespace)));
         };
         let begun = history.watch(namespace, served.mode, begin);
-        // Deleted while this waited: the history has let go of it before, and nobody would end the watch.
+        // The namespace was deleted during the wait. The history has already dropped it, so nothing would end this
+        // watch.
         if peer.cell().with(|summary| summary.dropped.contains_key(&namespace)) {
             history.forget(std::iter::once(&namespace));
             return Err(without_outcome(deleted(&row.name)));
@@ -227,14 +228,14 @@ fn check_current(peer: &Peer) -> Result<(), Error> {
     }
 }
 
-/// Refuses a revision that is not even the next one. Waiting for it would look like a watch of a namespace where nothing
-/// changes, and it is a slip: of another region, of another cluster, a version.
+/// Rejects a revision beyond the next one. It is a caller's mistake, such as a version or a revision of another region
+/// or cluster. Waiting for it would look like watching an idle namespace.
 async fn not_ahead(peer: &Peer, name: &str, first: u64, deadline: Instant) -> Result<(), Error> {
     let revision = || peer.cell().with(|summary| summary.revision);
     if first - 1 <= revision() {
         return Ok(());
     }
-    // This replica may be behind: whoever has heard of a revision is right where the region has it.
+    // This replica may be behind, so check again after a read barrier.
     peer.barrier(deadline).await.map_err(without_outcome)?;
     let revision = revision();
     if first - 1 <= revision {
@@ -255,14 +256,14 @@ async fn not_ahead(peer: &Peer, name: &str, first: u64, deadline: Instant) -> Re
 /// Where a watch begins in a region.
 enum From {
     Now,
-    /// The first that is wanted, and what has been seen before it.
+    /// The first revision to deliver, and a token for everything before it.
     Revision(u64, SessionToken),
     Session(SessionToken),
     Watch(WatchPlace),
 }
 
 impl From {
-    /// What this replica has to have seen.
+    /// The token that this replica must catch up with.
     fn session(&self) -> Option<SessionToken> {
         match self {
             From::Now => None,
@@ -312,7 +313,7 @@ fn begin(
 }
 
 impl ActiveWatch {
-    /// The next message; `None` behind the last. It is an error that ends a watch.
+    /// The next message, or `None` after the last. A watch always ends with an error.
     pub async fn next(&mut self) -> Option<Result<WatchResponse, Error>> {
         if self.ended {
             return None;
@@ -342,7 +343,7 @@ impl ActiveWatch {
                 return Ok(self.message(events));
             }
             if more {
-                // Nothing of it was for this one; others want to go on, too.
+                // No change in this batch matched. Let other tasks run.
                 tokio::task::yield_now().await;
                 continue;
             }
@@ -482,7 +483,8 @@ fn compacted(peer: &Peer, row: &NamespaceRow, oldest: Option<Position>) -> Error
     gone(peer, NamespaceId(row.id), &row.name, oldest)
 }
 
-/// The refusal of a place behind which not everything is held; `oldest`: one behind which it is.
+/// The `COMPACTED` error for a position whose later changes are not all retained. `oldest` is the earliest position to
+/// resume from.
 fn gone(peer: &Peer, namespace: NamespaceId, name: &str, oldest: Option<Position>) -> Error {
     let error = Error::new(
         Reason::Compacted,
