@@ -48,13 +48,13 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// How long a leaving store tries to hand over what it leads.
+/// How long a stopping store tries to transfer leadership.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long its open streams may take to end.
+/// How long open streams may take to finish at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long its regions may take to end.
+/// How long the regions may take to stop.
 const REGION_STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the last answers of the probes may take.
+/// How long the last probe responses may take.
 const PROBE_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long a store's process keeps answering after its removal, for a `flaredb member remove` that can reach no other store.
@@ -66,13 +66,13 @@ pub type Edges = FrontEnds;
 
 /// Options for [`Store::start`].
 pub struct StoreOptions {
-    /// Checked configuration.
+    /// The validated configuration.
     pub config: Config,
-    /// Where physical time comes from.
+    /// The source of physical time.
     pub clock: Arc<dyn PhysicalClock>,
-    /// What happens when the disk can no longer be trusted. The process should end.
+    /// Called on a fatal disk error. The process should then exit.
     pub on_fatal: OnFatal,
-    /// Ports that are bound already, client port first; else those of the configuration are bound.
+    /// Listeners that are already bound, client port first. With `None`, the configured addresses are bound.
     pub listeners: Option<(TcpListener, TcpListener)>,
     /// Wraps the peer transport, for fault injection.
     pub wrap_transport: Option<WrapTransport>,
@@ -220,7 +220,7 @@ impl Store {
         self.front_ends.health().ready()
     }
 
-    /// What keeps it from being ready, in one line.
+    /// The reason why the store is not ready, in one line.
     pub fn missing(&self) -> Option<String> {
         self.front_ends.health().missing()
     }
@@ -235,7 +235,7 @@ impl Store {
         let mut fatal = self.fatal.clone();
         match fatal.wait_for(Option::is_some).await {
             Ok(ending) => ending.clone().unwrap_or_else(|| String::new().into()),
-            // Stopped in order: nothing failed.
+            // The store shut down cleanly.
             Err(_) => std::future::pending().await,
         }
     }
@@ -278,10 +278,10 @@ impl Store {
 
     async fn end(mut self) {
         self.front_ends.health().begin_shutdown();
-        // Where it gave its leads away before, it may have been elected again.
+        // The store may have been re-elected since an earlier transfer.
         self.front_ends.core().manager().hand_over(TRANSFER_TIMEOUT).await;
         self.life.abort();
-        // Before the port's other server ends: at no moment does nobody answer.
+        // Start the probe server before the main HTTP server stops, so that the port is always served.
         let (stop_probes, mut probes) = (CancellationToken::new(), JoinSet::new());
         match TcpListener::from_std(self.probe_listener) {
             Ok(port) => {
@@ -303,18 +303,18 @@ impl Store {
             tracing::info!("closing streams that did not finish in time");
         }
         self.tasks.shutdown().await;
-        // A region whose disk has no room waits for its writes, and the committer gives them back only below.
+        // A region on a full disk waits for its writes, which only the committer's shutdown below releases.
         let regions = self.front_ends.core().manager().shutdown();
         if tokio::time::timeout(REGION_STOP_TIMEOUT, regions).await.is_err() {
             tracing::warn!("a region is still waiting for the disk and will stop with the process");
         }
         self.front_ends.hang_up();
         let committer = self.front_ends.core().committer().clone();
-        // Waits for the disk, so not here.
+        // Blocks on disk I/O.
         let _ = tokio::task::spawn_blocking(move || committer.shutdown()).await;
         stop_probes.cancel();
         let answers = async { while probes.join_next().await.is_some() {} };
-        // What did not end by then is cut.
+        // Abort whatever has not finished by then.
         let _ = tokio::time::timeout(PROBE_DRAIN_TIMEOUT, answers).await;
         probes.shutdown().await;
         self.front_ends.core().tasks().abort_all();

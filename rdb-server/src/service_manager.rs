@@ -10,55 +10,54 @@ use sd_notify::NotifyState;
 use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 
-/// How often the status is looked at, and a sign of life given.
+/// The interval between status checks and watchdog keep-alives.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Lost words change nothing about the store: they are worth a line for whoever looks for them.
+/// Sends a notification. A lost one does not affect the store, so failures are only logged at debug level.
 fn tell(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
         tracing::debug!(%error, "could not notify the service manager");
     }
 }
 
-/// Whether somebody listens.
 fn listened_to() -> bool {
     std::env::var_os("NOTIFY_SOCKET").is_some_and(|socket| !socket.is_empty())
 }
 
-/// The ports are served.
+/// Reports that the ports are served.
 pub fn ready() {
     tell(&[NotifyState::Ready]);
 }
 
-/// The configuration is read again. Over with [`ready`].
+/// Reports that a configuration reload has started. [`ready`] reports its end.
 pub fn reloading() {
-    // `Type=notify-reload` (systemd 253) matches the answer with its question by the time.
+    // `Type=notify-reload` (systemd 253) matches the notification to its reload request by timestamp.
     match NotifyState::monotonic_usec_now() {
         Ok(now) => tell(&[NotifyState::Reloading, now]),
         Err(error) => tracing::debug!(%error, "could not notify the service manager of the reload"),
     }
 }
 
-/// The store leaves.
+/// Reports that the store is shutting down.
 pub fn stopping() {
     tell(&[NotifyState::Stopping, NotifyState::Status("leaving")]);
 }
 
-/// Why the store did not start, or left.
+/// Reports why the store failed to start or stopped.
 pub fn failed(why: &str) {
     tell(&[NotifyState::Status(&one_line(why))]);
 }
 
-/// Keeps the status up to date with what keeps the store from being ready, and the watchdog quiet. Never ends.
+/// Keeps the status updated with the reason why the store is not ready, and sends watchdog keep-alives. Never returns.
 ///
-/// The watchdog hears that this runtime still runs tasks, and nothing more: a store that has no quorum, or waits,
-/// is not mended by a restart.
+/// A keep-alive only means that this runtime still runs tasks. A restart does not help a store that is waiting or has
+/// no quorum.
 pub async fn keep_told(missing: impl Fn() -> Option<String>) {
     if !listened_to() {
         return std::future::pending().await;
     }
     let watchdog = sd_notify::watchdog_enabled();
-    // Twice within the time that it allows, as it asks for.
+    // Twice per watchdog period, as systemd recommends.
     let every = watchdog.map_or(POLL_INTERVAL, |limit| POLL_INTERVAL.min(limit / 2));
     let mut ticks = tokio::time::interval(every.max(Duration::from_millis(1)));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -79,7 +78,7 @@ pub async fn keep_told(missing: impl Fn() -> Option<String>) {
     }
 }
 
-/// A line's end would end the word.
+/// A newline would terminate the notification field.
 fn one_line(text: &str) -> String {
     text.replace(['\n', '\r'], " ")
 }

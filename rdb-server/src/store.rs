@@ -49,7 +49,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-/// What to do about a port that cannot be bound.
+/// The advice for a port that cannot be bound.
 fn remedy(source: &std::io::Error) -> &'static str {
     match source.kind() {
         std::io::ErrorKind::AddrNotAvailable => {
@@ -60,7 +60,7 @@ fn remedy(source: &std::io::Error) -> &'static str {
     }
 }
 
-/// Why a store does not start, or may not go on. One line that says what to do.
+/// The reason why a store cannot start or continue. The message is one line and includes the remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// A port cannot be bound.
@@ -71,17 +71,17 @@ pub enum StartError {
     Listen {
         /// The address.
         addr: SocketAddr,
-        /// The key of the configuration.
+        /// The configuration key.
         key: &'static str,
-        /// Its flag.
+        /// The command-line flag.
         flag: &'static str,
-        /// What the system said.
+        /// The operating system's error.
         source: std::io::Error,
     },
-    /// The data directory is refused.
+    /// The data directory was rejected.
     #[error(transparent)]
     DataDir(#[from] rdb_storage::DataDirError),
-    /// The database does not open.
+    /// The database cannot be opened.
     #[error(transparent)]
     Storage(#[from] StorageError),
     /// Something in the directory cannot be used.
@@ -91,39 +91,39 @@ pub enum StartError {
 
 /// The disk of a store.
 pub struct Disk {
-    /// What it holds.
+    /// The storage engine.
     pub engine: Arc<dyn Engine>,
-    /// Who writes it.
+    /// The engine's writer.
     pub committer: Committer,
-    /// Where the pieces of a snapshot wait.
+    /// Temporary storage for snapshot chunks.
     pub spool: Arc<dyn SnapshotSpool>,
-    /// Its identity: a disk that was wiped is another one.
+    /// The disk's identity. A wiped disk gets a new one.
     pub store_uuid: String,
-    /// Its room, and what is kept of it for the time when it is full.
+    /// Reports free space, and holds the reserve for when the disk is full.
     pub reserve: Arc<dyn Reserve>,
-    /// A random number, fresh with every start: a copy of the disk draws another one.
+    /// A random number drawn at every start, so a copy of the disk gets a different one.
     pub incarnation: u64,
-    /// Where all this lies; none for a disk in memory.
+    /// The data directory, or `None` for an in-memory disk.
     pub data_dir: Option<DataDir>,
 }
 
-/// What a store is made of.
+/// The inputs of `StoreCore::open`.
 pub struct StoreSetup {
-    /// Checked configuration.
+    /// The validated configuration.
     pub config: Config,
-    /// Its disk.
+    /// The store's disk.
     pub disk: Disk,
-    /// Where physical time comes from.
+    /// The source of physical time.
     pub clock: Arc<dyn PhysicalClock>,
-    /// Who runs its tasks, and where its chance comes from.
+    /// The task registry and RNG.
     pub tasks: Tasks,
-    /// host:port where clients and other stores dial.
+    /// The host:port that clients and other stores dial.
     pub address: String,
-    /// host:port of probes and metrics.
+    /// The host:port for probes and metrics.
     pub http_address: String,
 }
 
-/// A store's parts.
+/// The components of a store.
 pub struct StoreCore {
     me: StoreId,
     config: LiveConfig,
@@ -146,7 +146,7 @@ pub struct StoreCore {
 /// The store id of a configuration.
 ///
 /// # Errors
-/// It is out of range.
+/// The id is out of range.
 pub fn store_id(config: &Config) -> Result<StoreId, StartError> {
     StoreId::new(u64::from(config.store.id)).ok_or_else(|| {
         StartError::Disk(format!(
@@ -158,8 +158,8 @@ pub fn store_id(config: &Config) -> Result<StoreId, StartError> {
 }
 
 impl StoreCore {
-    /// Puts the parts together. `connect` brings the way to the other stores, given who they are. Nothing
-    /// runs before [`StoreCore::live`].
+    /// Wires the components together. `connect` builds the peer transport from the cluster's membership. Nothing runs
+    /// before [`StoreCore::live`].
     ///
     /// # Errors
     /// The disk cannot be used, or belongs to another cluster.
@@ -257,7 +257,7 @@ impl StoreCore {
                 election_min: config.raft.election_min,
                 election_max: config.raft.election_max,
                 snapshot_after: config.raft.snapshot_after,
-                // A quarter: who was away for a moment is served from the log, and the log stays small.
+                // A quarter lets a briefly absent follower catch up from the log, and keeps the log small.
                 keep_after_snapshot: config.raft.snapshot_after / 4,
                 ..RaftSettings::default()
             },
@@ -294,12 +294,12 @@ impl StoreCore {
         }))
     }
 
-    /// This store.
+    /// This store's id.
     pub fn me(&self) -> StoreId {
         self.me
     }
 
-    /// The configuration in force.
+    /// The current configuration.
     pub fn config(&self) -> &LiveConfig {
         &self.config
     }
@@ -309,57 +309,57 @@ impl StoreCore {
         self.data_dir.is_some()
     }
 
-    /// Takes up new configurations.
+    /// The configuration reloader.
     pub fn reloader(&self) -> &Arc<Reloader> {
         &self.reloader
     }
 
-    /// Who writes the disk.
+    /// The engine's writer.
     pub fn committer(&self) -> &Committer {
         &self.committer
     }
 
-    /// Who belongs to the cluster.
+    /// The cluster's membership.
     pub fn cluster(&self) -> &Arc<Cluster> {
         &self.cluster
     }
 
-    /// The way to other stores.
+    /// The transport to other stores.
     pub fn transport(&self) -> &SharedTransport {
         &self.transport
     }
 
-    /// The regions of this store, which take the requests of other stores.
+    /// This store's peers, which handle requests from other stores.
     pub fn manager(&self) -> &Arc<PeerManager> {
         &self.manager
     }
 
-    /// The namespaces that requests name.
+    /// The namespace catalog.
     pub fn namespaces(&self) -> &Namespaces {
         &self.namespaces
     }
 
-    /// Its numbers.
+    /// The store's metrics.
     pub fn metrics(&self) -> &Arc<Metrics> {
         &self.metrics
     }
 
-    /// What it runs.
+    /// The store's task registry.
     pub fn tasks(&self) -> &Tasks {
         &self.tasks
     }
 
-    /// Takes requests to regions. One for a store: it bounds the scans.
+    /// Creates the request router. Create only one per store, because it enforces the scan limit.
     pub fn router(&self) -> Router {
         Router::new(self.me, self.manager.clone(), self.namespaces.clone())
     }
 
-    /// One line that says why the store may not go on, once it is so.
+    /// Receives the fatal error, if the store hits one.
     pub fn failure(&self) -> watch::Receiver<Option<Ending>> {
         self.failed.subscribe()
     }
 
-    /// Joins, opens the regions and takes part, until the store may not go on or its tasks are aborted.
+    /// Joins the cluster, opens the regions and runs until a fatal error occurs or the store's tasks are aborted.
     pub fn start(self: &Arc<Self>) -> JoinHandle<()> {
         self.monitor_disk();
         let core = self.clone();
@@ -371,7 +371,7 @@ impl StoreCore {
             };
             if let Some(outdated) = core.cluster.outdated() {
                 let (engine, why) = (core.engine.as_ref(), &outdated.message);
-                // Where this fails, the next start is refused by the other stores again.
+                // If this fails, the other stores reject the next start again.
                 if let Err(error) =
                     incarnations::refuse(engine, &core.committer, why, core.cluster.claimed_by())
                         .await
@@ -390,11 +390,11 @@ impl StoreCore {
         })
     }
 
-    /// Everything that a store does by itself.
+    /// Joins the cluster and runs the store's background loops.
     async fn live(&self) -> Result<(), Error> {
         let plan = self.join().await?;
         tracing::info!(cluster = %plan.cluster_id, members = self.cluster.others().len() + 1, regions = plan.regions.len(), "member of the cluster");
-        // Before the regions: nothing is stamped until the clock knows that it is one of several.
+        // Start before the regions open: no timestamp may be issued until the clock knows that there are other stores.
         self.compare_clocks();
         let bootstraps = self.engine.get(Family::Region, &layout::row("bootstraps"))?.is_some();
         for descriptor in &plan.regions {
@@ -435,11 +435,11 @@ impl StoreCore {
         peer.is_some_and(|peer| peer.quorum().is_leader())
     }
 
-    /// Keeps regions and cluster in agreement about which namespaces there are.
+    /// Reconciles the regions' namespaces with the cluster metadata.
     async fn install_namespaces(&self) {
         loop {
             tokio::time::sleep(Duration::from_secs(1)).await;
-            // What does not work now is tried again in a second.
+            // A failure is retried in a second.
             if self.leads_meta()
                 && let Err(error) =
                     self.namespaces.reconcile(Instant::now() + Duration::from_secs(5)).await

@@ -19,11 +19,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a write waits for the seal that removes a store, and how often it is tried meanwhile.
+/// How long a write waits for the seal that removes a store. It is retried every `FENCE_RETRY` meanwhile.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(2);
 const FENCE_RETRY: Duration = Duration::from_millis(5);
 
-/// The operations of a request that lie in one region, and where their answers belong.
+/// A request's operations for one region, with their positions in the response.
 struct RegionWrites {
     place: Route,
     places: Vec<usize>,
@@ -31,10 +31,10 @@ struct RegionWrites {
 }
 
 impl Router {
-    /// Writes to one namespace, all operations of a region in one piece. Answers in the order given.
+    /// Writes to one namespace, in one batch per region. Results are in request order.
     ///
-    /// `ops` come without namespace id, and with an epoch only where they may be written in no other: both are
-    /// filled in here.
+    /// `ops` carry no namespace id, and carry an epoch only if they must be written in that epoch. Both are filled in
+    /// here.
     pub async fn write(
         &self,
         namespace: &str,
@@ -83,7 +83,7 @@ impl Router {
                     |(op, _): &(WriteOp, u64)| absent::answer(self.me, namespace, mode, op);
                 return ops.iter().map(answer).collect();
             }
-            // What was not known to be there cannot have been written to.
+            // The namespace lookup failed, so nothing was written.
             Err(error) => return all(error.outcome(Outcome::NotApplied)),
         };
         let id = NamespaceId(row.id);
@@ -137,7 +137,7 @@ impl Router {
             let written_in = SessionToken::new(place.peer.id(), id, Epoch(place.epoch));
             let written_in = written_in.issued_by(place.peer.cluster());
             let seen = (place.mode == Mode::Eventual).then(|| look(&place, id, None).token);
-            // Writes of one batch in an eventual namespace have one and the same.
+            // Writes of one eventual batch share a receipt.
             let mut last: Option<(u64, Receipt)> = None;
             let mut receipt_of = |revision| match &last {
                 Some((of, receipt)) if *of == revision => receipt.clone(),
@@ -201,7 +201,7 @@ impl Router {
                 let results = results.into_iter().map(result_of);
                 let results: Vec<_> =
                     results.map(|result| result.map_err(|error| error.named(&row.name))).collect();
-                // Whoever hears of a change of mode finds it done here when he comes again.
+                // Wait for the new epoch, so that a client's retry finds the mode change applied here.
                 let changed_to = results.iter().filter_map(|result| changed_to(result.as_ref()));
                 if let Some(epoch) = changed_to.max() {
                     reach(peer, NamespaceId(row.id), epoch, deadline).await;
@@ -215,9 +215,8 @@ impl Router {
         }
     }
 
-    /// Makes sure that a region knows a namespace. In a strong one it is enough that the entry which says
-    /// so stands in the log: the writes come behind it, whoever applies them. An eventual one is written
-    /// by this replica, which has to have applied it.
+    /// Ensures that a region knows a namespace. For a strong one, the install entry only has to be in the log, because
+    /// the writes follow it. An eventual one is written by this replica, which must have applied the entry.
     async fn installed(
         &self,
         peer: &Arc<Peer>,
@@ -245,7 +244,7 @@ impl Router {
     }
 }
 
-/// The epoch that a write was refused for, where it was sent for another one.
+/// The current epoch, if the write was rejected because it was sent for another one.
 fn changed_to<T>(result: Result<T, &Error>) -> Option<u64> {
     let refusal = result.err()?;
     let epoch = refusal.metadata.get("epoch")?;

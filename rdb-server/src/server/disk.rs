@@ -62,12 +62,12 @@ pub(super) fn open_disk(config: &Config, on_fatal: OnFatal) -> Result<Disk, Star
     }
 }
 
-/// All buffers together are at most this part of the reserve.
+/// The write buffers total at most the reserve divided by this.
 const PART_OF_RESERVE: u64 = 8;
-/// The least that writes in memory are given: with less, files would be many and small.
+/// The minimum write buffer budget. Less would produce many small files.
 const SMALLEST_BUFFERS_BYTES: u64 = 4 << 20;
 
-/// The default `storage.memory` is this part of the memory that the process may use.
+/// The default `storage.memory` is the process's memory limit divided by this.
 const PART_OF_MEMORY: u64 = 4;
 /// The default `storage.memory` where the system reports no limit.
 const FALLBACK_MEMORY_BYTES: u64 = 256 << 20;
@@ -83,8 +83,8 @@ fn memory_bytes(config: &Config) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
-/// The largest write buffers that can be flushed within the reserve, with a compaction beside them. A file is half as large
-/// as the buffers, and is rewritten with the ten below it.
+/// The largest write buffers that can be flushed within the reserve while a compaction runs. A file is half the size of
+/// the buffers, and is compacted with ten files of the next level.
 fn max_buffer_bytes(reserve: &dyn Reserve, reserve_bytes: u64) -> usize {
     let kept = reserve.space().map(|space| kept_bytes(reserve_bytes, space.total_bytes));
     kept.filter(|kept| *kept > 0)

@@ -78,7 +78,7 @@ impl FrontEnds {
         Ok(Arc::new(FrontEnds { core, grpc, options, peer_service, places, api }))
     }
 
-    /// The store behind them.
+    /// The store's core.
     pub fn core(&self) -> &Arc<StoreCore> {
         &self.core
     }

@@ -9,16 +9,16 @@ use rdb_raft::transport::grpc::Permits;
 use rdb_storage::MAX_OPEN_FILES;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// What a store has open beside tables and HTTP connections, generously: logs, snapshots, connections with other stores.
+/// A generous allowance for files other than tables and HTTP connections: logs, snapshots and peer connections.
 const OTHER_FILES: u64 = 128;
 
-/// A store that lets in nobody would be of no use.
+/// Client connections that are allowed however low the file limit is.
 const MIN_CONNECTIONS: u64 = 16;
 
-/// Takes as many files as the system lets this process have, and lowers `max_connections` to what they are enough for.
-/// Returns what to tell the operator if that was necessary.
+/// Raises the open-file limit to the hard limit, and lowers `max_connections` to fit it. Returns a warning for the
+/// operator if it had to be lowered.
 pub fn fit(config: &mut Config) -> Option<String> {
-    // It is low for programs that use select(2), which cannot do with more; a store can.
+    // The soft limit is low for the sake of select(2), which a store does not use.
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, ..limit };
     let files = match setrlimit(Resource::Nofile, raised) {
@@ -40,7 +40,7 @@ fn reserved_files() -> u64 {
     u64::from(MAX_OPEN_FILES) + (HTTP_CONNECTIONS + Permits::ADMIN) as u64 + OTHER_FILES
 }
 
-/// How many connections of clients there may be, of those that are wanted.
+/// The number of client connections that fit in `files`, at most `wanted`.
 fn connections(files: u64, wanted: u64) -> u64 {
     wanted.min(files.saturating_sub(reserved_files()).max(MIN_CONNECTIONS))
 }

@@ -22,11 +22,11 @@ use std::path::Path;
 pub struct Findings {
     /// Each of these would stop a start.
     pub errors: Vec<StartError>,
-    /// What could not be checked, and why.
+    /// Checks that were skipped or inconclusive, with the reasons.
     pub warnings: Vec<String>,
 }
 
-/// Says so if `storage.memory` is more than the process may use.
+/// Returns a warning if `storage.memory` is more than the process may use.
 pub fn memory_warning(config: &Config) -> Option<String> {
     let (memory, limit) = (config.storage.memory, rdb_runtime::host::memory_limit_bytes()?);
     (memory.as_bytes() > limit).then(|| {

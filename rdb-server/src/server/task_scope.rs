@@ -18,7 +18,7 @@ pub(super) struct TaskScopeLayer {
 }
 
 impl TaskScopeLayer {
-    /// For the store with these tasks.
+    /// Creates a layer for a store's tasks.
     pub(super) fn new(tasks: Tasks) -> TaskScopeLayer {
         TaskScopeLayer { tasks }
     }
@@ -32,7 +32,7 @@ impl<S> Layer<S> for TaskScopeLayer {
     }
 }
 
-/// A service that does all its work as a part of the store.
+/// A service that runs inside the store's task scope.
 #[derive(Clone)]
 pub(super) struct TaskScope<S> {
     inner: S,
@@ -116,7 +116,7 @@ mod tests {
     use std::convert::Infallible;
     use std::future::{pending, poll_fn};
 
-    /// A stream of answers that starts a task and ends.
+    /// A response body that spawns a task and ends.
     struct Starts;
 
     impl http_body::Body for Starts {

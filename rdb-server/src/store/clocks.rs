@@ -20,23 +20,25 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Between two rounds.
+/// The interval between polling rounds.
 const PERIOD: Duration = Duration::from_secs(1);
-/// Between two rounds while the clock is not confirmed.
+/// The interval between rounds while the clock is unconfirmed.
 const SOON: Duration = Duration::from_millis(100);
-/// An answer that takes longer says little of a clock.
+/// A slower response says little about the other clock.
 const TIMEOUT: Duration = Duration::from_millis(rdb_runtime::clock::skew::LONGEST_TRIP_MS);
 
-/// The latest time that stamps may be advanced to: 2100-01-01. They hold times until 2163, and never go back.
+/// The latest time that timestamps may be advanced to: 2100-01-01. They can represent times until 2163, and never go
+/// back.
 const LATEST_UNIX_MS: u64 = 4_102_444_800_000;
-/// How often the meta region's time is looked at when it does not change.
+/// How often the meta region's time is checked while nothing is applied.
 const FOLLOW: Duration = Duration::from_secs(1);
 
-/// Has the stamps of all stores go on from `to_unix_ms`, for when the clocks of a majority were wrong. Done once the
-/// meta region has it; each store's clock follows as it applies that. A time that is past changes nothing.
+/// Advances the timestamps of all stores to `to_unix_ms`, for use after a majority's clocks were wrong. Returns once
+/// the meta region has committed it. Each store's clock follows when it applies the entry. A time in the past changes
+/// nothing.
 ///
 /// # Errors
-/// No clock may go so far, the store is still joining, or the meta region has no quorum.
+/// The time is too far in the future, the store is still joining, or the meta region has no quorum.
 pub(crate) async fn advance(
     manager: &PeerManager,
     to_unix_ms: u64,
@@ -61,7 +63,7 @@ pub(crate) async fn advance(
 }
 
 impl StoreCore {
-    /// Keeps this store's clock beyond the meta region's time, for as long as the store lives.
+    /// Spawns a task that keeps this store's clock ahead of the meta region's time.
     pub(super) fn follow_meta(&self) {
         let (manager, namespaces) = (self.manager.clone(), self.namespaces.clone());
         self.tasks.spawn(async move {
@@ -83,7 +85,7 @@ impl StoreCore {
         });
     }
 
-    /// Compares this store's clock with those of the other members for as long as the store lives.
+    /// Spawns a task that compares this store's clock with those of the other members.
     pub(super) fn compare_clocks(&self) {
         let clock = self.manager.context().clock.clone();
         clock.joined(self.cluster.others().len() + 1);
@@ -107,7 +109,7 @@ async fn compare(
         let ask =
             |store: &StoreId| ask(&clock, &disk_levels, &contacts, &cluster, &transport, *store);
         futures::future::join_all(others.iter().map(ask)).await;
-        // Also when nobody answered: the wall clock may have been set.
+        // Compare even if no store responded: the wall clock may have been stepped.
         clock.compare();
         let pause = match clock.standing() {
             Standing::Unconfirmed(_) => SOON,
@@ -117,7 +119,7 @@ async fn compare(
     }
 }
 
-/// Each answer counts as it comes: one store that is gone holds up nothing.
+/// Probes one store and records its response at once, so that an unreachable store delays no other's.
 async fn ask(
     clock: &StoreClock,
     disk_levels: &DiskLevels,

@@ -19,24 +19,24 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Between two looks: what can be written meanwhile must be little beside the reserve.
+/// The interval between free space checks. The amount written in one interval must be small compared with the reserve.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Between two looks at what the files of the store take, for its status.
+/// The interval between samples of the store's file sizes, for its status.
 const FILE_SIZE_INTERVAL: Duration = Duration::from_secs(2);
-/// Between two tries to hold what could not be held.
+/// The delay before retrying a failed allocation of the reserve.
 const HOLD_AGAIN: Duration = Duration::from_secs(60);
-/// Writes that wait for so long with room on the disk wait in vain: RocksDB looks every five seconds, and then has to
+/// Writes that stall this long despite free space will not resume. RocksDB checks every five seconds, and then has to
 /// flush.
 const STUCK: Duration = Duration::from_secs(60);
-/// What is room in any case, but on a disk that is not twice as large: there it is half of it.
+/// Free space that counts as sufficient. On a disk less than twice this size, half of the disk does.
 const ENOUGH_FREE_BYTES: u64 = 256 << 20;
-/// After a reclaim nothing is reclaimed for so long, and for so many times what it took: it rewrites much for
-/// a few deletes.
+/// The minimum pause after a reclaim, which also lasts at least `BACKOFF_FACTOR` times the reclaim's duration. A
+/// reclaim rewrites much data for a few deletes.
 const BACKOFF: Duration = Duration::from_secs(5);
 const BACKOFF_FACTOR: u32 = 5;
 
 impl StoreCore {
-    /// Looks after the room for as long as the store lives.
+    /// Spawns the disk monitoring tasks.
     pub(super) fn monitor_disk(&self) {
         let mut watch = Watch {
             manager: self.manager.clone(),
@@ -54,7 +54,7 @@ impl StoreCore {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         });
-        // By itself: it reads the whole directory, and the reserve cannot wait for that.
+        // A separate task, because it reads the whole directory and the reserve cannot wait for that.
         let manager = self.manager.clone();
         self.tasks.spawn(async move {
             loop {
@@ -68,13 +68,13 @@ impl StoreCore {
     }
 }
 
-/// Gives up the reserve that an earlier process held, if there is no room to open the database beside it.
+/// Releases the reserve of an earlier process if there is not enough space to open the database otherwise.
 ///
 /// # Errors
-/// The system refused.
+/// The file system returned an error.
 pub(crate) fn free_space_to_start(reserve: &dyn Reserve, reserve_bytes: u64) -> io::Result<()> {
     let (space, held) = (reserve.space(), reserve.held_bytes());
-    // Opening writes all that is in the log into sorted files. What is given up is held again once there is room.
+    // Opening flushes the write-ahead log to SST files. The reserve is allocated again once there is space.
     match SpaceMonitor::default().look(space, held, false, reserve_bytes) {
         (Level::Normal, Action::Keep | Action::Hold(_)) => Ok(()),
         _ => reserve.give_up(),
@@ -86,10 +86,10 @@ struct Watch {
     committer: Committer,
     reserve: Arc<dyn Reserve>,
     judge: SpaceMonitor,
-    /// The level, and whether everything waits, as the log says it.
+    /// The level and stall state that were last logged.
     told: (Level, bool),
     hold_after: Instant,
-    /// Since when writes wait although there is room.
+    /// The time since which writes have stalled despite free space.
     stuck_since: Option<Instant>,
     reclaim: Reclaim,
 }
@@ -147,8 +147,9 @@ impl Watch {
         }
     }
 
-    /// RocksDB does not go on by itself from each of the errors that a full disk can be to it. What is meant to
-    /// keep it from the others is no proof, so this is the last resort: a store that is started again goes on.
+    /// Requests a restart if writes stay stalled after space was freed. RocksDB does not recover by itself from every
+    /// error that a full disk can cause. The measures against those errors are no guarantee, so this is the last
+    /// resort.
     fn look_for_the_stuck(&mut self, stalled: bool, space: Option<Space>) {
         let reserve_bytes = self.manager.context().reserve_bytes;
         let has_room = space.is_some_and(|space| {
@@ -204,19 +205,18 @@ impl Watch {
     }
 }
 
-/// Getting back the room of what was deleted, while the disk is full.
+/// Reclaims the space of deleted data while the disk is full.
 #[derive(Default)]
 struct Reclaim {
-    /// Cancelled with the store: the engine works on a thread of its own, which the end would wait for.
+    /// Cancelled with the store. The engine works on its own thread, which shutdown would otherwise wait for.
     stop: CancelledAtTheEnd,
-    /// With the moment at which it began; it gives the one at which it ended.
+    /// The running reclaim, which returns its end time, and its start time.
     under_way: Option<(JoinHandle<Instant>, Instant)>,
-    /// What the committer had taken when the last one began.
+    /// The committer's submission count when the last reclaim started.
     submitted: Option<u64>,
     rest_until: Option<Instant>,
 }
 
-/// Cancels when it goes.
 #[derive(Default)]
 struct CancelledAtTheEnd(CancellationToken);
 
@@ -233,7 +233,7 @@ impl Reclaim {
                 self.under_way = Some((task, began));
                 return;
             };
-            // That may be long ago: while there is room nobody looks.
+            // It may have ended long ago: the task is not polled while the disk has space.
             let ended = ended.unwrap_or_else(|_| Instant::now());
             let rest = ((ended - began) * BACKOFF_FACTOR).max(BACKOFF);
             self.rest_until = Some(ended + rest);
@@ -250,7 +250,7 @@ impl Reclaim {
 
 async fn reclaim(manager: Arc<PeerManager>, stop: CancellationToken) -> Instant {
     let began = Instant::now();
-    // What the logs still hold of what was deleted.
+    // The logs still hold deleted data.
     let logs = manager.peers();
     futures::future::join_all(logs.iter().map(|peer| peer.shorten_log())).await;
     let engine = manager.context().engine.clone();
