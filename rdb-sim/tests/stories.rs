@@ -27,7 +27,8 @@ fn tell_to(usual: RunOptions, name: &str, seconds: u64, faults: Vec<(u64, Fault)
     report
 }
 
-/// Of the simulator itself: it cut namespaces by ids that left `default` out, so all keys of the switched one lay in one region.
+/// The simulator once split namespaces by ids that ignored `default`, so all keys of the switched namespace were in one
+/// region.
 #[test]
 fn the_switched_namespace_lies_in_as_many_regions_as_the_layout_says() {
     for (seed, with_keys) in [(3, 1), (4, 2), (5, 2)] {
@@ -39,8 +40,8 @@ fn the_switched_namespace_lies_in_as_many_regions_as_the_layout_says() {
     }
 }
 
-/// The only piece of a snapshot was sent into a cut, and its sender waited for the answer as long as an
-/// installation may take: minutes, in which the replica stood still. Found by seeds 1213 and 1391.
+/// The only chunk of a snapshot was lost in a partition. The sender waited for the full install timeout, so the replica
+/// stalled for minutes. Found by seeds 1213 and 1391.
 #[test]
 fn a_snapshot_that_was_lost_in_a_cut_is_sent_again_after_the_heal() {
     let alone = [1, 3].into_iter();
@@ -59,8 +60,8 @@ fn a_snapshot_that_was_lost_in_a_cut_is_sent_again_after_the_heal() {
     assert!(report.looked.snapshots > 0);
 }
 
-/// A push came while a snapshot was written and not yet synced, and was answered with the snapshot's vector. The moment is a
-/// millisecond long, so this is the whole run that met it.
+/// A push arrived while a snapshot was written but not yet synced, and the response carried the snapshot's vector. The
+/// window is a millisecond long, so this test replays the whole run that hit it.
 #[test]
 fn a_push_in_the_middle_of_a_snapshot_is_told_nothing_unsynced() {
     let options = RunOptions { fault_s: 15, ..RunOptions::new(3839) };
@@ -69,8 +70,8 @@ fn a_push_in_the_middle_of_a_snapshot_is_told_nothing_unsynced() {
     assert!(report.looked.snapshots > 0);
 }
 
-/// Whatever links are cut, as long as some store reaches a majority in both directions, some leader is
-/// found within ten seconds, and kept.
+/// Under any partition in which some store reaches a majority in both directions, a stable leader is elected within ten
+/// seconds.
 #[test]
 fn a_leader_is_found_and_kept_under_every_partition() {
     let all = [1, 2, 3];
@@ -103,8 +104,8 @@ fn a_leader_is_found_and_kept_under_every_partition() {
                     (23_000, Fault::Cuts(Shape::Whole, BTreeSet::new())),
                 ],
             );
-            // Clients that ask a store whose words are lost wait for their deadlines, so single seconds
-            // may be silent.
+            // Clients of a store whose messages are dropped wait for their deadlines, so single seconds may have no
+            // writes.
             let written: Vec<u64> = report.tally.by_second.range(15..22).map(|(_, n)| *n).collect();
             println!("{name}: {written:?}, {} leaders", report.looked.leaders);
             if written.len() < 3 {
@@ -115,9 +116,8 @@ fn a_leader_is_found_and_kept_under_every_partition() {
     assert!(standing.is_empty(), "nothing goes on under {standing:?}");
 }
 
-/// A store that is cut off takes eventual writes all the while, and all are equal soon after the heal.
-/// (In the first run of eventual namespaces, a sender that waited for an answer woke itself for ever, and
-/// time stood still.)
+/// An isolated store keeps accepting eventual writes, and the replicas converge soon after the partition heals. This
+/// also catches a sender that busy-loops while it waits for a response, which stops simulated time.
 #[test]
 fn a_store_alone_takes_eventual_writes_and_all_are_equal_after_the_heal() {
     let both: BTreeSet<_> = [1, 3]
@@ -132,7 +132,7 @@ fn a_store_alone_takes_eventual_writes_and_all_are_equal_after_the_heal() {
             (16_000, Fault::Cuts(Shape::Whole, BTreeSet::new())),
         ],
     );
-    // Single seconds may be silent: a client waits where its session has seen more than the store it asks.
+    // Single seconds may have no writes: a client waits if its session is ahead of the store.
     let taken: Vec<u64> = report
         .eventual_by_second
         .range((store(2), 6)..(store(2), 16))
@@ -143,9 +143,8 @@ fn a_store_alone_takes_eventual_writes_and_all_are_equal_after_the_heal() {
     assert_eq!(report.eventual.held, 0);
 }
 
-/// A store that starts alone takes eventual writes soon, on a slow disk too. (It waited two seconds for a
-/// majority's word on its clock, which nobody could give, then for its disk, and so past the deadline of
-/// three. Found by seed 83 of 60 s.)
+/// A store that starts isolated soon accepts eventual writes, even on a slow disk. It used to wait 2 s for a majority
+/// to confirm its clock and then for its disk, which exceeded the 3 s deadline. Found by seed 83 at 60 s.
 #[test]
 fn a_store_that_starts_alone_takes_eventual_writes_within_their_deadlines() {
     let both: BTreeSet<_> = [1, 3]
@@ -165,13 +164,13 @@ fn a_store_that_starts_alone_takes_eventual_writes_within_their_deadlines() {
         let report = tell_of(15, "a store starts alone", 32, faults);
         let served = |second: u64| report.eventual_by_second.contains_key(&(store(2), second));
         let soon = starts.map(|at_ms| served(at_ms / 1_000 + 1) || served(at_ms / 1_000));
-        // On the slow disk a start takes its time, too.
+        // Startup also takes longer on the slow disk.
         assert!(sync_us > 900 || soon == [true; 5], "{soon:?}");
     }
 }
 
-/// Whoever drives a switch dies when a step of it takes effect: the leader of the meta region, or that of the
-/// region. Another one goes on, and the switch is done or undone, with nothing lost.
+/// The coordinator of a switch (the leader of the meta region or of the data region) crashes when a step takes effect.
+/// Its successor completes or rolls back the switch without data loss.
 #[test]
 fn a_coordinator_that_dies_at_each_step_of_a_switch_is_replaced() {
     for whom in Driving::ALL {
@@ -187,7 +186,7 @@ fn a_coordinator_that_dies_at_each_step_of_a_switch_is_replaced() {
                 (8_001, Fault::Switch(store(2), second)),
             ];
             if step == Step::Aborted {
-                // What store 3 accepted comes to nobody in time: a seal that is begun is given up.
+                // Delay store 3's writes so that the seal times out and aborts.
                 faults.push((6_700, Fault::Clog(store(3), 3_000)));
                 faults.push((13_000, Fault::Clog(store(3), 0)));
                 faults.sort_by_key(|(at_ms, _)| *at_ms);
@@ -205,20 +204,20 @@ fn a_coordinator_that_dies_at_each_step_of_a_switch_is_replaced() {
     }
 }
 
-/// A store whose clock was behind, within what is allowed, took the first eventual write after a switch under a stamp below
-/// strong ones that it had applied: the write lost to an older one, or, after a deletion, stood under an older stamp.
-/// Its stamp was reserved before it was looked up what the namespace had seen. Found by seed 30159.
+/// A store whose clock was behind, but within the limit, gave the first eventual write after a switch a timestamp below
+/// strong writes that it had applied. The write lost to an older one or, after a deletion, was stored with an older
+/// timestamp. The timestamp was reserved before the namespace's highest timestamp was read. Found by seed 30159.
 #[test]
 fn the_first_eventual_writes_after_a_switch_are_beyond_all_strong_ones() {
     let down = Fault::Crash { stores: vec![store(2)], down_ms: 50, keep: Keep::Everything };
-    // Read anew at the start of a process.
+    // The restart makes the process read the clock again.
     let mut faults = vec![(1_900, Fault::ClockJump(store(2), -400)), (2_000, down)];
     let ask = |at_ms, ask| (at_ms, Fault::Switch(store(1), ask));
     for turn in 0..12 {
         faults.push(ask(4_000 + turn * 1_200, Ask::Eventual));
         faults.push(ask(4_600 + turn * 1_200, Ask::Other));
     }
-    // Nobody else's eventual writes bring the clocks together.
+    // No other eventual writes, which would synchronize the clocks.
     let alone = RunOptions { eventual: (0, 1), switched: (6, 300), ..RunOptions::new(1391) };
     let report = tell_to(alone, "first writes after a switch", 18, faults);
     assert!(report.switches.opened > 5, "{:?}", report.switches);

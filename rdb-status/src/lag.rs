@@ -17,9 +17,9 @@ pub struct Replica {
     pub store: u32,
     /// Whether the store responded.
     pub reachable: bool,
-    /// Writes that another replica has and this one has not; `None`: nobody knows.
+    /// The number of writes that another replica has and this one lacks, or `None` if unknown.
     pub lag_writes: Option<u64>,
-    /// Age of the oldest of them.
+    /// The age of the oldest missing write.
     pub lag_ms: u64,
     /// Entries in its conflict log.
     pub conflicts: u64,
@@ -27,7 +27,7 @@ pub struct Replica {
     pub conflicts_dropped: u64,
     /// Origins whose writes it holds back because of clock skew.
     pub held: Vec<HeldStream>,
-    /// Another replica has the same vector and another digest.
+    /// Whether another replica has the same vector but a different digest.
     pub differs: bool,
 }
 
@@ -68,14 +68,14 @@ fn replicas(answer: &ClusterStatusResponse, namespace: u32) -> Vec<Replica> {
             let seen = seen.filter(|lag| lag.store_id == replica.store);
             let writes = match vectors.get(&replica.store) {
                 Some(own) => Some(skipped.writes(own, &known)),
-                // A replica loses nothing, so who knows of more that it has knows better.
+                // A replica never loses writes, so the smallest reported lag is the most recent.
                 None => seen.clone().map(|lag| lag.writes).min(),
             };
             if writes.is_some_and(|writes| writes > 0) {
                 let oldest_ms = seen.map(|lag| lag.oldest_ms).max();
                 replica.lag_ms = replica.lag_ms.max(oldest_ms.unwrap_or(0));
             }
-            // A region that holds nothing of the namespace is not reported, and adds nothing.
+            // A region without data of the namespace is not reported and adds no lag.
             if let Some(writes) = writes {
                 *replica.lag_writes.get_or_insert(0) += writes;
             }
@@ -89,7 +89,8 @@ fn replicas(answer: &ClusterStatusResponse, namespace: u32) -> Vec<Replica> {
     replicas.into_values().collect()
 }
 
-/// Whether two replicas made other data of the same writes: now, or else at their checkpoints.
+/// Whether two replicas hold different data for the same writes. Compares their current state if possible, otherwise
+/// their checkpoints.
 fn differ(one: &NamespaceReport, other: &NamespaceReport) -> bool {
     if one.partial || other.partial || one.epoch != other.epoch {
         return false;
@@ -103,7 +104,7 @@ fn differ(one: &NamespaceReport, other: &NamespaceReport) -> bool {
     })
 }
 
-/// The namespace's objective for lag; 0: none.
+/// The namespace's lag objective, or 0 if it has none.
 pub fn objective_ms(row: &NamespaceRow) -> u64 {
     let policies = row.policies.as_ref();
     policies.map_or(0, |policies| u64::try_from(policies.max_lag_ms).unwrap_or(0))
@@ -177,7 +178,7 @@ mod tests {
             seen(vec![here(), Some(report(6, 8, &[])), None]),
             [(Some(0), 0, false), (Some(3), 40, false), (Some(5), 70, false)]
         );
-        // After a restart nobody has heard of the third.
+        // After a restart, no store has a record of the unreachable replica.
         assert_eq!(
             seen(vec![Some(report(9, 7, &[])), None]),
             [(Some(0), 0, false), (None, 0, false)]

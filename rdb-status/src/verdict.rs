@@ -34,28 +34,29 @@ use rdb_proto::raft::{DiskStatus, MemberState, NamespaceRow, RegionReport, Store
 use rdb_types::{Mode, RegionId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A disk with less than this part of it left is filling, as the alert `FlareDBDiskFilling` says.
+/// The free fraction below which a disk is filling, as in the alert `FlareDBDiskFilling`.
 const FILLING: f64 = 0.10;
-/// With less than this it is nearly full, as `FlareDBDiskNearlyFull` says.
+/// The free fraction below which a disk is nearly full, as in the alert `FlareDBDiskNearlyFull`.
 const NEARLY_FULL: f64 = 0.03;
-/// A switch that takes longer is stuck, as `FlareDBSwitchStuck` says: it is given up after `switch_timeout`, 10 s.
+/// The age at which a switch is stuck, as in the alert `FlareDBSwitchStuck`. A switch normally aborts after
+/// `switch_timeout`, 10 s.
 const STUCK_MS: u64 = 60_000;
 /// As in the alert `FlareDBBackupOverdue`.
 const BACKUP_OVERDUE_MS: u64 = 26 * 3_600_000;
 
-/// Of one kind of finding so many are told; the others are a number.
+/// The number of findings listed per kind. The rest are only counted.
 const OF_A_KIND: usize = 3;
 
-/// What is wrong, the worst first, and what to do about each.
+/// The cluster's problems by severity, each with advice.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
-    /// Regions where nothing can be written: the cluster is down for their keys.
+    /// Regions without a quorum. The cluster is down for their keys.
     pub lost: Vec<String>,
-    /// Why data is refused everywhere, though there is a quorum.
+    /// Findings that the cluster has a quorum but too little disk space to accept data.
     pub no_space: Vec<String>,
-    /// Works, with less to spare.
+    /// Problems that reduce redundancy or headroom while the cluster still serves.
     pub degraded: Vec<String>,
-    /// Good to know.
+    /// Informational findings.
     pub notes: Vec<String>,
     /// Endpoints that belong to another cluster, with that cluster's id.
     pub foreign_endpoints: BTreeMap<String, String>,
@@ -133,7 +134,7 @@ impl Verdict {
         self
     }
 
-    /// What was found of namespaces: a few of each kind by name, the others by their number.
+    /// Adds namespace findings. Lists the first few of each kind and counts the rest.
     fn add(&mut self, found: Vec<Findings>) {
         let mut kinds: BTreeMap<Kind, Vec<String>> = BTreeMap::new();
         for (kind, text) in found.into_iter().flatten() {
@@ -239,7 +240,7 @@ impl Verdict {
         self.degraded.push(format!("store {id} at {address} is unreachable ({why}): start it again, or check the network to it{replace}"));
     }
 
-    /// A store that answers, and that the others do not reach: it refuses what they serve.
+    /// Reports a store that responds but is unreachable from the others, so it rejects requests that they serve.
     fn of_lone_store(
         &mut self,
         answer: &ClusterStatusResponse,
@@ -261,7 +262,7 @@ impl Verdict {
         }
     }
 
-    /// A store that has just been started, and serves nothing of a region yet.
+    /// Reports a store that has just started and has not opened all regions yet.
     fn of_unopened_regions(
         &mut self,
         answer: &ClusterStatusResponse,
@@ -281,7 +282,7 @@ impl Verdict {
         }
     }
 
-    /// Whether it can wait until the morning.
+    /// Reports a cluster that cannot tolerate another failure.
     fn of_spare_stores(&mut self, answer: &ClusterStatusResponse) {
         let all = voting(answer).count();
         let there = voting(answer).filter(|store| store.reachable).count();
@@ -318,7 +319,7 @@ impl Verdict {
         }
     }
 
-    /// Whether so many disks are full that no quorum takes data.
+    /// Reports when so many disks are full that no quorum can accept data.
     fn of_no_space(&mut self, answer: &ClusterStatusResponse) {
         let disks = voting(answer).filter(|store| store.reachable);
         let disks = disks.flat_map(|store| &store.status).flat_map(|it| it.disk);
@@ -448,7 +449,7 @@ fn why_unreachable(store: &StoreSummary) -> &str {
     }
 }
 
-/// The first names, and how many more there are.
+/// Lists the first few names and counts the rest.
 fn a_few(names: &[&str]) -> String {
     let told = names.iter().take(OF_A_KIND).copied();
     let told = told.collect::<Vec<_>>().join(", ");
@@ -458,7 +459,7 @@ fn a_few(names: &[&str]) -> String {
     }
 }
 
-/// Eventual namespaces that are sealed in a region: they take no writes until the region has a quorum.
+/// The eventual namespaces that are being sealed in a region. They accept no writes until the region has a quorum.
 fn sealing(answer: &ClusterStatusResponse, region: u64) -> Vec<&str> {
     let is_sealed = |row: &&NamespaceRow| {
         let mut of_row = reports(answer, region)

@@ -3,10 +3,10 @@
 use rdb_proto::admin::{ClusterStatusResponse, StoreSummary};
 use rdb_proto::raft::{NamespaceReport, NamespaceRow, RegionReport};
 
-/// A region, out of what its replicas report.
+/// A region's state, merged from the reports of its replicas.
 #[derive(Debug, Default)]
 pub struct Region {
-    /// 0: none that could do anything. Who has lost the quorum leads nobody, whatever is remembered of it.
+    /// The leader's store id, or 0 if there is none. Always 0 without a quorum, even if replicas still report a leader.
     pub leader: u32,
     /// The highest term of any replica.
     pub term: u64,
@@ -14,11 +14,11 @@ pub struct Region {
     pub applied: u64,
     /// Whether a majority of the voters responds and one of them has a quorum.
     pub quorum: bool,
-    /// Voters that report it.
+    /// The number of voters that report the region.
     pub replicas: usize,
-    /// All voters.
+    /// The total number of voters.
     pub voters: usize,
-    /// At the replica with the highest applied index.
+    /// The number of keys at the replica with the highest applied index.
     pub keys: u64,
 }
 
@@ -30,7 +30,7 @@ impl Region {
         for (_, report) in reports(answer, id) {
             region.quorum |= report.quorum;
             region.term = region.term.max(report.term);
-            // Of those who know a leader, the newest term knows best.
+            // Take the leader from the report with the highest term.
             if report.leader != 0 && report.term >= newest_term {
                 (region.leader, newest_term) = (report.leader, report.term);
             }
@@ -39,7 +39,7 @@ impl Region {
                 region.keys = report.namespaces.iter().map(|namespace| namespace.keys).sum();
             }
         }
-        // For a while after its loss who is left still reports the quorum it had.
+        // Surviving replicas keep reporting a quorum for a while after it is lost.
         let voters = voters(answer, id);
         region.voters = voters.len();
         region.replicas =
@@ -112,16 +112,16 @@ pub(crate) fn total(
     answer.regions.iter().map(|region| of_region(region.id)).sum()
 }
 
-/// A switch of modes that is under way.
+/// A mode switch in progress.
 #[derive(Debug)]
 pub struct Switch<'a> {
     /// The namespace.
     pub row: &'a NamespaceRow,
-    /// As long as any store has known of it.
+    /// The longest time for which any store has known of the switch.
     pub for_ms: u64,
-    /// It was given up, or cancelled, and leads back.
+    /// Whether the switch was aborted or cancelled and is rolling back.
     pub undone: bool,
-    /// What its leaders say of it.
+    /// The current step, as reported by the region leaders.
     pub step: String,
     /// The stores that it waits for.
     pub waiting_for: Vec<u32>,
@@ -129,7 +129,7 @@ pub struct Switch<'a> {
     pub why: String,
 }
 
-/// What switches.
+/// The switches in progress.
 pub fn switches(answer: &ClusterStatusResponse) -> Vec<Switch<'_>> {
     let rows = answer.namespaces.iter();
     let in_flight = rows.filter(|row| !row.deleted && row.attempt > row.settled_attempt);

@@ -145,7 +145,7 @@ fn with_callbacks(committer: &Committer, callers: usize, time: Duration) -> u64 
     run.stop.store(true, Ordering::Relaxed);
     let done = run.done.load(Ordering::Relaxed);
     drop(run);
-    // Nobody sends; the channel closes with the last callback.
+    // Nothing is sent. The channel closes when the last callback is dropped.
     let _ = wait.recv();
     done
 }

@@ -27,7 +27,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     for number in 0..RECORDS {
         let key = number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes().to_vec();
-        // Bytes that do not compress, so that the disk's share is honest.
+        // Incompressible bytes, so that the disk usage is realistic.
         let value: Vec<u8> = (0..VALUE_BYTES as u64)
             .map(|index| ((number * 31 + index).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8)
             .collect();
@@ -77,7 +77,7 @@ fn report(moment: &str, stats: &EngineStats) {
     );
 }
 
-/// Resident memory of this process; zero where the system does not say.
+/// The resident memory of this process, or zero if the system does not report it.
 fn resident_mib() -> f64 {
     fs::read_to_string("/proc/self/status")
         .ok()

@@ -7,14 +7,14 @@
 
 use crate::Family;
 
-/// What an operation costs beside its keys and values, in bytes: roughly its header in a
-/// write-ahead log. It keeps a batch of a million empty deletes from counting as nothing.
+/// The fixed cost of an operation, roughly its header in the write-ahead log. It gives a batch of many empty deletes a
+/// nonzero size.
 const OP_OVERHEAD_BYTES: usize = 16;
 
 /// One operation of a [`WriteBatch`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Op<'a> {
-    /// Sets a key, whether or not it was there.
+    /// Inserts or overwrites a key.
     Put {
         /// The keyspace.
         family: Family,
@@ -34,15 +34,15 @@ pub enum Op<'a> {
     DeleteRange {
         /// The keyspace.
         family: Family,
-        /// The first key that goes.
+        /// The inclusive start key.
         start: &'a [u8],
-        /// The first key that stays.
+        /// The exclusive end key.
         end: &'a [u8],
     },
 }
 
 impl Op<'_> {
-    /// The keyspace that it changes.
+    /// The keyspace that the operation changes.
     pub fn family(&self) -> Family {
         let (Op::Put { family, .. } | Op::Delete { family, .. } | Op::DeleteRange { family, .. }) =
             self;
@@ -57,7 +57,7 @@ enum Kind {
     DeleteRange,
 }
 
-/// An operation without its two byte strings, which follow those of the one before it in the buffer.
+/// An operation without its two byte strings, which are stored consecutively in the buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Header {
     kind: Kind,
@@ -80,7 +80,7 @@ impl WriteBatch {
         Self::default()
     }
 
-    /// Makes room for so many more operations, and bytes of their keys and values.
+    /// Reserves capacity for `ops` more operations and `bytes` more bytes of keys and values.
     pub fn reserve(&mut self, ops: usize, bytes: usize) {
         self.headers.reserve(ops);
         self.buffer.reserve(bytes);
@@ -110,7 +110,7 @@ impl WriteBatch {
         self.push(Op::DeleteRange { family, start, end });
     }
 
-    /// Adds an operation behind all others, as the method of its name does.
+    /// Appends an operation. An empty or inverted range is ignored.
     pub fn push(&mut self, op: Op<'_>) {
         let (kind, first, second) = match op {
             Op::Put { key, value, .. } => (Kind::Put, key, value),
@@ -142,7 +142,7 @@ impl WriteBatch {
         sums.map_or(0, |sums| sums[family.index()])
     }
 
-    /// How many operations there are.
+    /// The number of operations.
     pub fn len(&self) -> usize {
         self.headers.len()
     }
@@ -158,7 +158,7 @@ impl WriteBatch {
         self.buffer.len() + self.headers.len() * OP_OVERHEAD_BYTES
     }
 
-    /// Moves all operations of `other` behind those of `self`; `other` is empty afterwards.
+    /// Appends all operations of `other`, leaving it empty.
     pub fn append(&mut self, other: &mut WriteBatch) {
         if self.is_empty() {
             std::mem::swap(self, other);

@@ -25,7 +25,7 @@ fn join_flags(answer: &ClusterStatusResponse, id: u32) -> String {
     format!("--store-id {unused} --join {}{role}", seed.map_or("HOST:PORT", |(_, address)| address))
 }
 
-/// How to replace dead store `id`.
+/// Advice for replacing dead store `id`.
 pub(super) fn replacement(answer: &ClusterStatusResponse, id: u32) -> String {
     format!("run `rdb-server {} --replace {id}` on an empty directory", join_flags(answer, id))
 }

@@ -13,7 +13,7 @@ use rdb_proto::raft::NamespaceRow;
 /// The findings about one namespace.
 pub(super) type Findings = Vec<(Kind, String)>;
 
-/// In the order in which they are told.
+/// The kind of a finding, in reporting order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
     Declares,
@@ -32,12 +32,12 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    /// Nothing to worry about.
+    /// Whether the kind is only informational.
     pub(super) fn is_note(self) -> bool {
         matches!(self, Kind::TokenNote | Kind::DeclaresOld | Kind::Switches | Kind::Conflicts)
     }
 
-    /// What the others are that are not told one by one, and what tells them.
+    /// Describes the findings that are only counted, and the command that lists them.
     pub(super) fn others(self) -> &'static str {
         match self {
             Kind::Declares => {
@@ -64,20 +64,20 @@ impl Kind {
     }
 }
 
-/// `store 3`, `stores 1, 2`.
+/// Formats ids as `store 3` or `stores 1, 2`.
 fn named(stores: &[u32]) -> String {
     let ids: Vec<String> = stores.iter().map(u32::to_string).collect();
     let noun = if stores.len() == 1 { "store" } else { "stores" };
     format!("{noun} {}", ids.join(", "))
 }
 
-/// The word for one store, or the one for several.
+/// Picks the singular or plural form.
 fn verb<'a>(stores: &[u32], one: &'a str, several: &'a str) -> &'a str {
     if stores.len() == 1 { one } else { several }
 }
 
 pub(super) fn of_modes(answer: &ClusterStatusResponse, row: &NamespaceRow) -> Findings {
-    // While it switches, the mode that it will have.
+    // During a switch, compare with the target mode.
     let wanted = if row.target == 0 { row.mode } else { row.target };
     let is_switching = row.attempt > row.settled_attempt;
     let (mut declares, mut follows) = (Vec::new(), Vec::new());
@@ -89,14 +89,14 @@ pub(super) fn of_modes(answer: &ClusterStatusResponse, row: &NamespaceRow) -> Fi
             declares.push(id);
             continue;
         }
-        // A store knows of itself, the one that leads the meta region of all. While it switches, whom it waits for
-        // is what the switch says.
+        // Each store reports its own mismatches, and the meta leader reports those of all stores. During a switch, the
+        // switch's finding names the stores that it waits for.
         let told = answer.stores.iter().flat_map(|store| &store.status);
         let mut told = told.flat_map(|status| &status.mismatches);
         match told.find(|it| it.namespace_id == row.id && it.store_id == id) {
             _ if is_switching => {}
             None => {}
-            // Of one that is away it is known what it declares, too.
+            // The declared mode of an unreachable store is known too.
             Some(told) if told.applies.is_empty() => declares.push(id),
             Some(_) => follows.push(id),
         }
@@ -115,7 +115,7 @@ pub(super) fn of_modes(answer: &ClusterStatusResponse, row: &NamespaceRow) -> Fi
             ),
         ));
     } else if !declares.is_empty() {
-        // Files that agree may have lost a vote: to a switch that was given up, or to one that somebody asked for.
+        // Even unanimous configurations can differ from the mode, after an aborted or a manual switch.
         let next = match declares.len() == answer.stores.len() {
             true => "switch it with `flaredb ns set-mode`, or change the configured mode",
             false => "make the configurations equal, or switch it with `flaredb ns set-mode`",
@@ -224,7 +224,7 @@ pub(super) fn of_replica(row: &NamespaceRow, replica: &lag::Replica) -> Findings
     found
 }
 
-/// Those in the logs now. What is listed at one replica is what the others list, or will.
+/// Reports the entries now in the conflict logs. All replicas eventually list the same entries.
 pub(super) fn of_conflicts(answer: &ClusterStatusResponse) -> Findings {
     let mut found = Findings::new();
     for row in answer.namespaces.iter().filter(|row| !row.deleted) {
