@@ -23,34 +23,32 @@ use crate::{Engine, StorageError, WriteBatch};
 /// The stage that a batch must reach before its callback runs.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Durability {
-    /// Visible to readers; a power loss may still take it.
+    /// Visible to readers, but may be lost on power failure.
     Written,
-    /// On the disk.
+    /// Durable on disk.
     Synced,
 }
 
-/// Called back with the outcome. It runs on the committer's thread (or at once on the
-/// submitter's, if the committer has failed or was shut down), so it must neither block nor
-/// need a lock that a submitter holds while it submits.
+/// The callback that receives a batch's outcome. It runs on a committer thread, or immediately on the submitter's
+/// thread if the committer has failed or shut down. It must not block or take a lock that a submitter holds while
+/// submitting.
 pub type Done = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
 
 /// A batch and its callbacks.
 #[derive(Default)]
 pub struct Submission {
-    /// What to write. An empty batch writes nothing: it waits for all that was submitted
-    /// before it.
+    /// The batch to write. An empty batch is a barrier: it waits for all earlier submissions.
     pub batch: WriteBatch,
     /// Called once the batch is visible.
     pub written: Option<Done>,
-    /// Called once the batch is durable. If it is none and no other submission of the group
-    /// has one, there is no sync.
+    /// Called once the batch is durable. A group is synced only if one of its submissions has this callback.
     pub synced: Option<Done>,
-    /// No client waits for `synced`, so the sync may be put off briefly and shared with later batches.
+    /// Whether the sync may be delayed briefly and shared with later batches, because no client waits for `synced`.
     pub defers_sync: bool,
 }
 
 impl Submission {
-    /// A batch with one callback, at the given point.
+    /// Creates a submission with one callback, which runs at the given durability.
     pub fn new(batch: WriteBatch, durability: Durability, done: Done) -> Self {
         match durability {
             Durability::Written => {
@@ -62,7 +60,7 @@ impl Submission {
         }
     }
 
-    /// Calls everyone back with `error`.
+    /// Runs both callbacks with `error`.
     fn refuse(self, error: &StorageError) {
         refuse(self.written.into_iter().chain(self.synced), error);
     }
@@ -79,9 +77,9 @@ fn refuse(waiting: impl Iterator<Item = Done>, error: &StorageError) {
 pub struct CommitQueue {
     waiting: VecDeque<Submission>,
     waiting_bytes: usize,
-    /// How many of them wait for the write.
+    /// The number of queued submissions with a `written` callback.
     wants_written: usize,
-    /// Why nothing is accepted any more.
+    /// The error returned to new submissions, once the queue has closed or failed.
     refusal: Option<StorageError>,
 }
 
@@ -91,12 +89,12 @@ impl CommitQueue {
         Self::default()
     }
 
-    /// Puts a submission behind all others. Nothing bounds the queue here: whoever submits
-    /// bounds what it has under way, by [`CommitQueue::waiting_bytes`] if it likes.
+    /// Appends a submission. The queue is unbounded, so submitters must limit their in-flight batches, for example with
+    /// [`CommitQueue::waiting_bytes`].
     ///
     /// # Errors
-    /// The queue was closed or has failed. The submission comes back with the reason and
-    /// nobody was called: see [`Refused::call_back`].
+    /// The queue has closed or failed. The error holds the submission, whose callbacks have not run: see
+    /// [`Refused::call_back`].
     pub fn push(&mut self, submission: Submission) -> Result<(), Refused> {
         if let Some(error) = &self.refusal {
             return Err(Refused {
@@ -110,8 +108,8 @@ impl CommitQueue {
         Ok(())
     }
 
-    /// Takes the next group: what waits, in order, up to `max_bytes` of batches, but at least
-    /// one submission. None if nothing waits.
+    /// Takes the next group: queued submissions in order, up to `max_bytes` but at least one. Returns `None` if the
+    /// queue is empty.
     pub fn take_group(&mut self, max_bytes: usize) -> Option<Group> {
         let mut group = Group::default();
         while let Some(next) = self.waiting.front() {
@@ -133,16 +131,16 @@ impl CommitQueue {
         (group.submissions > 0).then_some(group)
     }
 
-    /// Accepts nothing more; what waits can still be taken.
+    /// Rejects new submissions. Queued ones can still be taken.
     pub fn close(&mut self) {
         self.refusal.get_or_insert(StorageError::Closed);
     }
 
-    /// Accepts nothing more and gives back all that waits, to be called back with `error`
-    /// outside of any lock. The first failure stays the reason for every later refusal.
+    /// Rejects new submissions and returns the queued ones, whose callbacks must be run outside any lock. All later
+    /// submissions are rejected with the first failure.
     #[must_use = "the submitters' callbacks must be run"]
     pub fn fail(&mut self, error: &StorageError) -> Refused {
-        // A failure outweighs an orderly close: later submitters should learn of the damage.
+        // A failure overrides an orderly close, so that later submitters learn of it.
         if matches!(self.refusal, None | Some(StorageError::Closed)) {
             self.refusal = Some(error.clone());
         }
@@ -151,45 +149,45 @@ impl CommitQueue {
         Refused { submissions: std::mem::take(&mut self.waiting), error: error.clone() }
     }
 
-    /// Whether someone waits to read what it wrote, rather than for the disk.
+    /// Whether a queued submission waits for visibility, as opposed to durability.
     pub fn wants_written(&self) -> bool {
         self.wants_written > 0
     }
 
-    /// Whether nothing waits.
+    /// Whether the queue is empty.
     pub fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }
 
-    /// Whether nothing is accepted any more.
+    /// Whether the queue rejects new submissions.
     pub fn is_closed(&self) -> bool {
         self.refusal.is_some()
     }
 
-    /// How many submissions wait.
+    /// The number of queued submissions.
     pub fn waiting(&self) -> usize {
         self.waiting.len()
     }
 
-    /// Bytes of the batches that wait.
+    /// The size of the queued batches, in bytes.
     pub fn waiting_bytes(&self) -> usize {
         self.waiting_bytes
     }
 }
 
-/// Submissions that will not be written, and why.
+/// Rejected submissions and the reason.
 pub struct Refused {
     submissions: VecDeque<Submission>,
     error: StorageError,
 }
 
 impl Refused {
-    /// Why.
+    /// The reason for the rejection.
     pub fn error(&self) -> &StorageError {
         &self.error
     }
 
-    /// Tells everyone.
+    /// Runs every callback with the error.
     pub fn call_back(self) {
         for submission in self.submissions {
             submission.refuse(&self.error);
@@ -208,28 +206,26 @@ pub struct Group {
 }
 
 impl Group {
-    /// How many submissions are inside.
+    /// The number of submissions in the group.
     pub fn submissions(&self) -> usize {
         self.submissions
     }
 
-    /// Bytes of the joint batch.
+    /// The size of the merged batch, in bytes.
     pub fn size_bytes(&self) -> usize {
         self.batch.size_bytes()
     }
 
-    /// Whether someone waits for a sync.
+    /// Whether any submission waits for a sync.
     pub fn needs_sync(&self) -> bool {
         !self.synced.is_empty()
     }
 
-    /// Writes the joint batch and calls back those who wait for that; the rest remains to be
-    /// synced.
+    /// Writes the merged batch and runs the `written` callbacks. The returned group still has to be synced.
     ///
     /// # Errors
-    /// That of the engine. After [`StorageError::NoSpace`] nothing was written, nobody was called back, and
-    /// the group comes back with it: to be tried again, or refused. Any other is final, and everyone in the
-    /// group was called back with it.
+    /// The engine's error. After [`StorageError::NoSpace`], nothing was written and no callback has run, and the group
+    /// is returned for the caller to retry or reject. Any other error is fatal, and all callbacks have received it.
     pub fn try_write(
         self,
         engine: &dyn Engine,
@@ -242,7 +238,7 @@ impl Group {
                 Err((error, None))
             }
             Ok(()) => {
-                // Free the batch's memory before others run.
+                // Free the batch's memory before the callbacks run.
                 drop(self.batch);
                 for done in self.written {
                     done(Ok(()));
@@ -252,11 +248,11 @@ impl Group {
         }
     }
 
-    /// As [`Group::try_write`], but on every error everyone in the group is called back with it.
+    /// Like [`Group::try_write`], but every error is passed to all callbacks.
     ///
     /// # Errors
-    /// That of the engine. [`StorageError::NoSpace`] means that none of the group was written
-    /// and the next group may be tried; any other is final.
+    /// The engine's error. After [`StorageError::NoSpace`], nothing was written and the next group may be tried. Any
+    /// other error is fatal.
     pub fn write(self, engine: &dyn Engine) -> Result<WrittenGroup, StorageError> {
         self.try_write(engine).map_err(|(error, group)| {
             if let Some(group) = group {
@@ -266,7 +262,7 @@ impl Group {
         })
     }
 
-    /// Writes nothing and calls everyone back with `error`.
+    /// Runs all callbacks with `error`, without writing.
     pub fn refuse(self, error: &StorageError) {
         refuse(self.written.into_iter().chain(self.synced), error);
     }
@@ -274,7 +270,7 @@ impl Group {
     /// [`Group::write`], then [`WrittenGroup::sync`].
     ///
     /// # Errors
-    /// As those two.
+    /// The write or the sync failed.
     pub fn run(self, engine: &dyn Engine) -> Result<(), StorageError> {
         self.write(engine)?.sync(engine)
     }
@@ -289,25 +285,25 @@ pub struct WrittenGroup {
 }
 
 impl WrittenGroup {
-    /// Whether someone waits for a sync.
+    /// Whether any submission waits for a sync.
     pub fn needs_sync(&self) -> bool {
         !self.synced.is_empty()
     }
 
-    /// Takes those who wait in a group that was written behind this one: one sync does for both.
+    /// Takes over the callbacks of a group that was written later, so that one sync covers both.
     pub fn join(&mut self, later: WrittenGroup) {
         self.synced.extend(later.synced);
     }
 
-    /// Does not sync and calls those who wait for it back with `error`.
+    /// Runs the `synced` callbacks with `error`, without syncing.
     pub fn refuse(self, error: &StorageError) {
         refuse(self.synced.into_iter(), error);
     }
 
-    /// Syncs if someone waits for it, then calls them back with the outcome.
+    /// Syncs if any submission waits for it, then runs the callbacks with the outcome.
     ///
     /// # Errors
-    /// The sync failed: final, see [`Engine::sync`].
+    /// The sync failed, which is fatal. See [`Engine::sync`].
     pub fn sync(self, engine: &dyn Engine) -> Result<(), StorageError> {
         if self.synced.is_empty() {
             return Ok(());

@@ -34,33 +34,33 @@ use crate::{
 /// The pause between two maintenance passes.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The least time from one sync to the next, if no client waits for it.
+/// The minimum interval between syncs that no client waits for.
 const DEFERRED_SYNC_INTERVAL: Duration = Duration::from_millis(5);
 
-/// What waits, and who is at work.
+/// The pending work and the state of the threads.
 #[derive(Default)]
 pub(crate) struct WorkState {
-    /// To be written.
+    /// Submissions to write.
     pub(crate) queue: CommitQueue,
-    /// Written, and to be synced.
+    /// Written groups that still need a sync.
     pub(crate) written: Vec<WrittenGroup>,
-    /// Why nothing is done any more.
+    /// The first fatal error. No work starts once it is set.
     pub(crate) fatal: Option<StorageError>,
-    /// Whoever has to be told why, was.
+    /// Whether `on_fatal` has been called.
     pub(crate) fatal_told: bool,
     writing: bool,
     syncing: bool,
-    /// When a deferred sync may start.
+    /// The earliest start of a deferred sync.
     next_sync: Option<Instant>,
-    /// A thread was woken, and has not looked yet.
+    /// Whether a thread was woken and has not checked for work yet.
     woken: bool,
 }
 
-/// What a thread does next.
+/// A thread's next step.
 enum Task {
     Write(Group),
     Sync(WrittenGroup),
-    /// For work, or until a deferred sync is due.
+    /// Wait for work, or until a deferred sync is due.
     Wait(Option<Instant>),
     End,
 }
@@ -73,12 +73,12 @@ impl WorkState {
         waits && self.fatal.is_none() && !self.writing && !self.queue.is_empty()
     }
 
-    /// Whether a thread has to be woken for what waits. It counts as woken from here on.
+    /// Returns whether the caller must wake a thread for the queued work, and records the wake-up.
     pub(crate) fn wakes(&mut self) -> bool {
         self.may_write() && !std::mem::replace(&mut self.woken, true)
     }
 
-    /// The disk is lost for good: nothing is begun any more.
+    /// Records a fatal error. No new work starts afterwards.
     pub(crate) fn lose(&mut self, error: &StorageError) {
         self.fatal.get_or_insert_with(|| error.clone());
     }
@@ -100,7 +100,7 @@ impl WorkState {
             && let Some(group) = self.queue.take_group(MAX_GROUP_BYTES)
         {
             self.writing = true;
-            // Whoever was woken for it may find nothing, and what comes next wakes again.
+            // A thread woken for this group may find nothing, so the next submission must wake one again.
             self.woken = false;
             return Task::Write(group);
         }
@@ -113,10 +113,10 @@ impl WorkState {
     }
 }
 
-/// Starts them.
+/// Starts the committer and maintenance threads.
 ///
 /// # Panics
-/// The operating system refuses to start a thread.
+/// The operating system cannot start a thread.
 pub(crate) fn start(
     shared: &Arc<Shared>,
     engine: Arc<dyn Engine>,
@@ -136,8 +136,7 @@ pub(crate) fn start(
 fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
     match thread::Builder::new().name(name.into()).spawn(work) {
         Ok(thread) => thread,
-        // As `std::thread::spawn` does: a process that cannot have a thread at its start
-        // has no way to go on.
+        // Panic like `std::thread::spawn`: the process cannot start without these threads.
         Err(error) => panic!("cannot start the committer's threads: {error}"),
     }
 }
@@ -187,7 +186,7 @@ fn run(shared: &Shared, engine: &dyn Engine, on_fatal: &OnFatal) {
                             work_state.written.push(written);
                         }
                     }
-                    // The other thread has lost the disk meanwhile.
+                    // The other thread hit a fatal error during the write.
                     Ok(Some(written)) => {
                         if let Some(error) = work_state.fatal.clone() {
                             MutexGuard::unlocked(&mut work_state, || written.refuse(&error));
@@ -222,7 +221,7 @@ fn run(shared: &Shared, engine: &dyn Engine, on_fatal: &OnFatal) {
                 work_state.woken = false;
             }
             Task::End => {
-                // The other one may wait for this one to be done.
+                // The other thread may be waiting for this one to finish.
                 shared.waiting.notify_all();
                 return;
             }
@@ -269,7 +268,7 @@ mod tests {
         assert!(matches!(closed.next(now), Task::Sync(_)));
     }
 
-    /// The next sync would pass, and prove nothing of what the failed one was for.
+    /// A later sync could succeed even though the data of the failed one is lost.
     #[test]
     fn nothing_is_begun_once_the_disk_is_lost_whoever_looks_first() {
         let engine = MemoryEngine::new();

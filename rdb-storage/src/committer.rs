@@ -38,13 +38,12 @@ use crate::{
     commit_threads::{self, WorkState},
 };
 
-/// How much one group may hold. Large enough that a sync is a small part of the time it takes
-/// to write, small enough that the batch and its copy inside the engine do not matter beside
-/// the block cache.
+/// The size limit of a group. It is large enough that the sync is a small part of the write time, and small enough that
+/// the batch and the engine's copy of it are negligible next to the block cache.
 pub(crate) const MAX_GROUP_BYTES: usize = 8 << 20;
 
-/// Between two tries of a group for which there was no room. RocksDB looks for room every five seconds once
-/// it had none, and refuses at once until then.
+/// The retry interval for a group that hit a full disk. After running out of space, RocksDB rechecks every five seconds
+/// and fails writes immediately in between.
 const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Called once when the engine can no longer be trusted. The process should end soon.
@@ -53,15 +52,15 @@ pub type OnFatal = Box<dyn Fn(&StorageError) + Send + Sync>;
 /// Cumulative committer counters.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub struct CommitterStats {
-    /// Bytes of batches that are not yet answered.
+    /// Bytes of batches that are not yet written or rejected.
     pub queued_bytes: u64,
     /// Batches submitted.
     pub submissions: u64,
-    /// Groups run; submissions per group is how well the cost of a sync is shared.
+    /// Groups processed. Submissions per group show how well syncs are amortized.
     pub groups: u64,
 }
 
-/// What submitters and whoever does the work share.
+/// State shared between submitters and the threads or the driver.
 #[derive(Default)]
 pub(crate) struct Shared {
     pub(crate) work_state: Mutex<WorkState>,
@@ -74,7 +73,7 @@ pub(crate) struct Shared {
     queued_bytes: AtomicUsize,
     submissions: AtomicU64,
     groups: AtomicU64,
-    /// There was no room for the group that is next.
+    /// Whether the next group is blocked by a full disk.
     stalled: AtomicBool,
 }
 
@@ -86,9 +85,8 @@ impl Shared {
         self.notify.notify_one();
     }
 
-    /// Writes a group as soon as there is room for it, and calls back those who wait for that. `Err`: it was
-    /// not written, and the disk is lost; `Ok(None)`: it was not written, since there was no room when the
-    /// queue was closed.
+    /// Writes a group and runs its `written` callbacks, retrying while the disk is full. Returns `Ok(None)` if the
+    /// queue closed while the disk was still full, and `Err` on a fatal error.
     pub(crate) fn write(
         &self,
         mut group: Group,
@@ -101,7 +99,7 @@ impl Shared {
                 Err((error, Some(back))) => {
                     if self.work_state.lock().queue.is_closed() {
                         self.refuse(*back, &error);
-                        // What comes behind it may find room, and builds on it.
+                        // Later batches might fit, but they depend on this group.
                         self.give_back(&error);
                         return Ok(None);
                     }
@@ -112,7 +110,7 @@ impl Shared {
         }
     }
 
-    /// Tries once. With the error comes the group, if there was no room for it.
+    /// Tries the write once. If the disk is full, the group is returned with the error.
     fn try_write(
         &self,
         group: Group,
@@ -139,8 +137,7 @@ impl Shared {
         group.refuse(error);
     }
 
-    /// The disk is lost: everyone who waits hears of it, and so does whoever comes later. `on_fatal` is
-    /// called the first time.
+    /// Fails all pending and future submissions with a fatal error. The first call also runs `on_fatal`.
     pub(crate) fn fail(&self, error: &StorageError, on_fatal: &OnFatal) {
         let (first, written) = {
             let mut work_state = self.work_state.lock();
@@ -157,7 +154,7 @@ impl Shared {
         self.give_back(error);
     }
 
-    /// Closes the queue with `error` and calls back all that waits in it.
+    /// Closes the queue and fails all queued submissions with `error`.
     pub(crate) fn give_back(&self, error: &StorageError) {
         let refused = {
             let mut work_state = self.work_state.lock();
@@ -171,8 +168,8 @@ impl Shared {
     }
 }
 
-/// Submits batches; clones submit to the same threads. When the last clone goes, the threads
-/// finish what is queued and end by themselves; [`Committer::shutdown`] waits for that.
+/// A handle for submitting batches. Clones share the same threads. When the last clone is dropped, the threads drain
+/// the queue and exit. [`Committer::shutdown`] waits for that.
 #[derive(Clone)]
 pub struct Committer {
     handle: Arc<Handle>,
@@ -190,19 +187,18 @@ impl Drop for Handle {
 }
 
 impl Committer {
-    /// Starts the threads. `on_fatal` is called on one of them, at most once, after which nothing is
-    /// written any more.
+    /// Starts the threads. `on_fatal` runs on one of them, at most once, and nothing is written afterwards.
     ///
     /// # Panics
-    /// The operating system refuses to start a thread.
+    /// The operating system cannot start a thread.
     pub fn start(engine: Arc<dyn Engine>, on_fatal: OnFatal) -> Self {
         let shared = Arc::new(Shared::default());
         let threads = commit_threads::start(&shared, engine, on_fatal);
         Self { handle: Arc::new(Handle { shared, threads: Mutex::new(threads) }) }
     }
 
-    /// A committer without threads, and the driver that does its work: for simulators, which
-    /// run the driver as a task and decide when a group is written and when it is synced.
+    /// Creates a committer without threads, and its driver. A simulator runs the driver as a task and decides when each
+    /// group is written and synced.
     pub fn manual(engine: Arc<dyn Engine>, on_fatal: OnFatal) -> (Self, CommitDriver) {
         let shared = Arc::new(Shared::default());
         let driver = CommitDriver { shared: Arc::clone(&shared), engine, on_fatal };
@@ -211,19 +207,18 @@ impl Committer {
         (committer, driver)
     }
 
-    /// Hands over a batch. Batches take effect in the order of these calls. `done` is called
-    /// once the batch came as far as `durability` says, or will not come there; see [`Done`]
-    /// for what it may do.
+    /// Submits a batch. Batches take effect in call order. `done` runs when the batch reaches `durability` or fails.
+    /// See [`Done`] for its restrictions.
     pub fn submit(&self, batch: WriteBatch, durability: Durability, done: Done) {
         self.submit_submission(Submission::new(batch, durability, done));
     }
 
-    /// [`Committer::submit`] and wait for the outcome. Submitted when this returns. Needs no runtime. Dropping the
-    /// future does not take the batch back.
+    /// Like [`Committer::submit`], but returns a future of the outcome. The batch is submitted before this returns, and
+    /// dropping the future does not cancel it. Needs no runtime.
     ///
     /// # Errors
-    /// [`StorageError::Closed`], [`StorageError::NoSpace`]: not written, shutting down. Any other: final, and
-    /// the outcome of this batch is unknown.
+    /// [`StorageError::Closed`] or [`StorageError::NoSpace`]: the committer is shutting down and the batch was not
+    /// written. Any other error is fatal, and the batch's outcome is unknown.
     pub fn commit(
         &self,
         batch: WriteBatch,
@@ -234,7 +229,7 @@ impl Committer {
             batch,
             durability,
             Box::new(move |result| {
-                // The caller may have gone; the batch stays.
+                // The caller may have dropped the future.
                 let _ = sender.send(result);
             }),
         );
@@ -249,12 +244,12 @@ impl Committer {
         }
     }
 
-    /// Whether everything waits for room on the disk.
+    /// Whether writes are blocked by a full disk.
     pub fn is_stalled(&self) -> bool {
         self.handle.shared.stalled.load(Ordering::Relaxed)
     }
 
-    /// Bytes of batches that are not yet answered.
+    /// Bytes of batches that are not yet written or rejected.
     pub fn queued_bytes(&self) -> usize {
         self.handle.shared.queued_bytes.load(Ordering::Relaxed)
     }
@@ -269,10 +264,9 @@ impl Committer {
         }
     }
 
-    /// Refuses new batches with [`StorageError::Closed`], finishes what is queued, ends the
-    /// threads and lets go of the engine. Blocks until then, so not from an async task; calling
-    /// it again, or from a callback, returns at once. A committer without threads is only
-    /// closed: its driver finishes.
+    /// Rejects new batches with [`StorageError::Closed`], drains the queue, joins the threads and releases the engine.
+    /// Blocks, so do not call it from an async task. A repeated call, or a call from a callback, returns immediately. A
+    /// committer without threads is only closed, and its driver drains the queue.
     pub fn shutdown(&self) {
         self.handle.shared.close();
         let threads = {
@@ -284,7 +278,7 @@ impl Committer {
             std::mem::take(&mut *threads)
         };
         for thread in threads {
-            // They catch and report their own panics, so there is nothing to learn here.
+            // The threads catch and report their own panics.
             let _ = thread.join();
         }
     }
@@ -305,7 +299,7 @@ impl Committer {
                 if wakes {
                     shared.waiting.notify_one();
                 }
-                // Whoever found the queue empty has woken the driver; it takes all there is.
+                // Only the first submission needs to wake the driver, which then drains the queue.
                 if was_empty {
                     shared.notify.notify_one();
                 }
@@ -327,13 +321,13 @@ pub struct CommitDriver {
 }
 
 impl CommitDriver {
-    /// The next group, if something waits.
+    /// Takes the next group, if the queue is not empty.
     pub fn try_group(&mut self) -> Option<Group> {
         self.shared.work_state.lock().queue.take_group(MAX_GROUP_BYTES)
     }
 
-    /// The next group, as soon as something waits. None once the committer was shut down or has
-    /// failed and nothing is left. Needs no runtime; dropping the future loses nothing.
+    /// Waits for the next group. Returns `None` once the queue is empty and has closed or failed. Needs no runtime and
+    /// is cancel safe.
     pub async fn next_group(&mut self) -> Option<Group> {
         loop {
             {
@@ -345,16 +339,16 @@ impl CommitDriver {
                     return None;
                 }
             }
-            // A wake-up between the look and the wait is kept by `Notify`.
+            // `Notify` retains a wake-up that arrives between the check and the wait.
             self.shared.notify.notified().await;
         }
     }
 
-    /// Writes a group and calls back those who wait for that. None if it was not written; the
-    /// driver has then done all that is to be done.
+    /// Writes a group and runs its `written` callbacks. Returns `None` after a fatal error, which the driver has
+    /// already reported.
     ///
     /// # Errors
-    /// There is no room for it: here it is, to be tried again before any other.
+    /// The disk is full. The group is returned and must be retried before any other.
     pub fn try_write(&mut self, group: Group) -> Result<Option<WrittenGroup>, Group> {
         match self.shared.try_write(group, self.engine.as_ref()) {
             Ok(written) => Ok(Some(written)),
@@ -366,7 +360,7 @@ impl CommitDriver {
         }
     }
 
-    /// As [`CommitDriver::try_write`], but a group for which there is no room is refused.
+    /// Like [`CommitDriver::try_write`], but rejects the group if the disk is full.
     pub fn write(&mut self, group: Group) -> Option<WrittenGroup> {
         self.try_write(group).unwrap_or_else(|group| {
             let error = StorageError::NoSpace {
@@ -378,7 +372,7 @@ impl CommitDriver {
         })
     }
 
-    /// Syncs a group if someone waits for that, and calls them back.
+    /// Syncs a group if any submission waits for it, and runs the `synced` callbacks.
     pub fn sync(&mut self, group: WrittenGroup) {
         let lost = self.shared.work_state.lock().fatal.clone();
         if let Some(error) = lost {
@@ -388,7 +382,7 @@ impl CommitDriver {
         }
     }
 
-    /// Both steps at once.
+    /// Writes and syncs a group.
     pub fn run(&mut self, group: Group) {
         if let Some(written) = self.write(group) {
             self.sync(written);
@@ -398,8 +392,8 @@ impl CommitDriver {
 
 impl Drop for CommitDriver {
     fn drop(&mut self) {
-        // A driver that goes while batches wait (a simulated crash, an aborted task) must not
-        // leave their submitters waiting.
+        // A driver dropped with batches queued (a simulated crash, an aborted task) must not leave their submitters
+        // waiting.
         self.shared.give_back(&StorageError::Closed);
     }
 }

@@ -17,17 +17,16 @@ use bytes::Bytes;
 
 use crate::{Engine, Family, KeyRange, View, WriteBatch};
 
-/// An engine that is checked, with the means to open it again.
+/// An engine under test that can be reopened.
 pub trait Subject {
-    /// The engine, open.
+    /// The open engine.
     fn engine(&self) -> Arc<dyn Engine>;
 
-    /// Closes the engine and opens what is on its disk. The suite has let go of the engine by
-    /// then.
+    /// Closes the engine and reopens it from disk. The suite drops its references to the engine first.
     fn reopen(&mut self);
 }
 
-/// A check; panics with what it found.
+/// A check, which panics on a violation.
 type Check = fn(&mut dyn Subject);
 
 /// Makes a subject with an empty engine.
@@ -36,7 +35,7 @@ pub type MakeSubject<'a> = &'a dyn Fn() -> Box<dyn Subject>;
 /// Runs every check, each on a fresh engine.
 ///
 /// # Panics
-/// The engine does not keep the contract.
+/// The engine violates the contract.
 pub fn run(make: MakeSubject<'_>) {
     let checks: [(&str, Check); 11] = [
         ("put, get, delete", puts_gets_deletes),
@@ -143,7 +142,7 @@ fn the_later_operation_of_a_batch_wins(subject: &mut dyn Subject) {
     assert_eq!(scan_all(&*engine), "a=2 c=1 d2=2");
 }
 
-/// Readers see both keys of a batch or neither, while a writer goes on.
+/// Concurrent readers see both keys of a batch or neither.
 fn batches_are_atomic(subject: &mut dyn Subject) {
     let engine = subject.engine();
     let stop = AtomicBool::new(false);
@@ -286,7 +285,7 @@ fn snapshots_are_frozen(subject: &mut dyn Subject) {
     drop(first);
     assert_eq!(scan(&*second, &KeyRange::all(), true), "c=2 a=2");
 
-    // A snapshot needs nobody to keep the engine for it.
+    // A snapshot stays readable after the caller drops the engine.
     drop(engine);
     let read = std::thread::spawn(move || scan_all(&*second));
     assert_eq!(read.join().expect("the thread reads"), "a=2 c=2");

@@ -91,10 +91,10 @@ pub enum DataDirError {
     InUse {
         /// The directory.
         path: PathBuf,
-        /// Who holds it, as it wrote down itself; "unknown" if it has not yet.
+        /// The process id in the lock file, or "unknown" if the holder has not written it yet.
         pid: String,
     },
-    /// It belongs to another store.
+    /// The directory belongs to another store.
     #[error(
         "data directory {path} belongs to store {found}, not to store {wanted}; use the directory \
          of store {wanted}, or an empty one for a new store"
@@ -102,12 +102,12 @@ pub enum DataDirError {
     OtherStore {
         /// The directory.
         path: PathBuf,
-        /// Whose it is.
+        /// The store that owns the directory.
         found: u32,
-        /// Who asked.
+        /// The requested store.
         wanted: u32,
     },
-    /// It already belongs to a cluster, and not to the one that was given.
+    /// The directory belongs to another cluster.
     #[error(
         "data directory {path} belongs to cluster {found}, not to cluster {wanted}; a store cannot \
          change its cluster, start it with an empty directory"
@@ -115,12 +115,12 @@ pub enum DataDirError {
     OtherCluster {
         /// The directory.
         path: PathBuf,
-        /// Whose it is.
+        /// The cluster that the directory belongs to.
         found: Uuid,
-        /// What was asked for.
+        /// The requested cluster.
         wanted: Uuid,
     },
-    /// A newer release wrote it.
+    /// A newer release wrote the directory.
     #[error(
         "data directory {path} has format version {found}, this release knows versions up to \
          {FORMAT_VERSION}; start the newer release that wrote it"
@@ -131,7 +131,7 @@ pub enum DataDirError {
         /// Its version.
         found: u64,
     },
-    /// An older release wrote it, in a form that is not read any more.
+    /// An older release wrote the directory, in a format that is no longer supported.
     #[error(
         "data directory {path} has format version {found}, which this release does not read (it \
          knows {FORMAT_VERSION}); start the release that wrote it, and move the data with `flaredb scan` and `put`"
@@ -142,7 +142,7 @@ pub enum DataDirError {
         /// Its version.
         found: u64,
     },
-    /// There are files, but none says that they are a store's.
+    /// The directory contains files but no `STORE` file.
     #[error(
         "{path} is not a data directory: it has no STORE file but contains {found}; give an empty \
          or new directory"
@@ -153,7 +153,7 @@ pub enum DataDirError {
         /// One of the files.
         found: String,
     },
-    /// `STORE` cannot be understood.
+    /// `STORE` is corrupt.
     #[error(
         "{file}, line {line}: {what}; the file was corrupted or edited: restore only this file. \
          Never replace the whole directory with an older copy"
@@ -163,10 +163,10 @@ pub enum DataDirError {
         file: PathBuf,
         /// The line, from 1.
         line: usize,
-        /// What is wrong.
+        /// A description of the problem.
         what: String,
     },
-    /// The database is gone.
+    /// The database is missing.
     #[error(
         "data directory {path} has lost its database (db/ is missing or empty); store {store_id} \
          must not restart without its data: restore the directory that it used last (never an \
@@ -175,17 +175,17 @@ pub enum DataDirError {
     Wiped {
         /// The directory.
         path: PathBuf,
-        /// Whose it was.
+        /// The store that owns the directory.
         store_id: u32,
     },
-    /// The operating system refused something.
+    /// A file system operation failed.
     #[error("cannot {doing} {path}: {source}")]
     Io {
-        /// What was to be done.
+        /// The operation.
         doing: &'static str,
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
 }
@@ -195,19 +195,18 @@ pub enum DataDirError {
 pub struct DataDir {
     path: PathBuf,
     identity: Mutex<StoreIdentity>,
-    /// Locked as long as it is open.
+    /// The lock file, which stays locked while open.
     lock: File,
 }
 
 impl DataDir {
-    /// Opens the data directory of store `store_id`, or makes one out of a directory that is
-    /// empty or does not exist.
+    /// Opens the data directory of store `store_id`, or initializes one that is empty or missing.
     ///
     /// # Errors
-    /// See [`DataDirError`]. Whatever the error, a directory that existed is as it was.
+    /// See [`DataDirError`]. An existing directory is left unchanged.
     pub fn open(path: &Path, store_id: u32) -> Result<Self, DataDirError> {
-        // Look before the lock file is made, so that a foreign directory stays as it is, and
-        // again under the lock, because another process may have been quicker.
+        // Check before creating the lock file, to leave a foreign directory unchanged. Check again under the lock,
+        // because another process may have initialized it in between.
         check(path, store_id)?;
         create_directory(path)?;
         let mut lock = take_lock(path)?;
@@ -244,7 +243,7 @@ impl DataDir {
         Ok(identity)
     }
 
-    /// Whether `path` holds data of store `store_id`, even if it is damaged or in use.
+    /// Whether `path` holds data of store `store_id`, even if it is corrupt or in use.
     pub fn holds_store(path: &Path, store_id: u32) -> bool {
         match check(path, store_id) {
             Ok(identity) => identity.is_some(),
@@ -260,21 +259,21 @@ impl DataDir {
         &self.path
     }
 
-    /// Where the database is.
+    /// The path of the database.
     pub fn db_path(&self) -> PathBuf {
         self.path.join(DB_DIRECTORY)
     }
 
-    /// Whose directory this is.
+    /// The identity of the store that owns the directory.
     pub fn identity(&self) -> StoreIdentity {
         self.identity.lock().clone()
     }
 
-    /// Notes, durably, which cluster this store belongs to. Noting the same again is fine.
+    /// Durably records the store's cluster. Idempotent.
     ///
     /// # Errors
-    /// [`DataDirError::OtherCluster`] if another is noted already, or writing failed; then
-    /// nothing was noted.
+    /// [`DataDirError::OtherCluster`] if another cluster is already recorded, or the write failed. Nothing is recorded
+    /// in either case.
     pub fn set_cluster_id(&self, cluster_id: Uuid) -> Result<(), DataDirError> {
         self.update(|identity| match identity.cluster_id {
             Some(found) if found != cluster_id => Err(DataDirError::OtherCluster {
@@ -300,14 +299,13 @@ impl DataDir {
         })
     }
 
-    /// Notes, durably, that the database has been created: from now on a directory without it
-    /// is refused. To be called once the database is open, before the store promises anything
-    /// to anybody.
+    /// Durably records that the database exists. From then on, the directory is rejected without it. Call this after
+    /// opening the database and before the store acknowledges anything.
     ///
     /// # Errors
-    /// Writing failed; then nothing was noted.
+    /// The write failed, and nothing was recorded.
     pub fn mark_initialised(&self) -> Result<(), DataDirError> {
-        // The entry of `db` in this directory has to survive as well as what STORE says of it.
+        // The directory entry of `db` must be durable before STORE says that it exists.
         sync_directory(&self.path)?;
         self.update(|identity| {
             identity.initialised = true;
@@ -319,8 +317,8 @@ impl DataDir {
         &self,
         change: impl FnOnce(&mut StoreIdentity) -> Result<(), DataDirError>,
     ) -> Result<(), DataDirError> {
-        // Held while the file is written: two updates at once would lose one. Only start-up
-        // and joining come here.
+        // The lock is held during the write, because concurrent updates would lose one. Only startup and joining call
+        // this.
         let mut identity = self.identity.lock();
         let mut changed = identity.clone();
         change(&mut changed)?;
@@ -332,8 +330,7 @@ impl DataDir {
     }
 }
 
-/// Looks at a directory without touching it: the identity of the store's own directory, or
-/// none if there is nothing yet.
+/// Validates a directory without modifying it. Returns its identity, or `None` if it is uninitialized.
 fn check(path: &Path, store_id: u32) -> Result<Option<StoreIdentity>, DataDirError> {
     let file = path.join(STORE_FILE);
     let text = match fs::read(&file) {
@@ -362,8 +359,8 @@ fn check(path: &Path, store_id: u32) -> Result<Option<StoreIdentity>, DataDirErr
     Ok(Some(identity))
 }
 
-/// Accepts a directory without `STORE` if it is missing, empty, a fresh file system, or what a
-/// crash during the very first start leaves.
+/// Accepts a directory without `STORE` if it is missing, empty, a fresh file system, or left over from a crash during
+/// the first start.
 fn check_empty(path: &Path) -> Result<(), DataDirError> {
     let entries = match fs::read_dir(path) {
         Ok(entries) => entries,
@@ -401,8 +398,8 @@ fn is_missing_or_empty(path: &Path) -> Result<bool, DataDirError> {
     }
 }
 
-/// Removes what a first start left that ended before [`DataDir::mark_initialised`]: a database that is
-/// half created does not open, and nobody was promised anything that could be in it.
+/// Removes the database of a first start that ended before [`DataDir::mark_initialised`]. A half-created database does
+/// not open, and it holds no acknowledged data.
 fn remove_unfinished_database(path: &Path) -> Result<(), DataDirError> {
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -415,7 +412,7 @@ fn remove_unfinished_database(path: &Path) -> Result<(), DataDirError> {
 fn create_directory(path: &Path) -> Result<(), DataDirError> {
     let new: Vec<&Path> = path.ancestors().take_while(|part| !part.exists()).collect();
     fs::create_dir_all(path).map_err(io_error("create", path))?;
-    // Each stands in the one above it, and is there for good only once that is synced.
+    // A new directory is durable only once its parent is synced.
     for parent in new.into_iter().filter_map(Path::parent) {
         let here = parent.as_os_str().is_empty();
         sync_directory(if here { Path::new(".") } else { parent })?;
@@ -446,7 +443,7 @@ fn locked(
         Ok(()) => Ok(()),
         Err(TryLockError::WouldBlock) => {
             let mut pid = String::new();
-            // Only to be helpful: the holder may be about to write it.
+            // Best effort: the holder may not have written its pid yet.
             let _ = lock.read_to_string(&mut pid);
             let pid = match pid.trim() {
                 "" => "unknown".to_owned(),
@@ -458,8 +455,7 @@ fn locked(
     }
 }
 
-/// When a file was made or changed. The file system's word for what time it is now, for a file that
-/// was just made: this crate reads no clock.
+/// A file's modification time. For a new file this stands in for the current time, because this crate reads no clock.
 fn changed_unix_s(file: &File) -> u64 {
     file.metadata()
         .and_then(|metadata| metadata.modified())
@@ -469,21 +465,21 @@ fn changed_unix_s(file: &File) -> u64 {
 }
 
 impl Drop for DataDir {
-    /// What is read there is a process that runs: whoever ends it by its id ends no other one.
+    /// Clears the pid, so that a stale one cannot lead an operator to kill another process.
     fn drop(&mut self) {
-        // Nobody is left to be told.
+        // A destructor cannot report the error.
         let _ = self.lock.set_len(0);
     }
 }
 
-/// Tells the next one who holds the lock. Not synced: after a crash nobody holds it.
+/// Records the lock holder's pid. It is not synced, because a crash releases the lock.
 fn write_pid(lock: &mut File, path: &Path) -> Result<(), DataDirError> {
     let written = lock
         .set_len(0)
         .and_then(|()| lock.rewind())
         .and_then(|()| writeln!(lock, "{}", std::process::id()));
     match written {
-        // It only helps people; a store starts on a full disk, and makes room there later than this.
+        // The pid is only informational. A store must start on a full disk, and it frees space only later.
         Err(error) if matches!(error.kind(), StorageFull | QuotaExceeded) => Ok(()),
         written => written.map_err(io_error("write", &path.join(LOCK_FILE))),
     }

@@ -17,9 +17,9 @@ use crate::{Family, StorageError, WriteBatch};
 /// Keys in `[start, end)`; no `end` means up to the last key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyRange {
-    /// The first key inside.
+    /// The inclusive start key.
     pub start: Bytes,
-    /// The first key outside, or none.
+    /// The exclusive end key, if any.
     pub end: Option<Bytes>,
 }
 
@@ -55,7 +55,7 @@ impl KeyRange {
     }
 }
 
-/// What a scan yields: keys with their values, in order. After an error it ends.
+/// An ordered iterator over keys and values. It ends after an error.
 pub type Scan<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), StorageError>> + Send + 'a>;
 
 /// Read access to an engine (latest state) or a snapshot (frozen state).
@@ -63,11 +63,11 @@ pub trait View: Send + Sync {
     /// The value of `key`.
     ///
     /// # Errors
-    /// Reading failed, or what was read is damaged.
+    /// The read failed, or the data is corrupt.
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
-    /// Keys in `range` with their values, ascending, or descending if `reverse`. The whole
-    /// scan sees the moment of this call; reading happens while the caller iterates.
+    /// Scans `range` in ascending order, or descending if `reverse`. The scan reads lazily, but sees the state at the
+    /// time of this call.
     fn scan(&self, family: Family, range: &KeyRange, reverse: bool) -> Scan<'_>;
 
     /// Like [`View::scan`], for bulk reads: a snapshot adds no blocks to the engine's cache.
@@ -78,25 +78,25 @@ pub trait View: Send + Sync {
 
 /// A storage engine: adds writes, syncs and snapshots to [`View`].
 pub trait Engine: View + 'static {
-    /// Applies a batch: whole, visible to every reader when this returns. Durable only after
-    /// a later [`Engine::sync`].
+    /// Applies a batch atomically. It is visible to all readers on return, but durable only after a later
+    /// [`Engine::sync`].
     ///
     /// # Errors
-    /// [`StorageError::NoSpace`]: nothing was applied and the engine goes on. Any other: it is
-    /// unknown what is on disk, and the engine is to be given up.
+    /// [`StorageError::NoSpace`]: nothing was applied and the engine remains usable. After any other error the state on
+    /// disk is unknown, and the engine must not be used again.
     fn write(&self, batch: &WriteBatch) -> Result<(), StorageError>;
 
-    /// Makes everything durable whose `write` returned before this was called.
+    /// Makes durable every `write` that returned before this call.
     ///
     /// # Errors
-    /// Final. What was written since the last good sync may be lost whatever a second try
-    /// says, so there must be none.
+    /// Any error is fatal and must not be retried. Writes since the last successful sync may be lost even if a retry
+    /// succeeds.
     fn sync(&self) -> Result<(), StorageError>;
 
-    /// The state of this moment, frozen. It keeps the engine open as long as it lives.
+    /// Takes a snapshot of the current state. The snapshot keeps the engine open.
     fn snapshot(&self) -> Arc<dyn View>;
 
-    /// Those of `keys` in [`Family::Data`] whose read would have to wait for a file. It is a hint, and may leave some out.
+    /// Returns those `keys` of [`Family::Data`] that would need a file read. This is a hint and may omit some.
     fn uncached(&self, keys: &mut dyn Iterator<Item = Bytes>) -> Vec<Bytes> {
         let _ = keys;
         Vec::new()
@@ -112,12 +112,12 @@ pub trait Engine: View + 'static {
     /// from its file, so a cached block hides corruption even from [`View::scan_uncached`].
     fn clear_cache(&self) {}
 
-    /// Gives back the room of what was deleted, as far as nobody reads it any more. For when the disk is
-    /// full: it rewrites all that deletions lie beside, which takes long, needs some room for a while, and is
-    /// else done little by little by itself. Ends soon after `stop` says so.
+    /// Reclaims the disk space of deleted data that no reader needs any more. Intended for a full disk; otherwise
+    /// compaction does this gradually. It rewrites all data that is stored next to deletions, which is slow and needs
+    /// some temporary space. Returns soon after `stop` is true.
     ///
     /// # Errors
-    /// There was no room even for that, or the disk failed. What was written is as it was.
+    /// The disk is too full even for this, or has failed. Written data is unchanged.
     fn reclaim(&self, stop: &dyn Fn() -> bool) -> Result<(), StorageError> {
         let _ = stop;
         Ok(())
@@ -134,7 +134,7 @@ pub trait Engine: View + 'static {
         Ok(())
     }
 
-    /// Numbers for the operator.
+    /// The current statistics.
     fn stats(&self) -> EngineStats;
 }
 
@@ -143,11 +143,10 @@ pub trait Engine: View + 'static {
 pub struct EngineStats {
     /// Bytes of all files of the engine.
     pub disk_bytes: u64,
-    /// Bytes that can still be written to the engine's file system; none where that is unknown
-    /// or has no bound. A store should refuse new data some time before this is zero: deleting
-    /// and compacting need room, too.
+    /// Free bytes on the engine's file system, or `None` if unknown or unbounded. A store should reject new data before
+    /// this reaches zero, because deletes and compactions need space too.
     pub free_disk_bytes: Option<u64>,
-    /// Bytes of the engine's file system; none where that is unknown or has no bound.
+    /// The size of the engine's file system, or `None` if unknown or unbounded.
     pub total_disk_bytes: Option<u64>,
     /// Bytes in memory that are not yet in sorted files.
     pub memtable_bytes: u64,
@@ -159,11 +158,11 @@ pub struct EngineStats {
     pub blocking_reads: u64,
     /// Bytes of indexes and filters that are held outside the block cache.
     pub table_reader_bytes: u64,
-    /// Keys, by family, in the order of [`Family::ALL`]; an estimate.
+    /// The estimated number of keys per family, in the order of [`Family::ALL`].
     pub estimated_keys: [u64; Family::ALL.len()],
     /// Bytes that background compaction still has to rewrite.
     pub pending_compaction_bytes: u64,
-    /// Background errors since open; anything but zero needs a look at the log.
+    /// Background errors since open. If nonzero, check the log.
     pub background_errors: u64,
     /// Whether the engine is delaying or blocking writes until flushes or compactions catch up.
     pub write_stalled: bool,
@@ -180,7 +179,7 @@ pub struct EngineStats {
 }
 
 impl EngineStats {
-    /// Keys of one family; an estimate.
+    /// The estimated number of keys in `family`.
     pub fn estimated_keys(&self, family: Family) -> u64 {
         self.estimated_keys[family.index()]
     }

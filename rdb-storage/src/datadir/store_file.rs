@@ -26,7 +26,7 @@ use xxhash_rust::xxh3::xxh3_64;
 /// directory, not this file alone.
 pub(super) const FORMAT_VERSION: u64 = 2;
 
-/// The oldest one that it reads. Version 1 kept the index of what expires in another order.
+/// The oldest format that this release reads. Version 1 ordered the expiry index differently.
 const OLDEST_VERSION: u64 = 2;
 
 const COMMENT: &str =
@@ -35,22 +35,21 @@ const COMMENT: &str =
 /// The identity of the store that owns a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreIdentity {
-    /// The version of what is in the directory.
+    /// The format version of the directory.
     pub format_version: u64,
     /// The id that the operator gave the store.
     pub store_id: u32,
-    /// Made at random with the directory. A store whose directory was wiped comes back with
-    /// another one, and so is told apart from the store that made the promises.
+    /// A random id generated with the directory. A wiped store gets a new one, which distinguishes it from the store
+    /// that acknowledged earlier writes and votes.
     pub store_uuid: Uuid,
     /// The cluster, once it is known.
     pub cluster_id: Option<Uuid>,
-    /// When the directory was made, in seconds since 1970; for people, nothing depends on it.
+    /// The directory's creation time, in Unix seconds. Informational only.
     pub created_unix_s: u64,
-    /// Whether the database was there once.
+    /// Whether the database has been created.
     pub initialised: bool,
 }
 
-/// Why the text is not accepted.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ParseError {
     Newer { found: u64 },
@@ -59,7 +58,7 @@ pub(super) enum ParseError {
 }
 
 impl StoreIdentity {
-    /// A new store's, with a new UUID.
+    /// Creates an identity with a new UUID.
     pub(super) fn new(store_id: u32, created_unix_s: u64) -> Self {
         Self {
             format_version: FORMAT_VERSION,
@@ -141,12 +140,12 @@ fn damaged(line: usize, what: impl Into<String>) -> ParseError {
     ParseError::Damaged { line, what: what.into() }
 }
 
-/// Takes fields off a text, in their fixed order.
+/// Reads the fields of a text in their fixed order.
 struct Lines<'a> {
     text: &'a str,
-    /// How much was taken, in bytes.
+    /// The number of bytes consumed.
     offset: usize,
-    /// The line taken last, from 1.
+    /// The last line read, from 1.
     line: usize,
 }
 
