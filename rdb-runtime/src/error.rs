@@ -17,7 +17,8 @@ use tonic_types::{ErrorDetails, StatusExt};
 /// The domain of every ErrorInfo.
 pub const DOMAIN: &str = "flaredb";
 
-/// The metadata key that makes a `Refused` error one of the two below. [`Reason`] is a released enum and cannot grow.
+/// The metadata key that marks a `Refused` error as `UNAUTHENTICATED` or `PERMISSION_DENIED`. [`Reason`] is a released
+/// enum and cannot grow.
 const ACCESS: &str = "access";
 const UNAUTHENTICATED: &str = "UNAUTHENTICATED";
 const PERMISSION_DENIED: &str = "PERMISSION_DENIED";
@@ -28,14 +29,14 @@ const NOT_FOUND: &str = "not_found";
 /// Whether a failed write may have been applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It never entered the log, or was rejected there.
+    /// The write never entered the log, or was rejected there.
     NotApplied,
-    /// It may be applied, or may yet be.
+    /// The write may have been applied, or may be applied later.
     Unknown,
 }
 
 impl Outcome {
-    /// As it stands in the metadata.
+    /// The value used in error metadata.
     pub fn as_str(self) -> &'static str {
         match self {
             Outcome::NotApplied => "not_applied",
@@ -43,7 +44,7 @@ impl Outcome {
         }
     }
 
-    /// As a message says it of `what` ("the write").
+    /// Describes the outcome of `what`, such as "the write", for an error message.
     pub fn clause(self, what: &str) -> String {
         match self {
             Outcome::NotApplied => format!("{what} was not applied"),
@@ -56,20 +57,20 @@ impl Outcome {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}: {message}", self.reason_name())]
 pub struct Error {
-    /// Which row of the table.
+    /// The machine-readable cause.
     pub reason: Reason,
-    /// What, why, and what to do next.
+    /// The failure, its cause and the remedy.
     pub message: String,
-    /// What the table promises for the reason.
+    /// The details documented for this reason.
     pub metadata: BTreeMap<String, String>,
 }
 
 /// Why a store must stop.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ending {
-    /// In a line, with what to do.
+    /// A one-line description, including the remedy.
     pub why: String,
-    /// Another start may do better, with nothing changed by anybody.
+    /// Whether a restart alone may fix the problem.
     pub again: bool,
 }
 
@@ -80,12 +81,12 @@ impl From<String> for Ending {
 }
 
 impl Error {
-    /// The refusal goes by a limit of this store alone: another one may take what is refused.
+    /// Marks the error as caused by a limit of this store only, so another store may accept the request.
     pub fn of_this_store(self) -> Error {
         self.with("scope", "store")
     }
 
-    /// A refusal without metadata.
+    /// Creates an error without metadata.
     pub fn new(reason: Reason, message: impl Into<String>) -> Error {
         Error { reason, message: message.into(), metadata: BTreeMap::new() }
     }
@@ -103,14 +104,14 @@ impl Error {
             .outcome(Outcome::NotApplied)
     }
 
-    /// The caller may not do this.
+    /// The caller lacks the required grant.
     pub fn permission_denied(message: impl Into<String>) -> Error {
         Error::new(Reason::Refused, message)
             .with(ACCESS, PERMISSION_DENIED)
             .outcome(Outcome::NotApplied)
     }
 
-    /// Whether it is one of those two.
+    /// Whether this is an authentication or permission error.
     pub fn is_denial(&self) -> bool {
         self.metadata.contains_key(ACCESS)
     }
@@ -137,13 +138,13 @@ impl Error {
         self
     }
 
-    /// Says what became of the write.
+    /// Sets the outcome of the write.
     #[must_use]
     pub fn outcome(self, outcome: Outcome) -> Error {
         self.with("outcome", outcome.as_str())
     }
 
-    /// Puts a namespace's name where a region that refused something, and knows no names, has put its id.
+    /// Replaces the namespace id in the metadata with its name. Regions know only ids.
     #[must_use]
     pub fn named(self, namespace: &str) -> Error {
         match self.metadata.contains_key("namespace") {
@@ -157,23 +158,23 @@ impl Error {
         self.metadata.get("outcome").is_some_and(|outcome| outcome == Outcome::Unknown.as_str())
     }
 
-    /// Whether a repeat can succeed at all.
+    /// Whether the error is transient, so that a retry can succeed.
     pub fn is_passing(&self) -> bool {
         matches!(code(self.reason), Code::Unavailable) || self.reason == Reason::Overloaded
     }
 
-    /// A request that is not well formed or over a limit.
+    /// A request that is malformed or exceeds a limit.
     pub fn invalid(field: &str, message: impl Into<String>) -> Error {
         Error::new(Reason::InvalidArgument, message).with("field", field)
     }
 
-    /// As [`Error::invalid`], where a limit was broken.
+    /// Like [`Error::invalid`], for a field that exceeds its size limit.
     pub fn over_limit(field: &str, limit: u64, got: u64) -> Error {
         Error::invalid(field, format!("{field} has {got} bytes; the limit is {limit}"))
             .with("limit", limit)
     }
 
-    /// This store has no replica of what is asked for yet.
+    /// This store is still joining, and does not have the required replica yet.
     pub fn joining() -> Error {
         let doing = "joining its cluster";
         let text = format!("this store is still {doing}; try again");
@@ -188,36 +189,35 @@ impl Error {
             .outcome(Outcome::NotApplied)
     }
 
-    /// How long a client should wait before it repeats; `None` where it must not, or where the same request
-    /// meets the same refusal again.
+    /// The delay before a client should retry. Returns `None` if a retry is unsafe or would fail in the same way.
     ///
-    /// `has_request_id`: the request was a write that brought one, or a read.
+    /// `has_request_id` is true for reads, and for writes with a request id.
     pub fn retry_after(&self, has_request_id: bool) -> Option<Duration> {
         if self.reason == Reason::QuotaExceeded {
             return self.metadata.get("retry_after_ms")?.parse().ok().map(Duration::from_millis);
         }
-        // Whether there will be room is for people to see to; that a later try costs nothing is sure.
+        // Freeing disk space may need an operator, but a later retry is harmless.
         let passes = self.is_passing() || self.reason == Reason::NoSpace;
         if !passes || (self.is_unknown() && !has_request_id) {
             return None;
         }
         let ms = match self.reason {
-            // It names another token to come with.
+            // The client must use the replacement token instead.
             Reason::SessionLost => return None,
-            // The store that says so serves the new mode already, or does in moments.
+            // This store already serves the new mode, or is about to.
             Reason::ModeChanged | Reason::StaleEpoch => 10,
             // A seal takes a few round trips between stores.
             Reason::ModeSwitching => 20,
             Reason::NotLeader | Reason::OutcomeUnknown => 20,
             Reason::NoQuorum | Reason::NotReady => 200,
-            // Room comes with a compaction, or with a person.
+            // Space is freed by a compaction or by an operator.
             Reason::NoSpace => 1000,
             _ => 50,
         };
         Some(Duration::from_millis(ms))
     }
 
-    /// As a gRPC status.
+    /// Converts to a gRPC status.
     pub fn to_status(&self, has_request_id: bool) -> Status {
         let mut details = ErrorDetails::new();
         details.set_error_info(
@@ -231,7 +231,7 @@ impl Error {
         Status::with_error_details(self.code(), self.message.clone(), details)
     }
 
-    /// As an answer in a batch.
+    /// Converts to a failed item of a batch.
     pub fn to_failure(&self, has_request_id: bool) -> kv::Failure {
         kv::Failure {
             code: self.code() as i32,
@@ -244,7 +244,7 @@ impl Error {
         }
     }
 
-    /// As an answer to another store.
+    /// Converts to an error for another store.
     pub fn to_wire(&self) -> raft::PeerError {
         raft::PeerError {
             reason: self.reason.as_str().to_owned(),
@@ -253,13 +253,13 @@ impl Error {
         }
     }
 
-    /// As the answer to one write.
+    /// Converts to the result of one write.
     pub fn to_write_result(&self) -> raft::WriteResult {
         raft::WriteResult { outcome: Some(raft::write_result::Outcome::Error(self.to_wire())) }
     }
 
-    /// From another store's answer. A reason of a newer build is kept as `NOT_READY`: unavailable,
-    /// and its text says the rest.
+    /// Decodes another store's error. An unknown reason from a newer build becomes `NOT_READY`, with its message
+    /// intact.
     pub fn from_wire(wire: raft::PeerError) -> Error {
         Error {
             reason: wire.reason.parse().unwrap_or(Reason::NotReady),
@@ -281,7 +281,7 @@ impl From<rdb_storage::StorageError> for Error {
     }
 }
 
-/// The table of errors (specs/003-kvs-consistency/contracts/grpc.md): a reason's gRPC code.
+/// Maps a reason to its gRPC code, as specified in specs/003-kvs-consistency/contracts/grpc.md.
 pub fn code(reason: Reason) -> Code {
     match reason {
         Reason::NoQuorum

@@ -9,32 +9,32 @@ use rdb_storage::Engine;
 use std::fs;
 use std::path::Path;
 
-/// The kernel's clock ticks a second, as it shows them to programs: 100 on every Linux.
+/// Clock ticks per second as reported to user space: 100 on every Linux.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Resource usage of this process.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Process {
-    /// Memory that it holds.
+    /// Resident set size.
     pub resident_bytes: Option<u64>,
-    /// Of it, what is no file's.
+    /// The part of the resident set that is not file-backed.
     pub anonymous_bytes: Option<u64>,
-    /// Files and connections that are open, and how many may be.
+    /// Number of open file descriptors, including sockets.
     pub open_files: Option<u64>,
-    /// None where there is no limit.
+    /// The limit on open files, or `None` if unlimited.
     pub max_files: Option<u64>,
-    /// Processor time, all threads together.
+    /// CPU time of all threads.
     pub cpu_seconds: Option<f64>,
-    /// Threads.
+    /// Number of threads.
     pub threads: Option<u64>,
 }
 
 impl Process {
-    /// As it is now.
+    /// Measures the current usage.
     pub fn now() -> Process {
         let read = |name| fs::read_to_string(format!("/proc/self/{name}")).unwrap_or_default();
         let open_files = fs::read_dir("/proc/self/fd").ok().map(|files| {
-            // One of them is this look itself.
+            // Exclude the descriptor used for this listing.
             (files.count() as u64).saturating_sub(1)
         });
         Process { open_files, ..Process::parse(&read("status"), &read("stat"), &read("limits")) }
@@ -47,7 +47,7 @@ impl Process {
             line.split_whitespace().next()?.parse::<u64>().ok()
         };
         let kib = |name| of_status(name).and_then(|kib| kib.checked_mul(1024));
-        // The name of the program may hold anything; the numbers begin behind its bracket.
+        // The program name may contain any character, so parse from its closing parenthesis.
         let ticks = || {
             let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11);
             let user: u64 = fields.next()?.parse().ok()?;
@@ -105,7 +105,7 @@ pub struct DiskWatch {
 }
 
 impl DiskWatch {
-    /// Looks. Waits for the disk: it reads a directory, which may hold tens of thousands of files.
+    /// Takes a measurement. Blocks on the disk: it lists a directory that may hold tens of thousands of files.
     pub fn look(&self, engine: &dyn Engine) {
         let stats = engine.stats();
         let file_system = stats.free_disk_bytes.zip(stats.total_disk_bytes);
@@ -118,7 +118,7 @@ impl DiskWatch {
         *self.seen.lock() = disk;
     }
 
-    /// What was seen last; none for an engine in memory, and before the first look.
+    /// The latest measurement. `None` before the first one, and for an in-memory engine.
     pub fn last(&self) -> Option<DiskStatus> {
         *self.seen.lock()
     }

@@ -22,7 +22,7 @@ static MAX_READERS: LazyLock<usize> = LazyLock::new(|| {
 });
 static PERMITS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(*MAX_READERS));
 
-/// How many threads share the keys of one [`prefetch`].
+/// The number of threads that share the keys of one [`prefetch`].
 #[derive(Clone, Copy, Debug)]
 pub enum Readers {
     /// For gets. Requests overlap already, and more threads only cost time when the files are in the page cache.
@@ -36,7 +36,7 @@ pub fn is_needed(engine: &dyn Engine, keys: impl Iterator<Item = GlobalKey>) -> 
     !engine.uncached(&mut keys.map(GlobalKey::into_bytes)).is_empty()
 }
 
-/// Loads the records of `keys`. While the caches hold all that is being read, it does not even look at them.
+/// Loads the records of `keys`. While all reads hit the caches, it does not even iterate over the keys.
 pub fn prefetch(
     engine: &Arc<dyn Engine>,
     keys: &mut dyn Iterator<Item = GlobalKey>,

@@ -4,10 +4,15 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// The key of a store's row: `clock` (the bound above every stamp given out), `agreed-time` (what a majority last
-/// agreed to), `plan` (what the
-/// cluster started from), `roster` (the current members), `promise` (the one disk that may name this one in a plan), `starts` (how often the
-/// directory was started) and `seen/STORE` (the last start of that store that was met).
+/// The key of a store-level row.
+///
+/// - `clock`: the upper bound on issued timestamps.
+/// - `agreed-time`: the time that a majority last agreed to.
+/// - `plan`: the cluster's bootstrap config.
+/// - `roster`: the current members.
+/// - `promise`: the only disk that may name this one in a bootstrap config.
+/// - `starts`: the data directory's incarnation, which counts its starts.
+/// - `seen/STORE`: the last incarnation seen of that store.
 pub fn row(name: &str) -> Bytes {
     let mut key = BytesMut::with_capacity(8 + name.len());
     key.put_u64(0);
@@ -15,8 +20,8 @@ pub fn row(name: &str) -> Bytes {
     key.freeze()
 }
 
-/// Where stands which snapshot a region is being filled from. It is there exactly while the region's own
-/// rows are neither the old ones nor the new ones.
+/// The marker that names the snapshot being installed in a region. It exists exactly while the region's rows are
+/// neither the old nor the new ones.
 pub fn installing(region: rdb_types::RegionId) -> Bytes {
     row(&format!("installing/{region}"))
 }

@@ -27,12 +27,12 @@ tokio::task_local! {
     static STORE: Tasks;
 }
 
-/// Where blocking disk I/O runs.
+/// The place where blocking disk I/O runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Blocking {
-    /// On a thread where nothing else waits for it.
+    /// On the blocking thread pool.
     Threads,
-    /// Where it is asked for. For disks that never make anybody wait.
+    /// In the calling task, for engines that never block.
     Inline,
 }
 
@@ -49,12 +49,12 @@ struct Shared {
 #[derive(Default)]
 struct Running {
     next: u64,
-    /// What ends each, from the moment on in which the runtime has taken it.
+    /// Each task's abort handle, set once the runtime has accepted the task.
     handles: BTreeMap<u64, Option<AbortHandle>>,
     aborted: bool,
 }
 
-/// A task's place in the list; given up when the task ends, however it ends.
+/// Removes a task from the registry when the task ends, for any reason.
 struct Listed {
     shared: Arc<Shared>,
     id: u64,
@@ -67,7 +67,7 @@ impl Drop for Listed {
 }
 
 impl Tasks {
-    /// No tasks yet. All random numbers follow from `seed`.
+    /// Creates an empty registry. `seed` determines all random numbers.
     pub fn new(seed: u64, blocking: Blocking) -> Tasks {
         Tasks(Arc::new(Shared {
             blocking,
@@ -76,7 +76,7 @@ impl Tasks {
         }))
     }
 
-    /// Chance of the system, and threads for what waits for the disk.
+    /// Creates a registry that is seeded by the system RNG and uses the blocking thread pool.
     pub fn system() -> Tasks {
         Tasks::new(rand::random(), Blocking::Threads)
     }
@@ -98,7 +98,7 @@ impl Tasks {
             id
         };
         let listed = Listed { shared: self.0.clone(), id };
-        // Not locked: a runtime that ends drops the task right here, and with it its place.
+        // The lock must not be held: a runtime that is shutting down drops the task here, which unregisters it.
         let handle = tokio::spawn(STORE.scope(self.clone(), async move {
             let _listed = listed;
             future.await
@@ -126,7 +126,7 @@ impl Tasks {
         STORE.sync_scope(self.clone(), f)
     }
 
-    /// Ends every task at the point where it waits now, and every later one before it begins.
+    /// Aborts every task at its current await point, and every later task before it starts.
     pub fn abort_all(&self) {
         let handles: Vec<AbortHandle> = {
             let mut running = self.0.running.lock();
@@ -138,7 +138,7 @@ impl Tasks {
         }
     }
 
-    /// Tasks that have not ended.
+    /// The number of running tasks.
     pub fn count(&self) -> usize {
         self.0.running.lock().handles.len()
     }
@@ -160,8 +160,8 @@ where
     }
 }
 
-/// Makes `future` belong to the caller's store wherever it runs: for tasks that a
-/// [`JoinSet`](tokio::task::JoinSet) keeps, which end with it.
+/// Binds `future` to the caller's store wherever it runs. For tasks that a [`JoinSet`](tokio::task::JoinSet) owns and
+/// aborts.
 pub fn inherit<F>(future: F) -> BoxFuture<'static, F::Output>
 where
     F: Future + Send + 'static,
@@ -173,7 +173,7 @@ where
     }
 }
 
-/// A generator of random numbers, seeded by the caller's store.
+/// Returns an RNG seeded by the caller's store.
 pub fn random() -> Random {
     match current() {
         Some(tasks) => Random::from_rng(&mut *tasks.0.random.lock()),
@@ -181,7 +181,7 @@ pub fn random() -> Random {
     }
 }
 
-/// Does work that waits for the disk, where nothing else waits for it.
+/// Runs blocking disk I/O without stalling other tasks.
 ///
 /// # Errors
 /// The work panicked, or the runtime is shutting down.

@@ -16,10 +16,10 @@ use std::task::{Context, Poll, Waker};
 #[derive(Debug)]
 pub struct Closed;
 
-/// Changes the value.
+/// The sending half of the channel.
 pub struct Sender<T>(Arc<Shared<T>>);
 
-/// Looks at the value and waits for changes.
+/// The receiving half, which reads the value and waits for changes.
 pub struct Receiver<T> {
     shared: Arc<Shared<T>>,
     /// The version that was seen last.
@@ -35,7 +35,7 @@ struct Shared<T> {
 }
 
 struct Turn {
-    /// Goes up after the value has changed: who knows a version sees its value, or a newer one.
+    /// Incremented after the value changes, so a reader of a version sees that value or a newer one.
     version: u64,
     senders: usize,
     receivers: usize,
@@ -64,7 +64,7 @@ impl<T> Shared<T> {
         RwLockReadGuard::map(self.value.read(), |value| value)
     }
 
-    /// Wakes all, outside of the lock: a waker may do anything.
+    /// Wakes all waiters after releasing the lock, because a waker may run arbitrary code.
     fn wake(mut turn: parking_lot::MutexGuard<'_, Turn>) {
         let waiting = std::mem::take(&mut turn.waiting);
         drop(turn);
@@ -91,7 +91,7 @@ impl<T> Sender<T> {
         Ok(())
     }
 
-    /// Changes the value in place; `modify` says whether it did, and only then anybody is woken.
+    /// Modifies the value in place. Wakes the receivers only if `modify` returns true.
     pub fn send_if_modified(&self, modify: impl FnOnce(&mut T) -> bool) -> bool {
         let modified = modify(&mut self.0.value.write());
         if modified {
@@ -100,12 +100,12 @@ impl<T> Sender<T> {
         modified
     }
 
-    /// The value.
+    /// The current value.
     pub fn borrow(&self) -> Ref<'_, T> {
         self.0.borrow()
     }
 
-    /// Another receiver; it has seen the present value.
+    /// Creates a receiver that has already seen the current value.
     pub fn subscribe(&self) -> Receiver<T> {
         let seen = {
             let mut turn = self.0.turn.lock();
@@ -187,7 +187,7 @@ impl<T> Drop for Receiver<T> {
     }
 }
 
-/// The place of one who waits; given up when the wait ends, however it ends.
+/// A waiter's position in the queue. It is removed when the wait ends, for any reason.
 struct Ticket<'a, T> {
     shared: &'a Shared<T>,
     number: Option<u64>,

@@ -160,7 +160,7 @@ impl Access {
             || self.manager.context().config.load().auth.root_token_file.is_some()
     }
 
-    /// Finds out who the caller is.
+    /// Identifies the caller.
     pub(super) fn authenticate(
         &self,
         context: &RequestContext,

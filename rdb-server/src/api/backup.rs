@@ -26,7 +26,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
-/// How long the reader may take for a block. It may be uploading over a slow link.
+/// The reader's timeout per block. It is long because the reader may be uploading over a slow link.
 const READER_TIMEOUT: PageTimeout = PageTimeout(Duration::from_secs(600));
 /// The size at which a block of conflicts is full.
 const BLOCK_BYTES: usize = 1 << 20;

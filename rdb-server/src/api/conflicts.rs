@@ -26,7 +26,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a replica may take for a page, or to remove rows.
+/// Timeout for a replica to return a page or remove rows.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Rows in a page.
 const PAGE_ROWS: u32 = 512;
@@ -147,10 +147,10 @@ impl ConflictLogs {
         Ok(rows.boxed())
     }
 
-    /// Begins to read all logs at once: the listing, and the stores whose logs are not in it.
+    /// Opens all logs concurrently. Returns the listing and the stores whose logs are missing from it.
     ///
     /// # Errors
-    /// No replica answers.
+    /// No replica responds.
     async fn list(&self, prefix: Bytes) -> Result<(Listing, BTreeSet<StoreId>), Error> {
         let places = self.regions.iter().flat_map(|region| {
             let stores = self.members.iter();
@@ -160,7 +160,7 @@ impl ConflictLogs {
     }
 }
 
-/// A row as users see it.
+/// Converts a row to its public form.
 fn to_wire(row: MergedRow) -> raft::Conflict {
     let id = ConflictId::of(&row).to_string();
     let MergedRow { row, stores, .. } = row;

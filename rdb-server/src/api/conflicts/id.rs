@@ -6,8 +6,7 @@ use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{RegionId, Timestamp};
 use std::fmt;
 
-/// `REGION-STAMP-KEY`: the region's number, the stamp in 16 hexadecimal digits, the key's bytes in two
-/// each.
+/// `REGION-STAMP-KEY`: the region id, the timestamp as 16 hex digits, and the key in hex.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ConflictId {
     pub(super) region: RegionId,
@@ -26,7 +25,7 @@ impl ConflictId {
     }
 
     /// # Errors
-    /// It is no id.
+    /// The text is not a conflict id.
     pub(super) fn parse(text: &str) -> Result<ConflictId, Error> {
         let read = || {
             let mut parts = text.splitn(3, '-');
