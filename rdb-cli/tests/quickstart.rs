@@ -17,7 +17,7 @@ fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().into()
 }
 
-/// Where `flaredb` and `rdb-server` are.
+/// The directory that contains `flaredb` and `rdb-server`.
 fn programs() -> PathBuf {
     let directory = Path::new(env!("CARGO_BIN_EXE_flaredb")).parent().unwrap();
     assert!(
@@ -63,14 +63,14 @@ impl Drop for Script {
     }
 }
 
-/// Shell commands that belong together.
+/// The shell commands of one code block.
 struct Block {
-    /// What it stands under.
+    /// The heading of the block's section.
     heading: String,
     commands: String,
 }
 
-/// The blocks of shell commands. Of a session on a console, its commands without what they print.
+/// Extracts the shell blocks of a page. A console block contributes its commands but not their output.
 fn blocks(text: &str) -> Vec<Block> {
     let (mut heading, mut blocks) = (String::new(), Vec::new());
     let mut open: Option<(bool, String)> = None;
@@ -78,7 +78,7 @@ fn blocks(text: &str) -> Vec<Block> {
         match (&mut open, line) {
             (None, "```sh" | "```bash") => open = Some((false, String::new())),
             (None, "```console") => open = Some((true, String::new())),
-            // Not commands: like a console session without a prompt, it adds nothing.
+            // These blocks have no commands, so they are treated as console blocks without a prompt.
             (None, "```ini" | "```text") => open = Some((true, String::new())),
             (None, fence) if fence.starts_with("```") => {
                 panic!("{fence:?} in {heading:?}: a block is sh, bash, console, ini or text")
@@ -107,15 +107,16 @@ fn blocks(text: &str) -> Vec<Block> {
     blocks
 }
 
-/// The first digits of ten ports that nobody listens on, and of ten more. Apart from those of other
-/// tests, and below what any outgoing connection may be given while a killed store is away.
+/// Returns the leading digits of two free ranges of ten ports.
+/// The ranges do not overlap those of other tests. They lie below the ephemeral range, so no outgoing connection takes
+/// the port of a killed store.
 fn free_ports() -> (u16, u16) {
-    // Behind those of another test of this process, whose stores may not have begun.
+    // Skip the ranges of other tests in this process, whose stores may not be listening yet.
     static NEXT: Mutex<u16> = Mutex::new(0);
     let mut next = NEXT.lock().unwrap();
     let free =
         |tens: u16| (1..=6).all(|last| TcpListener::bind(("127.0.0.1", tens * 10 + last)).is_ok());
-    // Tests that run side by side have neighbouring process ids, and each takes two.
+    // Concurrent test processes have neighbouring process ids, and each takes two ranges.
     let start = 900 + (std::process::id() % 70) as u16 * 4;
     let mut tens = (start.max(*next)..1_200).filter(|tens| free(*tens));
     let found = (tens.next().unwrap(), tens.next().unwrap());
@@ -123,7 +124,7 @@ fn free_ports() -> (u16, u16) {
     found
 }
 
-/// The commands that failed, as the script's trap tells of them.
+/// The failed commands that the script's `ERR` trap reported.
 fn refused(errors: &str) -> Vec<&str> {
     let lines = errors.lines();
     lines.filter_map(|line| line.strip_prefix("failed: ")).collect()
@@ -143,7 +144,7 @@ fn every_command_of_the_quickstart_does_what_it_says() {
     let (output, told) = run_script(&script);
     let errors = String::from_utf8_lossy(&output.stderr);
     let failed = refused(&errors);
-    // These are there to be refused.
+    // The page shows these commands failing.
     let expected = [
         "flaredb -n bank cas alice \"$version\" 80",
         "flaredb -n bank put carol 2",
@@ -155,7 +156,7 @@ fn every_command_of_the_quickstart_does_what_it_says() {
     for said in ["exit code 5", "exit code 4", "degraded"] {
         assert!(out.contains(said), "it does not say {said}: {told}");
     }
-    // On a machine whose disk fills no cluster is.
+    // No cluster is healthy if the test machine's disk is filling.
     let healthy = out.contains("healthy") || out.contains(" is filling ");
     assert!(healthy, "it does not say healthy: {told}");
 }
@@ -186,12 +187,12 @@ const LEFT_OUT: &[(&str, &str)] = &[
 
 /// Steps given in prose after a section's blocks: the heading, the command, and the script that it runs.
 const IN_WORDS: &[(&str, &str, &str)] = &[
-    // Its ports are those of the cluster.
+    // This section uses the same ports as the cluster examples.
     ("The first put", "make down", "scripts/down.sh"),
     ("Without installing", "make down", "scripts/down.sh"),
 ];
 
-/// A watch never ends by itself: in front of one, this ends it once it has told something.
+/// A shell function that runs a watch, which never exits by itself, and interrupts it after its first output.
 const WATCHED: &str = r#"
 watched() {
   local watch status=0
@@ -228,7 +229,7 @@ fn every_command_of_the_manual_does_what_it_says() {
     let blocks = blocks(&text);
     assert!(blocks.len() >= 11, "{} blocks", blocks.len());
     for (at, block) in blocks.iter().enumerate() {
-        // Two of three stores are dead, it says.
+        // This example assumes that two of the three stores are down.
         if block.commands.contains("put greeting again") {
             script += "kill -9 $(cat cluster/2/LOCK) $(cat cluster/3/LOCK)\nsleep 3\n";
         }
@@ -237,7 +238,7 @@ fn every_command_of_the_manual_does_what_it_says() {
             let command = without_comment(line);
             LEFT_OUT.iter().all(|(left, _)| *left != command)
         }) {
-            // How it is built is what brought this test here.
+            // The programs are already built, so skip make and run its script.
             if without_comment(line) == "make up" {
                 script += &format!("{}\n", repository().join("scripts/up.sh").display());
                 continue;
@@ -256,16 +257,16 @@ fn every_command_of_the_manual_does_what_it_says() {
             }
         }
     }
-    // Whoever is left.
+    // Stop the remaining stores.
     script += "kill $(jobs -p)\nwait\ntrue\n";
     let (output, told) = run_script(&script);
     let errors = String::from_utf8_lossy(&output.stderr);
     let failed = refused(&errors);
-    // These are there to be refused.
+    // The pages show these commands failing.
     let expected = ["flaredb cas greeting 0 other", "flaredb put greeting again"];
     assert_eq!(failed, expected, "{told}");
     let out = String::from_utf8_lossy(&output.stdout);
-    // In this order: the value; that it is there; the watches; the exit code without a quorum.
+    // In order: the value, the failed compare-and-swap, the watches, and the exit code without a quorum.
     let mut rest = &out[..];
     for said in [
         "hello",

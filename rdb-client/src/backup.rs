@@ -57,7 +57,7 @@ impl Client {
         .map(BackupBlocks)
     }
 
-    /// Tells the cluster that a backup of all namespaces is safely stored.
+    /// Records in the cluster that a backup of all namespaces is safely stored.
     pub async fn confirm_backup(&self, header: &backup::Header) -> Result<(), ClientError> {
         let request = backup::ConfirmRequest { created_at_ms: header.created_at_ms };
         let call = Call::declaration("recording a backup", "");

@@ -15,7 +15,7 @@ use rdb_types::session::joined;
 use rdb_types::{Mode, Reason, SessionToken};
 use std::collections::BTreeMap;
 
-/// Namespaces that are remembered; more begin anew.
+/// The maximum number of cached namespaces. Exceeding it clears the cache.
 const MAX_NAMESPACES: usize = 4096;
 
 /// Modes and epochs of namespaces.
@@ -24,12 +24,12 @@ pub(crate) struct ModeCache(RwLock<BTreeMap<String, Namespace>>);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Namespace {
-    /// That of the answer which came last and was not overtaken.
+    /// The mode in the latest response whose epoch was not outdated.
     mode: Option<Mode>,
     regions: BTreeMap<u64, Region>,
 }
 
-/// What is known of a namespace in a region.
+/// The cached state of a namespace in one region.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Region {
     epoch: u64,
@@ -37,13 +37,13 @@ struct Region {
 }
 
 impl ModeCache {
-    /// Takes note of how an answer was served.
+    /// Records the mode and epoch of a receipt.
     pub(crate) fn note(&self, namespace: &str, receipt: &Receipt) {
         let mode = convert::mode(receipt.mode);
         self.learn(namespace, receipt.region_id, receipt.epoch, mode);
     }
 
-    /// Takes note of a refusal, where it tells of a change of mode.
+    /// Records the mode and epoch that a rejection reports, if any.
     pub(crate) fn note_rejection(&self, namespace: &str, rejection: &Failure) {
         let number = |key| rejection.metadata.get(key)?.parse::<u64>().ok();
         let (Some(region), Some(epoch)) = (number("region"), number("epoch")) else {
@@ -58,11 +58,12 @@ impl ModeCache {
                 };
                 self.learn(namespace, region, epoch, mode);
             }
-            // Of a region that was not heard of yet: what was sent was another one's epoch.
+            // The region is new to the cache, so the request carried another region's epoch.
             Some(Reason::StaleReplica) if !self.knows(namespace, region) => {
                 self.learn(namespace, region, epoch, None);
             }
-            // It has asked its leader, and nobody is further: the cluster was put back from a copy, or is another one.
+            // The store confirmed with its leader that no higher epoch exists. The cluster was restored from a copy, or
+            // is a different cluster.
             Some(Reason::StaleReplica) if rejection.metadata.contains_key("confirmed") => {
                 self.0.write().remove(namespace);
             }
@@ -86,7 +87,7 @@ impl ModeCache {
         }
         let of = namespaces.entry(namespace.to_owned()).or_default();
         let known = of.regions.entry(region).or_default();
-        // Answers overtake each other: the newer epoch's mode counts.
+        // Responses can arrive out of order. The mode of the higher epoch wins.
         if epoch < known.epoch {
             return;
         }
@@ -104,19 +105,19 @@ impl ModeCache {
         of.is_some_and(|of| of.regions.contains_key(&region))
     }
 
-    /// Whether every replica of the namespace takes writes.
+    /// Whether the namespace is known to be eventual, so that every replica accepts writes.
     pub(crate) fn is_eventual(&self, namespace: &str) -> bool {
         self.mode(namespace) == Some(Mode::Eventual)
     }
 
-    /// The mode of a namespace; `None`: nothing was heard of it.
+    /// The mode of a namespace, or `None` if it is unknown.
     pub(crate) fn mode(&self, namespace: &str) -> Option<Mode> {
         let namespaces = self.0.read();
         namespaces.get(namespace).and_then(|of| of.mode)
     }
 
-    /// Whether some replica of the namespace may take a write that no other one knows: while a namespace of
-    /// several regions is switched, they differ.
+    /// Whether the namespace is eventual in any region, so that a replica may hold a write that no other has. Regions
+    /// differ during a switch.
     pub(crate) fn may_be_eventual(&self, namespace: &str) -> bool {
         let namespaces = self.0.read();
         let regions = namespaces.get(namespace).map(|of| of.regions.values());
@@ -124,7 +125,7 @@ impl ModeCache {
         regions.any(|region| region.mode == Some(Mode::Eventual))
     }
 
-    /// The epoch to tell a store, whichever region it will answer for; 0: none.
+    /// The lowest known epoch, which is safe to send whichever region serves the request. 0 if none is known.
     pub(crate) fn seen_epoch(&self, namespace: &str) -> u64 {
         let namespaces = self.0.read();
         let regions = namespaces.get(namespace).map(|of| of.regions.values());
@@ -132,7 +133,7 @@ impl ModeCache {
         epochs.min().unwrap_or(0)
     }
 
-    /// The epoch that the namespace has in every region that was heard of; 0: they differ, or none was.
+    /// The epoch that all known regions share. 0 if they differ or none is known.
     pub(crate) fn common_epoch(&self, namespace: &str) -> u64 {
         let namespaces = self.0.read();
         let regions = namespaces.get(namespace).map(|of| of.regions.values());
@@ -149,7 +150,7 @@ impl ModeCache {
     }
 }
 
-/// What one session has seen.
+/// The session tokens and newest versions of one session, per namespace.
 #[derive(Default)]
 pub(crate) struct SessionState(Mutex<BTreeMap<String, Regions>>);
 
@@ -158,12 +159,12 @@ struct Regions {
     tokens: BTreeMap<u64, Bytes>,
     /// The newest version that was read or written.
     newest: u64,
-    /// The region that answered last: most likely the next one, too.
+    /// The region that responded last, which will most likely serve the next request too.
     last: u64,
 }
 
 impl SessionState {
-    /// Takes note of an answer to a call that brought the token `asked`, if it brought one.
+    /// Merges the session token of a receipt. `asked` is the token that the request carried, or empty.
     pub(crate) fn note(&self, namespace: &str, receipt: &Receipt, asked: &[u8]) {
         if receipt.session.is_empty() {
             return;
@@ -175,7 +176,7 @@ impl SessionState {
         *token = joined(token, asked, &receipt.session);
     }
 
-    /// Takes note of a version that was read or written.
+    /// Records a version that was read or written.
     pub(crate) fn saw(&self, namespace: &str, version: u64) {
         if version > 0 {
             let mut namespaces = self.0.lock();
@@ -184,12 +185,12 @@ impl SessionState {
         }
     }
 
-    /// The newest version that was read or written: what is written next is newer, whichever store takes it. 0: none.
+    /// The newest version that was read or written, or 0. The next write gets a newer version on any store.
     pub(crate) fn newest(&self, namespace: &str) -> u64 {
         self.0.lock().get(namespace).map_or(0, |of| of.newest)
     }
 
-    /// Of what `asked` names some was set aside: the session goes on with a fresh token.
+    /// Continues the session with the token `fresh`, after a write that `asked` depends on was quarantined.
     pub(crate) fn lost(&self, namespace: &str, asked: &[u8], fresh: &Bytes) {
         let Some(region) = SessionToken::decode(fresh).map(|token| token.region().0) else {
             return;
@@ -200,7 +201,7 @@ impl SessionState {
         *token = joined(token, asked, fresh);
     }
 
-    /// The token to read with: of the region, or of the one that answered last. Empty: none.
+    /// The token for a read in `region`, or by default in the region that responded last. Empty if there is none.
     pub(crate) fn token(&self, namespace: &str, region: Option<u64>) -> Bytes {
         let namespaces = self.0.lock();
         let of = namespaces.get(namespace);
@@ -259,7 +260,7 @@ mod tests {
         assert_eq!(cache.seen_epoch("n"), 3);
         cache.note_rejection("n", &rejection("MODE_CHANGED", &at("4", "strong")));
         assert!(!cache.is_eventual("n"));
-        // Late ones, and others, change nothing.
+        // Outdated and unrelated rejections change nothing.
         cache.note_rejection("n", &rejection("MODE_CHANGED", &at("2", "eventual")));
         cache.note_rejection("n", &rejection("NO_QUORUM", &at("9", "eventual")));
         cache.note_rejection("n", &rejection("STALE_REPLICA", &at("1", "")));
@@ -274,7 +275,7 @@ mod tests {
         cache.note_rejection("n", &stale);
         assert_eq!(cache.seen_epoch("n"), 4);
         assert!(!cache.is_eventual("n"));
-        // What is known of it stays: only who is asked is behind.
+        // Once the region is known, the rejection only means that this replica lags, so the cache is unchanged.
         cache.note("n", &receipt(Mode::Eventual, 3, 5));
         cache.note_rejection("n", &stale);
         let ahead = rejection("STALE_REPLICA", &[("region", "3"), ("epoch", "6")]);
@@ -301,7 +302,7 @@ mod tests {
     fn a_session_has_seen_what_each_of_its_answers_has() {
         let seen = SessionState::default();
         assert!(seen.token("n", None).is_empty());
-        // Two stores, neither of which had the other's write.
+        // Responses from two stores, each missing a write that the other has.
         seen.note("n", &answer(&after(0, &[(1, 9)])), b"");
         seen.note("n", &answer(&after(0, &[(1, 3), (2, 4)])), b"");
         let together = after(0, &[(1, 9), (2, 4)]).encode();
@@ -325,7 +326,7 @@ mod tests {
     fn what_a_session_wrote_before_a_switch_is_asked_for_until_a_store_has_judged_it() {
         let seen = SessionState::default();
         seen.note("n", &answer(&after(0, &[(3, 7)])), b"");
-        // A strong write later: no store has looked for the first one yet.
+        // A later strong write keeps the dependency, because no store has checked the first write yet.
         seen.note("n", &answer(&token(3).at_revision(1)), b"");
         let asked = seen.token("n", None);
         assert!(SessionToken::decode(&asked).unwrap().writes(Epoch(0)).is_some());
@@ -339,7 +340,7 @@ mod tests {
         seen.note("n", &answer(&after(0, &[(3, 7)])), b"");
         seen.note("n", &answer(&token(3).at_revision(4)), b"");
         let asked = seen.token("n", None);
-        // Meanwhile another call of the session is answered.
+        // Meanwhile, another call of the session gets a response.
         seen.note("n", &answer(&token(3).at_revision(6)), b"");
         seen.lost("n", &asked, &token(3).at_revision(4).encode());
         assert_eq!(seen.token("n", None), token(3).at_revision(6).encode());

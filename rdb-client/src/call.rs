@@ -24,39 +24,40 @@ use tonic::Code;
 use tracing::Instrument;
 use uuid::Uuid;
 
-/// No deadline is further away; so no sum of times overflows.
+/// The cap on timeouts, which keeps deadline arithmetic from overflowing.
 pub(crate) const LONGEST_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// A timed-out attempt counts against its endpoint only if it ran this long. A short deadline says
 /// nothing about the store.
 const HANG_THRESHOLD: Duration = Duration::from_millis(250);
 
-/// What the loop needs to know of a call.
+/// The properties of a call that the retry loop needs.
 #[derive(Clone)]
 pub(crate) struct Call<'a> {
     pub(crate) operation: &'static str,
-    /// Empty where the call is about no single namespace.
+    /// Empty if the call does not concern a single namespace.
     pub(crate) namespace: &'a str,
     pub(crate) idempotency: Idempotency,
     pub(crate) request_id: Option<Bytes>,
     /// An earlier call may have been sent under the same id.
     pub(crate) may_be_repeat: bool,
     pub(crate) timeout: Option<Duration>,
-    /// Goes on until its time is up, whatever the options say of attempts and of waiting for stores.
+    /// Retry until the deadline, ignoring `max_attempts` and `wait_for_ready`.
     pub(crate) until_deadline: bool,
-    /// About a single key: a store that is well answers at once.
+    /// A single-key operation, which a healthy store answers immediately.
     pub(crate) short: bool,
 }
 
 /// Parameters of an attempt that depend on earlier attempts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AttemptParams {
-    /// Not 0: a write that may have been applied, under the rule of strong namespaces. In another epoch
-    /// it may not be taken anew: an eventual namespace may have taken it where no other store knows.
+    /// If not 0, the only epoch in which the store may execute this retry as a new write.
+    /// It is set for a write that may have been applied and is retried under the rules of strong namespaces. In another
+    /// epoch, an eventual replica may have accepted the write without any other store knowing.
     pub(crate) only_epoch: u64,
 }
 
-/// What an attempt does at a store until a deadline. It keeps the answer itself.
+/// Runs one attempt against a store, until a deadline. The closure stores the response itself.
 type Attempt<'a> =
     dyn Fn(Arc<Node>, Instant, AttemptParams) -> BoxFuture<'a, Result<(), Failure>> + Sync + 'a;
 
@@ -78,7 +79,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// A change of the cluster's tables that may be repeated.
+    /// An idempotent change to the cluster's metadata.
     pub(crate) fn declaration(operation: &'static str, namespace: &'a str) -> Call<'a> {
         Call { idempotency: Idempotency::Declaration, ..Call::anonymous(operation, namespace) }
     }
@@ -99,7 +100,7 @@ impl<'a> Call<'a> {
 }
 
 impl Client {
-    /// Makes attempts until one succeeds, none is left, or the time is up.
+    /// Retries until an attempt succeeds, the attempts run out, or the deadline passes.
     pub(crate) async fn run<T, F, Fut>(&self, call: Call<'_>, attempt: F) -> Result<T, ClientError>
     where
         T: Send,
@@ -182,7 +183,7 @@ impl Client {
             self.cache().note_rejection(call.namespace, &failure);
             if failure.may_be_applied {
                 state.maybe_applied_at(position, &node);
-                // Where it may be repeated hangs on the mode.
+                // The mode determines where the write may be retried.
                 if call.idempotency.is_write() && self.cache().mode(call.namespace).is_none() {
                     self.ask_mode(call.namespace, deadline).await;
                 }
@@ -195,7 +196,7 @@ impl Client {
                 }
                 _ => Bound::No,
             };
-            // A store that hangs is not waited for by every caller in turn.
+            // Mark a hanging store as failed, so that other callers do not each wait for it.
             let hangs =
                 failure.kind == ErrorKind::Deadline && now.duration_since(began) >= HANG_THRESHOLD;
             if failure.kind == ErrorKind::Refused {
@@ -239,7 +240,7 @@ impl Client {
                 };
                 state.tried.pop();
             } else if !context.other_endpoint {
-                // A new round: everyone is asked again, the last one last.
+                // Start a new round over all endpoints, with the one that just failed last.
                 state.tried.drain(..state.tried.len() - 1);
             }
             state.outlasted += u32::from(
@@ -250,7 +251,8 @@ impl Client {
             } else {
                 state.last_silence = Some(failure);
             }
-            // As of now: what others learn of the mode while this waits makes a repeat elsewhere no safer.
+            // Computed before the sleep. A mode that other calls learn during the backoff does not make a retry
+            // elsewhere safe.
             state.only_epoch = self.only_epoch(call.namespace, &state);
             if !wait.is_zero() {
                 sleep(wait).await;
@@ -260,9 +262,11 @@ impl Client {
 }
 
 impl Client {
-    /// Waits for an attempt; where another store would do as well, no longer than this one speaks to anybody. A read then
-    /// goes there at once. A write may have been taken and stays, and what comes after it goes elsewhere; so it is sent
-    /// only where somebody has answered lately.
+    /// Waits for an attempt, and detects a store that has stopped responding to all callers.
+    ///
+    /// If another store could serve the call, a read fails over immediately. A write may have been applied, so it keeps
+    /// waiting, and only later calls go elsewhere. For that reason, a write is sent only to a store that has responded
+    /// recently.
     async fn watched(
         &self,
         call: &Call<'_>,
@@ -275,9 +279,9 @@ impl Client {
             self.check_fallback(node, deadline).await?;
         }
         let mut since = Instant::now();
-        // An answer that is long under way everywhere is waited for longer each time.
+        // The timeout grows with each attempt, in case the request is slow on every store.
         let silence_timeout = node.silence_timeout() * state.attempts;
-        // Nobody is asked after the last attempt that the caller allows.
+        // There is no failover after the last attempt that the policy allows.
         let most = self.options().retry.max_attempts;
         let is_last = !call.until_deadline && most.is_some_and(|most| state.counted() >= most);
         let replaceable = |now| !is_last && self.has_other_than(&state.tried, now);
@@ -288,7 +292,7 @@ impl Client {
             };
             node.ensure_alive(since, until).await?;
         }
-        // A strong namespace's store may wait for others, and another one would wait with it.
+        // In a strong namespace the store may be waiting for its peers, and any other store would wait as well.
         if !call.short || self.cache().mode(call.namespace) == Some(Mode::Strong) {
             return attempt.await;
         }
@@ -321,19 +325,19 @@ impl Client {
 #[derive(Default)]
 struct CallState {
     attempts: u32,
-    /// Those of them that do not count; see [`crate::RetryPolicy::outlast_switches`].
+    /// Attempts that do not count toward the limit. See [`crate::RetryPolicy::outlast_switches`].
     outlasted: u32,
     /// See [`AttemptParams`].
     only_epoch: u64,
-    /// Where attempts may have been applied.
+    /// The endpoints at which an attempt may have been applied.
     maybe_applied: Vec<(usize, Arc<Node>)>,
-    /// The namespace is known to be eventual, in some region at least.
+    /// The namespace is known to be eventual in at least one region.
     eventual: bool,
-    /// The endpoint of the next attempt, where no other will do.
+    /// The endpoint that the next attempt must use, if any.
     bound_to: Option<(usize, Arc<Node>)>,
-    /// Positions that failed in this round.
+    /// The positions of the endpoints tried in this round.
     tried: Vec<usize>,
-    /// The last attempt that a store answered, and the last that none did.
+    /// The last failure that a store returned, and the last failure without a response.
     last_answer: Option<Failure>,
     last_silence: Option<Failure>,
 }
@@ -350,8 +354,8 @@ impl CallState {
         }
     }
 
-    /// Where an eventual namespace may be asked again, after an attempt at `position`. Also where it was sent
-    /// under another mode: the store may have taken it in the new one by then.
+    /// Determines where an eventual write may be retried after an attempt at `position`.
+    /// Attempts sent under another mode count too, because the store may have applied them in the new mode.
     fn bound(&self, position: usize) -> Bound {
         match &self.maybe_applied[..] {
             [] => Bound::No,
@@ -361,11 +365,12 @@ impl CallState {
         }
     }
 
-    /// What the caller is told, when `failure` was the last of its attempts.
+    /// Builds the caller's error from `failure`, the result of the last attempt.
     fn error(&self, call: &Call<'_>, failure: Failure) -> ClientError {
         let Failure { kind, code, reason, mut message, mut metadata, .. } =
             self.most_informative(failure);
-        // What is wrong with a request was wrong with it before; but for its id, which another request was applied under.
+        // An invalid request was also invalid in any earlier call. The exception is a request id under which a
+        // different request was applied.
         let is_of_id = !metadata.contains_key("limit")
             && metadata.get("field").is_some_and(|field| field == "request_id");
         let was_refused_before = reason == Some(Reason::InvalidArgument) && !is_of_id;
@@ -375,8 +380,8 @@ impl CallState {
             (true, true) if !earlier => Outcome::NotApplied,
             (true, _) => Outcome::Unknown,
         };
-        // One attempt's word is not the write's, neither in the metadata nor in the text: another one may
-        // have been applied.
+        // Replace the last attempt's outcome, in the metadata and in the text, because another attempt may have been
+        // applied.
         match outcome {
             Outcome::NotAWrite => {}
             Outcome::NotApplied => drop(metadata.insert("outcome".into(), "not_applied".into())),
@@ -403,7 +408,7 @@ impl CallState {
 }
 
 impl CallState {
-    /// What a store said tells more than that another could not be reached, or that the time is up.
+    /// Prefers a store's own error to a later connection failure or timeout.
     fn most_informative(&self, failure: Failure) -> Failure {
         let why = |failure: &Failure| match failure.reason {
             Some(reason) => format!("{reason}: {}", failure.message),
@@ -427,14 +432,14 @@ impl CallState {
     }
 }
 
-/// What a store said, without the clauses in which it says that its own attempt was not applied.
+/// Removes the clauses in which a store says that its own attempt was not applied.
 fn without_verdict(message: &str) -> String {
     ["; ", " and ", ". "]
         .iter()
         .fold(message.to_owned(), |text, joint| text.replace(&format!("{joint}{NOT_APPLIED}"), ""))
 }
 
-/// Where the refusal names the leader and it is one of ours, the next attempt goes there.
+/// Routes the next attempt to the leader, if the error names one that is a known endpoint.
 fn follow_leader(
     endpoints: &Endpoints,
     namespace: &str,
@@ -450,7 +455,7 @@ fn follow_leader(
     }
 }
 
-/// Evenly from [0, 1]. Uuid is what brings randomness into this crate anyway.
+/// Returns a uniform random number in `[0, 1]`. It uses `Uuid`, which is already this crate's source of randomness.
 pub(crate) fn draw() -> f64 {
     let bits = Uuid::new_v4().as_u128() & u128::from(u32::MAX);
     u32::try_from(bits).map_or(0.5, |bits| f64::from(bits) / f64::from(u32::MAX))

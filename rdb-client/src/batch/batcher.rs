@@ -19,13 +19,13 @@ use tokio::time::Instant;
 pub(super) struct Batcher {
     pub(super) queue: mpsc::Receiver<Submission>,
     pub(super) outstanding: Arc<Outstanding>,
-    /// Resolves when the answers ended: then nothing more is sent.
+    /// Resolves when the response stream ends. Nothing is sent after that.
     pub(super) ended: oneshot::Receiver<()>,
     pub(super) max_ops: usize,
     pub(super) max_bytes: usize,
-    /// Taken from the queue, in no message yet.
+    /// Operations that are dequeued but not yet in a message.
     pub(super) taken: Vec<Submission>,
-    /// Let others run once since the last message.
+    /// Whether the batcher has yielded since the last message.
     pub(super) paused: bool,
 }
 
@@ -43,9 +43,8 @@ impl Stream for Batcher {
                 match this.queue.poll_recv_many(cx, &mut this.taken, capacity) {
                     Poll::Ready(0) if this.taken.is_empty() => return Poll::Ready(None),
                     Poll::Pending if this.taken.is_empty() => return Poll::Pending,
-                    // Callers that were woken together (by the answers of one message) ask again one
-                    // after the other. Giving way once lets those who are ready join; with nobody
-                    // ready it costs less than a microsecond.
+                    // Callers woken by one response message submit their next operations one after another. Yielding
+                    // once lets them join this batch, and costs less than a microsecond if no task is ready.
                     Poll::Ready(count) if count < capacity && !this.paused => {
                         this.paused = true;
                         cx.waker().wake_by_ref();
@@ -63,25 +62,25 @@ impl Stream for Batcher {
 }
 
 impl Batcher {
-    /// A message of what was taken, as far as it fits; `None`: nobody of those waits any more.
+    /// Builds a message from the dequeued operations that fit. Returns `None` if none of them can be sent any more.
     fn message(&mut self) -> Option<kv::BatchRequest> {
         let fitting = fitting(&self.taken, self.max_bytes);
         let now = Instant::now();
         let mut message: Option<kv::BatchRequest> = None;
         let mut table = self.outstanding.lock();
         if table.is_closed() {
-            // Unsent, and their callers learn it; the next poll ends the stream.
+            // Dropping the operations fails their callers as unsent. The next poll ends the stream.
             self.taken.clear();
             return None;
         }
         for submission in self.taken.drain(..fitting) {
             let Submission { id, op, deadline, reply, .. } = submission;
             let left = deadline.saturating_duration_since(now);
-            // Too late to be answered: dropped unsent, which is what its caller will find.
+            // An expired or abandoned operation is dropped, and its caller sees it as unsent.
             if left.is_zero() || !table.enter(id, reply) {
                 continue;
             }
-            // 0 would mean the store's own timeout.
+            // At least 1 ms, because 0 selects the store's default timeout.
             let timeout_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX).max(1);
             let request = kv::BatchRequest { id, op: Some(op), also: Vec::new(), timeout_ms };
             match &mut message {
@@ -93,7 +92,7 @@ impl Batcher {
     }
 }
 
-/// How many of these go into one message.
+/// The number of leading operations that fit into one message.
 fn fitting(taken: &[Submission], max_bytes: usize) -> usize {
     let mut bytes = 0_usize;
     let over = taken.iter().position(|submission| {

@@ -25,10 +25,10 @@ use rdb_proto::kv;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// What a caller gets.
+/// The result of one operation.
 pub(crate) type Answer = Result<kv::batch_response::Result, Failure>;
 
-/// An operation on its way.
+/// A queued operation.
 struct Submission {
     id: u64,
     op: kv::batch_request::Op,

@@ -25,9 +25,9 @@ impl Table {
         self.closed
     }
 
-    /// Enters an operation that is about to be sent; `false` when its caller is gone.
+    /// Registers an operation that is about to be sent. Returns `false` if its caller is gone or the table is closed.
     pub(super) fn enter(&mut self, id: u64, reply: oneshot::Sender<Answer>) -> bool {
-        // Looked at under the lock: a caller that gives up first drops its end, then looks for its id.
+        // Checked under the lock, because a caller that gives up first closes its receiver and then looks up its id.
         let wanted = !reply.is_closed() && !self.closed;
         if wanted {
             self.waiting.insert(id, reply);
@@ -37,7 +37,7 @@ impl Table {
 }
 
 impl Outstanding {
-    /// For entering a message's operations in one go.
+    /// Locks the table, to register all operations of a message at once.
     pub(super) fn lock(&self) -> parking_lot::MutexGuard<'_, Table> {
         self.table.lock()
     }
@@ -46,7 +46,7 @@ impl Outstanding {
         !self.table.lock().closed
     }
 
-    /// Hands answers to those who wait. An id that nobody waits for is a caller that went away.
+    /// Delivers responses to their callers. An unknown id belongs to a caller that gave up.
     pub(super) fn answer(&self, answers: impl Iterator<Item = (u64, Answer)>) {
         let mut table = self.table.lock();
         for (id, answer) in answers {
@@ -56,17 +56,17 @@ impl Outstanding {
         }
     }
 
-    /// Forgets an operation; `true`: it had been sent.
+    /// Removes an operation. Returns `true` if it had been sent.
     pub(super) fn forget(&self, id: u64) -> bool {
         self.table.lock().waiting.remove(&id).is_some()
     }
 
-    /// Nothing more will be answered: `failure` to everyone who waits.
+    /// Closes the table and fails every waiting caller with `failure`.
     pub(super) fn close(&self, failure: &Failure) {
         let mut table = self.table.lock();
         table.closed = true;
         let mut waiting: Vec<_> = table.waiting.drain().collect();
-        // Who asked first hears first.
+        // Wake callers in submission order.
         waiting.sort_unstable_by_key(|(id, _)| *id);
         for (_, reply) in waiting {
             let _ = reply.send(Err(failure.clone()));

@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
-/// Answers of one message may be many values; a store bounds them, this only bounds nonsense.
+/// A sanity limit on response messages, which may hold many values. The store enforces the real limit.
 pub(crate) const MAX_ANSWER_BYTES: usize = 64 << 20;
 
 pub(crate) struct Session {
@@ -27,8 +27,8 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Opens a stream on `connection`; its end takes the connection away from `node` if that is what
-    /// broke. Its messages are no larger than `max_message_bytes`, single operations excepted.
+    /// Opens a stream on `connection`. If the stream ends with a network error, `node` drops the connection.
+    /// Messages are at most `max_message_bytes`, unless a single operation is larger.
     pub(crate) fn open(
         node: Weak<Node>,
         address: &str,
@@ -37,7 +37,7 @@ impl Session {
         max_message_bytes: usize,
     ) -> Session {
         let (session, batcher, end) = Session::parts(address, options, max_message_bytes);
-        // Whatever ends the task, also its runtime, nobody is left waiting.
+        // Fails all waiting callers however the task ends, including by runtime shutdown.
         let closer = Closer {
             outstanding: session.outstanding.clone(),
             address: session.address.clone(),
@@ -65,7 +65,7 @@ impl Session {
         session
     }
 
-    /// A session, the messages it makes, and what ends these when it is dropped.
+    /// Returns a session, its request stream, and a sender whose drop ends that stream.
     fn parts(
         address: &str,
         options: &ClientOptions,
@@ -91,7 +91,7 @@ impl Session {
         self.outstanding.is_open()
     }
 
-    /// Sends an operation and waits for its answer, until the deadline.
+    /// Sends an operation and waits for its response until the deadline.
     pub(crate) async fn call(&self, op: kv::batch_request::Op, deadline: Instant) -> Answer {
         let (reply, answer) = oneshot::channel();
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
@@ -124,8 +124,8 @@ impl Session {
             if answered.is_ok() || until == deadline {
                 break answered;
             }
-            // It came into the queue when nobody took from it any more, and stays there. Of what was sent a closed table has
-            // told.
+            // An operation queued after the batcher stopped stays in the queue forever. A closed table has already
+            // answered every operation that was sent.
             if !self.is_open() {
                 break Ok(ticket.answer.try_recv().ok());
             }
@@ -136,25 +136,25 @@ impl Session {
                 _ => failure,
             }),
             Ok(Some(answer)) => answer,
-            // Dropped unsent: what was sent is answered, at the latest when the table is closed.
+            // The operation was dropped unsent. A sent one always gets a result, at the latest when the table closes.
             Ok(None) => Err(Failure::not_sent(&self.address)),
             Err(_) => ticket.give_up(&self.address),
         }
     }
 }
 
-/// How often a caller looks whether its stream is still there.
+/// The interval at which a waiting caller checks that its stream is still open.
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What carries an operation in a message: its id, its timeout and the lengths, a little generously.
+/// An upper estimate of the framing of one operation: its id, timeout and length prefixes.
 const FRAME_BYTES: usize = 32;
 
-/// What an operation adds to a message.
+/// The size of an operation in a batch message, including framing.
 pub(crate) fn encoded_bytes(op: &kv::batch_request::Op) -> usize {
     body_bytes(op) + FRAME_BYTES
 }
 
-/// The operation alone: what a plain call sends.
+/// The size of an operation without framing, as a unary call sends it.
 fn body_bytes(op: &kv::batch_request::Op) -> usize {
     match op {
         kv::batch_request::Op::Get(request) => request.encoded_len(),
@@ -164,7 +164,7 @@ fn body_bytes(op: &kv::batch_request::Op) -> usize {
     }
 }
 
-/// Hands answers out until there are no more; `Ok`: the store ended the stream in order.
+/// Delivers responses until the stream ends. Returns `Ok` if the store ended it cleanly.
 async fn read(
     address: &str,
     connection: &Connection,
@@ -202,7 +202,7 @@ impl Drop for Closer {
     }
 }
 
-/// A waiting caller. Dropping it, answered or not, leaves nothing in the table.
+/// A waiting caller. Dropping it removes its entry from the table.
 struct Ticket<'a> {
     outstanding: &'a Outstanding,
     id: u64,
@@ -210,7 +210,8 @@ struct Ticket<'a> {
 }
 
 impl Ticket<'_> {
-    /// The deadline passed: takes an answer that just came, or finds out whether it was sent.
+    /// Handles an expired deadline. Returns a response that has just arrived, or an error that says whether the
+    /// operation was sent.
     fn give_up(mut self, address: &str) -> Answer {
         self.answer.close();
         let sent = self.outstanding.forget(self.id);
@@ -292,7 +293,7 @@ mod tests {
         assert_eq!((sent.kind, sent.may_be_applied), (ErrorKind::Deadline, true));
         assert_eq!((unsent.kind, unsent.may_be_applied), (ErrorKind::Deadline, false));
         assert_eq!(session.outstanding.len(), 0);
-        // The late one is not sent to be answered to nobody.
+        // The expired operation is never sent.
         let mut last = pin!(session.call(put(b"3"), soon()));
         assert!(poll!(&mut last).is_pending());
         assert_eq!(values(&batcher.next().await.unwrap()), [b"3"]);
@@ -304,7 +305,7 @@ mod tests {
             Session::parts("a:1", &ClientOptions::default(), 1 << 20);
         let mut late = pin!(session.call(put(b"1"), soon()));
         assert!(poll!(&mut late).is_pending());
-        // The connection can send again only now; the caller has not looked at the clock yet.
+        // The connection becomes writable after the deadline, but before the caller notices the timeout.
         tokio::time::advance(Duration::from_secs(2)).await;
         let mut next = pin!(session.call(put(b"2"), soon()));
         assert!(poll!(&mut next).is_pending());
@@ -323,7 +324,7 @@ mod tests {
         assert_eq!(session.outstanding.len(), 2);
         drop(sent);
         assert_eq!(session.outstanding.len(), 1, "forgotten though it was sent");
-        // Its answer, when it comes, disturbs nobody.
+        // The response to the abandoned operation is ignored.
         let answer = || Ok(kv::batch_response::Result::Put(kv::PutResponse::default()));
         session
             .outstanding
