@@ -10,19 +10,19 @@ use rdb_types::{RegionId, StoreId};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Which stream of a pair of stores a request travels on. Requests of one lane to one store arrive
-/// in the order in which [`Transport::call`] was called; a large message delays only its own lane.
+/// One of the streams between two stores. Requests on one lane to one store arrive in the order of their
+/// [`Transport::call`]s. A large message delays only its own lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
-    /// Votes, heartbeats, read indexes, status: small, and elections hang on them.
+    /// Votes, heartbeats, read indexes and status: small messages that elections depend on.
     Control,
     /// Log entries.
     Append,
     /// Writes that a follower forwards to the leader.
     Forward,
-    /// Writes that eventual namespaces accepted, and reports of who has which.
+    /// Eventual writes, and reports of which store has applied them.
     Origins,
-    /// Snapshots, and copies of eventual namespaces.
+    /// Snapshots and anti-entropy syncs.
     Bulk,
 }
 
@@ -35,33 +35,32 @@ impl Lane {
 /// Why a call got no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransportError {
-    /// The request certainly never left: there is no connection.
+    /// The request was not sent, because there is no connection.
     #[error("store {to} cannot be reached: {why}")]
     Unreachable {
-        /// Whom it was for.
+        /// The destination store.
         to: StoreId,
-        /// In words.
+        /// The cause.
         why: String,
     },
     /// The request may have arrived: the connection broke, or no answer came in time.
     #[error("no answer from store {to}: {why}")]
     NoAnswer {
-        /// Whom it was for.
+        /// The destination store.
         to: StoreId,
-        /// In words.
+        /// The cause.
         why: String,
     },
-    /// The other store answered with a refusal; or the request was refused here, before it was sent,
-    /// because it is over the limit of a message.
+    /// The remote store returned an error, or the request exceeded the message size limit and was not sent.
     #[error(transparent)]
     Refused(Error),
 }
 
 /// Sends a request to a store and returns the response.
 pub trait Transport: Send + Sync + 'static {
-    /// Hands the request over before it returns (that fixes the order within the lane); the future
-    /// resolves with the answer, or with an error at the latest when `timeout` has passed. Dropping
-    /// the future gives the answer up, not the request.
+    /// Queues the request before returning, which fixes its order within the lane. The future resolves with the
+    /// response, or with an error within `timeout`. Dropping the future discards the response but does not cancel the
+    /// request.
     fn call(
         &self,
         to: StoreId,
@@ -74,11 +73,11 @@ pub trait Transport: Send + Sync + 'static {
 
 /// Serves the requests that other stores send over a [`Transport`].
 pub trait PeerHandler: Send + Sync + 'static {
-    /// Takes the request into its region's queue before it returns (that keeps the sender's order);
-    /// the future resolves with the answer. `RegionId(0)` is the store itself.
+    /// Queues the request for its region before returning, which preserves the sender's order. The future resolves with
+    /// the response. `RegionId(0)` addresses the store itself.
     ///
-    /// The future is dropped unfinished when the caller is gone or `timeout` has passed: what must
-    /// happen anyway must not depend on its being polled.
+    /// The future is dropped if the caller disconnects or `timeout` passes, so required work must not depend on it
+    /// being polled.
     fn handle(
         &self,
         from: StoreId,
@@ -91,28 +90,28 @@ pub trait PeerHandler: Send + Sync + 'static {
 /// The response to a caller's `Hello`.
 #[derive(Clone, Debug, Default)]
 pub struct Greeting {
-    /// What this store says of itself.
+    /// This store's half of the handshake.
     pub reply: rdb_proto::raft::HelloReply,
-    /// Whether the caller's requests are served; else the stream ends with the reply.
+    /// Whether the caller's requests are served. If not, the stream ends after the reply.
     pub served: bool,
 }
 
 /// Verifies store identities at the start of each stream. The decision holds for the stream's
 /// lifetime.
 pub trait Handshake: Send + Sync + 'static {
-    /// What this store says of itself when it dials `to`.
+    /// The `Hello` that this store sends when it dials `to`.
     fn hello(&self, to: StoreId) -> rdb_proto::raft::Hello;
-    /// Judges a caller.
+    /// Verifies a caller's `Hello`.
     ///
     /// # Errors
-    /// It is refused; the error is all that it hears.
+    /// The caller is rejected. It receives only the error.
     fn accept(&self, hello: &rdb_proto::raft::Hello) -> Result<Greeting, Error>;
-    /// Judges the store that was dialled by what it answered. `Ok`: requests may follow.
+    /// Verifies the reply of the dialled store. Requests may follow if it succeeds.
     ///
     /// # Errors
-    /// It is refused; or, with a reason that passes, there is nothing to be said to it yet.
+    /// The store is rejected, or, if the error is transient, the handshake cannot complete yet.
     fn check_reply(&self, to: StoreId, reply: &rdb_proto::raft::HelloReply) -> Result<(), Error>;
-    /// Where a store is dialled: host:port. `None`: not a member.
+    /// A store's `host:port`, or `None` if it is not a member.
     fn address_of(&self, store: StoreId) -> Option<String>;
 
     /// No stream to `store` could be opened at `address`, so another of its addresses may be worth trying.

@@ -26,10 +26,10 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-/// Delays and timeouts beyond this are taken for this: it keeps points in time representable.
+/// Caps delays and timeouts so that deadlines do not overflow.
 const MAX_WAIT: Duration = Duration::from_secs(3600);
 
-/// Delayed requests per lane; what is sent beyond them is lost.
+/// The maximum number of delayed requests per lane. Further requests are dropped.
 const QUEUED: usize = 16_384;
 
 type Answer = Result<peer_response::Body, TransportError>;
@@ -48,7 +48,7 @@ struct State {
     generators: BTreeMap<(StoreId, StoreId, Lane), SplitMix64>,
 }
 
-/// What becomes of a call, there and back. Cuts come on top: they are looked at as time goes by.
+/// The random faults of one call. Partitions are checked separately, while it is in flight.
 struct CallFaults {
     request: MessageFaults,
     answer: MessageFaults,
@@ -60,7 +60,7 @@ struct MessageFaults {
 }
 
 impl Faults {
-    /// A network without faults; `seed` decides what delay and loss will fall on.
+    /// Creates a network without faults. `seed` determines which messages are delayed or lost.
     pub fn new(seed: u64) -> Arc<Faults> {
         let state = State {
             cut: BTreeSet::new(),
@@ -72,17 +72,17 @@ impl Faults {
         Arc::new(Faults { seed, state: Mutex::new(state) })
     }
 
-    /// Nothing passes between `a` and `b`.
+    /// Partitions `a` from `b` in both directions.
     pub fn cut(&self, a: StoreId, b: StoreId) {
         self.state.lock().cut.extend([(a, b), (b, a)]);
     }
 
-    /// Nothing passes from `from` to `to`, requests or answers; the other direction stays as it is.
+    /// Drops requests and responses from `from` to `to`. The other direction is unaffected.
     pub fn cut_one_way(&self, from: StoreId, to: StoreId) {
         self.state.lock().cut.insert((from, to));
     }
 
-    /// Cuts `store` off from each of `all`.
+    /// Partitions `store` from each of `all`.
     pub fn isolate(&self, store: StoreId, all: &[StoreId]) {
         let mut state = self.state.lock();
         for &other in all.iter().filter(|&&other| other != store) {
@@ -90,17 +90,17 @@ impl Faults {
         }
     }
 
-    /// Takes `a`'s and `b`'s cut back, in both directions.
+    /// Heals the partition between `a` and `b` in both directions.
     pub fn mend(&self, a: StoreId, b: StoreId) {
         self.state.lock().cut.retain(|&link| link != (a, b) && link != (b, a));
     }
 
-    /// Takes every cut back. Delay, loss and reordering stay.
+    /// Heals all partitions. Delay, loss and reordering remain.
     pub fn heal(&self) {
         self.state.lock().cut.clear();
     }
 
-    /// Takes everything back.
+    /// Removes all faults.
     pub fn clear(&self) {
         let mut state = self.state.lock();
         state.cut.clear();
@@ -109,34 +109,33 @@ impl Faults {
         state.reorder = false;
     }
 
-    /// Every message, request or answer, takes this much longer.
+    /// Delays every request and response by a duration in this range.
     pub fn delay(&self, each_way: RangeInclusive<Duration>) {
         self.state.lock().delay = each_way;
     }
 
-    /// That many of a hundred messages vanish, requests and answers alike.
+    /// Drops this percentage of requests and responses.
     pub fn loss(&self, percent: u8) {
         self.state.lock().loss_percent = percent.min(100);
     }
 
-    /// Whether delayed requests of one lane may overtake each other.
+    /// Sets whether delayed requests on one lane may overtake each other.
     pub fn reorder(&self, reorder: bool) {
         self.state.lock().reorder = reorder;
     }
 
-    /// Whether the link from `from` to `to` is cut.
+    /// Whether messages from `from` to `to` are blocked.
     pub fn is_cut(&self, from: StoreId, to: StoreId) -> bool {
         self.state.lock().cut.contains(&(from, to))
     }
 
-    /// Draws what becomes of a call.
     fn fate(&self, from: StoreId, to: StoreId, lane: Lane) -> CallFaults {
         let mut state = self.state.lock();
         let State { delay, loss_percent, generators, .. } = &mut *state;
         let generator = generators
             .entry((from, to, lane))
             .or_insert_with(|| SplitMix64::for_lane(self.seed, from, to, lane));
-        // Four draws for every call, so that the nth draws belong to the nth call whatever is on.
+        // Always draw four numbers, so that the nth call gets the same ones whichever faults are on.
         let mut passage = || {
             let (loss, fraction) = (generator.below(100), generator.below(1 << 20));
             let spread = delay.end().saturating_sub(*delay.start());
@@ -156,14 +155,13 @@ pub struct FaultyTransport {
     queues: Mutex<BTreeMap<(StoreId, Lane), Queue>>,
 }
 
-/// The requests of one lane that are on their way: a task hands each to the inner transport when its
-/// time has come.
+/// One lane's delayed requests. A task passes each to the inner transport when it is due.
 struct Queue {
     requests: mpsc::Sender<Delayed>,
     task: AbortHandle,
-    /// When the last one arrives: the next one must not be earlier.
+    /// The arrival time of the last request. The next must not arrive earlier.
     last: Instant,
-    /// How many the task has not handed over yet. At zero a request without delay needs no task.
+    /// Requests that the task has not passed on yet. At zero, an undelayed request skips the queue.
     under_way: Arc<AtomicUsize>,
 }
 
@@ -183,14 +181,14 @@ impl FaultyTransport {
         Arc::new(FaultyTransport { me, inner, faults, queues: Mutex::default() })
     }
 
-    /// Hands a request over at its time, or a little later where an earlier one of its lane is.
+    /// Sends a request when it is due, but not before earlier requests on its lane.
     fn send(&self, mut delayed: Delayed) {
         let reorder = self.faults.state.lock().reorder;
         let at_once = delayed.arrives <= Instant::now();
         let mut queues = self.queues.lock();
         let queue = queues.get(&(delayed.to, delayed.lane));
-        // The count goes down after the inner transport has taken the request, so at zero nothing is
-        // left that this one could overtake; the lock keeps others from overtaking this one.
+        // The count drops only after the inner transport has taken a request, so at zero there is nothing to overtake.
+        // The lock stops later requests from overtaking this one.
         if at_once
             && (reorder || queue.is_none_or(|queue| queue.under_way.load(Ordering::Acquire) == 0))
         {
@@ -198,7 +196,7 @@ impl FaultyTransport {
         }
         let (me, inner, faults) = (self.me, Arc::clone(&self.inner), Arc::clone(&self.faults));
         if reorder {
-            // Not kept anywhere: it ends by itself when the delay is over.
+            // The task is detached. It ends after the delay.
             tokio::spawn(async move { delayed.deliver(me, &inner, &faults).await });
             return;
         }
@@ -218,14 +216,14 @@ impl FaultyTransport {
         delayed.arrives = queue.last;
         queue.under_way.fetch_add(1, Ordering::Relaxed);
         if queue.requests.try_send(delayed).is_err() {
-            // Full: lost, as in a network, and its caller hears nothing.
+            // The queue is full, so drop the request silently, as a network would.
             queue.under_way.fetch_sub(1, Ordering::Relaxed);
         }
     }
 }
 
 impl Delayed {
-    /// Waits for the request's time and hands it over, unless the link was cut meanwhile.
+    /// Sends the request when it is due, unless the link is partitioned by then.
     async fn deliver(self, me: StoreId, inner: &SharedTransport, faults: &Faults) {
         sleep_until(self.arrives).await;
         if !faults.is_cut(me, self.to) {
@@ -235,7 +233,7 @@ impl Delayed {
 
     fn hand_over(self, inner: &SharedTransport) {
         let left = self.deadline.saturating_duration_since(Instant::now());
-        // Its caller may have given the answer up; the request is sent all the same.
+        // The request is sent even if the caller has stopped waiting.
         let _ = self.sent.send(inner.call(self.to, self.lane, self.region, self.request, left));
     }
 }
@@ -261,7 +259,7 @@ impl Transport for FaultyTransport {
         Box::pin(async move {
             let arrival = async {
                 let answer = answer.await.ok()?.await;
-                // An error of the transport below is news as well: over a cut link it would not come.
+                // A partition also hides errors of the inner transport.
                 if fate.answer.lost || faults.is_cut(to, me) {
                     return None;
                 }
@@ -290,13 +288,13 @@ impl Drop for FaultyTransport {
     }
 }
 
-/// SplitMix64: small, seedable from anything, good enough to roll dice.
+/// A small non-cryptographic RNG that accepts any seed.
 struct SplitMix64(u64);
 
 impl SplitMix64 {
     fn for_lane(seed: u64, from: StoreId, to: StoreId, lane: Lane) -> SplitMix64 {
         let number = u64::from(from.get()) << 24 | u64::from(to.get()) << 8 | lane as u64;
-        // One step over the number keeps neighbouring lanes from neighbouring sequences.
+        // Mix the lane number so that adjacent lanes get unrelated sequences.
         SplitMix64(seed ^ SplitMix64(number).next())
     }
 
@@ -308,7 +306,7 @@ impl SplitMix64 {
         mixed ^ (mixed >> 31)
     }
 
-    /// 0 to `bound - 1`. The bias of the remainder is far below what a dice roll needs.
+    /// A number in `0..bound`. The modulo bias is negligible here.
     fn below(&mut self, bound: u64) -> u64 {
         self.next() % bound
     }

@@ -41,14 +41,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::transport::Server;
 
-/// How long either side waits for the other's half of a handshake before it lets go.
+/// The time that each side waits for the other's half of a handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What a stream may hold that its reader has not taken yet. Large enough for 60 ms of a gigabit.
+/// The HTTP/2 flow-control window of a stream. It covers 60 ms at 1 Gbit/s.
 pub const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 
-/// As many stream windows as there are lanes: a lane whose reader stands still then cannot use up
-/// what the others need.
+/// One stream window per lane, so that a stalled lane cannot starve the others.
 pub const CONNECTION_WINDOW_BYTES: u32 = STREAM_WINDOW_BYTES * Lane::ALL.len() as u32;
 
 /// The interval and the timeout of the server's pings, which only free the resources of dead callers.
@@ -61,26 +60,26 @@ const SERVER_KEEP_ALIVE: Duration = Duration::from_secs(30);
 /// number, 20 by default.
 const MAX_PENDING_RESETS: usize = 1 << 16;
 
-/// Room beyond `max_message_bytes` for the frame's own fields, so that the limit is judged in one
-/// place, before sending, and answered in words instead of a broken stream.
+/// Allowance above `max_message_bytes` for the frame's own fields. The limit is thus checked only before sending, and
+/// yields a clear error instead of a broken stream.
 const MESSAGE_SLACK_BYTES: usize = 1024;
 
-/// A longer timeout than this is taken for this: it keeps deadlines representable.
+/// Caps timeouts so that deadlines do not overflow.
 const MAX_WAIT: Duration = Duration::from_secs(3600);
 
 /// Settings of connections between stores.
 #[derive(Clone, Debug)]
 pub struct GrpcOptions {
-    /// For the TCP connection alone; the handshake has [`HANDSHAKE_TIMEOUT`].
+    /// The TCP connect timeout. The handshake has [`HANDSHAKE_TIMEOUT`].
     pub connect_timeout: Duration,
     /// The dialling store sends a ping after this much silence, on an idle connection as well.
     pub keep_alive_interval: Duration,
-    /// A connection whose ping stays unanswered for that long is given up: a silent partition breaks
-    /// it after `keep_alive_interval + keep_alive_timeout`.
+    /// The time to wait for a ping response before closing the connection. A silent partition is detected after
+    /// `keep_alive_interval + keep_alive_timeout`.
     pub keep_alive_timeout: Duration,
     /// The largest encoded request or answer.
     pub max_message_bytes: usize,
-    /// Unanswered requests per lane, here and at the receiver.
+    /// The maximum number of unanswered requests per lane, at both sender and receiver.
     pub max_in_flight: usize,
     /// Whether a caller needs the certificate of the store that it claims to be.
     pub require_certificate: bool,
@@ -138,7 +137,7 @@ impl GrpcTransport {
         GrpcTransport::with_dial(me, handshake, options, Arc::new(Tcp))
     }
 
-    /// As [`GrpcTransport::new`], with another way to make connections than TCP.
+    /// Like [`GrpcTransport::new`], with a custom dialer.
     pub fn with_dial(
         me: StoreId,
         handshake: Arc<dyn Handshake>,
@@ -161,7 +160,7 @@ impl GrpcTransport {
         }
     }
 
-    /// The line for a lane, made when it is first used. `None` after a shutdown.
+    /// Returns a lane's client, creating it on first use. `None` after shutdown.
     fn line(&self, to: StoreId, lane: Lane) -> Option<Arc<LaneClient>> {
         {
             let routes = self.routes.read();
@@ -188,10 +187,10 @@ impl GrpcTransport {
 }
 
 impl Transport for GrpcTransport {
-    /// Must be called within a tokio runtime: the first call to a store spawns what dials it.
+    /// Must be called within a tokio runtime, because the first call to a store spawns a task.
     ///
-    /// A handshake that failed, on either side, is `Unreachable` with the reason in its text. A
-    /// request over `max_message_bytes` is `Refused` and was not sent.
+    /// A handshake failure on either side yields `Unreachable`, with the reason in its text. A request over
+    /// `max_message_bytes` yields `Refused` and is not sent.
     fn call(
         &self,
         to: StoreId,

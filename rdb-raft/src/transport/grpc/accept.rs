@@ -29,11 +29,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::transport::server::Connected;
 
-/// What every HTTP/2 connection begins with (RFC 9113, section 3.4).
+/// The HTTP/2 connection preface (RFC 9113, section 3.4).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// What a caller hears that speaks another protocol: an answer in HTTP/1.1, since most who come here by
-/// mistake are browsers and curl.
+/// The reply to any other protocol. It is HTTP/1.1 because most such callers are browsers or curl.
 const OTHER_PROTOCOL: &[u8] = b"HTTP/1.1 400 Bad Request\r\n\
 content-type: text/plain; charset=utf-8\r\n\
 connection: close\r\n\
@@ -41,11 +40,10 @@ connection: close\r\n\
 This is FlareDB's gRPC port: it speaks HTTP/2, and what arrived is something else.\n\
 Use a gRPC client or `flaredb --endpoints HOST:PORT` here; probes and metrics are on the port of --http-addr.\n";
 
-/// How long accepting rests after an error. Most often there are no file descriptors left, and
-/// trying again at once would only burn the processor.
+/// The pause after an accept error. The usual cause is a lack of file descriptors, and an immediate retry would spin.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
-/// How often the log says that there are too many connections, or strange ones.
+/// The minimum interval between log messages about the connection limit or wrong protocols.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A source of incoming connections.
@@ -53,10 +51,10 @@ pub trait Listen: Send + Unpin + 'static {
     /// A connection.
     type Io: AsyncRead + AsyncWrite + Send + Unpin + 'static;
 
-    /// The next connection and the address of its caller, set up so that small answers leave at once.
+    /// Accepts the next connection, with Nagle's algorithm off, and returns the caller's address.
     ///
     /// # Errors
-    /// None can be accepted at the moment.
+    /// No connection can be accepted at the moment.
     fn poll_accept(
         &mut self,
         context: &mut Context<'_>,
@@ -71,8 +69,7 @@ impl Listen for TcpListener {
         context: &mut Context<'_>,
     ) -> Poll<io::Result<(TcpStream, SocketAddr)>> {
         let (stream, from) = ready!(TcpListener::poll_accept(self, context))?;
-        // An answer is not worth less for being small. A socket that is gone already fails to be
-        // set, and says so when it is read.
+        // This fails on a socket that is already closed, which the first read reports.
         let _ = stream.set_nodelay(true);
         Poll::Ready(Ok((stream, from)))
     }
@@ -88,7 +85,7 @@ pub struct Incoming<L = TcpListener> {
     said_strange: Arc<Mutex<Option<Instant>>>,
 }
 
-/// Whether it is time to say something again.
+/// Rate-limits a log message: returns whether it is due, and if so records the time.
 fn is_due(said: &mut Option<Instant>) -> bool {
     let due = said.is_none_or(|said| said.elapsed() >= WARNING_INTERVAL);
     if due {
@@ -98,7 +95,7 @@ fn is_due(said: &mut Option<Instant>) -> bool {
 }
 
 impl<L: Listen> Incoming<L> {
-    /// Accepts from `listener` what has a place.
+    /// Accepts connections from `listener` while permits are available.
     pub fn new(listener: L, places: Arc<Permits>) -> Incoming<L> {
         Incoming {
             listener,
@@ -116,7 +113,7 @@ impl<L: Listen> Incoming<L> {
         Incoming { tls, ..self }
     }
 
-    /// Says, but not for each connection, that clients find no place.
+    /// Logs a rate-limited warning that the client limit is reached.
     fn say_full(&mut self, from: SocketAddr) {
         if !is_due(&mut self.said) {
             return;
@@ -176,12 +173,11 @@ impl<L: Listen> Stream for Incoming<L> {
 pub struct Accepted<I = TcpStream> {
     stream: rdb_tls::Stream<I>,
     from: SocketAddr,
-    /// Bytes of the preface that have come.
+    /// The number of preface bytes received.
     preface_bytes: usize,
-    /// What HTTP/2 would have said before it heard anything: kept back until the preface is there, or
-    /// the words for another protocol would stand behind it.
+    /// HTTP/2 output held back until the preface arrives. Otherwise it would precede the reply to another protocol.
     kept_back: BytesMut,
-    /// Until it may stay.
+    /// Closes the connection when it fires. `None` once the connection may stay.
     patience: Option<Pin<Box<Sleep>>>,
     place: Arc<Permit>,
     said_strange: Arc<Mutex<Option<Instant>>>,
@@ -198,7 +194,7 @@ impl<I> Accepted<I> {
 }
 
 impl<I: AsyncRead + AsyncWrite + Unpin> Accepted<I> {
-    /// Sends what was kept back.
+    /// Flushes the output that was held back.
     fn poll_release(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.kept_back.is_empty() {
             let stream = Pin::new(&mut self.stream);
@@ -210,7 +206,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Accepted<I> {
 }
 
 impl<I: AsyncRead + AsyncWrite + Unpin> Accepted<I> {
-    /// Compares what came with what is still to come of the preface.
+    /// Checks `bytes` against the rest of the preface.
     fn check_preface(&mut self, context: &mut Context<'_>, bytes: &[u8]) -> io::Result<()> {
         let wanted = &PREFACE[self.preface_bytes..];
         let compared = bytes.len().min(wanted.len());
@@ -218,9 +214,9 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Accepted<I> {
             self.preface_bytes += compared;
             return Ok(());
         }
-        // As much as the socket takes at once, which is all of it unless the caller reads nothing.
+        // One write suffices unless the caller is not reading.
         let _ = Pin::new(&mut self.stream).poll_write(context, OTHER_PROTOCOL);
-        // A socket that is closed with bytes unread takes the answer back.
+        // Closing a socket with unread bytes resets it, which would discard the reply.
         let mut rest = [0; 4096];
         for _ in 0..16 {
             let mut rest = ReadBuf::new(&mut rest);
@@ -245,7 +241,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Accepted<I> {
 
 impl<I> Drop for Accepted<I> {
     fn drop(&mut self) {
-        // Requests that are still worked on may hold the place, too; the connection is what counts.
+        // Running requests may still reference the permit, but it is released with the connection.
         self.place.give_back();
     }
 }

@@ -13,10 +13,9 @@ use std::collections::{HashMap, VecDeque};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// What a call brings.
 pub(super) type Answer = Result<peer_response::Body, TransportError>;
 
-/// The calls under way.
+/// The calls in flight.
 pub(super) struct Calls {
     next_id: u64,
     queue: VecDeque<Queued>,
@@ -31,24 +30,23 @@ struct Queued {
 
 /// A call that has no answer yet.
 pub(super) struct Waiting {
-    /// `None`: the caller gave the answer up before the request was taken.
+    /// `None` if the caller stopped waiting before the request was taken.
     pub(super) answer: Option<oneshot::Sender<Answer>>,
-    /// Whether the request may have left.
+    /// Whether the request may have been sent.
     pub(super) taken: bool,
 }
 
 impl Calls {
     pub(super) fn new() -> Calls {
-        // 0 is Hello's.
+        // Id 0 is reserved for `Hello`.
         Calls { next_id: 1, queue: VecDeque::new(), waiting: HashMap::new() }
     }
 
-    /// How many there are.
     pub(super) fn len(&self) -> usize {
         self.waiting.len()
     }
 
-    /// Puts a request behind all others, under an id of its own.
+    /// Queues a request under a new id.
     pub(super) fn enter(
         &mut self,
         mut request: PeerRequest,
@@ -63,12 +61,12 @@ impl Calls {
         (id, receiver)
     }
 
-    /// The next request to send, which says how long its caller waits from `now` on.
+    /// Takes the next request to send, and sets its timeout to the time left at `now`.
     pub(super) fn take(&mut self, now: Instant) -> Option<PeerRequest> {
         let Queued { id, deadline, mut request } = self.queue.pop_front()?;
         match self.waiting.get_mut(&id) {
             Some(waiting) if waiting.answer.is_some() => waiting.taken = true,
-            // Its caller gave the answer up: sent all the same, and forgotten.
+            // The caller stopped waiting. Send the request, but stop tracking it.
             _ => drop(self.waiting.remove(&id)),
         }
         let left = deadline.saturating_duration_since(now);
@@ -76,8 +74,8 @@ impl Calls {
         Some(request)
     }
 
-    /// Whom an answer is for. `None`: nobody waits for it any more, or its request has not left, which
-    /// is the other store's mistake.
+    /// Removes a call and returns its response channel. `None` if the caller stopped waiting, or if the request was
+    /// never sent, which is a bug in the remote store.
     pub(super) fn answered(&mut self, id: u64) -> Option<oneshot::Sender<Answer>> {
         if !self.waiting.get(&id)?.taken {
             return None;
@@ -85,7 +83,7 @@ impl Calls {
         self.waiting.remove(&id)?.answer
     }
 
-    /// Forgets a call, and its request if that has not left. `true`: it may have.
+    /// Cancels a call, and its request if still queued. Returns whether it may have been sent.
     pub(super) fn give_up(&mut self, id: u64) -> bool {
         self.waiting.remove(&id);
         match self.queue.binary_search_by_key(&id, |queued| queued.id) {
@@ -97,7 +95,7 @@ impl Calls {
         }
     }
 
-    /// Forgets a call's caller, but sends the request if it has not left.
+    /// Detaches a call's caller. A queued request is still sent.
     pub(super) fn abandon(&mut self, id: u64) {
         let Some(waiting) = self.waiting.get_mut(&id) else {
             return;
@@ -109,7 +107,7 @@ impl Calls {
         }
     }
 
-    /// Hands out everything, in the order in which it was entered, and is empty.
+    /// Removes and returns all calls, oldest first.
     pub(super) fn drain(&mut self) -> Vec<Waiting> {
         self.queue.clear();
         let mut waiting: Vec<_> = self.waiting.drain().collect();

@@ -14,16 +14,16 @@ use tonic::transport::{Channel, Endpoint, Uri};
 
 /// Makes connections to stores.
 pub trait Dial: Send + Sync + 'static {
-    /// A channel that dials its endpoint when it is first used, and again whenever the connection is gone.
+    /// Returns a channel that connects on first use and reconnects when needed.
     fn channel(&self, endpoint: &Endpoint) -> Channel;
 
-    /// Like [`Dial::channel`], where only one store may be at the other end.
+    /// Like [`Dial::channel`], but the remote end must be the given store.
     fn channel_to(&self, _store: StoreId, endpoint: &Endpoint) -> Channel {
         self.channel(endpoint)
     }
 }
 
-/// TCP, names resolved by the system.
+/// Plain TCP, using the system resolver.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Tcp;
 

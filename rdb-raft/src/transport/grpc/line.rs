@@ -50,11 +50,11 @@ struct State {
     phase: Phase,
     attempt: u64,
     calls: Calls,
-    /// Attempts in a row on which nobody answered, or one of the two refused.
+    /// Consecutive attempts that got no response or were rejected by either side.
     failures: u32,
     /// Why the last stream ended.
     why: String,
-    /// Wakes the outbound half once there is something to take.
+    /// Wakes the outbound half when a request is queued.
     outbound: Option<Waker>,
     task: Option<AbortHandle>,
 }
@@ -63,13 +63,13 @@ struct State {
 enum Phase {
     /// No stream yet: the next call opens one.
     Idle,
-    /// Dialling and shaking hands. Calls wait.
+    /// Connecting or in the handshake. Calls wait.
     Opening,
-    /// Requests leave.
+    /// Requests are being sent.
     Open,
-    /// The stream ended. Calls fail at once until then; the first one after opens the next stream.
+    /// The stream ended. Calls fail immediately until `until`, and the next one reconnects.
     Backoff { until: Instant },
-    /// Shut down, for good.
+    /// Shut down permanently.
     Shut,
 }
 
@@ -100,21 +100,21 @@ impl LaneClient {
             Ok(entered) => entered,
             Err(error) => return Box::pin(std::future::ready(Err(error))),
         };
-        // Made before the future is first polled: a call that is dropped at once is given up, too.
+        // Created outside the future, so that its `Drop` runs even if the future is never polled.
         let mut call = Call { line: self, id, open: true };
         Box::pin(async move {
             let outcome = timeout_at(deadline, answer).await;
             call.open = false;
             match outcome {
                 Ok(Ok(answer)) => answer,
-                // Nothing drops a sender without an answer; were it so, the request may have left.
+                // Senders are never dropped unanswered. If one were, the request may have been sent.
                 Ok(Err(_dropped)) => Err(call.line.no_answer("the call was dropped")),
                 Err(_elapsed) => Err(call.line.time_out(call.id, timeout)),
             }
         })
     }
 
-    /// Takes a request in, or says why not.
+    /// Queues a request, and opens a stream if needed.
     fn enter(
         self: &Arc<LaneClient>,
         region: RegionId,
@@ -163,7 +163,7 @@ impl LaneClient {
         Ok(entered)
     }
 
-    /// One stream, from dialling to its end.
+    /// Runs one stream until it ends.
     async fn run(self: Arc<LaneClient>, attempt: u64) {
         let outbound = Outbound { line: Arc::clone(&self), attempt };
         let mut answers = match self.link.open(outbound).await {
@@ -181,7 +181,7 @@ impl LaneClient {
         self.broken(attempt, &NoStream::Broken(why));
     }
 
-    /// The handshake is done: lets the requests go.
+    /// Starts sending requests after the handshake.
     fn opened(&self, attempt: u64) {
         let outbound = {
             let mut state = self.state.lock();
@@ -198,7 +198,7 @@ impl LaneClient {
         }
     }
 
-    /// The next request to send, once there is one. `Ready(None)`: this stream is over.
+    /// Polls for the next request to send. `Ready(None)` ends the stream.
     fn next(&self, attempt: u64, context: &Context<'_>) -> Poll<Option<PeerRequest>> {
         let mut state = self.state.lock();
         if state.attempt != attempt || !matches!(state.phase, Phase::Opening | Phase::Open) {
@@ -216,7 +216,7 @@ impl LaneClient {
         Poll::Pending
     }
 
-    /// Routes an answer. One that nobody waits for any more is dropped.
+    /// Routes a response to its caller, or drops it if the caller is gone.
     fn answered(&self, attempt: u64, answer: PeerResponse) {
         let sender = {
             let mut state = self.state.lock();
@@ -226,7 +226,7 @@ impl LaneClient {
             state.calls.answered(answer.id)
         };
         let Some(sender) = sender else { return };
-        // The receiver may be gone: its caller has stopped waiting in this moment.
+        // The caller may just have stopped waiting.
         let _ = sender.send(match answer.body {
             Some(peer_response::Body::Error(error)) => {
                 Err(TransportError::Refused(Error::from_wire(error)))
@@ -236,7 +236,7 @@ impl LaneClient {
         });
     }
 
-    /// The stream is gone: settles all that waits, and rests.
+    /// Fails all pending calls and starts the backoff.
     fn broken(&self, attempt: u64, no_stream: &NoStream) {
         let why = no_stream.why();
         let (waiting, outbound, was_open, failures) = {
@@ -246,7 +246,7 @@ impl LaneClient {
             }
             let was_open = state.phase == Phase::Open;
             match no_stream {
-                // It answered: whoever waits for it should hear soon when it is ready.
+                // The store responded, so retry soon to notice when it is ready.
                 NoStream::NotYet(_) => state.failures = 0,
                 _ if was_open => {}
                 _ => state.failures = state.failures.saturating_add(1),
@@ -256,7 +256,7 @@ impl LaneClient {
             let (waiting, outbound, _this_task) = state.end();
             (waiting, outbound, was_open, state.failures)
         };
-        // Once for each change; the attempts that follow are routine.
+        // Log each state change once. Retries are logged at debug level.
         match no_stream {
             _ if !was_open && failures > 1 => {
                 tracing::debug!(store = %self.link.to, lane = ?self.lane, why, failures, "still not connected");
@@ -274,7 +274,7 @@ impl LaneClient {
         self.settle(waiting, outbound, why);
     }
 
-    /// Ends the stream for good, and its task with it.
+    /// Permanently closes the stream and aborts its task.
     pub(super) fn shut(&self) {
         let (waiting, outbound, task) = {
             let mut state = self.state.lock();
@@ -288,7 +288,7 @@ impl LaneClient {
         self.settle(waiting, outbound, "this store is shutting down");
     }
 
-    /// Tells every caller, and lets the outbound half see that it is over.
+    /// Fails every call, and wakes the outbound half so that it ends.
     fn settle(&self, waiting: Vec<Waiting>, outbound: Option<Waker>, why: &str) {
         for Waiting { answer, taken } in waiting {
             if let Some(sender) = answer {
@@ -320,15 +320,15 @@ impl LaneClient {
 }
 
 impl State {
-    /// Ends the current attempt: hands out all that waited, whom to wake, and the task.
+    /// Ends the current attempt. Returns its pending calls, its waker and its task.
     fn end(&mut self) -> (Vec<Waiting>, Option<Waker>, Option<AbortHandle>) {
         self.attempt += 1;
         (self.calls.drain(), self.outbound.take(), self.task.take())
     }
 }
 
-/// A call under way. Dropped before its answer came, it gives the answer up, not the request; but entries of a log, which are
-/// sent again from wherever the other store is, are taken back, or a slow link would be full of copies.
+/// A call in flight. Dropping it discards the response, but the request is still sent. Queued appends are the
+/// exception: Raft resends from the follower's position, so duplicates would saturate a slow link.
 struct Call {
     line: Arc<LaneClient>,
     id: u64,
@@ -348,7 +348,7 @@ impl Drop for Call {
     }
 }
 
-/// The sending half of one stream, which tonic polls whenever HTTP/2 has room.
+/// The sending half of one stream. Tonic polls it whenever HTTP/2 has capacity.
 struct Outbound {
     line: Arc<LaneClient>,
     attempt: u64,
@@ -362,8 +362,8 @@ impl Stream for Outbound {
     }
 }
 
-/// 20 ms doubling to 500 ms, somewhere in the upper half of it: stores that lost a peer in the same
-/// moment do not come back in the same moment.
+/// Exponential backoff from 20 ms to 500 ms, jittered over the upper half so that stores do not reconnect
+/// simultaneously.
 fn back_off(failures: u32) -> Duration {
     let full = BACK_OFF_MIN.saturating_mul(1 << failures.min(8)).min(BACK_OFF_MAX);
     full / 2 + (full / 2).mul_f64(tasks::random().random())

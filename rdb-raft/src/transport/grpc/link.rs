@@ -20,23 +20,22 @@ use tonic::{Status, Streaming};
 /// Why there is no stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum NoStream {
-    /// One of the two stores does not accept the other: trying again alone changes nothing.
+    /// One store rejects the other. Retrying alone will not help.
     Refused(String),
-    /// The other is there, and one of the two has no more to say yet. Worth trying again soon.
+    /// The remote store is reachable, but one side is not ready. Retry soon.
     NotYet(String),
     /// There is no connection, or it ended before the handshake did.
     Broken(String),
 }
 
 impl NoStream {
-    /// In words.
     pub(super) fn why(&self) -> &str {
         match self {
             NoStream::Refused(why) | NoStream::NotYet(why) | NoStream::Broken(why) => why,
         }
     }
 
-    /// A handshake that one side ended with an error. What passes by itself is no refusal.
+    /// Classifies a handshake error. A transient one is not a rejection.
     fn judged(by: &str, error: &Error) -> NoStream {
         let why = format!("{by}: {error}");
         if error.is_passing() { NoStream::NotYet(why) } else { NoStream::Refused(why) }
@@ -47,13 +46,13 @@ impl NoStream {
     }
 }
 
-/// What the lanes to one store share.
+/// State shared by all lanes to one store.
 pub(super) struct Link {
     pub(super) to: StoreId,
     pub(super) options: GrpcOptions,
     handshake: Arc<dyn Handshake>,
     dial: Arc<dyn Dial>,
-    /// The connection, and the address that it is for.
+    /// The connection and its address.
     channel: Mutex<Option<(String, Channel)>>,
 }
 
@@ -67,8 +66,8 @@ impl Link {
         Arc::new(Link { to, options, handshake, dial, channel: Mutex::new(None) })
     }
 
-    /// Dials where necessary, says Hello and judges the reply, within the time for both. `requests`
-    /// follow Hello on the stream. The error says why there is none.
+    /// Connects if necessary, sends `Hello` and verifies the reply, within the sum of both timeouts. `requests` follow
+    /// `Hello` on the stream.
     pub(super) async fn open(
         &self,
         requests: impl Stream<Item = PeerRequest> + Send + 'static,
@@ -123,8 +122,8 @@ impl Link {
         }
     }
 
-    /// A client on the connection to where the store is now; a new connection if it has moved. The
-    /// channel dials when it is first used, and again whenever its connection is gone.
+    /// Returns a client for the store's current address, with a new channel if the address changed. The channel
+    /// connects on first use and reconnects when needed.
     fn client(&self) -> Result<(PeerClient<Channel>, String), String> {
         let Some(address) = self.handshake.address_of(self.to) else {
             return Err("it is not a member of the cluster, its address is unknown".to_owned());
@@ -161,13 +160,13 @@ impl Link {
         Ok(self.dial.channel_to(self.to, &endpoint))
     }
 
-    /// Lets the connection go; it ends with the last stream on it.
+    /// Releases the connection, which closes with its last stream.
     pub(super) fn hang_up(&self) {
         *self.channel.lock() = None;
     }
 }
 
-/// A status in words, with the cause at the bottom of it. "transport error" only says that there is one.
+/// Formats a status with its chain of causes, omitting tonic's uninformative "transport error".
 pub fn explain(status: &Status) -> String {
     let mut text = status.message().to_owned();
     let mut cause = std::error::Error::source(status);
@@ -201,7 +200,7 @@ mod tests {
 
     #[test]
     fn a_broken_connection_is_explained_by_its_cause_alone() {
-        /// As tonic's, which has a cause and says nothing of it.
+        /// Mimics tonic's error, whose message omits its cause.
         #[derive(Debug, thiserror::Error)]
         #[error("transport error")]
         struct Opaque(#[source] std::io::Error);

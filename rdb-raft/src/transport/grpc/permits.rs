@@ -16,20 +16,20 @@ use rdb_tls::Origin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-/// Connections beyond those of clients that may show that they are a store's. Larger than any cluster that
-/// restarts at once, because clients who find no place stand here, too, until their time is over.
+/// Connections admitted above the client limit so that stores can identify themselves. It exceeds any cluster's size
+/// because excess clients also hold these permits until they time out.
 pub const PROBATION: usize = 64;
 
 /// How a connection is counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// A client's, or nobody's yet.
+    /// A client, or a caller that is not yet identified.
     Client,
     /// Over the client limit. It is served no data, and is closed soon unless it becomes another kind.
     Probation,
     /// Over the client limit, and served no data. It stays open while it makes administrative calls.
     Admin,
-    /// Another store's.
+    /// Another store.
     Store,
 }
 
@@ -64,12 +64,12 @@ impl Permits {
     /// The connections reserved for administration, in addition to those of clients.
     pub const ADMIN: usize = 16;
 
-    /// With places for so many clients.
+    /// Creates permits for `max_clients` clients.
     pub fn new(max_clients: usize) -> Arc<Permits> {
         Arc::new(Permits { max_clients, counts: Mutex::default(), refused: AtomicU64::new(0) })
     }
 
-    /// How many clients may be connected.
+    /// The client connection limit.
     pub fn max_clients(&self) -> usize {
         self.max_clients
     }
@@ -79,8 +79,8 @@ impl Permits {
         *self.counts.lock().of(kind)
     }
 
-    /// Connections for which no client's place was left, since the start. A store's that then came in
-    /// from probation is not among them.
+    /// The number of connections rejected at the client limit since startup. Stores admitted through probation do not
+    /// count.
     pub fn refused(&self) -> u64 {
         self.refused.load(Ordering::Relaxed)
     }
@@ -96,7 +96,7 @@ impl Permits {
         self.take().map(Admitted).filter(|it| it.0.kind() == Kind::Client)
     }
 
-    /// A place for a connection that was just accepted; `None`: not even on probation.
+    /// Takes a permit for a new connection. `None` if probation is full too.
     pub(super) fn take(self: &Arc<Permits>) -> Option<Arc<Permit>> {
         let mut counts = self.counts.lock();
         let kind = if counts.clients < self.max_clients {
@@ -123,7 +123,7 @@ impl Permits {
 #[derive(Debug)]
 pub struct Permit {
     places: Arc<Permits>,
-    /// `None`: the connection is gone, whoever still looks at its place.
+    /// `None` once the connection has closed.
     kind: Mutex<Option<Kind>>,
     pub(super) origin: OnceLock<Arc<Origin>>,
     admin_calls: AtomicUsize,
@@ -147,12 +147,12 @@ impl Permit {
         self.origin.get()
     }
 
-    /// What the connection is now; one that is gone is nobody's.
+    /// The connection's current kind. A closed connection reports `Client`.
     pub fn kind(&self) -> Kind {
         self.kind.lock().unwrap_or(Kind::Client)
     }
 
-    /// How many clients may be connected to the store.
+    /// The store's client connection limit.
     pub fn max_clients(&self) -> usize {
         self.places.max_clients
     }
@@ -187,7 +187,7 @@ impl Permit {
         (self.was_used.swap(false, Ordering::SeqCst) || is_in_use) && self.kind() == Kind::Admin
     }
 
-    /// It is another store's: its place is free for a client again.
+    /// Counts the connection as a store's, which frees its previous permit.
     pub(crate) fn is_a_store(&self) {
         let mut kind = self.kind.lock();
         if let Some(before) = *kind {
@@ -198,7 +198,7 @@ impl Permit {
         }
     }
 
-    /// The connection is gone.
+    /// Releases the permit when the connection closes.
     pub(super) fn give_back(&self) {
         let Some(kind) = self.kind.lock().take() else {
             return;
@@ -227,7 +227,7 @@ mod tests {
         late.is_a_store();
         late.is_a_store();
         assert_eq!((late.kind(), counts(&places)), (Kind::Store, [2, 0, 1]));
-        // A store that came early leaves its place to a client.
+        // A store that held a client permit frees it.
         clients[0].is_a_store();
         assert_eq!(places.take().unwrap().kind(), Kind::Client);
         assert_eq!(counts(&places), [2, 0, 2]);

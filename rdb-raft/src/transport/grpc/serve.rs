@@ -56,7 +56,7 @@ impl PeerService {
         })
     }
 
-    /// What a tonic server adds, with the size limits set.
+    /// The tonic service, with message size limits set.
     pub fn server(self: &Arc<PeerService>) -> PeerServer<PeerService> {
         let max_bytes = self.max_message_bytes.saturating_add(MESSAGE_SLACK_BYTES);
         PeerServer::from_arc(Arc::clone(self))
@@ -64,13 +64,13 @@ impl PeerService {
             .max_encoding_message_size(max_bytes)
     }
 
-    /// Ends every stream, and refuses new ones. A graceful shutdown of the server waits for its
-    /// streams; these never end by themselves.
+    /// Ends every stream and rejects new ones. Graceful server shutdown waits for streams, and these never end on their
+    /// own.
     pub fn close(&self) {
         self.closed.cancel();
     }
 
-    /// Judges the caller by its Hello.
+    /// Verifies the caller's `Hello` and certificate.
     fn accept(&self, hello: &Hello, certified: Option<u16>) -> Result<(StoreId, Greeting), Error> {
         let claimed = hello.from.as_ref().map_or(0, |member| member.store_id);
         let Some(from) = StoreId::new(u64::from(claimed)) else {
@@ -136,7 +136,7 @@ impl Peer for PeerService {
         let Some(from) = accepted else {
             return Ok(Response::new(futures::stream::iter([Ok(first)]).boxed()));
         };
-        // From here on the connection takes no client's place. Where it came by another way, it has none.
+        // The connection no longer counts as a client. It has no permit if it bypassed `Incoming`.
         if let Some(place) = place {
             place.is_a_store();
         }
@@ -155,18 +155,18 @@ impl Peer for PeerService {
     }
 }
 
-/// One accepted stream, as the stream of its answers: being polled for answers, it reads requests.
+/// The response stream of one accepted stream. Polling it also reads requests.
 struct InboundStream {
     from: StoreId,
     requests: Streaming<PeerRequest>,
     handler: Arc<dyn PeerHandler>,
     max_in_flight: usize,
     max_message_bytes: usize,
-    /// `None`: not answered in time. Its caller has stopped waiting and takes the outcome for unknown;
-    /// a refusal that overtakes its timeout by a moment would say something else.
+    /// A future yields `None` on timeout. The caller then treats the outcome as unknown, and an error that arrived just
+    /// before its own timeout would contradict that.
     running: FuturesUnordered<BoxFuture<'static, Option<PeerResponse>>>,
     first: Option<PeerResponse>,
-    /// Set once the caller sends no more: what the stream ends with when all is answered.
+    /// Set when the caller stops sending. The stream ends with it once all requests are answered.
     end: Option<Result<(), Status>>,
     closed: Pin<Box<WaitForCancellationFutureOwned>>,
 }
@@ -180,7 +180,7 @@ impl Stream for InboundStream {
             return Poll::Ready(Some(Ok(first)));
         }
         if this.closed.as_mut().poll(context).is_ready() {
-            // Once: the encoder ends the stream with the first error.
+            // Returned only once, because the encoder ends the stream at the first error.
             return Poll::Ready(Some(Err(shutting_down())));
         }
         loop {
@@ -194,7 +194,7 @@ impl Stream for InboundStream {
             }
             return match ready!(this.running.poll_next_unpin(context)) {
                 Some(Some(answer)) => Poll::Ready(Some(Ok(answer))),
-                Some(None) => continue, // a place has become free
+                Some(None) => continue, // a slot was freed
                 None => match &mut this.end {
                     None => Poll::Pending,
                     Some(end) => Poll::Ready(std::mem::replace(end, Ok(())).err().map(Err)),
@@ -205,7 +205,7 @@ impl Stream for InboundStream {
 }
 
 impl InboundStream {
-    /// Hands a request over, in the order of the stream, and keeps what will be its answer.
+    /// Passes a request to the handler in stream order, and tracks its response future.
     fn start(&mut self, request: PeerRequest) {
         let PeerRequest { id, region_id, timeout_ms, body } = request;
         let body = match body {
@@ -240,7 +240,7 @@ fn respond(id: u64, answer: Result<peer_response::Body, Error>, max_bytes: usize
     if size_bytes <= max_bytes {
         return response;
     }
-    // What was asked for is done by now.
+    // The request has already been executed.
     let error = Error::over_limit("answer", max_bytes as u64, size_bytes as u64);
     let error = error.outcome(Outcome::Unknown);
     PeerResponse { id, body: Some(peer_response::Body::Error(error.to_wire())) }
