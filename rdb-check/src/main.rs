@@ -49,7 +49,7 @@ fn main() -> ExitCode {
     match judge_files(&files, expect, explain) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
-        // Whoever read our output has seen enough, or cannot be told anything.
+        // The output is closed or unwritable, so there is nowhere to report the error.
         Err(_) => ExitCode::FAILURE,
     }
 }

@@ -19,7 +19,7 @@ pub struct Recorder {
 
 struct Shared {
     clock_ns: Box<dyn Fn() -> u64 + Send + Sync>,
-    // One lock: a call holds it for a push, while the call itself takes a network round trip.
+    // One lock suffices: it is held for a push, whereas a call takes a network round trip.
     log: Mutex<Log>,
 }
 
@@ -29,8 +29,7 @@ struct Log {
     last_ns: u64,
 }
 
-/// Stands for one call under way. Give it back to [`Recorder::complete`]; dropping it means that
-/// nobody knows how the call ended.
+/// A call in flight. Pass it to [`Recorder::complete`]; dropping it leaves the outcome unknown.
 #[derive(Debug)]
 #[must_use = "a token that is dropped records the call's outcome as unknown"]
 pub struct Token {
@@ -38,19 +37,19 @@ pub struct Token {
 }
 
 impl Recorder {
-    /// A recorder whose times are nanoseconds since now.
+    /// Creates a recorder whose times are nanoseconds since its creation.
     pub fn new() -> Self {
         let start = Instant::now();
         Self::with_clock(move || u64::try_from(start.elapsed().as_nanos()).unwrap_or(u64::MAX))
     }
 
-    /// A recorder on another clock, which must be monotonic and in nanoseconds.
+    /// Creates a recorder with a custom clock, which must be monotonic and in nanoseconds.
     pub fn with_clock(clock_ns: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
         let shared = Shared { clock_ns: Box::new(clock_ns), log: Mutex::default() };
         Self { shared: Arc::new(shared) }
     }
 
-    /// Records that `process` is about to call. Call it before anything is sent.
+    /// Records an invocation by `process`. Call this before sending the request.
     pub fn invoke(&self, process: u64, key: u64, op: Op) -> Token {
         self.with_log(|log, invoked_ns| {
             let outcome = Outcome::Unknown;
@@ -59,10 +58,9 @@ impl Recorder {
         })
     }
 
-    /// Records how a call ended. Call it after the answer arrived.
+    /// Records a call's outcome. Call this after receiving the response.
     ///
-    /// The token must come from this recorder or a clone of it; one of another recorder completes
-    /// the wrong call, or none.
+    /// The token must come from this recorder or a clone. Another recorder's token completes the wrong call, or none.
     pub fn complete(&self, token: Token, outcome: Outcome) {
         self.with_log(|log, returned_ns| {
             if let Some(call) = log.calls.get_mut(token.index) {
@@ -72,13 +70,12 @@ impl Recorder {
         });
     }
 
-    /// The history so far, in the order of invocation. Calls still under way are
-    /// [`Outcome::Unknown`].
+    /// The history so far, in invocation order. Calls in flight are [`Outcome::Unknown`].
     pub fn calls(&self) -> Vec<Call> {
         self.lock().calls.clone()
     }
 
-    /// [`Self::calls`] for one who is done recording; without a copy if this is the last clone.
+    /// Like [`Self::calls`], but avoids the copy if this is the last clone.
     pub fn into_calls(self) -> Vec<Call> {
         match Arc::try_unwrap(self.shared) {
             Ok(shared) => shared.log.into_inner().unwrap_or_else(PoisonError::into_inner).calls,
@@ -86,7 +83,7 @@ impl Recorder {
         }
     }
 
-    /// How many calls were invoked.
+    /// The number of calls invoked.
     pub fn len(&self) -> usize {
         self.lock().calls.len()
     }
@@ -98,14 +95,14 @@ impl Recorder {
 
     fn with_log<T>(&self, change: impl FnOnce(&mut Log, u64) -> T) -> T {
         let mut log = self.lock();
-        // Read the clock under the lock: times then go up in the order of the list.
+        // Read the clock under the lock, so that times increase in list order.
         log.last_ns = (self.shared.clock_ns)().max(log.last_ns.saturating_add(1));
         let now_ns = log.last_ns;
         change(&mut log, now_ns)
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Log> {
-        // A panic can only come from the clock, before anything was changed: the log is whole.
+        // Only the clock can panic, and it runs before any change, so a poisoned log is intact.
         self.shared.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

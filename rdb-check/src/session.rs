@@ -7,13 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// What one call told its session.
+/// The result of one call, as its session observed it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Event {
-    /// A write of its own was acknowledged with this version.
+    /// The session's write was acknowledged with this version.
     Wrote(u64),
-    /// A delete of its own was acknowledged with this version; `None`: its outcome is unknown, or
-    /// its version. Recorded also when unknown, as it explains why a key is absent.
+    /// The session's delete was acknowledged with this version. `None` if the outcome or version is unknown. Such
+    /// deletes are recorded too, because they can explain an absent key.
     Deleted(Option<u64>),
     /// A read found this version.
     Found(u64),
@@ -21,36 +21,35 @@ pub enum Event {
     Absent,
 }
 
-/// An event, with where it happened.
+/// An event with its session and key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Seen {
-    /// Which session.
+    /// The session id.
     pub session: u64,
-    /// Which key.
+    /// The key id.
     pub key: u64,
-    /// What it was told.
+    /// The observed result.
     pub event: Event,
 }
 
-/// A session went back.
+/// A read that returned older state than its session had already observed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Violation {
-    /// Where in the list of events.
+    /// The index in the list of events.
     pub index: usize,
     /// The event.
     pub seen: Seen,
-    /// The session already knew that the key is at this version, or beyond.
+    /// The highest version that the session had already observed.
     pub at_least: u64,
-    /// Whether it knew that from a write of its own.
+    /// Whether `at_least` came from the session's own write.
     pub own_write: bool,
 }
 
-/// Judges all events, those of one session in the order in which it was told; how sessions are
-/// mixed does not matter. A session makes one call at a time.
+/// Checks all events. Each session makes one call at a time, and its events must be in order. Sessions may be
+/// interleaved in any way.
 ///
 /// # Errors
-///
-/// Every event at which a session went back, at least one.
+/// Every event at which a session regressed. The list is never empty.
 pub fn check(events: &[Seen]) -> Result<(), Vec<Violation>> {
     let deletes = Deletes::among(events);
     let mut bounds: BTreeMap<(u64, u64), Bound> = BTreeMap::new();
@@ -71,8 +70,8 @@ pub fn check(events: &[Seen]) -> Result<(), Vec<Violation>> {
                 bound.raise(version, false);
                 holds
             }
-            // Nothing is there because nothing was written yet, or because of a delete that is at
-            // least what the session saw last; of those that may be, the earliest binds it least.
+            // The key is absent because it was never written, or because of a delete no older than the session's last
+            // observation. Assume the earliest such delete, which constrains the session least.
             Event::Absent if bound.at_least == 0 => true,
             Event::Absent => match deletes.earliest_from(seen.key, bound.at_least) {
                 Some(version) => {
@@ -90,7 +89,7 @@ pub fn check(events: &[Seen]) -> Result<(), Vec<Violation>> {
     if violations.is_empty() { Ok(()) } else { Err(violations) }
 }
 
-/// The least version that a session may see from now on; 0: it has seen nothing.
+/// The lowest version that a session may observe from now on. 0 if it has observed nothing.
 #[derive(Debug, Clone, Copy, Default)]
 struct Bound {
     at_least: u64,
@@ -105,7 +104,7 @@ impl Bound {
     }
 }
 
-/// All deletes of all sessions: what may explain that a key is absent.
+/// The deletes of all sessions, which can explain an absent key.
 struct Deletes {
     known: BTreeMap<u64, BTreeSet<u64>>,
     /// Keys with a delete that may have any version.
@@ -131,7 +130,7 @@ impl Deletes {
 
     fn earliest_from(&self, key: u64, at_least: u64) -> Option<u64> {
         let known = self.known.get(&key).and_then(|known| known.range(at_least..).next().copied());
-        // The delete that `at_least` stands for is known, if it is one: another one came later.
+        // If `at_least` is itself a delete, it is a known one. So an unknown delete must be later.
         let unknown = self.unknown.contains(&key).then(|| at_least.saturating_add(1));
         match (known, unknown) {
             (Some(known), Some(unknown)) => Some(known.min(unknown)),
@@ -211,7 +210,7 @@ mod tests {
         let absent = seen(1, 1, Event::Absent);
         assert_eq!(judge(&[seen(1, 1, Event::Found(5)), absent, deleted]), []);
         assert_eq!(judge(&[seen(1, 1, Event::Found(8)), absent, deleted]), [1]);
-        // Having seen the delete, the session must not meet what was deleted.
+        // After observing the delete, the session must not read the deleted version.
         let back = seen(1, 1, Event::Found(5));
         assert_eq!(judge(&[seen(1, 1, Event::Found(5)), absent, back, deleted]), [2]);
     }

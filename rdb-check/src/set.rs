@@ -6,25 +6,25 @@ use crate::Outcome;
 use std::collections::BTreeSet;
 use std::fmt;
 
-/// How many elements of a kind are printed.
+/// The maximum number of elements printed for each category.
 const SHOWN: usize = 10;
 
-/// What became of the elements.
+/// The result of a set check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report<T> {
-    /// How many additions were acknowledged. A check with none of them proves nothing.
+    /// The number of acknowledged additions. A check with none proves nothing.
     pub acknowledged: usize,
     /// Acknowledged but not found: lost.
     pub missing: BTreeSet<T>,
-    /// Found though nobody tried to add them.
+    /// Found, but never added by any client.
     pub unexpected: BTreeSet<T>,
-    /// Of unknown outcome, and found.
+    /// Found, after an addition with an unknown outcome.
     pub recovered: BTreeSet<T>,
 }
 
-/// Compares what clients added with what was found at the end.
+/// Compares the elements that clients added with those found at the end.
 ///
-/// An element that is acknowledged and unknown (repeated after a time-out, say) is acknowledged.
+/// An element that is both acknowledged and unknown, as after a retry, counts as acknowledged.
 pub fn check<T: Ord + Clone>(
     acknowledged: &BTreeSet<T>,
     unknown: &BTreeSet<T>,

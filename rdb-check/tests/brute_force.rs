@@ -1,6 +1,6 @@
-//! The checker against a reference that tries everything, on thousands of small histories.
+//! Compares the checker with an exhaustive reference on thousands of small histories.
 //!
-//! Every reduction that the search makes would show here if it changed a verdict.
+//! A reduction in the search that changed a verdict would show up here.
 
 mod support;
 
@@ -26,7 +26,7 @@ fn op_and_outcome() -> impl Strategy<Value = (Op, Outcome)> {
     (sure, ending).prop_map(|((op, sure), other)| (op, other.unwrap_or(sure)))
 }
 
-/// Any calls at any times: mostly nonsense, much of it overlapping.
+/// Arbitrary calls at arbitrary times. Most histories are inconsistent, and many calls overlap.
 fn any_call() -> impl Strategy<Value = Call> {
     let times = (0..30_u64, prop_oneof![3 => (0..12_u64).prop_map(Some), 1 => Just(None)]);
     (op_and_outcome(), times).prop_map(|((op, outcome), (invoked_ns, lasts))| Call {
@@ -73,8 +73,7 @@ proptest! {
     }
 }
 
-/// Histories that are nearly right are where a wrong reduction hides: what a correct register
-/// answered, with one answer changed.
+/// Changes one outcome in a correct history. Unsound reductions are most likely to show in such nearly valid histories.
 #[test]
 fn nearly_right_histories_get_the_verdict_of_brute_force() {
     let (mut right, mut wrong) = (0, 0);
@@ -107,12 +106,11 @@ fn nearly_right_histories_get_the_verdict_of_brute_force() {
             false => wrong += 1,
         }
     }
-    // Else one of the two verdicts was hardly tested.
+    // Both verdicts need substantial coverage.
     assert!(right > 2000 && wrong > 2000, "{right} right, {wrong} wrong");
 }
 
-/// What an explanation claims is true: the calls that returned before the stuck one can be ordered,
-/// and together with it they cannot.
+/// The calls that returned before the stuck call can be ordered, but not together with it.
 #[test]
 fn explanations_name_the_first_call_that_cannot_be() {
     // A search that stops at the first hopeless state would blame the wrong call.
@@ -132,7 +130,7 @@ fn explanations_name_the_first_call_that_cannot_be() {
         };
         explained += 1;
         let end_ns = explanation.stuck.returned_ns.expect("only certain calls can be stuck");
-        // The history as it stood at an instant: later calls are not there, open ones unknown.
+        // The history at an instant: later calls are omitted, and calls in flight are unknown.
         let until = |end_ns: u64| -> Vec<Call> {
             let known = calls.iter().filter(|call| call.invoked_ns <= end_ns).cloned();
             known

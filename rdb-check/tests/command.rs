@@ -1,4 +1,4 @@
-//! The command: what it prints, and its exit codes.
+//! Tests the output and exit codes of `rdb-check`.
 
 #![allow(
     clippy::expect_used,

@@ -1,4 +1,4 @@
-//! Jepsen's log format: what is understood, and what is refused with file, line and reason.
+//! Tests the Jepsen log parser: accepted input, and errors with file, line and reason.
 
 #![allow(
     clippy::expect_used,
@@ -118,7 +118,7 @@ fn a_file_that_is_missing_or_no_text_is_refused_by_name() {
     }
 }
 
-/// Cut anywhere, a log is read or refused, never misread as complete: what is in flight at the cut is
+/// A log truncated at any byte is parsed or rejected, never misread as complete. Calls in flight at that point are
 /// unknown.
 #[test]
 fn a_log_that_was_cut_is_read_as_far_as_it_goes() {

@@ -6,38 +6,37 @@ use super::model::Model;
 use super::search::{Arrivals, Budget, Found, Step, search, search_arrivals};
 use crate::history::{Call, Held, Op, Outcome, Value};
 
-/// How many calls of a kind are shown at most.
+/// The maximum number of calls shown in each section.
 const SHOWN: usize = 8;
 
-/// Why a history is not linearizable: the first call to return that cannot be explained, and what
-/// there is to know around it.
+/// Evidence that a history is not linearizable: the first call to return that cannot be explained, and its context.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Explanation {
-    /// The key whose register misbehaved.
+    /// The key with the violation.
     pub key: u64,
-    /// All calls that returned before this one can be ordered; together with it they cannot.
+    /// The call to blame. The calls that returned before it can be ordered, but not together with it.
     pub stuck: Call,
-    /// Whether the first half of that is certain. If not, the budget did not suffice to look for an
-    /// earlier call to blame.
+    /// Whether `stuck` is known to be the first such call. False if the budget ran out while looking for an earlier
+    /// one.
     pub is_first: bool,
-    /// What the register holds when this call's turn comes, over all orders of those that returned
-    /// before, unless one of `concurrent` or `unknown` changes it in time.
+    /// The register's possible values just before `stuck`, over all orders of the calls that returned earlier. A call
+    /// in `concurrent` or `unknown` may still change the value.
     pub possible: Vec<Option<Value>>,
-    /// Calls that may have given the register what `stuck` saw, the last ones to be invoked.
+    /// The most recently invoked calls that could have written the value that `stuck` observed.
     pub writers: Vec<Call>,
-    /// The end of one order that explains all calls that returned before.
+    /// The tail of one valid order of the calls that returned earlier.
     pub order: Vec<Call>,
-    /// Calls that overlap `stuck`, the last ones to be invoked.
+    /// The most recently invoked calls that overlap `stuck`.
     pub concurrent: Vec<Call>,
-    /// Calls of unknown outcome, invoked before `stuck` returned, the last ones to be invoked. They
-    /// may have applied at any time since, or never; that does not help.
+    /// The most recent calls of unknown outcome that were invoked before `stuck` returned. No order exists, whether and
+    /// whenever they applied.
     pub unknown: Vec<Call>,
-    /// How many calls the key has.
+    /// The number of calls on the key.
     pub calls_of_key: usize,
 }
 
-/// Finds the call to blame, and gathers what is to be known around it. `calls` are those of one key,
-/// known not to be linearizable.
+/// Finds the call to blame and collects its context. `calls` are those of one key, and are known not to be
+/// linearizable.
 pub(super) fn explain(key: u64, calls: &[&Call], budget: Budget) -> Explanation {
     let prefixes = Prefixes::of(calls);
     let (len, is_first) = prefixes.shortest_impossible(budget);
@@ -48,7 +47,7 @@ pub(super) fn explain(key: u64, calls: &[&Call], budget: Budget) -> Explanation 
     let number = model.certain.iter().position(|certain| certain.origin == stuck);
     let arrivals = match number {
         Some(number) => search_arrivals(&model, budget, number as u32),
-        None => Arrivals::default(), // Cannot be: a call that returned is certain.
+        None => Arrivals::default(), // Unreachable: a call that returned is certain.
     };
 
     let end_ns = call.returned_ns.unwrap_or(u64::MAX);
@@ -107,8 +106,7 @@ pub(super) fn explain(key: u64, calls: &[&Call], budget: Budget) -> Explanation 
     }
 }
 
-/// The history as it stood after each return. Once such a prefix cannot be ordered, no longer one
-/// can.
+/// The prefixes of a history, one for each return. If a prefix cannot be ordered, no longer one can.
 struct Prefixes<'a> {
     calls: &'a [&'a Call],
     /// The calls that certainly took effect, in the order in which they returned.
@@ -125,8 +123,8 @@ impl<'a> Prefixes<'a> {
         Self { calls, returns }
     }
 
-    /// The history after `len` returns, at least one: of the other calls, those already invoked are
-    /// unknown. Those not yet invoked could not help, and are left out. Indexes stay what they are.
+    /// The history after `len` returns, where `len >= 1`. Calls still in flight become unknown. Calls not yet invoked
+    /// cannot help, so they are marked as not applied. Indexes are preserved.
     fn first(&self, len: usize) -> Vec<Call> {
         let end_ns = self.calls[self.returns[len - 1]].returned_ns.unwrap_or(u64::MAX);
         let mut prefix: Vec<Call> = self.calls.iter().copied().cloned().collect();
@@ -139,10 +137,10 @@ impl<'a> Prefixes<'a> {
         prefix
     }
 
-    /// How many returns the shortest prefix has that cannot be ordered, and whether that is sure.
-    /// The whole history cannot.
+    /// Binary-searches for the shortest prefix that cannot be ordered; the whole history is one such prefix. Returns
+    /// its number of returns, and whether it is known to be the shortest.
     fn shortest_impossible(&self, budget: Budget) -> (usize, bool) {
-        // Some ten prefixes are tried; together they shall not cost more than the verdict did.
+        // About ten prefixes are searched. Together they should cost no more than the verdict's budget.
         let budget = Budget { steps: budget.steps / 16, ..budget };
         let (mut possible, mut impossible) = (0, self.returns.len());
         let mut sure = true;
@@ -211,7 +209,7 @@ fn section(f: &mut fmt::Formatter<'_>, title: &str, calls: &[Call]) -> fmt::Resu
     calls.iter().try_for_each(|call| writeln!(f, "    {}", Line(call)))
 }
 
-/// One call on one line.
+/// Displays a call on one line.
 struct Line<'a>(&'a Call);
 
 impl fmt::Display for Line<'_> {
@@ -226,7 +224,7 @@ impl fmt::Display for Line<'_> {
     }
 }
 
-/// An instant. Histories that count lines or steps instead of nanoseconds keep small numbers.
+/// Displays a time. Small values print as they are, for histories that count lines or steps instead of nanoseconds.
 struct At(u64);
 
 impl fmt::Display for At {

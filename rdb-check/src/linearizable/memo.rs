@@ -7,12 +7,12 @@ use std::hash::BuildHasherDefault;
 
 use super::model::{Content, Model};
 
-/// Which contents calls still have to see, and which could still come to be: rule 4.
+/// Tracks, for rule 4, which contents the remaining calls must observe and which they can still produce.
 pub(super) struct Scarcity {
-    /// By content: how many calls without a place have to see it, and how many calls not used yet,
-    /// certain or unknown, would leave the register at it.
+    /// For each content: the number of unordered calls that must observe it, and the number of unused calls, certain or
+    /// unknown, that would write it.
     wanted_and_left: Vec<(u32, u32)>,
-    /// How many contents are wanted while no call is left that gives them.
+    /// The number of contents that must be observed but that no remaining call writes.
     ended: u32,
 }
 
@@ -33,7 +33,7 @@ impl Scarcity {
         scarcity
     }
 
-    /// Whether some call can never see what it has to see.
+    /// Whether some call can never observe the content that it requires.
     pub(super) fn is_hopeless(&self, held: Content) -> bool {
         let held_ended = self.has_ended(held);
         self.ended > u32::from(held_ended)
@@ -66,28 +66,27 @@ impl Scarcity {
     }
 }
 
-/// The states that were reached.
+/// The set of visited states.
 #[derive(Default)]
 pub(super) struct Known {
-    /// Set of calls placed and content -> the usages it was reached with, none of which is at most
-    /// another. The hasher is the standard one with fixed keys: same history, same run.
+    /// Maps a set of ordered calls and a content to the usages it was reached with. No usage in the list dominates
+    /// another. The hasher has fixed keys, so runs are deterministic.
     states: HashMap<Box<[u64]>, Vec<u32>, BuildHasherDefault<DefaultHasher>>,
-    /// Number of each distinct usage: there are few, so states refer to them.
+    /// Interns usages, which count the unknown calls used per class. There are few, so states refer to them by number.
     usages: HashMap<Box<[u32]>, u32, BuildHasherDefault<DefaultHasher>>,
     by_number: Vec<Box<[u32]>>,
     key: Vec<u64>,
     bytes: u64,
 }
 
-/// What a state costs besides its key, roughly: table slot, the two allocations' headers, and the
-/// list of usages.
+/// The approximate size of a state besides its key: the table slot, two allocation headers and the list of usages.
 const STATE_OVERHEAD_BYTES: u64 = 96;
 
 impl Known {
-    /// Remembers a state; false if it need not be explored, by rule 3.
+    /// Records a state. Returns false if rule 3 prunes it.
     ///
-    /// All calls before `first` are placed, `first` is not, and none from `bound` on is (they were
-    /// invoked after the first return): the words in between are the whole set.
+    /// All calls before `first` are ordered, and `first` is not. No call from `bound` on is ordered, because those were
+    /// invoked after the first return. So the bitmap words in between identify the set.
     pub(super) fn insert(
         &mut self,
         first: u32,
@@ -118,7 +117,7 @@ impl Known {
         true
     }
 
-    /// What is remembered takes up so much memory, roughly.
+    /// The approximate memory in use.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }

@@ -22,16 +22,16 @@ use crate::history::{Call, Outcome};
 use model::Model;
 use search::Found;
 
-/// What is known about a history. Only `Linearizable` is good news.
+/// The result of a check. Only `Linearizable` is a pass.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
     /// An order exists for every key.
     Linearizable,
     /// No order exists for the key that the explanation names.
     NotLinearizable(Box<Explanation>),
-    /// Nobody knows; callers count it as a failure.
+    /// The checker could not decide. Callers treat this as a failure.
     Undecided {
-        /// What kept the checker from deciding, and what to do about it.
+        /// The reason and the remedy.
         why: String,
     },
 }
@@ -53,8 +53,8 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// Judges a history, key by key, with the default [`Budget`] for each. Every register starts empty.
-/// The order of `calls` does not matter.
+/// Checks a history key by key, with the default [`Budget`] for each. Every register starts empty. The order of `calls`
+/// does not matter.
 pub fn check_linearizable(calls: &[Call]) -> Verdict {
     check_linearizable_within(calls, Budget::default())
 }

@@ -1,17 +1,14 @@
-//! Reduces the calls on one key to what the search has to know.
+//! Reduces the calls on one key to the model that the search needs.
 //!
-//! What is left out, and why that changes no verdict:
-//! - Calls that were not applied, and reads with unknown outcome: they neither changed the register
-//!   nor told anything about it.
-//! - An unknown compare-and-swap from a value to the same value: whether it took effect makes no
-//!   difference.
-//! - Values that no call compares with. Calls look at the register only to compare it with a value:
-//!   what a read returned, or the `from` of a compare-and-swap. Two values that are never compared
-//!   with answer all comparisons alike and are treated alike, so they are one: [`OTHER`]. Writes
-//!   that nobody read thus become one and the same action, and the search has less to tell apart.
-//! - Which of several unknown calls with the same action it was. None of them has to have happened
-//!   by any time, so in any order the ones invoked first can stand for the others: an action and
-//!   the number of times it was used say it all.
+//! These reductions preserve the verdict:
+//! - Calls that were not applied, and reads with an unknown outcome, are dropped. They neither changed nor observed the
+//!   register.
+//! - An unknown compare-and-swap from a value to itself is dropped. It makes no difference whether it took effect.
+//! - Values that no call compares with are merged into [`OTHER`]. A call only compares the register with a read's
+//!   result or with the `from` of a compare-and-swap, so such values are indistinguishable. All unread writes then
+//!   become the same action, which shrinks the search.
+//! - Unknown calls with the same action are interchangeable. None has a deadline, so in any order the earliest invoked
+//!   can stand in for the others. The search tracks only how often each action was used.
 
 use std::collections::BTreeMap;
 
@@ -24,21 +21,21 @@ pub(super) struct Content(pub(super) u32);
 /// Every content that no call compares with.
 pub(super) const OTHER: Content = Content(0);
 
-/// What a call that certainly took effect did, or saw.
+/// The effect or observation of a call that certainly took effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
     /// The register held this, and was not changed: a read, or a swap of a value for itself.
     Saw(Content),
     /// The register did not hold this, and was not changed: a lost compare-and-swap.
     SawOther(Content),
-    /// The register holds this afterwards, whatever it held.
+    /// The register holds this afterwards, regardless of its previous content.
     Set(Content),
     /// The register held `from` and holds `to`, which differs.
     Swap { from: Content, to: Content },
 }
 
 impl Action {
-    /// What the register has to hold for it.
+    /// The content that the action requires.
     pub(super) fn sees(self) -> Option<Content> {
         match self {
             Action::Saw(content) | Action::Swap { from: content, .. } => Some(content),
@@ -46,7 +43,7 @@ impl Action {
         }
     }
 
-    /// What it changes the register to.
+    /// The content that the action writes.
     pub(super) fn leaves(self) -> Option<Content> {
         match self {
             Action::Set(to) | Action::Swap { to, .. } => Some(to),
@@ -55,17 +52,17 @@ impl Action {
     }
 }
 
-/// What a call may have done whose outcome is unknown.
+/// The possible effect of a call with an unknown outcome.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Maybe {
     /// See [`Action::Set`].
     Set(Content),
-    /// See [`Action::Swap`]; where the register does not hold `from`, nothing happens.
+    /// See [`Action::Swap`]. Has no effect unless the register holds `from`.
     Swap { from: Content, to: Content },
 }
 
 impl Maybe {
-    /// What the register holds after it took effect.
+    /// The register's content if the call takes effect.
     pub(super) fn leaves(self) -> Content {
         match self {
             Maybe::Set(to) | Maybe::Swap { to, .. } => to,
@@ -79,37 +76,36 @@ impl Maybe {
 pub(super) struct Certain {
     pub(super) action: Action,
     pub(super) returned_at: u32,
-    /// How many certain calls were invoked before this one returned. In the numbering of
-    /// [`Model::certain`] these are the first ones.
+    /// The number of certain calls invoked before this one returned. They form a prefix of [`Model::certain`].
     pub(super) invoked_before_return: u32,
-    /// Which of the key's calls it is.
+    /// The index among the key's calls.
     pub(super) origin: usize,
 }
 
-/// All unknown calls with one and the same effect.
+/// The unknown calls that have the same effect.
 #[derive(Debug)]
 pub(super) struct Class {
     pub(super) effect: Maybe,
-    /// When each was invoked, ascending, and which of the key's calls it is.
+    /// Each call's invocation time and index among the key's calls, in ascending time.
     pub(super) invoked: Vec<(u32, usize)>,
 }
 
-/// One event in the order of time.
+/// The invocation or return of a certain call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Event {
     Invoked(u32),
     Returned(u32),
 }
 
-/// The calls on one key as the search sees them.
+/// The reduced history of one key.
 #[derive(Debug)]
 pub(super) struct Model {
     /// In the order of invocation.
     pub(super) certain: Vec<Certain>,
-    /// Invocations and returns of `certain`, in the order of time.
+    /// The invocations and returns of `certain`, in time order.
     pub(super) events: Vec<Event>,
     pub(super) classes: Vec<Class>,
-    /// By content: the classes that leave the register at it, those that always do first.
+    /// For each content, the classes that write it. Unconditional writes come first.
     pub(super) producers: Vec<Vec<u32>>,
     pub(super) start: Content,
 }
@@ -120,8 +116,8 @@ impl Model {
         Self::with_contents(Contents::compared_in(calls), calls)
     }
 
-    /// [`Self::of`] without merging values that are never compared: slower to search, but every
-    /// content can be told.
+    /// Like [`Self::of`], but does not merge values that are never compared. The search is slower, but can report every
+    /// content.
     pub(super) fn with_all_values(calls: &[&Call]) -> Self {
         let mut contents = Contents::compared_in(calls);
         contents.number(None);
@@ -179,7 +175,7 @@ impl Model {
             }
         }
 
-        // `Maybe::Set` sorts before `Maybe::Swap`, hence so do the producers.
+        // `Maybe::Set` sorts before `Maybe::Swap`, so unconditional producers come first.
         let classes: Vec<Class> =
             classes.into_iter().map(|(effect, invoked)| Class { effect, invoked }).collect();
         let mut producers = vec![Vec::new(); contents.known.len() + 1];

@@ -34,41 +34,40 @@
 use super::memo::{Known, Scarcity};
 use super::model::{Action, Content, Event, Maybe, Model};
 
-/// How much work one key may cost before the search gives up. Counted, not timed, so that a verdict
-/// never depends on the machine.
+/// Limits the search of one key. Work is counted instead of timed, so a verdict never depends on the machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Budget {
-    /// Choices looked at. Some ten million take a second.
+    /// The number of choices examined. About ten million take a second.
     pub steps: u64,
-    /// Memory for remembered states, in bytes, roughly.
+    /// The approximate memory for visited states, in bytes.
     pub memory_bytes: u64,
 }
 
 impl Default for Budget {
-    /// Half a minute at the worst, on memory that a test machine has to spare.
+    /// At most about half a minute, and an amount of memory that a test machine can spare.
     fn default() -> Self {
         Budget { steps: 200_000_000, memory_bytes: 512 << 20 }
     }
 }
 
-/// How a search ended.
+/// The result of a search.
 #[derive(Debug)]
 pub(super) enum Found {
     /// The calls can be ordered.
     Order,
-    /// They cannot.
+    /// No order exists.
     NoOrder,
-    /// Nobody knows.
+    /// The search ran out of budget.
     BudgetExhausted { states: u64 },
 }
 
-/// What the states have in common in which nothing is left to do before some call returns.
+/// A summary of the states in which a given call is the next to return.
 #[derive(Debug, Default)]
 pub(super) struct Arrivals {
-    /// For each content that the register can have there, the call that left it so, or `None` for
-    /// the register as it started.
+    /// Each content that the register can have in those states, with the step that wrote it. `None` stands for the
+    /// initial content.
     pub(super) contents: Vec<(Content, Option<Step>)>,
-    /// The end of one order that arrives there.
+    /// The tail of one order that reaches such a state.
     pub(super) tail: Vec<Step>,
 }
 
@@ -81,7 +80,7 @@ pub(super) enum Step {
     Unknown { class: u32, nth: u32 },
 }
 
-/// How many steps an explanation shows at most.
+/// The maximum number of steps in an explanation.
 const TAIL_LEN: usize = 10;
 
 /// Looks for an order.
@@ -89,11 +88,10 @@ pub(super) fn search(model: &Model, budget: Budget) -> Found {
     run(&mut Search::new(model, budget, None))
 }
 
-/// Looks for all states in which nothing is left to do before `call` returns, where no order is
-/// known to exist that gets beyond.
+/// Explores the states in which `call` is the next to return. No order is known to get past that call.
 pub(super) fn search_arrivals(model: &Model, budget: Budget, call: u32) -> Arrivals {
     let mut search = Search::new(model, budget, Some(call));
-    // Whether it ends or is cut short: what it met on its way is what there is to tell.
+    // The arrivals collected so far are the result, even if the budget runs out.
     let _ = run(&mut search);
     search.arrivals
 }
@@ -129,11 +127,11 @@ fn run(search: &mut Search<'_>) -> Found {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Arrived {
-    /// All calls have a place.
+    /// Every call is ordered.
     Complete,
-    /// At a new state: its choices are on top of the stack.
+    /// A new state. Its choices are on top of the stack.
     New,
-    /// At a state that need not be explored (again).
+    /// A state that was visited before, or is pruned.
     Known,
 }
 
@@ -145,15 +143,15 @@ struct Frame {
     choices_end: usize,
 }
 
-/// Use these unknown calls, then place this call.
+/// A chain of unknown calls, followed by a certain call.
 struct Choice {
     call: u32,
     leaves: Content,
-    /// Where its chain ends in `Search::chains`; it begins where the previous choice's ends.
+    /// The end of the chain in `Search::chains`. It starts where the previous choice's chain ends.
     chain_end: usize,
 }
 
-/// The list of calls without a place: entry 0 is the head, then one entry per event.
+/// The head of the list of unordered calls. Every other entry is an event.
 const HEAD: usize = 0;
 
 struct Search<'a> {
@@ -167,18 +165,18 @@ struct Search<'a> {
     used: Vec<u32>,
     content: Content,
 
-    // How it was reached, and what else to try. Choices and chains of a frame lie on top of those
-    // of the frames below it.
+    // The path to the state, and the remaining alternatives. A frame's choices and chains are stacked above those of
+    // earlier frames.
     path: Vec<Step>,
     frames: Vec<Frame>,
     choices: Vec<Choice>,
     chains: Vec<u32>,
 
     known: Known,
-    /// By certain call, its two entries in the list.
+    /// The two list entries of each certain call.
     entries: Vec<(u32, u32)>,
     scarcity: Scarcity,
-    /// The call whose arrivals are wanted, if any, and what is known of them.
+    /// The call whose arrivals are collected, if any.
     wanted: Option<u32>,
     arrivals: Arrivals,
     steps: u64,
@@ -222,7 +220,7 @@ impl<'a> Search<'a> {
         self.steps > self.budget.steps || self.known.bytes() > self.budget.memory_bytes
     }
 
-    /// Settles at the state just reached: places what needs no choice, then lists the choices.
+    /// Enters a state: orders the calls that need no choice, then lists the choices.
     fn arrive(&mut self) -> Arrived {
         self.place_observers();
         let Some(first_return) = self.first_return() else {
@@ -236,7 +234,7 @@ impl<'a> Search<'a> {
         }
         let bound = self.model.certain[first_return as usize].invoked_before_return;
         let Some(Event::Invoked(first)) = self.event_at(self.next[HEAD]) else {
-            return Arrived::Complete; // Cannot be: an invocation comes before its return.
+            return Arrived::Complete; // Unreachable: an invocation precedes its return.
         };
         if !self.known.insert(first, bound, self.content, &self.placed, &self.used) {
             return Arrived::Known;
@@ -253,7 +251,7 @@ impl<'a> Search<'a> {
         Arrived::New
     }
 
-    /// Rule 1.
+    /// Applies rule 1: orders every open call that only observes the current content.
     fn place_observers(&mut self) {
         loop {
             let mut placed_any = false;
@@ -271,15 +269,15 @@ impl<'a> Search<'a> {
                     placed_any = true;
                 }
             }
-            // The first return may be a later one now, and more calls be open.
+            // The first return may have moved later, which opens more calls.
             if !placed_any {
                 return;
             }
         }
     }
 
-    /// Puts the choices of this state on the stack, the most promising first: those without unknown
-    /// calls, of these the call that returns first. `before` is the position of the first return.
+    /// Pushes this state's choices, the most promising first: those without unknown calls, by return time. `before` is
+    /// the position of the first return.
     fn list_choices(&mut self, before: u32) {
         let model = self.model;
         let start = self.choices.len();
@@ -296,7 +294,7 @@ impl<'a> Search<'a> {
         self.choices[start..].sort_by_key(|choice| model.certain[choice.call as usize].returned_at);
         let mut entry = self.next[HEAD];
         while let Some(Event::Invoked(call)) = self.event_at(entry) {
-            // Rule 2. Those that the register agrees with have been placed or chosen above.
+            // Rule 2. Calls that match the register were already ordered or chosen above.
             match model.certain[call as usize].action {
                 Action::Saw(content) => self.choose_with_chains(call, content, content, before),
                 Action::Swap { from, to } if from != self.content => {
@@ -309,13 +307,13 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Offers to place `call` after whatever chain was pushed since the last choice.
+    /// Adds the choice of `call`, preceded by the chain pushed since the last choice.
     fn choose(&mut self, call: u32, leaves: Content) {
         self.choices.push(Choice { call, leaves, chain_end: self.chains.len() });
     }
 
-    /// Offers `call`, which must see `wanted`, with every chain of unknown calls that gets there.
-    /// Looks for them backwards, depth first.
+    /// Adds a choice of `call` for every chain of unknown calls that produces `wanted`. Searches backwards, depth
+    /// first.
     fn choose_with_chains(&mut self, call: u32, wanted: Content, leaves: Content, before: u32) {
         let model = self.model;
         let mut trail: Vec<u32> = Vec::new();
@@ -353,8 +351,8 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Offers `call`, which must not see the present content, after each single unknown call that
-    /// changes it.
+    /// Adds a choice of `call`, which must not observe the current content, for each single unknown call that changes
+    /// it.
     fn choose_with_departure(&mut self, call: u32, before: u32) {
         let model = self.model;
         for (number, class) in (0_u32..).zip(&model.classes) {
@@ -371,7 +369,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Whether a call of this class is left that was invoked before the first return.
+    /// Whether the class has an unused call that was invoked before the first return.
     fn available(&self, class: u32, before: u32) -> bool {
         let nth = self.used[class as usize] as usize;
         self.model.classes[class as usize].invoked.get(nth).is_some_and(|(at, _)| *at < before)
@@ -426,7 +424,7 @@ impl<'a> Search<'a> {
         leaves.into_iter().for_each(|content| self.scarcity.consume(content));
     }
 
-    /// The exact reverse of [`Self::place`]: entries remember their neighbours.
+    /// Undoes [`Self::place`]. Unlinked entries keep their links to their neighbours.
     fn put_back(&mut self, call: u32) {
         let (invoked, returned) = self.entries[call as usize];
         for entry in [returned, invoked] {
@@ -440,18 +438,18 @@ impl<'a> Search<'a> {
         leaves.into_iter().for_each(|content| self.scarcity.restock(content));
     }
 
-    /// What a call has to see (for the call that is wanted, that is not asked) and what it leaves.
+    /// The content that a call must observe, and the one that it writes. The `wanted` call is exempt from the first.
     fn needs_of(&self, call: u32) -> (Option<Content>, Option<Content>) {
         let action = self.model.certain[call as usize].action;
         (action.sees().filter(|_| self.wanted != Some(call)), action.leaves())
     }
 
-    /// The event of an entry; none for the head, where the list ends.
+    /// The event of a list entry. `None` for the head, which ends the list.
     fn event_at(&self, entry: u32) -> Option<Event> {
         self.model.events.get((entry as usize).checked_sub(1)?).copied()
     }
 
-    /// The call whose return comes first in the list; none if the list is empty.
+    /// The call that returns first in the list. `None` if the list is empty.
     fn first_return(&self) -> Option<u32> {
         let mut entry = self.next[HEAD];
         loop {
