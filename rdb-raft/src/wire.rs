@@ -20,20 +20,20 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A Raft message that cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    /// A field that must be there is not.
+    /// A required field is absent.
     #[error("{message} has no {field}")]
     Missing {
-        /// Of which message.
+        /// The protobuf message type.
         message: &'static str,
-        /// Which one.
+        /// The name of the field.
         field: &'static str,
     },
-    /// A value that makes no sense.
+    /// A field has an invalid value.
     #[error("{message} is not valid: {why}")]
     Invalid {
-        /// Of which message.
+        /// The protobuf message type.
         message: &'static str,
-        /// In words.
+        /// The violated rule.
         why: String,
     },
 }
@@ -47,23 +47,23 @@ impl WireError {
         WireError::Invalid { message, why: why.to_string() }
     }
 
-    /// The bytes are not the protobuf message that they should be.
+    /// Wraps a protobuf decoding error.
     pub(crate) fn undecodable(message: &'static str, why: &prost::DecodeError) -> WireError {
         WireError::invalid(message, why)
     }
 }
 
-/// Writes a log id.
+/// Encodes a log id.
 pub fn log_id_to_wire(id: &LogId) -> raft::LogId {
     raft::LogId { term: id.leader_id.term, node: 0, index: id.index }
 }
 
-/// Reads a log id.
+/// Decodes a log id.
 pub fn log_id(wire: &raft::LogId) -> LogId {
     super::log_id(wire.term, wire.index)
 }
 
-/// Writes a vote.
+/// Encodes a vote.
 pub fn vote_to_wire(vote: &Vote) -> raft::Vote {
     raft::Vote {
         term: vote.leader_id.term,
@@ -72,7 +72,7 @@ pub fn vote_to_wire(vote: &Vote) -> raft::Vote {
     }
 }
 
-/// Reads a vote.
+/// Decodes a vote.
 pub fn vote(wire: &raft::Vote) -> Vote {
     match wire.committed {
         true => Vote::new_committed(wire.term, wire.node),
@@ -84,10 +84,10 @@ fn required_vote(wire: Option<&raft::Vote>, message: &'static str) -> Result<Vot
     wire.map(vote).ok_or(WireError::missing(message, "vote"))
 }
 
-/// Reads the vote of a message that only an elected leader sends.
+/// Decodes the vote of a message that only an elected leader sends.
 ///
 /// # Errors
-/// There is none, or its sender was not elected.
+/// The vote is missing, or is not committed.
 pub(crate) fn leaders_vote(
     wire: Option<&raft::Vote>,
     message: &'static str,
@@ -99,12 +99,12 @@ pub(crate) fn leaders_vote(
     }
 }
 
-/// Writes a membership.
+/// Encodes a membership.
 pub(crate) fn membership_to_wire(membership: &Membership) -> raft::Membership {
     let voters =
         |config: &BTreeSet<u64>| raft::Voters { store_ids: config.iter().copied().collect() };
     let member = |(id, node): (&u64, &StoreNode)| raft::Member {
-        // Ids of stores have ten bits; what has more was never accepted anywhere.
+        // Store ids have ten bits, and larger ones are rejected on input.
         store_id: u32::try_from(*id).unwrap_or(u32::MAX),
         store_uuid: node.store_uuid.clone(),
         address: node.address.clone(),
@@ -115,10 +115,10 @@ pub(crate) fn membership_to_wire(membership: &Membership) -> raft::Membership {
     }
 }
 
-/// Reads a membership.
+/// Decodes a membership.
 ///
 /// # Errors
-/// A voter is no member, or a configuration has no voters.
+/// A voter is not a member, or a configuration has no voters.
 pub fn membership(wire: &raft::Membership) -> Result<Membership, WireError> {
     let configs: Vec<BTreeSet<u64>> =
         wire.configs.iter().map(|config| config.store_ids.iter().copied().collect()).collect();
@@ -136,7 +136,7 @@ pub fn membership(wire: &raft::Membership) -> Result<Membership, WireError> {
     Membership::new(configs, nodes).map_err(|error| WireError::invalid("Membership", error))
 }
 
-/// Writes a membership with the entry that set it.
+/// Encodes a membership with the log id that set it.
 pub fn stored_membership_to_wire(stored: &StoredMembership) -> raft::StoredMembership {
     raft::StoredMembership {
         log_id: stored.log_id().as_ref().map(log_id_to_wire),
@@ -144,16 +144,16 @@ pub fn stored_membership_to_wire(stored: &StoredMembership) -> raft::StoredMembe
     }
 }
 
-/// Reads a membership with the entry that set it. No membership at all is the empty one.
+/// Decodes a membership with the log id that set it. An absent membership is empty.
 ///
 /// # Errors
-/// As [`membership`].
+/// See [`membership`].
 pub fn stored_membership(wire: &raft::StoredMembership) -> Result<StoredMembership, WireError> {
     let membership = wire.membership.as_ref().map(membership).transpose()?.unwrap_or_default();
     Ok(StoredMembership::new(wire.log_id.as_ref().map(log_id), membership))
 }
 
-/// Writes an entry. The command's bytes are shared, not copied.
+/// Encodes an entry. The command's bytes are shared, not copied.
 pub fn entry_to_wire(entry: &Entry) -> raft::Entry {
     let payload = match &entry.payload {
         EntryPayload::Blank => None,
@@ -165,10 +165,10 @@ pub fn entry_to_wire(entry: &Entry) -> raft::Entry {
     raft::Entry { log_id: Some(log_id_to_wire(&entry.log_id)), payload }
 }
 
-/// Reads an entry.
+/// Decodes an entry.
 ///
 /// # Errors
-/// It has no log id, or its membership is not valid.
+/// The log id is missing, or the membership is invalid.
 pub fn entry(wire: raft::Entry) -> Result<Entry, WireError> {
     let log_id = wire.log_id.as_ref().map(log_id).ok_or(WireError::missing("Entry", "log_id"))?;
     let payload = match wire.payload {
@@ -179,7 +179,7 @@ pub fn entry(wire: raft::Entry) -> Result<Entry, WireError> {
     Ok(Entry { log_id, payload })
 }
 
-/// Writes a request to append. `view` tells the follower how its leader is off.
+/// Encodes an append request. `view` carries the leader's quorum state to the follower.
 pub(crate) fn append_to_wire(
     request: &AppendEntriesRequest<TypeConfig>,
     view: &QuorumView,
@@ -194,11 +194,11 @@ pub(crate) fn append_to_wire(
     }
 }
 
-/// Reads a request to append.
+/// Decodes an append request.
 ///
 /// # Errors
-/// A field is missing, the sender was never elected, or the entries are not consecutive: openraft
-/// relies on all three and would panic.
+/// A field is missing, the sender was never elected, or the entries are not consecutive. Openraft would panic on any of
+/// these.
 pub fn append(wire: raft::AppendRequest) -> Result<AppendEntriesRequest<TypeConfig>, WireError> {
     const MESSAGE: &str = "AppendRequest";
     let vote = leaders_vote(wire.vote.as_ref(), MESSAGE)?;
@@ -220,12 +220,12 @@ pub fn append(wire: raft::AppendRequest) -> Result<AppendEntriesRequest<TypeConf
     })
 }
 
-/// The last log id that a request to append covers: what its success means.
+/// The last log id that an append request covers. A successful follower matches up to it.
 pub(crate) fn last_of(request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
     request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)
 }
 
-/// Writes the answer to a request whose last log id was `last`.
+/// Encodes the reply to an append request whose last log id was `last`.
 pub(crate) fn append_reply_to_wire(
     result: &StreamAppendResult<TypeConfig>,
     last: Option<LogId>,
@@ -248,11 +248,11 @@ pub(crate) fn append_reply_to_wire(
     }
 }
 
-/// Reads the answer to a request that began behind `prev` and ended with `last`.
+/// Decodes the reply to an append request for the entries after `prev`, up to `last`.
 ///
 /// # Errors
-/// An unknown result; a higher vote without one; a conflict with nothing to conflict with; a partial
-/// success outside of what was sent, which openraft forbids.
+/// The result is unknown, is `HigherVote` without a vote, is a conflict without `prev`, or is a partial success outside
+/// the range sent, which openraft forbids.
 pub fn append_reply(
     wire: &raft::AppendReply,
     prev: Option<LogId>,
@@ -284,7 +284,7 @@ pub fn append_reply(
     }
 }
 
-/// Writes a request for a vote or a pre-vote.
+/// Encodes a vote or pre-vote request.
 pub(crate) fn vote_request_to_wire(request: &VoteRequest<TypeConfig>) -> raft::VoteRequest {
     raft::VoteRequest {
         vote: Some(vote_to_wire(&request.vote)),
@@ -293,17 +293,17 @@ pub(crate) fn vote_request_to_wire(request: &VoteRequest<TypeConfig>) -> raft::V
     }
 }
 
-/// Reads a request for a vote or a pre-vote.
+/// Decodes a vote or pre-vote request.
 ///
 /// # Errors
-/// There is no vote.
+/// The vote is missing.
 pub(crate) fn vote_request(wire: &raft::VoteRequest) -> Result<VoteRequest<TypeConfig>, WireError> {
     let vote = required_vote(wire.vote.as_ref(), "VoteRequest")?;
     let last_log_id = wire.last_log_id.as_ref().map(log_id);
     Ok(VoteRequest { vote, last_log_id, leadership_transfer: wire.leadership_transfer })
 }
 
-/// Writes the answer to a request for a vote.
+/// Encodes a vote reply.
 pub(crate) fn vote_reply_to_wire(reply: &VoteResponse<TypeConfig>) -> raft::VoteReply {
     raft::VoteReply {
         vote: Some(vote_to_wire(&reply.vote)),
@@ -312,10 +312,10 @@ pub(crate) fn vote_reply_to_wire(reply: &VoteResponse<TypeConfig>) -> raft::Vote
     }
 }
 
-/// Reads the answer to a request for a vote.
+/// Decodes a vote reply.
 ///
 /// # Errors
-/// There is no vote.
+/// The vote is missing.
 pub(crate) fn vote_reply(wire: &raft::VoteReply) -> Result<VoteResponse<TypeConfig>, WireError> {
     let vote = required_vote(wire.vote.as_ref(), "VoteReply")?;
     Ok(VoteResponse {
@@ -325,7 +325,7 @@ pub(crate) fn vote_reply(wire: &raft::VoteReply) -> Result<VoteResponse<TypeConf
     })
 }
 
-/// Writes a leader's request to take over.
+/// Encodes a leadership transfer request.
 pub(crate) fn transfer_to_wire(
     request: &TransferLeaderRequest<TypeConfig>,
 ) -> raft::TransferLeaderRequest {
@@ -336,10 +336,10 @@ pub(crate) fn transfer_to_wire(
     }
 }
 
-/// Reads a leader's request to take over.
+/// Decodes a leadership transfer request.
 ///
 /// # Errors
-/// There is no vote.
+/// The vote is missing.
 pub fn transfer(
     wire: &raft::TransferLeaderRequest,
 ) -> Result<TransferLeaderRequest<TypeConfig>, WireError> {
@@ -347,7 +347,7 @@ pub fn transfer(
     Ok(TransferLeaderRequest::new(from, wire.to, wire.last_log_id.as_ref().map(log_id)))
 }
 
-/// Writes what a snapshot covers. `snapshot_id` names the bytes: two with the same id are equal.
+/// Encodes snapshot metadata. Snapshots with the same `snapshot_id` have identical bytes.
 pub fn snapshot_meta_to_wire(meta: &super::SnapshotMeta, snapshot_id: &str) -> raft::SnapshotMeta {
     raft::SnapshotMeta {
         snapshot_id: snapshot_id.to_owned(),
@@ -356,10 +356,10 @@ pub fn snapshot_meta_to_wire(meta: &super::SnapshotMeta, snapshot_id: &str) -> r
     }
 }
 
-/// Reads what a snapshot covers.
+/// Decodes snapshot metadata.
 ///
 /// # Errors
-/// Its membership is not valid.
+/// The membership is invalid.
 pub fn snapshot_meta(wire: &raft::SnapshotMeta) -> Result<super::SnapshotMeta, WireError> {
     let last_membership =
         wire.membership.as_ref().map(stored_membership).transpose()?.unwrap_or_default();

@@ -4,7 +4,7 @@ use super::*;
 use crate::log_id as id;
 use prost::Message;
 
-/// Through bytes, so that what is compared is what another store reads.
+/// Encodes and decodes a message, to get what another store would read.
 fn again<M: Message + Default>(message: M) -> M {
     M::decode(message.encode_to_vec().as_slice()).unwrap()
 }

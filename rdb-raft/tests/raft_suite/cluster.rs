@@ -30,7 +30,7 @@ pub(crate) fn store_id(id: u64) -> StoreId {
     StoreId::new(id).unwrap()
 }
 
-/// What all stores share: who is there, and which ways are cut.
+/// The simulated network: the running stores and the partitions between them.
 #[derive(Default)]
 pub(crate) struct Net {
     state: Mutex<NetState>,
@@ -41,16 +41,16 @@ struct NetState {
     handlers: BTreeMap<StoreId, Arc<dyn PeerHandler>>,
     cut: BTreeSet<(StoreId, StoreId)>,
     latency: Duration,
-    /// Pieces of snapshots that arrived: offset and length.
+    /// The offset and length of each snapshot chunk delivered.
     chunks: Vec<(u64, usize)>,
-    /// Breaks the connection instead of answering, for this many of the next pieces.
+    /// The number of snapshot chunks to answer before the connection breaks.
     break_after_chunks: Option<usize>,
-    /// Appends with entries that are under way, and the most there ever were.
+    /// The current and peak number of appends with entries in flight.
     appends: (usize, usize),
 }
 
 impl Net {
-    /// Nothing gets from `from` to `to` any more, and nobody is told.
+    /// Silently drops messages from `from` to `to`.
     pub(crate) fn cut_one_way(&self, from: u64, to: u64) {
         self.state.lock().cut.insert((store_id(from), store_id(to)));
     }
@@ -66,7 +66,7 @@ impl Net {
         self.state.lock().cut.clear();
     }
 
-    /// How long each message takes from now on.
+    /// Sets the one-way latency of later messages.
     pub(crate) fn set_latency(&self, latency: Duration) {
         self.state.lock().latency = latency;
     }
@@ -75,12 +75,12 @@ impl Net {
         self.state.lock().chunks.clone()
     }
 
-    /// After `count` more pieces of snapshots the connection breaks, once.
+    /// Breaks the connection once, after `count` more snapshot chunks.
     pub(crate) fn break_after_chunks(&self, count: usize) {
         self.state.lock().break_after_chunks = Some(count);
     }
 
-    /// Hands a request to a store, as another one would.
+    /// Passes a request directly to a store's handler.
     pub(crate) fn ask(
         &self,
         from: u64,
@@ -100,15 +100,14 @@ impl Net {
     }
 }
 
-/// A message on its way.
+/// A message in flight.
 type Delivery = BoxFuture<'static, ()>;
 
-/// One store's way into the [`Net`]. A lane to a store is a queue, so that order is kept whatever the
-/// latency.
+/// One store's transport over the [`Net`]. Each lane is a queue, so latency cannot reorder it.
 struct NetTransport {
     me: StoreId,
     net: Arc<Net>,
-    /// The store was killed: what is left of it reaches nobody.
+    /// Set when the store is killed, so that its leftover tasks reach nobody.
     dead: Arc<AtomicBool>,
     lanes: Mutex<BTreeMap<(StoreId, Lane), mpsc::UnboundedSender<Delivery>>>,
 }
@@ -132,7 +131,7 @@ impl Transport for NetTransport {
             async move {
                 sleep_until(arrives).await;
                 if dead.load(Ordering::Relaxed) || net.is_cut(me, to) {
-                    // The answer never comes; and what is behind it waits, until the caller takes it back.
+                    // No response arrives, and later requests are blocked until this one times out or is dropped.
                     tokio::select! {
                         () = sleep_until(deadline) => {}
                         () = sender.closed() => {}
@@ -197,7 +196,7 @@ impl Transport for NetTransport {
 }
 
 impl Net {
-    /// Counts pieces of snapshots; whether the connection breaks at this one.
+    /// Records a snapshot chunk, and returns whether the connection breaks at it.
     fn note(&self, request: &peer_request::Body) -> bool {
         let peer_request::Body::SnapshotChunk(chunk) = request else {
             return false;
@@ -248,7 +247,7 @@ impl PeerHandler for Handler {
 pub(crate) struct Store {
     pub(crate) raft: RaftOf<Adapter<TestMachine>>,
     pub(crate) network: RegionNetwork,
-    /// Writes and syncs what the committer was given.
+    /// The task that writes and syncs the committer's batches.
     disk: tokio::task::JoinHandle<()>,
     dead: Arc<AtomicBool>,
 }
@@ -264,7 +263,7 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Three stores that are not members of anything yet.
+    /// Starts three stores without a membership.
     pub(crate) async fn new(
         settings: RaftSettings,
         network: NetworkSettings,
@@ -286,7 +285,7 @@ impl Cluster {
         cluster
     }
 
-    /// Three stores that elected a leader.
+    /// Starts three stores and waits for a leader.
     pub(crate) async fn formed(
         settings: RaftSettings,
         network: NetworkSettings,
@@ -309,8 +308,7 @@ impl Cluster {
             Committer::manual(disk.clone(), Box::new(|error| panic!("{error}")));
         let writer = tokio::spawn(async move {
             while let Some(group) = driver.next_group().await {
-                // A disk that takes a moment, so that things overlap: before the write, and between
-                // the write and the sync.
+                // Add latency before the write and before the sync, so that other work overlaps them.
                 sleep(Duration::from_micros(100)).await;
                 let Some(written) = driver.write(group) else {
                     continue;
@@ -345,16 +343,16 @@ impl Cluster {
         self.stores.insert(id, Store { raft, network, disk: writer, dead });
     }
 
-    /// The process dies: what its disk had not synced is lost.
+    /// Kills a store, which loses its unsynced writes.
     pub(crate) async fn kill(&mut self, id: u64) {
         self.net.state.lock().handlers.remove(&store_id(id));
         let store = self.stores.remove(&id).unwrap();
         store.dead.store(true, Ordering::Relaxed);
         store.disk.abort();
         let _ = store.disk.await;
-        // What waits for the disk would wait for ever, the core included.
+        // Tasks that wait for the disk, including the Raft core, would hang forever.
         let _ = tokio::time::timeout(Duration::from_millis(1), store.raft.shutdown()).await;
-        // The state machine writes past the committer; all of it is lost.
+        // The state machine bypasses the committer. Its unsynced writes are lost too.
         self.disks[&id].crash(0);
     }
 
@@ -376,7 +374,7 @@ impl Cluster {
         .await
     }
 
-    /// Writes through `leader`, many at once; answers which were acknowledged within the time given.
+    /// Writes `keys` concurrently through `leader`. Returns those acknowledged in time.
     pub(crate) async fn write(
         &self,
         leader: u64,
@@ -386,7 +384,7 @@ impl Cluster {
         let raft = &self.stores[&leader].raft;
         let writes = keys.into_iter().map(|key| async move {
             let write = async {
-                // A leader refuses writes until a quorum has followed it; then nothing was written.
+                // A leader rejects writes, without applying them, until a quorum has acknowledged it.
                 while raft.client_write(Command(key.clone().into())).await.is_err() {
                     sleep(Duration::from_millis(5)).await;
                 }
@@ -396,16 +394,16 @@ impl Cluster {
         futures::future::join_all(writes).await.into_iter().flatten().collect()
     }
 
-    /// Writes all of `keys` through whoever leads among `among`.
+    /// Writes all `keys` through the leader of `among`.
     pub(crate) async fn write_all(&self, among: &[u64], keys: Vec<String>) {
         let leader = self.leader(among).await;
         let acknowledged = self.write(leader, keys.clone(), Duration::from_secs(5)).await;
         assert_eq!(acknowledged.len(), keys.len(), "writes were lost although nothing was broken");
     }
 
-    /// Waits until all stores have applied all that is in any log, and hold the same.
+    /// Waits until every store has applied every log entry and all contents are equal.
     pub(crate) async fn converged(&self) -> Vec<(bytes::Bytes, u64)> {
-        // After all were down, what is committed shows only once a leader has an entry of its own in.
+        // After a full restart, the commit index is known only once a leader commits its own entry.
         self.leader(&self.stores.keys().copied().collect::<Vec<_>>()).await;
         eventually("all stores to be equal", || {
             let metrics = self.stores.keys().map(|id| self.metrics(*id));
@@ -434,7 +432,7 @@ async fn monitor_quorum(
     }
 }
 
-/// What `what` answers once it does, within a simulated minute.
+/// Polls `what` until it returns a value, for up to a simulated minute.
 pub(crate) async fn eventually<T>(waiting_for: &str, what: impl Fn() -> Option<T>) -> T {
     for _ in 0..12_000 {
         if let Some(found) = what() {

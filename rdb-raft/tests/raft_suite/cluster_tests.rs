@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// A log that is compacted early.
+/// Settings that compact the log early.
 fn short_log() -> RaftSettings {
     RaftSettings { snapshot_after: 200, keep_after_snapshot: 20, ..RaftSettings::default() }
 }
@@ -75,7 +75,7 @@ async fn the_others_go_on_within_a_second_at_the_median() {
     assert!(pauses[8] < Duration::from_secs(3), "{pauses:?}");
 }
 
-/// A replica that was cut off comes back quietly: with pre-vote its elections did not raise the term.
+/// With pre-vote, a partitioned replica's elections do not raise the term.
 #[tokio::test(start_paused = true)]
 async fn a_follower_that_was_cut_off_does_not_depose_the_leader() {
     let cluster = cluster(RaftSettings::default()).await;
@@ -90,8 +90,8 @@ async fn a_follower_that_was_cut_off_does_not_depose_the_leader() {
     assert_eq!(cluster.metrics(leader).current_term, term);
 }
 
-/// Half of each link is dead: the leader's heartbeats arrive, no answer comes back. Its followers
-/// must not be kept from electing another one.
+/// The leader's heartbeats arrive but the responses are lost. The heartbeats must not stop the followers from electing
+/// a new leader.
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_can_speak_but_not_hear_is_replaced() {
     let cluster = cluster(RaftSettings::default()).await;
@@ -107,8 +107,8 @@ async fn a_leader_that_can_speak_but_not_hear_is_replaced() {
     all_present(&cluster.converged().await, &keys("a", 10));
 }
 
-/// Regression: a leader stood still, was replaced, and answered a read out of the past when it went on: an answer that was
-/// long under way had passed for one to a later message.
+/// Regression: a paused leader was replaced, and served a stale read when it resumed. It had mistaken a delayed
+/// response for the response to a later message.
 #[tokio::test(start_paused = true)]
 async fn who_was_replaced_is_not_followed_whatever_it_takes_itself_for() {
     let cluster = cluster(RaftSettings::default()).await;
@@ -160,7 +160,7 @@ async fn all_killed_at_once_come_back_with_all_that_was_acknowledged() {
     let mut acknowledged = Vec::new();
     for round in 0..5 {
         let leader = cluster.leader(&[1, 2, 3]).await;
-        // Some are under way when the power goes.
+        // Some writes are in flight at the power loss.
         let name = format!("round-{round}");
         acknowledged.extend(cluster.write(leader, keys(&name, 150), Duration::from_secs(5)).await);
         let _ = cluster
@@ -202,13 +202,13 @@ async fn a_store_that_was_away_beyond_the_log_is_filled_by_a_snapshot() {
     let chunks = cluster.net.chunks();
     assert!(chunks.len() > 5, "{chunks:?}");
     assert!(chunks.iter().all(|(_, len)| *len < 10_200), "{chunks:?}");
-    // What came through files is gone from there.
+    // The spooled files are removed.
     eventually("the files to go", || {
         (std::fs::read_dir(dir.path()).unwrap().count() == 0).then_some(())
     })
     .await;
 
-    // It is a replica like any other: it takes part in a quorum, and survives a restart.
+    // The replica counts toward a quorum and survives a restart.
     let other = others.iter().copied().find(|id| *id != leader).unwrap();
     cluster.kill(other).await;
     cluster.write_all(&[leader, away], keys("more", 10)).await;
@@ -257,7 +257,7 @@ async fn a_snapshot_goes_on_after_a_broken_connection() {
         cluster.metrics(leader).purged.filter(|id| id.index > 500)
     })
     .await;
-    // The answer to the fifth piece is lost, and a moment later all is.
+    // Lose the response to the fifth chunk, then partition the store.
     cluster.net.break_after_chunks(4);
     cluster.start(away).await;
     eventually("some pieces", || (cluster.net.chunks().len() >= 6).then_some(())).await;
@@ -266,7 +266,7 @@ async fn a_snapshot_goes_on_after_a_broken_connection() {
     cluster.net.heal();
     assert_eq!(cluster.converged().await.len(), 1000);
 
-    // Every byte came once, but for the piece whose answer was lost and what a cut swallowed.
+    // Only the chunk with the lost response and those dropped by the partition are resent.
     let chunks = cluster.net.chunks();
     let offsets: BTreeSet<u64> = chunks.iter().map(|(offset, _)| *offset).collect();
     let repeated = chunks.len() - offsets.len();
@@ -334,7 +334,7 @@ async fn a_replica_that_stopped_says_that_it_is_not_ready() {
     let append = raft::AppendRequest { vote, ..Default::default() };
     for request in [
         Body::Append(append.clone()),
-        // Also when the first one has ended the stream.
+        // The second append arrives after the first has ended the stream.
         Body::Append(append),
         Body::Vote(raft::VoteRequest { vote, ..Default::default() }),
         Body::PreVote(raft::VoteRequest { vote, ..Default::default() }),
@@ -346,7 +346,7 @@ async fn a_replica_that_stopped_says_that_it_is_not_ready() {
     }
 }
 
-/// A sender that does not keep to its window is refused, and those it sent before are answered.
+/// Appends beyond the sender's window are rejected, and earlier ones are still answered.
 #[tokio::test(start_paused = true)]
 async fn the_queue_of_appends_is_bounded() {
     let cluster = cluster(RaftSettings::default()).await;
@@ -374,7 +374,7 @@ async fn logs_that_diverged_are_made_equal() {
         let others: Vec<u64> = (1..=3).filter(|id| *id != old).collect();
         cluster.net.isolate(old);
         let name = format!("round-{round}");
-        // Into the old leader's log only.
+        // These reach only the old leader's log.
         let lost =
             cluster.write(old, keys(&format!("{name}-lost"), 60), Duration::from_millis(100)).await;
         assert_eq!(lost, Vec::<String>::new());

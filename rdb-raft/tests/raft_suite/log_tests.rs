@@ -44,7 +44,7 @@ fn openrafts_suite_passes_in_memory() {
     TypeConfig::run(Suite::test_all(InMemory)).unwrap();
 }
 
-/// As [`InMemory`], but nothing stays cached: every read comes from the disk as soon as it can.
+/// Like [`InMemory`], but without a cache, so written entries are read from disk.
 struct Uncached;
 
 impl StoreBuilder<TypeConfig, RaftLogStore, Adapter<TestMachine>, ()> for Uncached {
@@ -64,7 +64,7 @@ fn openrafts_suite_passes_without_a_cache() {
     TypeConfig::run(Suite::test_all(Uncached)).unwrap();
 }
 
-/// A log over a disk that does what it is told, and when.
+/// A log whose disk writes and syncs only when the test drives it.
 struct Bench {
     engine: Arc<MemoryEngine>,
     committer: Committer,
@@ -83,26 +83,26 @@ impl Bench {
         Bench { engine, committer, driver, log }
     }
 
-    /// Power is lost; of what was written and not synced, `keep` batches survive.
+    /// Simulates power loss. The first `keep` unsynced batches survive.
     fn crash(self, keep: usize) -> Bench {
         self.engine.crash(keep);
         Bench::over(self.engine)
     }
 
-    /// The disk does all it has been asked for.
+    /// Writes and syncs everything queued.
     fn run_disk(&mut self) {
         while let Some(group) = self.driver.try_group() {
             self.driver.run(group);
         }
     }
 
-    /// The disk writes what it has been asked for, as one batch, and does not come to the sync.
+    /// Writes everything queued as one batch, without syncing it.
     fn write_only(&mut self) {
         let group = self.driver.try_group().expect("something waits");
         drop(self.driver.write(group).expect("nothing is broken"));
     }
 
-    /// Hands an append over without waiting for the disk. The answer comes once it is done.
+    /// Queues an append. The result resolves once it is synced.
     async fn append(&mut self, term: u64, indexes: Range<u64>) -> Flushed {
         append(&mut self.log, term, indexes).await
     }
@@ -111,7 +111,7 @@ impl Bench {
         ids(&self.log.try_get_log_entries(..).await.unwrap())
     }
 
-    /// Anything else that waits for the disk.
+    /// Runs `work` to completion while driving the disk.
     async fn with_disk<T>(&mut self, work: impl Future<Output = T> + Send + 'static) -> T
     where
         T: Send + 'static,
@@ -196,7 +196,7 @@ async fn a_power_loss_takes_nothing_that_was_acknowledged() {
         bench.run_disk();
         acknowledged.await.unwrap().unwrap();
 
-        // Written, but the power goes before the sync.
+        // These are written, but power is lost before the sync.
         let mut lost = bench.append(1, 4..6).await;
         bench.write_only();
         bench.log.truncate_after(id(1, 4)).await.unwrap();
@@ -216,7 +216,7 @@ async fn a_power_loss_takes_nothing_that_was_acknowledged() {
     }
 }
 
-/// A replica that forgets a vote gives a second one in the same term.
+/// A replica that loses its vote could vote twice in one term.
 #[tokio::test]
 async fn a_vote_is_on_the_disk_when_the_call_returns_and_not_known_before() {
     let mut bench = Bench::new();
@@ -233,8 +233,8 @@ async fn a_vote_is_on_the_disk_when_the_call_returns_and_not_known_before() {
     assert_eq!(bench.log.read_vote().await.unwrap(), Some(Vote::new(1, 1)));
 }
 
-/// Truncation and purge wait for no sync, and the commit index goes with what is written next. Whatever prefix of
-/// them survives is a log.
+/// Truncation and purge do not wait for a sync, and the commit index joins the next write. Any surviving prefix of
+/// these writes must be a valid log.
 #[tokio::test]
 async fn whatever_prefix_of_the_writes_survives_is_a_log() {
     for keep in 0..5 {
@@ -246,7 +246,7 @@ async fn whatever_prefix_of_the_writes_survives_is_a_log() {
         bench.log.save_committed(id(1, 2)).await.unwrap();
         bench.log.purge(log_id(1, 1)).await.unwrap();
         bench.write_only();
-        // A snapshot that covers more than the log has.
+        // A snapshot that extends beyond the log.
         bench.log.purge(log_id(3, 9)).await.unwrap();
         bench.write_only();
 
@@ -268,7 +268,7 @@ async fn whatever_prefix_of_the_writes_survives_is_a_log() {
             "{keep} writes"
         );
 
-        // It goes on where it ends.
+        // Appends continue from the recovered end.
         let next = state.last_log_id.map_or(0, |last| last.index + 1);
         let flushed = bench.append(4, next..next + 2).await;
         bench.run_disk();
@@ -286,8 +286,7 @@ async fn a_full_disk_ends_the_log_and_leaves_no_gap_behind() {
 
     let refused = bench.append(1, 3..5).await;
     let group = bench.driver.try_group().unwrap();
-    // The next one is on its way already when the disk refuses the one before it, and there is room
-    // again when its turn comes.
+    // The next append is already queued when this one fails, and disk space is available again by its turn.
     let slipped_in = bench.append(1, 5..7).await;
     bench.engine.set_full(true);
     assert!(bench.driver.write(group).is_none());
@@ -296,7 +295,7 @@ async fn a_full_disk_ends_the_log_and_leaves_no_gap_behind() {
     bench.run_disk();
     let _ = slipped_in.await;
 
-    // Nothing is taken any more, and the first error is the reason.
+    // Every later write fails with the first error.
     let (sender, after) = TypeConfig::oneshot();
     let error = bench.log.append(vec![entry(1, 7)], IOFlushed::signal(sender)).await.unwrap_err();
     assert!(error.to_string().contains("full"));
@@ -390,7 +389,7 @@ async fn reads_for_a_follower_are_bounded_and_the_cache_is() {
         RaftLogStore::open_with(bench.engine.clone(), bench.committer.clone(), REGION, options)
             .unwrap();
 
-    // What is not on the disk is held, whatever the bound.
+    // Unwritten entries stay cached regardless of the limit.
     let flushed = bench.append(1, 0..100).await;
     assert!(bench.log.cached_bytes() > 100 * 100);
     let expected: Vec<_> = (0..100).map(|index| (1, index)).collect();
@@ -398,7 +397,7 @@ async fn reads_for_a_follower_are_bounded_and_the_cache_is() {
     bench.run_disk();
     flushed.await.unwrap().unwrap();
     assert!(bench.log.cached_bytes() <= 1000);
-    // Partly from the disk now, and the same.
+    // The result is the same when part of it comes from disk.
     assert_eq!(bench.indexes().await, expected);
 
     let mut log = bench.log.clone();
@@ -406,7 +405,7 @@ async fn reads_for_a_follower_are_bounded_and_the_cache_is() {
         async |start, end| ids(&log.limited_get_log_entries(start, end).await.unwrap());
     assert_eq!(limited(10, 100).await, [(1, 10), (1, 11), (1, 12)]);
     assert_eq!(limited(10, 12).await, [(1, 10), (1, 11)]);
-    // From the last ones on the disk into the cached ones, and within those.
+    // Cover reads that span disk and cache, and reads within the cache.
     for start in 85..98 {
         assert_eq!(limited(start, 100).await, [(1, start), (1, start + 1), (1, start + 2)]);
     }
@@ -437,7 +436,7 @@ async fn a_log_is_found_again_after_a_restart() {
     assert_eq!(all, 5);
 }
 
-/// A leader never asks for it, unless a store has lost what it acknowledged.
+/// A leader requests this only if a store has lost acknowledged entries.
 #[tokio::test]
 async fn what_is_committed_is_not_cut_off() {
     let mut bench = Bench::new();
@@ -460,11 +459,11 @@ async fn what_is_committed_is_not_cut_off() {
     assert!(bench.log.truncate_after(id(1, 2)).await.is_err());
 }
 
-/// What openraft does not look at: it takes an entry up to the committed one for the one that it has.
+/// Openraft does not check this. It assumes that entries up to the commit index match its own.
 #[tokio::test]
 async fn a_leader_whose_log_contradicts_what_is_committed_is_noticed() {
     let cases = [
-        // Term of the leader, term and index of what it sends, whether that can be.
+        // The leader's term, the log id that it sends, and whether that is consistent.
         (3, (2, 4), true, "the committed entry"),
         (3, (2, 3), true, "one before it"),
         (3, (3, 5), true, "one that is not committed here"),

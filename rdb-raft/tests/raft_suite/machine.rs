@@ -22,10 +22,10 @@ pub(crate) struct TestMachine {
     /// Makes the ids of snapshots differ between stores.
     store: u64,
     engine: Arc<dyn Engine>,
-    /// Whether entries have to come without a gap. openraft's suite leaves some.
+    /// Whether a gap between entries is an error. Openraft's suite leaves gaps.
     strict: bool,
     is_installing: bool,
-    /// How long it takes to finish an install.
+    /// The time that finishing an install takes.
     pub(crate) install_time: Duration,
 }
 
@@ -33,7 +33,7 @@ fn prefix(region: RegionId) -> [u8; 8] {
     region.0.to_be_bytes()
 }
 
-/// Every key that was applied, with the index at which it was.
+/// Every applied key with its log index.
 pub(crate) fn contents(engine: &dyn Engine, region: RegionId) -> Vec<(Bytes, u64)> {
     engine
         .scan(Family::Data, &KeyRange::prefix(&prefix(region)), false)
@@ -111,7 +111,7 @@ impl StateMachine for TestMachine {
                 EntryPayload::Blank => {}
                 EntryPayload::Normal(command) => {
                     let key = [&prefix(self.region), &command.0[..]].concat();
-                    // Some weight, so that snapshots have several pieces.
+                    // Pad the value so that snapshots have several chunks.
                     let mut value = entry.log_id.index.to_be_bytes().to_vec();
                     value.resize(64, 0);
                     batch.put(Family::Data, key, value);

@@ -24,7 +24,7 @@ fn open(dir: &Path) -> (Arc<dyn Engine>, Committer, RaftLogStore) {
     (engine, committer, log)
 }
 
-/// A directory, and the threads that write into it until they are told to end.
+/// Stops the committer's threads before their directory is removed.
 struct Held {
     committer: Committer,
     _dir: TempDir,

@@ -30,7 +30,7 @@ fn hello(from: u32, to: u32) -> PeerRequest {
     PeerRequest { body: Some(peer_request::Body::Hello(hello)), ..PeerRequest::default() }
 }
 
-/// A stream of requests written by hand.
+/// Opens a raw peer stream, bypassing the transport.
 async fn connect(
     address: &str,
 ) -> (
@@ -44,7 +44,7 @@ async fn connect(
 
 #[tokio::test]
 async fn a_refused_hello_tells_the_caller_why() {
-    let server = Server::start(3).await; // where store 2 is looked for
+    let server = Server::start(3).await; // dialled as store 2
     let transport = dialler(&server.address);
     for _ in 0..2 {
         match ask(&*transport, store(2), "echo", PATIENT).await {
@@ -59,7 +59,7 @@ async fn a_refused_hello_tells_the_caller_why() {
 
 #[tokio::test]
 async fn a_store_that_answers_as_somebody_else_gets_nothing() {
-    // It accepts anybody, and is store 3.
+    // Store 3, which accepts a `Hello` addressed to any store.
     struct Impostor(Arc<Identity>);
     impl rdb_raft::transport::Handshake for Impostor {
         fn hello(&self, to: rdb_types::StoreId) -> Hello {
@@ -186,7 +186,7 @@ async fn requests_that_make_no_sense_are_answered_and_the_stream_goes_on() {
             other => panic!("{other:?}"),
         }
     }
-    // One that is not answered in time never is: its caller has taken the outcome for unknown by then.
+    // A request that times out gets no response, because its caller treats the outcome as unknown.
     sender
         .send(PeerRequest {
             id: 10,
@@ -235,7 +235,7 @@ async fn garbage_on_the_port_harms_nobody() {
         stream.write_all(bytes).await.unwrap();
         stream.shutdown().await.unwrap();
         let mut answer = Vec::new();
-        // Whatever it says, it ends; a reset is an end as well.
+        // The connection must end. A reset counts.
         let _ = tokio::time::timeout(PATIENT, stream.read_to_end(&mut answer))
             .await
             .expect("the connection is held open");
@@ -263,14 +263,14 @@ async fn there_are_so_many_connections_and_no_more() {
     let server = Server::start(2).await;
     let transport = dialler(&server.address);
     ask(&*transport, store(2), "echo", PATIENT).await.unwrap();
-    // The one of the store that was let in does not count.
+    // The accepted store's connection does not count.
     let mut others = Vec::new();
     for _ in 0..MAX_CONNECTIONS + PROBATION {
         others.push(TcpStream::connect(&server.address).await.unwrap());
     }
     let mut one_more = TcpStream::connect(&server.address).await.unwrap();
     let started = Instant::now();
-    // To the end: one that was let in would be greeted.
+    // Read to the end, because an admitted connection would get a greeting first.
     let _ = tokio::time::timeout(PATIENT, one_more.read_to_end(&mut Vec::new()))
         .await
         .expect("one too many is held open");
@@ -280,7 +280,7 @@ async fn there_are_so_many_connections_and_no_more() {
         started.elapsed()
     );
     assert_eq!(ask(&*transport, store(2), "echo still", PATIENT).await.unwrap(), "echo still");
-    // A place that becomes free is free.
+    // Released permits can be reused.
     drop(others);
     let other = dialler(&server.address);
     assert_eq!(ask_until_answered(&*other, store(2), "echo other").await, "echo other");
@@ -292,7 +292,7 @@ async fn garbage_in_a_stream_ends_that_stream_alone() {
     let transport = dialler(&server.address);
     ask(&*transport, store(2), "echo", PATIENT).await.unwrap();
 
-    // The same method under a codec whose messages are not ours: a varint that never ends.
+    // Call the same method with invalid protobuf: an unterminated varint.
     let channel = tonic::transport::Endpoint::from_shared(format!("http://{}", server.address))
         .unwrap()
         .connect()
@@ -318,7 +318,7 @@ async fn garbage_in_a_stream_ends_that_stream_alone() {
     assert_eq!(ask(&*transport, store(2), "echo still", PATIENT).await.unwrap(), "echo still");
 }
 
-/// Messages that are whatever bytes they are.
+/// A codec that sends raw bytes.
 struct RawCodec;
 
 impl tonic::codec::Codec for RawCodec {
