@@ -46,7 +46,7 @@ use support::http;
 use support::wait::eventually;
 use tonic::Code;
 
-/// The life of a credential that a test uses and then outlives.
+/// Lifetime of a credential that a test uses and then lets expire.
 const BRIEF: Duration = Duration::from_secs(10);
 
 /// A cluster with TLS, the strong namespace `shop` and the eventual namespace `cart`.
@@ -143,7 +143,7 @@ fn briefly() -> SystemTime {
     SystemTime::now() + BRIEF
 }
 
-/// Replaces a file at once, as deployment tools do.
+/// Replaces a file atomically, as deployment tools do.
 fn replace(path: &Path, text: &str) {
     std::fs::write(path.with_extension("new"), text).unwrap();
     std::fs::rename(path.with_extension("new"), path).unwrap();

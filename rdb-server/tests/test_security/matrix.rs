@@ -23,7 +23,7 @@ const TOKENS: [(&str, &str); 10] = [
     ("operator", "root"),
 ];
 
-// Who is let through. Any other token gets PERMISSION_DENIED, and any other caller UNAUTHENTICATED.
+// The callers that are allowed. Any other token gets PERMISSION_DENIED, and any other caller UNAUTHENTICATED.
 const ANYONE: &str = "*";
 const ANY_TOKEN: &str =
     "read write admin prefix other-prefix other-namespace read-all admin-all monitor operator";
@@ -234,7 +234,7 @@ async fn every_rpc_admits_exactly_the_callers_of_its_row() {
     }
 }
 
-/// The route, what follows it in the request, the JSON body, and who is let through.
+/// Each row has the route, the query string, the JSON body and the allowed callers.
 #[rustfmt::skip]
 const ROUTE_ROWS: &[(&str, &str, &str, &str)] = &[
     ("GET /v1/kv/{ns}/{key}", "", "", READ_KEY),

@@ -63,7 +63,7 @@ async fn errors_name_their_cause() {
         .is_err()
     );
 
-    // A handshake that stalls does not keep its connection.
+    // The store closes a connection whose handshake stalls.
     let mut stalled = tokio::net::TcpStream::connect(&addr).await.unwrap();
     stalled.write_all(&[0x16, 3, 1]).await.unwrap();
     assert!(tokio::time::timeout(START, stalled.read_to_end(&mut Vec::new())).await.is_ok());
@@ -111,7 +111,7 @@ async fn a_store_is_only_the_one_that_its_certificate_names() {
         }
     }
 
-    // A second store takes store 1 for store 3.
+    // A second store dials store 1, expecting store 3.
     let peers = ["--peer", &format!("3={}", secure.cluster.addr(0))];
     let mut node =
         support::process::Node::new(support::process::server(), secure.cluster.dir(), 1, &peers)

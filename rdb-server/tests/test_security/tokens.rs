@@ -1,4 +1,4 @@
-//! Enabling auth, the life of a token, and the audit log.
+//! Enabling auth, the token lifecycle and the audit log.
 
 use super::*;
 use futures::StreamExt;
@@ -59,7 +59,7 @@ async fn auth_needs_tls_and_every_member_and_then_holds_through_a_crash() {
             Code::Unauthenticated
         );
     }
-    // Its batch stream was open.
+    // This client's batch stream was opened before auth was enabled.
     assert_eq!(code(put(&anonymous, "cart", "item").await), Code::Unauthenticated);
     put(&secure.root(), "shop", "late").await.unwrap();
     assert_eq!(watch.await.unwrap().code, Code::Unauthenticated);

@@ -8,7 +8,7 @@ use rdb_region::layout;
 use rdb_storage::{Engine, Family, KeyRange, MemoryEngine, View, WriteBatch};
 use rdb_types::StoreId;
 
-/// Spoils a disk after a crash. `next`: the first batch that was lost.
+/// Corrupts a disk after a crash. `next` is the first batch that the crash lost.
 pub(super) fn spoil(bug: Bug, store: StoreId, disk: &MemoryEngine, next: Option<&WriteBatch>) {
     let mut batch = WriteBatch::new();
     match bug {
@@ -48,7 +48,7 @@ pub(super) fn spoil(bug: Bug, store: StoreId, disk: &MemoryEngine, next: Option<
         Bug::WipedDiskVotes => {
             for family in Family::ALL {
                 for (key, _) in disk.scan(family, &KeyRange::all(), false).flatten() {
-                    // What the store knows of itself and of its cluster stays.
+                    // Keep the store's identity and its cluster metadata.
                     if family != Family::Region || key.get(..8) != Some(&[0; 8]) {
                         batch.delete(family, key);
                     }
@@ -74,11 +74,11 @@ pub(super) fn spoil(bug: Bug, store: StoreId, disk: &MemoryEngine, next: Option<
         }
         _ => return,
     }
-    // The simulated disk takes everything that it is given while it is not full.
+    // A write to the simulated disk fails only when the disk is full.
     let _ = disk.write(&batch).and_then(|()| disk.sync());
 }
 
-/// The key, the row and the last log entry of each region whose log goes beyond what it has applied.
+/// Returns the key, row and last log id of each region that has unapplied log entries.
 fn unapplied_logs(disk: &MemoryEngine) -> impl Iterator<Item = (Bytes, RegionRow, LogId)> {
     let rows = disk.scan(Family::Region, &KeyRange::all(), false).flatten();
     rows.filter_map(|(key, value)| {

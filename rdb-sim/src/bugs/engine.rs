@@ -11,16 +11,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Of so many records, one is forgotten.
+/// `RecordNotWritten` drops one in this many record writes.
 const FORGOTTEN: u64 = 300;
 
-/// Wraps the real engine of a store while one process of it runs.
+/// Wraps a store's engine for the lifetime of one process.
 pub(super) struct FaultyEngine {
     bug: Bug,
     store: StoreId,
     real: Arc<MemoryEngine>,
     unsynced: Arc<Mutex<BTreeMap<StoreId, Vec<WriteBatch>>>>,
-    /// Votes that the disk never saw.
+    /// Votes that are kept in memory instead of being persisted.
     votes: Mutex<BTreeMap<Bytes, Bytes>>,
     records: AtomicU64,
 }
@@ -62,8 +62,8 @@ impl FaultyEngine {
         }
     }
 
-    /// Whether something of the same log stays before `start`: then it is the end that is cut off, and
-    /// else the front.
+    /// Whether a range delete from `start` removes a log suffix rather than a prefix: an earlier entry of the log
+    /// remains.
     fn cuts_an_end(&self, start: &[u8]) -> bool {
         let start = Bytes::copy_from_slice(start);
         let region = start.slice(..8.min(start.len()));
@@ -149,7 +149,7 @@ impl Engine for FaultyEngine {
     }
 }
 
-/// A frozen moment that lacks something.
+/// A snapshot that omits some rows.
 struct Gaps {
     bug: Bug,
     whole: Arc<dyn View>,

@@ -11,12 +11,12 @@ use rdb_storage::{Family, KeyRange, MemoryEngine, Op, View, WriteBatch};
 use rdb_types::{NamespaceId, Record, RegionId, StoreId, Timestamp, VersionVector};
 use std::collections::BTreeMap;
 
-/// Of so many numbers, one is stamped far ahead.
+/// One in this many sequence numbers gets a far-future timestamp.
 const FAR_AHEAD: u64 = 50;
-/// How far: an hour, in a stamp's own units.
+/// One hour in HLC timestamp units.
 const HOUR: u64 = 3_600_000 << 22;
 
-/// What a batch becomes on its way to the disk of `store`; `None`: what it was.
+/// Rewrites a batch before it reaches the disk of `store`. `None` leaves it unchanged.
 pub(super) fn rewrite(
     bug: Bug,
     store: StoreId,
@@ -39,7 +39,7 @@ pub(super) fn rewrite(
             Some(changed)
         }
         Bug::CopyWipesOwnWrites => {
-            // What puts a copy or a snapshot in place removes a whole range first.
+            // Installing an anti-entropy sync or a snapshot starts with a range delete.
             let replaces = batch.ops().any(|op| match op {
                 Op::DeleteRange { family: Family::Data, .. } => true,
                 Op::DeleteRange { family: Family::OriginLog, start, .. } => {
@@ -63,7 +63,7 @@ pub(super) fn rewrite(
     }
 }
 
-/// Whether a record of an eventual namespace is such a one.
+/// Whether `value` is an eventual record that satisfies the predicate.
 fn is_eventual(value: &[u8], is_such: impl Fn(&Record) -> bool) -> bool {
     Record::decode(Bytes::copy_from_slice(value))
         .is_ok_and(|record| record.origin_sequence > 0 && is_such(&record))
@@ -80,7 +80,7 @@ fn without_tombstone(op: Op<'_>) -> Op<'_> {
     }
 }
 
-/// A row with its stamp an hour ahead; `None`: it stays as it is.
+/// Returns the row with its timestamp moved an hour ahead, or `None` to leave it unchanged.
 fn far_ahead(store: StoreId, family: Family, value: &[u8]) -> Option<Bytes> {
     let moved = |sequence: u64, stamp: u64| {
         let of_another = Timestamp(stamp).store().is_some_and(|origin| origin != store);
@@ -101,7 +101,7 @@ fn far_ahead(store: StoreId, family: Family, value: &[u8]) -> Option<Bytes> {
     }
 }
 
-/// Whether a sync of these batches is left out: entries of origin logs, and nothing of Raft's.
+/// Whether to skip the sync of these batches: they touch origin logs but no Raft state.
 pub(super) fn skips_sync(bug: Bug, unsynced: &[WriteBatch]) -> bool {
     let touches = |wanted: &[Family]| {
         let mut ops = unsynced.iter().flat_map(WriteBatch::ops);
@@ -112,7 +112,7 @@ pub(super) fn skips_sync(bug: Bug, unsynced: &[WriteBatch]) -> bool {
         && !touches(&[Family::RaftLog, Family::RaftState])
 }
 
-/// What a restart finds: some vectors ends a little before the truth.
+/// Rolls every stored version vector back by three entries.
 pub(super) fn forget_vectors(disk: &MemoryEngine, batch: &mut WriteBatch) {
     for (key, value) in disk.scan(Family::Region, &KeyRange::all(), false).flatten() {
         if !key.get(8..).is_some_and(|rest| rest.starts_with(b"eventual/")) {
@@ -127,7 +127,7 @@ pub(super) fn forget_vectors(disk: &MemoryEngine, batch: &mut WriteBatch) {
     }
 }
 
-/// Changes entries on their way: `now_and_then` says whether this is a time to.
+/// Alters pushed entries in flight. `now_and_then` selects the messages for bugs that strike only occasionally.
 pub(super) fn forge_push(bug: Bug, from: StoreId, push: &mut PushOrigins, now_and_then: bool) {
     for run in &mut push.runs {
         let relayed = u64::from(run.origin) != u64::from(from.get());
@@ -139,7 +139,7 @@ pub(super) fn forge_push(bug: Bug, from: StoreId, push: &mut PushOrigins, now_an
                 Bug::RestampOnRelay if relayed && decoded.stamp > 0 => {
                     decoded.stamp = Timestamp(decoded.stamp).next().0;
                 }
-                // The receiver takes what comes behind it as if nothing were missing.
+                // With a filler in its place, the receiver applies the later entries as if nothing were missing.
                 Bug::GapAccepted if now_and_then && decoded.filler_from == 0 => {
                     decoded = OriginEntry {
                         sequence: decoded.sequence,
@@ -162,8 +162,8 @@ pub(super) fn forge_push(bug: Bug, from: StoreId, push: &mut PushOrigins, now_an
 pub(super) struct LastReported(Mutex<BTreeMap<(StoreId, RegionId, NamespaceId), VersionVector>>);
 
 impl LastReported {
-    /// Leaves out of a report what whoever asked does not have itself: so a tombstone that all have seen
-    /// is dropped whatever is still under way.
+    /// Caps a reported vector at the requester's own. A tombstone that all replicas have seen is then collected even if
+    /// older writes are in flight.
     pub(super) fn trim(
         &self,
         region: RegionId,
@@ -179,7 +179,7 @@ impl LastReported {
         let own = last.get(&(told_to, region, namespace));
         let less = told.meet(own.unwrap_or(&VersionVector::new()));
         if less != told {
-            // The digest is of more than the vector says: nobody is to compare it.
+            // The digest no longer matches the capped vector, so prevent it from being compared.
             report.expired_through_ms = u64::MAX;
         }
         report.vector = vector_to_wire(&less);
