@@ -21,13 +21,13 @@ pub type Operation<T> = Box<dyn FnOnce(Arc<Api>) -> BoxFuture<'static, ApiResult
 /// The reason that a client call failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CallError {
-    /// In a word, as ErrorInfo has it.
+    /// The `ErrorInfo` reason, or a description of the network failure.
     pub reason: String,
-    /// In words; empty: nobody said any.
+    /// The store's error message, or empty if there was no response.
     pub message: String,
     /// A write may have been applied.
     pub maybe_applied: bool,
-    /// The store itself said so, and did not merely fall silent.
+    /// Whether the error is a response from the store rather than a network failure.
     pub said: bool,
 }
 
@@ -42,7 +42,7 @@ struct Shared {
 }
 
 impl ClientNetwork {
-    /// Nobody runs.
+    /// Creates a network with no running stores.
     pub fn new(seed: u64) -> ClientNetwork {
         ClientNetwork(Arc::new(Shared {
             stores: Mutex::default(),
@@ -61,12 +61,12 @@ impl ClientNetwork {
         self.0.stores.lock().clone()
     }
 
-    /// A store can be reached.
+    /// Makes a store reachable.
     pub fn open(&self, store: StoreId, process: Process) {
         self.0.running.lock().insert(store, process);
     }
 
-    /// A store cannot be reached any more.
+    /// Makes a store unreachable.
     pub fn close(&self, store: StoreId) {
         self.0.running.lock().remove(&store);
     }
@@ -80,7 +80,7 @@ impl ClientNetwork {
     /// Calls a store, and waits at most `patience`.
     ///
     /// # Errors
-    /// Nobody is there, it refused, or no answer came.
+    /// The store is down, returned an error, or did not respond.
     pub async fn call<T: Send + 'static>(
         &self,
         store: StoreId,

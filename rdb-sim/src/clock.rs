@@ -9,30 +9,30 @@ use rdb_runtime::clock::{PhysicalClock, Uptime};
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// When the simulated world begins, in Unix time: more than ten years after stamps do, so that a clock can
-/// be as far behind.
+/// The start of simulated time, in Unix milliseconds. It is over ten years after the HLC epoch, so that a clock can be
+/// that far behind.
 pub const EPOCH_MS: u64 = 2_100_000_000_000;
 
-/// A machine's clock, which can be wrong.
+/// A machine's clock, which can jump and drift.
 pub struct MachineClock {
     state: Mutex<State>,
 }
 
 struct State {
-    /// What the machine counted from its beginning until `since`, in milliseconds.
+    /// The machine's monotonic count at `since`, in milliseconds.
     counted_ms: u64,
     since: Instant,
-    /// How much it gains in a million.
+    /// Drift in parts per million. Positive runs fast.
     drift_ppm: i64,
-    /// How far its hand was moved, in milliseconds.
+    /// The sum of all clock steps, in milliseconds.
     moved_ms: i64,
-    /// How often the machine has started, and what it had counted when it did last.
+    /// The number of boots, and the count at the last one.
     starts: u128,
     started_ms: u64,
 }
 
 impl MachineClock {
-    /// A clock that is right.
+    /// Creates a clock without skew or drift.
     pub fn new(began: Instant) -> Arc<MachineClock> {
         Arc::new(MachineClock {
             state: Mutex::new(State {
@@ -46,13 +46,13 @@ impl MachineClock {
         })
     }
 
-    /// Moves the clock's hand, forward or back.
+    /// Steps the wall clock forward or back.
     pub fn jump(&self, by_ms: i64) {
         let mut state = self.state.lock();
         state.moved_ms = state.moved_ms.saturating_add(by_ms);
     }
 
-    /// From now on it gains this much in a million.
+    /// Sets the drift from now on, in parts per million.
     pub fn drift(&self, ppm: i64) {
         let mut state = self.state.lock();
         state.counted_ms = state.count_ms();
@@ -60,14 +60,14 @@ impl MachineClock {
         state.drift_ppm = ppm;
     }
 
-    /// The machine lost its power, and starts again: it counts its uptime anew.
+    /// Reboots the machine after a power loss, which resets its uptime.
     pub fn restart(&self) {
         let mut state = self.state.lock();
         state.starts += 1;
         state.started_ms = state.count_ms();
     }
 
-    /// What a process that starts now goes by.
+    /// Returns the clock for a process that starts now.
     pub fn of_process(self: &Arc<Self>) -> ProcessClock {
         let state = self.state.lock();
         ProcessClock {
@@ -79,7 +79,7 @@ impl MachineClock {
 }
 
 impl State {
-    /// Never goes back: no drift is that large.
+    /// Monotonic, because no drift is large enough to reverse it.
     fn count_ms(&self) -> u64 {
         let passed_ms = self.since.elapsed().as_millis() as i64;
         let gained_ms = passed_ms * self.drift_ppm / 1_000_000;

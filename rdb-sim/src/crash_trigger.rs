@@ -20,28 +20,28 @@ pub struct CrashTrigger {
 }
 
 impl CrashTrigger {
-    /// At nobody.
+    /// Creates a trigger with no pending crashes.
     pub fn new(door: ClientNetwork) -> CrashTrigger {
         CrashTrigger { door, at: Mutex::default(), steps: Mutex::default() }
     }
 
-    /// The store stops right after the vote that follows the next `after` ones.
+    /// Lets the store grant `after` more votes, and crashes it right after the next one.
     pub fn at(&self, store: StoreId, after: u32) {
         self.at.lock().insert(store, after);
     }
 
-    /// Whoever drives a switch stops when this step takes effect the next time.
+    /// Crashes the driver of a switch the next time that `step` takes effect.
     pub fn at_step(&self, step: Step, whom: Driving) {
         self.steps.lock().insert((step, whom));
     }
 
-    /// Nobody is aimed at any more.
+    /// Cancels all pending crashes.
     pub fn lower(&self) {
         self.at.lock().clear();
         self.steps.lock().clear();
     }
 
-    /// A step takes effect in a region, at the first replica that applies it.
+    /// Called when the first replica of `region` applies a step.
     pub fn stepped(&self, step: Step, region: RegionId) {
         for whom in Driving::ALL {
             if !self.steps.lock().remove(&(step, whom)) {

@@ -20,29 +20,29 @@ use tokio::time::sleep;
 /// A point in the write path at which a store can be made to crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Point {
-    /// Handed over, not written.
+    /// Submitted, but not written.
     BeforeWrite,
     /// Written, not synced.
     BeforeSync,
-    /// Synced, and nobody was told.
+    /// Synced, but not acknowledged.
     BeforeAnswer,
-    /// Everybody was told, and nothing else has happened yet.
+    /// Immediately after the acknowledgement.
     AfterAnswer,
 }
 
 impl Point {
-    /// Every point, in the order in which a group of writes comes by.
+    /// Every point, in the order in which a write group passes them.
     pub const ALL: [Point; 4] =
         [Point::BeforeWrite, Point::BeforeSync, Point::BeforeAnswer, Point::AfterAnswer];
 }
 
-/// Between two tries of a write for which there was no room.
+/// Retry interval for a write that found the disk full.
 const TRY_AGAIN: Duration = Duration::from_millis(100);
 
 /// Simulated disk space. The disk is either empty or full.
 pub struct SimDiskSpace(pub Arc<MemoryEngine>);
 
-/// How large a disk is said to be.
+/// The reported disk size.
 const DISK_BYTES: u64 = 1 << 40;
 
 impl Reserve for SimDiskSpace {
@@ -56,7 +56,7 @@ impl Reserve for SimDiskSpace {
     }
 
     fn hold(&self, _bytes: u64) -> std::io::Result<()> {
-        // A disk that is full is so to the last byte: the harder case.
+        // There is no reserve, so a full disk has no byte left. This is the harder case.
         Err(std::io::ErrorKind::Unsupported.into())
     }
 
@@ -68,11 +68,11 @@ impl Reserve for SimDiskSpace {
 /// The latencies and injected faults of a disk.
 #[derive(Clone, Copy, Debug)]
 pub struct DiskSettings {
-    /// How long a write takes, in microseconds, at most.
+    /// Maximum write latency, in microseconds.
     pub write_us: u64,
-    /// How long a sync takes, in microseconds, at most.
+    /// Maximum sync latency, in microseconds.
     pub sync_us: u64,
-    /// Stop the store at this point, after so many groups that came by it.
+    /// Crash the store at this point, after this many groups have passed it.
     pub stop_at: Option<(Point, u32)>,
 }
 
@@ -83,7 +83,7 @@ impl DiskSettings {
 
 /// The disk of one store, the same across its restarts.
 pub struct Disk {
-    /// What it holds.
+    /// The disk's contents.
     pub engine: Arc<MemoryEngine>,
     orders: Mutex<DiskSettings>,
     chance: Mutex<Xoshiro256PlusPlus>,
@@ -99,12 +99,12 @@ impl Disk {
         })
     }
 
-    /// Changes what is ordered.
+    /// Changes the disk's settings.
     pub fn order(&self, change: impl FnOnce(&mut DiskSettings)) {
         change(&mut self.orders.lock());
     }
 
-    /// A random number of the batches that a crash could lose.
+    /// Picks a random count between zero and the number of unsynced batches.
     pub fn some_unsynced(&self) -> usize {
         let unsynced = self.engine.unsynced_batches();
         self.chance.lock().random_range(0..=unsynced)
@@ -116,7 +116,7 @@ impl Disk {
         sleep(Duration::from_micros(us)).await;
     }
 
-    /// Whether the store stops here.
+    /// Whether the store must crash at this point.
     fn stops(&self, here: Point) -> bool {
         let mut orders = self.orders.lock();
         match &mut orders.stop_at {
@@ -132,7 +132,7 @@ impl Disk {
         }
     }
 
-    /// Waits for room, as a store's own committer does.
+    /// Writes a group, retrying while the disk is full, as the real committer does.
     async fn write(
         &self,
         store: StoreId,
@@ -150,8 +150,10 @@ impl Disk {
         }
     }
 
-    /// Writes what comes while a sync is under way, as the second thread of a real committer does, until there is no room.
-    /// Ends only where the store stops. During every other sync it does nothing: that thread may not get its turn.
+    /// Writes the groups that arrive during a sync, as the real committer's second thread does, until the disk is full.
+    ///
+    /// Returns only if the store must crash. For half of the syncs it does nothing, because that thread may not be
+    /// scheduled.
     async fn write_meanwhile(
         &self,
         driver: &mut CommitDriver,
@@ -169,7 +171,7 @@ impl Disk {
                 (Ok(None), Some(_)) => {}
                 (Err(group), _) => *held = Some(group),
             }
-            // Whoever waited for the write alone is answered first.
+            // Callers that wait only for the write are answered first.
             self.take(|orders| orders.write_us).await;
             if self.stops(Point::BeforeSync) {
                 return;
@@ -178,8 +180,7 @@ impl Disk {
         pending().await
     }
 
-    /// Does the committer's work. `stop` is called when the store is to stop at a point; nothing of the
-    /// store goes on after it returns.
+    /// Runs the committer. Calls `stop` at a crash point; the store must do nothing after that call returns.
     pub async fn drive(
         self: Arc<Self>,
         store: StoreId,
@@ -198,7 +199,7 @@ impl Disk {
         };
         // Written during the last sync, which did not cover it.
         let mut behind: Option<WrittenGroup> = None;
-        // Taken during the last sync, and there was no room for it.
+        // Received during the last sync, but not written because the disk was full.
         let mut held: Option<Group> = None;
         loop {
             let written = match behind.take() {
@@ -227,8 +228,8 @@ impl Disk {
                 }
                 trace.note(format_args!("store {store}: sync"));
             }
-            // Between a sync and its answer there is no await in a driver: the crash comes before the
-            // callbacks by coming before the sync that is made all the same.
+            // The driver has no await between a sync and its callbacks. To crash between them, sync the engine directly
+            // and halt before the driver runs.
             if self.stops(Point::BeforeAnswer) {
                 let _ = rdb_storage::Engine::sync(self.engine.as_ref());
                 halt(Point::BeforeAnswer).await;

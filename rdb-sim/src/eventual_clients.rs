@@ -28,12 +28,12 @@ use tokio::time::{Instant, sleep};
 
 /// The namespace that acknowledges before the sync.
 pub const RELAXED: &str = "loose";
-/// The one that acknowledges after it.
+/// The namespace that acknowledges after the sync.
 pub const SYNCED: &str = "open";
-/// Keys of a namespace that are in use at the same time, and for how long.
+/// The number of keys in use per namespace at a time, and how long each set stays in use.
 const KEYS: u64 = 10;
 const ERA_MS: u64 = 9_000;
-/// How long a client tries one write.
+/// Time limit for retrying one write.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The history of all eventual clients in a run. Clones share state.
@@ -49,11 +49,11 @@ struct Shared {
     writes: Writes,
     absences: Vec<sessions::Absence>,
     answers: answered_once::Answers,
-    /// Who took a write of which namespace under keys of which letter.
+    /// The store, namespace and key prefix of every acknowledged write.
     served: BTreeSet<(StoreId, &'static str, u8)>,
     by_second: BTreeMap<(StoreId, u64), u64>,
     next_value: u64,
-    /// Until when a disk was last full; `u64::MAX`: it is.
+    /// The last time that each disk was full, or `u64::MAX` while it is.
     full_until_ms: BTreeMap<StoreId, u64>,
     /// Whether a removal was requested. Its seal pauses writes, and needs a quorum to end.
     may_fence: bool,
@@ -62,33 +62,33 @@ struct Shared {
 }
 
 impl EventualLedger {
-    /// Nothing was seen yet.
+    /// Creates an empty history.
     pub fn new(findings: Findings, trace: Trace) -> EventualLedger {
         EventualLedger { findings, trace, shared: Arc::default() }
     }
 
-    /// The clock of a store jumps or drifts.
+    /// Records that a store's clock jumped or drifted.
     pub fn clock_goes_wrong(&self) {
         self.shared.lock().writes.clock_goes_wrong();
     }
 
-    /// A store crashed, and lost something that it had written.
+    /// Records that a store crashed and lost unsynced writes.
     pub fn crashed(&self, store: StoreId) {
         let at_ms = self.trace.now_ms();
         self.shared.lock().writes.crashed(store, at_ms);
     }
 
-    /// A removal is requested.
+    /// Records that a removal was requested.
     pub fn may_fence(&self) {
         self.shared.lock().may_fence = true;
     }
 
-    /// A removal is allowed to leave a store out.
+    /// Records that a removal may leave a store out.
     pub fn may_leave_out(&self) {
         self.shared.lock().may_leave_out = true;
     }
 
-    /// A write is quarantined, or only a removed store holds it.
+    /// Records that a write is quarantined, or that only a removed store holds it.
     pub fn left_out(&self, at: At, stamp: Timestamp) {
         let mut shared = self.shared.lock();
         let verdict = kept::may_be_left_out(&at, stamp, shared.may_leave_out);
@@ -96,7 +96,7 @@ impl EventualLedger {
         shared.writes.left_out(&at, stamp);
     }
 
-    /// The disk of a store is full from now on, or is not.
+    /// Records whether a store's disk is full from now on.
     pub fn set_full(&self, store: StoreId, full: bool) {
         let now_ms = self.trace.now_ms();
         let mut shared = self.shared.lock();
@@ -104,18 +104,19 @@ impl EventualLedger {
         *until_ms = if full { u64::MAX } else { now_ms.min(*until_ms) };
     }
 
-    /// Whether it was full at any moment since then.
+    /// Whether the store's disk was full at any time after `since_ms`.
     fn was_full(&self, store: StoreId, since_ms: u64) -> bool {
         self.shared.lock().full_until_ms.get(&store) > Some(&since_ms)
     }
 
-    /// Judges with all that clients did.
+    /// Runs a check against the history of all writes.
     pub fn with_writes<T>(&self, judge: impl FnOnce(&Writes) -> T) -> T {
         judge(&self.shared.lock().writes)
     }
 
-    /// Judges what sessions did not find, now that all is known. `sane`: no majority of the clocks ever was
-    /// wrong; else what can expire may have.
+    /// Checks the keys that sessions did not find against the complete history.
+    ///
+    /// `sane` means that a majority of the clocks was never wrong. Otherwise any record with a TTL may have expired.
     pub fn check_absences(&self, sane: bool) {
         let shared = self.shared.lock();
         for absence in &shared.absences {
@@ -141,7 +142,7 @@ pub struct EventualClient {
     ledger: EventualLedger,
     chance: Xoshiro256PlusPlus,
     session: sessions::Session,
-    /// What the session has seen, by the region that told it.
+    /// Session tokens by namespace and key prefix, which determine the region.
     tokens: BTreeMap<(&'static str, u8), SessionToken>,
     /// The newest version that the session has seen: its next write is newer.
     newest: u64,
@@ -149,7 +150,7 @@ pub struct EventualClient {
 }
 
 impl EventualClient {
-    /// The client of this number.
+    /// Creates client `number`.
     pub fn new(
         number: u64,
         seed: u64,
@@ -168,7 +169,7 @@ impl EventualClient {
         }
     }
 
-    /// One operation after the other until `until`, with pauses of `pace` on average.
+    /// Runs operations in sequence until `until`, with pauses of `pace` on average.
     pub async fn run(mut self, until: Instant, pace: Duration) {
         while Instant::now() < until {
             let pause = self.chance.random_range(0..=2 * pace.as_micros() as u64);
@@ -191,8 +192,8 @@ impl EventualClient {
         stores[self.chance.random_range(0..stores.len())]
     }
 
-    /// Every other client has a session. The reads of one wait, in a partition, for what it has seen
-    /// elsewhere; the others keep all stores busy meanwhile.
+    /// Every second client has a session. In a partition, session reads block on writes seen elsewhere, so the other
+    /// clients keep all stores busy.
     fn has_session(&self) -> bool {
         self.number.is_multiple_of(2)
     }
@@ -237,8 +238,7 @@ impl EventualClient {
         answer
     }
 
-    /// Tries a write at one store until it is answered, cannot be repeated, or patience is at its end.
-    /// Answers the version.
+    /// Retries a write at one store until it succeeds, cannot be retried safely, or times out. Records the outcome.
     async fn persist<T: Send + 'static>(
         &mut self,
         (at, write): (&At, Write),
@@ -251,7 +251,7 @@ impl EventualClient {
         let number = self.ledger.shared.lock().writes.began(at.clone(), write);
         let give_up = Instant::now() + RETRY_TIMEOUT;
         let mut maybe_applied = false;
-        // What was answered may be gone with a crash that came before the answer did.
+        // Record the send time: a crash before the response arrives can already lose the write.
         let mut sent_ms;
         let answer = loop {
             sent_ms = self.ledger.trace.now_ms();
@@ -303,7 +303,7 @@ impl EventualClient {
         }
     }
 
-    /// Repeats a write that was answered, as a client does whose answer was lost: the answer is the same.
+    /// Repeats an acknowledged write, as a client does after a lost response, and checks that the response is the same.
     async fn repeat<T: Send + 'static>(
         &mut self,
         (at, write): (&At, Write),
@@ -317,8 +317,8 @@ impl EventualClient {
         sleep(Duration::from_millis(pause)).await;
         let again = self.attempt(store, "write again", operation()).await;
         let mut shared = self.ledger.shared.lock();
-        // Acknowledged before it was synced, it may be gone with its id: then this is a write of its own.
-        // So may one that was quarantined.
+        // A crash may have lost a relaxed write together with its request id, so the repeat is a new write. The same
+        // holds for a quarantined write.
         if shared.may_leave_out || (write.relaxed && shared.writes.crashed_since(store, at_ms)) {
             shared.writes.began(at.clone(), write);
             return;
@@ -387,7 +387,7 @@ impl EventualClient {
         .await;
     }
 
-    /// What a write of this client has to come after.
+    /// The version that this client's next write must exceed.
     fn after(&self) -> u64 {
         if self.has_session() { self.newest } else { 0 }
     }
@@ -465,7 +465,7 @@ impl EventualClient {
         format!("eventual {} request {}", self.number, self.requests).into()
     }
 
-    /// Joins what an answer's token says with what the session had: a write's token does not know of it.
+    /// Merges a response's token into the session's. A write's token does not include what the session saw before.
     fn remember(&mut self, at: &At, receipt: Option<kv::Receipt>) {
         let Some(receipt) = receipt else { return };
         let Some(token) = SessionToken::decode(&receipt.session) else {
@@ -481,7 +481,7 @@ impl EventualClient {
     }
 }
 
-/// Reads a value back.
+/// Decodes a written value.
 pub fn value_of(bytes: &[u8]) -> u64 {
     number_of(bytes)
 }

@@ -25,14 +25,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Everything that can expire has.
+/// A time by which every record with a TTL has expired.
 pub const ANY_TIME_MS: u64 = u64::MAX / 2;
 
 #[derive(Default)]
 struct Seen {
     entries: entries_fixed::Entries,
     told: convergence::Reported,
-    /// Up to where each log on each disk was looked at.
+    /// The last sequence number checked in each log on each disk.
     looked_at: BTreeMap<(StoreId, entries_fixed::Log), u64>,
 }
 
@@ -41,17 +41,17 @@ struct Seen {
 pub struct EventualCoverage {
     /// Entries of origin logs.
     pub entries: usize,
-    /// Digests at a vector.
+    /// Digests reported for a version vector.
     pub digests: usize,
     /// Acknowledged writes.
     pub acknowledged: usize,
-    /// Replicas that could not converge, since a store had stamped with a wild clock while it was alone.
+    /// Replicas that could not converge because an isolated store wrote with a skewed clock.
     pub held: usize,
-    /// How long it took after the healing until all were equal, in milliseconds.
+    /// Time from healing until all replicas were equal, in milliseconds.
     pub converged_ms: u64,
 }
 
-/// Watches one cluster.
+/// Observes the eventual namespaces of one cluster.
 #[derive(Clone)]
 pub struct EventualObserver {
     findings: Findings,
@@ -70,7 +70,7 @@ fn eventual_of(peer: &Peer) -> Vec<NamespaceId> {
 }
 
 impl EventualObserver {
-    /// Reports to `findings`.
+    /// Creates an observer that reports to `findings`.
     pub fn new(
         findings: Findings,
         trace: Trace,
@@ -79,7 +79,7 @@ impl EventualObserver {
         EventualObserver { findings, trace, disks: Arc::new(disks), seen: Arc::default() }
     }
 
-    /// How much was looked at.
+    /// Returns counts of what has been checked.
     pub fn looked(&self) -> EventualCoverage {
         let seen = self.seen.lock();
         EventualCoverage {
@@ -97,14 +97,14 @@ impl EventualObserver {
         EPOCH_MS + self.trace.now_ms()
     }
 
-    /// Looks at what a store's disk holds for good. `sane`: no majority of the clocks ever was wrong.
+    /// Checks a store's durable state. `sane` means that a majority of the clocks was never wrong.
     pub fn look(&self, store: StoreId, process: &Process, sane: bool) {
         let Some(disk) = self.durable(store) else {
             return;
         };
         for peer in process.core.manager().data_peers() {
-            // In the middle of a copy its rows are partly the donor's, and nobody goes by them: a start
-            // from here would finish the copy first.
+            // During a snapshot resync some rows are the source's. Nothing relies on them, because a restart would
+            // finish the resync first.
             let copying = disk.get(Family::Region, &store_keys::installing(peer.id()));
             if matches!(copying, Ok(Some(_))) {
                 continue;
@@ -132,7 +132,7 @@ impl EventualObserver {
         for (origin, last) in state.vector.iter() {
             let log = (region, namespace, origin, state.last_seal.0);
             let have = seen.looked_at.entry((store, log)).or_default();
-            // What a copy brought stands in no log here.
+            // Writes that arrived by sync or snapshot have no local log entries.
             *have = (*have).max(state.truncated.get(origin));
             let range = layout::entries(region, namespace, origin, *have + 1, last);
             for item in disk.scan(Family::OriginLog, &range, false) {
@@ -163,8 +163,9 @@ impl EventualObserver {
         Ok(())
     }
 
-    /// Why not all replicas are equal yet; `None`: they are. Streams that are held for a stamp do not
-    /// count where `wild` clocks explain them: (what, how many are held).
+    /// Returns why the replicas still differ, or `None` if they are equal, and the number of held streams.
+    ///
+    /// Held streams are counted only if `wild` says that skewed clocks explain them.
     pub fn differing(
         &self,
         running: &[(StoreId, Process)],
@@ -214,12 +215,13 @@ impl EventualObserver {
         (why, held_count)
     }
 
-    /// Compares everything that the replicas hold. Nothing may be going on, and all vectors are equal.
-    /// `sane`: no majority of the clocks ever was wrong; else what can expire may have.
+    /// Compares the contents of all replicas. The cluster must be idle, and all vectors equal.
+    ///
+    /// `sane` means that a majority of the clocks was never wrong. Otherwise any record with a TTL may have expired.
     pub fn compare(&self, running: &[(StoreId, Process)], ledger: &EventualLedger, sane: bool) {
         let mut all: BTreeMap<(RegionId, NamespaceId), (StoreId, BTreeMap<Bytes, Record>)> =
             BTreeMap::new();
-        // What some replica counts as expired counts as expired.
+        // A record counts as expired if any replica has expired it.
         let mut cut: BTreeMap<(RegionId, NamespaceId), u64> = BTreeMap::new();
         for (_, process) in running {
             for peer in process.core.manager().data_peers() {
@@ -299,7 +301,7 @@ impl EventualObserver {
         ledger.check_absences(sane);
     }
 
-    /// The records of a namespace on a disk; compared with what the replica keeps as their digest.
+    /// Reads a namespace's records from a disk, and checks them against the replica's digest and key count.
     fn count(
         &self,
         store: StoreId,
@@ -354,7 +356,8 @@ impl EventualObserver {
             let Some(state) = self.synced(letter.from, place, disk.as_ref()) else {
                 continue;
             };
-            // Made before a seal and sent behind it: of the time before, which who gets it refuses.
+            // The run was built before a seal and sent after it. It belongs to the old epoch, so the receiver rejects
+            // it.
             if run.epoch <= state.last_seal.0 {
                 continue;
             }
@@ -373,8 +376,9 @@ impl EventualObserver {
         }
     }
 
-    /// What a store's disk holds for good of a namespace; `None`: it is another eventual time's. What a change
-    /// of mode does is as durable as the log that it follows from, before it is synced itself.
+    /// Returns a store's durable state of a namespace, or `None` if that belongs to an earlier eventual period.
+    ///
+    /// A mode change is durable through the Raft log before its own effects are synced.
     fn synced(
         &self,
         store: StoreId,
@@ -382,7 +386,7 @@ impl EventualObserver {
         durable: &dyn View,
     ) -> Option<EventualState> {
         let written = self.disks.get(&store)?.engine.clone();
-        // What was sent before a copy began may arrive in the middle of it, when the rows are partly the donor's or gone.
+        // A message sent before a snapshot resync can arrive during it, when some rows are the source's or deleted.
         if !matches!(written.get(Family::Region, &store_keys::installing(region)), Ok(None)) {
             return None;
         }
@@ -403,7 +407,7 @@ impl EventualObserver {
         }
     }
 
-    /// A store says how it stands while a namespace is being sealed: that it takes no more writes is synced.
+    /// Checks that a store that answers a seal request has synced the record that it stopped accepting writes.
     fn is_there(&self, letter: &Envelope, namespace: u32, epoch: u64) {
         let (Some(durable), Some(written)) = (self.durable(letter.to), self.disks.get(&letter.to))
         else {
@@ -479,7 +483,7 @@ fn different(
 }
 
 impl Tap for EventualObserver {
-    // Not when it arrives: a sync takes less time than the way.
+    // Check on send, not on arrival: a sync is faster than the network.
     fn leaves(&self, letter: &Envelope) {
         if let peer_request::Body::PushOrigins(push) = &letter.body {
             self.sent(letter, push);

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 /// The highest region id in any layout.
 const LAST_REGION: u64 = 5;
 
-/// What a batch becomes on its way to `disk`.
+/// Rewrites a batch before it reaches `disk`.
 pub(super) fn rewrite(bug: Bug, disk: &dyn View, batch: &WriteBatch) -> WriteBatch {
     let mark = |region| disk.get(Family::Region, &store_keys::installing(RegionId(region))).ok()?;
     let is_joining = (2..=LAST_REGION)
@@ -51,7 +51,7 @@ pub(super) fn rewrite(bug: Bug, disk: &dyn View, batch: &WriteBatch) -> WriteBat
 pub(super) struct Forger {
     bug: Bug,
     disks: Disks,
-    /// The last seal response of a store that stays, by region, namespace, epoch and kind of question.
+    /// The last seal response of a store that is not leaving, by region, namespace, epoch and whether it is a promise.
     responses: parking_lot::Mutex<BTreeMap<(RegionId, u32, u64, bool), SealingReply>>,
 }
 
@@ -60,7 +60,7 @@ impl Forger {
         Forger { bug, disks, responses: Default::default() }
     }
 
-    /// Whether the store that is asked is leaving, according to the store that asks.
+    /// Whether the receiver is leaving, according to the sender's disk.
     fn is_retired(&self, letter: &Envelope) -> Option<bool> {
         let disk = self.disks.lock().get(&letter.from)?.clone();
         let row = disk.get(Family::Region, &layout::region(letter.region)).ok()??;
@@ -76,7 +76,7 @@ impl Tap for Forger {
     fn answer(&self, letter: &Envelope, answer: &mut Answer) {
         match (self.bug, &letter.body, answer) {
             (Bug::PromotedEarly, _, Ok(peer_response::Body::Status(status))) => {
-                // The first report of a region counts.
+                // Only the first report of a region is used, so genuine reports take precedence.
                 status.regions.extend((1..=LAST_REGION).map(|region_id| RegionReport {
                     region_id,
                     applied_index: u64::MAX,

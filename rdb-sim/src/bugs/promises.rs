@@ -23,22 +23,22 @@ type Seal = (RegionId, u32, u64);
 /// The disks of all stores.
 pub(super) type Disks = Arc<Mutex<BTreeMap<StoreId, Arc<MemoryEngine>>>>;
 
-/// Answers that are held back of each seal.
+/// The most responses to withhold per seal.
 const MAX_WITHHELD: u32 = 4;
 
 #[derive(Default)]
 struct Intercepted {
-    /// Whom each seal's leader asked first for a promise.
+    /// The first store that each seal's leader asked for a promise.
     first: BTreeMap<Seal, StoreId>,
-    /// The digest of an honest promise.
+    /// The digest of a genuine promise.
     digests: BTreeMap<Seal, Bytes>,
-    /// Whose questions were bent.
+    /// The replicas whose requests were altered.
     bent: BTreeSet<(Seal, StoreId)>,
-    /// What each replica said last that it holds.
+    /// The version vector that each replica last reported.
     reported: BTreeMap<(Seal, StoreId), Vec<VectorPart>>,
-    /// What each was asked to promise.
+    /// The fence that each replica was asked to promise.
     asked: BTreeMap<(Seal, StoreId), Vec<VectorPart>>,
-    /// How often an answer was held back.
+    /// The number of responses withheld so far.
     held_back: BTreeMap<Seal, u32>,
 }
 
@@ -53,7 +53,7 @@ impl Promises {
         Promises { heard: Mutex::default(), disks }
     }
 
-    /// Bends a question; or answers it in the place of who was asked.
+    /// Alters a request, or answers it in place of the receiver.
     pub(super) fn request(&self, bug: Bug, letter: &mut Envelope) -> Option<Answer> {
         let (region, from, to) = (letter.region, letter.from, letter.to);
         let mut heard = self.heard.lock();
@@ -63,12 +63,12 @@ impl Promises {
                 heard.asked.insert((seal, to), ask.fence.clone());
                 let first = *heard.first.entry(seal).or_insert(to);
                 match bug {
-                    // It is asked for no more than it has.
+                    // Ask the replica to promise only what it already holds.
                     Bug::FenceSkipped if first != to => {
                         ask.fence = heard.reported.get(&(seal, to))?.clone();
                         ask.holders.clear();
                     }
-                    // What it merges behind its promise, it merges now: it promises the fence, and holds more.
+                    // Emulate a merge after the promise by merging now: the replica promises the fence but holds more.
                     Bug::PromiseNotBinding if heard.digests.contains_key(&seal) => {
                         self.go_on(region, ask, from);
                     }
@@ -94,7 +94,7 @@ impl Promises {
         }
     }
 
-    /// Bends an answer.
+    /// Alters a response.
     pub(super) fn answer(&self, bug: Bug, letter: &Envelope, answer: &mut Answer) {
         let peer_request::Body::AskSealing(ask) = &letter.body else {
             return;
@@ -121,7 +121,8 @@ impl Promises {
             reply.digest = digest;
             return;
         }
-        // It is asked again, and an honest promise is known by then; unless nobody gives one.
+        // Withhold the response. The leader retries, and by then a genuine promise is known, unless no replica gives
+        // one.
         let held_back = heard.held_back.entry(seal).or_default();
         if *held_back < MAX_WITHHELD {
             *held_back += 1;
@@ -130,7 +131,7 @@ impl Promises {
         }
     }
 
-    /// Moves the fence of a question to what stores that have no part in the seal have on their disks.
+    /// Extends the fence of a request to the writes on the disks of stores that do not take part in the seal.
     fn go_on(&self, region: RegionId, ask: &mut AskSealing, holder: StoreId) {
         let Some(mut fence) = vector(&ask.fence) else {
             return;
@@ -151,7 +152,7 @@ impl Promises {
         ask.fence = vector_to_wire(&fence);
     }
 
-    /// What an origin has on its own disk of its writes in an epoch, beyond a number.
+    /// Returns the entries of `epoch` after sequence number `last` from the origin's own disk.
     fn beyond(
         &self,
         (region, namespace): (RegionId, NamespaceId),

@@ -13,7 +13,7 @@ use rdb_storage::{Family, KeyRange, Op, WriteBatch};
 use rdb_types::{Mode, NamespaceId, RegionId, StoreId};
 use std::collections::BTreeMap;
 
-/// A change of a namespace's row in a region, in a batch.
+/// Decodes an operation that writes a region's namespace row.
 fn step(op: Op<'_>) -> Option<(RegionId, NamespaceId, RegionNamespaceRow)> {
     let Op::Put { family: Family::Region, key, value } = op else {
         return None;
@@ -36,10 +36,10 @@ pub(super) fn passes(bug: Bug, op: Op<'_>) -> bool {
     }
 }
 
-/// What a batch becomes on its way to the disk; `None`: what it was.
+/// Rewrites a batch before it reaches the disk. `None` leaves it unchanged.
 pub(super) fn rewrite(bug: Bug, batch: &WriteBatch) -> Option<WriteBatch> {
     match bug {
-        // What the copy does not hold stays.
+        // Local records that are absent from the snapshot survive.
         Bug::CopyMergedAcrossSeal => {
             let installs = batch.ops().any(|op| {
                 matches!(op, Op::Put { family: Family::Region, key, .. } if key.get(..8) == Some(&[0; 8]))
@@ -70,7 +70,7 @@ pub(super) fn rewrite(bug: Bug, batch: &WriteBatch) -> Option<WriteBatch> {
     }
 }
 
-/// Whether a sync of these batches is left out: those that begin a seal, and nothing of Raft's.
+/// Whether to skip the sync of these batches: they begin a seal and touch no Raft state.
 pub(super) fn skips_sync(bug: Bug, unsynced: &[WriteBatch]) -> bool {
     let ops = || unsynced.iter().flat_map(WriteBatch::ops);
     let of_raft = |op: Op<'_>| matches!(op.family(), Family::RaftLog | Family::RaftState);
@@ -79,7 +79,7 @@ pub(super) fn skips_sync(bug: Bug, unsynced: &[WriteBatch]) -> bool {
         && !ops().any(of_raft)
 }
 
-/// What a restart reads: that a seal was begun is forgotten.
+/// Alters a row as it is read, so that a restart loses the record that a seal has begun.
 pub(super) fn read(bug: Bug, family: Family, key: &[u8], value: Bytes) -> Bytes {
     if bug != Bug::BeginForgottenAtRestart || family != Family::Region {
         return value;
@@ -93,16 +93,16 @@ pub(super) fn read(bug: Bug, family: Family, key: &[u8], value: Bytes) -> Bytes 
     }
 }
 
-/// What the leader of a region asks of a namespace in an epoch: what they hold, or a promise.
+/// Identifies a seal request: region, namespace, epoch, and whether it asks for a promise rather than a vector.
 type Question = (RegionId, u32, u64, bool);
 
-/// The question in which one store is left out, if this is it.
+/// Identifies the seal request in this message, if `bug` affects it.
 fn short(bug: Bug, letter: &Envelope) -> Option<Question> {
     let peer_request::Body::AskSealing(ask) = &letter.body else {
         return None;
     };
     let counts = match bug {
-        // Without its promise the seal would be given up.
+        // Promises are forged too, or the seal would abort.
         Bug::DrainOneShort => true,
         Bug::PromiseCountedTwice => ask.promise,
         _ => false,
@@ -118,7 +118,7 @@ pub(super) struct Reported {
 }
 
 impl Reported {
-    /// What another store answered already, which counts for the one that is asked now, too.
+    /// Returns another store's earlier reply, to be counted for this receiver as well.
     pub(super) fn counts_already(&self, bug: Bug, letter: &Envelope) -> Option<SealingReply> {
         let place = short(bug, letter)?;
         let answers = self.answers.lock();
@@ -126,7 +126,7 @@ impl Reported {
         (*first != letter.to).then(|| reply.clone())
     }
 
-    /// The first store's answer is counted as that of every other one, too.
+    /// Replaces every store's reply with that of the first store.
     pub(super) fn count_twice(&self, bug: Bug, letter: &Envelope, answer: &mut Answer) {
         let Some(place) = short(bug, letter) else {
             return;
@@ -145,7 +145,7 @@ impl Reported {
         }
     }
 
-    /// A store tells another its epoch, which hears that it is its own.
+    /// Records the epoch that a store reports, and replaces it with the requester's own.
     pub(super) fn tells(&self, letter: &Envelope, namespace: u32, epoch: &mut u64) {
         let mut epochs = self.epochs.lock();
         if *epoch > 0 {
@@ -156,7 +156,7 @@ impl Reported {
         }
     }
 
-    /// Entries are taken whatever epoch they are of.
+    /// Relabels entries with the receiver's epoch, so that they are always accepted.
     pub(super) fn forge_epoch(&self, to: StoreId, region: RegionId, push: &mut PushOrigins) {
         let epochs = self.epochs.lock();
         for run in &mut push.runs {

@@ -14,7 +14,7 @@ pub(super) struct Reported(Mutex<Intercepted>);
 #[derive(Default)]
 struct Intercepted {
     told: BTreeMap<u32, RegisterStore>,
-    /// Whose letter counts for another store, and is answered as if it had never arrived: it is sent again.
+    /// Stores whose request was counted for another store. They get a transport error, so they send it again.
     forged: BTreeSet<u32>,
 }
 
@@ -29,7 +29,7 @@ fn registration(letter: &Envelope) -> Option<RegisterStore> {
 }
 
 impl Reported {
-    /// A changed declaration counts for another store first.
+    /// Attributes a changed mode declaration to another store first.
     pub(super) fn request(&self, letter: &mut Envelope) -> Option<()> {
         let register = registration(letter)?;
         let id = register.member.as_ref()?.store_id;

@@ -9,7 +9,7 @@ use rdb_types::{NamespaceId, RegionId};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Of so many messages, one is forged, where forging all of them would only stop the cluster.
+/// One in this many messages is forged, for bugs that would stall the cluster if all were.
 const FORGED: u64 = 40;
 
 /// Forges messages.

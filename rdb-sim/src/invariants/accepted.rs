@@ -4,13 +4,14 @@
 
 use rdb_types::StoreId;
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "eventual writes are accepted alone";
 
-/// A store refused an eventual write for this reason. `full`: its disk was full while the write was under way.
+/// Checks the reason for which a store rejected an eventual write. `full` means that its disk was full while the write
+/// was in flight.
 ///
 /// # Errors
-/// The reason is that it reaches no others.
+/// The reason shows that the store depends on other stores.
 pub fn check(store: StoreId, reason: &str, served_before: bool, full: bool) -> Result<(), String> {
     let needs_others = ["NO_QUORUM", "NOT_LEADER", "DEADLINE_EXCEEDED"].contains(&reason);
     if served_before && needs_others && !(full && reason == "DEADLINE_EXCEEDED") {
@@ -19,10 +20,10 @@ pub fn check(store: StoreId, reason: &str, served_before: bool, full: bool) -> R
     Ok(())
 }
 
-/// A store refused an eventual write for this reason. `clocks_are_right`: none has ever jumped or drifted.
+/// Checks that a rejection blames clock skew only if a clock has jumped or drifted.
 ///
 /// # Errors
-/// It blames a clock all the same.
+/// The reason is `CLOCK_SKEW`, but `clocks_are_right`.
 pub fn despite_clock(store: StoreId, reason: &str, clocks_are_right: bool) -> Result<(), String> {
     if reason == "CLOCK_SKEW" && clocks_are_right {
         return Err(format!("store {store} returned {reason}, but no clock is skewed"));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "request ids answered once";
 
 /// The version returned for each write request id.
@@ -10,10 +10,10 @@ pub const NAME: &str = "request ids answered once";
 pub struct Answers(BTreeMap<Vec<u8>, String>);
 
 impl Answers {
-    /// A write with this request id was answered with this.
+    /// Records the response to a write with this request id.
     ///
     /// # Errors
-    /// It was answered with something else before.
+    /// An earlier response was different.
     pub fn seen(&mut self, request_id: &[u8], answer: String) -> Result<(), String> {
         let known = self.0.entry(request_id.to_vec()).or_insert_with(|| answer.clone());
         if *known == answer {

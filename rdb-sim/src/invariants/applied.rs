@@ -3,7 +3,7 @@
 use rdb_types::{RegionId, StoreId};
 use std::collections::BTreeMap;
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "applied <= committed";
 
 /// The last observed applied indexes of each running process.
@@ -11,10 +11,10 @@ pub const NAME: &str = "applied <= committed";
 pub struct Applied(BTreeMap<(StoreId, RegionId), u64>);
 
 impl Applied {
-    /// A look at one region of one store.
+    /// Records the applied index of one region on one store.
     ///
     /// # Errors
-    /// It is ahead of what is committed, or behind what it was.
+    /// The index exceeds the commit index, or has decreased.
     pub fn seen(
         &mut self,
         store: StoreId,
@@ -36,7 +36,7 @@ impl Applied {
         Ok(())
     }
 
-    /// A store begins anew: what was applied but not synced is applied again.
+    /// Resets a restarted store, which applies its unsynced entries again.
     pub fn restarted(&mut self, store: StoreId) {
         self.0.retain(|(of, _), _| *of != store);
     }

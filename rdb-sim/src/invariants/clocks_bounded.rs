@@ -5,20 +5,20 @@
 
 use rdb_types::{StoreId, Timestamp};
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "clocks bounded";
 
-/// What drift, skew and bounds of restarts explain, in milliseconds. A clock that jumps goes an hour at
-/// least, or half a second.
+/// The offset that drift, skew and restarts can explain, in milliseconds. A clock jump is either half a second or at
+/// least an hour.
 const SANE_MS: u64 = 60_000;
 
-/// A stamp of `origin` is on the disk of `store`; it is `now_ms` in the simulated world.
+/// Checks a timestamp from `origin` on the disk of `store`, at simulated time `now_ms`.
 ///
 /// # Errors
-/// It is too far ahead.
+/// The timestamp is too far ahead.
 pub fn check(store: StoreId, origin: StoreId, stamp: Timestamp, now_ms: u64) -> Result<(), String> {
     let ahead_ms = stamp.unix_ms().saturating_sub(now_ms);
-    // What a store with a wild clock accepted while it was alone is its own, and held by all others.
+    // An isolated store with a skewed clock keeps its own writes. All other stores hold them back.
     if store == origin || ahead_ms <= SANE_MS {
         return Ok(());
     }

@@ -4,7 +4,7 @@
 use rdb_types::{RegionId, StoreId};
 use std::collections::BTreeMap;
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "committed entries never change";
 
 /// Term and content of each entry that some store knows to be committed.
@@ -12,10 +12,10 @@ pub const NAME: &str = "committed entries never change";
 pub struct Committed(BTreeMap<(RegionId, u64), (u64, u64, StoreId)>);
 
 impl Committed {
-    /// `store` holds this entry, and knows that it is committed. `content`: a hash of what it holds.
+    /// Records an entry that `store` knows to be committed. `content` is a hash of the entry.
     ///
     /// # Errors
-    /// Another one stood at its place.
+    /// A different entry was committed at this index.
     pub fn seen(
         &mut self,
         region: RegionId,
@@ -34,7 +34,7 @@ impl Committed {
         ))
     }
 
-    /// The highest index of a region that was seen.
+    /// The highest index seen in a region.
     pub fn last(&self, region: RegionId) -> Option<u64> {
         let of_region = self.0.range((region, 0)..=(region, u64::MAX));
         of_region.last().map(|((_, index), _)| *index)

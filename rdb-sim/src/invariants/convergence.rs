@@ -6,10 +6,10 @@
 use rdb_types::{Digest, NamespaceId, RegionId, StoreId, VersionVector};
 use std::collections::BTreeMap;
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "eventual replicas converge";
 
-/// How long that may take once everything is healed, in simulated milliseconds.
+/// Time limit for convergence after all faults heal, in simulated milliseconds.
 pub const WITHIN_MS: u64 = 10_000;
 
 /// Identifies the state that a replica reports for a namespace.
@@ -20,10 +20,10 @@ pub type ReplicaVersion = (RegionId, NamespaceId, u64, String, u64);
 pub struct Reported(BTreeMap<ReplicaVersion, (Digest, StoreId)>);
 
 impl Reported {
-    /// A replica reported this digest at this vector, with what expired until then taken out.
+    /// Records a replica's digest at `vector`, excluding records that expired through `expired_through_ms`.
     ///
     /// # Errors
-    /// Another one reported another digest.
+    /// A different digest was reported for the same state.
     pub fn seen(
         &mut self,
         place: (RegionId, NamespaceId, u64),
@@ -43,16 +43,16 @@ impl Reported {
         ))
     }
 
-    /// Digests that were told.
+    /// The number of digests recorded.
     pub fn count(&self) -> usize {
         self.0.len()
     }
 }
 
-/// How long it took until all replicas had seen the same; `None`: too long.
+/// Checks the time that the replicas took to converge. `None` means that they never did.
 ///
 /// # Errors
-/// It took too long.
+/// Convergence took too long.
 pub fn in_time(took_ms: Option<u64>, why_not: &str) -> Result<(), String> {
     match took_ms {
         Some(took_ms) if took_ms <= WITHIN_MS => Ok(()),
