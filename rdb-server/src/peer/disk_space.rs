@@ -14,16 +14,15 @@ use rdb_types::{Mode, Reason, StoreId};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A store that was not heard of for so long takes part in nothing: they ask each other every second.
+/// A store with no contact for this long counts as unreachable. Stores poll each other every second.
 const SILENCE: Duration = Duration::from_secs(3);
-/// Entries that stay in a log that is let go of early, for who is a moment behind.
+/// Entries retained by an early log purge, for followers that lag slightly.
 const KEPT_ENTRIES: u64 = 64;
-/// How long a snapshot may take to be noted: it is a view, and there at once.
+/// The wait for a triggered snapshot to register. A snapshot is only a view, so it is ready at once.
 const SNAPSHOT_NOTED: Duration = Duration::from_millis(200);
 
 impl Peer {
-    /// Strong writes, of a client of this store or of another one. Of those, the leader refuses what grows when
-    /// no quorum has room.
+    /// Handles strong writes, local or forwarded. The leader rejects those that add data if no quorum has disk space.
     pub(super) async fn write_new(
         &self,
         ops: Vec<WriteOp>,
@@ -41,8 +40,8 @@ impl Peer {
         Ok(sieve.answers(written))
     }
 
-    /// Eventual writes of clients; see [`super::eventual::Eventual::write`]. This store refuses what grows when its own
-    /// disk is full.
+    /// Handles clients' eventual writes; see [`super::eventual::Eventual::write`]. Rejects those that add data if the
+    /// local disk is full.
     pub(crate) async fn write_eventual(
         &self,
         ops: Vec<WriteOp>,
@@ -82,7 +81,7 @@ impl Peer {
         }
     }
 
-    /// Whether another store was not heard of lately.
+    /// Whether there has been no recent contact with another store.
     pub(super) fn is_silent(&self, store: StoreId) -> bool {
         self.contacts.age(store).is_none_or(|age| age > SILENCE)
     }
@@ -97,14 +96,14 @@ impl Peer {
         }
     }
 
-    /// Looks whether a quorum has room, for writes and for what followers are told.
+    /// Updates whether a quorum has disk space. The result gates writes and is sent to followers.
     pub(super) fn check_disk_space(&self) {
-        // Nobody is short, as nearly always.
+        // The common case: no store is low on space.
         let nobody = self.disk_levels.own() == Level::Normal && !self.disk_levels.any_short();
         let takes = nobody || {
             let voters = self.quorum.voters().into_iter();
             let voters: Vec<Voter> = voters.map(|store| self.voter(store)).collect();
-            // Who leads and cannot give away the lead does not write on until nothing is left.
+            // A full leader that cannot transfer leadership must not use up its remaining space.
             judge_region(&voters) && self.disk_levels.own() != Level::Full
         };
         if self.view.growing() != takes {
@@ -133,8 +132,8 @@ impl Peer {
         );
     }
 
-    /// A leader whose disk is full offers the lead to a voter with room, if a quorum has some: what the region
-    /// takes from then on need not be written here. `told`: the log says so already.
+    /// If the leader's disk is full and a quorum has space, transfers leadership to a voter with space. New writes then
+    /// need not be stored here. `told` records that the transfer was logged.
     pub(super) async fn step_down_if_full(&self, told: &mut bool) {
         if self.disk_levels.own() == Level::Normal {
             *told = false;
@@ -164,16 +163,16 @@ impl Peer {
         }
     }
 
-    /// What of another store's is not taken, because this disk is full; it is sent again.
+    /// Returns `NO_SPACE` for another store's request that does not fit on this disk. The sender retries it.
     pub(super) fn held_back(&self, request: &peer_request::Body) -> Option<Error> {
         let level = self.disk_levels.own();
         let held = match request {
-            // A heartbeat is as welcome as ever.
+            // Heartbeats are always accepted.
             peer_request::Body::Append(append) => {
                 level == Level::Full && append.growing && !append.entries.is_empty()
             }
             peer_request::Body::PushOrigins(push) => level == Level::Full && push.growing,
-            // A snapshot takes the region's size twice.
+            // Installing a snapshot needs twice the region's size.
             peer_request::Body::SnapshotChunk(_) if level != Level::Normal => {
                 self.inbound.give_up_snapshot();
                 true
@@ -238,8 +237,7 @@ impl Peer {
         bytes.sum()
     }
 
-    /// Lets go of what no replica that takes part still needs of the log, however little has come since the
-    /// last time: for a disk that is full.
+    /// Frees space on a full disk by purging the log entries that no active replica needs, however few they are.
     pub(crate) async fn shorten_log(&self) {
         let followers = self.raft.status().followers().into_iter();
         let slowest = followers
@@ -250,7 +248,7 @@ impl Peer {
             .map(|(_, matched)| matched.unwrap_or(0))
             .min();
         let last = self.position().last_index;
-        // Behind a fresh copy the log may still end before what was applied.
+        // After a snapshot resync the log can end before the applied index.
         let applied = self.cell.applied_index().min(last);
         let upto = slowest.unwrap_or(applied).min(applied);
         self.snapshots_in_flight.force();

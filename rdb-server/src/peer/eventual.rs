@@ -55,87 +55,87 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use writer::Job;
 
-/// Jobs that may wait; those of clients are bounded by operations and bytes, too, and pushes by bytes.
+/// The capacity of the writer's queue. Client writes are also limited by operations and bytes, and pushes by bytes.
 const INBOX: usize = 4096;
-/// Bytes of rows in one page of the conflict log, at most one row more.
+/// The size limit of a conflict log page. A page may exceed it by one row.
 const CONFLICT_PAGE_BYTES: usize = 256 << 10;
-/// Rows that are looked at for one page.
+/// The maximum number of rows scanned for one page.
 const CONFLICT_PAGE_ROWS: usize = 4096;
 
-/// The policies of namespaces, and their names for the log, kept up to date by the store.
+/// The policies of namespaces, and their names for log messages. The store keeps it up to date.
 #[derive(Default)]
 pub struct PolicyTable(RwLock<BTreeMap<NamespaceId, (String, Policies)>>);
 
 impl PolicyTable {
-    /// Those of a namespace; the defaults where none are known.
+    /// Returns a namespace's policies, or the defaults if it is unknown.
     pub fn of(&self, namespace: NamespaceId) -> Policies {
         let known = self.0.read();
         let policies = known.get(&namespace).map(|(_, policies)| policies.clone());
         policies.unwrap_or_default()
     }
 
-    /// What people call a namespace; its id where no name is known.
+    /// Returns a namespace's name, or its id if the name is unknown.
     pub fn name_of(&self, namespace: NamespaceId) -> String {
         let known = self.0.read();
         let name = known.get(&namespace).map(|(name, _)| name.clone());
         name.unwrap_or_else(|| namespace.to_string())
     }
 
-    /// Takes up what the cluster's tables say.
+    /// Replaces the table with the current cluster metadata.
     pub fn set(&self, namespaces: BTreeMap<NamespaceId, (String, Policies)>) {
         *self.0.write() = namespaces;
     }
 }
 
-/// What happens to eventual writes, for whoever counts; and what was counted, for who asks.
+/// Records metrics for eventual writes, and exposes request metrics for status reports.
 pub trait Counters: Send + Sync + 'static {
-    /// What clients asked of each namespace since the start.
+    /// Client requests per namespace since the store started.
     fn served(&self) -> Vec<raft::ServedRequests>;
-    /// How long those requests took.
+    /// The latency histogram of those requests.
     fn latency(&self) -> Vec<raft::LatencyBucket>;
-    /// Writes of other stores were applied here so long after they were accepted.
+    /// Records the delays between other stores accepting writes and this store applying them.
     fn converged(&self, namespace: NamespaceId, after: &[Duration]);
-    /// Writes lost to concurrent ones.
+    /// Counts writes that lost to concurrent ones.
     fn conflicts(&self, namespace: NamespaceId, found: u64);
-    /// A stamp was further ahead than any clock may be.
+    /// Counts a timestamp that exceeded the clock skew limit.
     fn wild_stamp(&self, namespace: NamespaceId);
-    /// Replicas that had seen the same writes held different data.
+    /// Counts a repair: replicas that had seen the same writes held different data.
     fn repaired(&self, namespace: NamespaceId);
-    /// A replica is further behind than the namespace's objective.
+    /// Counts a replica falling behind the namespace's lag objective.
     fn lag_breached(&self, namespace: NamespaceId, store: StoreId);
 }
 
 /// Dependencies of a region's eventual namespaces.
 pub struct EventualCore {
-    /// This store.
+    /// This store's id.
     pub me: StoreId,
-    /// Range and id of the region.
+    /// The region's id and key range.
     pub descriptor: RegionDescriptor,
-    /// The disk.
+    /// The storage engine.
     pub engine: Arc<dyn Engine>,
-    /// Who writes it.
+    /// The thread that makes batches durable.
     pub committer: Committer,
-    /// Where stamps come from.
+    /// The source of HLC timestamps.
     pub clock: Arc<StoreClock>,
-    /// What the region's log says: modes and epochs.
+    /// The region's replicated state, which holds modes and epochs.
     pub cell: Arc<SummaryCell>,
-    /// Who the other replicas are.
+    /// The region's membership.
     pub quorum: Arc<QuorumWatch>,
-    /// How the stores are off for room.
+    /// The disk space level of each store.
     pub disk_levels: Arc<DiskLevels>,
-    /// The way to them.
+    /// The transport to other stores.
     pub transport: SharedTransport,
-    /// The configuration in force.
+    /// The live configuration.
     pub config: LiveConfig,
-    /// Policies of namespaces.
+    /// The policies of each namespace.
     pub policies: Arc<PolicyTable>,
-    /// Who counts.
+    /// Metrics.
     pub counters: Arc<dyn Counters>,
-    /// What is known to be damaged of the region's data.
+    /// The corruption found in the region's data.
     pub damage: Arc<Corruption>,
-    /// Told when this store may not go on.
+    /// Set when this store must stop.
     pub fatal: tokio::sync::watch::Sender<Option<Ending>>,
-    /// Operations that may wait.
+    /// The maximum number of queued operations.
     pub max_inflight: usize,
     /// How long request ids are remembered.
     pub request_id_retention: Duration,
@@ -144,37 +144,37 @@ pub struct EventualCore {
 /// An origin's stream that is paused because its timestamps exceed the clock skew limit.
 #[derive(Clone, Copy, Debug)]
 pub struct Hold {
-    /// Since when.
+    /// When the stream was paused.
     pub since: Instant,
-    /// How far the stamp was ahead.
+    /// How far ahead the timestamp was.
     pub ahead_ms: u64,
-    /// In which eventual time: what was held when that was sealed is set aside, and does not wait any more.
+    /// Identifies the eventual period. When that period is sealed, the held writes are quarantined and the hold ends.
     last_seal: Epoch,
 }
 
-/// Never changed in place: whoever looks at a state keeps it without a copy.
+/// States are immutable, so a reader can keep one without copying it.
 type States = RwLock<BTreeMap<NamespaceId, Arc<EventualState>>>;
 
 struct Shared {
     core: EventualCore,
     region: RegionId,
-    /// True of what readers see.
+    /// The state that readers see.
     written: States,
-    /// True of what is on disk for good.
+    /// The state that is synced to disk.
     durable: States,
-    /// Batches written, and batches synced.
+    /// Counters of written batches and of synced batches.
     batches: watch::Sender<u64>,
     synced: watch::Sender<u64>,
     reports: Mutex<Reports>,
     held: Mutex<BTreeMap<(NamespaceId, StoreId), Hold>>,
     sender: mpsc::Sender<Job>,
     load: AdmissionLimiter,
-    /// What other stores have pushed, apart from what clients wait for. A sender's window does not bound it: a push that is given
-    /// up there and sent again still waits here.
+    /// Limits pushes from other stores, separately from client writes. The sender's window is no bound: a push that
+    /// times out and is resent is still queued here.
     pushed: AdmissionLimiter,
-    /// The comparison that is being answered for each other replica.
+    /// Allows one range comparison at a time for each other replica.
     comparing: Mutex<BTreeMap<StoreId, AdmissionLimiter>>,
-    /// When each replica that syncs a namespace from here last asked for a part of it.
+    /// The time of the last request from each replica that is syncing a namespace from here.
     syncing: Mutex<BTreeMap<(NamespaceId, StoreId), Instant>>,
     started: Instant,
     stop: CancellationToken,
@@ -184,18 +184,18 @@ struct Shared {
 #[derive(Clone)]
 pub struct Eventual(Arc<Shared>);
 
-/// How a namespace is served here.
+/// The serving state of an eventual namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Served {
     epoch: Epoch,
-    /// Whether writes are taken, from clients and from other replicas: not while it is being sealed.
+    /// Whether writes from clients and other replicas are accepted. False while sealing.
     open: bool,
-    /// The seal that this eventual time began behind.
+    /// The last seal before this eventual period.
     last_seal: Epoch,
 }
 
 impl Served {
-    /// As the log says; `None`: the namespace is not eventual.
+    /// Derives it from the replicated state. `None` if the namespace is not eventual.
     fn of(state: &NamespaceState) -> Option<Served> {
         (state.mode == Mode::Eventual).then_some(Served {
             epoch: state.epoch,
@@ -206,18 +206,18 @@ impl Served {
 }
 
 impl Eventual {
-    /// Reads what is on disk and starts the tasks. They end with `stop`.
+    /// Loads the state from disk and starts the tasks, which run until `stop` is cancelled.
     ///
     /// # Errors
-    /// Reading failed, or what was read is damaged.
+    /// Reading failed, or the data is corrupt.
     pub fn start(core: EventualCore, stop: CancellationToken) -> Result<Eventual, Error> {
         let region = RegionId(core.descriptor.id);
         let mut on_disk = EventualState::load_all(region, core.engine.as_ref())?;
-        // The bound of the clock on disk covers what this store gave out, not what it merged or applied.
+        // The persisted clock bound covers only timestamps that this store issued, not those it merged or applied.
         let applied = core.cell.with(|summary| summary.last_stamp);
         let merged = on_disk.values().map(|state| state.last_stamp).max();
         core.clock.observe(applied.max(merged.unwrap_or_default()));
-        // The others are the log's, which may change them before it hands them over.
+        // The Raft log owns the other namespaces, and may change them before handing them over.
         core.cell.with(|summary| {
             let states = &summary.namespaces;
             on_disk.retain(|namespace, _| {
@@ -251,8 +251,8 @@ impl Eventual {
         Ok(Eventual(shared))
     }
 
-    /// Writes, and answers each operation, acknowledged as the namespace's durability says. `Err` is for
-    /// all of them. All operations belong to one namespace.
+    /// Writes operations of one namespace and returns a result for each, once the namespace's durability policy is met.
+    /// An `Err` applies to all of them.
     pub async fn write(
         &self,
         ops: Vec<WriteOp>,
@@ -260,7 +260,7 @@ impl Eventual {
     ) -> Result<Vec<WriteResult>, Error> {
         let bytes = ops.iter().map(|op| op.key.len() + op.value.len() + 64).sum();
         let slots = self.0.load.take(ops.len(), bytes);
-        // Another store has a queue of its own.
+        // The overload is local: each store has its own queue.
         let slots = slots.map_err(Error::of_this_store)?;
         let (reply, answer) = oneshot::channel();
         let job = Job::Writes { ops, reply, _slots: slots };
@@ -283,32 +283,32 @@ impl Eventual {
         }
     }
 
-    /// Operations of clients that wait now.
+    /// The number of queued client operations.
     pub fn waiting(&self) -> usize {
         self.0.load.waiting()
     }
 
-    /// What readers see of a namespace.
+    /// The state of a namespace that readers see.
     pub fn state(&self, namespace: NamespaceId) -> Arc<EventualState> {
         self.0.state(namespace)
     }
 
-    /// Up to which number all writes of each origin can be read here.
+    /// The version vector of the writes that are readable here.
     pub fn vector(&self, namespace: NamespaceId) -> VersionVector {
         self.0.state(namespace).vector.clone()
     }
 
-    /// The time by which a record counts as expired for readers here.
+    /// The timestamp against which local reads check expiry.
     pub(crate) fn read_stamp(&self) -> Timestamp {
         Timestamp::pack(self.0.core.clock.stamping_ms(), 0, self.0.core.me)
     }
 
-    /// Tells of every batch that can be read from then on.
+    /// Subscribes to a counter that increases whenever a batch becomes readable.
     pub fn subscribe(&self) -> watch::Receiver<u64> {
         self.0.batches.subscribe()
     }
 
-    /// How old the data here may be at most; `None`: not known, since another replica was not heard of.
+    /// An upper bound on the age of the local data. `None` if some replica has not reported.
     pub fn staleness(&self, namespace: NamespaceId) -> Option<Duration> {
         let others = self.0.others();
         let reports = self.0.reports.lock();
@@ -323,12 +323,12 @@ impl Eventual {
         })
     }
 
-    /// Streams of other stores that are held for their stamps.
+    /// Streams from other stores that are paused because of skewed timestamps.
     pub fn held(&self) -> BTreeMap<(NamespaceId, StoreId), Hold> {
         self.0.held.lock().clone()
     }
 
-    /// What this replica says of its eventual namespaces.
+    /// This replica's status report for each eventual namespace.
     pub fn reports(&self) -> Vec<raft::NamespaceReport> {
         let now = Instant::now();
         let now_ms = self.0.core.clock.corrected_ms();
@@ -364,9 +364,8 @@ impl Eventual {
             .collect()
     }
 
-    /// A page of what this replica lists of lost writes: the next rows whose keys begin with the prefix, the oldest first. It is
-    /// bounded in rows, in their bytes, and in how many rows are looked at, so it may be empty and yet
-    /// have another behind it.
+    /// Reads the next page of this replica's conflict log, oldest first, filtered by key prefix. A page is limited in
+    /// rows, bytes and rows scanned, so an empty page may not be the last.
     ///
     /// # Errors
     /// Reading failed.
@@ -376,7 +375,7 @@ impl Eventual {
         let namespace = NamespaceId(read.namespace_id);
         let judged = vector(&read.judged)
             .ok_or_else(|| Error::invalid("judged", "it contains an invalid store id"))?;
-        // Of one moment: rows go from one list to another.
+        // Reads from one snapshot, because rows move between the lists.
         let view = self.0.core.engine.snapshot();
         let mut page = raft::ReadConflictsReply::default();
         let mut bytes = 0;
@@ -397,10 +396,10 @@ impl Eventual {
         Ok(page)
     }
 
-    /// Removes rows of what this replica found.
+    /// Removes conflicts that this replica detected.
     ///
     /// # Errors
-    /// They could not be removed for good.
+    /// The removal could not be made durable.
     pub(crate) async fn remove_conflicts(
         &self,
         namespace: NamespaceId,
@@ -409,7 +408,8 @@ impl Eventual {
         self.0.do_job(|reply| Job::RemoveConflicts { namespace, rows, reply }).await
     }
 
-    /// A request of another store about eventual namespaces; others come back. Queued when this returns.
+    /// Handles another store's request about eventual namespaces, and returns any other request as `Err`. The request
+    /// is queued by the time this returns.
     #[allow(
         clippy::result_large_err,
         reason = "the request comes back for whoever knows it, and is not an error"
@@ -482,7 +482,7 @@ impl Eventual {
 }
 
 impl Shared {
-    /// The eventual namespaces of this region, as the log says.
+    /// The region's eventual namespaces, according to its replicated state.
     fn served(&self) -> BTreeMap<NamespaceId, Served> {
         self.core.cell.with(|summary| {
             if summary.fresh_copy.is_some() {
@@ -497,7 +497,7 @@ impl Shared {
         })
     }
 
-    /// How a namespace is served here: `None` where it is not eventual, or not known yet.
+    /// The serving state of a namespace. `None` if it is not eventual, or not known yet.
     fn serves(&self, namespace: NamespaceId) -> Option<Served> {
         self.core.cell.with(|summary| {
             if summary.fresh_copy.is_some() || summary.replacing.contains(&namespace) {
@@ -507,30 +507,31 @@ impl Shared {
         })
     }
 
-    /// What the log calls a namespace.
+    /// The namespace's name, for log messages.
     fn name_of(&self, namespace: NamespaceId) -> String {
         self.core.policies.name_of(namespace)
     }
 
-    /// What readers see of a namespace.
+    /// The state of a namespace that readers see.
     fn state(&self, namespace: NamespaceId) -> Arc<EventualState> {
         self.known(&self.written, namespace)
     }
 
-    /// What is on disk for good of a namespace.
+    /// The state of a namespace that is synced to disk.
     fn durable_state(&self, namespace: NamespaceId) -> Arc<EventualState> {
         self.known(&self.durable, namespace)
     }
 
-    /// As [`Shared::durable_state`], of the eventual time that `served` is of. `None`: the log has ended it since, and
-    /// the row that it left says nothing of the data. Held against another replica's word, it would pass for damage.
+    /// Like [`Shared::durable_state`], for the eventual period of `served`. Returns `None` if that period has been
+    /// sealed: the remaining state row does not describe the data, and would look like corruption when compared with
+    /// another replica's report.
     fn durable_in(&self, served: Served, namespace: NamespaceId) -> Option<Arc<EventualState>> {
         let state = self.durable_state(namespace);
         (state.last_seal == served.last_seal).then_some(state)
     }
 
-    /// What is known of a namespace, if that is of the eventual time that the log says. Else the log has
-    /// changed its row meanwhile, which is durable as the log is.
+    /// Returns the cached state if it belongs to the current eventual period. Otherwise reloads it: the Raft log has
+    /// changed its row, which is as durable as the log.
     fn known(&self, states: &States, namespace: NamespaceId) -> Arc<EventualState> {
         let last_seal = self.core.cell.with(|summary| {
             let state = summary.namespaces.get(&namespace)?;
@@ -547,7 +548,7 @@ impl Shared {
                 if last_seal == Some(state.last_seal) {
                     let mut states = states.write();
                     let known = states.entry(namespace).or_insert_with(|| state.clone());
-                    // Unless somebody else was faster, and went on from there.
+                    // Keeps the entry if another thread has already reloaded it, because it may have advanced since.
                     if known.last_seal != state.last_seal {
                         known.clone_from(&state);
                     }
@@ -563,7 +564,7 @@ impl Shared {
         }
     }
 
-    /// Lets go of what is in memory of namespaces that were deleted. Their rows went with the entry.
+    /// Frees the in-memory state of deleted namespaces. Applying the deletion removed their rows.
     fn forget_dropped(&self) {
         let mut known: BTreeSet<NamespaceId> = self.written.read().keys().copied().collect();
         known.extend(self.durable.read().keys());
@@ -586,15 +587,15 @@ impl Shared {
         self.syncing.lock().insert((namespace, to), Instant::now());
     }
 
-    /// The other replicas, learners too.
+    /// The other replicas, including learners.
     fn others(&self) -> BTreeSet<StoreId> {
         let mut replicas = self.core.quorum.replicas();
         replicas.remove(&self.core.me);
         replicas
     }
 
-    /// Up to where this replica has applied the log, and the other replicas as of then. `None`: it has applied
-    /// no entry that names itself, and then nobody else would be no reason to forget anything.
+    /// Returns the applied index, and the other replicas as of that index. They are `None` until this replica has
+    /// applied an entry that makes it a member, because an empty set would wrongly allow garbage collection.
     fn applied(&self) -> (u64, Option<BTreeSet<StoreId>>) {
         let (index, mut replicas) =
             self.core.cell.with(|summary| (summary.applied_index, summary.members().all));
@@ -602,7 +603,7 @@ impl Shared {
         (index, is_named.then_some(replicas))
     }
 
-    /// This replica's report of a namespace, of what is synced.
+    /// Builds this replica's report of a namespace from its durable state.
     fn own_report(&self, epoch: Epoch, state: &EventualState) -> Report {
         Report {
             epoch,
@@ -636,12 +637,12 @@ impl Shared {
                 })
             })
             .collect();
-        // The index last: what a report says was there before an entry beyond the index was applied, so a store
-        // that such an entry names begins with all of it.
+        // Reads the index last. Everything reported then predates the entries beyond the index, so a store added by
+        // such an entry starts with all of it.
         raft::ReportsReply { applied_index: self.core.cell.applied_index(), reports }
     }
 
-    /// Puts a job into the writer's queue and waits until it is done.
+    /// Queues a job for the writer and waits for its result.
     async fn do_job<T>(
         &self,
         job: impl FnOnce(oneshot::Sender<Result<T, Error>>) -> Job,
@@ -677,7 +678,7 @@ fn overloaded() -> Error {
         .of_this_store()
 }
 
-/// Reads a report of another store; `None` where it makes no sense.
+/// Decodes another store's report. Returns `None` if it is malformed.
 fn report_from_wire(wire: &raft::EventualReport) -> Option<(NamespaceId, Report)> {
     let report = Report {
         epoch: Epoch(wire.epoch),

@@ -33,28 +33,30 @@ use rdb_storage::{Durability, Family, KeyRange, StorageError, View, WriteBatch};
 use rdb_types::{Digest, Epoch, GlobalKey, NamespaceId, Reason, Record, StoreId, VersionVector};
 use std::sync::Arc;
 
-/// Records in one range that is compared, at most.
+/// The maximum number of records in one compared range.
 const RANGE_RECORDS: u64 = 512;
-/// Bytes of one range, at most one record more: it travels as a whole where it differs.
+/// The size limit of a range, which one record may exceed. A range that differs is sent whole.
 const RANGE_BYTES: usize = 1 << 20;
-/// Ranges in one request.
+/// The maximum number of ranges in one request.
 const RANGES: usize = 64;
-/// Bytes of records in one answer, at most one record more.
+/// The size limit of the records in one response, which one record may exceed.
 const REPLY_BYTES: usize = 1 << 20;
 
-/// Why another replica's records are wanted.
+/// The reason for a sync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Need {
-    /// Writes are missing that are in no log. `of_partial`: the donor said that it is taking a copy itself.
+    /// Missing writes are no longer in any origin log. `of_partial` is set if the source reported that it is syncing
+    /// too.
     Copy { of_partial: bool },
-    /// The same writes made other data. What is not here yet stays out: it comes by the logs, with all that its entry says.
+    /// Replicas with the same writes hold different data. Writes not yet seen here are skipped: they arrive through the
+    /// origin logs, with their full entries.
     Repair,
 }
 
 /// The result of an anti-entropy sync.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SyncedRange {
-    /// Records that were brought.
+    /// The number of records received.
     pub(super) records: u64,
 }
 
@@ -69,7 +71,8 @@ fn held(shared: &Shared, namespace: NamespaceId) -> KeyRange {
     KeyRange { start, end }
 }
 
-/// Answers another replica's comparison, one at a time: where the disk here is slow, it asks again meanwhile.
+/// Serves another replica's range comparison. Only one runs at a time, because the requester retries while a slow disk
+/// is being read.
 pub(super) async fn compare(
     shared: Arc<Shared>,
     from: StoreId,
@@ -92,13 +95,13 @@ pub(super) async fn compare(
     let _turn = turn
         .map_err(|_| Error::new(Reason::Overloaded, "an earlier comparison is still being read"))?;
     let view = shared.core.engine.snapshot();
-    // The vector of this very moment: a record beyond it would count on one side and not on the other.
+    // The vector must come from the same snapshot. A record beyond it would count on only one side.
     let state = EventualState::load(shared.region, namespace, view.as_ref())?;
     let range = held(&shared, namespace);
     let mut reply = tasks::blocking(move || differing(view.as_ref(), namespace, &range, &request))
         .await
         .map_err(|error| Error::new(Reason::NotReady, error.to_string()))??;
-    // What was read may be newer than what is synced. It leaves only behind a sync that began after it.
+    // The snapshot may include unsynced writes, so the response waits for a later disk sync.
     let barrier = shared.core.committer.commit(WriteBatch::new(), Durability::Synced);
     barrier.await.map_err(Error::from)?;
     reply.vector = vector_to_wire(&state.vector);
@@ -107,7 +110,7 @@ pub(super) async fn compare(
     Ok(reply)
 }
 
-/// The records here of those ranges whose digests differ.
+/// Returns the local records of the ranges whose digests differ.
 fn differing(
     view: &dyn View,
     namespace: NamespaceId,
@@ -135,8 +138,8 @@ fn differing(
         for item in view.scan(Family::Data, &range, false) {
             let (key, record) = item?;
             let key = key.slice(rdb_types::key::PREFIX_BYTES..);
-            // More than the other has or than a range may hold there, and enough for an answer: it differs, and the
-            // rest comes later.
+            // The range differs if it has more records than the requester's, or exceeds the size limit. Once the
+            // response is full, the rest is left for the next request.
             let differs = count > theirs.records || size >= RANGE_BYTES;
             if differs && bytes + size >= REPLY_BYTES {
                 resume = Some(key);
@@ -166,7 +169,7 @@ fn differing(
     Ok(reply)
 }
 
-/// The next ranges here from `start` on, and where to go on after them.
+/// Summarises the next local ranges from `start`, and returns the key to resume at.
 fn ranges(
     view: &dyn View,
     held: &KeyRange,
@@ -207,8 +210,8 @@ fn ranges(
     Ok((found, None))
 }
 
-/// Takes over from another replica what differs there. When a copy returns, everything is merged that the
-/// other had when it began.
+/// Fetches and merges the ranges that differ on another replica. When a `Copy` sync returns, everything that the source
+/// had at its start is merged.
 pub(super) async fn take(
     shared: &Arc<Shared>,
     namespace: NamespaceId,
@@ -225,7 +228,7 @@ pub(super) async fn take(
     let mut start: Option<Bytes> = None;
     let mut whole: Option<VersionVector> = None;
     loop {
-        // All of it may be new here, and nobody holds it back.
+        // A sync may bring only new data, and the source does not throttle it.
         if shared.core.disk_levels.own() == Level::Full {
             let why = "not enough disk space for an anti-entropy sync: free some space";
             return Err(Error::new(Reason::NoSpace, why));
@@ -246,7 +249,8 @@ pub(super) async fn take(
             vector(parts).ok_or_else(|| Error::invalid("vector", "it contains an invalid store id"))
         };
         let (mut of, mut beyond) = (read(&reply.vector)?, read(&reply.beyond)?);
-        // It is done by now, or an earlier build that does not say what is beyond: its next report tells.
+        // The source has finished its own sync, or is an older build that does not send `beyond`. Its next report shows
+        // which.
         if need == (Need::Copy { of_partial: true }) && whole.is_none() && beyond.is_empty() {
             return Err(Error::new(Reason::NotReady, "its own anti-entropy sync has just ended"));
         }
@@ -275,13 +279,13 @@ pub(super) async fn take(
     }
 }
 
-/// Whether a record is of a write that a vector lacks. One that cannot be read is refused where it is merged.
+/// Whether a record's write is missing from `vector`. An undecodable record is rejected later, by the merge.
 fn is_beyond(stored: &StoredRecord, vector: &VersionVector) -> bool {
     let record = Record::decode(stored.record.clone());
     record.is_ok_and(|record| conflicts::dot(&record).is_some_and(|dot| !vector.has(dot)))
 }
 
-/// The two ends of a copy: the donor, and the writer here.
+/// A sync from a source replica into the local writer.
 struct SyncSession<'s> {
     shared: &'s Shared,
     from: StoreId,
@@ -307,7 +311,8 @@ impl SyncSession<'_> {
         self.shared.do_job(job).await
     }
 
-    /// Takes over the donor's conflict log. Behind its records: what lost to one of those is in it by now.
+    /// Fetches the source's conflict log. This runs after the records, so the log includes every write that lost to one
+    /// of them.
     async fn conflicts(&self, had: &VersionVector, brought: &VersionVector) -> Result<(), Error> {
         let mut after = None;
         loop {
@@ -321,7 +326,7 @@ impl SyncSession<'_> {
             let page = match self.ask(request).await {
                 Ok(peer_response::Body::ReadConflicts(page)) => page,
                 Ok(_) => return Err(something_else()),
-                // It would say so for ever, and the data is all here.
+                // A retry would fail the same way, and all the data has already arrived.
                 Err(error) if error.reason == Reason::Corruption => {
                     let (namespace, from) = (self.shared.name_of(self.namespace), self.from.get());
                     tracing::warn!(region = self.shared.region.0, namespace, from, %error, "the anti-entropy sync did not transfer all conflicts");
@@ -350,7 +355,7 @@ mod tests {
 
     const NAMESPACE: NamespaceId = NamespaceId(7);
 
-    /// A replica that holds a value of so many bytes under each of these keys.
+    /// Builds a replica with a value of `value_bytes` under each key.
     fn replica(keys: std::ops::Range<u32>, value_bytes: usize) -> MemoryEngine {
         let engine = MemoryEngine::new();
         let mut batch = WriteBatch::new();
@@ -363,7 +368,8 @@ mod tests {
         engine
     }
 
-    /// As [`take`] asks and [`compare`] answers: the records that came, and the bytes of the largest answer.
+    /// Runs the exchange of [`take`] and [`compare`]. Returns the number of records received and the size of the
+    /// largest response.
     fn exchanged(ours: &MemoryEngine, theirs: &MemoryEngine) -> (usize, usize) {
         let held = KeyRange::from(GlobalKey::namespace_start(NAMESPACE));
         let (mut records, mut largest, mut start) = (0, 0, None);
@@ -381,8 +387,8 @@ mod tests {
         }
     }
 
-    /// Regression: a range of 512 large records was one answer, larger than a store takes, and the replica that had
-    /// asked never caught up.
+    /// Regression: a range of 512 large records made one response over the message size limit, so the requester never
+    /// caught up.
     #[test]
     fn large_records_come_in_answers_that_a_store_takes() {
         let theirs = replica(0..600, 60_000);

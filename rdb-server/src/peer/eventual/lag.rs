@@ -13,7 +13,7 @@ use rdb_types::{NamespaceId, StoreId, Timestamp};
 use tokio::time::Instant;
 
 impl Shared {
-    /// How far the other replicas are behind, as this one sees them.
+    /// The lag of each other replica, as seen from this one.
     pub(super) fn lags(
         &self,
         namespace: NamespaceId,
@@ -27,14 +27,14 @@ impl Shared {
             .map(|store| {
                 let age = reports.age(namespace, store, now);
                 let lag = reports.lag(namespace, store, state);
-                // Right after a start nobody has had the time to say what it has.
+                // Just after a start, no replica has had time to report.
                 let running = now.saturating_duration_since(self.started);
                 let longest_ms = match age.is_none() && running < RECENT {
                     true => running.as_millis() as u64,
                     false => u64::MAX,
                 };
-                // Each store is told at once what the others have of its own writes, and of those of another one only four
-                // times a second: it speaks for that where nobody else does.
+                // An origin learns at once which of its writes the others have, but learns about other origins' writes
+                // only four times a second. So a store reports lag for another origin only while that origin is silent.
                 let is_silent = |origin| {
                     let age = reports.age(namespace, origin, now);
                     age.is_none_or(|age| age >= RECENT)
@@ -49,13 +49,13 @@ impl Shared {
                         let logged_ms = self
                             .first_stamp(namespace, origin, sequence, state)
                             .map(Timestamp::unix_ms);
-                        // One that is in no log here is no younger than the newest.
+                        // A write that is no longer in the local log is at least as old as the newest write.
                         let is_gone = lag.writes > 0 && sequence <= state.truncated.get(origin);
                         let logged_ms = logged_ms.or(is_gone.then(|| state.last_stamp.unix_ms()));
                         let (store, first) = ((store, origin), (sequence, logged_ms));
                         reports.lacking_since(namespace, store, first, now)
                     })
-                    // Its stamp may be ahead of the clock here.
+                    // The write's timestamp may be ahead of the local clock.
                     .map(|(accepted_ms, seen)| {
                         let seen = now.saturating_duration_since(seen).as_millis() as u64;
                         now_ms.saturating_sub(accepted_ms).max(seen)
@@ -71,7 +71,7 @@ impl Shared {
             .collect()
     }
 
-    /// The timestamp of the first write from this number on whose entry is here.
+    /// The timestamp of the first write at or after `sequence` in the local origin log.
     pub(super) fn first_stamp(
         &self,
         namespace: NamespaceId,
@@ -86,7 +86,7 @@ impl Shared {
             let entry = raft::OriginEntry::decode(entry.ok()?.1).ok()?;
             Some(entry.stamp)
         });
-        // Numbers that were skipped have no time.
+        // Skipped sequence numbers have no timestamp.
         let first = stamps.take_while(Option::is_some).flatten();
         let mut writes = first.filter(|stamp| *stamp > 0);
         writes.next().map(Timestamp)

@@ -24,27 +24,27 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Entries in one push.
+/// The maximum number of entries in one push.
 const PUSH_ENTRIES: usize = 1024;
-/// How long sending rests after a push that took all there was. What is synced meanwhile goes out together: a push,
-/// and the batch and the sync that it makes at the other store, cost the same for one write and for a hundred.
+/// The pause after a push that drained the log, so that the next one is batched. A push, and the batch and disk sync
+/// that it causes on the receiver, cost the same for one write as for a hundred.
 const GATHER: Duration = Duration::from_millis(10);
-/// How often the other is asked what it has.
+/// The interval between polls of the other replica's progress.
 const ASK_EVERY: Duration = Duration::from_millis(250);
-/// How long the answer to a push may take, and that to a question. What was lost in a cut holds its place
-/// in the window for so long after the heal.
+/// The timeouts of a push and, below, of a poll. A push lost in a partition occupies the window for this long after the
+/// partition heals.
 const TIMEOUT: Duration = Duration::from_secs(2);
 const ASKED: Duration = Duration::from_secs(1);
-/// How long sending rests after a failure: at first, and at most.
+/// The initial and maximum backoff after a failure.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
-/// What came back.
+/// The response to a push or a poll.
 enum Answer {
     Pushed { runs: Vec<Run>, bytes: usize, reply: Result<peer_response::Body, TransportError> },
     Reports { asked: Instant, reply: Result<peer_response::Body, TransportError> },
 }
 
-/// Sends to `to` until the region stops, or until nobody is a member under that id any more.
+/// Replicates to `to` until the region stops or `to` is no longer a member.
 pub(super) async fn run(shared: Arc<Shared>, to: StoreId) {
     let mut link = Link {
         outbox: Outbox::new(),
@@ -70,8 +70,8 @@ pub(super) async fn run(shared: Arc<Shared>, to: StoreId) {
         {
             answers.push(push);
         }
-        // Only what is still to come: a question that waits for its answer is not due again, and a moment
-        // that has passed would wake this task for ever.
+        // Considers only future deadlines. A poll in flight is not due again, and a past deadline would make this task
+        // spin.
         let mut wake = now + TIMEOUT;
         if !asking {
             wake = wake.min(ask_at);
@@ -90,12 +90,12 @@ pub(super) async fn run(shared: Arc<Shared>, to: StoreId) {
                     link.reported(asked, reply);
                 }
             },
-            // Where nothing may go out, there is nothing to look for.
+            // New entries matter only while a push is allowed.
             changed = synced.changed(), if link.may_push() => if changed.is_err() { return },
             () = tokio::time::sleep_until(wake) => {}
         }
         if !shared.others().contains(&to) && answers.is_empty() {
-            // Not a member any more, or not one yet: look again later, and begin anew.
+            // The store is no longer a member, or not yet one. Check again after a pause.
             tokio::select! {
                 biased;
                 () = shared.stop.cancelled() => return,
@@ -112,10 +112,10 @@ struct Link {
     shared: Arc<Shared>,
     to: StoreId,
     outbox: Outbox,
-    /// The namespace to begin with, so that none waits for ever behind a busy one.
+    /// The namespace that the next push starts with, so that a busy one cannot starve the others.
     next: NamespaceId,
     rest: Duration,
-    /// Nothing is pushed until then.
+    /// No pushes are sent until this time.
     resting: Option<Instant>,
     window: Window,
 }
@@ -133,7 +133,7 @@ impl Link {
 
     fn ask(&self) -> BoxFuture<'static, Answer> {
         let asked = Instant::now();
-        // Not behind what is pushed.
+        // The control lane keeps the poll from queueing behind pushes.
         let question = peer_request::Body::Reports(raft::ReportsRequest {});
         let reply = self.call(Lane::Control, question, ASKED);
         Box::pin(async move { Answer::Reports { asked, reply: reply.await } })
@@ -141,13 +141,13 @@ impl Link {
 
     fn reported(&mut self, asked: Instant, reply: Result<peer_response::Body, TransportError>) {
         let Ok(peer_response::Body::Reports(reply)) = reply else {
-            // Whatever is under way gets no answer either.
+            // Any pushes in flight will get no response either.
             return;
         };
         let shared = self.shared.clone();
         let mut reports = shared.reports.lock();
         for wire in &reply.reports {
-            // One that makes no sense counts as none.
+            // A malformed report is ignored.
             let Some((namespace, report)) = report_from_wire(wire) else {
                 continue;
             };
@@ -156,13 +156,13 @@ impl Link {
                 continue;
             }
             let (me, state) = (shared.core.me, shared.state(namespace));
-            // What was pushed is on the disk, and so known as durable; the writer may not have come to say that it
-            // can be read, which takes it a moment longer.
+            // Pushed writes are already in the durable state, but the writer may publish the readable state slightly
+            // later.
             let durable = shared.durable_state(namespace);
             let last = state.vector.get(me).max(durable.vector.get(me));
             let theirs = report.vector.get(me);
-            // A restart skips numbers, which hides where this disk ended before. Nobody else ends among them, nor has them
-            // skipped from further on.
+            // A restart skips sequence numbers, which hides where this disk's log ended. No other replica's log should
+            // end within the skipped range, or have a skip that starts later in it.
             let skipped_there = report.skipped.iter().filter(|(origin, ..)| *origin == me);
             let lost_before = skipped_there
                 .map(|(_, first, _)| first - 1)
@@ -201,7 +201,7 @@ impl Link {
                         let mut reports = self.shared.reports.lock();
                         reports.acknowledged(namespace, self.to, vector, Instant::now());
                     }
-                    // It is not there yet, or already beyond: its next report says.
+                    // The replica is in an earlier or later epoch. Its next report shows which.
                     _ => self.outbox.forget(namespace),
                 }
             }
@@ -210,7 +210,7 @@ impl Link {
             self.rest = BACKOFF.0;
         } else {
             self.resting = Some(Instant::now() + self.rest);
-            // Once for all that were under way together.
+            // Doubles the backoff once for all pushes that were in flight together.
             if self.outbox.is_open() {
                 self.rest = (self.rest * 2).min(BACKOFF.1);
             }
@@ -221,7 +221,7 @@ impl Link {
         self.resting.is_none() && self.outbox.is_open() && self.window.is_open()
     }
 
-    /// The next push, if there is something to send.
+    /// Sends the next push, if there is anything to send.
     fn push(&mut self) -> Option<BoxFuture<'static, Answer>> {
         let shared = self.shared.clone();
         let served = shared.served();
@@ -240,7 +240,7 @@ impl Link {
             let written = shared.state(namespace);
             let held = Held {
                 vector: &durable.vector,
-                // Rows go when they are written off, not when that is synced.
+                // Rows are deleted when the truncation is written, not when it is synced.
                 truncated: &written.truncated,
             };
             let wanted = {
@@ -283,13 +283,13 @@ impl Link {
         Some(Box::pin(async move { Answer::Pushed { runs, bytes, reply: reply.await } }))
     }
 
-    /// The first entries of a run, some `room` bytes of them; and the number of the last.
+    /// Reads about `room` bytes from the start of a run. Returns the entries, their size and the last sequence number.
     fn read(&self, run: Run, room: usize) -> Option<(Vec<bytes::Bytes>, usize, u64)> {
         let shared = &self.shared;
         let range = layout::entries(shared.region, run.namespace, run.origin, run.first, run.last);
         let (mut entries, mut size, mut last) = (Vec::new(), 0, None);
         for item in shared.core.engine.scan(Family::OriginLog, &range, false) {
-            // What cannot be read is not sent; who has it by now passes it on.
+            // An unreadable entry is not sent. A replica that already has it relays it.
             let (key, value) = match item {
                 Ok(entry) => entry,
                 Err(error) => {

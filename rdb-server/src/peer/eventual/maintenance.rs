@@ -20,11 +20,11 @@ use tokio::time::Instant;
 
 use super::writer::{Job, Piece};
 
-/// How often everything is looked at.
+/// The interval between maintenance passes.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long no other copy begins after one that was not complete.
+/// The delay after a failed sync before another may start.
 const SYNC_BACKOFF: Duration = Duration::from_secs(2);
-/// How often the log says again that an objective is missed.
+/// The interval between repeated warnings about a missed lag objective.
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// While a replica syncs from here, the origin logs may grow to this many times their limit, plus the namespace's size.
@@ -33,7 +33,7 @@ const MIN_SYNC_LOG_BYTES: u64 = 128 << 20;
 /// A replica that lacks no more writes than this has caught up after its sync.
 const CAUGHT_UP_WRITES: u64 = 100;
 
-/// The task. Ends with the region.
+/// Runs the worker until the region stops.
 pub(super) async fn run(shared: Arc<Shared>) {
     let mut keeper = MaintenanceWorker {
         shared: shared.clone(),
@@ -71,16 +71,17 @@ struct MaintenanceWorker {
     shared: Arc<Shared>,
     links: BTreeMap<StoreId, JoinHandle<()>>,
     copying: Option<(NamespaceId, JoinHandle<()>)>,
-    /// Where a turn begins: behind the namespace of the last copy, so that one whose copies fail keeps no other from its own.
+    /// The namespace that a pass starts with: the one after the last synced, so that failing syncs cannot starve the
+    /// others.
     first: NamespaceId,
-    /// Namespaces in which something that expired, or was deleted, cannot be read.
+    /// Namespaces with an unreadable expired record or tombstone.
     damaged: BTreeSet<NamespaceId>,
-    /// When the log last said that a replica misses its objective.
+    /// When each replica's missed lag objective was last logged.
     said: BTreeMap<(NamespaceId, StoreId), Instant>,
 }
 
 impl MaintenanceWorker {
-    /// One sender for each other replica.
+    /// Ensures that one sender runs for each other replica.
     fn link(&mut self, others: &BTreeSet<StoreId>) {
         self.links.retain(|_, link| !link.is_finished());
         for store in others {
@@ -93,8 +94,8 @@ impl MaintenanceWorker {
 
     async fn keep(&mut self, namespace: NamespaceId, served: Served) -> Result<(), Error> {
         let shared = self.shared.clone();
-        // In this order: who is named by an entry behind the index begins with a copy from behind it, and
-        // that holds all that the vector says. The replicas are those as of the index.
+        // The order matters. A store added by an entry after the index starts from a later snapshot, which holds
+        // everything in the vector. The replicas are those as of the index.
         let Some(durable) = shared.durable_in(served, namespace) else {
             return Ok(());
         };
@@ -106,10 +107,10 @@ impl MaintenanceWorker {
             reports.applied(namespace, &shared.state(namespace).vector);
             others.and_then(|others| reports.settled(namespace, &own, applied_index, &others))
         };
-        // Each tombstone that is dropped makes what is on its way from the donor too old.
+        // Collecting a tombstone would make the records in flight from the sync source too old.
         let settled =
             settled.filter(|_| self.copying.as_ref().is_none_or(|(of, _)| *of != namespace));
-        // A clock that is off buries nothing by itself, and follows the others.
+        // A store with a skewed clock expires nothing on its own, and follows the other replicas.
         let clock = &shared.core.clock;
         let (own_ms, is_off) = (clock.stamping_ms(), clock.off().is_some());
         let believed_ms = if is_off { clock.hybrid_ms() } else { own_ms };
@@ -119,8 +120,8 @@ impl MaintenanceWorker {
         };
         let now_ms = own_ms.max(expired_elsewhere_ms);
         loop {
-            // What cannot be read cannot be buried or dropped; its logs are kept short all the same, and other jobs of a batch
-            // are not refused with that again and again.
+            // Unreadable records cannot be expired or collected. Skipping that work still lets the logs be truncated,
+            // and keeps the other jobs of a batch from failing repeatedly.
             let is_damaged = self.damaged.contains(&namespace);
             let settled = settled.clone().filter(|_| !is_damaged);
             let kept = shared
@@ -205,7 +206,7 @@ impl MaintenanceWorker {
         shared.do_job(|reply| Job::SyncedRange { namespace, epoch, piece, reply }).await
     }
 
-    /// Says when a replica is further behind than the namespace's objective.
+    /// Logs and counts replicas that are further behind than the namespace's lag objective.
     fn watch_lag(
         &mut self,
         namespace: NamespaceId,
@@ -257,17 +258,17 @@ impl MaintenanceWorker {
         }
     }
 
-    /// Takes a copy where the logs do not go back far enough, or where data differs that should not.
+    /// Starts an anti-entropy sync if the origin logs do not go back far enough, or if replicas have diverged.
     fn mend(&mut self, namespace: NamespaceId, served: Served) {
         if self.copying.is_some() {
             return;
         }
         let shared = self.shared.clone();
-        // Held back are pushes then, and a copy would bring what they do.
+        // A full disk rejects pushes, and a sync would bring the same data.
         if shared.core.disk_levels.own() == Level::Full {
             return;
         }
-        // What was served before may be sealed by now.
+        // The namespace may have been sealed since `served` was read.
         let Some(durable) = shared.durable_in(served, namespace) else {
             return;
         };
@@ -318,7 +319,7 @@ impl MaintenanceWorker {
                     tokio::time::sleep(SYNC_BACKOFF).await;
                 }
             }
-            // What it said before is answered by now.
+            // The source's earlier report has now been acted on.
             let now_ms = shared.core.clock.hybrid_ms();
             shared.reports.lock().acted_on(namespace, from, now_ms);
         });

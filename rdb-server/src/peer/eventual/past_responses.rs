@@ -21,7 +21,7 @@ pub(crate) struct PastResponses {
     region: RegionId,
     namespace: NamespaceId,
     ids: IdTable,
-    /// That of the region's log.
+    /// The request-id table of the region's Raft log.
     log_ids: IdTable,
     /// See `EventualState::unanswered_through_ms`.
     unanswered_through_ms: u64,
@@ -29,7 +29,7 @@ pub(crate) struct PastResponses {
 }
 
 impl Eventual {
-    /// What this replica knows of a namespace; `None`: it never was eventual.
+    /// Returns this replica's recorded responses for a namespace, or `None` if it was never eventual.
     ///
     /// # Errors
     /// Reading failed.
@@ -59,10 +59,10 @@ impl Eventual {
 }
 
 impl PastResponses {
-    /// What a write was answered then; `None`: it is new, as far as this replica knows.
+    /// Returns the earlier response to a write, or `None` if the write is new as far as this replica knows.
     ///
     /// # Errors
-    /// Reading failed, or this replica was not there when the write may have been answered.
+    /// Reading failed, or this replica was unreachable when the write may have been answered.
     pub(crate) fn of(&self, op: &WriteOp) -> Result<Option<WriteResult>, Error> {
         let Some(id) = RequestId::new(op.request_id.clone()) else {
             return Ok(None);
@@ -82,7 +82,7 @@ impl PastResponses {
             Err(error) if error.reason == Reason::InvalidArgument => {
                 write_result::Outcome::Error(error.to_wire())
             }
-            // What is too old to be told here, the log's own table judges.
+            // An id that is too old for this table is checked against the Raft log's table.
             Ok(Known::New) | Err(_) => {
                 let made_ms = id.made_at_ms();
                 let unknown_through_ms =

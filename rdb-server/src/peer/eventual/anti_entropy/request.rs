@@ -14,19 +14,19 @@ use rdb_types::Reason;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How long an answer may take.
+/// The overall timeout for a response.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// How long it is waited for before the small question is asked, and how long the answer to that.
+/// The delay before a probe is sent, and the probe's timeout.
 const PROBE_AFTER: Duration = Duration::from_secs(3);
-/// Longer than a connection takes to come back.
+/// Longer than a reconnect takes.
 const BACKOFF: Duration = Duration::from_millis(500);
 
 type Answer = Result<peer_response::Body, TransportError>;
 
-/// The first answer to `question`. `call` sends a request on one lane to one store, and waits for so long.
+/// Returns the first response to `question`. `call` sends a request to one store on one lane, with the given timeout.
 ///
 /// # Errors
-/// The store refuses, cannot be reached, or has not answered within [`TIMEOUT`].
+/// The store rejects the request, is unreachable, or does not respond within [`TIMEOUT`].
 pub(super) async fn ask<F: Future<Output = Answer>>(
     question: peer_request::Body,
     call: impl Fn(peer_request::Body, Duration) -> F,
@@ -35,7 +35,7 @@ pub(super) async fn ask<F: Future<Output = Answer>>(
     let mut asked = FuturesUnordered::new();
     let mut may_break = true;
     loop {
-        // The earlier ones stay: the other store may only be slow to read.
+        // Earlier attempts stay in flight, because the other store may just be reading slowly.
         let left = until.saturating_duration_since(Instant::now());
         asked.push(call(question.clone(), left));
         let is_passed = async {
@@ -61,13 +61,13 @@ pub(super) async fn ask<F: Future<Output = Answer>>(
             () = is_passed => continue,
         };
         match answer {
-            // Its connection broke. Once that is no reason to begin a whole copy anew.
+            // The connection broke. Retry once rather than restart the whole sync.
             Some(Err(TransportError::NoAnswer { .. })) if may_break && Instant::now() < until => {
                 may_break = false;
                 asked.clear();
             }
             Some(answer) => return answer,
-            // It is busy with a question that nobody waits for any more.
+            // The store is still serving an abandoned attempt.
             None => {}
         }
         sleep(BACKOFF).await;
@@ -86,8 +86,8 @@ mod tests {
     use std::cell::Cell;
     use tokio::time::{sleep_until, timeout};
 
-    /// Asks on a way that loses all that is sent before `lost_s`, and that answers nothing before `busy_s`. Whether an answer came,
-    /// after how many seconds, and how often the large question was asked.
+    /// Sends a request over a link that loses everything sent before `lost_s` and delivers no response before `busy_s`.
+    /// Returns whether a response came, the elapsed seconds, and the number of attempts.
     async fn on_way(lost_s: u64, busy_s: u64) -> (bool, u64, u32) {
         let (began, large) = (Instant::now(), Cell::new(0));
         let call = |request, patience| {
@@ -106,8 +106,9 @@ mod tests {
         (answer.is_ok(), began.elapsed().as_secs(), large.get())
     }
 
-    /// A question and its repeat were lost. The repeat was waited for as on a slow way, a minute, and a region takes one copy at
-    /// a time: none of its namespaces caught up after the heal. Found by the simulator.
+    /// Regression, found by the simulator: a request and its retry were lost, and the retry was awaited for a minute as
+    /// if the link were slow. A region runs one sync at a time, so none of its namespaces caught up after the partition
+    /// healed.
     #[tokio::test(start_paused = true)]
     async fn what_was_lost_is_asked_again_soon_after_the_heal() {
         for healed_s in 1..50 {
@@ -121,8 +122,8 @@ mod tests {
         assert_eq!(on_way(0, 40).await, (true, 40, 1));
     }
 
-    /// Asks a store that answers small questions at once, and the large ones as `answer` says by the time since the first: after
-    /// how many seconds, and with which error.
+    /// Sends a request to a store that answers probes at once. `answer` maps the time since the first attempt to the
+    /// delay in seconds and the error of a large response.
     async fn of_store(answer: fn(Duration) -> (u64, Option<TransportError>)) -> Answer {
         let began = Instant::now();
         let call = |request, _| async move {

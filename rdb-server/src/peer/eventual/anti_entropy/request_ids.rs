@@ -22,7 +22,7 @@ use rdb_types::{NamespaceId, Reason, StoreId, Timestamp, VersionVector};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Answers another replica with one page.
+/// Serves one page to another replica.
 pub(in crate::peer::eventual) async fn serve(
     shared: Arc<Shared>,
     from: StoreId,
