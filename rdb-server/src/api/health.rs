@@ -108,7 +108,7 @@ fn clock_warning(clock: &StoreClock) -> Option<String> {
     }
 }
 
-/// What the store is waiting for, if it has not joined a cluster.
+/// Describes what the store is waiting for, if it has not joined a cluster.
 fn membership_problem(cluster: &Cluster) -> Option<String> {
     if cluster.plan().is_some() {
         return None;
@@ -176,7 +176,7 @@ impl Health {
             "tables",
             (!initialised).then(|| "the cluster metadata has not arrived yet".into()),
         ));
-        // Regions are opened one after the other when the store joins: all of them, or it is not ready.
+        // Regions open one at a time when the store joins. It is ready only when all are open.
         let planned = self.cluster.plan().map_or(0, |plan| plan.regions.len());
         let open = self.manager.peers().len();
         checks.push(Check::new(
@@ -212,7 +212,7 @@ impl Health {
         self.checks().iter().all(|check| check.problem.is_none())
     }
 
-    /// What keeps the store from being ready, in one line.
+    /// The failed readiness checks, in one line.
     pub(crate) fn missing(&self) -> Option<String> {
         let problem = |check: &Check| Some(format!("{}: {}", check.name, check.problem.as_ref()?));
         let problems: Vec<String> = self.checks().iter().filter_map(problem).collect();
@@ -227,7 +227,7 @@ pub(crate) struct Note {
     pub(crate) text: Result<String, String>,
 }
 
-/// Bytes as people read them.
+/// Formats a byte count for humans.
 fn readable(bytes: u64) -> String {
     const UNITS: [(&str, u64); 3] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
     match UNITS.iter().find(|(_, unit)| bytes >= *unit) {
@@ -246,7 +246,7 @@ impl Health {
         vec![Note { name: "clock", text: clock }, Note { name: "modes", text: self.mismatches() }]
     }
 
-    /// Which stores disagree with the cluster about modes, as far as this one looks after them.
+    /// Reports the stores that disagree with the cluster about modes, among those that this store monitors.
     fn mismatches(&self) -> Result<String, String> {
         let tables = self.namespaces.tables();
         let known = self.manager.mismatches().to_wire();
@@ -289,7 +289,7 @@ impl Health {
             }
             Some(space) => {
                 let kept = kept_bytes(context.reserve_bytes, space.total_bytes);
-                // What the reserve file holds is free to the store: it gives it up when it needs it.
+                // The reserve file counts as available, because the store releases it when needed.
                 let seen = format!(
                     "{} free, {} in the reserve file; puts are rejected when the sum is below {}",
                     readable(space.free_bytes),

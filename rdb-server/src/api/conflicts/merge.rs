@@ -21,7 +21,7 @@ use std::collections::{BTreeSet, VecDeque};
 #[derive(Clone, Debug)]
 pub(super) struct MergedRow {
     pub(super) region: RegionId,
-    /// As the replica says that knows the newest winner.
+    /// The row from the replica that knows the newest winner.
     pub(super) row: ConflictRow,
     pub(super) stores: Vec<StoreId>,
 }
@@ -34,12 +34,12 @@ pub(super) struct Listing {
     logs: Vec<Log>,
 }
 
-/// One replica's log, as far as it was fetched.
+/// The fetched part of one replica's log.
 struct Log {
     region: RegionId,
     store: StoreId,
     rows: VecDeque<ConflictRow>,
-    /// Where the next page begins; `None`: there is none.
+    /// The cursor for the next page, or `None` after the last.
     after: Option<ConflictPlace>,
 }
 
@@ -51,7 +51,7 @@ impl Log {
 }
 
 impl Listing {
-    /// Fetches the first page of every log; gives the stores of those that do not answer, too.
+    /// Fetches the first page of every log. Also returns the stores that did not respond.
     pub(super) async fn open(
         stores: Stores,
         namespace: NamespaceId,
@@ -108,10 +108,10 @@ impl Listing {
         }
     }
 
-    /// The next conflict.
+    /// Returns the next conflict.
     ///
     /// # Errors
-    /// A replica does not answer any more.
+    /// A replica stopped responding.
     pub(super) async fn next(&mut self) -> Result<Option<MergedRow>, Error> {
         for at in 0..self.logs.len() {
             while self.logs[at].rows.is_empty()
@@ -134,7 +134,7 @@ impl Listing {
     }
 }
 
-/// Takes the first row out of all logs that have it.
+/// Removes the smallest row from every log that has it, and merges the copies.
 fn first(logs: &mut [Log]) -> Option<MergedRow> {
     let place = |log: &Log| {
         let row = log.rows.front()?;

@@ -19,18 +19,18 @@ use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Record, RegionId, Timestamp
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
-/// Writes that are restored together at most.
+/// Maximum writes per restore batch.
 const BATCH_WRITES: usize = 256;
-/// Bytes of them, at most one write more: they become one entry of a region's log.
+/// A batch holds this many bytes, plus at most one write. It becomes one entry of a region's log.
 const BATCH_BYTES: usize = 1 << 20;
-/// Warnings of one restore; more say the same.
+/// Maximum warnings per restore. Further ones would be repetitive.
 const MAX_WARNINGS: usize = 20;
 
 impl ConflictLogs {
-    /// Makes new writes of those that lost.
+    /// Writes the selected conflicts again as new writes.
     ///
     /// # Errors
-    /// The id is none, or a write was refused.
+    /// The id is not listed, or a write was rejected.
     pub(super) async fn restore(
         &self,
         router: &Router,
@@ -53,7 +53,7 @@ impl ConflictLogs {
             if !selection.contains(&row) {
                 continue;
             }
-            // What is written on top of another has to know that one's version.
+            // A second write to a key needs the version of the first, so it starts a new batch.
             let is_again = if_untouched && chosen.iter().any(|of| of.row.key == row.row.key);
             if is_again || chosen.len() == BATCH_WRITES || bytes >= BATCH_BYTES {
                 restore.rows(std::mem::take(&mut chosen)).await?;
@@ -95,8 +95,8 @@ struct Restore<'r> {
     if_untouched: bool,
     deadline: Instant,
     response: RestoreConflictResponse,
-    /// What it wrote to each key, if it has to know: of several writes to one key the next ones are judged by what
-    /// stood there before the first.
+    /// This restore's last write to each key, kept only for `if_untouched`. Later writes to a key are checked against
+    /// its state before the first.
     own: BTreeMap<(RegionId, Bytes), OwnWrite>,
     /// Stores that did not remove their rows, and why.
     not_removed: NotRemoved,
@@ -109,13 +109,13 @@ struct KeyState {
     before: Option<Record>,
     /// The version, including this restore's own writes; 0 if the key is absent.
     version: Timestamp,
-    /// The restore wrote it.
+    /// Whether this restore wrote the current version.
     is_own: bool,
 }
 
-/// What a restore wrote to a key last.
+/// A restore's last write to a key.
 struct OwnWrite {
-    /// What stood there before it wrote at all.
+    /// The record before the restore first wrote the key.
     before: Option<Record>,
     version: Timestamp,
     deletion: bool,
@@ -179,8 +179,8 @@ impl Restore<'_> {
                         .or_default()
                         .push(ConflictPlace { stamp: row.row.stamp, key: row.row.key });
                 }
-                // An earlier restore of it was applied, with more of its time to live left: the id names this write alone.
-                // (One that compares may have lost.)
+                // An earlier restore already applied this write, with a longer remaining TTL: the request id identifies
+                // only this write. This does not hold for a compare-and-swap, which may have lost.
                 Err(error)
                     if matches!(op.kind(), write_op::Kind::Put | write_op::Kind::Delete)
                         && error.metadata.get("field").is_some_and(|of| of == "request_id") =>
@@ -193,7 +193,7 @@ impl Restore<'_> {
                 Err(error) => refused = Some(error),
             }
         }
-        // What was restored leaves the logs, whatever became of the others.
+        // Remove the restored rows from the logs even if other writes failed.
         for (region, rows) in done {
             self.of.remove(region, rows, &mut self.not_removed).await;
         }
@@ -204,15 +204,14 @@ impl Restore<'_> {
                     "{}; {} writes were applied before the error; retry to restore the rest",
                     error.message, self.response.restored
                 );
-                // A part of it was: whoever repeats it unasked would count only the rest.
+                // The restore was partly applied. An automatic retry would count only the rest.
                 Err(Error { message, ..error }.outcome(Outcome::Unknown))
             }
             None => Ok(()),
         }
     }
 
-    /// The version under which the request of a write that was set aside has been applied since, as far as
-    /// this store knows.
+    /// Returns the version at which a quarantined write's request was later applied, if this store knows of one.
     fn applied_since(&self, row: &MergedRow) -> Result<Option<Timestamp>, Error> {
         let id = &row.row.request_id;
         if id.is_empty() {
@@ -230,8 +229,8 @@ impl Restore<'_> {
         }))
     }
 
-    /// What stands under the key of a row; asked for only where it counts. `compares`: whoever else writes there makes the
-    /// next write lose.
+    /// Reads the current state of a row's key, if `if_untouched` needs it. With `compares`, any other write to the key
+    /// makes the next compare-and-swap fail.
     fn standing(&self, row: &MergedRow, compares: bool) -> Result<KeyState, Error> {
         if !self.if_untouched {
             return Ok(KeyState::default());
@@ -241,13 +240,14 @@ impl Restore<'_> {
         let peer = self.router.peer(row.region)?;
         let standing = peer.standing(namespace, global.as_bytes())?;
         let own = self.own.get(&(row.region, key.clone()));
-        // This replica may not have applied all of that yet: what is no newer is nobody else's.
+        // This replica may not have applied the restore's writes yet. A record that is no newer than them is not a
+        // foreign write.
         let own = own.filter(|own| match &standing {
             _ if compares => true,
             Some(record) => record.stamp <= own.version,
             None => own.deletion,
         });
-        // Nobody looks at its value.
+        // The value is not needed.
         let standing = standing.map(|record| Record { value: Bytes::new(), ..record });
         Ok(match own {
             Some(own) => KeyState {
@@ -263,7 +263,8 @@ impl Restore<'_> {
         })
     }
 
-    /// The write that restores a row, or why there is none. `compares`: only over the version that stands there.
+    /// Builds the write that restores a row, or returns why the row is skipped. With `compares`, the write is
+    /// conditional on the current version.
     fn op(
         &self,
         row: &MergedRow,
@@ -271,7 +272,7 @@ impl Restore<'_> {
         compares: bool,
     ) -> Result<Result<WriteOp, String>, Error> {
         let MergedRow { region, row, .. } = row;
-        // What this restore has written over was judged then.
+        // If this restore already overwrote the key, it was checked then.
         if self.if_untouched
             && !(standing.is_own && row.set_aside)
             && let Some(why) = self.touched(*region, self.of.id(), row, standing.before.as_ref())?
@@ -284,7 +285,7 @@ impl Restore<'_> {
             at if at > now_ms => i64::try_from(at - now_ms).unwrap_or(i64::MAX),
             _ => return Ok(Err("it has expired".to_owned())),
         };
-        // A stamp names one write for ever: asked twice of one store, it is restored once.
+        // The timestamp identifies the write permanently, so two restores through one store apply it once.
         let mut request_id = conflicts::restore_id(Timestamp(row.stamp));
         let mut expected_version = 0;
         let kind = match (row.deletion, compares) {
@@ -329,8 +330,8 @@ impl Restore<'_> {
                 "the key was deleted since, or may have been: to restore it anyway, select it by id without if_untouched"
             }
         };
-        // Others may have heard of it long after the seal, with something newer in its place. A row of an earlier
-        // build does not say of which epoch it is.
+        // Other stores may learn of a quarantined write long after the seal, when a newer record has replaced it. Rows
+        // from an earlier build have no epoch.
         if row.set_aside && row.epoch > 0 {
             let own = peer.eventual().state(namespace);
             let removed = match standing {

@@ -29,7 +29,7 @@ use tokio_stream::wrappers::ReceiverStream;
 /// Reading pauses at this many groups in flight. The groups of one message may exceed it.
 const BATCH_WINDOW: usize = 64;
 
-/// The most groups in flight. A message with more starts them as others finish.
+/// Maximum groups in flight. A message with more starts them as others finish.
 const MAX_STARTED: usize = 1024;
 
 /// The memory that an operation can take from its validation to its result.
@@ -201,7 +201,7 @@ impl Api {
     }
 }
 
-/// Charges what the operations of a message can take. A very long message waits for the budget.
+/// Charges the memory that a message's operations can take. A very long message waits for the budget.
 async fn reserve<E: From<ApiError>>(
     api: Arc<Api>,
     account: Option<Arc<Account>>,

@@ -24,8 +24,8 @@ impl Done {
     }
 }
 
-/// What the operations of a group have in common. Their results are sent together, so the key
-/// separates operations that may wait for different things.
+/// The properties that the operations of a group share. Their results are sent together, so the key separates
+/// operations that may wait for different things.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct GroupKey {
     pub(super) namespace: String,
@@ -34,7 +34,7 @@ pub(super) struct GroupKey {
     writes: bool,
     /// Reads that may have to ask the leader.
     barrier: bool,
-    /// Reads that may have to wait for what their session has seen.
+    /// Reads that may have to wait for the replica to catch up with their session.
     session: bool,
 }
 
@@ -237,7 +237,7 @@ fn write_response(kind: Kind, written: Written) -> batch_response::Result {
 mod tests {
     use super::*;
 
-    /// Regression: how long an operation may take was doubled, and a stale read whose caller had not said it got a millisecond.
+    /// Grouping must not change an operation's timeout, including the default of a stale read that gives none.
     #[test]
     fn what_is_worked_on_together_has_the_time_that_was_asked_for() {
         let mut groups = BTreeMap::new();

@@ -23,13 +23,13 @@ use tokio::time::Instant;
 /// A put is checked exactly once fewer than this many like it would fit. That covers a follower's usual lag.
 const MARGIN: u64 = 32;
 
-/// How long a put waits for pending ones before it is checked again.
+/// The interval at which a put that waits for pending ones is checked again.
 const RECHECK: Duration = Duration::from_millis(2);
 
 /// A number of keys, and of bytes.
 type Size = [u64; 2];
 
-/// By namespace id.
+/// Quota usage by namespace id.
 #[derive(Default)]
 pub(in crate::api) struct Quotas(Mutex<BTreeMap<u32, Usage>>);
 

@@ -25,10 +25,10 @@ use tokio::time::{Instant, sleep};
 
 const FIRST_PAUSE: Duration = Duration::from_millis(2);
 const LONGEST_PAUSE: Duration = Duration::from_millis(100);
-/// The most bytes in a list of keys.
+/// Maximum size of a key listing.
 const MAX_LISTED_BYTES: usize = 64 << 20;
 
-/// When a value expires.
+/// The expiry of a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Expiry {
     /// By the namespace's default time to live, if it has one.

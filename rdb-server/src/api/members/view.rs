@@ -17,7 +17,7 @@ use std::sync::Arc;
 /// A store that any member heard from more recently than this may still be alive. Probes run every second.
 const ALIVE_MS: u64 = 1500;
 
-/// What the store table says about a member.
+/// A member's information from the store table alone.
 pub(super) fn recorded(store: StoreId, row: &StoreRow) -> admin::MemberInfo {
     admin::MemberInfo {
         store_id: u32::from(store.get()),
@@ -50,7 +50,7 @@ impl View {
         self.statuses.get(&store).is_some_and(Result::is_ok)
     }
 
-    /// How long no responding store has heard from `store`.
+    /// The time since any responding store last heard from `store`.
     fn silence_ms(&self, store: StoreId) -> u64 {
         let statuses = || self.statuses.values().flatten();
         let heard =
@@ -118,7 +118,7 @@ impl View {
         )))
     }
 
-    /// The unresponsive stores that a removal would wait for, unless it is told not to.
+    /// The unresponsive stores that a removal would wait for without `accept_missing`.
     fn blockers(&self, store: StoreId) -> BTreeSet<StoreId> {
         let mut rows = self.tables.namespaces.values().filter(|row| !row.deleted);
         let eventual = convert::mode_to_wire(Mode::Eventual);
@@ -168,7 +168,7 @@ impl View {
 
     pub(super) fn replacement(&self, store: StoreId) -> Result<Leave, Error> {
         let row = self.tables.member(store)?;
-        // A store that was given up may still respond until it learns of that.
+        // An abandoned store may still respond until it learns of its removal.
         if row.state() == MemberState::Removed || is_abandoned(store, row) {
             return Ok(Leave::default());
         }
@@ -210,7 +210,7 @@ impl View {
         }
     }
 
-    /// What keeps a store from having the state and role that the table gives it.
+    /// The reasons why a store does not yet have the state and role that the table gives it.
     fn pending(&self, store: StoreId, row: &StoreRow) -> Vec<String> {
         let (id, mut pending) = (u32::from(store.get()), Vec::new());
         let is_leaving = row.state() == MemberState::Leaving;

@@ -15,34 +15,34 @@ use rdb_types::{Mode, RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// What each store said of itself, or why it did not, and how long that took.
+/// Each store's status or error, with the response time.
 pub(super) type TimedStatuses = BTreeMap<StoreId, (Result<StoreStatus, String>, Duration)>;
 
-/// Between the last write that an eventual namespace takes and the first that the strong one does, one
-/// thing follows another: the beginning is committed, every replica says what it holds, every replica
-/// promises, the end is committed. Each is a round trip to the slowest replica, and a sync there.
+/// Sequential rounds between the last eventual write and the first strong one: commit the seal's start, collect every
+/// replica's state, collect every promise, and commit the seal. Each costs a round trip to the slowest replica and a
+/// sync there.
 const ROUNDS: u32 = 4;
-/// For a sync of an ordinary SSD; what a disk really takes is not measured.
+/// The assumed sync time of an ordinary SSD. The actual disk is not measured.
 const SYNC: Duration = Duration::from_millis(2);
 
-/// Writes that stores exchange in a second at least, on a busy machine of two cores. More than fit into the time of a switch
-/// have to be exchanged before it.
+/// A lower bound on the replication rate, on a busy two-core machine. A backlog that would exceed the switch timeout
+/// must be replicated before the switch.
 const MIN_WRITES_PER_SECOND: u64 = 10_000;
 
-/// What is asked for, and what is known.
+/// The inputs of a dry run.
 pub(super) struct DryRun<'a> {
     pub(super) row: &'a NamespaceRow,
     pub(super) tables: &'a MetaState,
     pub(super) target: Mode,
     pub(super) accept_missing: &'a BTreeSet<u32>,
-    /// Whether the meta region could be asked; else the tables are this store's own copy.
+    /// Whether the meta region was reachable. If not, the tables are this store's local copy.
     pub(super) meta_quorum: bool,
-    /// After how long a switch is given up.
+    /// The timeout after which a switch is aborted.
     pub(super) timeout: Duration,
 }
 
 impl DryRun<'_> {
-    /// The plan.
+    /// Predicts the effect of the switch.
     pub(super) fn plan(&self, answers: &TimedStatuses) -> Plan {
         let regions: Vec<_> = data_regions(self.tables.cluster.as_ref())
             .into_iter()
@@ -93,7 +93,7 @@ impl DryRun<'_> {
         (slowest.unwrap_or_default() + SYNC) * ROUNDS
     }
 
-    /// What becomes of the writes that a store has alone which may be missing.
+    /// Warns about writes that only a store in `accept_missing` holds.
     fn quarantine_warning(&self) -> Option<String> {
         let stores: Vec<_> = self.accept_missing.iter().map(u32::to_string).collect();
         let policies = self.row.policies.as_ref();
@@ -115,7 +115,7 @@ impl DryRun<'_> {
             accept_missing: self.accept_missing.iter().copied().collect(),
             cancel: false,
         };
-        // Asked of a copy: what would be refused is said in the words of the refusal.
+        // Try the command on a copy, to report the exact error that it would get.
         if let Err(error) = self.tables.clone().set_target(&command) {
             found.push(error.message);
         }
@@ -131,7 +131,7 @@ impl DryRun<'_> {
             return found;
         }
         let takes_part = |store: &u32| !self.accept_missing.contains(store);
-        // All of them at once: who goes on without one alone waits for the next.
+        // Suggest all unreachable stores at once, or the switch would wait for the next one.
         let without = self.accept_missing.iter().chain(unreachable.keys());
         let without: BTreeSet<u32> = without.copied().collect();
         let voters = self.tables.voters();
@@ -164,7 +164,7 @@ impl DryRun<'_> {
     }
 }
 
-/// What stops working and what starts to, in a namespace that becomes so.
+/// The features that stop and start working after a switch to `target`.
 fn differences(target: Mode) -> (Vec<String>, Vec<String>) {
     let strong = [
         "compare-and-swap, and HTTP writes with a precondition",
@@ -188,11 +188,11 @@ fn differences(target: Mode) -> (Vec<String>, Vec<String>) {
     }
 }
 
-/// A region as its replicas report it.
+/// The replicas' reports of one region.
 struct Region<'a> {
     id: RegionId,
     reports: BTreeMap<StoreId, &'a RegionReport>,
-    /// Of the namespace.
+    /// Each replica's report of the namespace.
     namespaces: BTreeMap<StoreId, &'a NamespaceReport>,
 }
 
@@ -212,14 +212,14 @@ impl<'a> Region<'a> {
         region
     }
 
-    /// Every replica finds the same ones by itself, sooner or later.
+    /// The maximum over the replicas, because each eventually detects the same conflicts.
     fn conflicts(&self) -> u64 {
         let conflicts = self.namespaces.values().map(|report| report.conflicts);
         conflicts.max().unwrap_or(0)
     }
 
-    /// Writes that some replica which takes part does not have; of one that does not answer, as many as the
-    /// others have not heard from it.
+    /// Counts the writes that some participating replica lacks. For an unresponsive replica, uses the lag that the
+    /// others report.
     fn to_exchange(&self, accept_missing: &BTreeSet<u32>) -> u64 {
         let takes_part = |store: u32| !accept_missing.contains(&store);
         let reports = || {
@@ -267,7 +267,7 @@ impl<'a> Region<'a> {
     }
 }
 
-/// Says of a plan in a line what it comes to, for the log.
+/// Summarizes a plan in one line for the log.
 pub(super) fn line(row: &NamespaceRow, target: Mode, plan: &Plan) -> String {
     format!(
         "{} from {} to {target}: {}",
@@ -350,10 +350,10 @@ mod tests {
         let all =
             answers([says(has([5, 2, 0]), 3), says(has([4, 2, 1]), -20), says(has([5, 0, 1]), 0)]);
         let plan = plan(&tables(2), Mode::Strong, &[], &all);
-        // One of store 1, two of store 2, one of store 3.
+        // One write from store 1, two from store 2, and one from store 3.
         assert_eq!(plan.writes_to_exchange, 4);
         assert_eq!((plan.conflicts, plan.clock_skew_us), (5, -20_000));
-        // Four rounds with the slowest store, 3 ms away, and a sync.
+        // Four rounds, each with a 3 ms trip to the slowest store and a sync.
         assert_eq!(plan.estimated_write_pause_us, 20_000);
         assert_eq!((plan.would_succeed, plan.obstacles.len()), (true, 0));
         assert!(plan.starts_working[0].contains("compare-and-swap"));

@@ -13,7 +13,7 @@ use rdb_region::modes::mismatch::ObservedMode;
 use rdb_region::modes::{data_regions, regions, state, text_of};
 use rdb_types::NamespaceId;
 
-/// The row of a namespace.
+/// Builds the mode report of a namespace.
 pub(super) fn of(
     row: &NamespaceRow,
     tables: &MetaState,
@@ -24,7 +24,7 @@ pub(super) fn of(
     let answered = || statuses.values().flatten();
     let reports = answered().flat_map(|status| &status.regions);
     let views = regions(NamespaceId(row.id), &expected, reports);
-    // A store knows of itself, and the one that leads the meta region of all.
+    // Each store tracks its own mismatches, and the meta region's leader tracks those of all stores.
     let known = |store: u32| {
         let known = answered().flat_map(|status| &status.mismatches);
         let of_it = known.filter(|known| known.namespace_id == row.id && known.store_id == store);
@@ -61,12 +61,12 @@ pub(super) fn of(
         let mut mismatched_since_ms = 0;
         if has.declares_another(row) {
             declared_otherwise = true;
-            // Where nothing is known of a beginning, nobody has looked since.
+            // Without a recorded start, no monitor has seen the mismatch yet.
             mismatched_since_ms = since.unwrap_or(now_ms);
             let text = format!("store {store} declares {}", text_of(has.declared));
             disagree.push(aged(text, mismatched_since_ms, now_ms));
         }
-        // A lag is one only after some time, which whoever looks after that store has seen pass.
+        // Lag counts as a mismatch only after a monitoring store has observed it for some time.
         if let (Some(since), Some(applies)) = (since, applies) {
             disagree.push(aged(format!("store {store} {applies}"), since, now_ms));
             mismatched_since_ms = since;
@@ -94,7 +94,7 @@ pub(super) fn of(
     }
 }
 
-/// What became of the last switch, for whoever did not wait for it.
+/// Describes the last switch if it was aborted, for callers that did not wait for it.
 fn given_up(row: &NamespaceRow) -> String {
     let end = row.last_switch.as_ref().filter(|end| !end.done);
     end.map_or_else(String::new, |end| {
@@ -102,7 +102,7 @@ fn given_up(row: &NamespaceRow) -> String {
     })
 }
 
-/// Says for how long, where that is worth saying.
+/// Appends the age if it is at least a second.
 fn aged(text: String, since_ms: i64, now_ms: i64) -> String {
     match now_ms.saturating_sub(since_ms) / 1000 {
         ..1 => text,
@@ -129,7 +129,7 @@ fn describe_mismatch(
     let given_up = end.filter(|end| !end.done && row.votes.is_empty());
     match given_up {
         _ if !declared_otherwise => {}
-        // All votes were given, and none is any more: equal files start nothing.
+        // The abort cleared all votes, so matching config files do not start another switch.
         Some(end) => {
             let (asked, why) = (text_of(end.to), &end.why);
             text.push_str(&format!(
@@ -138,7 +138,7 @@ fn describe_mismatch(
         }
         None => match stores.iter().all(|it| it.declared == stores[0].declared) {
             false => text.push_str(", which applies until the files agree"),
-            // A changed declaration is a vote, and this one has not changed.
+            // Only a changed declaration counts as a vote, and this one has not changed.
             true => text.push_str(&format!(
                 ", as requested: switch to {0} (`flaredb ns set-mode {name} {0}`), or declare {1} in the configuration files",
                 text_of(stores[0].declared),
@@ -269,7 +269,7 @@ mod tests {
         assert_eq!(mode.stores[2].declared, EVENTUAL);
     }
 
-    /// Files that agree start nothing where their switch was given up.
+    /// Matching config files do not restart an aborted switch.
     #[test]
     fn after_a_switch_that_was_given_up_it_is_said_what_starts_it_again() {
         let mut tables = tables();
@@ -303,14 +303,14 @@ mod tests {
         let behind = || says(STRONG, 3, None);
         let mode = listed(&tables, [agrees(), agrees(), behind()]);
         assert!(!mode.mismatched, "{}", mode.mismatch);
-        // The store that leads the meta region has seen it since then.
+        // The meta region's leader has observed the lag since 700 ms.
         let mode = listed(&tables, [agrees(), says(STRONG, 5, Some(700)), behind()]);
         assert_eq!(
             mode.mismatch,
             "store 3 applies strong (epoch 3 of region 2, where the cluster is at 5) (for 8 s); the cluster serves strong"
         );
         assert_eq!(mode.stores[2].mismatched_since_ms, 700);
-        // It does not answer any more: what it said last counts.
+        // The store no longer responds, so its last report is used.
         let mode = listed(&tables, [agrees(), says(STRONG, 5, Some(700)), Err("gone".into())]);
         assert_eq!(
             mode.mismatch,
@@ -320,7 +320,7 @@ mod tests {
         let of_it = &mode.stores[2];
         assert_eq!((of_it.applied, of_it.epoch, of_it.mismatched_since_ms), (STRONG, 3, 700));
         assert!(!of_it.reachable);
-        // It has caught up since, and that store has not looked yet.
+        // The store has caught up, but the monitoring store has not noticed yet.
         let mode = listed(&tables, [agrees(), says(STRONG, 5, Some(700)), agrees()]);
         assert!(!mode.mismatched);
     }
