@@ -1,4 +1,4 @@
-//! What each outcome tells, case by case.
+//! Tests the meaning of each call outcome on small handcrafted histories.
 
 use rdb_check::{
     Budget, Call, Op, Outcome, Verdict, check_linearizable, check_linearizable_within,
@@ -66,7 +66,7 @@ fn a_read_sees_the_last_write() {
     verdict_is(true, &[(1, 2, write(1), DONE), (3, 4, READ, saw(1))]);
     verdict_is(false, &[(1, 2, write(1), DONE), (3, 4, READ, NIL)]);
     verdict_is(false, &[(1, 2, write(1), DONE), (3, 4, write(2), DONE), (5, 6, READ, saw(1))]);
-    // A write that overlaps may be seen or not, but not seen and then unseen.
+    // A read may or may not see an overlapping write, but once one does, later reads must too.
     verdict_is(true, &[(1, 9, write(1), DONE), (2, 3, READ, NIL), (4, 5, READ, saw(1))]);
     verdict_is(false, &[(1, 9, write(1), DONE), (2, 3, READ, saw(1)), (4, 5, READ, NIL)]);
     // Two overlapping reads need not agree on the order with a write.
@@ -82,7 +82,7 @@ fn a_call_that_returns_as_another_is_invoked_overlaps_it() {
 #[test]
 fn a_certain_call_without_a_return_overlaps_all_later_ones() {
     verdict_is(true, &[(1, 0, write(1), DONE), (5, 6, READ, NIL), (7, 8, READ, saw(1))]);
-    // But it did happen: a swap needs its value, whenever that is.
+    // The call still has to take effect, so the swap must find its value at some point.
     verdict_is(false, &[(1, 0, cas(1, 2), DONE), (5, 6, READ, NIL)]);
 }
 
@@ -118,7 +118,7 @@ fn a_lost_cas_tells_that_its_value_was_not_there() {
     verdict_is(false, &[(1, 2, write(1), DONE), (3, 4, cas(1, 3), LOST)]);
     verdict_is(false, &[(1, 2, cas(2, 3), LOST), (3, 4, READ, saw(3))]);
     verdict_is(false, &[(1, 2, create(1), LOST)]);
-    // An overlapping write explains it; so does one of unknown outcome, though nobody saw it.
+    // An overlapping write explains the loss. So does an unknown write that no read observed.
     verdict_is(true, &[(1, 2, write(1), DONE), (3, 6, write(2), DONE), (4, 5, cas(1, 3), LOST)]);
     verdict_is(true, &[(1, 2, write(1), DONE), (3, 3, write(2), UNKNOWN), (4, 5, cas(1, 3), LOST)]);
     verdict_is(
@@ -133,7 +133,7 @@ fn a_lost_cas_tells_that_its_value_was_not_there() {
         false,
         &[(1, 2, write(1), DONE), (3, 0, write(1), UNKNOWN), (4, 5, cas(1, 3), LOST)],
     );
-    // Whoever explained it stays explained: the value is gone then.
+    // The write that explains the loss stays applied, so the old value is gone.
     verdict_is(
         false,
         &[
@@ -152,7 +152,7 @@ fn what_was_not_applied_tells_nothing() {
         verdict_is(false, &[(1, 2, op, REFUSED), (3, 4, READ, saw(1))]);
         verdict_is(true, &[(1, 2, write(7), DONE), (3, 4, op, REFUSED), (5, 6, READ, saw(7))]);
     }
-    // Unlike a lost one, a refused swap may have found its value.
+    // Unlike a lost swap, a rejected one says nothing about the register's value.
     verdict_is(true, &[(1, 2, write(1), DONE), (3, 4, cas(1, 2), REFUSED)]);
 }
 
@@ -165,9 +165,9 @@ fn what_is_unknown_applies_late_or_never_but_once_and_not_early() {
     verdict_is(false, &[(1, 2, READ, saw(1)), (3, 0, write(1), UNKNOWN)]);
     let again = [late, (3, 4, READ, saw(1)), (5, 6, write(2), DONE), (7, 8, READ, saw(1))];
     verdict_is(false, &again);
-    // Two of them can apply twice.
+    // Two unknown writes can each apply once.
     verdict_is(true, &[&again[..], &[(0, 0, write(1), UNKNOWN)]].concat());
-    // An unknown read tells nothing.
+    // An unknown read constrains nothing.
     verdict_is(true, &[(1, 2, write(1), DONE), (3, 0, READ, UNKNOWN), (4, 5, READ, saw(1))]);
     // An unknown delete.
     verdict_is(true, &[(1, 2, write(1), DONE), (3, 0, Op::Delete, UNKNOWN), (4, 5, READ, NIL)]);
@@ -180,7 +180,7 @@ fn unknown_cas_form_chains() {
     verdict_is(true, &[&chain[..], &[(4, 5, READ, saw(2)), (6, 7, READ, saw(3))]].concat());
     verdict_is(false, &[&chain[..], &[(4, 5, READ, saw(3)), (6, 7, READ, saw(2))]].concat());
     verdict_is(true, &[&chain[..], &[(4, 5, cas(3, 4), DONE), (6, 7, READ, saw(4))]].concat());
-    // The link between is missing, or came too late.
+    // The middle link is missing, or is invoked too late.
     verdict_is(false, &[chain[0], chain[1], (4, 5, READ, saw(3))]);
     verdict_is(false, &[chain[0], chain[1], (4, 5, READ, saw(3)), (6, 0, cas(1, 2), UNKNOWN)]);
     // The chain may begin with a write, and cross the content that it started from.
@@ -201,7 +201,7 @@ fn every_link_of_a_chain_is_used_once() {
     ];
     verdict_is(false, &twice);
     verdict_is(true, &[&twice[..], &[(1, 0, cas(5, 6), UNKNOWN)]].concat());
-    // The first link, too.
+    // The first link is also used only once.
     verdict_is(false, &[&twice[1..], &[(1, 0, cas(5, 6), UNKNOWN)]].concat());
 }
 
@@ -231,14 +231,14 @@ fn a_call_that_cannot_be_is_undecided() {
 
 #[test]
 fn an_exhausted_budget_is_undecided_and_hides_no_violation() {
-    // Twelve overlapping writes, read in no order that exists.
+    // Twelve overlapping writes, followed by reads that no order explains.
     let mut rows: Vec<Row> = (0..12).map(|value| (1, 100, write(value), DONE)).collect();
     rows.extend([(200, 210, READ, saw(3)), (220, 230, READ, saw(4))]);
     let steps = Budget { steps: 1000, ..Budget::default() };
     let memory = Budget { memory_bytes: 1000, ..Budget::default() };
     for budget in [steps, memory] {
         let mut calls = history(&rows);
-        // Rule 4 of the search would see at once that 4 cannot come back: let it be possible.
+        // Rule 4 would prune at once, because nothing can write 4 again. Add a call that might.
         calls.extend(history(&[(1, 0, cas(99, 4), UNKNOWN)]));
         let verdict = check_linearizable_within(&calls, budget);
         let Verdict::Undecided { why } = verdict else { panic!("{verdict}") };

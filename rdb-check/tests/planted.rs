@@ -1,5 +1,5 @@
-//! Histories of the size that tests of FlareDB record, good ones and ones with a planted violation:
-//! each is judged right, and soon.
+//! Checks verdicts and run time on histories as large as those that FlareDB's tests record, with and without planted
+//! violations.
 
 #![allow(
     clippy::expect_used,
@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use rdb_check::{Call, Explanation, Op, Outcome, Verdict, check_linearizable};
 use support::{Random, Workload, simulate};
 
-/// Far beyond what it takes (some 50 ms), so that a busy machine makes no test fail, and far below
-/// what a search without its reductions would take.
+/// A check takes about 50 ms. This limit tolerates a busy machine, but is far below the time of a search without
+/// reductions.
 const SOON: Duration = Duration::from_secs(5);
 
 fn recorded(seed: u64) -> Vec<Call> {
@@ -45,7 +45,7 @@ fn violation(calls: &[Call]) -> Box<Explanation> {
     }
 }
 
-/// The wanted calls on the key of `a` that were invoked after `a` returned, by index.
+/// The indexes of the `wanted` calls on `a`'s key that were invoked after `a` returned.
 fn later<'a>(
     calls: &'a [Call],
     a: &'a Call,
@@ -102,7 +102,7 @@ fn a_stale_read_is_found() {
     for seed in 0..4 {
         let mut calls = recorded(seed);
         let mut random = Random(seed);
-        // A write, a later write, a still later read that is made to return the first one's value.
+        // Find two successive writes and a later read, and make the read return the first write's value.
         let (stale, value) = loop {
             let first = &calls[random.below(10_000) as usize];
             let Op::Write(value) = first.op else { continue };
@@ -145,7 +145,7 @@ fn a_lost_write_is_found() {
 fn two_winners_of_one_cas_are_found() {
     for seed in 0..4 {
         let mut calls = recorded(seed);
-        // One that lost is said to have won, from the value that another took away before.
+        // Turn a lost swap into a win, from a value that another swap had already replaced.
         let mut winners: BTreeMap<(u64, Option<u64>), usize> = BTreeMap::new();
         let mut planted = None;
         for (index, call) in calls.iter().enumerate() {

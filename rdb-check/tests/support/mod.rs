@@ -1,6 +1,7 @@
-//! What several tests need: a source of numbers that a seed decides, and a register store simulated
-//! in time, whose histories are linearizable because each call is applied at one instant, unless it
-//! was told to misbehave.
+//! Shared test support: a seeded RNG and a simulated register store.
+//!
+//! The store applies each call at one instant, so its histories are linearizable unless it is configured to lose
+//! writes.
 
 #![allow(dead_code, reason = "each test binary uses a part of it")]
 
@@ -30,21 +31,21 @@ impl Random {
     }
 }
 
-/// What to simulate.
+/// The parameters of a simulation.
 #[derive(Clone)]
 pub(crate) struct Workload {
     pub(crate) seed: u64,
     pub(crate) calls: usize,
     pub(crate) keys: u64,
     pub(crate) processes: u64,
-    /// Out of a thousand calls; each applies soon, much later, or never.
+    /// Calls with an unknown outcome, per thousand. Each applies soon, much later, or never.
     pub(crate) unknown_permille: u64,
     pub(crate) cas_permille: u64,
     pub(crate) delete_permille: u64,
     pub(crate) read_permille: u64,
-    /// Values are taken from 0 to this, or are all distinct.
+    /// The exclusive upper bound of values. `None` makes all values distinct.
     pub(crate) values: Option<u64>,
-    /// Out of a thousand acknowledged writes, so many are not applied at all: a defect.
+    /// An injected bug: acknowledged writes that are never applied, per thousand.
     pub(crate) lost_permille: u64,
 }
 
@@ -72,7 +73,7 @@ enum Due {
     Invoke { process: u64 },
 }
 
-/// Runs the workload and returns what its clients saw.
+/// Runs the workload and returns its history.
 pub(crate) fn simulate(workload: &Workload) -> Vec<Call> {
     let mut random = Random(workload.seed);
     let mut due: BinaryHeap<Reverse<(u64, Due)>> = BinaryHeap::new();
@@ -155,8 +156,8 @@ fn apply(registers: &mut BTreeMap<u64, Value>, key: u64, op: Op, lost: bool) -> 
     Outcome::Done
 }
 
-/// Decides by trying everything: which sets of calls can have been applied, leaving which content.
-/// For up to some twenty calls of one key. Shares no idea with the checker but the definition.
+/// Decides linearizability by enumerating every reachable pair of applied calls and content. Handles up to about twenty
+/// calls on one key. Shares only the definition with the checker.
 pub(crate) fn linearizable_by_brute_force(calls: &[Call]) -> bool {
     let must: Vec<bool> = calls
         .iter()

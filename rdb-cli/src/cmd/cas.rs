@@ -44,7 +44,7 @@ impl Cas {
                 options,
             )
             .await?;
-        // Of use to whoever goes on: the version that is there now.
+        // Report the current version either way, since the caller needs it for the next swap.
         let version = if answer.success { answer.new_version } else { answer.current_version };
         let mut out = Output::one(shared.output, &["SUCCESS", "VERSION"]);
         out.add(Item {

@@ -30,7 +30,7 @@ impl Completion {
         };
         clap_complete::generate(generator, &mut command, "flaredb", &mut script);
         if matches!(self.shell, Shell::Fish) {
-            // The generator leaves arguments without a name to fish, which offers files for them.
+            // The generator leaves positional arguments to fish, which would offer file names for them.
             script.extend_from_slice(b"complete -c flaredb -f\n");
             fish_words(&command, &[], &mut script);
         }

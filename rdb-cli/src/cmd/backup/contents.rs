@@ -12,20 +12,20 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::io::Read;
 
-/// What a backup holds.
+/// A summary of a backup.
 #[derive(Debug, Default)]
 pub(super) struct Contents {
     pub(super) header: Header,
     pub(super) namespaces: Vec<Summary>,
 }
 
-/// What a backup holds of one namespace.
+/// A summary of one namespace in a backup.
 #[derive(Debug, Default)]
 pub(super) struct Summary {
     pub(super) namespace: Namespace,
     pub(super) records: u64,
     pub(super) conflicts: u64,
-    /// Of the keys and values of all records.
+    /// The total size of all records' keys and values.
     bytes: u64,
     pub(super) max_key_bytes: u64,
     pub(super) max_value_bytes: u64,
@@ -117,7 +117,7 @@ impl Contents {
         checker.finish()
     }
 
-    /// What the backup lacks, one sentence each.
+    /// One warning for each kind of data that the backup lacks.
     pub(super) fn warnings(&self) -> Vec<String> {
         let missed = match self.header.stale_store {
             0 => Vec::from_iter(self.header.missed_stores.iter().map(|store| {
