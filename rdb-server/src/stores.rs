@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a store may take to say how it is; longer counts as unreachable.
+/// A store that takes longer to report its status counts as unreachable.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Asks all stores for their status.
@@ -23,7 +23,6 @@ pub(crate) struct Stores {
 }
 
 impl Stores {
-    /// For this store.
     pub(crate) fn new(
         me: StoreId,
         manager: Arc<PeerManager>,
@@ -32,7 +31,7 @@ impl Stores {
         Stores { me, manager, transport }
     }
 
-    /// The status of every store of the table, or why it could not be had.
+    /// The status of every store in the table, or the error that prevented it.
     pub(crate) async fn statuses(
         &self,
         tables: &MetaState,
@@ -41,7 +40,7 @@ impl Stores {
         timed.map(|(store, (status, _))| (store, status)).collect()
     }
 
-    /// As [`Stores::statuses`], with how long each took to say so.
+    /// Like [`Stores::statuses`], with each store's response time.
     pub(crate) async fn timed_statuses(
         &self,
         tables: &MetaState,
@@ -62,10 +61,10 @@ impl Stores {
         }
     }
 
-    /// Asks one store, which may be this one; in words, why there is no answer.
+    /// Sends a request to one store, which may be this one.
     ///
     /// # Errors
-    /// It cannot be reached, does not answer in time, or refuses.
+    /// The store is unreachable, times out or rejects the request.
     pub(crate) async fn ask(
         &self,
         store: StoreId,
@@ -82,7 +81,7 @@ impl Stores {
         answer.await.map_err(|error| error.to_string())
     }
 
-    /// When a store was last heard of; this one is heard of all the time.
+    /// Time since the last contact with a store. Zero for this store.
     pub(crate) fn contact_age(&self, store: StoreId) -> Option<Duration> {
         if store == self.me {
             return Some(Duration::ZERO);

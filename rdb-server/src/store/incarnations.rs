@@ -12,11 +12,12 @@ use rdb_runtime::store_keys as layout;
 use rdb_storage::{Committer, Durability, Engine, Family, KeyRange, StorageError, WriteBatch};
 use std::collections::BTreeMap;
 
-/// Counts a start of this directory, durably. Nothing else writes the disk yet, so this goes past the
-/// committer, which in a simulation would have to be waited for.
+/// Durably records a new incarnation of this directory. Nothing else writes to the disk yet, so this bypasses the
+/// committer, which a simulation would have to wait for.
 ///
 /// # Errors
-/// The directory was marked by [`refuse`] and `separate_from` does not lift that, or the disk cannot be read or written.
+/// The directory was marked by [`refuse`] and `separate_from` does not lift that, or the disk cannot be read or
+/// written.
 pub(super) fn count_start(
     engine: &dyn Engine,
     incarnation: u64,
@@ -33,7 +34,7 @@ pub(super) fn count_start(
     Ok(now)
 }
 
-/// The start that each other store was in when it was last met.
+/// The last seen incarnation of each other store.
 pub(super) fn seen(engine: &dyn Engine) -> Result<BTreeMap<u32, Start>, StorageError> {
     let prefix = layout::row(SEEN);
     let mut seen = BTreeMap::new();
@@ -51,8 +52,8 @@ pub(super) fn seen(engine: &dyn Engine) -> Result<BTreeMap<u32, Start>, StorageE
     Ok(seen)
 }
 
-/// Keeps what is seen from now on. All batches lie behind each other in one write-ahead log, so nothing
-/// that this store writes after having met the other is durable without it.
+/// Persists what is learned from other stores. All batches share one write-ahead log, so no later write of this store
+/// becomes durable without it.
 pub(super) fn persist(committer: Committer) -> Persist {
     Box::new(move |learned| {
         let (key, value) = match learned {
@@ -81,7 +82,7 @@ pub(super) async fn refuse(
     committer.commit(row_of(&refused), Durability::Synced).await
 }
 
-/// What the key of a row about another store begins with; its id follows.
+/// The key prefix of rows about other stores. The store id follows it.
 const SEEN: &str = "seen/";
 
 pub(super) fn stored(engine: &dyn Engine) -> Result<Starts, StorageError> {

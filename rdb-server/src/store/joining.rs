@@ -23,8 +23,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// How long a store with an empty directory and no list of peers listens before it begins a cluster by itself. Members
-/// dial one of theirs that is down twice a second: a member that lost its disk hears that it is one.
+/// How long a store with an empty directory and no peer list waits before it bootstraps alone. Members dial a down
+/// member twice a second, so one that lost its disk learns in this time that it is a member.
 const LISTEN: Duration = Duration::from_millis(750);
 
 /// How long one join request may take.
@@ -54,7 +54,8 @@ pub(super) fn stored_plan(engine: &dyn Engine) -> Result<Option<ClusterPlan>, St
     }
 }
 
-/// The disk that this one has promised itself to. Without a plan, the list must leave that promise whole.
+/// The coordinator that this store has promised to follow. Before bootstrap, the peer list must be consistent with that
+/// promise.
 pub(super) fn stored_promise(
     engine: &dyn Engine,
     me: &Member,
@@ -72,9 +73,8 @@ pub(super) fn stored_promise(
     Ok(Some(promised))
 }
 
-/// A directory of another cluster under the same store id must not be served as if it were this one's:
-/// where `--peer` names the members, they are the members of the plan. Once the members have changed, the list only
-/// supplies addresses.
+/// Checks that `--peer` lists the members of the bootstrap config, so that another cluster's directory with the same
+/// store id is not served. Once the members have changed, the list only supplies addresses.
 pub(crate) fn same_members(
     plan: &ClusterPlan,
     roster: Option<&Roster>,
@@ -126,7 +126,7 @@ pub(super) fn advertised(address: String, me: StoreId, members: &[Member]) -> St
     }
 }
 
-/// The regions that a cluster starts with: the meta region, and the data regions between the splits.
+/// The initial regions: the meta region, and the data regions between the split keys.
 fn first_regions(config: &Config) -> Vec<RegionDescriptor> {
     let data_start = GlobalKey::namespace_start(NamespaceId::DEFAULT);
     let mut bounds: Vec<Bytes> = config
@@ -157,16 +157,17 @@ fn first_regions(config: &Config) -> Vec<RegionDescriptor> {
 }
 
 impl StoreCore {
-    /// Waits until this store belongs to a cluster: finds one, or begins one with the consent of all.
+    /// Waits until this store belongs to a cluster, by joining one or by bootstrapping one with the consent of all
+    /// initial members.
     pub(super) async fn join(&self) -> Result<ClusterPlan, Error> {
         let mut last_word = None;
-        // Why no store could be talked to yet, as of the last time that all were asked.
+        // The errors of the last round of contact attempts.
         let mut heard = Vec::new();
         let listens_until = Instant::now() + LISTEN;
         loop {
             match self.cluster.next_step()? {
                 Step::Run(plan) => {
-                    // The database knows; the directory's own note may be missing after a crash.
+                    // The database is authoritative. The directory's own cluster id may be missing after a crash.
                     self.note_cluster(&plan)?;
                     return Ok(plan);
                 }
@@ -178,7 +179,7 @@ impl StoreCore {
                     self.cluster.promised(planner);
                 }
                 Step::Plan(members) if members.len() == 1 && Instant::now() < listens_until => {
-                    // Either way the next look tells: who was heard, or that the time is up.
+                    // The next iteration sees either a new contact or the timeout.
                     let _ = timeout_at(listens_until, self.cluster.changed()).await;
                 }
                 Step::Plan(members) => {
@@ -234,8 +235,8 @@ impl StoreCore {
         }
     }
 
-    /// Meets a store. What counts is the handshake, and that goes before any request; without a cluster
-    /// there is nothing else to be said, so that the call itself fails. In words why.
+    /// Contacts a store to trigger the handshake, which precedes any request. The call itself fails until there is a
+    /// cluster. Returns the error text.
     async fn ask(&self, store: StoreId) -> Option<String> {
         let request = peer_request::Body::Status(raft::StoreStatusRequest {});
         let limit = Duration::from_secs(1);
@@ -312,10 +313,10 @@ impl StoreCore {
         data_dir.set_cluster_id(id).map_err(|error| Error::new(Reason::Refused, error.to_string()))
     }
 
-    /// Fills the cluster's tables if they are empty, and says in them where this store is.
+    /// Initializes the cluster metadata if it is empty, and registers this store's address in it.
     pub(super) async fn register(&self, plan: &ClusterPlan) -> Result<(), Error> {
         let init = command::Kind::InitCluster(raft::InitCluster { plan: Some(plan.clone()) });
-        // Both change nothing where they were done before.
+        // Both commands are idempotent.
         for kind in [init, command::Kind::RegisterStore(self.registration())] {
             loop {
                 match self.meta_command(kind.clone()).await {
@@ -334,7 +335,7 @@ impl StoreCore {
         })
     }
 
-    /// Says in the cluster's tables what this store is and declares now.
+    /// Updates this store's entry and declared namespaces in the cluster metadata.
     pub(super) async fn register_store(&self) -> Result<(), Error> {
         self.meta_command(command::Kind::RegisterStore(self.registration())).await
     }

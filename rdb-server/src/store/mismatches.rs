@@ -13,25 +13,24 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Between two looks.
+/// The interval between checks.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// The mode that a configuration declares for a namespace; 0: none.
+/// The mode that a configuration declares for a namespace, or 0 for none.
 pub(crate) fn declared_mode(declared: &[DeclaredNamespace], name: &str) -> i32 {
     let mut declared = declared.iter();
     declared.find(|declared| declared.name == name).map_or(0, |declared| declared.mode)
 }
 
 impl StoreCore {
-    /// Tells the cluster whenever this store's configuration declares something else than the cluster
-    /// knows of it.
+    /// Republishes this store's declared modes whenever they differ from the cluster metadata.
     pub(super) async fn declare_changes(&self) {
         let mut told = false;
         loop {
             let tables = self.namespaces.tables();
             let known = tables.stores.get(&self.me).map(|row| &row.declared);
             if known.is_some_and(|known| *known != self.manager.declared()) {
-                // What does not work now is tried again in a second.
+                // A failure is retried in a second.
                 match self.register_store().await {
                     Ok(()) => {
                         told = false;
@@ -54,10 +53,10 @@ impl StoreCore {
         }
     }
 
-    /// Looks for stores that declare or apply another mode than the cluster's, and says so once.
+    /// Finds stores that declare or apply a mode other than the cluster's, and logs each mismatch once.
     pub(super) async fn look_for_mismatches(&self) {
         let stores = self.stores();
-        // A store that does not answer has what it had when it last did.
+        // An unreachable store keeps its last known status.
         let mut statuses: BTreeMap<StoreId, StoreStatus> = BTreeMap::new();
         loop {
             let tables = self.namespaces.tables();

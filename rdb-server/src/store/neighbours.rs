@@ -10,21 +10,21 @@ use rdb_types::StoreId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Stores ask each other what time it is every second, whatever else they do: longer is no chance.
+/// Silence for this long counts as an outage. Stores probe each other's clocks every second, even when idle.
 pub(super) const SILENCE: Duration = Duration::from_secs(3);
 
-/// What changed.
+/// A change in another store's state.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Change {
-    /// It is in the cluster's tables, having spoken for itself.
+    /// The store has registered in the cluster metadata.
     Member,
-    /// Nothing came from it for so long.
+    /// The store has been silent for this long.
     Silent(Duration),
-    /// It is heard of again.
+    /// The store is reachable again.
     Back,
 }
 
-/// The other stores, as this one told of them last.
+/// The last logged state of the other stores.
 #[derive(Debug, Default)]
 pub(super) struct Neighbours {
     members: BTreeSet<StoreId>,
@@ -32,8 +32,8 @@ pub(super) struct Neighbours {
 }
 
 impl Neighbours {
-    /// Looks at all stores but this one. `age`: how long ago a store was heard of last; of one that never was,
-    /// since when this store could have heard of it.
+    /// Returns the changes of all stores except `me`. `age` gives the time since the last contact, or since contact
+    /// became possible if there was none.
     pub(super) fn look(
         &mut self,
         me: StoreId,
@@ -59,7 +59,7 @@ impl Neighbours {
     }
 }
 
-/// Says it.
+/// Logs the changes.
 pub(super) fn tell(stores: &BTreeMap<StoreId, StoreRow>, changes: Vec<(StoreId, Change)>) {
     for (store, change) in changes {
         let row = stores.get(&store);

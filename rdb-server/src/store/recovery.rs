@@ -37,7 +37,7 @@ pub struct Survivor {
     pub spool: Arc<dyn SnapshotSpool>,
 }
 
-/// What a survivor holds.
+/// A summary of a survivor's data.
 #[derive(Debug)]
 pub struct Holdings {
     /// The old cluster's id.

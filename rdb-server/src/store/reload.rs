@@ -13,32 +13,32 @@ use rdb_types::Reason;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::Notify;
 
-/// Reads the configuration again from where it came. What is wrong with it comes as lines.
+/// Rereads the configuration from its source. An error has one line per problem.
 pub type ReadConfig = Box<dyn Fn() -> Result<NewConfig, Vec<String>> + Send + Sync>;
 
-/// A configuration that was read again.
+/// A reread configuration.
 pub struct NewConfig {
-    /// Checked.
+    /// The validated configuration.
     pub config: Config,
-    /// Lines for the log: legal, but probably not meant.
+    /// Warnings for the log, about settings that are valid but probably unintended.
     pub warnings: Vec<String>,
 }
 
-/// What a new configuration changed.
+/// The result of a reload.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reloaded {
-    /// In force now.
+    /// Changes that took effect.
     pub changed: Vec<KeyChange>,
-    /// In force after a restart.
+    /// Changes that need a restart.
     pub waiting: Vec<KeyChange>,
-    /// Legal, but probably not meant.
+    /// Warnings about settings that are valid but probably unintended.
     pub warnings: Vec<String>,
 }
 
 /// Reloads the configuration. It is separate from the store so that holding it does not keep the database open.
 pub struct Reloader {
     config: LiveConfig,
-    /// Held while it is read and taken up: of two that come at once the later one counts.
+    /// Locked for a whole reload, so the later of two concurrent reloads wins.
     read: Mutex<Option<ReadConfig>>,
     taken_up: Notify,
     log_level: OnceLock<Arc<LogLevel>>,
@@ -46,7 +46,7 @@ pub struct Reloader {
 }
 
 impl Reloader {
-    /// Changes this configuration.
+    /// Creates a reloader that updates `config`.
     pub fn new(config: LiveConfig) -> Arc<Reloader> {
         Arc::new(Reloader {
             config,
@@ -57,14 +57,13 @@ impl Reloader {
         })
     }
 
-    /// Says where a new configuration is read from.
+    /// Sets the source of new configurations.
     pub fn reads(&self, read: ReadConfig) {
         *self.read.lock() = Some(read);
     }
 
-    /// Says where the level of the log is changed. Once.
+    /// Sets the handle that changes the log level. Only the first call has an effect.
     pub fn logs_at(&self, level: Arc<LogLevel>) {
-        // A second call would change nothing.
         let _ = self.log_level.set(level);
     }
 
@@ -73,11 +72,11 @@ impl Reloader {
         self.security.get_or_init(|| security);
     }
 
-    /// Changes what is logged, until the next change or reload; of an empty text only says what is. Gives what was
-    /// in force before, and what is now.
+    /// Sets the log level until the next change or reload. An empty `level` only queries it. Returns the previous and
+    /// the current level.
     ///
     /// # Errors
-    /// It is no level, or the log is not this store's.
+    /// The level is invalid, or the store does not own the logger.
     pub fn set_log_level(&self, level: &str) -> Result<(String, String), Error> {
         let Some(log) = self.log_level.get() else {
             let text =
@@ -91,15 +90,15 @@ impl Reloader {
         Ok((before, log.get()))
     }
 
-    /// Resolves once a configuration was taken up since the last time. For one who waits.
+    /// Resolves once a configuration has been applied since the last call. Supports a single waiter.
     pub async fn taken_up(&self) {
         self.taken_up.notified().await;
     }
 
-    /// Reads the configuration again. What is wrong with it changes nothing.
+    /// Reloads the configuration. An invalid one changes nothing.
     ///
     /// # Errors
-    /// It cannot be read, or is not legal: in one text, all that is wrong.
+    /// The configuration is unreadable or invalid. The message lists all problems.
     pub fn reload(&self) -> Result<Reloaded, Error> {
         let read = self.read.lock();
         let Some(read) = read.as_ref() else {
@@ -137,8 +136,7 @@ impl Reloader {
         Ok(Reloaded { changed, waiting, warnings })
     }
 
-    /// Puts into force what may change while the store runs: the changes that are in force now, and those
-    /// that wait for a restart.
+    /// Applies the reloadable settings. Returns the applied changes, and those that need a restart.
     fn take_up(&self, new: &Config) -> (Vec<KeyChange>, Vec<KeyChange>) {
         let old = self.config.load();
         let changes = old.diff_reloadable(new);

@@ -48,8 +48,8 @@ impl StoreCore {
         Ok(())
     }
 
-    /// Syncs each change of the auth state. Applied entries are otherwise not synced, so a store that crashed and came
-    /// back partitioned could serve by the state before.
+    /// Syncs each change of the auth state. Applied entries are otherwise not synced, so a store that crashed and
+    /// restarted in a partition could serve with the previous state.
     pub(super) async fn sync_auth(&self) {
         let synced = &self.manager.security().synced_revision;
         loop {

@@ -21,23 +21,23 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Between two looks while nothing is to be done. A change of the tables is seen at once.
+/// The polling interval while no switch is running. A metadata change ends the wait at once.
 const IDLE: Duration = Duration::from_secs(1);
-/// Between two looks at the regions while a namespace switches.
+/// The polling interval for the regions during a switch.
 const BUSY: Duration = Duration::from_millis(30);
-/// Between two questions to the other stores, while a namespace switches: what this store's own replicas
-/// have applied mostly tells enough.
+/// The interval between status queries to other stores during a switch. The local replicas' state is usually
+/// sufficient.
 const ASKING: Duration = Duration::from_millis(250);
-/// For the meta region to take a word.
+/// The timeout of a meta region command.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Since when this store, leading the meta region, has known of an attempt.
+/// A switch attempt, and when this store first saw it as the meta region's leader.
 struct Seen {
     attempt: u64,
     since: Instant,
 }
 
-/// What the other stores said last of their regions.
+/// The latest region reports of the other stores.
 struct Others<'a> {
     stores: Stores,
     asking: Option<BoxFuture<'a, Vec<RegionReport>>>,
@@ -46,8 +46,8 @@ struct Others<'a> {
 }
 
 impl StoreCore {
-    /// Tells this store's regions what the tables say, as soon as they say it; and the log, which of the stores
-    /// in them are heard of.
+    /// Passes metadata changes to the local regions as they are applied, and logs changes in the reachability of other
+    /// stores.
     pub(super) async fn keep_books(&self) {
         let mut neighbours = Neighbours::default();
         loop {
@@ -64,7 +64,7 @@ impl StoreCore {
         }
     }
 
-    /// Ends the switches that are under way, for as long as this store leads the meta region.
+    /// Completes or aborts running switches while this store leads the meta region.
     pub(super) async fn drive_switches(&self) {
         let mut others =
             Others { stores: self.stores(), asking: None, answered_at: None, reports: Vec::new() };
@@ -91,12 +91,12 @@ impl StoreCore {
         }
     }
 
-    /// Asks the stores of this cluster.
+    /// A client for status queries to the cluster's stores.
     pub(super) fn stores(&self) -> Stores {
         Stores::new(self.me, self.manager.clone(), self.transport.clone())
     }
 
-    /// What is under way and this store's to end.
+    /// The namespaces that are switching. Empty unless this store leads the meta region.
     fn switching(&self, tables: &MetaState) -> Vec<NamespaceRow> {
         if !self.leads_meta() {
             return Vec::new();
@@ -137,7 +137,7 @@ impl StoreCore {
             waiting_for,
         };
         match self.namespaces.settle(settle, now + TIMEOUT).await {
-            // Somebody was faster, or this copy of the tables was old.
+            // Another leader acted first, or the local metadata was stale.
             Ok(after) if !is_end_of(row, &after, !why.is_empty()) => {}
             Ok(_) if !why.is_empty() => {
                 tracing::warn!(namespace = %row.name, to = text_of(row.target), attempt = row.attempt, %why, "mode switch aborted; rolling back");
@@ -149,7 +149,7 @@ impl StoreCore {
         }
     }
 
-    /// Says and counts how a switch ended.
+    /// Logs the end of a switch and updates the metrics.
     fn settled(
         &self,
         before: &NamespaceRow,
@@ -185,7 +185,7 @@ impl Others<'_> {
         self.asking = Some(asked.boxed());
     }
 
-    /// Takes up the answers once they are there.
+    /// Waits for the pending query and stores its reports.
     async fn answer(&mut self) {
         let Some(asking) = &mut self.asking else {
             return pending().await;
@@ -201,7 +201,7 @@ impl Others<'_> {
     }
 }
 
-/// Whether the row after a word of this store is that word's doing.
+/// Whether the row's new state resulted from this store's command.
 fn is_end_of(before: &NamespaceRow, after: &NamespaceRow, given_up: bool) -> bool {
     if given_up {
         after.attempt == before.attempt + 1 && being_undone(after)

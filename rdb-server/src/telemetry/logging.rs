@@ -18,28 +18,28 @@ use tracing_subscriber::prelude::*;
 use tracing_subscriber::reload;
 use writer::LogWriter;
 
-/// Of the process, as its subscriber is: none until [`start`].
+/// Process-wide, like the subscriber. Unset until [`start`].
 static WRITER: OnceLock<LogWriter> = OnceLock::new();
 
 type Put = Box<dyn Fn(EnvFilter) -> Result<(), String> + Send + Sync>;
 
-/// The level of a running process.
+/// The log level of a running process.
 pub struct LogLevel {
     put: Put,
-    /// Held while it is changed: of two that come at once the later one counts.
+    /// Locked during a change, so the later of two concurrent changes wins.
     now: Mutex<String>,
 }
 
 impl LogLevel {
-    /// What is in force.
+    /// The current level.
     pub fn get(&self) -> String {
         self.now.lock().clone()
     }
 
-    /// Puts another level into force, and says so in the log. Gives the one that was.
+    /// Sets the level and logs the change. Returns the previous level.
     ///
     /// # Errors
-    /// It is none; the old one stays.
+    /// The level is invalid. The old one stays.
     pub fn set(&self, level: &str) -> Result<String, String> {
         let level = &canonical(level)?;
         let filter = filter(level)?;
@@ -48,7 +48,7 @@ impl LogLevel {
         if before == *level {
             return Ok(before);
         }
-        // Under the old level, if that lets it through; else under the new one.
+        // Log under the old level if it passes warnings, and otherwise under the new one.
         let told = tracing::enabled!(tracing::Level::WARN);
         let tell = || tracing::warn!(before, level, "log level changed");
         if told {
@@ -73,7 +73,7 @@ fn canonical(level: &str) -> Result<String, String> {
 
 fn filter(level: &str) -> Result<EnvFilter, String> {
     let level = &canonical(level)?;
-    // Consensus and HTTP/2 talk about themselves in detail; who leads and what is lost, the store says.
+    // openraft and HTTP/2 are verbose. The store itself logs leader changes and lost connections.
     let directives = if level.contains('=') {
         targets::expand(level)
     } else {
@@ -82,10 +82,10 @@ fn filter(level: &str) -> Result<EnvFilter, String> {
     EnvFilter::try_new(&directives).map_err(|error| format!("log.level {level:?}: {error}"))
 }
 
-/// Starts logging for the process. Called once, by a binary, which calls [`end`] before it ends.
+/// Starts logging for the process. A binary calls this once, and calls [`end`] before it exits.
 ///
 /// # Errors
-/// The level is not one that the filter understands.
+/// The level is invalid.
 pub fn start(config: &LogConfig) -> Result<LogLevel, String> {
     let (level, handle) = reload::Layer::new(filter(&config.level)?);
     let outlet = WRITER.get_or_init(|| LogWriter::open(config.format));
@@ -96,20 +96,20 @@ pub fn start(config: &LogConfig) -> Result<LogLevel, String> {
         LogFormat::Json => lines.json().flatten_event(true).boxed(),
         LogFormat::Text => lines.boxed(),
     };
-    // An error means that somebody started logging before, a test for instance.
+    // Fails if logging was already initialized, for example by a test.
     let _ = tracing_subscriber::registry().with(level).with(lines).try_init();
-    // The usual hook would wait for who reads standard error, and hold the thread that panics.
+    // The default hook would block the panicking thread on the reader of standard error.
     std::panic::set_hook(Box::new(|panic| outlet.at_once(&panicked(panic))));
     let put: Put = Box::new(move |filter| handle.reload(filter).map_err(|error| error.to_string()));
     Ok(LogLevel { put, now: Mutex::new(config.level.clone()) })
 }
 
-/// The words of the usual hook.
+/// The message that the default hook would print.
 fn panicked(panic: &std::panic::PanicHookInfo<'_>) -> String {
     let thread = thread::current();
     let name = thread.name().unwrap_or("<unnamed>");
     let words = format!("thread '{name}' {panic}");
-    // As RUST_BACKTRACE says.
+    // Controlled by `RUST_BACKTRACE`.
     let trace = Backtrace::capture();
     if trace.status() == BacktraceStatus::Captured {
         format!("{words}\nstack backtrace:\n{trace}")
@@ -118,15 +118,15 @@ fn panicked(panic: &std::panic::PanicHookInfo<'_>) -> String {
     }
 }
 
-/// Ends logging: what waits is written, and behind it `word`, whatever the level is; as a plain line, or in JSON where that
-/// is the format. Takes two seconds at most, also where nobody reads. A line that comes later is lost.
+/// Ends logging. Flushes the queue and then writes `word` regardless of the level, as a plain line or as JSON according
+/// to the format. Takes at most two seconds, even if nobody reads. Later lines are lost.
 pub fn end(word: Option<&str>) {
     if let Some(outlet) = WRITER.get() {
         outlet.end(word);
     }
 }
 
-/// Lines that were dropped since the start of this process, because nobody took them from standard error.
+/// Lines dropped since the process started because standard error was not read.
 pub fn dropped_lines() -> u64 {
     WRITER.get().map_or(0, LogWriter::dropped)
 }
@@ -147,7 +147,7 @@ mod tests {
             }),
             now: Mutex::new("info".to_owned()),
         };
-        // The filter itself would take a word that it does not know for a target, and be silent of all else.
+        // `EnvFilter` would take an unknown word for a target, and silence everything else.
         for wrong in ["", "verbose", "INF0", "info,", "a b=info"] {
             assert!(level.set(wrong).is_err(), "{wrong:?}");
         }

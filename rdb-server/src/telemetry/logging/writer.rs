@@ -21,16 +21,16 @@ use tracing_appender::non_blocking::{ErrorCounter, NonBlocking, NonBlockingBuild
 use tracing_subscriber::fmt::format;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
-/// Lines that wait for who reads them: seconds of a store that tells everything, and a few MiB.
+/// The queue's capacity: a few seconds of the most verbose logging, and a few MiB.
 const WAITING_LINES: usize = 16_384;
 
-/// How long a process that ends waits until its log is read. The guard of the queue waits 1.1 s itself.
+/// How long an exiting process waits for its log to be read. The queue's guard itself waits 1.1 s.
 const END: Duration = Duration::from_secs(2);
 
-/// How long a thread that panics waits until its words are out.
+/// How long a panicking thread waits for its message to be written.
 const PANIC_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Last words of threads that may wait for a reader: each holds a thread of its own.
+/// Maximum panic messages blocked on the reader. Each occupies a thread.
 const MAX_PANIC_MESSAGES: usize = 8;
 
 /// The process-wide writer to standard error.
@@ -39,19 +39,19 @@ pub(super) struct LogWriter {
     dropped: ErrorCounter,
     unwritten: Arc<AtomicUsize>,
     format: LogFormat,
-    /// Writes what waits when it is dropped; none once the log has ended.
+    /// Flushes the queue when dropped. `None` once logging has ended.
     guard: Mutex<Option<WorkerGuard>>,
-    /// Last words of threads that wait for a reader.
+    /// The number of panic messages blocked on the reader.
     waiting: Arc<AtomicUsize>,
 }
 
-/// Standard error, as the thread that writes sees it.
+/// The writer thread's handle to standard error.
 struct Drain {
     out: io::Stderr,
     dropped: Arc<OnceLock<ErrorCounter>>,
-    /// Lines that could not be written: it may be a file on a full disk.
+    /// Lines that could not be written, for example to a file on a full disk.
     unwritten: Arc<AtomicUsize>,
-    /// The last one failed, and a part of it may stand there.
+    /// The last write failed and may have left a partial line.
     is_torn: bool,
     told: usize,
 }
@@ -61,7 +61,7 @@ impl Write for Drain {
         self.out.write(line)
     }
 
-    /// A line in one piece, whoever else writes to standard error.
+    /// Writes a line in one call, so that it does not interleave with other writers.
     fn write_all(&mut self, line: &[u8]) -> io::Result<()> {
         let written = match self.is_torn {
             true => self.out.write_all(&[b"\n", line].concat()),
@@ -74,14 +74,14 @@ impl Write for Drain {
         written
     }
 
-    /// Comes when no line waits any more: behind the last one before the gap.
+    /// Called when the queue is empty, which is after the last line before a gap.
     fn flush(&mut self) -> io::Result<()> {
         let dropped = self.dropped.get().map_or(0, ErrorCounter::dropped_lines);
         let dropped = dropped + self.unwritten.load(Ordering::Relaxed);
         let new = dropped - self.told;
         if new > 0 && !self.is_torn {
             self.told = dropped;
-            // Comes back here by the queue, which has room.
+            // This line goes through the queue, which has capacity now.
             tracing::warn!(
                 lines = new,
                 since_start = dropped,
@@ -121,7 +121,7 @@ impl LogWriter {
         }
     }
 
-    /// Where lines go.
+    /// The queue's writing end.
     pub(super) fn lines(&self) -> NonBlocking {
         self.lines.clone()
     }
@@ -131,7 +131,7 @@ impl LogWriter {
         (self.dropped.dropped_lines() + self.unwritten.load(Ordering::Relaxed)) as u64
     }
 
-    /// Writes what waits, and behind it a last word: all of it, unless nobody reads.
+    /// Flushes the queue and then writes a final message. Gives up if nobody reads.
     pub(super) fn end(&self, word: Option<&str>) {
         let guard = self.guard.lock().take();
         let word = word.map(|word| self.line(word));
@@ -141,13 +141,13 @@ impl LogWriter {
         aside(END, move || {
             drop(guard);
             if let Some(word) = word {
-                // An error means that nobody can be told.
+                // There is nowhere to report an error.
                 let _ = io::stderr().write_all(word.as_bytes());
             }
         });
     }
 
-    /// A word that must get out although the queue may be full, past what waits there.
+    /// Writes a message directly, bypassing the queue, which may be full.
     pub(super) fn at_once(&self, word: &str) {
         if self.waiting.fetch_add(1, Ordering::AcqRel) >= MAX_PANIC_MESSAGES {
             self.waiting.fetch_sub(1, Ordering::AcqRel);
@@ -160,7 +160,7 @@ impl LogWriter {
         });
     }
 
-    /// A plain line, or a JSON one where whoever reads the log expects nothing else. At any level: it is the last.
+    /// Formats a final message as a plain line or as JSON, according to the log format. It is not filtered by level.
     fn line(&self, word: &str) -> String {
         match self.format {
             LogFormat::Text => format!("{word}\n"),
@@ -180,17 +180,17 @@ impl LogWriter {
     }
 }
 
-/// Does what may wait for a reader, on a thread of its own, and waits `limit` at most.
+/// Runs work that may block on the reader on its own thread, and waits at most `limit`.
 fn aside(limit: Duration, work: impl FnOnce() + Send + 'static) {
     let (done, finished) = mpsc::sync_channel(1);
     let thread = thread::Builder::new().name("log-end".to_owned());
     let spawned = thread.spawn(move || {
         work();
-        // An error means that it took too long, and nobody waits any more.
+        // Fails if the caller has timed out.
         let _ = done.send(());
     });
     if spawned.is_ok() {
-        // Done, or time is up: the same for who waited.
+        // Completion and timeout are treated alike.
         let _ = finished.recv_timeout(limit);
     }
 }
