@@ -75,7 +75,7 @@ impl Conflicts {
                     None => client.restore_conflicts(&self.name, prefix, *if_untouched).await?,
                 };
                 show(shared, RESTORED, restored_item(&restored), &restored.warnings)?;
-                // The one that was named.
+                // Skipping a conflict that was named explicitly is an error.
                 if id.is_some() && restored.restored == 0 {
                     return Ok(ExitCode::from(exit::ERROR));
                 }
@@ -121,7 +121,7 @@ impl Conflicts {
                 Ok(Some(conflict)) => out.add(conflict_item(&conflict))?,
                 Ok(None) => break,
                 Err(error) => {
-                    // What came before the failure is worth having, and the array its end.
+                    // Print the entries received before the failure, and close the JSON array.
                     out.end()?;
                     return Err(error.into());
                 }

@@ -35,7 +35,7 @@ impl Del {
         let prefix = text::argument("PREFIX", prefix, self.base64_key)?;
         let deleted = shared.bulk_client()?.delete_prefix(&shared.namespace, prefix).await;
         let deleted = deleted.map_err(|mut error| {
-            // One request's id does not repeat the command.
+            // The command makes several requests, so it cannot be retried by one request's id.
             error.request_id = None;
             error.metadata.remove("outcome");
             error.message =

@@ -51,7 +51,7 @@ impl LogLevel {
             };
             match answer {
                 Ok(answer) => out.add(item(&answer))?,
-                // The others are asked all the same: a store that is away is no reason to know less of them.
+                // One unreachable store must not prevent the requests to the others.
                 Err(error) => {
                     exit::note(&format!("flaredb: {address}: {error}"));
                     failed.get_or_insert(error);

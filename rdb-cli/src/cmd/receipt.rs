@@ -6,7 +6,7 @@ use rdb_client::Receipt;
 use rdb_proto::convert;
 use serde_json::{Value, json};
 
-/// `null` where the store gave none.
+/// The receipt as JSON, or `null` if the store sent none.
 pub(super) fn json(receipt: Option<&Receipt>) -> Value {
     receipt.map_or(Value::Null, |receipt| {
         json!({
@@ -16,16 +16,16 @@ pub(super) fn json(receipt: Option<&Receipt>) -> Value {
             "region_id": receipt.region_id.to_string(),
             "revision": receipt.revision.to_string(),
             "staleness_bound_ms": receipt.staleness_bound_ms.to_string(),
-            // As `watch --session` takes it.
+            // Encoded as `watch --session` expects.
             "session": STANDARD.encode(&receipt.session),
         })
     })
 }
 
-/// What a store answers that has not caught up with a leader since its start.
+/// The staleness bound of a store that has not caught up with a leader since it started.
 const UNKNOWN_MS: u64 = u64::MAX;
 
-/// How old a local read may be, in words: of `store_id`, at most `bound_ms` behind.
+/// Describes the staleness of a local read at `store_id`, which is at most `bound_ms` behind.
 pub(super) fn staleness(store_id: u32, bound_ms: u64) -> String {
     match bound_ms {
         0 => format!("up to date: store {store_id} is the leader"),

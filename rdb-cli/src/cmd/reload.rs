@@ -19,7 +19,7 @@ pub(crate) async fn run(shared: &Shared) -> Result<ExitCode, Error> {
         let client = shared.client_of(vec![endpoint.clone()])?;
         match client.reload().await {
             Ok(reloaded) => out.add(item(&reloaded))?,
-            // The others read theirs all the same.
+            // Reload the remaining stores anyway.
             Err(error) => {
                 let error = Error::from(error);
                 exit::note(&format!("flaredb: {endpoint}: {error}"));

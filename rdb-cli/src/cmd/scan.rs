@@ -81,7 +81,7 @@ impl Scan {
                     }
                 }
                 Err(error) => {
-                    // What came before the failure is worth having, and the array its end.
+                    // Print the entries received before the failure, and close the JSON array.
                     out.end()?;
                     return Err(error.into());
                 }
@@ -98,7 +98,7 @@ impl Scan {
             exit::note(&all.line());
             return Ok(ExitCode::SUCCESS);
         }
-        // Elsewhere each entry says it.
+        // In JSON, each entry carries its own staleness bound.
         if let Some(receipt) = oldest.filter(|_| is_text || empty) {
             let staleness = receipt::staleness(receipt.store_id, receipt.staleness_bound_ms);
             exit::note(&format!("flaredb: {staleness}"));
@@ -149,8 +149,8 @@ impl ScanReceipt {
                 receipt.staleness_bound_ms =
                     receipt.staleness_bound_ms.max(page.staleness_bound_ms);
             }
-            // What changes after the first page was read may be missing from it though a later page has seen it: a
-            // watch goes on from the first.
+            // Keep the first page's token. That page may lack changes that later pages have seen, so a watch must
+            // resume from it.
             (None, page) => self.receipt = page.cloned(),
             (Some(_), None) => {}
         }

@@ -73,7 +73,7 @@ impl SetMode {
         let mut screen = Screen::new(shared);
         let (mut heard, mut is_asked_for) = (Instant::now(), false);
         let ended = loop {
-            // A store tells what is new, once. What was too new to be told is told when it has lasted.
+            // The store sends each change only once. A change that was debounced is reported once it has lasted.
             let next = tokio::select! {
                 next = changes.next() => next,
                 () = tokio::time::sleep(DEBOUNCE) => {
@@ -94,7 +94,7 @@ impl SetMode {
                     continue;
                 }
                 Ok(None) if self.no_wait || screen.is_done() => break Ok(ExitCode::SUCCESS),
-                // A store that leaves may end its answer in order, and the switch goes on.
+                // A store that shuts down may end the stream cleanly while the switch continues.
                 Ok(None) => {
                     tokio::time::sleep(RETRY_DELAY).await;
                     None
@@ -108,7 +108,7 @@ impl SetMode {
             match again {
                 Ok(again) => changes = again,
                 Err(error) => {
-                    // What was told last was no result.
+                    // The last progress report is not a result, so do not print it as one.
                     screen.last = None;
                     let is_lost = is_store_lost(&error);
                     let error = match is_asked_for && is_lost {
@@ -244,10 +244,10 @@ impl Screen {
         }
         let is_reported = self.reported.as_ref().map(|(change, _)| change) == self.last.as_ref();
         match &self.last {
-            // In JSON the last one is a line like the others.
+            // In JSON, the last change was already printed like the others.
             Some(_) if is_reported && !self.out.is_text() => {}
             Some(last) => self.out.add(change_item(last))?,
-            // A table would be nothing but its head.
+            // Do not print a table that has only a header.
             None if self.out.is_text() => return Ok(()),
             None => {}
         }
@@ -271,7 +271,7 @@ fn progress_line(change: &ModeChange) -> String {
         return change.why.clone();
     }
     let mut line = change.step.clone();
-    // There is where an aborted one does not go any more.
+    // The region count is meaningless for an aborted switch.
     if !line.starts_with("aborted") {
         line.push_str(&format!(
             ", {} of {} regions done",
