@@ -46,7 +46,7 @@ struct Inner {
     cluster: ClusterPin,
     discovery: Discovery,
     cache: ModeCache,
-    /// The cluster took a request id for old that was new: later ones do not tell when they were made.
+    /// Set once the cluster rejects a new request id as expired. Later ids carry no timestamp.
     ageless_ids: AtomicBool,
 }
 
@@ -198,8 +198,8 @@ impl Client {
             });
             let answer = answer.await;
             let answer = self.not_lost(namespace, &options, answer)?;
-            // Which region holds the key, the answer tells; what the session has seen of that one may be
-            // more than the answer has.
+            // Only the response reveals the key's region. The session may have seen more of that region than the
+            // response reflects.
             let region = answer.receipt.as_ref().map(|receipt| receipt.region_id);
             let wanted = self.in_session(namespace, &read, region);
             if self.is_of_session(answer.receipt.as_ref(), &options, &wanted) {
@@ -211,8 +211,7 @@ impl Client {
         }
     }
 
-    /// The options of a read as they travel: with what this session has seen, of a region or of the one
-    /// that answered last.
+    /// Encodes read options, with the session's token for `region`, or by default for the region that responded last.
     pub(crate) fn in_session(
         &self,
         namespace: &str,
@@ -228,7 +227,7 @@ impl Client {
         wire
     }
 
-    /// Whether an answer was read with what the session has seen of its region.
+    /// Whether the read was served with the session's token for its region.
     fn is_of_session(
         &self,
         receipt: Option<&kv::Receipt>,
@@ -236,32 +235,32 @@ impl Client {
         wanted: &kv::ReadOptions,
     ) -> bool {
         let region = |token: &[u8]| SessionToken::decode(token).map(|token| token.region().0);
-        // Once it was asked with a token of the region that answers, it is.
+        // Any token for the responding region is enough.
         wanted.session.is_empty()
             || wanted.session == asked.session
             || receipt.is_none_or(|receipt| region(&asked.session) == Some(receipt.region_id))
     }
 
-    /// Takes note of a version that was read or written.
+    /// Records a version that was read or written.
     pub(crate) fn saw(&self, namespace: &str, version: u64) {
         if let Some(session) = &self.session {
             session.saw(namespace, version);
         }
     }
 
-    /// What a write of this session has to come after, where the newest write wins.
+    /// The version that this session's next write must exceed. 0 unless the namespace may be eventual.
     fn newest(&self, namespace: &str) -> u64 {
         let eventual = self.inner.cache.may_be_eventual(namespace);
         let session = self.session.as_ref().filter(|_| eventual);
         session.map_or(0, |session| session.newest(namespace))
     }
 
-    /// Takes note of how a write was served. Nobody has looked for what the session saw before.
+    /// Records the receipt of a write. A write does not check the session's earlier dependencies.
     pub(crate) fn note(&self, namespace: &str, receipt: Option<&kv::Receipt>) {
         self.note_read(namespace, receipt, &kv::ReadOptions::default());
     }
 
-    /// Takes note of how a read was served that was asked like this.
+    /// Records the receipt of a read that was sent with the options `asked`.
     pub(crate) fn note_read(
         &self,
         namespace: &str,
@@ -276,8 +275,8 @@ impl Client {
         }
     }
 
-    /// The answer to a read that was asked like this. Where it is that the session is lost, the caller is told,
-    /// and the session goes on with the fresh token: the next read is answered.
+    /// Returns `answer` unchanged. On `SESSION_LOST`, it first moves the session to the fresh token, so that the next
+    /// read succeeds.
     pub(crate) fn not_lost<T>(
         &self,
         namespace: &str,
@@ -306,7 +305,7 @@ impl Client {
             value: value.into(),
             ttl_ms: ttl_ms("put", options.ttl)?,
             after_version: self.newest(namespace),
-            // Each attempt tells the epoch that is known by then.
+            // Each attempt fills in the latest known epoch.
             ..Default::default()
         };
         let answer = self.operation(call, Op::Put(request), |answer| match answer {
@@ -331,7 +330,7 @@ impl Client {
             namespace: namespace.to_owned(),
             key: key.into(),
             after_version: self.newest(namespace),
-            // Each attempt tells the epoch that is known by then.
+            // Each attempt fills in the latest known epoch.
             ..Default::default()
         };
         let answer = self.operation(call, Op::Delete(request), |answer| match answer {
@@ -364,7 +363,7 @@ impl Client {
                 Change::Delete => kv::compare_and_swap_request::Change::Delete(true),
             }),
             ttl_ms: ttl_ms("compare-and-swap", options.ttl)?,
-            // Each attempt tells the epoch that is known by then.
+            // Each attempt fills in the latest known epoch.
             ..Default::default()
         };
         let answer = self.operation(call, Op::CompareAndSwap(request), |answer| match answer {
@@ -376,7 +375,7 @@ impl Client {
         Ok(answer)
     }
 
-    /// A write, named by the caller, by a fresh id, or (on request) not at all.
+    /// Describes a write with the caller's request id, a generated one, or none if the options say so.
     pub(crate) fn identified<'a>(
         &self,
         operation: &'static str,
@@ -415,7 +414,7 @@ impl Client {
         .await
     }
 
-    /// Makes a call, and repeats it under an id without a timestamp if the cluster takes its new id for an old one.
+    /// Makes a call, and retries it with an untimestamped id if the cluster rejects its new id as expired.
     pub(crate) async fn with_usable_id<'a, T, F: Future<Output = Result<T, ClientError>>>(
         &self,
         mut call: Call<'a>,
@@ -426,7 +425,8 @@ impl Client {
         let (Err(error), Some(id)) = (&answer, &call.request_id) else {
             return answer;
         };
-        // It is too old for the cluster, and was made just now: a clock is wrong, here or there. Asked once, it was not applied.
+        // A new id can be expired only if the client's or the store's clock is wrong. After a single attempt, the write
+        // is known not to be applied.
         if call.may_be_repeat
             || error.attempts > 1
             || error.reason != Some(Reason::RequestIdExpired)
@@ -440,7 +440,7 @@ impl Client {
         make(call).await
     }
 
-    /// Has an operation answered, by whichever store.
+    /// Runs an operation through the retry loop, batched if possible.
     async fn operate<T: Send>(
         &self,
         call: Call<'_>,
@@ -450,12 +450,12 @@ impl Client {
         let options = &self.inner.options;
         let encoded_bytes = encoded_bytes(op);
         let namespace = call.namespace;
-        // After a message was refused for its size: this operation may have been what was too much.
+        // Also set when a message is rejected as too large, because this operation may be the cause.
         let alone = &AtomicBool::new(!options.batch);
         self.run(call, |node, deadline, params| {
             let mut op = op.clone();
             self.set_epoch(namespace, &mut op, params);
-            // One too large for a shared message travels alone: its refusal is then its own.
+            // An operation too large for a batch is sent alone, so that its rejection affects no other.
             let batched =
                 !alone.load(Ordering::Relaxed) && encoded_bytes <= node.max_batch_bytes(options);
             let waits = self.may_wait_for_others(namespace, &op);
@@ -476,7 +476,7 @@ impl Client {
         .await
     }
 
-    /// Whether a store may have to wait for others before it can answer.
+    /// Whether the store may have to wait for its peers before it responds.
     fn may_wait_for_others(&self, namespace: &str, op: &Op) -> bool {
         let is_stale = |read: &kv::ReadOptions| read.consistency == kv::Consistency::Stale as i32;
         match op {
@@ -486,7 +486,7 @@ impl Client {
         }
     }
 
-    /// Fills in what is known by now of the namespace's epoch.
+    /// Fills in the latest known epoch of the namespace.
     fn set_epoch(&self, namespace: &str, op: &mut Op, params: AttemptParams) {
         let cache = &self.inner.cache;
         let seen = match op {
@@ -551,7 +551,7 @@ impl Client {
         pinned.unwrap_or_else(|| self.inner.endpoints.pick(namespace, nearest, tried, now))
     }
 
-    /// Whether this asks one store and never another.
+    /// Whether this client can use only one store.
     pub(crate) fn is_alone(&self) -> bool {
         self.is_pinned() || self.inner.endpoints.len() < 2
     }
@@ -561,7 +561,7 @@ impl Client {
     }
 }
 
-/// A request id that is new, raw or as text. `aged`: it tells when it was made.
+/// Generates a request id, as raw bytes or as text. With `aged`, it contains its creation time.
 fn fresh_id(aged: bool, as_text: bool) -> Bytes {
     let id = if aged { Uuid::now_v7() } else { Uuid::new_v4() };
     match as_text {
@@ -570,7 +570,7 @@ fn fresh_id(aged: bool, as_text: bool) -> Bytes {
     }
 }
 
-/// Names a write.
+/// Sets the request id of a write.
 fn name(op: &mut Op, id: &Bytes) {
     match op {
         Op::Get(_) => {}
@@ -580,7 +580,7 @@ fn name(op: &mut Op, id: &Bytes) {
     }
 }
 
-/// A time to live as it travels; less than a millisecond is one.
+/// Converts a TTL to milliseconds. Less than a millisecond rounds up to 1.
 fn ttl_ms(operation: &'static str, ttl: Option<Duration>) -> Result<i64, ClientError> {
     let Some(ttl) = ttl else { return Ok(0) };
     if ttl.is_zero() {
@@ -594,7 +594,7 @@ fn ttl_ms(operation: &'static str, ttl: Option<Duration>) -> Result<i64, ClientE
     })
 }
 
-/// Boxed: see [`crate::call`].
+/// Sends an operation as a unary call. See [`crate::call`] for why the future is boxed.
 fn unary(node: &Arc<Node>, op: Op, deadline: Instant) -> BoxFuture<'_, Result<Answer, Failure>> {
     let answer = node.unary(deadline, async move |channel| {
         let mut client = KvClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES);
@@ -617,7 +617,7 @@ fn unary(node: &Arc<Node>, op: Op, deadline: Instant) -> BoxFuture<'_, Result<An
     Box::pin(answer)
 }
 
-/// The request, telling the store how long its answer is waited for.
+/// Wraps a message in a request that carries the remaining timeout.
 pub(crate) fn with_deadline<T>(message: T, deadline: Instant) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(deadline.saturating_duration_since(Instant::now()));
@@ -625,7 +625,7 @@ pub(crate) fn with_deadline<T>(message: T, deadline: Instant) -> Request<T> {
 }
 
 impl Node {
-    /// One plain call on this endpoint's connection.
+    /// Makes one unary call on this endpoint's connection.
     pub(crate) async fn unary<T>(
         &self,
         deadline: Instant,

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use rdb_proto::raft::{self, raft_service_client::RaftServiceClient};
 use tonic::{Response, Streaming};
 
-/// Header of a listing: the stores whose logs are not in it.
+/// The response header that lists the stores whose conflict logs are missing from the listing.
 const MISSING_STORES: &str = "flaredb-missing-stores";
 const LISTING: &str = "listing conflicts";
 

@@ -1,4 +1,4 @@
-//! How a client verifies stores, and proves who it is.
+//! TLS settings and tokens, with which a client verifies stores and authenticates itself.
 
 mod token;
 
@@ -75,7 +75,7 @@ impl Credentials {
         Ok(Credentials { token, ..self })
     }
 
-    /// Whether it has a CA.
+    /// Whether a CA is configured.
     pub fn has_tls(&self) -> bool {
         self.ca.is_some()
     }

@@ -27,7 +27,7 @@ impl Dial for Tcp {
         let address = address.to_owned();
         Box::pin(async move {
             let stream = TcpStream::connect(address).await?;
-            // A message waits for company in the batch, never in the kernel.
+            // The client does its own batching, so Nagle's algorithm would only add latency.
             stream.set_nodelay(true)?;
             Ok(Box::new(stream) as Box<dyn Io>)
         })

@@ -22,10 +22,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How often the cluster is asked at most, while calls are made.
+/// The minimum interval between discoveries. They run only while calls are made.
 const INTERVAL: Duration = Duration::from_secs(3);
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the stores may take to say how a namespace is served.
+/// The timeout for probing a namespace's mode.
 const MODE_PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 
 pub(crate) struct Discovery {
@@ -33,7 +33,7 @@ pub(crate) struct Discovery {
     /// Whether the task that follows the members has yet to be started.
     must_follow: AtomicBool,
     began: Instant,
-    /// Milliseconds after `began` at which the cluster is asked next.
+    /// The time of the next discovery, in milliseconds after `began`.
     next_ms: AtomicU64,
 }
 
@@ -56,7 +56,7 @@ impl Discovery {
         self.enabled.store(true, Ordering::Relaxed);
     }
 
-    /// Whether it is time; says so to one caller only.
+    /// Whether a discovery is due. Returns `true` to only one caller per interval.
     fn is_due(&self) -> bool {
         if !self.is_enabled() {
             return false;
@@ -73,7 +73,7 @@ impl Discovery {
 }
 
 impl Client {
-    /// Asks `node`, which just answered, about the cluster, beside the calls.
+    /// Starts a background discovery through `node`, which has just responded, if one is due.
     pub(crate) fn discover_if_due(&self, node: &Arc<Node>) {
         if self.is_pinned() {
             return;
@@ -112,7 +112,7 @@ impl Client {
         self.measure(deadline).await;
     }
 
-    /// Learns from any store how a namespace is served.
+    /// Learns a namespace's mode from the first store that responds.
     pub(crate) async fn ask_mode(&self, namespace: &str, deadline: Instant) {
         let deadline = deadline.min(Instant::now() + MODE_PROBE_TIMEOUT);
         let mut nodes = self.endpoints().all();
@@ -132,7 +132,7 @@ impl Client {
         }
     }
 
-    /// Finds out which store answers quickest, if there is a namespace where each of them could.
+    /// Measures each store's latency and prefers the nearest, if any namespace is eventual.
     async fn measure(&self, deadline: Instant) {
         let eventual = self.cache().eventual();
         let Some(namespace) = eventual.first() else {
@@ -141,7 +141,7 @@ impl Client {
         let nodes = self.endpoints().all();
         let measured = nodes.iter().map(async |node| {
             let answer = probe(node, namespace, deadline).await;
-            // How near it was when it last answered would bring calls back to it.
+            // Otherwise its last measured latency would attract calls again.
             if answer.is_err_and(|failure| failure.kind != ErrorKind::Refused) {
                 node.unfit(Instant::now(), Duration::ZERO);
             }
@@ -152,7 +152,7 @@ impl Client {
         }
     }
 
-    /// The position of a store's address once a connection to it stands.
+    /// Connects to a store of `cluster`, and returns its position among the endpoints.
     pub(crate) async fn reachable(&self, address: &str, cluster: &str) -> Option<usize> {
         let deadline = Instant::now() + TIMEOUT;
         let known = self.endpoints().position_of(address).and_then(|at| self.endpoints().node(at));
@@ -171,7 +171,7 @@ impl Client {
     }
 }
 
-/// What a store says of its cluster.
+/// Fetches a store's view of the cluster.
 async fn status_of(node: &Arc<Node>, deadline: Instant) -> Option<ClusterStatusResponse> {
     let answer = node
         .unary(deadline, async |channel| {
@@ -195,13 +195,13 @@ async fn status_of(node: &Arc<Node>, deadline: Instant) -> Option<ClusterStatusR
         .ok()
 }
 
-/// Measures an answer: a read of what the store itself has, of a key that nobody writes.
+/// Measures latency with a stale read of a key that nobody writes.
 async fn probe(
     node: &Arc<Node>,
     namespace: &str,
     deadline: Instant,
 ) -> Result<kv::GetResponse, Failure> {
-    // Before the clock starts, so that making a connection is not part of it.
+    // Connect first, so that the measurement excludes connection setup.
     node.connection(deadline).await?;
     let request = kv::GetRequest {
         namespace: namespace.to_owned(),
@@ -217,7 +217,7 @@ async fn probe(
             client.get(request).await
         })
         .await;
-    // A refusal is an answer, too.
+    // An error from the store also measures the round trip.
     let answered = match &answer {
         Ok(_) => true,
         Err(failure) => failure.kind == ErrorKind::Refused,
@@ -231,7 +231,7 @@ async fn probe(
 /// The stores and leaders of a cluster.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Topology {
-    /// Stores that the asked one reaches.
+    /// The stores that the responding store can reach.
     addresses: Vec<String>,
     /// Namespace -> address of the store that leads its (first) region.
     leaders: BTreeMap<String, String>,
@@ -329,7 +329,7 @@ mod tests {
         assert_eq!(map.leaders, [("default".to_owned(), "s2:1".to_owned())].into());
     }
 
-    /// Regression: every three seconds all calls went back to it.
+    /// Regression: every three seconds, all calls returned to an unresponsive store.
     #[tokio::test]
     async fn a_store_that_does_not_answer_is_not_as_near_as_it_was() {
         let client = Client::new(crate::ClientOptions::new(["127.0.0.1:1"])).unwrap();

@@ -15,11 +15,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Endpoints beyond the configured ones that are learned at most.
+/// Discovery adds no endpoints once the list has this many.
 const MAX_ENDPOINTS: usize = 128;
-/// Namespaces whose preference is remembered; more begin anew, at the first endpoint.
+/// The maximum number of namespaces with a preferred endpoint. Exceeding it clears all preferences.
 const MAX_NAMESPACES: usize = 4096;
-/// How far an endpoint counts that was not measured: behind all that were, and before those that are unfit.
+/// The latency assumed for an unmeasured endpoint. It ranks after measured endpoints and before unfit ones.
 const UNMEASURED: Duration = Duration::from_secs(3600);
 
 pub(crate) struct Endpoints {
@@ -44,8 +44,8 @@ impl Endpoints {
         self.state.read().nodes.get(position).cloned()
     }
 
-    /// The endpoint for the next attempt, given those that this call tried already. `nearest`: behind the
-    /// preferred one the quickest to answer comes first.
+    /// Picks the endpoint for the next attempt, given those that the call has tried. With `nearest`, endpoints other
+    /// than the preferred one are ranked by latency.
     pub(crate) fn pick(
         &self,
         namespace: &str,
@@ -73,7 +73,7 @@ impl Endpoints {
             .any(|at| !tried.contains(&at) && state.nodes[at].avoided_until(now).is_none())
     }
 
-    /// Calls for `namespace` begin at this position no more.
+    /// Clears the preference of `namespace` if it is `position`.
     pub(crate) fn leave(&self, namespace: &str, position: usize) {
         let mut state = self.state.write();
         if state.preferred.get(namespace) == Some(&position) {
@@ -81,7 +81,7 @@ impl Endpoints {
         }
     }
 
-    /// From now on calls for `namespace` begin at this position.
+    /// Makes `position` the preferred endpoint of `namespace`.
     pub(crate) fn prefer(&self, namespace: &str, position: usize) {
         if self.state.read().preferred.get(namespace) == Some(&position) {
             return;
@@ -93,8 +93,7 @@ impl Endpoints {
         state.preferred.insert(namespace.to_owned(), position);
     }
 
-    /// Calls for an eventual namespace go to the endpoint that answers quickest, if that is quicker by
-    /// enough to leave the one where they go now.
+    /// Prefers the lowest-latency endpoint for an eventual namespace, if it is clearly faster than the current one.
     pub(crate) fn prefer_nearest(&self, namespace: &str, now: Instant) {
         let nearest = {
             let state = self.state.read();
@@ -109,7 +108,6 @@ impl Endpoints {
         }
     }
 
-    /// Every endpoint.
     pub(crate) fn all(&self) -> Vec<Arc<Node>> {
         self.state.read().nodes.clone()
     }
@@ -119,7 +117,7 @@ impl Endpoints {
         self.state.read().nodes.iter().position(|node| node.address() == address)
     }
 
-    /// Adds an endpoint that was learned; gives its position, or `None` when there are too many.
+    /// Adds a discovered endpoint and returns its position, or `None` if the list is full.
     pub(crate) fn learn(&self, node: Arc<Node>) -> Option<usize> {
         let mut state = self.state.write();
         if let Some(at) = state.nodes.iter().position(|known| known.address() == node.address()) {
@@ -133,8 +131,8 @@ impl Endpoints {
     }
 }
 
-/// The quickest of these, unless the current one takes less than half as long again: a store is not left
-/// for the noise of a measurement.
+/// Returns the fastest endpoint, but keeps the current one if its latency is at most 50% higher. This keeps measurement
+/// noise from moving calls.
 fn nearest(measured: Vec<(Duration, usize)>, current: Option<usize>) -> Option<usize> {
     let (quickest, at) = measured.iter().min().copied()?;
     let current = measured.iter().find(|(_, at)| Some(*at) == current);
@@ -144,8 +142,9 @@ fn nearest(measured: Vec<(Duration, usize)>, current: Option<usize>) -> Option<u
     }
 }
 
-/// Untried before tried, healthy before avoided, preferred before near before the order of the list.
-/// Among avoided ones the soonest to be trusted again; when all were tried, not the last one again.
+/// Ranks endpoints: untried before tried, then healthy before avoided, then by preference, latency and list order.
+/// Among avoided endpoints, the one whose backoff ends first wins. If all were tried, the most recent is not picked
+/// again.
 fn pick(
     count: usize,
     preferred: Option<usize>,
@@ -161,7 +160,7 @@ fn pick(
         .unwrap_or_default()
 }
 
-/// `host:port` of an endpoint as users write it: `host:port` or `http://host:port`.
+/// Parses `host:port` or `http://host:port` into `host:port`.
 pub(crate) fn parse(endpoint: &str) -> Result<String, ClientError> {
     let refuse = |why: &str| {
         let message =
@@ -219,7 +218,7 @@ mod tests {
                 pick(count, preferred, tried, avoided, |_| Duration::ZERO)
             };
         let down = |which: &'static [usize]| move |at: usize| which.contains(&at).then_some(now);
-        // (preferred, tried) -> chosen, of three healthy ones.
+        // Each case is (preferred, tried, chosen), with three healthy endpoints.
         for (preferred, tried, chosen) in [
             (None, &[][..], 0),
             (Some(2), &[][..], 2),

@@ -58,7 +58,7 @@ pub struct ClientError {
     pub request_id: Option<Bytes>,
 }
 
-/// In the metadata of a write of unknown outcome: the namespace is eventual.
+/// The metadata key that marks a write of unknown outcome as belonging to an eventual namespace.
 pub(crate) const MODE: &str = "mode";
 
 impl ClientError {
@@ -76,7 +76,7 @@ impl ClientError {
         }
     }
 
-    /// A stream that had begun ended with this.
+    /// The error of a stream that started and then ended with `status`.
     pub(crate) fn of_stream(operation: &'static str, status: &Status) -> ClientError {
         ClientError::of_stream_failure(operation, Failure::from_status("the store", status))
     }
@@ -121,7 +121,7 @@ impl ClientError {
     /// id. False for permanent errors, and in an eventual namespace, where other stores may not
     /// know the id.
     pub fn is_repeatable(&self) -> bool {
-        // Another store of an eventual namespace does not know the id.
+        // In an eventual namespace, other stores do not know the id.
         if self.metadata.contains_key(MODE) {
             return false;
         }
@@ -138,8 +138,8 @@ impl ClientError {
         fresh?.ok().map(Bytes::from)
     }
 
-    /// What to say of an endpoint that may be a store's other port. A store of ours gives a reason with
-    /// every refusal; an HTTP server knows no such page, or breaks the connection.
+    /// The hint for an endpoint that may be a store's non-gRPC port. FlareDB gives a reason with every error, whereas
+    /// an HTTP server returns 404 or closes the connection.
     const OTHER_PORT: &str = "if every call to this endpoint fails, it may be the --http-addr or --resp-addr port: clients need the \
      --addr port (50051 by default)";
 
@@ -161,20 +161,20 @@ impl ClientError {
         if self.code == Code::Unimplemented && self.reason.is_none() {
             return Some(Self::OTHER_PORT);
         }
-        // No store of ours: those give a reason with every refusal.
+        // Stores give a reason with every error, so this one came from something else.
         if self.kind == ErrorKind::Refused && self.reason.is_none() && !self.is_unavailable() {
             return Some(
                 "the error has no FlareDB reason, so it may come from a proxy: check its log and the store's",
             );
         }
-        // A store's refusal says itself what to do next.
+        // A store's error already includes the remedy.
         match self.kind {
             ErrorKind::Connect if self.reason == Some(Reason::Refused) => {
                 Some("check the endpoints with `flaredb status`")
             }
             ErrorKind::Connect => Some("is a store running there?"),
             ErrorKind::Deadline => Some("try again, or allow a longer timeout"),
-            // No attempt was answered, or that would be told.
+            // No attempt got a response. Otherwise the error would be that response.
             ErrorKind::Broken => Some(Self::OTHER_PORT),
             ErrorKind::Usage | ErrorKind::Refused => None,
         }
@@ -231,7 +231,7 @@ mod tests {
 
     #[test]
     fn an_endpoint_that_is_another_port_is_suspected() {
-        // What tonic makes of an HTTP server's 404, and of a connection that it breaks.
+        // The errors that tonic reports for an HTTP 404 and for a closed connection.
         for (code, kind) in
             [(Code::Unimplemented, ErrorKind::Refused), (Code::Unavailable, ErrorKind::Broken)]
         {
@@ -248,7 +248,7 @@ mod tests {
 
     #[test]
     fn an_error_stays_small() {
-        // Results carry it by value everywhere; clippy's limit for that is 128 bytes.
+        // Results carry the error by value, and clippy's limit for that is 128 bytes.
         assert!(size_of::<ClientError>() <= 128, "{}", size_of::<ClientError>());
     }
 }

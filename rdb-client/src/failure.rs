@@ -13,7 +13,7 @@ use std::time::Duration;
 use tonic::{Code, ConnectError, Status, TimeoutExpired};
 use tonic_types::StatusExt;
 
-/// One attempt that failed.
+/// A failed attempt.
 #[derive(Clone, Debug)]
 pub(crate) struct Failure {
     pub(crate) kind: ErrorKind,
@@ -21,18 +21,18 @@ pub(crate) struct Failure {
     pub(crate) reason: Option<Reason>,
     pub(crate) message: String,
     pub(crate) metadata: BTreeMap<String, String>,
-    /// The least wait before a repeat that the store asks for.
+    /// The minimum retry delay that the store requested.
     pub(crate) retry_after: Option<Duration>,
     /// Meaningful for writes only.
     pub(crate) may_be_applied: bool,
-    /// The message itself was larger than the other side takes.
+    /// Set if the message exceeded the receiver's size limit.
     pub(crate) oversized: Option<Oversized>,
 }
 
-/// A message that was refused unread, for its size.
+/// A message that was rejected unread because of its size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Oversized {
-    /// The most that is taken, where the answer says it.
+    /// The size limit, if the response states it.
     pub(crate) limit_bytes: Option<usize>,
 }
 
@@ -50,7 +50,7 @@ impl Failure {
         }
     }
 
-    /// No connection: nothing was sent.
+    /// The connection could not be opened, so nothing was sent.
     pub(crate) fn connect(address: &str, why: &dyn std::fmt::Display) -> Failure {
         let message = format!("cannot connect to {address}: {why}");
         Failure::local(ErrorKind::Connect, Code::Unavailable, message, false)
@@ -70,7 +70,7 @@ impl Failure {
         Failure::local(ErrorKind::Broken, Code::Unavailable, message, false)
     }
 
-    /// This store answers nobody; what was for it was not sent, or was a read.
+    /// The store has stopped responding to all requests. The operation was a read, or was not sent.
     pub(crate) fn silent(address: &str, silence_timeout: Duration) -> Failure {
         let message = format!(
             "{address} has not responded to any request for {} ms",
@@ -79,18 +79,19 @@ impl Failure {
         Failure::local(ErrorKind::Broken, Code::Unavailable, message, false)
     }
 
-    /// The store ended the stream, and owes answers.
+    /// The store ended the stream with operations unanswered.
     pub(crate) fn stream_ended(address: &str) -> Failure {
         let message = format!("{address} ended the stream before it answered");
         Failure::local(ErrorKind::Broken, Code::Unavailable, message, true)
     }
 
-    /// The status with which a store ended a Batch stream. It answers no single operation: of those
-    /// under way on the stream each may have been applied, unless the stream never began.
+    /// Classifies the status that ended a Batch stream.
+    /// The status belongs to no single operation. Any operation in flight may have been applied, unless the stream
+    /// never started.
     pub(crate) fn from_stream_end(address: &str, status: &Status) -> Failure {
         let failure = Failure::from_status(address, status);
         match failure.oversized {
-            // One message was, and nobody can tell whose; each operation is to be tried alone.
+            // Some message was too large, but it is unknown which. Each operation must be retried alone.
             Some(oversized) => Failure {
                 oversized: Some(oversized),
                 ..Failure::local(
@@ -100,7 +101,7 @@ impl Failure {
                     true,
                 )
             },
-            // Of what was sent before, a store that says what came of it has told already.
+            // A store that reports an outcome here has already answered the operations sent earlier.
             None if failure.metadata.contains_key("outcome") => failure,
             None => Failure {
                 may_be_applied: failure.may_be_applied || !refuses_the_call(failure.code),
@@ -109,8 +110,8 @@ impl Failure {
         }
     }
 
-    /// The same refusal, for an operation that is larger than the limit on its own: it was in the
-    /// message that nobody read.
+    /// Makes the error final for an operation that exceeds the limit by itself. Such an operation was in the rejected
+    /// message.
     pub(crate) fn for_too_large(self, address: &str, limit_bytes: usize) -> Failure {
         Failure { oversized: self.oversized, ..Failure::too_large(address, Some(limit_bytes)) }
     }
@@ -144,13 +145,13 @@ impl Failure {
         Failure { reason: Some(Reason::DeadlineExceeded), ..failure }
     }
 
-    /// The store answered something that fits no request.
+    /// The store's response does not match the request.
     pub(crate) fn bad_response(address: &str, what: &str) -> Failure {
         let message = format!("{address} answered {what}");
         Failure::local(ErrorKind::Broken, Code::Internal, message, true)
     }
 
-    /// From a call's status: either the store's own words, or what the transport made up.
+    /// Classifies a call's status, which comes either from the store or from the local transport.
     pub(crate) fn from_status(address: &str, status: &Status) -> Failure {
         match transport_error(status) {
             Some(Transport::Connect) => Failure::connect(address, &status.message()),
@@ -159,19 +160,19 @@ impl Failure {
                 let message = format!("the connection to {address} broke: {}", status.message());
                 Failure::local(ErrorKind::Broken, Code::Unavailable, message, true)
             }
-            // tonic's client says so of a connection whose runtime has ended; nothing was sent.
+            // tonic reports this for a connection whose runtime has shut down. Nothing was sent.
             None if status.code() == Code::Unknown
                 && status.message().starts_with("Service was not ready") =>
             {
                 Failure::connect(address, &status.message())
             }
-            // tonic's servers watch the deadline too, and call its end so.
+            // tonic's server also enforces the deadline, and reports its expiry this way.
             None if status.code() == Code::Cancelled
                 && status.message() == TimeoutExpired(()).to_string() =>
             {
                 Failure::deadline(address, true)
             }
-            // What tonic's servers say of a message that they did not read: no reason, no details.
+            // tonic's server rejects an oversized message this way, without a reason or details.
             None if status.code() == Code::OutOfRange && status.details().is_empty() => {
                 match limit_of(status.message()) {
                     Some(limit_bytes) => Failure::too_large(address, Some(limit_bytes)),
@@ -203,7 +204,7 @@ impl Failure {
         }
     }
 
-    /// From an answer within a Batch.
+    /// Classifies a failure in a Batch response.
     pub(crate) fn from_wire(wire: kv::Failure) -> Failure {
         let retry_after =
             (wire.retry_after_ms > 0).then(|| Duration::from_millis(wire.retry_after_ms));
@@ -249,13 +250,14 @@ impl Failure {
         }
     }
 
-    /// Whether a write was refused for what is wrong with that store, and not with the request or the region.
+    /// Whether the cause is this store's own condition, not the request or the region.
     pub(crate) fn is_of_this_store(&self) -> bool {
         use Reason::{ClockSkew, Corruption, NoSpace};
         matches!(self.reason, Some(ClockSkew | Corruption | NoSpace))
     }
 
-    /// Whether a store says that it refuses for itself what every store of an eventual namespace could take.
+    /// Whether the store marked the error as one of an eventual namespace, in which another store could accept the
+    /// request.
     pub(crate) fn is_of_eventual(&self) -> bool {
         self.metadata.get(MODE).is_some_and(|mode| mode == Mode::Eventual.as_str())
     }
@@ -265,7 +267,7 @@ impl Failure {
         matches!(self.kind, ErrorKind::Connect | ErrorKind::Broken)
     }
 
-    /// The leader's address, where the answer names one.
+    /// The leader's address, if the response names one.
     pub(crate) fn leader_address(&self) -> Option<&str> {
         ["leader_address", "leader"]
             .iter()
@@ -275,8 +277,9 @@ impl Failure {
     }
 }
 
-/// Codes by which a store turns a request away before anything happens. ResourceExhausted is one only
-/// with a reason: the transport uses the bare code for a broken connection too.
+/// Whether the code means that the store rejected the request before executing it.
+/// `ResourceExhausted` counts only with a reason, because the transport also uses the bare code for a broken
+/// connection.
 fn refuses_the_request(code: Code, reason: Option<Reason>) -> bool {
     match code {
         Code::InvalidArgument
@@ -292,7 +295,7 @@ fn refuses_the_request(code: Code, reason: Option<Reason>) -> bool {
     }
 }
 
-/// Codes by which a stream is turned away before it begins.
+/// Whether the code means that a stream was rejected before it started.
 fn refuses_the_call(code: Code) -> bool {
     matches!(code, Code::Unimplemented | Code::Unauthenticated | Code::PermissionDenied)
 }
@@ -310,7 +313,7 @@ enum Transport {
     Broken,
 }
 
-/// A status that carries a source was made up on this side; one from a store has none.
+/// Classifies a status that the local transport generated. Only such a status has a source error.
 fn transport_error(status: &Status) -> Option<Transport> {
     let mut source = status.source();
     source?;
