@@ -9,16 +9,15 @@ use thiserror::Error;
 /// Why a read, write or sync failed.
 #[derive(Clone, Debug, Error)]
 pub enum StorageError {
-    /// The file system has no room. The write had no effect, is not visible and will not
-    /// appear after a restart; reads go on.
+    /// The disk is full. The write had no effect and will not appear after a restart. Reads still work.
     #[error("the disk is full while {doing}: {detail}; free space on it or delete data")]
     NoSpace {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
         /// The file and the system's message.
         detail: Arc<str>,
     },
-    /// Bytes on disk are not what was written.
+    /// The data on disk is corrupt.
     #[error(
         "stored data is corrupt ({at}): {detail}; replace this store with a new \
          one. Never start it from an older copy, which would lack acknowledged writes. \
@@ -27,22 +26,22 @@ pub enum StorageError {
     Corruption {
         /// The directory or file, with the offset where it is known.
         at: Arc<str>,
-        /// What does not fit.
+        /// A description of the corruption.
         detail: Arc<str>,
     },
-    /// The database is open somewhere else.
+    /// The database is already open elsewhere.
     #[error("{at} is open in another process; stop that one first ({detail})")]
     Locked {
         /// The directory.
         at: Arc<str>,
-        /// What the lock said.
+        /// The lock error's message.
         detail: Arc<str>,
     },
-    /// The operating system refused something. If it was a sync, nothing that was written
-    /// since the last good one may be relied on: the process has to end.
+    /// An I/O operation failed. After a failed sync, writes since the last successful one may be lost, so the process
+    /// must exit.
     #[error("I/O error while {doing}: {detail}")]
     Io {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
         /// The file and the system's message.
         detail: Arc<str>,
@@ -50,28 +49,28 @@ pub enum StorageError {
     /// The committer was shut down: the batch was not written.
     #[error("the store is shutting down; the batch was not written")]
     Closed,
-    /// The engine or the thread behind it failed in a way that has no name here.
+    /// Any other failure of the engine or a committer thread.
     #[error("storage failed while {doing}: {detail}")]
     Internal {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
-        /// The message as it came.
+        /// The original error message.
         detail: Arc<str>,
     },
 }
 
 impl StorageError {
-    /// Whether this is a full disk: the one write error after which the store goes on.
+    /// Whether the disk is full, which is the only write error that is not fatal.
     pub fn is_no_space(&self) -> bool {
         matches!(self, StorageError::NoSpace { .. })
     }
 
-    /// Whether stored bytes were found to be damaged.
+    /// Whether stored data is corrupt.
     pub fn is_corruption(&self) -> bool {
         matches!(self, StorageError::Corruption { .. })
     }
 
-    /// Stored bytes that are not what was written: where, and what does not fit.
+    /// Creates a corruption error from its location and description.
     pub fn corruption(at: impl std::fmt::Display, detail: impl Into<Arc<str>>) -> Self {
         StorageError::Corruption { at: at.to_string().into(), detail: detail.into() }
     }
@@ -86,12 +85,12 @@ impl StorageError {
         }
     }
 
-    /// Reads RocksDB's error, which is only a text. `at` is the database's directory.
+    /// Classifies a RocksDB error by its message. `at` is the database's directory.
     pub(crate) fn from_rocks(doing: &'static str, at: &Path, error: &rocksdb::Error) -> Self {
         Self::from_rocks_text(doing, at, error.kind(), error.as_ref())
     }
 
-    /// Whether a read did not give what was written: the bytes are others, or the disk does not give them.
+    /// Whether a read found corrupt data or failed with an I/O error from the disk (`EIO`).
     pub fn is_bad_read(&self) -> bool {
         let refused = |detail: &str| detail.contains("Input/output error");
         self.is_corruption() || matches!(self, StorageError::Io { detail, .. } if refused(detail))
@@ -106,7 +105,7 @@ impl StorageError {
         use rocksdb::ErrorKind;
         let detail: Arc<str> = text.into();
         match kind {
-            // The sub-code of the status, printed right behind its kind.
+            // RocksDB prints the status subcode directly after the code.
             ErrorKind::IOError if text.starts_with("IO error: No space left on device") => {
                 StorageError::NoSpace { doing, detail }
             }

@@ -5,8 +5,8 @@
 
 use std::fmt;
 
-/// One keyspace of a store: an ordered map of its own inside the same engine. A
-/// [`WriteBatch`](crate::WriteBatch) may span any number of them and stays atomic.
+/// A column family: a separate ordered keyspace within the engine. A [`WriteBatch`](crate::WriteBatch) is atomic across
+/// families.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Family {
     /// Users' records.
@@ -15,16 +15,16 @@ pub enum Family {
     RaftLog,
     /// Votes, applied state and membership of each region: few, small, often rewritten.
     RaftState,
-    /// Writes that were accepted here or learnt from other stores in eventual mode.
+    /// Eventual writes, whether accepted locally or replicated from other stores.
     OriginLog,
-    /// What describes a region and the namespaces within it.
+    /// Metadata of each region and its namespaces.
     Region,
     /// Writes that lost to a concurrent one.
     Conflicts,
     /// Index of records by the time they expire.
     Expiry,
-    /// Request ids that were answered, so that a repeated request is recognised. The first 16 bytes of a key name
-    /// its generation: a set of ids that expire together.
+    /// The ids of completed requests, for deduplicating retries. The first 16 bytes of a key name its generation: a set
+    /// of ids that expire together.
     RequestIds,
 }
 

@@ -23,15 +23,15 @@ use crate::{
     Engine, EngineStats, Family, KeyRange, Op, StorageError, View, WriteBatch, engine::Scan,
 };
 
-/// One family. Shared with the snapshots that were taken of it; the first write after a
-/// snapshot copies it, which is fine for the sizes that tests and simulations have.
+/// One family, shared with its snapshots. The first write after a snapshot copies it, which is acceptable at the sizes
+/// of tests and simulations.
 type Map = Arc<BTreeMap<Bytes, Cell>>;
 
-/// What lies under a key.
+/// A stored value.
 #[derive(Clone, Debug)]
 struct Cell {
     value: Bytes,
-    /// Its checksum is wrong: reading it is an error, overwriting it mends it.
+    /// Simulates a bad checksum: reads fail until the value is overwritten.
     damaged: bool,
 }
 
@@ -96,8 +96,8 @@ impl View for Families {
     }
 }
 
-/// A scan that owns the moment it reads. It finds its place anew for each key, because an
-/// iterator that borrows from an `Arc` beside it cannot be written without unsafe code.
+/// A scan that owns its snapshot. It seeks again for each key, because an iterator cannot borrow from an `Arc` in the
+/// same struct without unsafe code.
 struct Cursor {
     family: Family,
     map: Map,
@@ -160,7 +160,7 @@ struct State {
     current: Families,
     durable: Families,
     unsynced: VecDeque<WriteBatch>,
-    /// How many of them the sync covers that has begun.
+    /// The number of unsynced batches that the sync in progress covers.
     syncing: Option<usize>,
     fail_next_sync: bool,
     sync_failed: bool,
@@ -182,10 +182,8 @@ impl MemoryEngine {
         Self::default()
     }
 
-    /// Loses power and comes back: of the batches that were written but not synced, the first
-    /// `keep` survive (all of them if there are fewer), as a log that reached the disk up to
-    /// some point. Ordered sync faults are forgotten; a full disk stays full. Snapshots taken
-    /// before keep what they show.
+    /// Simulates a power loss and restart. Up to `keep` of the oldest unsynced batches survive, as in a partly
+    /// persisted log. Injected sync faults are cleared, but a full disk stays full. Existing snapshots are unaffected.
     pub fn crash(&self, keep: usize) {
         let mut state = self.state.write();
         let state = &mut *state;
@@ -198,23 +196,23 @@ impl MemoryEngine {
         state.sync_failed = false;
     }
 
-    /// How many batches a crash could lose now.
+    /// The number of batches that a crash could lose now.
     pub fn unsynced_batches(&self) -> usize {
         self.state.read().unsynced.len()
     }
 
-    /// What a crash that keeps nothing unsynced would leave, as it is now.
+    /// A snapshot of the synced state only.
     pub fn durable(&self) -> Arc<dyn View> {
         Arc::new(self.state.read().durable.clone())
     }
 
-    /// The next sync begins now, as one that takes time does: it leaves out what is written from here on.
+    /// Marks the start of the next sync, to simulate a slow one. That sync does not cover later writes.
     pub fn begin_sync(&self) {
         let mut state = self.state.write();
         state.syncing = Some(state.unsynced.len());
     }
 
-    /// How many of the unsynced batches, the oldest, the next sync covers.
+    /// The number of unsynced batches, oldest first, that the next sync covers.
     pub fn syncing_batches(&self) -> usize {
         let state = self.state.read();
         state.syncing.unwrap_or(state.unsynced.len())
@@ -226,15 +224,14 @@ impl MemoryEngine {
         self.state.write().fail_next_sync = true;
     }
 
-    /// Whether a sync was ordered to fail, or has failed since the last crash.
+    /// Whether the next sync is set to fail, or a sync has failed since the last crash.
     pub fn is_failing(&self) -> bool {
         let state = self.state.read();
         state.fail_next_sync || state.sync_failed
     }
 
-    /// Flips a bit of the value that is the `nth` of a family (round and round): reading it is an
-    /// error from now on, also in snapshots that are taken later, until it is overwritten. False
-    /// where the family holds nothing.
+    /// Corrupts the `nth` value of a family, modulo the number of values. Reading it fails, also in later snapshots,
+    /// until it is overwritten. Returns false if the family is empty.
     pub fn damage(&self, family: Family, nth: usize) -> bool {
         let mut state = self.state.write();
         let count = state.current.map(family).len();
@@ -251,7 +248,7 @@ impl MemoryEngine {
         true
     }
 
-    /// Flips every bit back.
+    /// Repairs all injected corruption.
     pub fn mend(&self) {
         let mut state = self.state.write();
         let State { current, durable, .. } = &mut *state;
@@ -264,12 +261,12 @@ impl MemoryEngine {
         }
     }
 
-    /// While `full`, every write is refused with [`StorageError::NoSpace`] and changes nothing.
+    /// While `full`, every write fails with [`StorageError::NoSpace`] and changes nothing.
     pub fn set_full(&self, full: bool) {
         self.state.write().full = full;
     }
 
-    /// Whether it is.
+    /// Whether the disk is simulated as full.
     pub fn is_full(&self) -> bool {
         self.state.read().full
     }
@@ -415,7 +412,7 @@ mod tests {
             engine.crash(keep);
             assert_eq!(engine.unsynced_batches(), 0);
             assert_eq!(keys(&engine), ["a", "b", "c"][..1 + keep.min(2)]);
-            // What survived is on the disk: another crash takes nothing more.
+            // The surviving batches are durable, so another crash loses nothing more.
             engine.crash(0);
             assert_eq!(keys(&engine).len(), 1 + keep.min(2));
         }

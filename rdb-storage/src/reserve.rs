@@ -20,57 +20,57 @@ use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
 const RESERVE_FILE: &str = "RESERVE";
 
-/// In which units `st_blocks` counts, whatever a file system's own blocks are.
+/// The unit of `st_blocks`, regardless of the file system's block size.
 const BLOCK_BYTES: u64 = 512;
 
 /// The size and free space of a file system.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Space {
-    /// What a process without privileges can still write.
+    /// The bytes available to an unprivileged process.
     pub free_bytes: u64,
-    /// The whole.
+    /// The size of the file system.
     pub total_bytes: u64,
 }
 
 impl Space {
-    /// Of the file system that `path` is on; none where the system does not say.
+    /// Measures the file system that contains `path`. Returns `None` if the system does not report it.
     pub fn of(path: &Path) -> Option<Space> {
         let stat = statvfs(path).ok()?;
         let bytes = |blocks: u64| blocks.checked_mul(stat.f_frsize);
         let space = Space { free_bytes: bytes(stat.f_bavail)?, total_bytes: bytes(stat.f_blocks)? };
-        // Some file systems say that they have nothing at all.
+        // Some file systems report a size of zero.
         (space.total_bytes > 0).then_some(space)
     }
 }
 
 /// Measures disk space and manages the store's reserved share of it.
 pub trait Reserve: Send + Sync {
-    /// How much room there is; none where that is unknown or has no bound.
+    /// The current disk space, or `None` if it is unknown or unbounded.
     fn space(&self) -> Option<Space>;
 
-    /// How much is held.
+    /// The size of the reservation.
     fn held_bytes(&self) -> u64;
 
-    /// Whether somebody has removed the data directory under the running store: what it goes on to write is in files that
-    /// nobody can open again. Waits for the disk.
+    /// Whether the data directory was deleted under the running store, so that further writes go to unlinked files.
+    /// Blocks on disk I/O.
     fn is_removed(&self) -> bool {
         false
     }
 
-    /// Holds so much: no more, no less. Waits for the disk.
+    /// Sets the reservation to exactly `bytes`. Blocks on disk I/O.
     ///
     /// # Errors
-    /// There is no room, or the file system cannot do it: nothing is held.
+    /// There is not enough space, or the file system cannot preallocate. Nothing is reserved then.
     fn hold(&self, bytes: u64) -> io::Result<()>;
 
-    /// Gives up what is held, so that it can be written. Waits for the disk.
+    /// Releases the reservation, making its space available for writes. Blocks on disk I/O.
     ///
     /// # Errors
-    /// The system refused.
+    /// The file system operation failed.
     fn give_up(&self) -> io::Result<()>;
 }
 
-/// A [`Reserve`] that is a file.
+/// A [`Reserve`] backed by a file.
 #[derive(Debug)]
 pub struct ReserveFile {
     directory: PathBuf,
@@ -78,7 +78,7 @@ pub struct ReserveFile {
 }
 
 impl ReserveFile {
-    /// In the data directory `directory`. Touches nothing; what an earlier process held is still held.
+    /// The reserve of the data directory `directory`. Performs no I/O, so an earlier process's reservation remains.
     pub fn new(directory: &Path) -> ReserveFile {
         ReserveFile { directory: directory.to_owned(), file: directory.join(RESERVE_FILE) }
     }
@@ -95,7 +95,7 @@ impl Reserve for ReserveFile {
     }
 
     fn is_removed(&self) -> bool {
-        // Any other error says nothing of that.
+        // Other errors do not show that the directory is gone.
         fs::symlink_metadata(self.directory.join(STORE_FILE))
             .is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     }
@@ -105,7 +105,7 @@ impl Reserve for ReserveFile {
         if bytes == 0 {
             return Ok(());
         }
-        // The call takes all that is left before it finds that it is too little: others would meet a full disk.
+        // A failing `fallocate` first takes all free space, so other writers would briefly see a full disk.
         match self.space() {
             Some(Space { free_bytes, .. }) if free_bytes < bytes => {
                 let left = format!("{bytes} bytes requested, {free_bytes} free");
@@ -193,7 +193,7 @@ mod tests {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let reserve = ReserveFile::new(directory.path());
         let total_bytes = reserve.space().expect("the system says").total_bytes;
-        // A file that comes and goes leaves its mark on the directory's time.
+        // Creating and removing a file would update the directory's modification time.
         let long_ago = std::time::UNIX_EPOCH + std::time::Duration::from_secs(1_000_000);
         let opened = File::open(directory.path()).expect("the directory can be opened");
         opened.set_modified(long_ago).expect("the time can be set");

@@ -67,13 +67,13 @@ pub struct RocksEngine {
     syncs: AtomicU64,
 }
 
-/// What an engine and its snapshots share; the database closes when the last of them goes.
+/// State shared by an engine and its snapshots. The database closes when the last of them is dropped.
 struct Database {
     db: DropBeforeExit<DB>,
     path: PathBuf,
     spare_disk_bytes: u64,
     write_buffer_bytes: usize,
-    /// Shared by all families; kept to ask for its usage.
+    /// The block cache of all families, kept to report its usage.
     cache: rocksdb::Cache,
     cache_bytes: usize,
     written_bytes: AtomicU64,
@@ -85,13 +85,13 @@ struct Database {
 }
 
 impl RocksEngine {
-    /// Opens the database in `path`, or creates it if the directory is empty or missing (its
-    /// parent has to exist).
+    /// Opens the database in `path`, or creates it if the directory is empty or missing. The parent directory must
+    /// exist.
     ///
     /// # Errors
-    /// [`StorageError::Corruption`]: its files do not fit together, or the write-ahead log is
-    /// damaged before its end. [`StorageError::Locked`]: it is open elsewhere. Otherwise the
-    /// operating system refused something. [`StorageError::Closed`]: the process is ending.
+    /// [`StorageError::Corruption`]: the files are inconsistent, or the write-ahead log is corrupt before its end.
+    /// [`StorageError::Locked`]: the database is open elsewhere. [`StorageError::Closed`]: the process is exiting.
+    /// Other errors come from the operating system.
     pub fn open(path: &Path, options: RocksOptions) -> Result<Self, StorageError> {
         before_exit(|| Self::open_now(path, options)).unwrap_or(Err(StorageError::Closed))
     }
@@ -125,7 +125,7 @@ impl RocksEngine {
                     || wal_predecessor::discard_after_lost_tail(path, &error.to_string())?;
                 match repaired {
                     true => open()?,
-                    // RocksDB says what is wrong with its log, but not where.
+                    // RocksDB reports the kind of WAL corruption, but not its location.
                     false => return Err(wal_check::locate_damage(path)?.unwrap_or(error)),
                 }
             }
@@ -156,7 +156,7 @@ impl RocksEngine {
         })
     }
 
-    /// Moves everything from memory and log into sorted files: for tests and for measuring.
+    /// Flushes all memtables to SST files. For tests and benchmarks.
     ///
     /// # Errors
     /// As [`Engine::sync`].
@@ -173,8 +173,7 @@ impl RocksEngine {
     }
 }
 
-/// RocksDB takes a directory without `CURRENT` for a new one, even next to the data that
-/// belonged to it. That would be a silent loss of everything.
+/// Rejects a directory that has data files but no `CURRENT`. RocksDB would treat it as new and silently lose all data.
 fn refuse_remains(path: &Path) -> Result<(), StorageError> {
     let entries = match fs::read_dir(path) {
         Ok(entries) => entries,
@@ -196,7 +195,7 @@ fn refuse_remains(path: &Path) -> Result<(), StorageError> {
 
 impl Database {
     fn handle(&self, family: Family) -> Result<&ColumnFamily, StorageError> {
-        // Opening would have failed without it.
+        // Opening fails if a family is missing.
         self.db.cf_handle(family.name()).ok_or_else(|| StorageError::Internal {
             doing: "looking up a family",
             detail: family.name().into(),
@@ -209,7 +208,7 @@ impl Database {
         value.flatten().unwrap_or(0)
     }
 
-    /// Whether there is room for so much, and some to spare.
+    /// Checks that the disk has space for `bytes` plus the safety margin.
     fn has_room_for(&self, doing: &'static str, bytes: usize) -> Result<(), StorageError> {
         if self.spare_disk_bytes == 0 {
             return Ok(());
@@ -256,7 +255,8 @@ impl Engine for RocksEngine {
     fn write(&self, batch: &WriteBatch) -> Result<(), StorageError> {
         self.database.has_room_for("writing a batch", batch.size_bytes())?;
         let mut rocks = rocksdb::WriteBatch::with_capacity_bytes(batch.size_bytes());
-        // Family by family: the order matters only inside of one, and RocksDB has one table in the processor's cache at a time.
+        // Group by family. Order matters only within a family, and RocksDB then needs only one memtable in the CPU
+        // cache at a time.
         let mut ops: Vec<Op<'_>> = batch.ops().collect();
         ops.sort_by_key(|op| op.family().index());
         for of_family in ops.chunk_by(|one, next| one.family() == next.family()) {
@@ -297,8 +297,7 @@ impl Engine for RocksEngine {
         self.syncs.fetch_add(1, Ordering::Relaxed);
         match self.database.db.flush_wal(true) {
             Ok(()) => Ok(()),
-            // Whatever the reason, a failed sync is no refusal: a full disk here means that
-            // written batches did not arrive.
+            // A failed sync is always fatal, even on a full disk, because written batches did not reach the disk.
             Err(error) => Err(StorageError::Io {
                 doing: "syncing the write-ahead log",
                 detail: error.to_string().into(),
@@ -311,7 +310,7 @@ impl Engine for RocksEngine {
     }
 
     fn uncached(&self, keys: &mut dyn Iterator<Item = Bytes>) -> Vec<Bytes> {
-        // Looking first means a second lookup for each key, which pays only while there are misses.
+        // The probe adds a second lookup per key, which pays off only while there are misses.
         let (database, reads) = (&self.database, &self.reads);
         if !database.has_missed_lately() {
             return Vec::new();
@@ -394,8 +393,7 @@ fn stall_time(report: &str) -> Option<Duration> {
     Duration::try_from_secs_f64(time.split(':').try_fold(0.0, add)?).ok()
 }
 
-/// The files of a database. They come and go while this looks, so one that is gone counts as
-/// nothing.
+/// The total size of a database's files. Files that are deleted during the listing are skipped.
 fn disk_bytes(path: &Path) -> u64 {
     let Ok(entries) = fs::read_dir(path) else {
         return 0;

@@ -46,7 +46,7 @@ impl Table {
     }
 }
 
-/// What has happened to one family since it was last compacted.
+/// One family's activity since it was last compacted.
 #[derive(Debug, Default)]
 pub(super) struct Garbage {
     /// Written since the previous pass.

@@ -4,9 +4,9 @@
 //!
 //! # Invariants
 //!
-//! - Routine maintenance needs ample disk space. On a full disk only [`Database::reclaim`] runs.
-//! - Routine maintenance stops once a read has found corruption. A compaction that met it would
-//!   make the whole database read-only.
+//! - Routine maintenance needs free disk space. On a full disk only [`Database::reclaim`] runs.
+//! - Routine maintenance stops once a read has found corruption. A compaction that met it would make the whole database
+//!   read-only.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -28,7 +28,7 @@ const STEP_BUFFERS: usize = 2;
 /// Free disk space that maintenance requires, in write buffer budgets.
 const FREE_BUFFERS: usize = 8;
 
-/// What maintenance knows about a database.
+/// The maintenance state of a database.
 #[derive(Default)]
 pub(super) struct Maintenance {
     families: [Mutex<Garbage>; Family::ALL.len()],

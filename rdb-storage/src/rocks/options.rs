@@ -12,16 +12,15 @@ use crate::Family;
 /// Memory budgets of a [`RocksEngine`](crate::RocksEngine).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RocksOptions {
-    /// Blocks of sorted files that are kept in memory, with their indexes and filters, of all
-    /// families together.
+    /// The cache of SST blocks, including indexes and filters, shared by all families.
     pub block_cache_bytes: usize,
-    /// The latest versions of recently used records.
+    /// The cache of the latest versions of recently used records.
     pub record_cache_bytes: usize,
-    /// What is written but not yet in sorted files, of all families together.
+    /// The total memtable size of all families.
     pub write_buffer_bytes: usize,
-    /// With less than this left on the disk, beside what is to be written, a write is refused before RocksDB sees
-    /// it. A new log file that finds no room is an error from which RocksDB does not go on by itself; of most
-    /// others it does, after seconds. 0: RocksDB finds out.
+    /// The free disk space that must remain after a write, or the write is rejected before it reaches RocksDB. RocksDB
+    /// recovers from most out-of-space errors within seconds, but not from failing to create a WAL file. 0 disables the
+    /// check.
     pub spare_disk_bytes: u64,
 }
 
@@ -50,37 +49,38 @@ impl RocksOptions {
     }
 }
 
-/// Log files of RocksDB itself (`LOG`), in bytes each and in number.
+/// The size and number of RocksDB's own `LOG` files.
 const INFO_LOG_BYTES: usize = 1 << 20;
 const INFO_LOGS: usize = 3;
 
-/// File handles of sorted files. Each open file also holds its index reader in memory.
+/// The limit on open SST files. Each open file also holds its index reader in memory.
 pub const MAX_OPEN_FILES: u16 = 512;
 
-/// The write-ahead log is at least this long before families that are seldom written are
-/// flushed just to let go of it. It bounds both disk use and the time to recover.
+/// The minimum WAL size at which rarely written families are flushed to release old WAL files. This bounds disk usage
+/// and recovery time.
 const MIN_TOTAL_WAL_BYTES: u64 = 64 << 20;
 
-/// Flushed files that are merged into the first level together, which rewrites that level; fewer where they are as large as it
-/// is. What compresses well makes files of a MiB or two, and with RocksDB's own 4 a level was rewritten for an eighth of its size.
+/// The number of level-0 files that triggers a compaction, which rewrites the base level. Fewer suffice if they are as
+/// large as that level. Compressible data yields files of 1-2 MiB, so RocksDB's default of 4 rewrites the level to add
+/// an eighth of its size.
 const FLUSHES_MERGED_TOGETHER: i32 = 8;
 
-/// The smallest write buffer that makes sense.
+/// The smallest useful write buffer.
 const MIN_WRITE_BUFFER_BYTES: usize = 1 << 20;
 
-/// A part of the block cache that is locked by itself is at least as large. It has to hold the filters and indexes of several
-/// files, each of which is one block of up to a MiB or so: what does not fit is read again for every key that is looked up. Left
-/// to itself RocksDB makes parts of half a MiB.
+/// The minimum size of a block cache shard. A shard must hold the filters and indexes of several files, each a single
+/// block of up to about 1 MiB. A block that does not fit is read again on every lookup. RocksDB's default shards are
+/// 512 KiB.
 const MIN_CACHE_SHARD_BYTES: usize = 8 << 20;
 
-/// How many parts the block cache has, as a power of two.
+/// The base-2 logarithm of the number of block cache shards.
 fn cache_shard_bits(cache_bytes: usize) -> i32 {
-    // More than 64 make nothing faster.
+    // More than 64 shards bring no speedup.
     let shards = (cache_bytes / MIN_CACHE_SHARD_BYTES).clamp(1, 64);
     shards.ilog2() as i32
 }
 
-/// Everything that opening needs; keeps the cache that the options share.
+/// The RocksDB options for opening a database, and the block cache that they share.
 pub(super) struct Settings {
     pub(super) database: Options,
     pub(super) cache: Cache,
@@ -89,28 +89,28 @@ pub(super) struct Settings {
 
 impl Settings {
     pub(super) fn new(options: RocksOptions) -> Result<Self, rocksdb::Error> {
-        // Each log file records where its predecessor ended, so that recovery notices a tail
-        // that a power loss took from one file while a later one survived: skipping such a
-        // hole would apply writes without those before them. There is no setter for it.
+        // Each WAL file records where its predecessor ended. Recovery can then detect that a power loss truncated one
+        // file while a later one survived. Skipping such a hole would apply writes without their predecessors. The
+        // option has no setter.
         let mut db = Options::default().get_options_from_string("track_and_verify_wals=true")?;
-        // The manifest records the length of each closed log file once it is synced. That tells
-        // such a hole, which holds nothing acknowledged, from the loss of synced data.
+        // The manifest records the length of each closed WAL file once it is synced. This distinguishes such a hole,
+        // which holds nothing acknowledged, from the loss of synced data.
         db.set_track_and_verify_wals_in_manifest(true);
         db.create_if_missing(true);
         db.create_missing_column_families(true);
         db.set_paranoid_checks(true);
-        // An incomplete last record is what a crash leaves; everything else stops the open. The
-        // default mode would cut the log at the first damage and lose what follows.
+        // Tolerate only an incomplete last record, which a crash can leave. The default mode would truncate the WAL at
+        // the first corruption and lose what follows.
         db.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
-        // Two cores: one flush and one compaction at a time leave room for requests.
+        // On two cores, one flush and one compaction at a time leave CPU time for requests.
         db.set_max_background_jobs(2);
         db.set_max_open_files(i32::from(MAX_OPEN_FILES));
         db.set_max_file_opening_threads(1);
-        // One thread writes (the committer), so a group of writers never forms, and spinning
-        // for one would take a core from somebody who has work.
+        // Only the committer writes, one thread at a time. Writer groups never form, so spinning for one would waste a
+        // core.
         db.set_allow_concurrent_memtable_write(false);
         db.set_enable_write_thread_adaptive_yield(false);
-        // Spread the write-back of large files, or a sync of the log waits behind them.
+        // Write large files back incrementally, or WAL syncs would wait behind them.
         db.set_bytes_per_sync(1 << 20);
         db.set_max_total_wal_size(MIN_TOTAL_WAL_BYTES.max(2 * options.write_buffer_bytes as u64));
         db.set_write_buffer_manager(&WriteBufferManager::new_write_buffer_manager(
@@ -121,7 +121,7 @@ impl Settings {
         db.set_keep_log_file_num(INFO_LOGS);
         db.set_max_log_file_size(INFO_LOG_BYTES);
         db.set_max_manifest_file_size(4 << 20);
-        // The server has metrics of its own; RocksDB's history of its statistics is memory.
+        // The server has its own metrics, and RocksDB's statistics history costs memory.
         db.set_stats_dump_period_sec(0);
         db.set_stats_persist_period_sec(0);
         let mut cache = LruCacheOptions::default();
@@ -134,7 +134,7 @@ impl Settings {
         })
     }
 
-    /// For the family that every RocksDB has, and that is not used here.
+    /// Options for RocksDB's default family, which is unused.
     pub(super) fn unused_family() -> Options {
         let mut cf = Options::default();
         cf.set_write_buffer_size(MIN_WRITE_BUFFER_BYTES);
@@ -144,18 +144,17 @@ impl Settings {
     pub(super) fn family(&self, family: Family) -> Options {
         let mut table = BlockBasedOptions::default();
         table.set_block_cache(&self.cache);
-        // Inside the budget, and not thrown out by a scan: without its filter and index every
-        // block of a file is out of reach.
+        // Count indexes and filters against the cache budget, but at high priority. Every read of a file needs them, so
+        // a scan must not evict them.
         table.set_cache_index_and_filter_blocks(true);
         table.set_cache_index_and_filter_blocks_with_high_priority(true);
         table.set_pin_l0_filter_and_index_blocks_in_cache(true);
 
         let mut cf = Options::default();
-        // Two buffers may exist for a moment (one is flushed while the other fills), and the
-        // manager above starts a flush before all families together pass the budget.
+        // Two buffers may exist briefly: one is flushed while the other fills. The write buffer manager starts a flush
+        // before all families together exceed the budget.
         //
-        // After a full disk RocksDB goes on by itself once as much is free as the largest of the families'
-        // buffers may hold.
+        // After a full disk, RocksDB resumes once the free space reaches the largest family's buffer size.
         let buffer_bytes = match family {
             Family::Conflicts | Family::Expiry => self.write_buffer_bytes / 8,
             _ => self.write_buffer_bytes / 2,
@@ -164,9 +163,10 @@ impl Settings {
         cf.set_max_write_buffer_number(2);
         cf.set_level_compaction_dynamic_level_bytes(true);
         cf.set_compression_type(DBCompressionType::Lz4);
-        // Files are as large as what is flushed into them, and a level that is merged with them holds some.
+        // The target file size matches a flushed buffer, and the base level holds a few files.
         let file_bytes = (self.write_buffer_bytes / 2).max(MIN_WRITE_BUFFER_BYTES) as u64;
-        // Request ids are small and come in the order of time: in small files and levels, most are moved down and not rewritten.
+        // Request ids are small and arrive in time order. With small files and levels, most files move down without
+        // being rewritten.
         let file_bytes = match family {
             Family::RequestIds => file_bytes / 4,
             _ => file_bytes,
@@ -177,28 +177,26 @@ impl Settings {
             cf.set_level_zero_file_num_compaction_trigger(FLUSHES_MERGED_TOGETHER);
         }
         match family {
-            // Point reads, also of keys that do not exist (create if absent, a request id seen
-            // for the first time): a filter answers those from memory.
+            // These families serve point reads, often of absent keys (create-if-absent, new request ids). A Bloom
+            // filter answers those from memory.
             Family::Data | Family::RequestIds => {
                 table.set_bloom_filter(10.0, false);
                 table.set_whole_key_filtering(true);
                 table.set_optimize_filters_for_memory(true);
-                // Also for what is not in sorted files yet, where a search goes down a list of all keys: ten bits for
-                // each of some hundred bytes.
+                // Filter the memtable too, to avoid a skip list search. The ratio gives about ten bits per row of a
+                // hundred bytes.
                 cf.set_memtable_whole_key_filtering(true);
                 cf.set_memtable_prefix_bloom_ratio(0.01);
             }
-            // Appended at the end, read once in sequence, removed at the front soon after: no
-            // filter helps, and compressing what dies within minutes is a waste of a core.
-            // Larger blocks, because reading goes on with the next entry.
+            // The log is appended, read once sequentially and purged within minutes, so filters and compression do not
+            // pay off. Larger blocks suit sequential reads.
             Family::RaftLog => {
                 cf.set_compression_type(DBCompressionType::None);
                 table.set_block_size(16 << 10);
             }
-            // Read in sequence as well, but kept for longer.
+            // Also read sequentially, but kept longer.
             Family::OriginLog => table.set_block_size(16 << 10),
-            // Small and rewritten again and again. Its memory is flushed rarely, so one file
-            // replaces the last.
+            // Small and often overwritten. The memtables are rarely flushed, so each file replaces the previous one.
             Family::RaftState | Family::Region | Family::Conflicts | Family::Expiry => {}
         }
         cf.set_block_based_table_factory(&table);

@@ -21,7 +21,7 @@ use std::{ffi::c_int, mem::ManuallyDrop, ops::Deref};
 // parking_lot: neither poisoned by a panic nor destroyed at exit.
 use parking_lot::RwLock;
 
-/// Whether the process is ending. Held for reading while a database is opened or closed.
+/// Whether the process is exiting. Read-locked while a database is opened or closed.
 static ENDING: RwLock<bool> = RwLock::new(false);
 
 unsafe extern "C" {
@@ -29,25 +29,24 @@ unsafe extern "C" {
     safe fn _exit(status: c_int) -> !;
 }
 
-/// Ends the process at once, with an exit code: nothing is closed, written or waited for, and what other threads do with a
-/// database meets nothing that was destroyed. For a disk that must not be touched any more.
+/// Exits immediately, without closing, writing or waiting for anything. No destructors run, so other threads cannot
+/// touch destroyed state. Use it when the disk must not be written again.
 pub fn end_at_once(code: u8) -> ! {
     _exit(code.into())
 }
 
-/// Waits for those who open or close, and keeps it so.
+/// The exit handler. Waits for opens and closes in progress, and prevents new ones.
 extern "C" fn end() {
     *ENDING.write() = true;
 }
 
-/// Does `action` and lets the process end only afterwards. None if it is ending already: then
-/// nothing was done.
+/// Runs `action` and blocks process exit until it returns. Returns `None` without running it if the process is already
+/// exiting.
 pub(super) fn before_exit<T>(action: impl FnOnce() -> T) -> Option<T> {
     let ending = ENDING.read();
     let done = (!*ending).then(action);
-    // Handlers and destructors run in reverse order of registration, and some of what is static in
-    // RocksDB is made by the first who needs it: so once more each time. A C library that has no
-    // room for it leaves things as they would be without.
+    // Handlers and destructors run in reverse order of registration, and RocksDB creates some statics lazily, so
+    // register again each time. A failed registration only loses this protection.
     atexit(end);
     done
 }
