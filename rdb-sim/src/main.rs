@@ -478,7 +478,7 @@ fn one_bug(seeds: u64, bug: Bug, first: Option<u64>, size: &Size) -> std::io::Re
         None => look(1, seeds)?,
     };
     println!("{BUGS_HEADING}");
-    // What breaks without the bug, too, has not caught it: that is a finding.
+    // A seed that also fails without the bug has not caught it. It has found a real failure.
     let sound = match &caught {
         Some(report) => {
             run(&RunOptions { bug: None, ..size.options(report.seed) })?.violations.is_empty()

@@ -3,7 +3,7 @@
 use rdb_types::{Digest, NamespaceId, RegionId, StoreId};
 use std::collections::BTreeMap;
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "equal index, equal digest";
 
 /// The observed digests, by region, namespace and index.
@@ -11,10 +11,10 @@ pub const NAME: &str = "equal index, equal digest";
 pub struct Digests(BTreeMap<(RegionId, u64, NamespaceId), (Digest, StoreId)>);
 
 impl Digests {
-    /// A store's namespace had this digest when `index` was the last entry that it had applied.
+    /// Records the digest of a store's namespace at applied index `index`.
     ///
     /// # Errors
-    /// Another store's had another one.
+    /// A different digest was recorded at that index.
     pub fn seen(
         &mut self,
         region: RegionId,
@@ -32,16 +32,16 @@ impl Digests {
         ))
     }
 
-    /// Looks at which two stores were compared.
+    /// The number of digests recorded.
     pub fn count(&self) -> usize {
         self.0.len()
     }
 }
 
-/// Whether the digest that a store keeps is that of the records that it holds.
+/// Checks a store's maintained digest against one computed from its records.
 ///
 /// # Errors
-/// It is not.
+/// They differ.
 pub fn agree(
     store: StoreId,
     region: RegionId,

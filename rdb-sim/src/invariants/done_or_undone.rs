@@ -3,16 +3,16 @@
 //! Soon after all faults heal, every replica of every region has either reached the mode in the cluster tables or
 //! rolled back.
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "a switch is done or undone";
 
-/// How long that may take, in simulated milliseconds: a switch gives up after ten seconds, and goes back.
+/// Time limit after healing, in simulated milliseconds. A switch aborts after ten seconds, and then rolls back.
 pub const WITHIN_MS: u64 = 30_000;
 
-/// `why`: what still has to follow; `None`: nothing.
+/// Checks that no switch is pending at the deadline. `why` describes the remaining work, if any.
 ///
 /// # Errors
-/// It took too long.
+/// A switch is still pending.
 pub fn check(why: Option<&str>) -> Result<(), String> {
     match why {
         None => Ok(()),

@@ -6,9 +6,9 @@
 use rdb_types::{NamespaceId, RegionId, StoreId};
 use std::collections::BTreeMap;
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "entries never change";
-/// The name of its other half.
+/// The name under which gaps are reported.
 pub const GAPS: &str = "vectors have no gap";
 
 /// Identifies an origin's log in one eventual period, by the epoch of the preceding seal. In the next period, the
@@ -20,10 +20,10 @@ pub type Log = (RegionId, NamespaceId, StoreId, u64);
 pub struct Entries(BTreeMap<(Log, u64), (u64, String)>);
 
 impl Entries {
-    /// An entry was seen. `content` is the hash of its bytes, `place` says where.
+    /// Records an entry. `content` is the hash of its bytes, and `place` describes where it was seen.
     ///
     /// # Errors
-    /// Another content was seen under that number.
+    /// Different content was seen at that sequence number.
     pub fn seen(
         &mut self,
         log: Log,
@@ -48,10 +48,10 @@ impl Entries {
     }
 }
 
-/// Judges the next entry of a log, which begins at `first`, where everything up to `have` stands before it.
+/// Checks that a log's next entry, which starts at `first`, follows sequence number `have`.
 ///
 /// # Errors
-/// Something is missing in between.
+/// There is a gap.
 pub fn follows(store: StoreId, log: Log, have: u64, first: u64) -> Result<(), String> {
     if first <= have + 1 {
         return Ok(());

@@ -8,18 +8,18 @@
 use rdb_types::RegionId;
 use std::collections::BTreeMap;
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "no answer is older than it says";
 
 /// Acknowledged revisions and their times.
 #[derive(Default)]
 pub struct Freshness {
-    /// For each region: time of an acknowledgement in milliseconds, and the highest revision until then.
+    /// For each region, the highest acknowledged revision as of each time in milliseconds.
     acknowledged: BTreeMap<RegionId, BTreeMap<u64, u64>>,
 }
 
 impl Freshness {
-    /// A write came back with this revision.
+    /// Records that a write was acknowledged with this revision.
     pub fn acknowledged(&mut self, region: RegionId, revision: u64, now_ms: u64) {
         let times = self.acknowledged.entry(region).or_default();
         let before = times.last_key_value().map_or(0, |(_, revision)| *revision);
@@ -34,11 +34,11 @@ impl Freshness {
             .map_or(0, |(_, revision)| *revision)
     }
 
-    /// An answer to a read that was asked at `asked_ms` and says that it is at most `bound_ms` old, and to
-    /// whose session the revision `session` was known.
+    /// Checks a read that started at `asked_ms` and claims to be at most `bound_ms` stale. `session` is the revision
+    /// that its session had seen.
     ///
     /// # Errors
-    /// It is older.
+    /// The read violates its bound or its session.
     pub fn answered(
         &self,
         region: RegionId,

@@ -5,13 +5,13 @@
 
 use std::collections::BTreeSet;
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "refused means not applied";
 
-/// Judges what a linearizable scan found, beside the keys whose puts were refused.
+/// Checks the keys that a linearizable scan found against those whose puts were rejected.
 ///
 /// # Errors
-/// One of them is there.
+/// A rejected key exists.
 pub fn check(refused: &BTreeSet<u64>, found: &BTreeSet<u64>) -> Result<(), String> {
     match refused.intersection(found).next() {
         None => Ok(()),

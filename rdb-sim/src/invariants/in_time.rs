@@ -1,15 +1,15 @@
 //! Every call completes by its deadline, under any fault.
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "answered in time";
 
-/// Simulated milliseconds that an answer may come late: the timers of the runtime have a grain.
+/// Allowance for the runtime's timer granularity, in simulated milliseconds.
 const GRAIN_MS: u64 = 20;
 
-/// A store took this long to answer a call with this much time.
+/// Checks the duration of a call against its timeout.
 ///
 /// # Errors
-/// It took longer.
+/// The call took too long.
 pub fn check(what: &str, allowed_ms: u64, took_ms: u64) -> Result<(), String> {
     if took_ms <= allowed_ms + GRAIN_MS {
         return Ok(());

@@ -10,49 +10,49 @@ use bytes::Bytes;
 use rdb_types::{Record, StoreId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "no acknowledged eventual write lost";
-/// The name of its other half.
+/// The name under which resurrected keys are reported.
 pub const RESURRECTED: &str = "no resurrection";
 
-/// How long after its acknowledgement a relaxed write may not be synced yet, in milliseconds.
+/// Maximum time from the acknowledgement of a relaxed write to its sync, in milliseconds.
 const RELAXED_MS: u64 = 10_000;
-/// How far the clocks that expiry goes by may be from the simulated time, in milliseconds: once one has drifted or jumped,
-/// and while all are right.
+/// Maximum offset of the expiry clocks from simulated time, in milliseconds: first after any drift or jump, then
+/// without.
 const WRONG_CLOCKS_MS: u64 = 15_000;
 const RIGHT_CLOCKS_MS: u64 = 1_000;
 
-/// A namespace and a key of it.
+/// A namespace and a key.
 pub type At = (&'static str, Bytes);
 
 /// The outcome of a write, as seen by its client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// Not yet, or without an answer: it is there or not.
+    /// In flight or unanswered, so it may have been applied.
     Unknown,
     /// Acknowledged.
     Acknowledged {
-        /// Its stamp.
+        /// The write's timestamp.
         stamp: Timestamp,
-        /// When, in simulated milliseconds.
+        /// The time of the write, in simulated milliseconds.
         at_ms: u64,
     },
-    /// The store said that it was not applied.
+    /// Rejected as not applied.
     Refused,
 }
 
 /// One write of a client.
 #[derive(Clone, Debug)]
 pub struct Write {
-    /// A number that is written once; `None`: a deletion.
+    /// A unique number, or `None` for a delete.
     pub value: Option<u64>,
-    /// Time to live, in milliseconds; 0: for ever.
+    /// Time to live in milliseconds, or 0 for none.
     pub ttl_ms: u64,
     /// Whether it is acknowledged before it is synced.
     pub relaxed: bool,
-    /// How it ended.
+    /// The outcome.
     pub ended: Ended,
-    /// When it was sent first, in simulated milliseconds.
+    /// The time of the first attempt, in simulated milliseconds.
     pub began_ms: u64,
 }
 
@@ -64,7 +64,7 @@ impl Write {
         }
     }
 
-    /// Whether the key may be absent because of this write: as of `now_ms` (Unix).
+    /// Whether this write can explain the key's absence at Unix time `now_ms`.
     fn hides(&self, now_ms: u64) -> bool {
         let expired = |stamp: Timestamp| stamp.unix_ms() + self.ttl_ms < now_ms;
         self.value.is_none() || (self.ttl_ms > 0 && self.stamp().is_none_or(expired))
@@ -74,7 +74,7 @@ impl Write {
 /// Checks a write that is quarantined or that only a removed store holds.
 ///
 /// # Errors
-/// The operator never accepted that.
+/// The operator never allowed a store to be left out.
 pub fn may_be_left_out(at: &At, stamp: Timestamp, accepted: bool) -> Result<(), String> {
     match accepted {
         true => Ok(()),
@@ -90,33 +90,33 @@ pub fn may_be_left_out(at: &At, stamp: Timestamp, accepted: bool) -> Result<(), 
 #[derive(Default)]
 pub struct Writes {
     of: BTreeMap<At, Vec<Write>>,
-    /// Listed as set aside, and not lost.
+    /// Quarantined writes, which do not count as lost.
     set_aside: BTreeSet<(At, Timestamp)>,
     crashes: BTreeMap<StoreId, Vec<u64>>,
     wrong_clocks: bool,
 }
 
 impl Writes {
-    /// A client sends a write. Answers its number under the key.
+    /// Records a new write, and returns its index among the key's writes.
     pub fn began(&mut self, at: At, write: Write) -> usize {
         let all = self.of.entry(at).or_default();
         all.push(write);
         all.len() - 1
     }
 
-    /// It ended like this.
+    /// Records the outcome of a write.
     pub fn ended(&mut self, at: &At, number: usize, ended: Ended) {
         if let Some(write) = self.of.get_mut(at).and_then(|all| all.get_mut(number)) {
             write.ended = ended;
         }
     }
 
-    /// The clock of a store jumps or drifts.
+    /// Records that a store's clock jumped or drifted.
     pub fn clock_goes_wrong(&mut self) {
         self.wrong_clocks = true;
     }
 
-    /// Whether none ever did.
+    /// Whether no clock has ever jumped or drifted.
     pub fn clocks_are_right(&self) -> bool {
         !self.wrong_clocks
     }
@@ -125,12 +125,12 @@ impl Writes {
         if self.wrong_clocks { WRONG_CLOCKS_MS } else { RIGHT_CLOCKS_MS }
     }
 
-    /// A store crashed, and lost something that it had written.
+    /// Records that a store crashed and lost unsynced writes.
     pub fn crashed(&mut self, store: StoreId, at_ms: u64) {
         self.crashes.entry(store).or_default().push(at_ms);
     }
 
-    /// A write is listed as set aside: whoever asked for the switch accepted that.
+    /// Records that a write is quarantined, which the requester of the switch accepted.
     pub fn set_aside(&mut self, at: At, stamp: Timestamp) {
         self.set_aside.insert((at, stamp));
     }
@@ -148,7 +148,7 @@ impl Writes {
         !self.crashes.is_empty()
     }
 
-    /// Whether a store crashed since.
+    /// Whether the store crashed at or after `at_ms`.
     pub fn crashed_since(&self, store: StoreId, at_ms: u64) -> bool {
         self.crashes.get(&store).is_some_and(|all| all.iter().any(|crash| *crash >= at_ms))
     }
@@ -175,8 +175,9 @@ impl Writes {
             })
     }
 
-    /// Whether somebody did something that makes the key absent as of `upto_ms` (simulated), later than `than` for all that
-    /// is known.
+    /// Whether a delete or expiry can explain the key's absence.
+    ///
+    /// The write must have begun by simulated time `upto_ms`, and must not be known to be older than `than`.
     pub fn hidden_after(&self, at: &At, than: Timestamp, now_ms: u64, upto_ms: u64) -> bool {
         self.of.get(at).is_some_and(|all| {
             all.iter().any(|write| {
@@ -188,7 +189,7 @@ impl Writes {
         })
     }
 
-    /// Whether the write of this stamp, which somebody saw, may be gone.
+    /// Whether a crash may have lost the write with timestamp `seen`, which a client observed at `seen_ms`.
     pub fn may_have_gone(&self, at: &At, seen: Timestamp, seen_ms: u64) -> bool {
         let relaxed = self.of.get(at).is_some_and(|all| all.iter().any(|write| write.relaxed));
         relaxed
@@ -198,10 +199,10 @@ impl Writes {
             })
     }
 
-    /// Judges what a replica holds under a key once all replicas are equal. `value`: the number in it.
+    /// Checks a replica's record for a key, with its decoded value, after all replicas have converged.
     ///
     /// # Errors
-    /// With the name of the invariant: something was lost, came back, or is there that nobody wrote.
+    /// A write was lost, a key was resurrected, or the value was never written. The error names the invariant.
     pub fn check(
         &self,
         at: &At,
@@ -236,7 +237,7 @@ impl Writes {
                 let why = format!("{shown} holds {value} beyond its time to live");
                 return Err((RESURRECTED, why));
             }
-            // A repeat of what was set aside is a write of its own.
+            // A retry of a quarantined write is a separate write.
             let explains = |write: &Write| match write.ended {
                 Ended::Refused => false,
                 Ended::Unknown => true,

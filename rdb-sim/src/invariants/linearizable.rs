@@ -2,13 +2,13 @@
 
 use rdb_check::{Call, Outcome, Verdict, check_linearizable};
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "linearizable";
 
-/// Judges the calls of all clients.
+/// Checks the calls of all clients.
 ///
 /// # Errors
-/// There is no order that explains them, or none could be found, or they prove nothing.
+/// No linearization exists, the search for one gave up, or no read ever returned a value.
 pub fn check(calls: &[Call]) -> Result<(), String> {
     let read_something = calls.iter().any(|call| matches!(call.outcome, Outcome::Read(Some(_))));
     match check_linearizable(calls) {

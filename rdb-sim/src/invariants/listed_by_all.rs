@@ -4,13 +4,13 @@ use bytes::Bytes;
 use rdb_types::{StoreId, Timestamp};
 use std::collections::BTreeMap;
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "what is set aside is listed by all";
 
-/// Judges what each store lists, by key and stamp, some seconds after the last seal and the healing.
+/// Compares the stores' lists of keys and timestamps, taken a few seconds after healing and the last seal.
 ///
 /// # Errors
-/// One of them lists a write that another does not.
+/// One store lists a write that another does not.
 pub fn check(lists: &BTreeMap<StoreId, Vec<(Bytes, Timestamp)>>) -> Result<(), String> {
     for (store, list) in lists {
         for (other, theirs) in lists {

@@ -1,15 +1,15 @@
 //! After all faults heal, every store serves writes and linearizable reads.
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "goes on after healing";
 
-/// How long that may take, in simulated milliseconds (all stores may have to start, elect and catch up).
+/// Time limit after healing, in simulated milliseconds. All stores may have to start, elect leaders and catch up.
 pub const WITHIN_MS: u64 = 15_000;
 
-/// A probe of one store came to this; `None`: it never succeeded.
+/// Checks the time that a probe of one store took. `None` means that it never succeeded.
 ///
 /// # Errors
-/// It took too long.
+/// The probe took too long.
 pub fn check(what: &str, took_ms: Option<u64>) -> Result<(), String> {
     match took_ms {
         Some(took_ms) if took_ms <= WITHIN_MS => Ok(()),

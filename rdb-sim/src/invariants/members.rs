@@ -11,7 +11,7 @@ pub const CHANGES_FINISH: &str = "membership changes finish";
 /// A removed store stops once it can reach the cluster.
 pub const REMOVED_STORES_STOP: &str = "removed stores stop";
 
-/// How long the changes may take after healing. They run one after another.
+/// Time limit for all changes after healing. They run one after another.
 pub const WITHIN_MS: u64 = 60_000;
 
 /// Checks a store that some replica lists as a voter.

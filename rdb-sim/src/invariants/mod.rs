@@ -90,9 +90,9 @@ use std::sync::Arc;
 /// A broken invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// Which one.
+    /// The invariant's name.
     pub invariant: &'static str,
-    /// What was seen.
+    /// A description of the violation.
     pub what: String,
 }
 
@@ -107,7 +107,7 @@ impl fmt::Display for Violation {
 pub struct Findings(Arc<Mutex<Vec<Violation>>>);
 
 impl Findings {
-    /// Most that are kept: the first ones tell the story.
+    /// Maximum number of violations to keep. The first ones show the cause.
     const KEPT: usize = 20;
 
     /// Reports a violation.
@@ -118,19 +118,19 @@ impl Findings {
         }
     }
 
-    /// Reports what a check brought.
+    /// Reports a violation if the check failed.
     pub fn check(&self, invariant: &'static str, verdict: Result<(), String>) {
         if let Err(what) = verdict {
             self.report(invariant, what);
         }
     }
 
-    /// Whether something was found.
+    /// Whether any violation was reported.
     pub fn any(&self) -> bool {
         !self.0.lock().is_empty()
     }
 
-    /// What was found.
+    /// Returns the reported violations.
     pub fn all(&self) -> Vec<Violation> {
         self.0.lock().clone()
     }

@@ -6,17 +6,17 @@
 use std::cell::RefCell;
 use std::sync::Once;
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "no panic";
 
 thread_local! {
-    /// What was announced since [`listen`]; none: this thread runs no simulation.
+    /// The panic messages since [`listen`], or `None` if this thread runs no simulation.
     static HEARD: RefCell<Option<Vec<String>>> = const { RefCell::new(None) };
 }
 
 static HOOK: Once = Once::new();
 
-/// Begins to listen on this thread. Other threads' panics are announced as ever.
+/// Starts recording this thread's panics. Panics on other threads still go to the previous hook.
 pub fn listen() {
     HOOK.call_once(|| {
         let announce = std::panic::take_hook();
@@ -36,7 +36,7 @@ pub fn listen() {
     HEARD.set(Some(Vec::new()));
 }
 
-/// Ends listening: what was announced.
+/// Stops recording, and returns the panic messages.
 pub fn heard() -> Vec<String> {
     HEARD.take().unwrap_or_default()
 }

@@ -5,23 +5,23 @@
 use rdb_check::set;
 use std::collections::BTreeSet;
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "nothing lost, nothing from nowhere";
 
 /// The outcomes of puts to write-once keys.
 #[derive(Default)]
 pub struct Puts {
-    /// Certainly there.
+    /// Keys that must exist.
     pub acknowledged: BTreeSet<u64>,
-    /// There or not.
+    /// Keys that may exist.
     pub unknown: BTreeSet<u64>,
 }
 
 impl Puts {
-    /// Judges what a linearizable scan found.
+    /// Checks the keys that a linearizable scan found.
     ///
     /// # Errors
-    /// Something is missing, or is there that cannot be.
+    /// An acknowledged key is missing, or an unexpected key exists.
     pub fn check(&self, found: &BTreeSet<u64>) -> Result<(), String> {
         let report = set::check(&self.acknowledged, &self.unknown, found);
         if let Some(key) = report.missing.first() {

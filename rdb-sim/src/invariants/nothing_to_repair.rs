@@ -5,13 +5,13 @@
 
 use rdb_types::StoreId;
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "nothing is to be repaired";
 
-/// A store found, so many times since it was started, that another replica holds other data than it should.
+/// Checks the number of times that a store has detected a diverged replica since it started.
 ///
 /// # Errors
-/// It did.
+/// The number is not zero.
 pub fn check(store: StoreId, repairs: u64) -> Result<(), String> {
     match repairs {
         0 => Ok(()),

@@ -5,13 +5,13 @@
 
 use rdb_types::{Dot, Epoch, NamespaceId, RegionId, StoreId};
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "nothing old sneaks in";
 
-/// A replica, whose last seal began the epoch `sealed`, writes an entry that was accepted in `epoch`.
+/// Checks the append of an entry that was accepted in `epoch`. The replica's last seal began epoch `sealed`.
 ///
 /// # Errors
-/// The entry is of a time that had ended.
+/// The entry is from an eventual period that has ended.
 pub fn check(
     store: StoreId,
     (region, namespace): (RegionId, NamespaceId),

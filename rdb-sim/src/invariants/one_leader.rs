@@ -3,7 +3,7 @@
 use rdb_types::{RegionId, StoreId};
 use std::collections::BTreeMap;
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "one leader per term";
 
 /// The observed leader of each term.
@@ -11,10 +11,10 @@ pub const NAME: &str = "one leader per term";
 pub struct Leaders(BTreeMap<(RegionId, u64), StoreId>);
 
 impl Leaders {
-    /// `store` acted as the leader of `term`.
+    /// Records that `store` acted as the leader of `term`.
     ///
     /// # Errors
-    /// Another store did, too.
+    /// Another store led the same term.
     pub fn seen(&mut self, region: RegionId, term: u64, store: StoreId) -> Result<(), String> {
         let known = *self.0.entry((region, term)).or_insert(store);
         if known == store {

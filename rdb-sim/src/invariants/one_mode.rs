@@ -3,19 +3,19 @@
 use rdb_types::{Mode, NamespaceId, RegionId, StoreId};
 use std::collections::BTreeMap;
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "one mode per epoch";
 
-/// How a namespace is served in an epoch.
+/// The mode of a namespace in one epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EpochMode {
     /// The mode.
     pub mode: Mode,
-    /// Whether it is being sealed: it takes no writes.
+    /// Whether the namespace is being sealed, and so accepts no writes.
     pub sealing: bool,
 }
 
-/// A namespace in a region, and an epoch of it.
+/// A region, a namespace and an epoch.
 pub type EpochKey = (RegionId, NamespaceId, u64);
 
 /// The first observed mode of each epoch.
@@ -23,10 +23,10 @@ pub type EpochKey = (RegionId, NamespaceId, u64);
 pub struct Modes(BTreeMap<EpochKey, (EpochMode, StoreId)>);
 
 impl Modes {
-    /// A replica has an epoch. Answers whether it is the first to have it.
+    /// Records a replica's mode in an epoch. Returns whether the epoch is new.
     ///
     /// # Errors
-    /// Another replica had it with another mode.
+    /// Another replica had a different mode in that epoch.
     pub fn seen(
         &mut self,
         place: EpochKey,
@@ -47,10 +47,10 @@ impl Modes {
         ))
     }
 
-    /// A receipt says that a call was served in this mode.
+    /// Checks the mode in a receipt.
     ///
     /// # Errors
-    /// The epoch was another one, or took no writes and acknowledged one all the same.
+    /// The epoch has a different mode, or a write was acknowledged during a seal.
     pub fn served(
         &self,
         place: EpochKey,

@@ -4,13 +4,13 @@
 
 use rdb_types::{NamespaceId, RegionId, StoreId, VersionVector};
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "promises bind";
 
-/// A replica that takes part in a seal, which has taken effect elsewhere, is about to be replaced by a copy.
+/// Checks a participant that is about to install a snapshot after the seal took effect elsewhere.
 ///
 /// # Errors
-/// It does not hold what it had promised.
+/// Its version vector differs from the fence that it promised.
 pub fn check(
     store: StoreId,
     (region, namespace): (RegionId, NamespaceId),

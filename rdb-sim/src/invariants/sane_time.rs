@@ -5,29 +5,29 @@
 use rdb_types::{RegionId, StoreId, Timestamp};
 use std::collections::BTreeMap;
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "sane time";
 
-/// What clocks that run too fast gain on each other while their stores are cut off, and what they may be
-/// apart anyway; in milliseconds. Clocks that jump do so by far more, or by far less.
+/// Allowance in milliseconds for normal skew and for drift during a partition. Clock jumps are either much larger or
+/// much smaller.
 const SLACK_MS: u64 = 10_000;
 
 /// The stores' clock readings, which bound a region's time.
 #[derive(Default)]
 pub struct ClockReadings {
-    /// For each store, what its clock showed, and when, in simulated milliseconds.
+    /// Each store's last clock reading, and the simulated time at which it was taken.
     shown: BTreeMap<StoreId, (u64, u64)>,
-    /// What the time of day was at the most, by the middle of all, when the simulation began. Stores that agreed on a time go on
-    /// from there, whatever their clocks are set to later.
+    /// The highest median clock reading so far, projected back to the start of the simulation. Once stores agree on a
+    /// time they continue from it, even if their clocks are set back.
     began_unix_ms: u64,
     now_ms: u64,
 }
 
 impl ClockReadings {
-    /// The clock of `store` shows `unix_ms` at `now_ms` of the simulation.
+    /// Records that the clock of `store` reads `unix_ms` at simulated time `now_ms`.
     pub fn shows(&mut self, store: StoreId, unix_ms: u64, now_ms: u64) {
         self.shown.insert(store, (unix_ms, now_ms));
-        // A store that is down had the clock that it had.
+        // Extrapolate from the last reading of a store that is down.
         let shown = self.shown.values();
         let mut clocks: Vec<u64> =
             shown.map(|(unix_ms, at_ms)| unix_ms + now_ms.saturating_sub(*at_ms)).collect();
@@ -38,10 +38,10 @@ impl ClockReadings {
         }
     }
 
-    /// `store` has applied this stamp in `region`. Asked after all clocks were shown.
+    /// Checks the last timestamp that `store` has applied in `region`. Record all clock readings first.
     ///
     /// # Errors
-    /// It is beyond the present.
+    /// The timestamp is ahead of the median clock.
     pub fn applied(&self, store: StoreId, region: RegionId, last: Timestamp) -> Result<(), String> {
         let ahead_ms = last.unix_ms().saturating_sub(self.began_unix_ms + self.now_ms);
         if ahead_ms <= SLACK_MS {
@@ -73,7 +73,7 @@ mod tests {
         assert!(applied(&present, now + hour).is_err());
         present.shows(store(2), now + hour, 10);
         assert!(applied(&present, now + hour).is_ok());
-        // Time that was right once is never wrong again.
+        // A time that a majority has once shown stays valid.
         present.shows(store(2), now, 20);
         present.shows(store(3), now, 20);
         assert!(applied(&present, now + hour).is_ok());

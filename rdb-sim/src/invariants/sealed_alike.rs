@@ -7,28 +7,28 @@ use bytes::Bytes;
 use rdb_types::{Record, StoreId, VersionVector};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "all seal the same";
 
 /// The state of the first replica to apply a seal.
 #[derive(Clone, Debug)]
 pub struct Sealed {
-    /// Who.
+    /// The replica's store.
     pub by: StoreId,
-    /// In the log: what was sealed.
+    /// The fence, from the log entry.
     pub fence: VersionVector,
-    /// In the log: who promised it.
+    /// The stores that promised the fence, from the log entry.
     pub participants: BTreeSet<StoreId>,
-    /// Records by user key, those that count.
+    /// The records that take part in the comparison, by user key.
     pub records: BTreeMap<Bytes, Record>,
-    /// When it was applied first, in simulated milliseconds.
+    /// The time of the first apply, in simulated milliseconds.
     pub at_ms: u64,
 }
 
-/// A replica goes on with `held` and `records`.
+/// Checks a replica that becomes strong with its local `held` vector and `records`.
 ///
 /// # Errors
-/// It takes no part, or holds something else than the fence, or than `first` had.
+/// It is not a participant, its vector is not the fence, or its records differ from those of `first`.
 pub fn check(
     store: StoreId,
     held: &VersionVector,

@@ -7,7 +7,7 @@ use rdb_check::{Call, Op, Outcome, Verdict, check_linearizable};
 use rdb_types::RegionId;
 use std::collections::BTreeMap;
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "linearizable from the seal on";
 
 /// A call, and where it was served.
@@ -17,15 +17,15 @@ pub struct Served {
     pub key: Bytes,
     /// The call.
     pub call: Call,
-    /// The region and the epoch that a receipt names, of a call that was served as strong; `None`: nobody
-    /// knows, it may have been done in any time after it was asked for.
+    /// The region and epoch from the receipt of a strong call. If `None`, the call may have taken effect in any period
+    /// after it began.
     pub place: Option<(RegionId, u64)>,
 }
 
-/// Judges one strong time: `initial` says what was sealed under a key.
+/// Checks one strong period, and returns the number of calls checked. `initial` gives the sealed value of a key.
 ///
 /// # Errors
-/// There is no order that explains what was seen, or none could be found.
+/// No linearization exists, or the search for one gave up.
 pub fn check(
     (region, epoch): (RegionId, u64),
     calls: &[Served],

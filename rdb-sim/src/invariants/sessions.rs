@@ -8,17 +8,17 @@ use super::kept::{At, Writes};
 use rdb_types::Timestamp;
 use std::collections::BTreeMap;
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "sessions never go back";
 
-/// What one session knows.
+/// The newest version of each key that one session has seen.
 #[derive(Default)]
 pub struct Session(BTreeMap<At, Known>);
 
 #[derive(Clone, Copy)]
 struct Known {
     stamp: Timestamp,
-    /// It was seen to be gone after that.
+    /// The session has since seen the key absent.
     gone: bool,
     at_ms: u64,
 }
@@ -26,24 +26,24 @@ struct Known {
 /// A read that found no value for a key that its session had seen.
 #[derive(Clone, Debug)]
 pub struct Absence {
-    /// Which key.
+    /// The key.
     pub at: At,
-    /// What it knew of.
+    /// The timestamp that the session had seen.
     pub known: Timestamp,
-    /// When it had seen that.
+    /// The time at which it saw that timestamp, in simulated milliseconds.
     pub known_ms: u64,
-    /// When it found nothing, in simulated milliseconds.
+    /// The time of the read, in simulated milliseconds.
     pub at_ms: u64,
-    /// The same, as Unix time of the simulated world.
+    /// The time of the read, as simulated Unix time.
     pub now_ms: u64,
-    /// Who answered.
+    /// A description of the responder.
     pub by: String,
 }
 
-/// A session wrote this, and had seen `after`.
+/// Checks the timestamp of a write by a session that had seen `after`.
 ///
 /// # Errors
-/// It is not newer.
+/// The timestamp is not newer.
 pub fn wrote(stamp: Timestamp, after: Timestamp) -> Result<(), String> {
     if stamp > after {
         return Ok(());
@@ -52,7 +52,7 @@ pub fn wrote(stamp: Timestamp, after: Timestamp) -> Result<(), String> {
 }
 
 impl Session {
-    /// The session wrote this, or read it.
+    /// Records a version that the session wrote or read.
     pub fn knows(&mut self, at: At, stamp: Timestamp, is_deletion: bool, at_ms: u64) {
         let known = Known { stamp, gone: is_deletion, at_ms };
         let old = self.0.entry(at).or_insert(known);
@@ -61,11 +61,10 @@ impl Session {
         }
     }
 
-    /// A read with the session's token found this stamp (`None`: nothing). An absence that needs an
-    /// explanation comes back.
+    /// Checks a session read that found this timestamp, or nothing. Returns an absence that must be explained later.
     ///
     /// # Errors
-    /// The session went back.
+    /// The read is older than what the session has seen.
     pub fn read(
         &mut self,
         at: &At,
@@ -117,10 +116,10 @@ impl Session {
     }
 }
 
-/// Judges an absence, once all is known.
+/// Checks an absence against the complete history.
 ///
 /// # Errors
-/// Nothing made the key absent.
+/// No delete, expiry or crash explains it.
 pub fn explained(absence: &Absence, writes: &Writes) -> Result<(), String> {
     let Absence { at, known, now_ms, .. } = absence;
     if writes.hidden_after(at, *known, *now_ms, absence.at_ms)

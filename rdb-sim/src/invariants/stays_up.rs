@@ -3,13 +3,13 @@
 //! A store stops if its disk contradicts what the cluster has seen. It is then restarted, so a false detection
 //! would go unnoticed without this check.
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "stays up";
 
-/// A store said `why` it may not go on.
+/// Checks a store that stopped itself with the reason `why`.
 ///
 /// # Errors
-/// Nothing was done to its disk that would explain it.
+/// Its disk was not corrupted.
 pub fn check(store: impl std::fmt::Display, why: &str, is_damaged: bool) -> Result<(), String> {
     match is_damaged {
         true => Ok(()),

@@ -8,7 +8,7 @@ use super::sealed_alike::Sealed;
 use bytes::Bytes;
 use rdb_types::{Mode, RegionId, StoreId, Timestamp};
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "what was acknowledged before a seal is in it";
 
 /// A write that was acknowledged.
@@ -16,23 +16,23 @@ pub const NAME: &str = "what was acknowledged before a seal is in it";
 pub struct Acked {
     /// The user's key.
     pub key: Bytes,
-    /// Its stamp.
+    /// The write's timestamp.
     pub stamp: Timestamp,
-    /// Who acknowledged it.
+    /// The store that acknowledged it.
     pub store: StoreId,
-    /// As its receipt says.
+    /// The region in its receipt.
     pub region: RegionId,
-    /// As its receipt says.
+    /// The mode in its receipt.
     pub mode: Mode,
-    /// As its receipt says.
+    /// The epoch in its receipt.
     pub epoch: u64,
 }
 
-/// Judges a seal that began epoch `epoch` of a region. `before`: the epoch of the seal before it; `now_ms`:
-/// the time by which what can expire may have.
+/// Checks the seal that began `epoch` in a region. `before` is the epoch of the previous seal. Records with a TTL may
+/// have expired by `now_ms`.
 ///
 /// # Errors
-/// Something that was acknowledged is not in it.
+/// The seal lacks an acknowledged write.
 pub fn check(
     (region, epoch, before): (RegionId, u64, u64),
     sealed: &Sealed,
@@ -46,7 +46,7 @@ pub fn check(
             && write.epoch < epoch
             && match write.mode {
                 Mode::Strong => true,
-                // What a store held that was left out before is not in this one either.
+                // Writes that an earlier seal excluded are not in this one either.
                 Mode::Eventual => {
                     write.epoch >= before && sealed.participants.contains(&write.store)
                 }

@@ -2,13 +2,13 @@
 
 use rdb_types::{NamespaceId, RegionId, StoreId, VersionVector};
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "nothing unsynced leaves";
 
-/// A store told `told`; its disk says `durable`.
+/// Checks the vector that a store reported against its `durable` vector.
 ///
 /// # Errors
-/// It told of something that a crash would lose.
+/// The store reported writes that a crash would lose.
 pub fn vector(
     store: StoreId,
     place: (RegionId, NamespaceId),
@@ -24,10 +24,10 @@ pub fn vector(
     ))
 }
 
-/// A store sent an entry.
+/// Checks an entry that a store sent.
 ///
 /// # Errors
-/// It is not on its disk for good, nor was it forgotten there.
+/// The entry is neither durable on the store's disk nor already truncated.
 pub fn entry(
     store: StoreId,
     place: (RegionId, NamespaceId, StoreId),
@@ -43,10 +43,10 @@ pub fn entry(
     ))
 }
 
-/// A store answered as of `told`, an epoch of a change of mode; its disk says `durable`.
+/// Checks the epoch in a store's seal response against its `durable` epoch.
 ///
 /// # Errors
-/// A crash would take it back to an epoch in which it did otherwise.
+/// A crash would return the store to an earlier epoch.
 pub fn epoch(store: StoreId, region: RegionId, told: u64, durable: u64) -> Result<(), String> {
     if durable >= told {
         return Ok(());

@@ -3,13 +3,14 @@
 use rdb_types::{Mode, StoreId};
 use std::collections::BTreeMap;
 
-/// Its name.
+/// The invariant's name in reports.
 pub const NAME: &str = "a switch by votes has all of them";
 
-/// An attempt began that nobody asked for. `files`: what each store's file declared, and since when.
+/// Checks a switch attempt that began without a request. `files` lists the modes that each store's file declared, with
+/// their start times.
 ///
 /// # Errors
-/// One of them declared something else all the time from `from_ms` on.
+/// Some file has not declared the target at any time since `from_ms`.
 pub fn check(
     attempt: u64,
     target: Mode,
@@ -44,7 +45,7 @@ mod tests {
         let check = |last: &[(u64, Mode)]| check(7, Mode::Eventual, &files(last), 500);
         check(&[(0, Mode::Strong), (800, Mode::Eventual)]).unwrap();
         assert!(check(&[(0, Mode::Strong)]).is_err());
-        // What it took back meanwhile may have been counted before that; what it took back long ago may not.
+        // A vote withdrawn after `from_ms` may have been counted. One withdrawn earlier may not.
         let taken_back = |at_ms| [(0, Mode::Eventual), (at_ms, Mode::Strong)];
         check(&taken_back(600)).unwrap();
         assert!(check(&taken_back(400)).is_err());
