@@ -34,17 +34,17 @@ use rdb_types::{GlobalKey, NamespaceId, Reason, Record, RequestId, StoreId, Time
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Records that one tick removes at most, so that a tick stays small however many expire at once.
+/// The most records that one tick removes, so that a mass expiry does not make it large.
 pub(crate) const EXPIRED_PER_TICK: usize = 1000;
-/// And bytes of their values, at most one more.
+/// The most value bytes that one tick removes. The last record may exceed it.
 const EXPIRED_BYTES_PER_TICK: usize = 8 << 20;
-/// About what a record's row takes beside its key and value.
+/// The approximate size of a record's row, excluding its key and value.
 const ROW_OVERHEAD_BYTES: usize = 64;
 /// A recovery skips this many revisions, so that those the survivor missed count as compacted. The gap is far larger than
 /// that of a restore, which the survivor may have missed too.
 const RECOVERY_REVISION_GAP: u64 = 1_000_000_000_000;
 
-/// Applies entries one after the other on top of a state and a view, and collects what they change.
+/// Applies entries in order to a state and a view, and collects their changes in a batch.
 pub struct Applier<'a> {
     me: StoreId,
     state: &'a mut RegionState,
@@ -56,12 +56,12 @@ pub struct Applier<'a> {
     vacant: Option<KeyRange>,
     fresh_ids: FreshIds,
     touched: BTreeSet<NamespaceId>,
-    /// This replica's own rows of namespaces that it owns in this batch: those that are strong, or were when
-    /// it began.
+    /// This replica's local state of the namespaces that the log owns in this batch: those that are strong, or were at
+    /// its start.
     own: BTreeMap<NamespaceId, EventualState>,
     conflicts: ConflictChanges,
     entries: usize,
-    /// What readers see change, in order, and how much of it the present entry did.
+    /// The changes visible to readers, in order. `nth` counts those of the current entry.
     changes: Vec<(NamespaceId, Change)>,
     nth: u32,
     /// The size of the current entry's transaction results.
@@ -69,7 +69,7 @@ pub struct Applier<'a> {
 }
 
 impl<'a> Applier<'a> {
-    /// Nothing applied yet.
+    /// Starts an empty batch.
     pub fn new(me: StoreId, state: &'a mut RegionState, view: &'a dyn View) -> Applier<'a> {
         Applier {
             me,
@@ -89,7 +89,7 @@ impl<'a> Applier<'a> {
         }
     }
 
-    /// Counts an entry as applied; a membership entry brings the members.
+    /// Records an entry as applied, with its membership if it changes one.
     pub fn applied(&mut self, log_id: LogId, membership: Option<Membership>) {
         self.entries += 1;
         self.nth = 0;
@@ -100,17 +100,17 @@ impl<'a> Applier<'a> {
         }
     }
 
-    /// Entries counted so far.
+    /// The number of entries applied in this batch.
     pub fn entries(&self) -> usize {
         self.entries
     }
 
-    /// What readers see change, in order, since this was last asked.
+    /// Takes the reader-visible changes since the last call, in order.
     pub(crate) fn take_changes(&mut self) -> Vec<(NamespaceId, Change)> {
         std::mem::take(&mut self.changes)
     }
 
-    /// Readers see this change of a strong namespace.
+    /// Records a reader-visible change to a strong namespace.
     fn changed(&mut self, happened: Happened, global: &GlobalKey, record: &Record) {
         let namespace = global.namespace();
         let index = self.state.applied.map_or(0, |id| id.index);
@@ -131,8 +131,8 @@ impl<'a> Applier<'a> {
         self.changes.push((namespace, change));
     }
 
-    /// Whether a command has to be the first of its batch: these look at rows on disk, and must find
-    /// the same ones however the entries before it were cut into batches.
+    /// Whether a command must be first in its batch. These commands read rows from disk, and must see the same rows
+    /// however earlier entries were batched.
     pub(crate) fn starts_batch(command: &raft::Command) -> bool {
         matches!(
             command.kind,
@@ -147,11 +147,10 @@ impl<'a> Applier<'a> {
         )
     }
 
-    /// The rows of everything that was applied, the region's own included, and the namespaces whose
-    /// state changed.
+    /// Returns the write batch, including the region's own row, and the namespaces whose state changed.
     ///
     /// # Errors
-    /// Reading failed.
+    /// A read failed.
     pub fn finish(mut self) -> Result<(WriteBatch, BTreeSet<NamespaceId>), StorageError> {
         self.sweep()?;
         for (namespace, own) in &self.own {
@@ -164,7 +163,7 @@ impl<'a> Applier<'a> {
         Ok((self.batch, self.touched))
     }
 
-    /// Applies one command. `Err` is the disk's or a defect of ours, never the caller's.
+    /// Applies one command. `Err` means a disk failure or a bug, never a bad request.
     pub fn command(&mut self, command: &raft::Command) -> Result<CommandOutcome, StorageError> {
         let before = self.state.last_stamp;
         let answer = match &command.kind {
@@ -251,8 +250,8 @@ impl<'a> Applier<'a> {
         for op in &writes.ops {
             let stamp = reserved.at_least_after(self.state.last_stamp);
             reserved = reserved.next();
-            // The region's time once the batch is applied, if nothing takes effect from here on: what has expired by it is
-            // gone for later reads, too.
+            // The region's time after this batch if no further write takes effect. A record expired at this time is
+            // also expired for later reads.
             let time = self.state.last_stamp.max(Timestamp(writes.stamp));
             let outcome = match self.write(op, (stamp, time), retention_ms)? {
                 Ok(applied) => write_result::Outcome::Applied(applied),
@@ -261,7 +260,7 @@ impl<'a> Applier<'a> {
             results.push(WriteResult { outcome: Some(outcome) });
         }
         self.vacant = None;
-        // Time passes, too, where nothing took effect.
+        // Time advances even if no write took effect.
         self.state.last_stamp = self.state.last_stamp.max(Timestamp(writes.stamp));
         Ok(raft::WriteForwardReply { results })
     }
@@ -294,7 +293,8 @@ impl<'a> Applier<'a> {
                 Err(error) => return Ok(Err(error)),
             }
         }
-        // After that: what was applied and is asked for again was not refused, whatever the namespace is by now.
+        // Check this after the request id, so that a retry of an applied write succeeds whatever the namespace's state
+        // is now.
         if let Err(error) = self.admit(op, &global) {
             return Ok(Err(error.outcome(Outcome::NotApplied)));
         }
@@ -324,7 +324,7 @@ impl<'a> Applier<'a> {
         let compares = matches!(kind, Kind::CasPut | Kind::CasDelete);
         let mut applied = Applied { epoch, existed, ..Applied::default() };
         if compares && current_version != op.expected_version {
-            // Losing is an answer; it changes nothing, but a repeat must hear the same.
+            // A failed comparison changes nothing, but is remembered so that a retry gets the same result.
             applied.version = current_version;
             applied.revision = self.state.revision;
         } else if matches!(kind, Kind::Put | Kind::CasPut) {
@@ -356,7 +356,7 @@ impl<'a> Applier<'a> {
                 let deletion = Record { tombstone: true, stamp, ..Record::default() };
                 self.changed(Happened::Delete, &global, &deletion);
             } else if let Some(expired) = &stored {
-                // No tick has found it.
+                // The record expired, but no tick has removed it yet.
                 self.changed(Happened::Expire, &global, expired);
             }
             self.replace(&global, stored, None);
@@ -395,7 +395,7 @@ impl<'a> Applier<'a> {
         Ok(())
     }
 
-    /// Why nothing can be done to a namespace that the region does not hold.
+    /// The error for a namespace that the region does not hold.
     fn not_here(&self, namespace: NamespaceId) -> Error {
         match self.state.dropped.contains_key(&namespace) {
             true => was_deleted(namespace),
@@ -403,15 +403,15 @@ impl<'a> Applier<'a> {
         }
     }
 
-    /// The record of a key, as all replicas count: what is left from an eventual time and buried is none,
-    /// whether or not it still stands here.
+    /// A key's record as every replica sees it. A dead record from an eventual period is absent, whether or not it has
+    /// been swept here.
     fn record(&self, global: &GlobalKey) -> Result<Option<Record>, StorageError> {
         let state = self.state.namespaces.get(&global.namespace());
         let found = self.standing(global)?;
         Ok(found.filter(|record| state.is_none_or(|state| state.counts(record))))
     }
 
-    /// What stands under a key on this replica.
+    /// The record stored under a key on this replica, dead or alive.
     pub(crate) fn standing(&self, global: &GlobalKey) -> Result<Option<Record>, StorageError> {
         if let Some(fresh) = self.fresh.get(global) {
             return Ok(fresh.clone());
@@ -433,7 +433,7 @@ impl<'a> Applier<'a> {
         })
     }
 
-    /// Puts `new` where `old` was: the row, its place in the order of expiry, digest and counts.
+    /// Replaces `old` with `new`, and updates the expiry index, digest and counts.
     fn replace(&mut self, global: &GlobalKey, old: Option<Record>, new: Option<Record>) {
         let region = self.state.id();
         let namespace = global.namespace();
@@ -450,7 +450,7 @@ impl<'a> Applier<'a> {
                 state.bytes += new.size_bytes(&key);
             }
             self.touched.insert(namespace);
-            // One that was not there is, too: it may be among what was set aside.
+            // Record the removal even of an absent key, because a quarantined write may exist for it.
             if new.is_none() && (old.is_some() || state.removals_noted.is_some()) {
                 let at = (state.epoch, self.state.last_stamp);
                 self.note_removal(global, at);
@@ -473,7 +473,7 @@ impl<'a> Applier<'a> {
                     );
                 }
             }
-            // Also a dead record of an eventual time that is not swept yet: it would hide the note of this removal.
+            // Also delete an unswept dead record from an eventual period, which would hide this removal's note.
             None if old.is_some() || self.state.unswept.contains(&namespace) => {
                 self.batch.delete(Family::Data, global.as_bytes());
             }
@@ -501,7 +501,7 @@ impl<'a> Applier<'a> {
         }
         let mut bytes = 0;
         for stored in due {
-            // Each is read for the digest, and whoever writes waits: the next tick goes on here.
+            // Each record is read for the digest while writers wait. The next tick continues from here.
             if bytes >= EXPIRED_BYTES_PER_TICK {
                 break;
             }
@@ -517,7 +517,7 @@ impl<'a> Applier<'a> {
                     self.changed(Happened::Expire, &global, &record);
                     self.replace(&global, Some(record), None);
                 }
-                // No record stands behind the row: only the row goes.
+                // The index row has no matching record, so delete only the row.
                 _ => self.batch.delete(Family::Expiry, stored),
             }
         }
@@ -541,8 +541,8 @@ impl<'a> Applier<'a> {
         done()
     }
 
-    /// Lets go of all that this replica holds of a namespace, its own rows too, and remembers that. Whoever
-    /// writes the namespace's data beside the log must not be at it.
+    /// Deletes all of this replica's rows of a namespace, including local ones, and records the drop. The namespace's
+    /// eventual writer must not be running.
     fn drop_namespace(&mut self, namespace: NamespaceId) -> Result<Answer, StorageError> {
         if self.state.dropped.contains_key(&namespace) || namespace == NamespaceId::META {
             return Ok(done());
@@ -598,8 +598,8 @@ impl<'a> Applier<'a> {
     }
 }
 
-/// A log entry that this build cannot read. Skipping it would make this replica differ from the
-/// others, so the region stops here.
+/// The error for a log entry that this build cannot read. Skipping the entry would make this replica diverge, so the
+/// region stops.
 fn newer(what: &str) -> StorageError {
     StorageError::Internal {
         doing: "applying a log entry",
@@ -616,7 +616,7 @@ fn refuse(error: Error) -> Answer {
     Answer::Error(error.to_wire())
 }
 
-/// The region has not been told of the namespace yet; whoever routes writes tells it first.
+/// The namespace is not installed in this region yet. Write routing installs it first.
 fn not_installed(region: rdb_types::RegionId, namespace: NamespaceId) -> Error {
     Error::new(
         Reason::NotReady,
@@ -624,7 +624,7 @@ fn not_installed(region: rdb_types::RegionId, namespace: NamespaceId) -> Error {
     )
 }
 
-/// Its id is never used again.
+/// The error for a deleted namespace. Its id is never reused.
 pub(crate) fn was_deleted(namespace: NamespaceId) -> Error {
     Error::new(
         Reason::NamespaceNotFound,

@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 #[tokio::test]
 async fn a_store_that_is_not_there_is_unreachable_at_once() {
-    // Bound and let go: nobody listens there.
+    // Bind and close a port, so that nothing listens on it.
     let address = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
     let transport = dialler(&address);
     for _ in 0..20 {
@@ -51,7 +51,7 @@ async fn a_store_that_comes_back_is_found_again() {
 
 #[tokio::test]
 async fn what_had_left_is_unknown_and_what_had_not_is_unreachable() {
-    // One request at a time, and the first is never answered: HTTP/2's window fills, the rest queues.
+    // The server takes one request at a time and never answers the first. The HTTP/2 window fills and the rest queue.
     let options = GrpcOptions { max_in_flight: 1, ..GrpcOptions::default() };
     let server = Server::start_with(2, "127.0.0.1:0", &options).await;
     let transport = dialler(&server.address);
@@ -95,7 +95,7 @@ async fn a_new_address_is_picked_up_when_the_connection_is_made_anew() {
     assert_eq!(second.seen(), ["echo two"]);
 }
 
-/// Passes bytes on between whoever dials it and `target`, until it is told to hold them.
+/// Starts a TCP proxy to `target`. It stalls while the returned flag is set.
 async fn proxy(target: String) -> (String, Arc<AtomicBool>) {
     async fn pass(
         mut from: tokio::net::tcp::OwnedReadHalf,
@@ -162,13 +162,13 @@ async fn a_peer_that_accepts_and_says_nothing_fails_the_calls() {
         }
     });
     let transport = dialler(&address);
-    // Within the caller's own time where that is short ...
+    // A call with a short timeout fails at that timeout.
     let short = ask(&*transport, store(2), "echo", Duration::from_millis(100)).await.unwrap_err();
     assert!(
         matches!(short, TransportError::Unreachable { .. }),
         "nothing was sent before the handshake: {short}"
     );
-    // ... and within that of the keep-alive or the handshake where it is long.
+    // A call with a long timeout fails at the keep-alive or handshake timeout.
     let started = Instant::now();
     let long = ask(&*transport, store(2), "echo", PATIENT).await.unwrap_err();
     assert!(matches!(long, TransportError::Unreachable { .. }), "{long}");
@@ -196,7 +196,7 @@ async fn a_store_that_hangs_up_is_not_dialled_without_rest() {
         calls += 1;
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    // 20 ms doubling to 500 ms: some seven in that time, if every rest takes the lower half of its range ten.
+    // Backoff doubles from 20 ms to 500 ms: about seven dials in this time, or ten with minimal jitter.
     let dialled = dialled.load(Ordering::Relaxed);
     assert!(
         (2..=20).contains(&dialled) && calls > 2 * dialled,
@@ -215,7 +215,7 @@ async fn after_a_shutdown_no_task_is_left_and_calls_fail() {
             text(transport.call(store(2), lane, RegionId(1), request("echo"), PATIENT).await)
                 .unwrap();
         }
-        // One that dials for ever, too.
+        // Include a lane that can never connect.
         let _ = ask(&*transport, store(3), "echo", PATIENT).await;
         let outstanding =
             transport.call(store(2), Lane::Control, RegionId(1), request("never"), PATIENT);

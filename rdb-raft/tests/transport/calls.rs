@@ -19,7 +19,7 @@ async fn requests_of_a_lane_arrive_in_the_order_of_their_calls() {
             transport.call(store(2), Lane::Append, RegionId(1), request(command.clone()), PATIENT)
         })
         .collect();
-    // Awaited last to first: the order is that of the calls, not of the polling.
+    // Await in reverse, to show that the order depends on the calls and not on polling.
     let mut answers = join_all(calls.into_iter().rev()).await;
     answers.reverse();
     let answers: Vec<String> = answers.into_iter().map(|answer| text(answer).unwrap()).collect();
@@ -62,7 +62,7 @@ async fn a_call_that_is_not_answered_ends_at_its_timeout() {
     assert!(started.elapsed() >= Duration::from_millis(200));
     assert!(started.elapsed() < Duration::from_secs(5));
 
-    // Its answer comes after the timeout, and must not be taken for that of another call.
+    // This response arrives after the timeout, and must not be matched to another call.
     let late =
         ask(&*transport, store(2), "sleep 300 late", Duration::from_millis(100)).await.unwrap_err();
     assert!(matches!(late, TransportError::NoAnswer { .. }), "{late}");
@@ -90,7 +90,7 @@ async fn dropping_a_call_gives_up_the_answer_and_not_the_request() {
     drop(transport.call(store(2), Lane::Control, RegionId(1), request("echo dropped"), PATIENT));
     ask(&*transport, store(2), "echo", PATIENT).await.unwrap();
     assert_eq!(server.seen(), ["echo dropped", "echo"]);
-    // Nor does a dropped call keep its place: more of them than there are places, one after another.
+    // A dropped call frees its slot, so more than `max_in_flight` of them are accepted in turn.
     for n in 0..12 {
         let call = ask(&*transport, store(2), "never", PATIENT);
         assert!(
@@ -132,7 +132,7 @@ async fn a_message_at_the_limit_passes_and_one_over_it_is_refused_in_words() {
         transport.call(store(2), Lane::Bulk, RegionId(1), request(vec![b'x'; bytes]), PATIENT)
     };
 
-    // The frame's own fields take a few bytes: id and timeout are not counted, region and lengths are.
+    // The frame's region and length fields count toward the limit. Its id and timeout do not.
     let largest = (1..40).map(|fields| options.max_message_bytes - fields).find(|&bytes| {
         let body = rdb_proto::raft::PeerRequest {
             region_id: 1,
@@ -142,7 +142,7 @@ async fn a_message_at_the_limit_passes_and_one_over_it_is_refused_in_words() {
         prost::Message::encoded_len(&body) <= options.max_message_bytes
     });
     let largest = largest.unwrap();
-    // It is echoed: the answer is at its limit, too, or just over it because of its id.
+    // The request is echoed, so the response is at the limit too, or just over it because of its id.
     match call(largest - 16).await.unwrap() {
         rdb_proto::raft::peer_response::Body::Propose(reply) => {
             assert_eq!(reply.outcome.len(), largest - 16)
@@ -173,7 +173,7 @@ async fn a_message_at_the_limit_passes_and_one_over_it_is_refused_in_words() {
         Err(TransportError::Refused(error)) => assert!(error.message.contains("answer"), "{error}"),
         other => panic!("{other:?}"),
     }
-    // One stream all the while: nothing broke it, so nothing was Unreachable.
+    // The stream never broke, so the next call succeeds.
     call(10).await.unwrap();
 }
 

@@ -10,10 +10,10 @@ use rdb_types::{RegionId, StoreId};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Long enough that an answer of a working link is there, short enough to wait for.
+/// A timeout that suffices on a healthy link, and is short enough to wait out.
 const SHORT: Duration = Duration::from_millis(150);
 
-/// Everybody's inner transport: one handler that stands for all stores.
+/// The inner transport of every store. One handler serves them all.
 struct InPlace(Arc<Scripted>);
 
 impl Transport for InPlace {
@@ -119,7 +119,7 @@ async fn isolation_cuts_one_store_off_from_all() {
 #[tokio::test]
 async fn what_is_on_its_way_when_the_link_is_cut_is_dropped() {
     let net = Net::new(1);
-    // An answer that is still being made.
+    // Partition while the response is being computed.
     let call = tokio::spawn(net.call(1, 2, "sleep 200", Duration::from_secs(1)));
     while net.seen() == 0 {
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -128,7 +128,7 @@ async fn what_is_on_its_way_when_the_link_is_cut_is_dropped() {
     let error = call.await.unwrap().unwrap_err();
     assert!(matches!(error, TransportError::NoAnswer { .. }), "{error}");
 
-    // A request that is delayed.
+    // Partition while the request is delayed.
     net.faults.heal();
     net.faults.delay(Duration::from_millis(300)..=Duration::from_millis(300));
     let call = net.call(1, 2, "echo", Duration::from_secs(1));
@@ -144,7 +144,7 @@ async fn delay_takes_its_time_and_keeps_the_order() {
     net.faults.delay(Duration::from_millis(1)..=Duration::from_millis(80));
     let commands: Vec<String> = (0..200).map(|n| format!("echo {n}")).collect();
     let calls: Vec<_> = commands.iter().map(|command| net.call(1, 2, command, PATIENT)).collect();
-    // The delay is taken off while later requests are already sent without one: they must not overtake.
+    // A request sent after the delay is removed must not overtake the delayed ones.
     net.faults.delay(Duration::ZERO..=Duration::ZERO);
     let last = net.call(1, 2, "echo last", PATIENT);
     for (answer, command) in join_all(calls).await.into_iter().zip(&commands) {
@@ -163,7 +163,7 @@ async fn delay_takes_its_time_and_keeps_the_order() {
         "there and back: {:?}",
         started.elapsed()
     );
-    // Longer than the caller waits: the timeout rules.
+    // The timeout applies even if the delay is longer.
     let started = Instant::now();
     net.faults.delay(PATIENT..=PATIENT);
     net.call(1, 2, "echo", SHORT).await.unwrap_err();

@@ -17,13 +17,13 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
-/// For calls that are expected to be answered: far beyond what a busy machine needs.
+/// The timeout of calls that should succeed. It is generous even for a busy machine.
 pub(crate) const PATIENT: Duration = Duration::from_secs(30);
 
-/// The id of a caller that is told who answers, and is not served.
+/// The id of a caller that receives the handshake reply but is not served.
 pub(crate) const PARTED: u32 = 1000;
 
-/// What a [`Server`] accepts.
+/// The client connection limit of a [`Server`].
 pub(crate) const MAX_CONNECTIONS: usize = 16;
 
 pub(crate) fn store(id: u64) -> StoreId {
@@ -56,7 +56,7 @@ pub(crate) async fn ask(
     text(transport.call(to, Lane::Control, RegionId(1), request(command.to_owned()), timeout).await)
 }
 
-/// Calls again and again until an answer comes.
+/// Retries a call until it succeeds.
 pub(crate) async fn ask_until_answered(
     transport: &dyn Transport,
     to: StoreId,
@@ -71,7 +71,7 @@ pub(crate) async fn ask_until_answered(
     panic!("store {to} never answered");
 }
 
-/// Follows the commands that requests carry, and notes them.
+/// A handler that records and executes each request's command.
 #[derive(Default)]
 pub(crate) struct Scripted {
     pub(crate) seen: Mutex<Vec<Bytes>>,
@@ -116,7 +116,7 @@ impl PeerHandler for Scripted {
     }
 }
 
-/// Identities without clusters: a store refuses whoever dialled somebody else.
+/// A handshake that checks only store ids.
 pub(crate) struct Identity {
     pub(crate) me: StoreId,
     pub(crate) addresses: Mutex<BTreeMap<StoreId, String>>,
@@ -156,7 +156,6 @@ impl Handshake for Identity {
         }
         Ok(Greeting {
             reply: HelloReply { me: self.member(), ..HelloReply::default() },
-            // An id far out is that of a store which is only told who is here.
             served: hello.from.as_ref().map_or(0, |from| from.store_id) != PARTED,
         })
     }
@@ -173,7 +172,7 @@ impl Handshake for Identity {
     }
 }
 
-/// The receiving half of a store, on a runtime of its own so that it can die in an instant.
+/// The server side of a store. It has its own runtime so that it can be killed instantly.
 pub(crate) struct Server {
     pub(crate) address: String,
     pub(crate) handler: Arc<Scripted>,
@@ -213,7 +212,7 @@ impl Server {
         Server { address, handler, runtime: Some(runtime) }
     }
 
-    /// Dies as a killed process does: its sockets are closed, nothing is said.
+    /// Closes all sockets without a graceful shutdown, like a killed process.
     pub(crate) fn kill(mut self) {
         self.stop();
     }
@@ -235,8 +234,8 @@ impl Drop for Server {
     }
 }
 
-/// Binds an address that a server had before. Its port is one of those that any connection of this machine may take
-/// meanwhile, for as long as that lasts.
+/// Binds an address, retrying while it is in use. A restarted server's port is ephemeral, so any connection on this
+/// machine may hold it for a while.
 async fn bind(address: &str) -> TcpListener {
     let bound = async {
         loop {
@@ -253,7 +252,7 @@ async fn bind(address: &str) -> TcpListener {
     bound.unwrap_or_else(|_| panic!("{address} stays in use"))
 }
 
-/// Store 1's transport, which knows store 2 by this address.
+/// Store 1's transport, with store 2 at `address`.
 pub(crate) fn dialler(address: &str) -> Arc<GrpcTransport> {
     dialler_with(address, GrpcOptions::default())
 }

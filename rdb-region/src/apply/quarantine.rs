@@ -17,7 +17,7 @@ use rdb_types::{NamespaceId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Applier<'_> {
-    /// Lists writes that a store has set aside. Told twice, they are listed once.
+    /// Adds writes that a store has quarantined to the list. Duplicate reports are ignored.
     pub(super) fn set_aside(&mut self, told: &raft::SetAside) -> Result<Answer, StorageError> {
         let (region, namespace) = (self.state.id(), NamespaceId(told.namespace_id));
         let Some(state) = self.state.namespaces.get_mut(&namespace) else {
@@ -39,7 +39,7 @@ impl Applier<'_> {
         let whole = own::all_set_aside(region, namespace);
         let mut stored = self.view.scan(Family::Conflicts, &whole, false).peekable();
         let mut gone = None;
-        // The oldest go, whether they are there or only come.
+        // Evict the oldest rows, whether stored or new.
         while list.bytes > bound_bytes {
             let is_new = match (stored.peek(), new.first_key_value()) {
                 (Some(Ok((there, _))), Some((comes, _))) => comes < there,
@@ -66,8 +66,8 @@ impl Applier<'_> {
         Ok(done())
     }
 
-    /// Takes writes out of the list that were restored; and out of what this replica found in eventual times, while
-    /// that is the log's.
+    /// Removes restored writes from the list. While the namespace is strong, also removes them from this replica's
+    /// conflict log.
     pub(super) fn remove_set_aside(
         &mut self,
         remove: &raft::RemoveSetAside,
@@ -86,7 +86,7 @@ impl Applier<'_> {
                 list.bytes = list.bytes.saturating_sub(row.len() as u64);
                 self.batch.delete(Family::Conflicts, at);
             }
-            // The store that holds it may not have told it yet.
+            // The store that holds the write may not have reported it yet.
             let untold = own::untold(region, namespace, Timestamp(*stamp), key);
             self.batch.delete(Family::Conflicts, untold);
         }
@@ -99,7 +99,7 @@ impl Applier<'_> {
         Ok(done())
     }
 
-    /// Takes a row out of what this replica found in eventual times, if it is there.
+    /// Removes a row from this replica's conflict log, if present.
     fn remove_conflict(
         &mut self,
         namespace: NamespaceId,

@@ -94,7 +94,7 @@ impl Applier<'_> {
             return Ok(refuse(error.outcome(Outcome::NotApplied)));
         }
         if cleared_through.is_none() {
-            // Every watch position from before now lies behind a change that no history holds.
+            // Invalidate earlier watch positions by recording a change that no history contains.
             state.changed = Some((index, 1));
             self.state.revision = begin.min_revision.max(self.state.revision + 1);
         }

@@ -25,11 +25,11 @@ use rdb_types::{
     Digest, Epoch, GlobalKey, Mode, NamespaceId, Skipped, StoreId, Timestamp, VersionVector,
 };
 
-/// Dead rows that one batch removes at most.
+/// The most dead rows that one batch removes.
 const SWEPT_PER_BATCH: usize = 256;
-/// And bytes of their values, at most one more: whoever writes waits for them to be read.
+/// The most value bytes that one batch sweeps, because writers wait for the reads. The last record may exceed it.
 const SWEPT_BYTES: usize = 4 << 20;
-/// Removals that are noted of a namespace at most, until its next seal: a few dozen bytes and a key each.
+/// The most removals recorded per namespace until its next seal. Each takes a key and a few dozen bytes.
 const REMOVALS_NOTED: u64 = 1 << 18;
 
 impl Applier<'_> {
@@ -77,7 +77,7 @@ impl Applier<'_> {
         done()
     }
 
-    /// Hands a namespace's records to the replica's own writer: all replicas start from the same.
+    /// Transfers a namespace's records to the local eventual writer. All replicas start from the same state.
     fn open(&mut self, namespace: NamespaceId) -> Result<(), StorageError> {
         let last_stamp = self.state.last_stamp;
         let own = self.own_of(namespace)?.clone();
@@ -106,7 +106,7 @@ impl Applier<'_> {
         Ok(())
     }
 
-    /// Takes a namespace's records over from the replica's own writer, which holds just what the seal says.
+    /// Takes a namespace's records over from the local eventual writer, which holds exactly the sealed writes.
     fn seal(&mut self, namespace: NamespaceId, seal: &raft::Seal) -> Result<(), StorageError> {
         let (region, me, members) = (self.state.id(), self.me, self.state.members());
         let own = self.own_of(namespace)?.clone();
@@ -114,9 +114,9 @@ impl Applier<'_> {
             return Ok(());
         };
         (state.keys, state.bytes) = (own.keys, own.bytes);
-        // Whoever was left out may come back with writes that are set aside.
+        // A store left out of the seal may return with writes to quarantine, so removals must be recorded.
         let is_asked_for = seal.participants.len() < members.all.len() || state.set_aside.rows > 0;
-        // The tombstones that still stand are noted when they are swept. Others, which are gone, raised the floor.
+        // Remaining tombstones are recorded when swept. Any already garbage-collected have raised the GC watermark.
         let before = state.fences.iter().rev().nth(1);
         let is_known = before.map_or(&VersionVector::new(), |fence| &fence.vector) == &own.floor;
         if !(is_asked_for && is_known) {
@@ -139,13 +139,13 @@ impl Applier<'_> {
             keys: 0,
             bytes: 0,
             partial: VersionVector::new(),
-            // A number that was given out is never given out again.
+            // Sequence numbers are never reused.
             sequence_bound: own.sequence_bound.max(own.vector.get(me)),
             log_bytes: 0,
             skipped: Skipped::default(),
             ..own
         };
-        // The region's time goes on beyond all that is in the namespace, and beyond all that was buried.
+        // Advance the region's time past every timestamp in the namespace and past the expiry cutoff.
         let last = self.state.last_stamp.max(Timestamp(seal.last_stamp));
         self.state.last_stamp = last.at_unix_ms_or_later(seal.expiry_cut_ms);
         let logs = own::all_entries(region, namespace);
@@ -157,7 +157,7 @@ impl Applier<'_> {
         Ok(())
     }
 
-    /// This replica's own row of a namespace that the log owns.
+    /// This replica's local state of a namespace that the log owns.
     pub(super) fn own_of(
         &mut self,
         namespace: NamespaceId,
@@ -172,8 +172,7 @@ impl Applier<'_> {
         }
     }
 
-    /// Notes when a record went, with nothing left in its place: a write that was set aside before must not
-    /// bring it back unasked.
+    /// Records when a key was removed, so that restoring an older quarantined write does not silently resurrect it.
     pub(super) fn note_removal(&mut self, global: &GlobalKey, at: (Epoch, Timestamp)) {
         let region = self.state.id();
         let Some(state) = self.state.namespaces.get_mut(&global.namespace()) else {
@@ -189,8 +188,8 @@ impl Applier<'_> {
         }
     }
 
-    /// Removes dead records of the last eventual time, some at a time. Nobody sees them: a namespace that is
-    /// strong counts them as absent.
+    /// Removes a bounded number of dead records from the last eventual period. A strong namespace already treats them
+    /// as absent.
     pub(super) fn sweep(&mut self) -> Result<(), StorageError> {
         let (region, mut room) = (self.state.id(), SWEPT_PER_BATCH);
         let unswept: Vec<NamespaceId> = self.state.unswept.iter().copied().collect();
@@ -221,7 +220,7 @@ impl Applier<'_> {
         Ok(())
     }
 
-    /// Answers how many bytes were read for it.
+    /// Sweeps one dead record, and returns the number of bytes read.
     fn sweep_one(&mut self, row: Bytes, global: Bytes) -> Result<usize, StorageError> {
         let region = self.state.id();
         let global = GlobalKey::from_bytes(global).ok_or_else(|| {
@@ -230,7 +229,7 @@ impl Applier<'_> {
         let standing = self.standing(&global)?;
         let bytes = standing.as_ref().map_or(0, |record| record.value.len());
         let state = self.state.namespaces.get(&global.namespace());
-        // Another record may stand under the key by now.
+        // The key may have been rewritten since.
         if let (Some(record), Some(state)) = (standing, state)
             && !state.counts(&record)
         {

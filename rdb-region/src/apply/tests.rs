@@ -8,7 +8,7 @@ use rdb_types::{Digest, Epoch, Mode, StoreId};
 const RETENTION_MS: u64 = 60_000;
 const T0: u64 = rdb_types::stamp::EPOCH_UNIX_MS + 1_000_000;
 
-/// As the next entry of the log.
+/// Applies `command` as the next log entry.
 fn entry(applier: &mut Applier<'_>, command: &raft::Command) -> CommandOutcome {
     let index = applier.state.applied.map_or(0, |id| id.index) + 1;
     applier.applied(rdb_raft::log_id(1, index), None);
@@ -73,7 +73,7 @@ impl Region {
             .filter(|record| !record.is_expired(self.state.last_stamp))
     }
 
-    /// Counts and digest, computed afresh from the rows.
+    /// Recomputes the counts and digest from the rows.
     fn recount(&self) -> (u64, u64, Digest) {
         let (mut keys, mut bytes, mut digest) = (0, 0, Digest::default());
         let range = KeyRange { start: GlobalKey::namespace_start(NamespaceId::DEFAULT), end: None };
@@ -185,7 +185,7 @@ fn a_repeated_request_id_is_answered_once_and_the_same() {
     let first = region.write(0, swap.clone()).unwrap();
     let again = region.write(1, swap).unwrap();
     assert_eq!(again, Applied { replayed: true, ..first });
-    // In one batch, too.
+    // The same holds within one batch.
     let twice = with_id(put(b"j", b"1"), b"id-2");
     let results = region.writes(2, vec![twice.clone(), twice]);
     assert_eq!(results[0].as_ref().unwrap().version, results[1].as_ref().unwrap().version);
@@ -209,7 +209,7 @@ fn an_id_is_remembered_for_its_retention_and_then_refused_if_its_age_shows() {
     region.write(1, put(b"k", b"2")).unwrap();
     let within = RETENTION_MS - 1;
     assert!(region.write(within, old.clone()).unwrap().replayed);
-    // Generations turn over; the first is gone for good after the second turn.
+    // Generations rotate, and the second rotation drops the first.
     for turn in 1..=3 {
         region.write(turn * (RETENTION_MS + 1), put(b"other", b"x")).unwrap();
     }
@@ -220,13 +220,13 @@ fn an_id_is_remembered_for_its_retention_and_then_refused_if_its_age_shows() {
     assert_eq!(rows, 0);
 }
 
-/// Regression: the last of many writes that changed nothing found a key expired that was there for the next read.
+/// Regression: the last of many no-op writes saw a key as expired that the next read still returned.
 #[test]
 fn what_a_write_finds_expired_stays_so() {
     let mut region = Region::new();
     let short = WriteOp { ttl_ms: 10, ..op(Kind::Put, b"short", b"v") };
     let version = region.write(0, short).unwrap().version;
-    // Each has a stamp of its own, and 4096 of them make a millisecond.
+    // Each write takes a timestamp, and 4096 timestamps span a millisecond.
     let losing = WriteOp { expected_version: 7, ..op(Kind::CasPut, b"short", b"w") };
     let answers = region.writes(9, vec![losing; 2 * 4096]);
     assert!(answers.into_iter().all(|answer| answer.unwrap().version == version));
@@ -317,8 +317,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    /// However entries are cut into batches, rows, answers and digests come out the same; and counts and
-    /// digest always equal what the rows say.
+    /// Rows, responses and digests do not depend on how entries are batched. Counts and digest always match the rows.
     #[test]
     fn batching_changes_nothing_and_digests_tell_the_truth(
         steps in prop::collection::vec(step(), 1..60), cuts in prop::collection::vec(1usize..8, 60),
