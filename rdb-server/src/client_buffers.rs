@@ -30,7 +30,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-/// The least budget: it holds the largest Redis reply.
+/// The minimum budget, which holds the largest Redis reply.
 const MIN_BUDGET_BYTES: u64 = 64 << 20;
 const MAX_BUDGET_BYTES: u64 = 256 << 20;
 /// A response up to this size is always admitted, and a connection that holds no more is never closed.
@@ -39,7 +39,7 @@ pub(crate) const SMALL_BYTES: usize = 16 << 10;
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The shortest time between two searches for stalled connections. A search visits every account.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
-/// The same at twice the budget, where memory grows until the next search.
+/// The search interval at twice the budget, where memory grows until the next search.
 const URGENT_SEARCH_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a response that waits for the budget tries again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -148,7 +148,7 @@ impl ClientBuffers {
     }
 }
 
-/// What the store buffers for one connection.
+/// The memory that the store buffers for one connection.
 #[derive(Debug)]
 pub(crate) struct Account {
     buffers: Arc<ClientBuffers>,
@@ -223,9 +223,9 @@ impl Charge {
         self.bytes
     }
 
-    /// Grows to `bytes` if the budget has room for them.
+    /// Grows to `bytes` if they fit in the budget.
     ///
-    /// Half of the budget is room for any size, so the total stays below one and a half budgets.
+    /// Any size fits while half of the budget is free, so the total stays below one and a half budgets.
     pub(crate) fn reserve(&mut self, bytes: usize) -> Result<(), Error> {
         let bytes = bytes.min(self.account.buffers.budget);
         if bytes <= self.bytes {
@@ -242,7 +242,7 @@ impl Charge {
         Ok(())
     }
 
-    /// Like [`Charge::reserve`], but waits for room until `deadline`.
+    /// Like [`Charge::reserve`], but waits for free budget until `deadline`.
     pub(crate) async fn reserve_by(
         &mut self,
         bytes: usize,
@@ -336,7 +336,7 @@ mod tests {
         let _more = busy.charge(13 * MIB);
         assert_eq!(closed(), [true, false, false]);
 
-        // It holds a lot all the time, but keeps reading.
+        // This connection always holds a lot, but keeps reading.
         for _ in 0..10 {
             advance(STALL_TIMEOUT / 5).await;
             drop(busy.charge(4 * MIB));

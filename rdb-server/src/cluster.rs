@@ -64,16 +64,16 @@ pub struct Cluster {
     state: Mutex<State>,
     /// Shared with `state`, so that requests can check it without the lock.
     outdated: Arc<OnceLock<Error>>,
-    /// Tells the joining task that its next step may be another one.
+    /// Wakes the joining task when its next step may have changed.
     changed: Notify,
-    /// Tells whoever runs the store that its disk is outdated.
+    /// Wakes the store's owner when the disk may have become outdated.
     ended: Notify,
     persist: Persist,
 }
 
 /// Something learned from another store that must survive a restart.
 pub enum Learned {
-    /// The latest start of that store.
+    /// The latest incarnation of that store.
     Start(u32, Start),
     /// A newer roster.
     Roster(Roster),
@@ -96,59 +96,60 @@ pub struct Configured {
 /// The membership state loaded from disk.
 #[derive(Default)]
 pub struct StoredMembership {
-    /// What its cluster started from.
+    /// The cluster's bootstrap config.
     pub plan: Option<ClusterPlan>,
-    /// The members, if they were ever recorded apart from the plan.
+    /// The members, if they were ever recorded separately from the bootstrap config.
     pub roster: Option<Roster>,
-    /// The planner's disk that it has promised itself to.
+    /// The coordinator's disk to which this store has promised itself.
     pub promised: Option<Member>,
-    /// The starts of the disk, this one included.
+    /// This disk's incarnations, including the current one.
     pub starts: Starts,
-    /// The last start that it has seen of each other store.
+    /// The last incarnation seen of each other store.
     pub seen: BTreeMap<u32, Start>,
 }
 
 struct State {
-    /// Says only what is on disk.
+    /// This store's handshake data. It contains only persisted state.
     card: HandshakeInfo,
-    /// The last start of each other store; on disk, or on its way there before anything that comes of it.
+    /// The last incarnation seen of each other store. Each is persisted, or queued ahead of any write that depends on
+    /// it.
     seen: BTreeMap<u32, Start>,
     addresses: Addresses,
-    /// Whether it is to join an existing cluster instead of bootstrapping one, and why it has not yet.
+    /// Set if this store joins an existing cluster instead of bootstrapping one: the reason why it has not joined yet.
     joining: Option<String>,
-    /// Whether another store has accepted this one as a member since the start.
+    /// Whether another store has accepted this one as a member since startup.
     admitted: bool,
     /// Why this store must stop: it was removed, its disk is an older copy, or it formed a second cluster.
     outdated: Arc<OnceLock<Error>>,
     /// If it formed a second cluster, the id of the first.
     claimed_by: Option<String>,
     foreign: ForeignClusters,
-    /// The planner's disk, as it answered; a promise to it is not on disk yet.
+    /// The coordinator's disk, from its handshake. The promise to it is not persisted yet.
     wanted: Option<Member>,
-    /// A plan that another store sent and that is not on disk here yet.
+    /// A bootstrap config received from another store, not yet persisted here.
     offered: Option<(ClusterPlan, Option<Roster>)>,
     fatal: Option<Error>,
     /// Stores without a cluster that agreed with this one when they were last dialled.
     agreed: BTreeMap<u32, Member>,
 }
 
-/// What start-up has to do next.
+/// The next action during startup.
 #[derive(Debug)]
 pub enum Step {
-    /// Ask the other stores.
+    /// Dial the other stores.
     Ask {
         /// Stores that have not agreed yet.
         missing: Vec<u32>,
-        /// The smallest id of the list.
+        /// The coordinator: the smallest id in the peer list.
         planner: u32,
     },
-    /// Write to disk that this store has promised itself to this disk of the planner.
+    /// Persist a promise to this disk of the coordinator.
     Promise(Member),
-    /// All agree: draw up the plan with these members.
+    /// All stores agree: create the bootstrap config with these members.
     Plan(Vec<Member>),
     /// Ask to be added to the cluster at the `--join` addresses. The text says why that has not succeeded yet.
     Join(String),
-    /// Write this plan and roster to disk.
+    /// Persist this bootstrap config and roster.
     Adopt(ClusterPlan, Option<Roster>),
     /// This store belongs to a cluster.
     Run(ClusterPlan),
@@ -211,15 +212,15 @@ impl State {
         }
     }
 
-    /// What this store says of itself to another.
+    /// The handshake data that this store sends to `other`.
     fn card_for(&self, other: u32) -> HandshakeInfo {
         HandshakeInfo { seen: self.seen.get(&other).copied(), ..self.card.clone() }
     }
 
-    /// Takes in what a meeting came to. `Ok`: whether they may talk. The flag: whether the next step may
-    /// be another one.
+    /// Applies a handshake's verdict. Returns whether requests may be exchanged, and whether the next step may have
+    /// changed.
     fn take(&mut self, them: &Member, verdict: Verdict, end: End) -> (Result<bool, Error>, bool) {
-        // Who listens at a listed address now counts, and not who did before.
+        // Only the store that currently listens at a listed address counts.
         let counted = match end {
             End::Caller => self.agreed.remove(&them.store_id),
             End::Called => None,
@@ -274,7 +275,7 @@ impl State {
 }
 
 impl Cluster {
-    /// With what is on disk and what is configured.
+    /// Creates the membership from the stored state and the configuration.
     pub fn new(
         me: Member,
         configured: Configured,
@@ -333,12 +334,12 @@ impl Cluster {
         }))
     }
 
-    /// What the cluster started from, once this store belongs to one.
+    /// The bootstrap config, once this store belongs to a cluster.
     pub fn plan(&self) -> Option<ClusterPlan> {
         self.state.lock().card.plan.clone()
     }
 
-    /// The members, as a region's first membership.
+    /// The initial members, in the form of a region's first Raft membership.
     pub fn nodes(plan: &ClusterPlan) -> BTreeMap<u64, StoreNode> {
         plan.members
             .iter()
@@ -367,19 +368,19 @@ impl Cluster {
             .collect()
     }
 
-    /// The promise is on disk: from now on this store says so.
+    /// Records that the promise is persisted. Handshakes announce it from now on.
     pub fn promised(&self, to: Member) {
         self.state.lock().card.promised = Some(to);
         self.changed.notify_one();
     }
 
-    /// The plan is on disk: from now on this store belongs to the cluster.
+    /// Records that the bootstrap config is persisted. This store belongs to the cluster from now on.
     pub fn joined(&self, plan: ClusterPlan, roster: Option<Roster>) {
         self.state.lock().set_plan(plan, roster);
         self.changed.notify_one();
     }
 
-    /// Makes a store without a cluster join one instead of bootstrapping. `why`: what it is waiting for.
+    /// Makes a store without a cluster join one instead of bootstrapping. `why` describes what it is waiting for.
     pub fn wait_to_join(&self, why: String) {
         let mut state = self.state.lock();
         state.joining = Some(why);
@@ -421,7 +422,7 @@ impl Cluster {
         }
     }
 
-    /// The members that have told this store a new address, which the roster lacks until there is a quorum.
+    /// The members that have reported a new address to this store. The roster lacks it until there is a quorum.
     pub fn moved(&self) -> Vec<Member> {
         let state = self.state.lock();
         state.addresses.moved(state.card.members())
@@ -446,21 +447,21 @@ impl Cluster {
         state.admitted && removed.any(|it| it.drained && it.store_id == u32::from(self.me.get()))
     }
 
-    /// What start-up has to do next.
+    /// Returns the next action during startup.
     ///
     /// # Errors
-    /// A store that is in a cluster says that this one has no place in it.
+    /// A member of a cluster reports that this store does not belong to it.
     pub fn next_step(&self) -> Result<Step, Error> {
         self.state.lock().next_step()
     }
 
-    /// Resolves when [`Cluster::next_step`] may answer something else than when it was last asked. For
-    /// one task at a time.
+    /// Resolves when the result of [`Cluster::next_step`] may have changed since the last call. Supports one waiting
+    /// task.
     pub async fn changed(&self) {
         self.changed.notified().await;
     }
 
-    /// Why this store may never go on with its disk, if another one has found out.
+    /// The reason why this disk must never be used again, if another store has reported one.
     pub fn outdated(&self) -> Option<Error> {
         self.outdated.get().cloned()
     }
@@ -470,14 +471,14 @@ impl Cluster {
         self.state.lock().claimed_by.clone()
     }
 
-    /// Fails from the handshake that stops this store, however long its shutdown takes.
+    /// Fails as soon as a handshake stops this store, however long its shutdown takes.
     pub(crate) fn check_serving(&self) -> Result<(), Error> {
         self.outdated.get().map_or(Ok(()), |why| {
             Err(Error::new(Reason::NotReady, why.message.clone()).outcome(Outcome::NotApplied))
         })
     }
 
-    /// Resolves once [`Cluster::outdated`] says why. For one task at a time.
+    /// Resolves once [`Cluster::outdated`] has a reason. Supports one waiting task.
     pub async fn ended(&self) -> Error {
         loop {
             if let Some(error) = self.outdated() {
@@ -487,7 +488,7 @@ impl Cluster {
         }
     }
 
-    /// `Ok`: whether they may talk.
+    /// Processes a handshake, and returns whether requests may be exchanged.
     fn meet(&self, them: &HandshakeInfo, end: End) -> Result<bool, Error> {
         let mut state = self.state.lock();
         let me = state.card_for(them.member.store_id);
@@ -495,8 +496,8 @@ impl Cluster {
         if let (Verdict::Member, Some(start)) = (&verdict, incarnations::latest(&them.starts))
             && me.seen.is_none_or(|seen| seen.count < start.count)
         {
-            // Under the lock, so that the disk hears of starts in their order; and before the other is
-            // served: what comes of that is written behind it.
+            // Queue the write under the lock, so that incarnations are persisted in order. Queue it before serving the
+            // other store, so that the resulting writes follow it.
             state.seen.insert(them.member.store_id, start);
             (self.persist)(Learned::Start(them.member.store_id, start));
         }

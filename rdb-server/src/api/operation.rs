@@ -3,7 +3,7 @@
 use rdb_types::Level::{Admin, Read, Write};
 use rdb_types::{Keys, Level, NamespaceName};
 
-/// What a caller needs for an operation.
+/// The authorization that an operation requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Need {
     Nothing,

@@ -13,10 +13,11 @@ use rdb_types::{Mode, RegionId, Skipped, StoreId, VersionVector};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// What every store said of itself, or why it did not.
+/// Each store's status, or the error from requesting it.
 pub(super) type Statuses = BTreeMap<StoreId, Result<StoreStatus, String>>;
 
-/// The replication of a namespace, region by region. `contact_age`: how long ago a store was heard of.
+/// Builds a namespace's replication status for each region. `contact_age` returns the time since the last contact with
+/// a store.
 pub(super) fn of(
     row: &NamespaceRow,
     regions: &[RegionDescriptor],
@@ -30,14 +31,14 @@ pub(super) fn of(
         .collect()
 }
 
-/// A region as its replicas report it.
+/// The replicas' reports of one region.
 struct Region<'s> {
     id: u64,
     mode: i32,
     reports: BTreeMap<StoreId, &'s RegionReport>,
-    /// Of the namespace; a replica that has not heard of it yet is missing.
+    /// Each replica's report of the namespace, if it has installed the namespace.
     namespaces: BTreeMap<StoreId, &'s NamespaceReport>,
-    /// All that any replica has applied, and what of it is no write.
+    /// The union of the replicas' vectors, and the sequence numbers in it that are not writes.
     known: (VersionVector, Skipped),
     commit_index: u64,
 }
@@ -75,7 +76,7 @@ impl<'s> Region<'s> {
         statuses: &Statuses,
         contact_age: &impl Fn(StoreId) -> Option<Duration>,
     ) -> RegionStatus {
-        // Of those who know a leader, the newest term knows best.
+        // Trust the report with the highest term among those that name a leader.
         let leading = self.reports.values().filter(|report| report.leader != 0);
         RegionStatus {
             region_id: self.id,
@@ -93,7 +94,7 @@ impl<'s> Region<'s> {
         let report = self.reports.get(&store);
         let namespace = self.namespaces.get(&store).copied();
         let own = namespace.and_then(|namespace| vector(&namespace.vector)).unwrap_or_default();
-        // As the other replicas see this one.
+        // This replica's lag as the other replicas report it.
         let seen = self
             .namespaces
             .values()
@@ -112,7 +113,7 @@ impl<'s> Region<'s> {
                 let (known, skipped) = &self.known;
                 skipped.writes(&own, known)
             }
-            // A replica loses nothing, so who knows of more that it has knows better.
+            // A replica never loses writes, so the smallest reported lag is the most accurate.
             (None, true) => seen.clone().map(|lag| lag.writes).min().unwrap_or(0),
             (None, false) => seen.clone().map(|lag| lag.writes).max().unwrap_or(0),
         };
@@ -203,7 +204,7 @@ mod tests {
     #[test]
     fn each_replica_is_measured_against_all_that_any_of_them_has() {
         let statuses: Statuses = [
-            // Both sides of a cut wrote; the third store does not answer.
+            // Both sides of a partition wrote. The third store does not respond.
             (store(1), says(eventual(&[(1, 10), (2, 3)], &[(2, 1, 5, 1), (3, 9, 700, 80)]), 4, 4)),
             (store(2), says(eventual(&[(1, 7), (2, 4)], &[(1, 1, 8, 2), (3, 5, 900, 60)]), 4, 4)),
             (store(3), Err("gone".to_owned())),

@@ -11,32 +11,32 @@ use rdb_runtime::error::Error;
 use rdb_types::Reason;
 use std::collections::BTreeSet;
 
-/// What a store reports about itself in a handshake.
+/// The data that a store reports about itself in a handshake.
 #[derive(Clone, Debug, Default)]
 pub struct HandshakeInfo {
     /// Wire version.
     pub wire_major: u32,
-    /// Id, disk, address.
+    /// The store's id, disk UUID and address.
     pub member: Member,
-    /// Ids of its `--peer` list, itself included.
+    /// The ids in the store's `--peer` list, including its own.
     pub peers: BTreeSet<u32>,
-    /// The one disk of the planner that may name this store's disk in a plan: what this store has
-    /// promised, durably. The planner's own is its own disk. `None`: nobody yet.
+    /// The store's durable promise: the only coordinator disk that may name this disk in a bootstrap config. The
+    /// coordinator names its own disk. `None` before any promise.
     pub promised: Option<Member>,
-    /// What its cluster started from. `None`: it belongs to no cluster yet.
+    /// The bootstrap config, or `None` if the store belongs to no cluster yet.
     pub plan: Option<ClusterPlan>,
-    /// The members that it knows. `None`: those of the plan.
+    /// The known members. If `None`, they are those of the bootstrap config.
     pub roster: Option<Roster>,
-    /// The starts of its data directory.
+    /// The incarnations of the store's data directory.
     pub starts: Starts,
-    /// The last start of the other one of the two that it has seen.
+    /// The last incarnation that this store has seen of the other one.
     pub seen: Option<Start>,
     /// The address at which a caller reached the other store. Otherwise empty.
     pub dialed: String,
 }
 
 impl HandshakeInfo {
-    /// The store of the list that draws up the plan: the one with the smallest id.
+    /// The bootstrap coordinator: the store with the smallest id in the peer list.
     pub fn planner(&self) -> Option<u32> {
         self.peers.first().copied()
     }
@@ -74,37 +74,37 @@ impl HandshakeInfo {
 /// This store's side of the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// It dialled: the other one is what listens at its listed address, of which there is one.
+    /// This store dialled, so the other is the one process that listens at its listed address.
     Caller,
-    /// It was dialled, from wherever.
+    /// This store was dialled, possibly from any address.
     Called,
 }
 
 /// The result of a handshake.
 #[derive(Debug)]
 pub enum Verdict {
-    /// Both belong to one cluster: they may talk.
+    /// Both belong to the same cluster, and may exchange requests.
     Member,
-    /// Nothing speaks against the other, but not both belong to a cluster yet.
+    /// The other store is acceptable, but at least one of the two has no cluster yet.
     Wait,
-    /// As `Wait`, and the other may be counted: it belongs to no cluster, lists the same peers, and has
-    /// promised itself to this store where this is the planner.
+    /// Like `Wait`, and the other store counts toward the bootstrap. It has no cluster, lists the same peers and, if
+    /// this store is the coordinator, has promised itself to it.
     Agree,
-    /// As `Agree`, and this store may promise itself to the other, which is the planner.
+    /// Like `Agree`, and this store may promise itself to the other, which is the coordinator.
     Promise(Member),
-    /// As `Wait`: this store joins the other's cluster.
+    /// Like `Wait`, and this store joins the other's cluster.
     Adopt(ClusterPlan, Option<Roster>),
-    /// The other has no place in this store's cluster. It is shown the plan, and ends by it.
+    /// The other store is not a member of this cluster. It receives the bootstrap config, which makes it stop.
     Stranger(Error),
     /// The other belongs to another cluster. A caller gets a reply, from which it may learn of a recovery.
     Foreign(Error),
     /// This store must stop: it has taken the place of a member of the cluster with this id.
     SecondCluster(Error, String),
-    /// They may not talk.
+    /// The stores must not exchange requests.
     Refuse(Error),
-    /// This store itself may not go on: the other's cluster does not know its disk.
+    /// This store must stop: the other's cluster does not know its disk.
     Fatal(Error),
-    /// This store itself may never go on with this disk, member or not: it was removed, or the disk is an older copy.
+    /// This store must never run with this disk again: it was removed, or the disk is an older copy.
     Outdated(Error),
 }
 
@@ -112,7 +112,7 @@ pub(super) fn refused(message: String) -> Error {
     Error::new(Reason::Refused, message)
 }
 
-/// What `me` makes of `them`.
+/// Decides how `me` treats `them`.
 pub fn judge(me: &HandshakeInfo, them: &HandshakeInfo, end: End) -> Verdict {
     let (mine, theirs) = (me.member.store_id, them.member.store_id);
     if me.wire_major != them.wire_major {
@@ -161,7 +161,7 @@ pub fn judge(me: &HandshakeInfo, them: &HandshakeInfo, end: End) -> Verdict {
     }
 }
 
-/// Whether the disks of the two are those that they saw of each other last. `None`: nothing speaks against it.
+/// Checks that each disk continues from the incarnation that the other store last saw. Returns `None` if both do.
 fn judge_disks(me: &HandshakeInfo, them: &HandshakeInfo) -> Option<Verdict> {
     if let Some(seen) = them.seen.filter(|seen| !goes_on(&me.starts, *seen)) {
         return Some(Verdict::Outdated(older_copy(me, seen, them)));
@@ -170,7 +170,7 @@ fn judge_disks(me: &HandshakeInfo, them: &HandshakeInfo) -> Option<Verdict> {
     Some(Verdict::Stranger(older_copy(them, seen, me)))
 }
 
-/// `of` has the wrong directory: `by` has seen another start of it.
+/// The error for `of`, whose directory lacks an incarnation that `by` has seen.
 fn older_copy(of: &HandshakeInfo, seen: Start, by: &HandshakeInfo) -> Error {
     let id = of.member.store_id;
     refused(format!(
@@ -179,7 +179,7 @@ fn older_copy(of: &HandshakeInfo, seen: Start, by: &HandshakeInfo) -> Error {
     ))
 }
 
-/// Two stores without a cluster.
+/// Decides the handshake between two stores without a cluster.
 fn judge_first_members(me: &HandshakeInfo, them: &HandshakeInfo, end: End) -> Verdict {
     let (mine, theirs) = (me.member.store_id, them.member.store_id);
     if me.peers != them.peers || !me.peers.contains(&theirs) {
@@ -208,9 +208,9 @@ fn same_disk(a: &Member, b: &Member) -> bool {
     a.store_id == b.store_id && a.store_uuid == b.store_uuid
 }
 
-/// The list is about to be begun with two data directories of the planner.
+/// The error for a bootstrap that involves two data directories of the coordinator.
 fn two_planners(me: &HandshakeInfo, mine: &Member, them: &HandshakeInfo, theirs: &Member) -> Error {
-    // The planner is bound to its own directory; the other one of the two has promised itself.
+    // The coordinator is bound to its own directory. The other store is bound by its promise.
     let (bound, to) = if me.is_planner() { (them, theirs) } else { (me, mine) };
     let other = if me.is_planner() { mine } else { theirs };
     refused(format!(
@@ -246,11 +246,11 @@ fn place_in(plan: &ClusterPlan, by: &HandshakeInfo, card: &HandshakeInfo) -> Res
     }
 }
 
-/// A store keeps its promise under every `--peer` list: it may begin, or wait for, only a cluster that is
-/// planned by the disk that it promised itself to.
+/// Checks that a changed `--peer` list respects this store's promise. The store may bootstrap or wait for only a
+/// cluster whose coordinator is the promised disk.
 ///
 /// # Errors
-/// The list has another planner; what to do about it.
+/// The list has another coordinator. The message gives the remedy.
 pub fn keeps_promise(me: &Member, peers: &BTreeSet<u32>, promised: &Member) -> Result<(), String> {
     let planner = peers.first().copied().unwrap_or(me.store_id);
     if planner == promised.store_id {
@@ -278,7 +278,7 @@ mod tests {
         }
     }
 
-    /// A first member of the list 1, 2, 3; `promised`: to which disk of store 1.
+    /// An initial member of the peer list 1, 2, 3. `promised` is a disk of store 1.
     fn first(id: u32, uuid: &str, promised: Option<&str>) -> HandshakeInfo {
         HandshakeInfo {
             wire_major: 1,
@@ -318,7 +318,7 @@ mod tests {
         assert!(matches!(judge(&two, &planner, End::Called), Verdict::Wait));
         let three = first(3, "u3", Some("u1"));
         assert!(matches!(judge(&two, &three, End::Caller), Verdict::Agree));
-        // Once given, it stays.
+        // A promise is given only once.
         let two = first(2, "u2", Some("u1"));
         assert!(matches!(judge(&two, &planner, End::Caller), Verdict::Agree));
     }
@@ -330,7 +330,7 @@ mod tests {
         assert!(matches!(verdict, Verdict::Wait), "{verdict:?}");
         let verdict = judge(&planner, &first(2, "u2", Some("u1")), End::Caller);
         assert!(matches!(verdict, Verdict::Agree), "{verdict:?}");
-        // Whoever comes in may come from anywhere.
+        // An inbound connection may come from any address, so it does not count.
         let verdict = judge(&planner, &first(2, "u2", Some("u1")), End::Called);
         assert!(matches!(verdict, Verdict::Wait), "{verdict:?}");
         refuses(
@@ -380,7 +380,7 @@ mod tests {
         }
         let (me, them) = (in_cluster(1, "u1", one.clone()), in_cluster(2, "u2", one.clone()));
         assert!(matches!(judge(&me, &them, End::Called), Verdict::Member));
-        // One that has not joined yet does so by the plan that it is shown.
+        // A store that has not joined yet adopts the bootstrap config that it receives.
         let new = first(2, "u2", Some("u1"));
         assert!(matches!(judge(&me, &new, End::Called), Verdict::Wait));
         assert!(matches!(
@@ -414,7 +414,7 @@ mod tests {
         let seen = |count, incarnation| Some(Start { count, incarnation });
         let met = |seen| HandshakeInfo { seen, ..in_cluster(1, "u1", one_plan.clone()) };
         let cases = [
-            // What store 1 has seen of store 2; the starts of store 2; whether that is an older copy.
+            // The incarnation that store 1 saw of store 2, the history of store 2, and whether that is an older copy.
             (None, starts(1, &[7]), false),
             (seen(2, 8), starts(2, &[8, 7]), false),
             (seen(2, 8), starts(3, &[9, 8, 7]), false),

@@ -16,10 +16,10 @@
 
 use rdb_proto::raft::{Start, Starts};
 
-/// Starts that a directory remembers by their incarnation.
+/// Number of incarnations that a data directory retains.
 pub(crate) const REMEMBERED: usize = 64;
 
-/// The starts of a directory that is started once more.
+/// Adds a new incarnation to a directory's history.
 pub fn started(before: Starts, incarnation: u64) -> Starts {
     let earlier = before.incarnations.into_iter().take(REMEMBERED - 1);
     Starts {
@@ -29,16 +29,16 @@ pub fn started(before: Starts, incarnation: u64) -> Starts {
     }
 }
 
-/// The start that a directory is in. `None`: its store does not count them.
+/// The current incarnation, or `None` if the store's build does not count starts.
 pub fn latest(starts: &Starts) -> Option<Start> {
     let incarnation = *starts.incarnations.first()?;
     (starts.count > 0).then_some(Start { count: starts.count, incarnation })
 }
 
-/// Whether a directory with these starts may be the one that was seen in that start, or a later state of it.
+/// Whether a directory with this history may be the one seen in that incarnation, or a later state of it.
 pub fn goes_on(starts: &Starts, seen: Start) -> bool {
     if starts.count == 0 || seen.count == 0 {
-        return true; // a build that does not count
+        return true; // a build that does not count starts
     }
     let Some(since) = starts.count.checked_sub(seen.count) else {
         return false;
@@ -46,7 +46,7 @@ pub fn goes_on(starts: &Starts, seen: Start) -> bool {
     let then = usize::try_from(since).ok();
     match then.and_then(|since| starts.incarnations.get(since)) {
         Some(incarnation) => *incarnation == seen.incarnation,
-        None => true, // longer ago than it remembers
+        None => true, // older than the retained history
     }
 }
 

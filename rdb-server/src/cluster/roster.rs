@@ -28,7 +28,7 @@ pub fn is_wildcard(address: &str) -> bool {
     address.parse().is_ok_and(|it: SocketAddr| it.ip().is_unspecified())
 }
 
-/// What to tell a store that the roster lists as removed. `None`: it does not.
+/// The error for a store that the roster lists as removed, or `None` if it is not.
 pub fn removal(roster: &Roster, id: u32) -> Option<Error> {
     let removed = roster.removed.iter().find(|removed| removed.store_id == id)?;
     let data = match removed.drained {

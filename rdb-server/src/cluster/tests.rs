@@ -21,7 +21,7 @@ fn store(id: u32, uuid: &str) -> Arc<Cluster> {
     Cluster::new(member(id, uuid), peers(), kept, Box::new(|_| ())).unwrap()
 }
 
-/// One dials the other, as on the wire. `Ok`: they talk.
+/// Runs a handshake as on the wire. `Ok` means that requests are served.
 pub(super) fn dial(caller: &Cluster, called: &Cluster) -> Result<(), Error> {
     let greeting = called.accept(&caller.hello(called.me))?;
     let checked = caller.check_reply(called.me, &greeting.reply);
@@ -31,7 +31,7 @@ pub(super) fn dial(caller: &Cluster, called: &Cluster) -> Result<(), Error> {
     checked
 }
 
-/// Writes what is to be written next.
+/// Simulates persisting the store's next step.
 fn write(store: &Cluster) {
     match store.next_step() {
         Ok(Step::Promise(to)) => store.promised(to),
@@ -45,7 +45,7 @@ fn dial_and_write(caller: &Cluster, called: &Cluster) {
     write(caller);
 }
 
-/// The same store with what it has on disk, or a copy of it.
+/// Restarts a store from its persisted state, or from a copy of it.
 fn started_again(store: &Cluster, incarnation: u64) -> Arc<Cluster> {
     let card = store.card_for(0);
     let kept = StoredMembership {
@@ -97,7 +97,7 @@ fn only_the_smallest_id_plans_and_only_when_all_have_promised() {
         Ok(Step::Ask { missing, planner }) => assert_eq!((missing, planner), (vec![2, 3], 1)),
         other => panic!("nobody has promised anything: {other:?}"),
     }
-    // Wanted is not promised: what is not on disk is not said.
+    // A promise is not announced before it is persisted.
     let _ = dial(&two, &one);
     assert!(matches!(two.next_step(), Ok(Step::Promise(to)) if to.store_uuid == "u1"));
     assert_eq!(two.hello(one.me).promised, None);
@@ -115,7 +115,7 @@ fn only_the_smallest_id_plans_and_only_when_all_have_promised() {
     let plan = begins(&one, "c").unwrap();
     let disks: Vec<_> = plan.members.iter().map(|it| it.store_uuid.as_str()).collect();
     assert_eq!(disks, ["u1", "u2", "u3"]);
-    // Nobody is served before it has joined; store 3 hears of it from store 2.
+    // No store is served before it has joined. Store 3 learns of the cluster from store 2.
     assert!(dial(&one, &two).is_err());
     dial_and_write(&two, &one);
     assert!(dial(&one, &two).is_ok() && dial(&two, &one).is_ok());
@@ -140,8 +140,8 @@ fn who_agreed_is_whoever_listens_there_now() {
     assert_eq!(plan.members[1].store_uuid, "new");
 }
 
-/// Two disks of the planner and two of store 2 meet store 3 and each other in any order, wherever
-/// the name of a store leads at that moment, and are restarted at any.
+/// Two disks of the coordinator, two of store 2 and one of store 3 dial each other in random order, with random
+/// restarts. An address may lead to either disk.
 #[test]
 fn no_two_plans_have_a_disk_in_common() {
     let disks = [(1, "1a"), (1, "1b"), (2, "2a"), (2, "2b"), (3, "3")];
@@ -157,7 +157,7 @@ fn no_two_plans_have_a_disk_in_common() {
         for _ in 0..80 {
             let (a, b) = (draw(disks.len()), draw(disks.len()));
             let _ = dial(&all[a], &all[b]);
-            // What is written goes on from here, or the process ends before, or after it.
+            // The process keeps running, or crashes before or after the write.
             let ends = draw(4);
             if ends != 0 {
                 write(&all[a]);
@@ -186,7 +186,7 @@ fn a_wiped_store_finds_a_cluster_instead_of_planning_one() {
     assert!(dial(&one, &two).is_err());
     let error = one.next_step().unwrap_err();
     assert!(error.message.contains("wiped"), "{error}");
-    // It hears it, too, when it is dialled.
+    // The wiped store also finds out when it is dialled.
     let one = store(1, "u1");
     assert!(dial(&two, &one).is_err());
     assert!(one.next_step().is_err());
@@ -220,7 +220,7 @@ fn a_wrong_address_is_named() {
     );
 }
 
-/// The story: store 2 was started again after the copy was made, and store 3 has met it since.
+/// Store 2 restarted after the copy was made, and store 3 has seen that incarnation.
 #[test]
 fn an_older_copy_of_a_disk_is_refused_at_both_ends_and_its_store_ends() {
     for dials in [true, false] {
@@ -229,7 +229,7 @@ fn an_older_copy_of_a_disk_is_refused_at_both_ends_and_its_store_ends() {
         let copied = started_again(&two, 77);
         let two = restarted(&two);
         assert!(dial(&two, &three).is_ok());
-        // What store 3 has seen is on its disk.
+        // Store 3 has persisted the incarnation that it saw.
         let three = restarted(&three);
         let heard = if dials {
             dial(&copied, &three).unwrap_err()
@@ -246,13 +246,13 @@ fn an_older_copy_of_a_disk_is_refused_at_both_ends_and_its_store_ends() {
         assert_eq!(copied.outdated(), Some(heard.clone()), "dials: {dials}");
         assert!(copied.next_step().is_err(), "it goes on");
         assert_eq!(three.outdated(), None);
-        // The right one goes on, with everybody.
+        // The original directory is still accepted by all stores.
         let two = restarted(&two);
         assert!(dial(&three, &two).is_ok() && dial(&two, &one).is_ok());
     }
 }
 
-/// A copy from before the cluster began has no plan, and would adopt it a second time with an empty log.
+/// A copy from before the bootstrap has no bootstrap config, and would adopt it a second time with an empty log.
 #[test]
 fn a_copy_from_before_the_cluster_began_is_an_older_copy_too() {
     let [_, two, three] = cluster();

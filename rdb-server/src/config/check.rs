@@ -11,9 +11,9 @@ use super::error::{ConfigError, Origin, Problem};
 use super::layer::{Builder, is_peer_path, peer_path};
 use super::units::{ByteSize, show_duration};
 
-/// Adds what is wrong, and what is legal but odd, to `builder`.
+/// Adds errors, and warnings about legal but suspicious values, to `builder`.
 pub(crate) fn check(builder: &mut Builder) {
-    // Nothing is known of a file that cannot be read: half a configuration proves nothing.
+    // Skip the checks if the file is unreadable, because the configuration is then incomplete.
     let blind =
         |error: &ConfigError| matches!(error.problem, Problem::Syntax(_) | Problem::Unreadable(_));
     if builder.errors.iter().any(blind) {
@@ -126,7 +126,7 @@ fn listening(builder: &mut Builder) {
     }
 }
 
-/// Whether two listeners cannot both be opened. Port 0 is another port each time.
+/// Whether two listen addresses conflict. Port 0 never does, because the system picks a free port.
 fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
     let same_ip = a.ip() == b.ip() || a.ip().is_unspecified() || b.ip().is_unspecified();
     a.port() != 0 && a.port() == b.port() && same_ip
@@ -274,8 +274,7 @@ fn sound(builder: &Builder, paths: &[&str]) -> bool {
     paths.iter().all(|path| builder.is_sound(path))
 }
 
-/// Of two keys at odds: the one that was set last, then the other. The first of the arguments
-/// where neither was set later.
+/// Orders two conflicting keys, starting with the one that was set last. On a tie, keeps the argument order.
 fn blame<'a>(builder: &Builder, first: &'a str, second: &'a str) -> (&'a str, &'a str) {
     if builder.origin(second) > builder.origin(first) { (second, first) } else { (first, second) }
 }

@@ -46,7 +46,7 @@ const WATCH_GRACE: Duration = Duration::from_secs(30);
 /// Progress messages buffered for a slow reader.
 const CHANNEL_CAPACITY: usize = 16;
 
-/// Asks for switches and watches them.
+/// Requests switches and watches them.
 #[derive(Clone)]
 pub(super) struct Switching {
     manager: Arc<PeerManager>,
@@ -63,7 +63,7 @@ impl Switching {
         }
     }
 
-    /// Does what the request says; `deadline` is for the cluster's tables alone.
+    /// Executes the request. `deadline` applies only to accessing the cluster metadata.
     pub(super) async fn update(
         &self,
         request: &UpdateNamespaceModeRequest,
@@ -101,7 +101,7 @@ impl Switching {
     }
 
     async fn dry_run(&self, set: &SetTarget, deadline: Instant) -> Result<ModeChange, Error> {
-        // Without a quorum it is told from this store's own copy: that there is none is what is asked.
+        // Without a quorum, use the local copy: the dry run must report the missing quorum rather than fail.
         let refreshed = self.namespaces.refresh(deadline).await;
         let meta_quorum = refreshed.is_ok();
         let tables = refreshed.unwrap_or_else(|_| self.namespaces.tables());
@@ -132,7 +132,7 @@ impl Switching {
         })
     }
 
-    /// The regions as this store and the others see them.
+    /// Combines this store's region reports with those of the others.
     fn views(
         &self,
         row: &NamespaceRow,
@@ -154,7 +154,7 @@ impl Switching {
     }
 }
 
-/// The request as the cluster's tables take it.
+/// Validates a request and converts it to a metadata command.
 fn validate(request: &UpdateNamespaceModeRequest) -> Result<SetTarget, Error> {
     let refused =
         |field: &str, text: String| Error::invalid(field, text).outcome(Outcome::NotApplied);
@@ -179,7 +179,7 @@ fn validate(request: &UpdateNamespaceModeRequest) -> Result<SetTarget, Error> {
     })
 }
 
-/// How far a namespace is.
+/// Builds the progress message for a namespace's switch.
 fn progress(row: &NamespaceRow, views: &BTreeMap<RegionId, RegionView>) -> ModeChange {
     let going = under_way(row);
     let left = || {
@@ -214,32 +214,32 @@ fn progress(row: &NamespaceRow, views: &BTreeMap<RegionId, RegionView>) -> ModeC
     }
 }
 
-/// What became of an attempt, as far as the tables say.
+/// The state of an attempt, according to the cluster metadata.
 #[derive(Debug, PartialEq)]
 enum AttemptState {
-    /// It goes on, under this number.
+    /// Still running, under this attempt number.
     Running(u64),
     /// All regions have followed.
     Done,
-    /// It was given up or cancelled.
+    /// The attempt was aborted or cancelled.
     Aborted(SwitchEnd),
 }
 
 fn attempt_state(row: &NamespaceRow, attempt: u64) -> AttemptState {
     if row.attempt < attempt {
-        // This store has not heard of it yet.
+        // This store has not applied the attempt yet.
         return AttemptState::Running(attempt);
     }
     match &row.last_switch {
         Some(end) if end.attempt >= attempt && !end.done => AttemptState::Aborted(end.clone()),
         _ if row.settled_attempt >= attempt => AttemptState::Done,
-        // Another one joined with more stores missing: it is the same switch.
+        // A later attempt that accepts more missing stores continues the same switch.
         _ => AttemptState::Running(row.attempt),
     }
 }
 
-/// What the caller of a switch that was given up is told. `without`: the stores that it went on without; `members`: how many
-/// there are.
+/// The error for the caller of an aborted switch. `without` lists the stores already accepted as missing, and `members`
+/// is the number of voters.
 fn aborted(row: &NamespaceRow, end: &SwitchEnd, without: &[u32], members: usize) -> Error {
     let (name, from, to) = (&row.name, text_of(end.from), text_of(end.to));
     let stores: Vec<String> = end.waiting_for.iter().map(u32::to_string).collect();
@@ -260,7 +260,7 @@ fn aborted(row: &NamespaceRow, end: &SwitchEnd, without: &[u32], members: usize)
         hint = format!(
             "; retry once {noun} {stores} {are} reachable and {have} caught up (`flaredb status`)"
         );
-        // A switch without a majority would be refused.
+        // Suggest this only if a majority remains, or the switch would be rejected.
         if next.len() * 2 < members {
             hint.push_str(&format!(
                 ", or proceed now and quarantine the writes that only {noun} {stores} {have}: `flaredb ns \
@@ -288,12 +288,12 @@ struct Watcher {
     id: NamespaceId,
     attempt: u64,
     target: i32,
-    /// The stores that it goes on without.
+    /// The stores accepted as missing.
     without: Vec<u32>,
     changes: mpsc::Sender<ApiResult<ModeChange>>,
-    /// What the other stores said last.
+    /// The latest reports of the other stores.
     others: Vec<RegionReport>,
-    /// What the caller was told last.
+    /// The last progress message sent.
     last: Option<ModeChange>,
 }
 
@@ -314,7 +314,7 @@ impl Watcher {
             let text =
                 "the switch is still in progress and continues; `flaredb ns modes` shows its state";
             let error = Error::new(Reason::DeadlineExceeded, text).outcome(Outcome::Unknown);
-            // An error means that nobody listens any more.
+            // This fails only if the caller is gone.
             let _ = sender.send(Err(ApiError::idempotent(error))).await;
         }
     }
@@ -327,7 +327,7 @@ impl Watcher {
         loop {
             let index = self.switching.namespaces.applied_index();
             let tables = self.switching.namespaces.tables();
-            // An old copy of the tables says less than what was answered.
+            // Ignore a local row that is older than the one that the request returned.
             if let Some(known) = tables.namespaces.get(&self.id)
                 && known.attempt >= row.attempt
             {
@@ -361,16 +361,16 @@ impl Watcher {
         }
     }
 
-    /// Tells the caller what is new.
+    /// Sends the progress to the caller if it has changed.
     async fn report(&mut self, change: ModeChange) {
         if self.last.as_ref() != Some(&change) {
             self.last = Some(change.clone());
-            // An error means that nobody listens any more; that ends this watcher, too.
+            // This fails only if the caller is gone, which also ends this watcher.
             let _ = self.changes.send(Ok(change)).await;
         }
     }
 
-    /// The last word: every region is there, and took no writes for so long.
+    /// Sends the final message, with the write pause, after every region has switched.
     async fn done(&mut self, row: &NamespaceRow) {
         let began = Instant::now();
         let tables = self.switching.namespaces.tables();
@@ -447,15 +447,15 @@ mod tests {
     #[test]
     fn what_became_of_an_attempt() {
         for (row, attempt, expected) in [
-            // The tables here do not know of it yet.
+            // The local metadata does not have the attempt yet.
             (row(EVENTUAL, EVENTUAL, 3, 3), 4, AttemptState::Running(4)),
             (row(EVENTUAL, STRONG, 4, 3), 4, AttemptState::Running(4)),
-            // What failed before is no matter of this one.
+            // An earlier failure does not affect this attempt.
             (with(row(EVENTUAL, STRONG, 4, 3), end(2, false)), 4, AttemptState::Running(4)),
-            // Somebody joined, with a store missing.
+            // Another caller joined the switch and accepted a missing store.
             (row(EVENTUAL, STRONG, 5, 3), 4, AttemptState::Running(5)),
             (with(row(STRONG, STRONG, 4, 4), end(4, true)), 4, AttemptState::Done),
-            // And back again already.
+            // A switch back has already started.
             (with(row(STRONG, EVENTUAL, 5, 4), end(4, true)), 4, AttemptState::Done),
             (
                 with(row(EVENTUAL, EVENTUAL, 5, 3), end(4, false)),
@@ -467,7 +467,7 @@ mod tests {
                 4,
                 AttemptState::Aborted(end(4, false)),
             ),
-            // Who cancelled watches the way back.
+            // The caller that cancelled watches the rollback.
             (with(row(EVENTUAL, EVENTUAL, 5, 3), end(4, false)), 5, AttemptState::Running(5)),
             (with(row(EVENTUAL, EVENTUAL, 5, 5), end(4, false)), 5, AttemptState::Done),
         ] {
@@ -486,7 +486,7 @@ mod tests {
         assert_eq!(meta("why"), "region 2 waits for store 3");
         assert!(error.message.contains("--accept-missing 3"), "{error}");
         assert!(error.message.contains("eventual as before"), "{error}");
-        // Who was to be missing already is named again, or the next attempt would wait for that one.
+        // Stores already accepted as missing are named again, or the next attempt would wait for them.
         let error = aborted(&row, &end(4, false), &[2], 5);
         let again = "--accept-missing 2 --accept-missing 3`";
         assert!(error.message.contains(again), "{error}");
