@@ -21,9 +21,9 @@ use rdb_status::verdict::Verdict;
 use rdb_status::view::{Region, keys, name, reports};
 use std::process::ExitCode;
 
-/// One screen: beyond so many namespaces the table names the rest by their number.
+/// The maximum number of namespace rows, so that the output fits on a screen. The rest are only counted.
 const NAMESPACES: usize = 10;
-/// Of eventual namespaces, which take a line for each store.
+/// The same limit for eventual namespaces, which take one row per store.
 const EVENTUAL: usize = 5;
 
 pub(crate) async fn run(shared: &Shared) -> Result<ExitCode, Error> {
@@ -33,7 +33,7 @@ pub(crate) async fn run(shared: &Shared) -> Result<ExitCode, Error> {
         Some(Format::Json) => output::line(&format!("{:#}", document(&answer, &verdict)))?,
         Some(Format::Jsonl) => output::line(&document(&answer, &verdict).to_string())?,
         Some(Format::Raw) => output::line(verdict.word())?,
-        // A screen for people, also through a pipe: `flaredb status | less`.
+        // The table is the default even in a pipe, as in `flaredb status | less`.
         Some(Format::Table) | None => output::line(&screen(&answer, &verdict, output::colours()))?,
     }
     Ok(exit_code(&verdict))
@@ -46,7 +46,7 @@ fn exit_code(verdict: &Verdict) -> ExitCode {
     }
 }
 
-/// The screen of an answer, for one who has it already.
+/// Renders a status response that the caller has already fetched.
 pub(crate) fn screen_of(answer: &ClusterStatusResponse) -> String {
     screen(answer, &Verdict::of(answer), output::colours())
 }
@@ -63,7 +63,7 @@ fn screen(answer: &ClusterStatusResponse, verdict: &Verdict, colours: bool) -> S
         vec![
             id.to_string(),
             address.to_owned(),
-            // Why is a finding below: it would make the table too wide.
+            // The reason appears as a finding, because it would make the table too wide.
             state(store),
             status.map_or_else(String::new, |_| leads.to_string()),
             status.map_or_else(String::new, |status| uptime(status.uptime_ms)),
@@ -89,7 +89,7 @@ fn screen(answer: &ClusterStatusResponse, verdict: &Verdict, colours: bool) -> S
             region.keys.to_string(),
         ]
     });
-    // Those that switch first: they are what somebody looks for.
+    // List switching namespaces first: they are the most likely to be of interest.
     let mut rows: Vec<_> = answer.namespaces.iter().filter(|row| !row.deleted).collect();
     rows.sort_by_key(|row| (row.attempt <= row.settled_attempt, row.id));
     let further = rows.len().saturating_sub(NAMESPACES);
@@ -111,7 +111,7 @@ fn screen(answer: &ClusterStatusResponse, verdict: &Verdict, colours: bool) -> S
     if answer.last_backup_ms > 0 {
         text += &format!("; last backup at {}", utc(answer.last_backup_ms));
     }
-    // A cluster that has not formed has none of them.
+    // The tables are empty until the cluster has formed.
     let tables: [(&[&str], Vec<Vec<String>>); 3] = [
         (
             &[
@@ -141,7 +141,7 @@ fn screen(answer: &ClusterStatusResponse, verdict: &Verdict, colours: bool) -> S
         text += &format!("\nand {further} more: `flaredb ns modes`");
     }
     let mut eventual = lag::of(answer);
-    // Those first of which there is something to say.
+    // List first the namespaces with lag, conflicts, held writes or differing digests.
     eventual.sort_by_key(|(row, replicas)| {
         let is_even = |replica: &lag::Replica| {
             replica.lag_writes == Some(0)
@@ -175,7 +175,7 @@ fn state(store: &StoreSummary) -> String {
     format!("{state}{role}")
 }
 
-/// Whether to worry, about what, and what to do.
+/// Formats the verdict, the findings with their advice, and the notes.
 fn opening(verdict: &Verdict, colours: bool) -> String {
     let colour = match verdict.word() {
         "healthy" => "32",

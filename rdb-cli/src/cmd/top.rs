@@ -74,7 +74,7 @@ impl Top {
             ));
         }
         let client = shared.client()?;
-        // Before the terminal is taken: what is wrong from the start is said in plain lines.
+        // Poll before entering raw mode, so that an initial error prints as plain text.
         let first = poll(shared, &client).await?;
         let mut terminal = ratatui::try_init().map_err(|error| drawing(&error))?;
         let monitor = Monitor { first, shared: shared.clone(), client, every: self.interval };
@@ -104,7 +104,7 @@ impl Monitor {
         let listener = tokio::task::spawn_blocking(move || listen(&listens, &pressed));
         let ended = self.watch(terminal, &mut presses).await;
         wanted.store(false, Ordering::Relaxed);
-        // It looks up soon; what it says then nobody needs.
+        // The input thread exits at its next poll. Any remaining key presses are discarded.
         presses.close();
         let _ = listener.await;
         ended
@@ -118,7 +118,7 @@ impl Monitor {
         let mut view = ViewState { plain: !output::colours(), ..ViewState::default() };
         let (mut before, verdict) = self.first;
         let mut model = Model::of(None, &before, &verdict);
-        // In a task of its own: a key that is held down keeps no answer from coming.
+        // Poll in a separate task, so that a held key cannot starve status updates.
         let (told, mut answers) = mpsc::channel(1);
         let mut looking = JoinSet::new();
         looking.spawn(look(self.shared, self.client, self.every, told));
@@ -180,7 +180,7 @@ fn listen(wanted: &AtomicBool, pressed: &mpsc::Sender<Press>) {
             Ok(true) => event::read(),
             Err(error) => Err(error),
         };
-        // A terminal that cannot be read any more is one that is gone.
+        // A read error means that the terminal is gone.
         let press = match event {
             Ok(event) => press(&event),
             Err(_) => Some(Press::Quit),

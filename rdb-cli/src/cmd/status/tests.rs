@@ -258,7 +258,7 @@ fn an_eventual_namespace_shows_its_lag_and_whose_writes_are_held() {
     assert_eq!(replicas[1]["lag_writes"], "7");
     assert_eq!(replicas[1]["held"][0]["origin"], 3);
 
-    // Only a lag beyond the namespace's objective is worth a word.
+    // Lag is reported only when it exceeds the namespace's objective.
     let lags = |objective: i64| {
         let mut answer = cluster(vec![eventual(1, 12, &[]), eventual(2, 5, &[])]);
         answer.namespaces[0].mode = 2;
@@ -365,7 +365,7 @@ fn where_no_quorum_has_room_nothing_can_be_written() {
     assert_eq!(one.word(), "degraded", "two of three take data");
 }
 
-/// Who is left reports the quorum that it had, until it has asked in vain for long enough.
+/// A surviving store keeps reporting its old quorum until its requests have failed for long enough.
 #[test]
 fn a_quorum_that_is_not_there_is_none_whatever_is_reported() {
     let answer = cluster(vec![store(1, &[(2, 9, 40, true)]), gone(2), gone(3)]);
@@ -565,7 +565,7 @@ fn what_stores_declare_while_a_namespace_switches_is_a_note() {
         verdict.notes[0].contains("switching to eventual, but stores 1, 2 are configured"),
         "{verdict:?}"
     );
-    // To what they declare: they wait for the switch, as everybody does.
+    // A switch to the declared mode: the stores only wait for it, like all others.
     let row = &mut answer.namespaces[0];
     (row.mode, row.target) = (2, 1);
     let verdict = Verdict::of(&answer);

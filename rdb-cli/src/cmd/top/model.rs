@@ -14,7 +14,7 @@ use rdb_status::view::{Region, keys, name, switches};
 use rdb_types::Mode;
 use std::collections::BTreeMap;
 
-/// Operations a second.
+/// Operations per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Rates {
     pub(crate) reads: f64,
@@ -34,7 +34,6 @@ impl Rates {
     }
 }
 
-/// A store.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct StoreRow {
     pub(crate) id: u32,
@@ -48,31 +47,29 @@ pub(crate) struct StoreRow {
     pub(crate) clock: String,
 }
 
-/// A region.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct RegionRow {
     pub(crate) id: u64,
-    /// 0: none is known.
+    /// 0 if no leader is known.
     pub(crate) leader: u32,
     pub(crate) term: u64,
     pub(crate) quorum: bool,
-    /// Entries that the replica furthest behind has to apply.
+    /// The number of entries that the slowest replica has yet to apply.
     pub(crate) lag: u64,
     pub(crate) waiting: u64,
 }
 
-/// A namespace.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct NamespaceRow {
     pub(crate) name: String,
     pub(crate) mode: String,
-    /// Where it switches to, and since when; empty: it does not.
+    /// The target and age of a switch in progress. Empty if there is none.
     pub(crate) switching: String,
     pub(crate) rates: Option<Rates>,
     pub(crate) keys: u64,
-    /// The worst replica's; empty: not eventual.
+    /// The lag of the slowest replica. Empty unless the namespace is eventual.
     pub(crate) lag: String,
-    /// Beyond its objective, held, or different.
+    /// Whether a replica exceeds the lag objective, holds writes back, or has a different digest.
     pub(crate) troubled: bool,
     pub(crate) conflicts: u64,
 }
@@ -86,12 +83,12 @@ pub(crate) struct Model {
     pub(crate) findings: Vec<String>,
     pub(crate) stores: Vec<StoreRow>,
     pub(crate) regions: Vec<RegionRow>,
-    /// The busiest first.
+    /// Switching namespaces first, then the busiest.
     pub(crate) namespaces: Vec<NamespaceRow>,
 }
 
 impl Model {
-    /// Of an answer, and the one before it, if there was one.
+    /// Builds the model from the latest response and the previous one, if any.
     pub(crate) fn of(
         before: Option<&ClusterStatusResponse>,
         now: &ClusterStatusResponse,
@@ -124,9 +121,9 @@ fn status(store: &StoreSummary) -> Option<&StoreStatus> {
     store.status.as_ref().filter(|_| store.reachable)
 }
 
-/// What a store served of each namespace a second, from one look to the next.
+/// A store's request rates for each namespace between two polls.
 fn between<'a>(earlier: &StoreStatus, now: &'a StoreStatus) -> Option<BTreeMap<&'a str, Rates>> {
-    // Started again, or the same answer twice: there is nothing between the two.
+    // There is no interval to measure if the store restarted or both responses are the same.
     let passed_ms = now.uptime_ms.checked_sub(earlier.uptime_ms)?;
     if passed_ms == 0 {
         return None;
@@ -239,7 +236,7 @@ fn namespace_rows(
         })
         .collect();
     let busy = |row: &NamespaceRow| row.rates.unwrap_or_default().all();
-    // What switches is looked at first, then what is busy.
+    // Sort switching namespaces first, then by request rate.
     rows.sort_by(|a, b| {
         let idle = |row: &NamespaceRow| row.switching.is_empty();
         let order = idle(a).cmp(&idle(b)).then(busy(b).total_cmp(&busy(a)));
@@ -263,7 +260,7 @@ mod tests {
         }
     }
 
-    /// A store's uptime and what it served; none: it does not answer.
+    /// A store's uptime and request counters. `None` if it is unreachable.
     type Said = Option<(u64, Vec<ServedRequests>)>;
 
     fn answer(stores: Vec<(u32, Said)>) -> ClusterStatusResponse {
@@ -306,7 +303,7 @@ mod tests {
             (1, Some((12_000, vec![served("bank", 4, 0, 2), served("cart", 300, 60, 0)]))),
             // Four seconds later.
             (2, Some((74_000, vec![served("cart", 50, 8, 4)]))),
-            // Started again.
+            // Restarted.
             (3, Some((500, vec![served("bank", 1, 1, 1)]))),
         ]);
         let model = Model::of(Some(&before), &now, &Verdict::of(&now));

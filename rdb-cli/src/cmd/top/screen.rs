@@ -14,7 +14,7 @@ use std::ops::Range;
 /// Display state that is not part of the model.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ViewState {
-    /// Why the model is not of now; empty: it is.
+    /// The reason why the model is out of date. Empty if it is current.
     pub(super) stale: String,
     /// Namespaces scrolled past.
     pub(super) skipped: usize,
@@ -22,10 +22,10 @@ pub(super) struct ViewState {
     pub(super) plain: bool,
 }
 
-/// At most so many findings; the rest is a number, and `flaredb status` has them all.
+/// The maximum number of findings shown. The rest are counted, and `flaredb status` lists them all.
 const FINDINGS: usize = 4;
 
-/// Draws all of it.
+/// Draws the whole screen.
 pub(super) fn draw(frame: &mut Frame<'_>, model: &Model, view: &ViewState) {
     let paint = Paint(view.plain);
     let width = usize::from(frame.area().width).max(1);
@@ -42,7 +42,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, model: &Model, view: &ViewState) {
     frame.render_widget(Paragraph::new(opening), top);
     frame.render_widget(store_table(&model.stores, width, paint), stores);
     frame.render_widget(region_table(&model.regions, paint), regions);
-    // Its head is a line, the title above it another.
+    // The title and the header take one line each.
     let room = usize::from(namespaces.height.saturating_sub(2));
     let all = model.namespaces.len();
     let skipped = view.skipped.min(all.saturating_sub(room));
@@ -94,12 +94,12 @@ fn opening<'a>(model: &'a Model, view: &ViewState, width: usize, paint: Paint) -
     lines
 }
 
-/// A text in lines of at most `width`, broken between words where that can be; all but the first are indented.
+/// Wraps text to `width`, between words if possible. Lines that start at a word break are indented.
 fn folded(text: &str, width: usize) -> Vec<String> {
     let (mut lines, mut line) = (Vec::new(), String::new());
     for word in text.split_inclusive(' ') {
         let word_width = wide(word.trim_end());
-        // One that is longer than a line is broken where it stands.
+        // A word longer than a line is split in place.
         if wide(&line) + word_width > width && word_width + 2 <= width {
             lines.push(std::mem::replace(&mut line, "  ".to_owned()));
         }
@@ -114,21 +114,21 @@ fn folded(text: &str, width: usize) -> Vec<String> {
     lines
 }
 
-/// Columns of the terminal that a text takes.
+/// The display width of a text, in terminal columns.
 fn wide(text: &str) -> usize {
     Span::raw(text).width()
 }
 
-/// A column of a table, as wide as what stands in it.
+/// A table column, sized to its contents.
 struct Column {
     head: &'static str,
     width: usize,
-    /// Where there is no room for all, those with the highest go first; 0: it stays.
+    /// The drop priority: if not all columns fit, the highest is dropped first. 0 is never dropped.
     spare: u8,
 }
 
-/// The columns that fit beside each other, by position, with their widths. The one at `cut` gets narrower where those that stay
-/// do not fit either.
+/// The indexes and widths of the columns that fit. If the mandatory columns are still too wide, the one at `cut` is
+/// narrowed.
 fn fitting(columns: &[Column], cut: usize, width: usize) -> Vec<(usize, usize)> {
     let mut kept: Vec<usize> = (0..columns.len()).collect();
     let total = |kept: &[usize]| {
@@ -150,8 +150,10 @@ fn fitting(columns: &[Column], cut: usize, width: usize) -> Vec<(usize, usize)> 
     kept.into_iter().map(|at| (at, narrowed(at))).collect()
 }
 
-/// A table of the columns that there is room for. `heads`: each with its rank as in [`Column::spare`]; `all`: the cells of every row, by
-/// which widths go, so that they stay while one scrolls; `shown`: the rows that are drawn, with their styles.
+/// Builds a table from the columns that fit.
+///
+/// `heads` pairs each header with its [`Column::spare`] priority. `all` holds every row, so that widths stay constant
+/// while scrolling. `shown` yields the rows to draw, with their styles.
 fn table<const N: usize>(
     heads: [(&'static str, u8); N],
     cut: usize,
@@ -178,7 +180,7 @@ fn table<const N: usize>(
     Table::new(rows.collect::<Vec<_>>(), widths).header(head(&names))
 }
 
-/// A text that shows that it is cut where it is.
+/// Truncates text to `width`, with an ellipsis.
 fn shortened(text: &str, width: usize) -> String {
     if wide(text) <= width {
         return text.to_owned();
@@ -197,7 +199,7 @@ fn head(names: &[&'static str]) -> Row<'static> {
     Row::new(names.to_vec()).style(Style::default().add_modifier(Modifier::BOLD))
 }
 
-/// Some operations a second.
+/// Formats a rate in operations per second.
 fn rate(rate: Option<f64>) -> String {
     match rate {
         None => "-".to_owned(),
@@ -404,7 +406,7 @@ mod tests {
         }
     }
 
-    /// Everything that is there on a narrow terminal is there whole.
+    /// A narrow terminal drops columns instead of truncating names, modes or findings.
     #[test]
     fn a_narrow_terminal_cuts_no_name_no_mode_and_no_finding() {
         let mut model = model(2);
@@ -428,7 +430,7 @@ mod tests {
                 assert!(squeezed.contains(part), "{width}: no {part:?} in\n{whole}");
             }
         }
-        // What fits nowhere shows that it is cut.
+        // A name that cannot fit is truncated with an ellipsis.
         model.namespaces[1].name = "n".repeat(64);
         let whole = drawn(&model, &ViewState::default(), 60, 30).join("\n");
         assert!(whole.contains("nnn\u{2026} eventual"), "{whole}");
@@ -462,10 +464,10 @@ mod tests {
         ] {
             assert!(whole.contains(part), "no {part:?} in\n{whole}");
         }
-        // Scrolled beyond the end, it shows the end.
+        // Scrolling past the end shows the last rows.
         let view = ViewState { skipped: 5_000, ..ViewState::default() };
         assert!(drawn(&model, &view, 80, 24).join("\n").contains("n99"));
-        // However small it is.
+        // Drawing must not panic at any size.
         for (width, height) in [(1, 1), (10, 3), (300, 2)] {
             drawn(&model, &view, width, height);
         }
