@@ -31,8 +31,8 @@ impl Peer {
         false
     }
 
-    /// A replica that waits for a fresh copy neither stands for election nor leads: whoever leads answers
-    /// for everybody.
+    /// A replica that waits for a snapshot resync neither stands for election nor leads, because a leader serves the
+    /// whole region.
     async fn stand_back(&self, standing_back: &mut bool) {
         let waits = self.is_resyncing();
         if waits != *standing_back {
@@ -40,14 +40,14 @@ impl Peer {
             *standing_back = waits;
         }
         if waits {
-            // Tried again at the next turn.
+            // Retried on the next iteration.
             let _ = self.transfer_leader(None).await;
         }
     }
 
-    /// A leader whose own time must not get into stamps leaves its regions' time standing still: it offers
-    /// the lead to another store, as long as it has it, but does not do so again when it gets it back (the
-    /// others may be no better, or gone). `done`: it has led no more since its clock was found wrong.
+    /// Transfers leadership while the local clock cannot be used for timestamps, because the region's time would stand
+    /// still. It does not do so again if leadership returns: the other stores may be no better, or gone. `done` records
+    /// that it has lost leadership since the clock was found wrong.
     async fn give_up_timing(&self, standing: Standing, told: &mut bool, done: &mut bool) {
         let wrong = match standing {
             Standing::Fine => None,
@@ -75,10 +75,9 @@ impl Peer {
         }
     }
 
-    /// A replica whose data is damaged does not lead while another one can: a leader answers reads for
-    /// everybody and is where snapshots come from. It goes on to vote, to keep the log, and to stand for
-    /// election: it may be the only one left that holds all acknowledged writes, and then it leads until
-    /// another one has them.
+    /// Transfers leadership away from a replica with corrupt data, because a leader serves everyone's reads and
+    /// snapshots. The replica still votes, keeps the log and stands for election. It may be the only one with all
+    /// acknowledged writes, and then leads until another one has them.
     async fn give_up_leading(&self) {
         if self.damage.first().is_none() || self.quorum.voters().len() < 2 {
             return;
@@ -96,8 +95,8 @@ impl Peer {
     }
 }
 
-/// Keeps what followers are told about the quorum fresh, and says in the log who leads, when the quorum
-/// is lost and when it is back, and when the region's consensus has ended.
+/// Refreshes the quorum state sent to followers. Logs leader changes, quorum loss and recovery, and the failure of the
+/// Raft node.
 pub(super) async fn watch_over(
     peer: std::sync::Weak<Peer>,
     clock: Arc<StoreClock>,
@@ -105,7 +104,7 @@ pub(super) async fn watch_over(
     stop: CancellationToken,
 ) {
     let (mut leader, mut available) = (None, true);
-    // What is known from before the start is no election, and may have ended long ago.
+    // A leader remembered from before the start is not a new election, and may be long gone.
     let before = peer.upgrade().map(|peer| (peer.quorum.leader(), peer.position().term));
     let (mut told, mut done, mut standing_back) = (false, false, false);
     let (mut turn, mut warned_of_space) = (0u32, false);
@@ -129,8 +128,7 @@ pub(super) async fn watch_over(
             peer.reads.catch_up();
         }
         if turn.is_multiple_of(50) {
-            // Once a second the data here is made sure of, so that a stale read after a cut can say how
-            // stale it is.
+            // Confirms freshness once a second, so that a stale read during a partition can report its bound.
             peer.reads.staleness();
             if peer.snapshots_in_flight.is_owed() {
                 peer.raft.trigger_snapshot().await;
@@ -196,12 +194,12 @@ pub(super) async fn watch_over(
     }
 }
 
-/// How long a tick may take until it is applied.
+/// The timeout for applying a tick.
 const TICK: Duration = Duration::from_secs(60);
-/// What has been due for longer when a tick is applied was left by it.
+/// A record that is overdue by more than this after a tick was left over by that tick.
 const LONG_DUE_MS: u64 = 500;
 
-/// On the leader, moves the region's time on when a record is due to expire and nobody writes.
+/// On the leader, proposes a tick to advance the region's time when a record is due to expire and there are no writes.
 pub(super) async fn keep_time(
     peer: std::sync::Weak<Peer>,
     clock: Arc<StoreClock>,
@@ -220,22 +218,22 @@ pub(super) async fn keep_time(
         }
         let Some(peer) = peer.upgrade() else { return };
         more = false;
-        // By the time that a stamp would bear: a tick with an older one would remove nothing.
+        // Compares with the time that the tick would carry, because an older tick would remove nothing.
         let due = || {
-            // What is left of an eventual time is swept with the ticks, too.
+            // Ticks also sweep the leftovers of an eventual period.
             let unswept = peer.cell.with(|summary| summary.unswept);
             unswept || peer.expiry_due(clock.stamping_ms())
         };
         if peer.quorum.is_leader() && due() {
-            // What fails here is tried again at the next turn.
+            // A failure is retried on the next iteration.
             let Ok(stamp) = clock.reserve(1).await else {
                 continue;
             };
             let tick = raft::Command {
                 kind: Some(raft::command::Kind::Tick(raft::Tick { stamp: stamp.0 })),
             };
-            // The next one only behind it; and at once where it has left what was due long before, since it removes so much
-            // at a time.
+            // Ticks run one at a time. Each removes a limited number of records, so the next follows at once if overdue
+            // ones remain.
             let applied = peer.command(tick, Instant::now() + TICK).await.is_ok();
             let long_due_ms = clock.stamping_ms().saturating_sub(LONG_DUE_MS);
             more = applied && peer.expiry_due(long_due_ms);

@@ -23,11 +23,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// How often to look.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Bytes of rows in one entry, at most one row more.
+/// The size limit of the rows in one log entry, which one row may exceed.
 const ENTRY_BYTES: usize = 512 << 10;
-/// How long an entry may take.
+/// The timeout for committing an entry.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Proposes locally quarantined writes to the Raft log.
@@ -39,7 +38,7 @@ pub(super) struct QuarantineReporter {
     pub(super) stop: CancellationToken,
 }
 
-/// The next writes to tell, and what leaves this replica's list with them.
+/// The next writes to report, and the batch that removes them from the local list.
 #[derive(Default)]
 struct Page {
     rows: Vec<raft::ConflictRow>,
@@ -47,7 +46,7 @@ struct Page {
 }
 
 impl QuarantineReporter {
-    /// The task. Ends with the region.
+    /// Runs the reporter until the region stops.
     pub(super) async fn run(self) {
         loop {
             tokio::select! {
@@ -58,7 +57,7 @@ impl QuarantineReporter {
             let Some(peer) = self.peer.upgrade() else {
                 return;
             };
-            // Nothing is set aside but by a seal.
+            // Only a seal quarantines writes.
             let sealed: Vec<(NamespaceId, Epoch)> = peer.cell().with(|summary| {
                 let states = summary.namespaces.iter();
                 states
@@ -96,7 +95,7 @@ impl QuarantineReporter {
         }
     }
 
-    /// Tells all that was set aside by seals up to this one; gives how many writes that were.
+    /// Reports all writes quarantined by seals up to `last_seal`, and returns their number.
     async fn tell(
         &self,
         peer: &Arc<Peer>,
@@ -142,7 +141,7 @@ impl QuarantineReporter {
             }
             let (at, stored) = item?;
             let row = match (stored.is_empty(), layout::parse_untold(&at)) {
-                // An earlier build left a mark here, and the row on the list of what the replica found.
+                // An earlier build stored only a marker here, and kept the row in the replica's conflict log.
                 (true, Some((stamp, key))) => {
                     conflicts::read(engine, region, namespace, stamp, &key)?
                 }

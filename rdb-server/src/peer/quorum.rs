@@ -16,14 +16,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Where a request of this region has to go now.
+/// The current destination of a region's requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Route {
     /// This replica leads.
     Lead,
-    /// Another one does.
+    /// Another replica leads.
     Follow(StoreId),
-    /// Nobody is known to lead, but not for long yet.
+    /// No leader is known, but `quorum_timeout` has not passed yet.
     Wait,
     /// There has been no leader with a quorum for `quorum_timeout`.
     Lost,
@@ -37,16 +37,16 @@ pub struct QuorumWatch {
     status: RaftStatus,
     contacts: Arc<Contacts>,
     view: Arc<QuorumView>,
-    /// The voters that the region begins with.
+    /// The region's initial voters.
     founders: Vec<StoreId>,
-    /// The latest moment at which a leader is known to have had a quorum; at first the start.
+    /// The last time that a leader is known to have had a quorum. Initially the start time.
     last_good: Mutex<Instant>,
-    /// Whether that was ever more than the start.
+    /// Whether a leader with a quorum has been seen since the start.
     seen: AtomicBool,
 }
 
 impl QuorumWatch {
-    /// Nothing is known yet: the time to find a leader begins now.
+    /// Creates the watch. The timeout for finding a leader starts now.
     pub fn new(
         me: StoreId,
         region: RegionId,
@@ -69,7 +69,8 @@ impl QuorumWatch {
         }
     }
 
-    /// A leader's request came, sent when its last acknowledgement by a quorum was this old.
+    /// Records a request from the leader. `quorum_age` is the age of its last quorum acknowledgement when it sent the
+    /// request.
     pub(crate) fn heard_leader(&self, quorum_age: Duration) {
         if let Some(at) = Instant::now().checked_sub(quorum_age) {
             let mut good = self.last_good.lock();
@@ -98,12 +99,12 @@ impl QuorumWatch {
         self.age() < self.timeout()
     }
 
-    /// Whether a leader with a quorum is known now, and not only hoped for since the start.
+    /// Whether a leader with a quorum is available and has actually been seen since the start.
     pub fn confirmed(&self) -> bool {
         self.available() && self.seen.load(Ordering::Relaxed)
     }
 
-    /// Where a request has to go now.
+    /// Returns where a request should go now.
     pub fn route(&self) -> Route {
         if !self.available() {
             return Route::Lost;
@@ -132,8 +133,7 @@ impl QuorumWatch {
         self.leader() == Some(self.me)
     }
 
-    /// The voters, this replica included where it is one. Until it has heard of any membership, those
-    /// that the region begins with.
+    /// The voters, including this replica if it is one. Returns the initial voters until a membership is known.
     pub fn voters(&self) -> Vec<StoreId> {
         let voters = self.status.voters();
         if voters.is_empty() {
@@ -142,13 +142,13 @@ impl QuorumWatch {
         voters
     }
 
-    /// All replicas, learners too.
+    /// All replicas, including learners.
     pub fn replicas(&self) -> BTreeSet<StoreId> {
         self.status.replicas()
     }
 
-    /// Replicas that were heard of lately (this one counts), and how many are needed. Lately is half of
-    /// `quorum_timeout`, so that who went with the quorum is not counted when its loss is said.
+    /// Returns the number of voters with recent contact, including this one, and the quorum size. Recent means half of
+    /// `quorum_timeout`, so that the stores that caused a quorum loss are not counted when it is reported.
     pub(crate) fn reached_and_needed(&self) -> (u32, u32) {
         let (voters, lately) = (self.voters(), self.timeout() / 2);
         let reached = voters
@@ -160,13 +160,13 @@ impl QuorumWatch {
         (reached as u32, (voters.len() / 2 + 1) as u32)
     }
 
-    /// What followers are told with every request.
+    /// Refreshes the quorum age that is sent to followers with every request.
     pub(crate) fn refresh_view(&self) {
         self.view.set(self.age().as_millis() as u64);
     }
 
-    /// The refusal of a region without a quorum: of a read, or of a change (what it is called, where its
-    /// text shall say what became of it, and what did).
+    /// The `NO_QUORUM` error. `change` is `None` for a read. For a write it holds the outcome, and a name for the write
+    /// if the message should state that outcome.
     pub fn lost(&self, change: Option<(Option<&str>, Outcome)>) -> Error {
         let (reached, needed) = self.reached_and_needed();
         let leader = self.leader().map_or_else(|| "none".to_owned(), |leader| leader.to_string());
@@ -175,7 +175,7 @@ impl QuorumWatch {
         let tail = match change {
             Some((Some(what), outcome)) => format!("; {}", outcome.clause(what)),
             Some((None, _)) => String::new(),
-            // The cluster's tables are read in no other way.
+            // The cluster metadata has no stale reads.
             None if region == RegionId::META => String::new(),
             None => "; stale reads of keys still work (consistency STALE, `flaredb get --stale`)"
                 .to_owned(),
@@ -196,7 +196,7 @@ impl QuorumWatch {
         }
     }
 
-    /// The refusal of a forwarded request that met a store which does not lead.
+    /// The error for a request that was forwarded to a store that does not lead.
     pub(crate) fn not_leader(&self) -> Error {
         let leader = self.leader();
         let address = leader.and_then(|leader| self.status.address(leader)).unwrap_or_default();

@@ -27,22 +27,22 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-/// Reads that one round serves at most; more wait for the next.
+/// The maximum number of reads in one round. The rest wait for the next.
 const READS_PER_ROUND: usize = 4096;
-/// One attempt at a round, at first. Longer than most healthy round trips.
+/// The initial timeout of a round's attempt. Longer than most healthy round trips.
 const ATTEMPT: Duration = Duration::from_millis(500);
-/// And at most. Stores may be far apart, and disks slow: each attempt that fails has the next take twice as long.
+/// The maximum timeout of an attempt. Each timeout doubles the next, because stores may be far apart and disks slow.
 const LONGEST_ATTEMPT: Duration = Duration::from_secs(4);
-/// How soon a round under way notices that the quorum was lost.
+/// How often a round in flight checks for quorum loss.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(25);
 
-/// How long a read waits for the replica to apply what it needs; less, where the deadline is near.
+/// How long a read waits for the replica to apply its read index. A near deadline shortens it.
 pub const TIMEOUT: Duration = Duration::from_secs(1);
-/// From when on a replica that has not applied what was committed counts as behind.
+/// A replica counts as behind once a committed entry has been unapplied for this long.
 pub(crate) const BEHIND: Duration = Duration::from_secs(2);
-/// How long a round waits for what it needs, before another one asks anew.
+/// How long a round waits for its read index to be applied before it starts over.
 const APPLIES: Duration = Duration::from_secs(5);
-/// How often a read or a round that waits looks whether it waits in vain.
+/// How often a waiting read or round checks whether to give up.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 struct Waiter {
@@ -50,7 +50,7 @@ struct Waiter {
     reply: oneshot::Sender<Result<u64, Error>>,
 }
 
-/// The handle to a region's rounds.
+/// The handle to a region's read rounds.
 #[derive(Clone)]
 pub struct Reads {
     region: RegionId,
@@ -60,12 +60,12 @@ pub struct Reads {
     cell: Arc<SummaryCell>,
 }
 
-/// What the rounds have found out.
+/// State learned from the rounds.
 #[derive(Default)]
 struct Known {
     /// The start of the last round that succeeded.
     fresh_as_of: Option<Instant>,
-    /// The oldest read index that was not applied when it was last looked at.
+    /// The oldest read index that was still unapplied when last checked.
     owed: Option<Owed>,
 }
 
@@ -76,20 +76,20 @@ struct Owed {
 }
 
 impl Known {
-    /// A round needs this index, and `applied` is what there is.
+    /// Records that a round needs `index`, while the replica has applied up to `applied`.
     fn needs(&mut self, index: u64, applied: u64, now: Instant) {
         self.look(applied);
         if index > applied {
             let owed = self.owed.get_or_insert(Owed { index, since: now });
             owed.index = owed.index.min(index);
         } else {
-            // A new leader needs its own first entry, which is not committed yet, and may be lost with its
-            // lead, behind others of its. What a later round does not need was never committed.
+            // A new leader's read index is its own first entry, which is uncommitted and may be lost with its
+            // leadership, along with earlier entries. An index that a later round does not need was never committed.
             self.owed = None;
         }
     }
 
-    /// What has been owed for at least so long.
+    /// Returns the read index that has been unapplied for at least `least`, if any.
     fn owed_for(&mut self, least: Duration, applied: u64, now: Instant) -> Option<Owed> {
         self.look(applied);
         self.owed.filter(|owed| now.saturating_duration_since(owed.since) >= least)
@@ -102,19 +102,19 @@ impl Known {
 
 /// Dependencies of the read rounds.
 pub struct ReadCore {
-    /// Which store.
+    /// This store's id.
     pub me: StoreId,
-    /// Which region.
+    /// The region's id.
     pub region: RegionId,
-    /// The consensus.
+    /// The Raft node.
     pub raft: Replica<RegionMachine>,
-    /// Who leads, and whether it can.
+    /// Tracks the leader and its quorum.
     pub quorum: Arc<QuorumWatch>,
-    /// What was applied.
+    /// The summary of the applied state.
     pub cell: Arc<SummaryCell>,
-    /// The way to the leader.
+    /// The transport to the leader.
     pub transport: SharedTransport,
-    /// The way to the followers.
+    /// The network to the followers.
     pub network: RegionNetwork,
 }
 
@@ -134,8 +134,7 @@ impl Reads {
         reads
     }
 
-    /// Resolves when this replica has applied all that was committed when this was called. Answers the
-    /// index up to which that was.
+    /// Waits until this replica has applied everything committed at the time of the call. Returns that read index.
     pub async fn barrier(&self, forwarded: bool, deadline: Instant) -> Result<u64, Error> {
         let leaving = || Error::new(Reason::NotReady, "this store is shutting down");
         let too_late = || {
@@ -144,9 +143,9 @@ impl Reads {
                 "the deadline passed before the read could be served",
             )
         };
-        // Whoever asks for the index only, applies it itself.
+        // A follower that forwards a read needs only the index, and waits to apply it itself.
         if let Some(owed) = self.owed_for(TIMEOUT).filter(|_| !forwarded) {
-            // Whether that is still so, a round finds out.
+            // Starts a round to check whether the replica still lags.
             self.staleness();
             return Err(self.stale(owed));
         }
@@ -199,12 +198,12 @@ impl Reads {
         }
     }
 
-    /// In words, if this replica is behind: it has not caught up since it started, or has not applied what
-    /// was committed [`BEHIND`] ago.
+    /// Describes the lag if this replica is behind: it has not caught up since it started, or has not applied what was
+    /// committed [`BEHIND`] ago.
     pub fn behind(&self) -> Option<String> {
         let owed = self.owed_for(BEHIND);
         if owed.is_some() {
-            // As long as it says so nobody may come to read: it finds out by itself when that is over.
+            // No reads may arrive while the store is not ready, so it starts its own round to detect recovery.
             self.staleness();
         }
         let caught_up = self.known.lock().fresh_as_of.is_some();
@@ -222,13 +221,13 @@ impl Reads {
         }
     }
 
-    /// How old the data here may be at most: all that was committed that long ago is in it. `None`:
-    /// not known since the start. Starts a round, so that the next answer is better.
+    /// An upper bound on the age of the local data: it includes everything committed that long ago. `None` if unknown
+    /// since the start. Starts a round to improve the next result.
     pub fn staleness(&self) -> Option<Duration> {
         let fresh = self.known.lock().fresh_as_of;
         if fresh.is_none_or(|at| at.elapsed() > Duration::from_millis(100)) {
             let (reply, _) = oneshot::channel();
-            // A full queue has rounds to come anyway.
+            // If the queue is full, more rounds will run anyway.
             let _ = self.sender.try_send(Waiter { forwarded: false, reply });
         }
         fresh.map(|at| at.elapsed())
@@ -266,7 +265,7 @@ impl ReadCore {
                         let _ = waiter.reply.send(Err(error.clone()));
                     }
                 }
-                // Not this time: those who came meanwhile join, those who gave up leave.
+                // Retries. New reads join the next round, and cancelled ones leave.
                 Err(None) => {
                     waiters.retain(|waiter| !waiter.reply.is_closed());
                     tokio::time::sleep(Duration::from_millis(5)).await;
@@ -275,7 +274,7 @@ impl ReadCore {
         }
     }
 
-    /// A round, or the refusal as soon as the quorum is lost in it.
+    /// Runs a round, and fails as soon as the quorum is lost.
     async fn until_lost(
         &self,
         round: impl Future<Output = Result<u64, Option<Error>>>,
@@ -294,7 +293,7 @@ impl ReadCore {
         }
     }
 
-    /// One attempt. `Err(None)`: try again.
+    /// Runs one attempt. `Err(None)` means retry.
     async fn round(
         &self,
         waiters: &mut Vec<Waiter>,
@@ -312,8 +311,8 @@ impl ReadCore {
         let index = index?;
         let applied = self.cell.applied_index();
         known.lock().needs(index, applied, Instant::now());
-        // Applying is local and goes on without a quorum; what is committed will be applied. What a leader needs
-        // may not be committed yet, and is lost with its lead.
+        // Applying is local and needs no quorum, so a committed index will be applied. A leader's read index may be
+        // uncommitted, and is lost with its leadership.
         let give_up = Instant::now() + APPLIES;
         let mut applied = std::pin::pin!(self.cell.wait_applied(index));
         loop {
@@ -326,7 +325,7 @@ impl ReadCore {
         }
     }
 
-    /// Up to which index a read needs the log applied, asked for at most so long. `Err(None)`: try again.
+    /// Obtains the read index within the given timeout. `Err(None)` means retry.
     async fn needed(
         &self,
         route: Route,
@@ -365,7 +364,7 @@ impl ReadCore {
         }
     }
 
-    /// Resolves when `leader` is followed no more: one that stands still, or is gone, has its callers wait for nothing.
+    /// Resolves when this replica stops following `leader`, so that callers do not wait on a stalled or dead one.
     async fn deposed(&self, leader: StoreId) {
         while matches!(self.quorum.route(), Route::Follow(now) if now == leader) {
             tokio::time::sleep(RECHECK_INTERVAL).await;
@@ -391,15 +390,15 @@ mod tests {
         known.needs(90, 15, at(5900));
         assert_eq!(owed(&mut known, 15, at(5999)), None, "not long enough");
         assert_eq!(owed(&mut known, 15, at(6000)), Some(20));
-        // One that is always a little behind, and keeps up, owes nothing for long.
+        // A replica that lags slightly but keeps up has no index pending for long.
         assert_eq!(owed(&mut known, 20, at(6500)), None);
         known.needs(95, 21, at(6500));
         assert_eq!(owed(&mut known, 94, at(7500)), Some(95));
     }
 
-    /// Regression: a store was elected with a long end of its log that nobody else had, and needed its own first
-    /// entry for a read. It lost its lead and that end, and nobody wrote after that: it refused linearizable reads, and
-    /// said that it was not ready, for good.
+    /// Regression: a store was elected with a long unreplicated log tail, and a read needed its first entry as leader.
+    /// It lost leadership and that tail, and no writes followed. It then rejected linearizable reads and stayed not
+    /// ready forever.
     #[test]
     fn what_was_lost_with_a_lead_is_not_owed() {
         let start = Instant::now();
@@ -407,7 +406,7 @@ mod tests {
         let mut known = Known::default();
         known.needs(185, 178, at(0));
         assert!(known.owed_for(TIMEOUT, 183, at(5000)).is_some());
-        // The next leader needs less, and that is applied here; or soon will be, and counts from the beginning.
+        // The next leader needs a lower index. It is already applied, or keeps the start time of the earlier wait.
         known.needs(183, 183, at(5000));
         assert!(known.owed_for(TIMEOUT, 183, at(9000)).is_none());
         known.needs(190, 183, at(9000));

@@ -16,11 +16,10 @@ use rdb_storage::Family;
 use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason, Record, RequestId, Timestamp};
 
 impl Peer {
-    /// What this store holds under a global key of an eventual namespace, which it goes on with while a
-    /// snapshot replaces the rest of the region.
+    /// Reads a record of an eventual namespace. This keeps working while a snapshot replaces the rest of the region.
     ///
     /// # Errors
-    /// A snapshot replaces this, too; the disk does not give the record, or not what was written.
+    /// A snapshot is replacing this namespace too, or the record is unreadable or corrupt.
     pub fn own(&self, namespace: NamespaceId, global: &[u8]) -> Result<Option<Record>, Error> {
         let before = self.own_settled(namespace)?;
         let stored = self.read(global)?;
@@ -28,10 +27,10 @@ impl Peer {
         Ok(stored)
     }
 
-    /// As [`Peer::settled`], for a namespace that is eventual.
+    /// Like [`Peer::settled`], for an eventual namespace.
     ///
     /// # Errors
-    /// A snapshot replaces its rows right now.
+    /// A snapshot is replacing its rows.
     pub(crate) fn own_settled(&self, namespace: NamespaceId) -> Result<u64, Error> {
         let (installs, replaced) =
             self.cell.with(|summary| (summary.installs, summary.replacing.contains(&namespace)));
@@ -41,7 +40,7 @@ impl Peer {
         Ok(installs)
     }
 
-    /// What stands under a key of a namespace here, as its list of lost writes counts.
+    /// Reads a key's current record in either mode, for comparison with the conflict log.
     ///
     /// # Errors
     /// As [`Peer::own`].
@@ -59,10 +58,10 @@ impl Peer {
         }
     }
 
-    /// As [`removals::removed_in`], for a key under which [`Peer::standing`] finds nothing.
+    /// Calls [`removals::removed_in`] for a key for which [`Peer::standing`] finds nothing.
     ///
     /// # Errors
-    /// A snapshot replaces the region; the disk does not give the row, or not what was written.
+    /// A snapshot is replacing the region, or the row is unreadable or corrupt.
     pub fn removed_in(&self, global: &GlobalKey) -> Result<Option<(Epoch, Timestamp)>, Error> {
         let installs = self.settled()?;
         let state = self.cell.with(|summary| {
@@ -75,11 +74,11 @@ impl Peer {
         Ok(removed)
     }
 
-    /// The stamp under which a write with this request id was applied here, in the log or beside it; `None`:
-    /// none was that is still remembered.
+    /// The timestamp at which the strong or eventual write with this request id was applied here. `None` if no such
+    /// write is remembered.
     ///
     /// # Errors
-    /// The disk does not give the row, or not what was written.
+    /// The row is unreadable or corrupt.
     pub fn applied_at(
         &self,
         namespace: NamespaceId,
@@ -125,10 +124,10 @@ impl Peer {
             .map_err(|error| self.damage.record(ReadKind::Record, &error))
     }
 
-    /// What this store holds under a global key of a strong namespace of this region.
+    /// Reads a record of a strong namespace.
     ///
     /// # Errors
-    /// A snapshot replaces the region; the disk does not give the record, or not what was written.
+    /// A snapshot is replacing the region, or the record is unreadable or corrupt.
     pub fn stored(&self, global: &[u8]) -> Result<Option<Record>, Error> {
         let installs = self.settled()?;
         let stored = self.read(global)?;
@@ -136,19 +135,19 @@ impl Peer {
         Ok(stored)
     }
 
-    /// Begins a look at the region's rows: what [`Peer::still`] wants to know after it.
+    /// Begins a read of the region's rows. Pass the returned install counter to [`Peer::still`] afterwards.
     ///
     /// # Errors
-    /// A snapshot replaces them right now.
+    /// A snapshot is replacing the rows.
     pub fn settled(&self) -> Result<u64, Error> {
         let installs = self.cell.with(|summary| summary.installs);
         if installs.is_multiple_of(2) { Ok(installs) } else { Err(self.being_replaced()) }
     }
 
-    /// Ends a look at the region's rows.
+    /// Ends a read of the region's rows.
     ///
     /// # Errors
-    /// They were being replaced meanwhile: what was seen may be half of each.
+    /// A snapshot install overlapped the read, which may have seen a mix of old and new rows.
     pub fn still(&self, installs: u64) -> Result<(), Error> {
         if self.cell.with(|summary| summary.installs) == installs {
             Ok(())

@@ -27,14 +27,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long to wait for the log to get to the epoch that is asked about.
+/// How long to wait for the Raft log to reach the requested epoch.
 const CATCH_UP: Duration = Duration::from_secs(1);
-/// Bytes of entries in one answer, at most one entry more.
+/// The size limit of the entries in one response, which one entry may exceed.
 const FETCH_BYTES: usize = 1 << 20;
-/// How long another replica may take to give entries.
+/// The timeout for fetching entries from another replica.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Answers the leader of the region.
+/// Handles a sealing request from the region's leader.
 pub(super) async fn answer(shared: &Arc<Shared>, ask: AskSealing) -> Result<SealingReply, Error> {
     let (namespace, epoch) = (NamespaceId(ask.namespace_id), Epoch(ask.epoch));
     let fence = vector(&ask.fence)
@@ -65,7 +65,7 @@ pub(super) async fn answer(shared: &Arc<Shared>, ask: AskSealing) -> Result<Seal
     let barrier = shared.core.committer.commit(WriteBatch::new(), Durability::Synced);
     barrier.await.map_err(Error::from)?;
     let state = shared.state(namespace);
-    // The epoch has not ended meanwhile, so this is what was asked for.
+    // The state matches the request only if the epoch has not ended meanwhile.
     if shared.serves(namespace) != Some(served) {
         return Err(stale(namespace, epoch));
     }
@@ -77,8 +77,8 @@ pub(super) async fn answer(shared: &Arc<Shared>, ask: AskSealing) -> Result<Seal
     }
     let reply = reply_of(epoch, &state);
     Ok(SealingReply {
-        // The region's time goes on from here: what readers have found expired does not come back with it. Not by what is buried,
-        // which has to be the same whenever it is asked for.
+        // The region's time continues from this timestamp, so records that readers saw as expired do not reappear. The
+        // expiry cutoff is not advanced instead, because it must be the same on every request.
         last_stamp: state.last_stamp.at_unix_ms_or_later(shared.core.clock.stamping_ms()).0,
         ..reply
     })
@@ -101,7 +101,7 @@ fn stale(namespace: NamespaceId, epoch: Epoch) -> Error {
     Error::new(Reason::StaleEpoch, format!("namespace {namespace} is beyond epoch {epoch} here"))
 }
 
-/// Waits until this replica's log is at an epoch.
+/// Waits until this replica has applied the Raft log up to `epoch`.
 async fn reach(shared: &Shared, namespace: NamespaceId, epoch: Epoch) -> Result<(), Error> {
     let deadline = Instant::now() + CATCH_UP;
     let mut applied = shared.core.cell.subscribe();
@@ -134,7 +134,7 @@ async fn work(
     shared.do_job(|reply| Job::Seal { namespace, epoch, work, reply }).await
 }
 
-/// Fetches what is missing up to the fence.
+/// Fetches the missing entries up to the fence.
 async fn gather(
     shared: &Arc<Shared>,
     namespace: NamespaceId,
@@ -202,7 +202,7 @@ async fn fetch_from(
     }
 }
 
-/// Entries of an origin's log, for another participant of the same seal.
+/// Serves origin log entries to another participant of the same seal.
 pub(super) fn fetched(shared: &Shared, fetch: &FetchOrigins) -> Result<FetchOriginsReply, Error> {
     let namespace = NamespaceId(fetch.namespace_id);
     let origin = StoreId::new(u64::from(fetch.origin))

@@ -33,25 +33,25 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
-/// Jobs in one batch at most.
+/// The maximum number of jobs in one batch.
 const JOBS_PER_BATCH: usize = 1024;
-/// Bytes of one batch at which no further job is taken into it. A larger one saves no sync, which batches share; it
-/// falls out of the processor's cache, and clients wait for all of it.
+/// The size at which a batch takes no more jobs. A larger batch saves no sync, because batches share syncs. It also
+/// overflows the CPU cache, and clients wait for all of it.
 const BATCH_BYTES: usize = 96 << 10;
 
-/// Answers that wait for a sync, or the sync that waits for them.
+/// A rendezvous between a batch's sync and the responses that wait for it. Either may come first.
 #[derive(Default)]
 struct AtSync(Mutex<Gathered>);
 
 #[derive(Default)]
 struct Gathered {
     answers: Vec<Answer>,
-    /// What the sync came to, once it did.
+    /// The result of the sync, once it has finished.
     result: Option<Result<(), StorageError>>,
 }
 
 impl AtSync {
-    /// The batch is synced, or will not be.
+    /// Records the result of the sync, and sends the waiting responses.
     fn synced(&self, shared: &Shared, result: Result<(), StorageError>) {
         let answers = {
             let mut state = self.0.lock();
@@ -86,13 +86,13 @@ impl AtSync {
     }
 }
 
-/// What one batch leaves for the next.
+/// State carried from one batch to the next.
 struct Carried {
     ids: IdTable,
     checkpoints: Checkpoints,
 }
 
-/// The task. Ends with the region.
+/// Runs the writer until the region stops.
 pub(super) async fn run(shared: Arc<Shared>, mut inbox: mpsc::Receiver<Job>) {
     let mut carried = match load_ids(shared.region, shared.core.engine.as_ref()) {
         Ok(ids) => Carried { ids, checkpoints: Checkpoints::default() },
@@ -141,7 +141,7 @@ pub(super) async fn run(shared: Arc<Shared>, mut inbox: mpsc::Receiver<Job>) {
     }
 }
 
-/// What waits when the region stops has left no trace, and whoever asked is told so.
+/// Rejects the jobs still queued when the region stops. None of them was applied.
 fn refuse_all(inbox: &mut mpsc::Receiver<Job>) {
     inbox.close();
     while let Ok(job) = inbox.try_recv() {
@@ -149,9 +149,9 @@ fn refuse_all(inbox: &mut mpsc::Receiver<Job>) {
     }
 }
 
-/// Sees to it that no number of the writes that come next, so many to each namespace, is at or beyond the bound that a restart would
-/// go on from: readers know numbers before they are synced. Only the first write after a start, a creation or a seal waits for
-/// that, and a very large batch; others find room.
+/// Ensures that the next writes (`written_to` counts them per namespace) get sequence numbers below the durable bound
+/// that a restart resumes from, because readers see numbers before they are synced. Only a very large batch, or the
+/// first write after a start, creation or seal, has to wait for this.
 async fn reserve(
     shared: &Arc<Shared>,
     carried: &mut Carried,
@@ -167,12 +167,12 @@ async fn reserve(
     }
     do_batch(shared, carried, jobs).await?;
     let committer = &shared.core.committer;
-    // What fails here fails the writes, too.
+    // If this sync fails, the writes fail too.
     let _ = committer.commit(WriteBatch::new(), Durability::Synced).await;
     Ok(())
 }
 
-/// Whether the synced bound is far enough for so many writes; also where none are taken.
+/// Whether the synced bound covers `count` more writes. Also true if the namespace accepts no writes.
 fn has_room(shared: &Shared, namespace: NamespaceId, count: u64) -> bool {
     let Some(served) = shared.serves(namespace).filter(|served| served.open) else {
         return true;
@@ -189,7 +189,7 @@ fn has_room(shared: &Shared, namespace: NamespaceId, count: u64) -> bool {
     })
 }
 
-/// A job that changes nothing but what entering a namespace does.
+/// A job with no effect other than that of entering the namespace.
 fn look(namespace: NamespaceId) -> Job {
     Job::Seal { namespace, epoch: Epoch(0), work: SealWork::Look, reply: oneshot::channel().0 }
 }
@@ -204,19 +204,19 @@ fn stop_store(shared: &Shared, why: &str) {
     ));
 }
 
-/// Does everything in `jobs` in one batch. `Err`: this store may not go on.
+/// Runs `jobs` as one batch. An `Err` is fatal to the store.
 async fn do_batch(
     shared: &Arc<Shared>,
     carried: &mut Carried,
     jobs: Vec<Job>,
 ) -> Result<(), String> {
-    // No namespace goes to the region's log, or comes from it, before this can be read.
+    // No namespace moves to or from the Raft log's ownership until this batch is readable.
     let _owner = shared.core.cell.own().await;
     let count: u64 = jobs.iter().map(Job::writes).sum();
     let records = jobs.iter().map(Job::records).sum();
     let bytes = jobs.iter().map(Job::bytes).sum();
-    // What others wrote comes first: a write that is accepted in the same batch says that it has seen it,
-    // so its stamp has to be beyond.
+    // Replicated writes go first. A client write in the same batch claims to have seen them, so it needs a later
+    // timestamp.
     let is_write = |job: &Job| matches!(job, Job::Writes { .. });
     let (writes, others): (Vec<_>, Vec<_>) = jobs.into_iter().partition(is_write);
     let engine = shared.core.engine.clone();
@@ -235,11 +235,11 @@ async fn do_batch(
     while let Some(job) = jobs.next() {
         if is_write(&job) && !std::mem::replace(&mut stamped, true) {
             shared.core.clock.observe(round.fold.largest());
-            // What a namespace has seen, also of its strong time, is behind the stamps that it gives.
+            // New timestamps must exceed all that the namespace has seen, including those of its strong periods.
             for namespace in &written_to {
                 round.enter(*namespace);
             }
-            // A session that comes from a store whose clock is ahead of this one's goes on from there.
+            // A session may come from a store whose clock is ahead, so the clock advances to its timestamp.
             let clock = &shared.core.clock;
             let near = after.iter().copied().filter(|seen| clock.is_near(*seen));
             clock.observe(near.max().unwrap_or(Timestamp::ZERO));
@@ -254,7 +254,7 @@ async fn do_batch(
                 for job in folded.chain([job]).chain(jobs) {
                     job.refuse(&refusal);
                 }
-                // Damage is answered, and remembered; what is sound is served on.
+                // Corruption is reported and recorded, and the intact data is still served.
                 return if error.is_bad_read() {
                     shared.core.damage.met(ReadKind::Changed, &error);
                     Ok(())
@@ -299,7 +299,8 @@ async fn do_batch(
                 known.extend(durable);
                 drop(known);
                 committed.core.cell.history().release(&until_synced);
-                // What others wrote they send themselves; where nobody does, a look now and then finds it.
+                // Only local writes wake the senders. Other origins send their own, and a periodic check finds any that
+                // need relaying.
                 if is_more {
                     committed.synced.send_if_modified(|batches| {
                         *batches += 1;
@@ -327,7 +328,7 @@ async fn do_batch(
     (carried.ids, carried.checkpoints) = (folded.ids, folded.checkpoints);
     let counters = &shared.core.counters;
     for (namespace, state) in &states {
-        // What the bounds pushed out was found all the same.
+        // Conflicts dropped by the size limit still count as detected.
         let all = |state: &EventualState| state.conflicts + state.conflicts_dropped;
         let before = all(&shared.state(*namespace));
         if folded.conflicts > 0 && all(state) > before {

@@ -19,74 +19,75 @@ use tokio::sync::oneshot;
 
 type Reply<T> = oneshot::Sender<Result<T, Error>>;
 
-/// What the writer is asked to do.
+/// A request to the writer.
 pub(in crate::peer::eventual) enum Job {
-    /// Writes of clients.
+    /// Client writes.
     Writes { ops: Vec<WriteOp>, reply: Reply<Vec<WriteResult>>, _slots: AdmissionPermit },
-    /// Entries that another store brought.
+    /// Entries pushed by another store.
     Push {
         from: StoreId,
         runs: Vec<OriginRun>,
         reply: Reply<PushOriginsReply>,
         _slots: AdmissionPermit,
     },
-    /// A piece of a copy.
+    /// One piece of an anti-entropy sync.
     SyncedRange {
         namespace: NamespaceId,
-        /// In which epoch it was asked for: what was under way across a switch is not merged.
+        /// The epoch of the request. A piece that was in flight across a switch is not merged.
         epoch: Epoch,
         piece: Piece,
         reply: Reply<()>,
     },
-    /// Regular duties: bury what expired, forget what is settled, keep the logs short.
+    /// Periodic maintenance: expires records, collects causally stable garbage and truncates the origin logs.
     Keep {
         namespace: NamespaceId,
         expired_through_ms: u64,
-        /// Up to where other replicas have buried what expired, no later than that.
+        /// The time up to which other replicas have expired records. At most `expired_through_ms`.
         expired_elsewhere_ms: u64,
         settled: Option<VersionVector>,
         log_bytes: u64,
-        /// Whether all of it was done.
+        /// Whether the work is complete.
         reply: Reply<bool>,
     },
-    /// Reserve numbers for the writes that come next.
+    /// Reserves sequence numbers for the next writes.
     Reserve {
         namespace: NamespaceId,
-        /// For so many at least.
+        /// The minimum number to reserve.
         count: u64,
         reply: Reply<bool>,
     },
-    /// What the sealing of a namespace asks of this replica; done only while it is being sealed.
+    /// Work for a seal. It runs only while the namespace is being sealed.
     Seal {
         namespace: NamespaceId,
         epoch: Epoch,
         work: SealWork,
-        /// Whether all of it was done.
+        /// Whether the work is complete.
         reply: Reply<bool>,
     },
-    /// Conflicts that were restored.
+    /// Removes conflicts from the conflict log.
     RemoveConflicts { namespace: NamespaceId, rows: Vec<(Bytes, Timestamp)>, reply: Reply<()> },
 }
 
-/// What a copy brings, in this order.
+/// The pieces of an anti-entropy sync, in the order that they arrive.
 pub(in crate::peer::eventual) enum Piece {
-    /// Records. `of` is what the other had applied, `beyond` what may be among them besides.
+    /// Records. `of` is the source's version vector, and `beyond` bounds any later writes among them.
     Records { records: Vec<StoredRecord>, of: VersionVector, beyond: VersionVector },
-    /// Conflicts that the other lists; what was here before the copy, and up to where writes may have been among the records.
+    /// The source's conflicts. `had` is the local vector before the sync, and `brought` bounds the writes among the
+    /// synced records.
     Conflicts { rows: Vec<ConflictRow>, had: VersionVector, brought: VersionVector },
-    /// All of these writes are here.
+    /// Marks all writes in the vector as present.
     Whole(VersionVector),
-    /// Responses to the writes that came. The last page says which older request ids remain unknown.
+    /// Responses to the synced writes. The last page says which older request ids remain unknown.
     RequestIds { rows: Vec<read_request_ids_reply::Row>, unknown_through_ms: Option<u64> },
 }
 
 /// Work for a seal.
 pub(in crate::peer::eventual) enum SealWork {
-    /// None: what was under way before it is done when it is answered.
+    /// A barrier: when it is answered, all earlier jobs are done.
     Look,
-    /// Take entries of an origin up to the fence.
+    /// Merges an origin's entries up to the fence.
     Gather { origin: StoreId, entries: Vec<Bytes>, fence: VersionVector },
-    /// Bury what expires up to this time.
+    /// Expires records up to this time.
     Bury { cut_ms: u64 },
 }
 
@@ -110,7 +111,7 @@ impl Job {
         written.chain(pushed).chain(records.iter().map(move |record| key(synced, &record.key)))
     }
 
-    /// What it weighs in a batch.
+    /// The job's size in a batch.
     pub(super) fn bytes(&self) -> usize {
         match self {
             Job::Writes { ops, .. } => ops.iter().map(|op| op.key.len() + op.value.len()).sum(),
@@ -133,7 +134,7 @@ impl Job {
         }
     }
 
-    /// How many writes it brings, of clients or of other stores.
+    /// The number of writes that it carries, from clients or other stores.
     pub(super) fn records(&self) -> usize {
         match self {
             Job::Writes { ops, .. } => ops.len(),
@@ -143,7 +144,7 @@ impl Job {
         }
     }
 
-    /// How many writes of clients it holds.
+    /// The number of client writes that it carries.
     pub(super) fn writes(&self) -> u64 {
         match self {
             Job::Writes { ops, .. } => ops.len() as u64,
@@ -159,7 +160,7 @@ impl Job {
         }
     }
 
-    /// What clients have seen that their writes have to come after.
+    /// The versions that these client writes must be ordered after.
     pub(super) fn after(&self) -> impl Iterator<Item = Timestamp> {
         let ops = match self {
             Job::Writes { ops, .. } => &ops[..],
@@ -169,7 +170,7 @@ impl Job {
         after.filter(|after| *after > Timestamp::ZERO)
     }
 
-    /// Answers whoever asked with a refusal.
+    /// Fails the job with `error`.
     pub(super) fn refuse(self, error: &Error) {
         let error = error.clone();
         match self {
@@ -189,7 +190,7 @@ impl Job {
 pub(super) enum JobOutcome {
     Writes {
         results: Vec<WriteResult>,
-        /// The number of the last of them, where the namespace acknowledges before the sync.
+        /// The sequence number of the last write, if the namespace acknowledges before the sync.
         early: Option<(NamespaceId, u64)>,
     },
     Push(BTreeSet<NamespaceId>),
@@ -204,9 +205,9 @@ pub(super) struct Answer {
 }
 
 impl Answer {
-    /// Tells whoever asked.
+    /// Sends the outcome to the requester.
     pub(super) fn send(self, shared: &Shared) {
-        // Whoever asked may have gone.
+        // The requester may have gone.
         match (self.job, self.came) {
             (Job::Writes { reply, .. }, JobOutcome::Writes { results, .. }) => {
                 drop(reply.send(Ok(results)));
@@ -215,7 +216,7 @@ impl Answer {
                 let vectors = namespaces
                     .into_iter()
                     .map(|namespace| {
-                        // The rows of one that is not served may be those of a snapshot, and not synced yet.
+                        // The rows of a namespace that is not served may come from a snapshot and be unsynced.
                         let told = shared.serves(namespace).map(|served| {
                             let vector = vector_to_wire(&shared.durable_state(namespace).vector);
                             (served.epoch.0, vector)
@@ -239,15 +240,15 @@ impl Answer {
         }
     }
 
-    /// Whether it has to wait for a sync although it changed nothing: another store has brought the same a moment before, and
-    /// the synced vector would tell its sender that it was lost.
+    /// Whether a push that changed nothing must still wait for a sync. Another store has just delivered the same
+    /// entries, and the synced vector would tell the sender that they were lost.
     pub(super) fn needs_earlier_sync(&self, shared: &Shared) -> bool {
         let is_unsynced =
             |of: &NamespaceId| shared.state(*of).vector != shared.durable_state(*of).vector;
         matches!(&self.came, JobOutcome::Push(namespaces) if namespaces.iter().any(is_unsynced))
     }
 
-    /// Whether it need not wait for the sync.
+    /// Whether the response may be sent before the sync.
     pub(super) fn is_early(&self, shared: &Shared) -> bool {
         match &self.came {
             JobOutcome::Writes { early: Some((namespace, last)), .. } => {

@@ -24,30 +24,30 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// A batch under way.
+/// A batch being built.
 pub(super) struct Round<'r, 'v> {
     pub(super) shared: &'r Shared,
     pub(super) fold: &'r mut EventualApplier<'v>,
-    /// The next stamp for a write of a client, or why there is none.
+    /// The timestamp for the next client write, or the error that prevents one.
     pub(super) stamps: Result<Timestamp, Error>,
-    /// Entries of others that were applied, by their stamps.
+    /// The timestamps of the applied entries from other origins.
     pub(super) converged: BTreeMap<NamespaceId, Vec<Timestamp>>,
 }
 
 impl Round<'_, '_> {
-    /// Brings a namespace in. `None`: it is not served here.
+    /// Loads a namespace into the batch. Returns `None` if it is not served here.
     pub(super) fn enter(&mut self, namespace: NamespaceId) -> Option<Served> {
         let served = self.shared.serves(namespace)?;
         if self.fold.state(namespace).is_none() {
             let state = self.shared.state(namespace);
-            // Looked up before this batch is written: what is durable is never read off a later one.
+            // Caches the durable state before this batch is written, so that it is never loaded from an unsynced one.
             self.shared.durable_state(namespace);
             let (accounted_for, last_number) = (state.accounted_for, state.sequence_bound);
             self.shared.core.clock.observe(state.last_stamp);
             self.fold.with(namespace, || Arc::unwrap_or_clone(state));
-            // Numbers that could be read before their sync may be gone with a crash, and those that were set
-            // aside are gone, and somebody may know them. They are never given out again: what is missing of
-            // them becomes an empty entry.
+            // Sequence numbers that were readable before their sync may be lost in a crash, and quarantined ones are
+            // gone too, but someone may have seen them. They are never reused: the missing range becomes an empty
+            // entry.
             if served.open && !accounted_for {
                 self.fold.fill(namespace, last_number);
             }
@@ -55,12 +55,12 @@ impl Round<'_, '_> {
         Some(served)
     }
 
-    /// As [`Round::enter`], where it takes writes.
+    /// Like [`Round::enter`], but only if the namespace accepts writes.
     fn enter_open(&mut self, namespace: NamespaceId) -> Option<Served> {
         self.enter(namespace).filter(|served| served.open)
     }
 
-    /// Does a job, as far as it may be done. `Err` inside is for whoever asked.
+    /// Applies as much of a job as is allowed. The inner `Err` goes to the requester.
     pub(super) fn fold(&mut self, job: &Job) -> Result<Result<JobOutcome, Error>, StorageError> {
         match job {
             Job::Writes { ops, .. } => self.writes(ops),
@@ -189,7 +189,7 @@ impl Round<'_, '_> {
         Ok(Ok(JobOutcome::Writes { results, early: relaxed.then_some((namespace, last)) }))
     }
 
-    /// It would lose to what its session has seen.
+    /// The error for a write that would lose to a version that its session has seen.
     fn out_of_reach(&self, op: &WriteOp) -> Error {
         let clock = &self.shared.core.clock;
         let ahead_ms = Timestamp(op.after_version).unix_ms().saturating_sub(clock.unix_ms());
@@ -221,7 +221,7 @@ impl Round<'_, '_> {
             .with("region", self.shared.region)
             .outcome(Outcome::NotApplied)
         };
-        // It is strong by now.
+        // The namespace has become strong.
         let served = served.ok_or_else(|| self.with_state(changed(), namespace))?;
         if !served.open {
             let quorum = &self.shared.core.quorum;
@@ -244,7 +244,7 @@ impl Round<'_, '_> {
         Ok(served)
     }
 
-    /// A refusal that tells what the log says of a namespace.
+    /// Adds the namespace's current epoch and mode to an error.
     fn with_state(&self, error: Error, namespace: NamespaceId) -> Error {
         let state = self.shared.core.cell.with(|summary| {
             let state = summary.namespaces.get(&namespace)?;
@@ -256,7 +256,7 @@ impl Round<'_, '_> {
         }
     }
 
-    /// Nothing is taken while a namespace is being sealed.
+    /// The error for a job that arrives while the namespace is being sealed.
     fn switching(&self, namespace: NamespaceId) -> Error {
         let error = Error::new(
             Reason::ModeSwitching,
@@ -277,8 +277,7 @@ impl Round<'_, '_> {
         for run in runs {
             let namespace = NamespaceId(run.namespace_id);
             namespaces.insert(namespace);
-            // One that is not known here yet, or of another epoch, is told what this replica has, and
-            // nothing of it is taken.
+            // A run for an unknown namespace or another epoch is ignored. The response reports what this replica has.
             if let Some(served) = self.enter_open(namespace)
                 && served.epoch.0 == run.epoch
                 && let Err(error) = self.run(from, namespace, run)?
@@ -289,7 +288,7 @@ impl Round<'_, '_> {
         Ok(Ok(JobOutcome::Push(namespaces)))
     }
 
-    /// Merges a run up to the first entry that cannot be taken.
+    /// Merges a run up to the first entry that cannot be accepted.
     fn run(
         &mut self,
         from: StoreId,
@@ -304,7 +303,7 @@ impl Round<'_, '_> {
         let mut entries = Vec::with_capacity(run.entries.len());
         for encoded in &run.entries {
             match OriginEntry::decode(encoded.clone()) {
-                // Another store brought it first: nothing is read for it.
+                // Another store already delivered this entry, so it needs no read.
                 Ok(entry) if entry.sequence <= have => {}
                 Ok(entry) => entries.push((entry, encoded)),
                 Err(error) => return Ok(Err(Error::invalid("entries", error.to_string()))),
@@ -343,7 +342,7 @@ impl Round<'_, '_> {
         Ok(Ok(()))
     }
 
-    /// What a seal asks for: nothing else changes the namespace while it is under way.
+    /// Does the work of a seal. Nothing else changes the namespace during one.
     fn seal(
         &mut self,
         namespace: NamespaceId,
@@ -407,8 +406,8 @@ impl Round<'_, '_> {
         Ok(Ok(JobOutcome::Kept(true)))
     }
 
-    /// Somebody has writes of this store that it does not know: its disk is an old copy. It must not give
-    /// the same numbers to other writes.
+    /// Stops the store because another one holds writes from it that are missing here. Its disk is an old copy, and it
+    /// must not reuse those sequence numbers.
     fn forgotten(&self, from: StoreId, namespace: NamespaceId, theirs: u64, own: u64) {
         let why = format!(
             "store {from} holds write {theirs} of this store in namespace {namespace}, and this disk ends at {own}: it is older than what the cluster has seen. Was it restored from an older copy? Bring back the directory that was used last, or replace this store: start one with a new --store-id, --join and --replace"
@@ -417,7 +416,7 @@ impl Round<'_, '_> {
         let _ = self.shared.core.fatal.send(Some(why.into()));
     }
 
-    /// Whether an origin's stream is held for this stamp.
+    /// Pauses the origin's stream if `stamp` is skewed, and otherwise resumes it. Returns whether it is paused.
     fn is_held(&self, namespace: NamespaceId, origin: StoreId, stamp: Timestamp) -> bool {
         let mut held = self.shared.held.lock();
         let Some(ahead_ms) = self.shared.core.clock.is_wild(stamp) else {
