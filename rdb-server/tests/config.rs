@@ -120,7 +120,7 @@ const ALL_KEYS: &[&str] = &[
     "log.format",
 ];
 
-// ---------------------------------------------------------------- what is accepted
+// ---------------------------------------------------------------- accepted values
 
 #[test]
 fn nothing_at_all_is_a_cluster_of_one_with_the_documented_defaults() {
@@ -470,7 +470,7 @@ fn the_environment_can_set_every_key() {
     assert_eq!(config.log.format, LogFormat::Json);
     assert_eq!(config.cluster.bootstrap_split.len(), 2);
 
-    // No key is forgotten: a value that fits none is refused for each by the name of its variable.
+    // Covers every key: an invalid value is rejected with the name of its variable.
     for key in ALL_KEYS {
         let variable = format!("FLAREDB_{}", key.replace('.', "__").to_uppercase());
         let expected_prefix = format!("{variable}: ");

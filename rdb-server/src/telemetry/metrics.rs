@@ -33,7 +33,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Code;
 
-/// The label of all names that no namespace has.
+/// The label for any name that is not an existing namespace.
 const UNKNOWN: &str = "unknown";
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
@@ -91,7 +91,7 @@ pub struct Metrics {
     lag_breaches: Series<StoreLabels, Counter>,
     switches: Series<SwitchLabels, Counter>,
     write_pauses: Series<SwitchLabels, Histogram>,
-    /// Not held: the regions count into this, and a store that is gone has to let go of its disk.
+    /// Weak, because the regions hold this registry and a stopped store must release its disk.
     manager: OnceLock<Weak<PeerManager>>,
 }
 
@@ -138,14 +138,14 @@ fn latency_histogram() -> Histogram {
 }
 
 fn convergence_histogram() -> Histogram {
-    // Stamps tell milliseconds, and people set objectives in round numbers of them.
+    // Timestamps have millisecond resolution, and objectives are usually round numbers of milliseconds.
     Histogram::new([
         0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0,
     ])
 }
 
 impl Metrics {
-    /// Nothing counted yet; [`Metrics::attach`] adds what is read off the regions.
+    /// Creates empty metrics. [`Metrics::attach`] adds those collected from the regions.
     pub fn new() -> Arc<Metrics> {
         Arc::new(Metrics {
             registry: OnceLock::new(),
@@ -167,7 +167,7 @@ impl Metrics {
         })
     }
 
-    /// Adds the regions' and the engine's own numbers. Once.
+    /// Builds the registry, with the region and engine collectors. Only the first call has an effect.
     pub(crate) fn attach(&self, manager: &Arc<PeerManager>, places: Arc<Permits>) {
         let manager = Arc::downgrade(manager);
         let mut registry = Registry::with_prefix("flaredb");
@@ -233,12 +233,11 @@ impl Metrics {
         registry.register_collector(Box::new(Regions::new(manager.clone())));
         registry.register_collector(Box::new(Limits::new(manager.clone())));
         registry.register_collector(Box::new(Machine::new(manager.clone(), places)));
-        // A second call would change nothing.
         let _ = self.manager.set(manager);
         let _ = self.registry.set(registry);
     }
 
-    /// A switch of modes ended; where it is done, for how long it took no writes.
+    /// Records the end of a mode switch, with its write pause if it completed.
     pub fn switched(
         &self,
         namespace: &str,
@@ -255,16 +254,16 @@ impl Metrics {
         }
     }
 
-    /// Times that two replicas had seen the same writes and held different data, as this store found since its start.
+    /// The number of times since startup that this store found two replicas with the same writes but different data.
     pub fn repairs(&self) -> u64 {
         self.repairs.all().iter().map(Counter::get).sum()
     }
 
-    /// The text that `/metrics` answers.
+    /// The response body of `/metrics`.
     pub fn encode(&self) -> Result<String, fmt::Error> {
         self.forget_deleted();
         let mut out = String::new();
-        // A series that begins with its first refusal hides that refusal from whoever looks at rates.
+        // Create the series at zero: `rate()` would miss the first rejection of a series that starts at 1.
         let tables = self.tables();
         let rows = tables.iter().flat_map(|tables| tables.namespaces.values());
         let rows = rows.filter(|row| !row.deleted);
@@ -295,7 +294,7 @@ impl Metrics {
         Ok(out)
     }
 
-    /// Lets go of what was counted of namespaces that are no more: a name that comes back begins anew.
+    /// Drops the series of deleted namespaces, so a recreated name starts from zero.
     fn forget_deleted(&self) {
         let Some(tables) = self.tables() else { return };
         let stays = |name: &str| {
@@ -340,7 +339,7 @@ impl Metrics {
         mode_label(row.map_or(0, |row| row.mode))
     }
 
-    /// A namespace's label: its name if it exists, so that labels are bounded by what exists.
+    /// A namespace's label: its name if it exists, and otherwise `UNKNOWN`. This bounds the cardinality.
     fn label(&self, namespace: &str) -> String {
         let name = if namespace.is_empty() { NamespaceName::DEFAULT } else { namespace };
         let tables = self.tables();
@@ -348,7 +347,7 @@ impl Metrics {
         if known { name.to_owned() } else { UNKNOWN.to_owned() }
     }
 
-    /// Operations of one request were answered, which took so long.
+    /// Records the results and the latency of one request's operations.
     fn answered<'e>(
         &self,
         method: &'static str,
@@ -410,7 +409,7 @@ fn mode_label(wire: i32) -> &'static str {
     rdb_proto::convert::mode(wire).map_or("unknown", Mode::as_str)
 }
 
-/// A request whose time is taken.
+/// Times a request.
 pub struct Timed<'a> {
     metrics: &'a Metrics,
     method: &'static str,
@@ -419,12 +418,12 @@ pub struct Timed<'a> {
 }
 
 impl<'a> Timed<'a> {
-    /// The request came.
+    /// Starts timing a request now.
     pub fn start(metrics: &'a Metrics, method: &'static str, namespace: &str) -> Timed<'a> {
         Timed::since(metrics, method, namespace, Instant::now())
     }
 
-    /// The request came at `started`.
+    /// Times a request that arrived at `started`.
     pub fn since(
         metrics: &'a Metrics,
         method: &'static str,
@@ -434,19 +433,19 @@ impl<'a> Timed<'a> {
         Timed { metrics, method, namespace: namespace.to_owned(), started }
     }
 
-    /// It was answered.
+    /// Records the request's result.
     pub fn done(self, error: Option<&Error>) {
         self.done_all(std::iter::once(error));
     }
 
-    /// All of its operations were answered.
+    /// Records the results of all of the request's operations.
     pub(crate) fn done_all<'e>(self, errors: impl Iterator<Item = Option<&'e Error>>) {
         let took = self.started.elapsed();
         self.metrics.answered(self.method, &self.namespace, took, errors);
     }
 }
 
-/// A request that is answered by a stream. It counts once, by how that ended; its time is that until it began.
+/// Times a streaming request. It is counted once, by its final result. Its latency is the time until the stream began.
 pub struct Streamed {
     metrics: Arc<Metrics>,
     method: &'static str,
@@ -456,7 +455,7 @@ pub struct Streamed {
 }
 
 impl Streamed {
-    /// The stream of a request that came at `came` begins.
+    /// Starts the stream of a request that arrived at `came`.
     pub fn begin(
         metrics: Arc<Metrics>,
         method: &'static str,
@@ -466,7 +465,7 @@ impl Streamed {
         Streamed { metrics, method, namespace, took: came.elapsed(), counted: false }
     }
 
-    /// It ended.
+    /// Records the stream's result. Only the first call counts.
     pub fn done(&mut self, error: Option<&Error>) {
         if !std::mem::replace(&mut self.counted, true) {
             let errors = std::iter::once(error);
@@ -476,13 +475,13 @@ impl Streamed {
 }
 
 impl Drop for Streamed {
-    /// Its reader wanted no more.
+    /// A stream that its reader drops counts as successful.
     fn drop(&mut self) {
         self.done(None);
     }
 }
 
-/// A code as gRPC writes it: `OK`, `RESOURCE_EXHAUSTED`.
+/// The gRPC name of a status code, such as `OK` or `RESOURCE_EXHAUSTED`.
 fn label_of(code: Code) -> String {
     let mut label = String::new();
     for (at, letter) in format!("{code:?}").char_indices() {

@@ -11,7 +11,7 @@ fn example() -> String {
     std::fs::read_to_string(EXAMPLE).expect("deploy/flaredb.example.toml")
 }
 
-/// The example with those comments opened that are keys or headers, by their prefix.
+/// The example file with its keys and headers uncommented, where they start with one of `prefixes`.
 fn uncommented(example: &str, prefixes: &[&str]) -> String {
     let is_key = |text: &str| {
         let name = text.split(" = ").next().unwrap_or_default();
@@ -34,10 +34,10 @@ fn the_example_file_is_the_defaults() {
     assert_eq!(as_shipped.config, Config::default());
     assert_eq!(as_shipped.warnings, Vec::<String>::new());
 
-    // What the file's own words say: every line that starts with "#key" may be uncommented.
+    // The file says that every line that starts with "#key" may be uncommented.
     let opened = uncommented(&example(), &["#"]);
     assert_eq!(config(&opened, &[], &[]), Config::default());
-    // Each default is written, not only implied: without one of them the texts would differ.
+    // Every default must be written out in the file.
     let written: Vec<&str> =
         opened.lines().filter(|line| !line.starts_with('#') && line.contains(" = ")).collect();
     for line in Config::default().to_toml().lines().filter(|line| line.contains(" = ")) {
@@ -108,7 +108,7 @@ fn the_help_shows_the_real_defaults() {
             let shown =
                 help[at..].split("[default: ").nth(1).and_then(|rest| rest.split(']').next());
             let written = value.trim_matches('"');
-            // `advertise_addr` has no default of its own and never comes here.
+            // `advertise_addr` has no default, so it is not checked here.
             assert_eq!(shown, Some(written), "{flag}");
         }
     }

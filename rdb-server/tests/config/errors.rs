@@ -39,7 +39,7 @@ impl<'a> Case<'a> {
 fn every_error_reads_as_it_is_written_down() {
     let mut wrong = Vec::new();
     let text = include_str!("errors.txt");
-    // The head of the file ends with the first empty line.
+    // The file's header ends at the first empty line.
     let (_, cases) = text.split_once("\n\n").expect("a head");
     let cases: Vec<Case<'_>> = cases.split("\n---\n").map(Case::parse).collect();
     for case in &cases {

@@ -49,7 +49,7 @@ fn a_reload_says_what_it_applied_and_what_needs_a_restart() {
     assert_eq!(in_force.namespaces, new.namespaces);
     assert_eq!(in_force.store, old.store);
     assert_eq!(in_force.consistency.max_clock_skew, old.consistency.max_clock_skew);
-    // What is left to do is what was said to need a restart, and a second reload changes nothing.
+    // Only the changes that need a restart remain, and a second reload changes nothing.
     assert_eq!(in_force.diff_reloadable(&new), (Vec::new(), restart));
     assert_eq!(in_force.reloaded(&new), in_force);
 }

@@ -5,27 +5,27 @@
 //! Invariant: a store exports exactly these metrics and labels. Labels never contain keys, and name only namespaces
 //! that exist.
 
-/// What kind of number it is.
+/// A Prometheus metric type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Goes up and down.
     Gauge,
-    /// Only grows, from zero at the store's start.
+    /// Only increases, from zero at the store's start.
     Counter,
     /// `_bucket`, `_sum` and `_count`.
     Histogram,
-    /// Always 1: what is told is in the labels.
+    /// Always 1. The labels carry the information.
     Info,
 }
 
 /// A metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Exported {
-    /// As queries name it; of a histogram without the ending.
+    /// The name in queries. For a histogram, without the suffix.
     pub name: &'static str,
-    /// What kind of number it is.
+    /// The metric type.
     pub kind: Kind,
-    /// Its labels, in their order; a histogram's `le` is not among them.
+    /// The labels in order, without a histogram's `le`.
     pub labels: &'static [&'static str],
 }
 
@@ -35,7 +35,7 @@ const fn of(name: &'static str, kind: Kind, labels: &'static [&'static str]) -> 
 
 use Kind::{Counter, Gauge, Histogram, Info};
 
-/// All of them.
+/// All exported metrics.
 pub const CATALOG: &[Exported] = &[
     of("flaredb_build_info", Info, &["version", "commit"]),
     of("flaredb_uptime_seconds", Gauge, &[]),

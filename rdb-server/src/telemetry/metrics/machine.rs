@@ -30,7 +30,7 @@ impl fmt::Debug for Machine {
     }
 }
 
-/// Name, what it is, and the number, if there is one.
+/// A metric's name, help text and value, if available.
 type Row = (&'static str, &'static str, Option<u64>);
 
 impl Machine {
@@ -61,7 +61,7 @@ impl Collector for Machine {
             }),
         )?;
         let process = Process::now();
-        // Looked at once: it reads the directory of the database.
+        // Sampled once, because it reads the database directory.
         let engine = manager.context().engine.stats();
         of_clock(&mut encoder, &manager)?;
         of_sizes(&mut encoder, &manager, &engine, &process)?;

@@ -36,10 +36,10 @@ impl Regions {
     }
 }
 
-/// Names, labels and values of one family.
+/// The label names and values of one series.
 pub(super) type Labels = Vec<(&'static str, String)>;
 
-/// A family of whole numbers.
+/// Encodes a family of integer gauges.
 pub(super) fn gauges(
     encoder: &mut DescriptorEncoder<'_>,
     name: &str,
@@ -54,7 +54,7 @@ pub(super) fn gauges(
     Ok(())
 }
 
-/// A family of times, in seconds.
+/// Encodes a family of duration gauges, in seconds.
 pub(super) fn seconds(
     encoder: &mut DescriptorEncoder<'_>,
     name: &str,
@@ -70,12 +70,12 @@ pub(super) fn seconds(
     Ok(())
 }
 
-/// As the encoder takes it.
+/// Converts to the encoder's integer type, saturating.
 pub(super) fn number(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }
 
-/// What the regions of this store say of a namespace together.
+/// A namespace's totals over this store's regions.
 #[derive(Default)]
 struct Totals {
     keys: u64,
@@ -84,9 +84,9 @@ struct Totals {
     mode: i32,
     conflicts: u64,
     conflicts_dropped: u64,
-    /// Of each other replica: missing writes, and the age of the oldest in milliseconds.
+    /// For each other replica, the number of missing writes and the age of the oldest in milliseconds.
     lags: BTreeMap<u32, (u64, u64)>,
-    /// Of each origin: regions in which its stream is held.
+    /// For each origin, the number of regions in which its stream is paused.
     held: BTreeMap<u32, u64>,
 }
 
@@ -112,7 +112,7 @@ impl Totals {
         rdb_proto::convert::mode(self.mode) == Some(Mode::Eventual)
     }
 
-    /// Whether it may have a conflict log: it is eventual, or was, and a switch may have set writes aside.
+    /// Whether the namespace may have a conflict log: it is or was eventual, and a switch may have quarantined writes.
     fn may_list_conflicts(&self) -> bool {
         self.is_eventual() || self.epoch > Epoch::FIRST.0 || self.conflicts > 0
     }
@@ -326,7 +326,7 @@ impl Collector for Regions {
         let switches = rows_of(&tables).filter_map(|row| {
             let since = under_way.get(&NamespaceId(row.id))?;
             let mut labels = named(&row.name);
-            // One that is undone leads back: what was asked for is what ended last.
+            // During a rollback the target is the original mode, so report the target of the aborted switch.
             let end = row.last_switch.as_ref().filter(|_| being_undone(row));
             let to = end.map_or(row.target, |end| end.to);
             labels.push(("from", mode_label(row.mode).to_owned()));

@@ -10,7 +10,7 @@ use std::fmt;
 use std::hash::Hash;
 use std::sync::Arc;
 
-/// One metric; clones share it.
+/// A metric family. Clones share its series.
 pub(super) struct Series<L, M> {
     all: Arc<RwLock<HashMap<L, M>>>,
     new: fn() -> M,
@@ -29,12 +29,12 @@ impl<L, M> fmt::Debug for Series<L, M> {
 }
 
 impl<L: Eq + Hash, M: Clone> Series<L, M> {
-    /// Without any yet; `new` begins one.
+    /// Creates an empty family. `new` constructs each series.
     pub(super) fn new(new: fn() -> M) -> Series<L, M> {
         Series { all: Arc::default(), new }
     }
 
-    /// That of these labels.
+    /// The series with these labels, created on first use.
     pub(super) fn of(&self, labels: L) -> M {
         if let Some(metric) = self.all.read().get(&labels) {
             return metric.clone();
@@ -42,14 +42,14 @@ impl<L: Eq + Hash, M: Clone> Series<L, M> {
         self.all.write().entry(labels).or_insert_with(self.new).clone()
     }
 
-    /// Those of all labels.
+    /// All series.
     pub(super) fn all(&self) -> Vec<M> {
         self.all.read().values().cloned().collect()
     }
 
-    /// Lets go of all others.
+    /// Removes the series for which `stays` is false.
     pub(super) fn keep(&self, stays: impl Fn(&L) -> bool) {
-        // Nearly always all of them do, and those who count need not wait.
+        // Usually nothing is removed, so avoid the write lock, which would block updates.
         if !self.all.read().keys().all(&stays) {
             self.all.write().retain(|labels, _| stays(labels));
         }

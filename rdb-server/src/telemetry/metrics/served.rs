@@ -19,12 +19,12 @@ struct Counts {
     throttled_at: Mutex<Option<Instant>>,
 }
 
-/// What was served since the start.
+/// Operation counts per namespace since startup.
 #[derive(Debug, Default)]
 pub(super) struct Served(RwLock<BTreeMap<String, Counts>>);
 
 impl Served {
-    /// Operations of a method were answered, so many of them with an error.
+    /// Counts `answered` operations of a method, of which `refused` failed.
     pub(super) fn count(&self, namespace: &str, method: &str, answered: u64, refused: u64) {
         self.update(namespace, |counts| counts.add(method, answered, refused));
     }
@@ -43,14 +43,14 @@ impl Served {
         change(self.0.write().entry(namespace.to_owned()).or_default());
     }
 
-    /// Lets go of the other names.
+    /// Removes the namespaces for which `stays` is false.
     pub(super) fn keep(&self, stays: impl Fn(&str) -> bool) {
         if !self.0.read().keys().all(|name| stays(name)) {
             self.0.write().retain(|name, _| stays(name));
         }
     }
 
-    /// By the names of namespaces.
+    /// The counts, ordered by namespace name.
     pub(super) fn all(&self) -> Vec<ServedRequests> {
         let all = self.0.read();
         let of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
