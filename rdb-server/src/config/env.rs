@@ -13,11 +13,11 @@ use super::layer::{Layer, Target, illegal_name, illegal_store_id};
 use super::suggest::nearest;
 use super::value::{Value, bad};
 
-/// What every variable of ours begins with.
+/// The prefix of all FlareDB variables.
 pub(crate) const PREFIX: &str = "FLAREDB_";
 /// Names the configuration file, as `--config` does.
 pub(crate) const CONFIG_FILE: &str = "FLAREDB_CONFIG";
-/// What `flaredb` reads.
+/// Variables that the `flaredb` client reads.
 const CLIENT_VARIABLES: [&str; 6] = [
     "FLAREDB_FENCING_TOKEN",
     "FLAREDB_ENDPOINTS",
@@ -26,7 +26,7 @@ const CLIENT_VARIABLES: [&str; 6] = [
     "FLAREDB_TOKEN",
     "FLAREDB_TOKEN_FILE",
 ];
-/// Between section and key.
+/// Separates the section from the key.
 const SEPARATOR: &str = "__";
 
 /// Returns this process's `FLAREDB_*` variables, to pass to [`super::load`].
@@ -50,7 +50,7 @@ pub(crate) fn config_file(variables: &BTreeMap<String, String>) -> Option<PathBu
         .map(PathBuf::from)
 }
 
-/// Reads all variables of ours.
+/// Reads all `FLAREDB_*` variables into a layer.
 pub(crate) fn read(variables: &BTreeMap<String, String>) -> Layer {
     let mut layer = Layer::default();
     for (name, value) in variables {
@@ -72,12 +72,12 @@ pub(crate) fn read(variables: &BTreeMap<String, String>) -> Layer {
     layer
 }
 
-/// Takes one variable in; `false` if it names no key.
+/// Adds one variable to the layer. Returns `false` if it names no key.
 fn variable(layer: &mut Layer, name: &str, section: &str, key: &str, value: &str) -> bool {
     let origin = Origin::Env(name.to_owned());
     let bare = || Value::Bare(value.to_owned());
     if section == NAMESPACES {
-        // From the right: a namespace's name may hold the separator, a key never does.
+        // Split from the right: a namespace name may contain the separator, but a key never does.
         let Some((namespace, key)) = key.rsplit_once(SEPARATOR) else {
             return false;
         };
@@ -132,7 +132,7 @@ pub(crate) fn variable_of(section: &str, key: &str) -> String {
     format!("{PREFIX}{}{SEPARATOR}{}", section.to_ascii_uppercase(), key.to_ascii_uppercase())
 }
 
-/// The variable that somebody may have meant by `FLAREDB_{rest}` (lower case).
+/// Suggests a known variable for `FLAREDB_{rest}`. `rest` is in lower case.
 fn suggestion(rest: &str) -> Option<String> {
     if let Some((namespace, key)) =
         rest.strip_prefix("namespaces__").and_then(|rest| rest.rsplit_once(SEPARATOR))
@@ -149,7 +149,7 @@ fn suggestion(rest: &str) -> Option<String> {
         .flat_map(|section| keys::names_in(section).map(move |key| (section, key)))
         .map(|(section, key)| (format!("{section}{SEPARATOR}{key}"), variable_of(section, key)))
         .collect();
-    // One underscore for two is the slip that everybody makes once.
+    // The most common typo is one underscore instead of two.
     let single = known.iter().find(|(name, _)| name.replacen(SEPARATOR, "_", 1) == rest);
     let near = || nearest(rest, known.iter().map(|(name, _)| name.as_str()));
     let name = single.map(|(name, _)| name.as_str()).or_else(near)?;

@@ -7,10 +7,10 @@ use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Where a value came from. Later variants win over earlier ones.
+/// The source of a value. Later variants take precedence.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Origin {
-    /// Nobody set it.
+    /// The built-in default.
     Default,
     /// A configuration file; `line` counts from 1 and is absent for the file as a whole.
     File {
@@ -25,7 +25,7 @@ pub enum Origin {
     Flag(String),
 }
 
-/// What is wrong with one key.
+/// A problem with one key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Problem {
     /// No key has this name.
@@ -40,7 +40,7 @@ pub enum Problem {
         /// A section that the author may have meant.
         suggestion: Option<String>,
     },
-    /// The value has another type than the key.
+    /// The value has the wrong type.
     #[error("expected {expected}, found {found}")]
     WrongType {
         /// The type of the key, with an example.
@@ -48,15 +48,15 @@ pub enum Problem {
         /// The value, or its type where it is long.
         found: String,
     },
-    /// The type is right, the value is none that the key can have.
+    /// The value has the right type, but is not valid for the key.
     #[error("{found} is not {expected}")]
     BadValue {
         /// The value.
         found: String,
-        /// What the key can have.
+        /// The valid values.
         expected: String,
     },
-    /// The value lies outside of what makes sense for the key.
+    /// The value is outside the key's range.
     #[error("{found} is out of range: expected {min} to {max}")]
     OutOfRange {
         /// The value.
@@ -66,23 +66,23 @@ pub enum Problem {
         /// The largest legal value.
         max: String,
     },
-    /// The same thing was said twice in one place.
+    /// One source sets the same item twice.
     #[error("duplicate {what}{}", first_on(*.first_line))]
     Duplicate {
         /// `key`, `section`, `namespace` or `peer`.
         what: &'static str,
-        /// Where it was said first, in the same file.
+        /// The line of the first occurrence, in the same file.
         first_line: Option<usize>,
     },
-    /// The file is no TOML.
+    /// The file is not valid TOML.
     #[error("not valid TOML: {0}")]
     Syntax(String),
-    /// The file is no text.
+    /// The file is not valid UTF-8.
     #[error(
         "byte {position} of this line is 0x{byte:02x}, which is not UTF-8: save the file as UTF-8"
     )]
     NoText {
-        /// Where in its line it is, from 1.
+        /// The byte's position in its line, starting at 1.
         position: usize,
         /// The byte.
         byte: u8,
@@ -90,19 +90,19 @@ pub enum Problem {
     /// The file cannot be read.
     #[error("cannot read the configuration file: {0}")]
     Unreadable(String),
-    /// Two values that are legal by themselves do not go together.
+    /// Two individually valid values conflict.
     #[error("{0}")]
     Inconsistent(String),
 }
 
-/// One problem at one place.
+/// A problem and its location.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub struct ConfigError {
-    /// The place that has to be edited.
+    /// The source that must be edited.
     pub origin: Origin,
-    /// The key, dotted; empty where a file as a whole is meant.
+    /// The dotted key, or empty if the error concerns the whole file.
     pub key: String,
-    /// What is wrong.
+    /// The problem.
     pub problem: Problem,
 }
 
@@ -119,12 +119,12 @@ impl ConfigErrors {
         if errors.is_empty() {
             return Ok(());
         }
-        // Stable: what one place is blamed for stays in the order in which it was found.
+        // A stable sort keeps the errors of one origin in the order in which they were found.
         errors.sort_by(|a, b| a.origin.cmp(&b.origin));
         Err(Self(errors))
     }
 
-    /// The problems, one by one.
+    /// The individual errors.
     #[must_use]
     pub fn as_slice(&self) -> &[ConfigError] {
         &self.0
@@ -149,7 +149,7 @@ impl fmt::Display for ConfigError {
         match origin {
             Origin::Default => write!(f, "{key}: {problem}"),
             Origin::File { .. } if !key.is_empty() => write!(f, "{origin}: {key}: {problem}"),
-            // A variable or flag says by its own name which key it is for.
+            // The name of a variable or flag already identifies its key.
             Origin::File { .. } | Origin::Env(_) | Origin::Flag(_) => {
                 write!(f, "{origin}: {problem}")
             }

@@ -18,7 +18,7 @@ use super::outline::Outline;
 use super::suggest::nearest;
 use super::value::{Value, quoted};
 
-/// Reads the text of a file; `path` is what errors call it.
+/// Parses the text of a file. `path` is used in error messages.
 pub(crate) fn read(path: &Path, text: &str) -> Layer {
     let (root, complaints) = DeTable::parse_recoverable(text);
     let mut reader = Reader { path: Arc::new(path.to_owned()), text, layer: Layer::default() };
@@ -30,12 +30,12 @@ pub(crate) fn read(path: &Path, text: &str) -> Layer {
         let span = complaint.span().unwrap_or(0..0);
         let line = reader.line(&span);
         let duplicate = complaint.message().starts_with("duplicate key");
-        // Only where a key is repeated, what the parser points at is a key.
+        // The parser's span is a key only for a duplicate-key error.
         let token = text.get(span).filter(|_| duplicate).unwrap_or_default();
         let place = outline.place(line, token);
         is_toml &= duplicate;
-        // The parser may trip several times over one slip; the first complaint is the good one.
-        // So is that about a section which stands there twice, not those about its keys.
+        // The parser may report one mistake several times, so keep only the first error on a line. Likewise, report a
+        // duplicate section but not its keys.
         let inside = |path: &String| {
             place.path.strip_prefix(path.as_str()).is_some_and(|rest| rest.starts_with('.'))
         };
@@ -69,7 +69,7 @@ pub(crate) fn unreadable(path: &Path, error: &std::io::Error) -> Layer {
     layer
 }
 
-/// The layer of a file that is no text; the byte at `wrong` is the first that is not UTF-8.
+/// The layer of a file that is not UTF-8. `wrong` is the offset of the first invalid byte.
 pub(crate) fn no_text(path: &Path, bytes: &[u8], wrong: usize) -> Layer {
     let before = bytes.get(..wrong).unwrap_or(bytes);
     let line_start = before.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
@@ -102,9 +102,9 @@ fn lookalike(line: &str) -> Option<String> {
     })
 }
 
-/// The parser's complaint about a line, or the slip behind it where that is plain to see.
+/// Returns the parser's message, or a clearer one if the mistake is recognizable.
 fn syntax(complaint: &str, value: Option<&str>) -> String {
-    // `heartbeat = 50ms` and `addr = 127.0.0.1:50051` look to it like numbers that went wrong.
+    // The parser takes `heartbeat = 50ms` and `addr = 127.0.0.1:50051` for malformed numbers.
     let about_a_value =
         complaint.starts_with("invalid ") || complaint.starts_with("string values must be quoted");
     match value {
@@ -236,8 +236,8 @@ impl Reader<'_> {
         }
     }
 
-    /// The keys of one namespace. One whose name is illegal comes here too: all that is wrong
-    /// with it is said at once, and a configuration with an error is never used.
+    /// Reads the keys of one namespace. This also runs for an invalid name, so that all errors are reported at once.
+    /// That is safe, because a configuration with an error is never used.
     fn namespace(&mut self, namespace: &str, table: &DeTable<'_>) {
         for (key, node) in table {
             let name = key.get_ref().as_ref();
@@ -245,7 +245,7 @@ impl Reader<'_> {
                 Some(row) => self.set(key, Target::NamespaceKey(namespace.to_owned(), row), node),
                 None => {
                     let suggestion = match node.get_ref() {
-                        // A dot in the name of a namespace is legal, and means a path to TOML.
+                        // A namespace name may contain a dot, which TOML reads as a nested table.
                         DeValue::Table(_) => Some(format!("[namespaces.\"{namespace}.{name}\"]")),
                         _ => {
                             let names = keys::NAMESPACE_KEYS.iter().map(|row| row.name);
@@ -260,7 +260,7 @@ impl Reader<'_> {
     }
 }
 
-/// What is wrong with a name at the top of a file that is no section.
+/// The problem with a top-level name that is not a section.
 fn unknown_at_top(name: &str, value: &DeValue<'_>) -> Problem {
     if matches!(value, DeValue::Table(_)) {
         Problem::UnknownSection {
@@ -271,7 +271,7 @@ fn unknown_at_top(name: &str, value: &DeValue<'_>) -> Problem {
     }
 }
 
-/// The key of another section that has this very name.
+/// Finds a key with this exact name in another section.
 fn elsewhere(name: &str) -> Option<String> {
     keys::KEYS.iter().find(|key| key.name == name).map(keys::Key::path)
 }

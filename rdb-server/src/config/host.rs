@@ -173,8 +173,7 @@ fn data_dir(builder: &mut Builder, host: &dyn Host) -> Result<PathBuf, Problem> 
     Ok(literal)
 }
 
-/// What a path means to its writer: `~` is the home directory, and a relative path in a file starts
-/// at that file.
+/// Resolves a path: `~` is the home directory, and a relative path in a file is relative to that file's directory.
 fn meaning(written: &Path, origin: &Origin, host: &dyn Host) -> Result<PathBuf, Problem> {
     let path = expand_home(written.to_owned(), host);
     let text = path.to_string_lossy();

@@ -17,7 +17,7 @@ use super::schema::{Config, EngineKind, LogFormat, NamespaceConfig};
 use super::units::{ByteSize, show_duration};
 use super::value::Value;
 
-/// When a changed value takes effect.
+/// The time at which a changed value takes effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reload {
     /// On reload.
@@ -36,7 +36,7 @@ pub(crate) struct Key<T: 'static> {
     pub(crate) set: fn(&mut T, &Value) -> Result<(), Problem>,
     /// The value as a TOML literal; `None` where it is not set and has no default.
     pub(crate) show: fn(&T) -> Option<String>,
-    /// Takes the value over from another `T`.
+    /// Copies the value from another `T`.
     pub(crate) copy: fn(&T, &mut T),
 }
 
@@ -84,11 +84,11 @@ const MIB: ByteSize = ByteSize::from_mib(1);
 const GIB: ByteSize = ByteSize::from_mib(1024);
 /// The highest setting of `max_key`, and therefore the longest key that can exist.
 pub(crate) const LARGEST_KEY: ByteSize = MIB;
-/// With its key it has to fit into one message between stores, whatever the others are set to.
+/// A value and its key must fit in one message between stores, regardless of other settings.
 const LARGEST_VALUE: ByteSize = ByteSize::from_mib(12);
 const TIB: ByteSize = ByteSize::from_mib(1024 * 1024);
 
-/// A row: where the field is, when it reloads, how it is read, how it is shown.
+/// Defines a row: the field, its reload behaviour, its parser and its formatter.
 macro_rules! key {
     ($section:ident.$field:ident, $reload:ident, $read:expr, $show:expr) => {
         Key {
@@ -107,7 +107,7 @@ macro_rules! key {
     };
 }
 
-/// The same for a key of a namespace; they are all read through the current configuration.
+/// Defines a row for a namespace key. These are all live.
 macro_rules! namespace_key {
     ($field:ident, $read:expr, $show:expr) => {
         Key {
@@ -126,7 +126,7 @@ macro_rules! namespace_key {
     };
 }
 
-/// Every key but those of maps, in the order of the documentation.
+/// All keys except the maps, in the order of the documentation.
 pub(crate) static KEYS: &[Key<Config>] = &[
     key!(store.id, Restart, store_id, bare),
     key!(store.addr, Restart, Value::socket_addr, text),
@@ -142,7 +142,7 @@ pub(crate) static KEYS: &[Key<Config>] = &[
     key!(
         store.shutdown_delay,
         Live,
-        // What ends a process by force waits no longer than that, or not much.
+        // Process supervisors wait about this long at most before they kill a process.
         |v: &Value| v.duration(Duration::ZERO..=MINUTE),
         duration
     ),
@@ -248,7 +248,7 @@ pub(crate) fn dotted(name: &str) -> String {
 fn store_id(value: &Value) -> Result<u16, Problem> {
     const IDS: RangeInclusive<u64> = *STORE_IDS.start() as u64..=*STORE_IDS.end() as u64;
     let id = value.integer(IDS)?;
-    // The range is one of u16, so nothing is cut off.
+    // The range fits in a u16, so the cast is lossless.
     Ok(id as u16)
 }
 
@@ -299,7 +299,7 @@ fn optional_duration(value: &Option<Duration>) -> Option<String> {
     value.as_ref().and_then(duration)
 }
 
-/// Nothing for an empty list, so that a hidden key stays out of sight.
+/// Returns `None` for an empty list, so that a hidden key is not printed.
 fn list(values: &[impl Display]) -> Option<String> {
     let items: Vec<String> = values.iter().filter_map(text).collect();
     (!items.is_empty()).then(|| format!("[{}]", items.join(", ")))

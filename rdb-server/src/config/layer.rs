@@ -14,26 +14,26 @@ use super::value::Value;
 /// The keys that accept a host name in place of an IP address.
 const LISTEN_KEYS: [&str; 3] = ["store.addr", "store.http_addr", "resp.addr"];
 
-/// What a setting is aimed at.
+/// The item that a setting applies to.
 pub(crate) enum Target {
     /// A key of the table.
     Key(&'static Key<Config>),
     /// The address of a peer.
     Peer(u16),
-    /// The namespace is declared, with defaults for what is not said.
+    /// A namespace declaration. Keys that are not set keep their defaults.
     Namespace(String),
     /// A key of a namespace.
     NamespaceKey(String, &'static Key<NamespaceConfig>),
 }
 
-/// One value from one place.
+/// One value and its origin.
 pub(crate) struct Setting {
     pub(crate) target: Target,
     pub(crate) value: Value,
     pub(crate) origin: Origin,
 }
 
-/// All that one source says, and what is wrong with how it says it.
+/// The settings, errors and warnings of one source.
 #[derive(Default)]
 pub(crate) struct Layer {
     pub(crate) settings: Vec<Setting>,
@@ -62,7 +62,7 @@ impl Target {
         }
     }
 
-    /// What a second setting of this target is called.
+    /// The target's name in a duplicate error.
     fn noun(&self) -> &'static str {
         match self {
             Self::Peer(_) => "peer",
@@ -94,7 +94,7 @@ pub(crate) struct Builder {
 }
 
 impl Builder {
-    /// Lays `layer` over what is there.
+    /// Applies `layer` on top of the earlier ones.
     pub(crate) fn apply(&mut self, layer: Layer) {
         self.errors.extend(layer.errors);
         self.warnings.extend(layer.warnings);
@@ -154,7 +154,7 @@ impl Builder {
         self.config.namespaces.entry(name.to_owned()).or_default()
     }
 
-    /// Where the value of `path` came from.
+    /// The origin of the value of `path`.
     pub(crate) fn origin(&self, path: &str) -> Origin {
         self.origins.of(path)
     }
@@ -164,7 +164,7 @@ impl Builder {
         self.errors.push(ConfigError { origin: self.origin(path), key: path.to_owned(), problem });
     }
 
-    /// Whether the value of `path` is what its author wrote: nothing was wrong with it.
+    /// Whether no error was reported for `path`, so that its value is the one that the user wrote.
     pub(crate) fn is_sound(&self, path: &str) -> bool {
         !self.errors.iter().any(|error| error.key == path)
     }
@@ -180,5 +180,5 @@ pub(crate) fn illegal_store_id(id: &str) -> Problem {
     super::value::bad(id, "a store id (1 to 1023)")
 }
 
-/// `namespaces`, for sources that meet the section as a whole.
+/// The expected type of the `namespaces` section, for error messages.
 pub(crate) const NAMESPACES_TABLE: &str = "a table for each namespace ([namespaces.NAME])";

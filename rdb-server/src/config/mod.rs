@@ -63,7 +63,7 @@ pub type LiveConfig = std::sync::Arc<arc_swap::ArcSwap<Config>>;
 pub struct Loaded {
     /// The configuration, checked.
     pub config: Config,
-    /// Lines for the log: legal, but probably not meant.
+    /// Warnings to log about legal but probably unintended values.
     pub warnings: Vec<String>,
     /// The file that was read, if one was named; a reload reads it again.
     pub file: Option<PathBuf>,
@@ -95,7 +95,7 @@ pub fn load_on<T: AsRef<[u8]>>(
     env: impl Iterator<Item = (String, String)>,
     read_file: impl Fn(&Path) -> io::Result<T>,
 ) -> Result<(Loaded, Origins), ConfigErrors> {
-    // Sorted, so that what is said does not depend on the order of the environment.
+    // Sorted, so that messages do not depend on the order of the environment.
     let variables: BTreeMap<String, String> =
         env.filter(|(name, _)| name.starts_with(env::PREFIX)).collect();
     let path = cli.config.clone().or_else(|| env::config_file(&variables));

@@ -9,7 +9,7 @@ use super::keys::NAMESPACES;
 
 /// Headers and keys of a text, by line.
 pub(crate) struct Outline<'a> {
-    /// Per line: the section in force, and the key and value that the line sets.
+    /// Per line: the current section, and the key and value that the line sets.
     lines: Vec<(String, Option<(&'a str, &'a str)>)>,
     /// The first line that opened a section or set a key, by path.
     first: BTreeMap<String, usize>,
@@ -17,13 +17,13 @@ pub(crate) struct Outline<'a> {
 
 /// The key or section that an error refers to.
 pub(crate) struct Location {
-    /// Dotted; empty where there is nothing to name.
+    /// The dotted path, or empty if there is none.
     pub(crate) path: String,
     is_header: bool,
 }
 
 impl<'a> Outline<'a> {
-    /// Looks at each line of `text` once.
+    /// Builds the outline in one pass over `text`.
     pub(crate) fn of(text: &'a str) -> Self {
         let mut outline = Self { lines: Vec::new(), first: BTreeMap::new() };
         let mut section = String::new();
@@ -45,7 +45,7 @@ impl<'a> Outline<'a> {
         outline
     }
 
-    /// The place of a complaint about `token`, which begins on `line` (from 1).
+    /// Locates an error about `token`, which begins on `line` (starting at 1).
     pub(crate) fn place(&self, line: usize, token: &str) -> Location {
         let Some((section, key)) = line.checked_sub(1).and_then(|index| self.lines.get(index))
         else {
@@ -55,7 +55,7 @@ impl<'a> Outline<'a> {
             return Location { path: section.clone(), is_header: true };
         };
         let path = join(section, &bare(key));
-        // A key inside of an inline table: the token is no part of what stands before the sign.
+        // A token that is not part of the text before `=` is a key inside an inline table.
         let inner = bare(token);
         let is_inner = !inner.is_empty()
             && !key.contains(token)
@@ -63,20 +63,20 @@ impl<'a> Outline<'a> {
         Location { path: if is_inner { join(&path, &inner) } else { path }, is_header: false }
     }
 
-    /// What `line` sets its key to, as written and without a comment; `None` if it sets none.
+    /// The value on `line` as written, without a comment. `None` if the line sets no key.
     pub(crate) fn value(&self, line: usize) -> Option<&'a str> {
         let (_, set) = line.checked_sub(1).and_then(|index| self.lines.get(index))?;
         set.map(|(_, value)| value)
     }
 
-    /// The line before `line` that was first to say what `place` says.
+    /// The first line before `line` that defines the same key or section as `place`.
     pub(crate) fn first_line(&self, place: &Location, line: usize) -> Option<usize> {
         self.first.get(&place.path).copied().filter(|first| *first < line)
     }
 }
 
 impl Location {
-    /// What a repetition of this place is called.
+    /// The location's name in a duplicate error.
     pub(crate) fn noun(&self) -> &'static str {
         let is_namespace = |name: &str| !name.is_empty() && !name.contains('.');
         let rest = self.path.strip_prefix(NAMESPACES).and_then(|rest| rest.strip_prefix('.'));
@@ -92,7 +92,7 @@ impl Location {
     }
 }
 
-/// A written key without blanks and quotes.
+/// Strips whitespace and quotes from a key.
 fn bare(written: &str) -> String {
     written.chars().filter(|c| !matches!(c, ' ' | '\t' | '"' | '\'')).collect()
 }

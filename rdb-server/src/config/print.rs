@@ -10,7 +10,7 @@ use super::layer::is_peer_path;
 use super::reload::show_peers;
 use super::schema::Config;
 
-/// Where the values of a configuration came from.
+/// The origin of each value in a configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Origins(pub(super) BTreeMap<String, Origin>);
 

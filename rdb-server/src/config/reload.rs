@@ -14,17 +14,17 @@ use super::schema::{Config, NamespaceConfig};
 pub struct KeyChange {
     /// The key, dotted.
     pub key: String,
-    /// The value in force, as TOML; `None` if it was not set.
+    /// The current value as TOML, or `None` if it was not set.
     pub from: Option<String>,
-    /// The value wanted, as TOML; `None` if it is not set any more.
+    /// The new value as TOML, or `None` if it is no longer set.
     pub to: Option<String>,
-    /// It changes nothing that there is: what it counts for, instead.
+    /// Set if the change affects nothing that exists. It describes what the new value applies to instead.
     pub only_for: Option<&'static str>,
 }
 
-/// What the policies of a declaration are for.
+/// The scope of a declaration's policies.
 const NEW_NAMESPACES: &str = "a namespace that is created by its declaration; change an existing one with `flaredb ns update`";
-/// What the default mode is for.
+/// The scope of the default mode.
 const NEW_CLUSTERS: &str = "a new cluster; this one keeps its current default";
 
 impl fmt::Display for KeyChange {
@@ -35,8 +35,8 @@ impl fmt::Display for KeyChange {
 }
 
 impl Config {
-    /// What differs between the configuration in force and `new`: the changes that a reload takes
-    /// up, and those that wait for a restart.
+    /// Compares the current configuration with `new`. Returns the changes that a reload applies, and those that need a
+    /// restart.
     #[must_use]
     pub fn diff_reloadable(&self, new: &Self) -> (Vec<KeyChange>, Vec<KeyChange>) {
         let (mut live, mut restart) = (Vec::new(), Vec::new());
@@ -51,7 +51,7 @@ impl Config {
             }
         }
         restart.extend(change(format!("cluster.{PEERS}"), show_peers(self), show_peers(new)));
-        // Sets are ordered, so the lines of a log come in the same order each time.
+        // An ordered set keeps the log lines in a stable order.
         let names: BTreeSet<&String> =
             self.namespaces.keys().chain(new.namespaces.keys()).collect();
         for name in names {
@@ -65,8 +65,8 @@ impl Config {
                 };
                 let change = change(namespace_path(name, key.name), show(from), show(to));
                 if key.name == "mode" {
-                    // The one key of a new or a dropped declaration that somebody waits for: it is
-                    // a vote, or the end of one.
+                    // The mode is reported even for an added or dropped declaration, because it casts or withdraws a
+                    // vote.
                     live.extend(change);
                 } else if from.is_some() && to.is_some() {
                     live.extend(

@@ -15,17 +15,17 @@ use super::units::ByteSize;
 /// Everything that can be configured about one store.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Config {
-    /// This store: who it is and where it lives.
+    /// This store's id, addresses and data directory.
     pub store: StoreConfig,
-    /// The cluster that it belongs to.
+    /// Cluster membership.
     pub cluster: ClusterConfig,
-    /// Modes and timeouts of the consistency promises.
+    /// Consistency modes and timeouts.
     pub consistency: ConsistencyConfig,
     /// Timing and batching of consensus.
     pub raft: RaftConfig,
     /// Namespaces that this store declares, by name.
     pub namespaces: BTreeMap<String, NamespaceConfig>,
-    /// The disk.
+    /// Memory, disk space and scrubs.
     pub storage: StorageConfig,
     /// Bounds on what clients may send and hold.
     pub limits: LimitsConfig,
@@ -39,7 +39,7 @@ pub struct Config {
     pub http: HttpConfig,
     /// The Redis port.
     pub resp: RespConfig,
-    /// What is logged, and how.
+    /// Log level and format.
     pub log: LogConfig,
 }
 
@@ -48,26 +48,26 @@ pub struct Config {
 pub struct StoreConfig {
     /// The id of this store, 1 to 1023; fixed for the life of a data directory.
     pub id: u16,
-    /// Where gRPC (clients and other stores) is served.
+    /// The gRPC listen address, for clients and other stores.
     pub addr: SocketAddr,
-    /// Where HTTP (metrics, probes) is served.
+    /// The HTTP listen address, for the API, metrics and probes.
     pub http_addr: SocketAddr,
-    /// `host:port` under which others reach this store, where that differs from `addr`.
+    /// The `host:port` at which others reach this store, if it differs from `addr`.
     pub advertise_addr: Option<String>,
-    /// Where the data live; made if it does not exist.
+    /// The data directory, created if missing.
     pub data_dir: PathBuf,
-    /// What keeps the data.
+    /// The storage engine.
     pub engine: EngineKind,
-    /// How long a store that was asked to end goes on serving while `/readyz` says that it leaves.
+    /// How long the store keeps serving after a shutdown request, while `/readyz` reports it as unready.
     pub shutdown_delay: Duration,
 }
 
-/// What keeps the data of a store.
+/// A storage engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EngineKind {
-    /// On disk.
+    /// RocksDB, on disk.
     Rocksdb,
-    /// In memory, gone with the process: for tests.
+    /// In memory, for tests. Data is lost at exit.
     Memory,
 }
 
@@ -76,8 +76,8 @@ pub enum EngineKind {
 pub struct ClusterConfig {
     /// The name of the cluster, for logs and status pages.
     pub name: String,
-    /// The first members: store id to `host:port`, as written; this store may be missing.
-    /// [`Config::members`] completes it.
+    /// The initial members as configured, from store id to `host:port`. This store may be omitted; [`Config::members`]
+    /// adds it.
     pub peers: BTreeMap<u16, String>,
     /// `host:port` of members of a cluster to join. A member looks there for stores that have moved.
     pub join: Vec<String>,
@@ -87,7 +87,7 @@ pub struct ClusterConfig {
     pub non_voting: bool,
     /// Ids of clusters that cannot stop this store, although they list its id and address.
     pub separate_from: Vec<String>,
-    /// For tests: where the keyspace is split into regions when the cluster is formed.
+    /// For tests: the keys at which bootstrap splits the keyspace into regions.
     pub bootstrap_split: Vec<SplitKey>,
 }
 
@@ -103,21 +103,21 @@ pub struct SplitKey {
 /// `[consistency]`
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConsistencyConfig {
-    /// The mode of namespaces that nobody declared.
+    /// The mode of undeclared namespaces.
     pub default_mode: Mode,
-    /// How long a store may be without a leader that has a quorum before it says `NO_QUORUM`.
+    /// The store returns `NO_QUORUM` after this long without a leader that has a quorum.
     pub quorum_timeout: Duration,
-    /// The deadline of a call that brings none.
+    /// The timeout of requests that set no deadline.
     pub request_timeout: Duration,
-    /// How long a mode switch may wait for the stores to be ready for it.
+    /// The time that a mode switch may wait for the stores before it is aborted.
     pub switch_timeout: Duration,
-    /// How long a switch waits for a silent store once writes are refused.
+    /// The time that a switch waits for an unresponsive store while writes are paused.
     pub seal_timeout: Duration,
     /// After this long a store that has not applied the cluster's mode is reported.
     pub mismatch_after: Duration,
-    /// How far clocks of stores may be apart.
+    /// The maximum clock difference between stores.
     pub max_clock_skew: Duration,
-    /// How long the id of a write is remembered, so that a repeat is answered and not applied.
+    /// The time for which request ids are kept to deduplicate retries.
     pub request_id_retention: Duration,
     /// Whether the first write to an unknown namespace creates it.
     pub auto_create: bool,
@@ -126,7 +126,7 @@ pub struct ConsistencyConfig {
 /// `[raft]`
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaftConfig {
-    /// How often a leader shows that it is alive.
+    /// The leader's heartbeat interval.
     pub heartbeat: Duration,
     /// A follower that hears no leader campaigns after `election_max` plus a random time between
     /// this and `election_max`.
@@ -135,7 +135,7 @@ pub struct RaftConfig {
     pub election_max: Duration,
     /// Log entries between two snapshots.
     pub snapshot_after: u64,
-    /// Writes that share one log entry at most.
+    /// Maximum writes per log entry.
     pub max_batch: u64,
 }
 
@@ -144,12 +144,12 @@ pub struct RaftConfig {
 pub struct NamespaceConfig {
     /// The mode that this store declares; `None` declares none (see [`Config::mode_of`]).
     pub mode: Option<Mode>,
-    /// When an eventual write is acknowledged.
+    /// The point at which an eventual write is acknowledged.
     pub durability: Durability,
     /// The replication lag beyond which a replica of an eventual namespace is logged and counted; `None` for
     /// no bound.
     pub max_lag: Option<Duration>,
-    /// How long a record lives whose writer gave no lifetime; `None` for ever.
+    /// The TTL of records written without one. `None` means that they never expire.
     pub ttl: Option<Duration>,
     /// The size limit of the conflict log in each region.
     pub conflict_log: ByteSize,
@@ -181,11 +181,11 @@ pub struct LimitsConfig {
     pub max_value: ByteSize,
     /// The largest message, a batch included.
     pub max_request: ByteSize,
-    /// Requests that one store works on at a time; one more is answered `OVERLOADED`.
+    /// Maximum concurrent requests per store. Further ones get `OVERLOADED`.
     pub max_inflight: u64,
-    /// Open connections of clients; those of other stores do not count.
+    /// Maximum client connections, not counting other stores.
     pub max_connections: u64,
-    /// Bytes of writes that an eventual namespace keeps in a region for replicas that are away.
+    /// Bytes of writes that an eventual namespace retains per region for offline replicas.
     pub origin_log: ByteSize,
     /// Past changes that a namespace keeps in a region for watches.
     pub watch_history: u64,
@@ -207,7 +207,7 @@ pub struct TlsConfig {
 pub struct AuthConfig {
     /// A file whose secret enables auth and becomes the root token, once.
     pub root_token_file: Option<PathBuf>,
-    /// How long the store serves by tokens that it cannot confirm with a quorum; zero for no limit.
+    /// The time for which the store uses tokens that it cannot confirm with a quorum. Zero means no limit.
     pub max_grant_age: Duration,
 }
 
@@ -228,7 +228,7 @@ pub struct HttpConfig {
 /// `[resp]`
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RespConfig {
-    /// Where to serve the Redis protocol; `None` for nowhere.
+    /// The listen address for the Redis protocol. `None` disables it.
     pub addr: Option<SocketAddr>,
     /// The namespaces of database numbers. 0 is `default` unless it is listed.
     pub databases: BTreeMap<u32, String>,
@@ -251,24 +251,24 @@ impl Default for RespConfig {
 pub struct LogConfig {
     /// `off`, `error`, `warn`, `info`, `debug` or `trace`, and `target=level` after commas.
     pub level: String,
-    /// How a line looks.
+    /// The format of log lines.
     pub format: LogFormat,
 }
 
-/// How a line of the log looks.
+/// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
 impl Config {
-    /// The `host:port` under which other stores and clients reach this store.
+    /// The `host:port` at which other stores and clients reach this store.
     ///
-    /// That is `advertise_addr`; else, where `addr` listens on all interfaces and so names none,
-    /// this store's own entry among the peers; else `addr`.
+    /// This is `advertise_addr` if set. Otherwise it is this store's peer entry if `addr` listens on all interfaces,
+    /// and else `addr`.
     #[must_use]
     pub fn advertised_addr(&self) -> String {
         if let Some(addr) = &self.store.advertise_addr {
@@ -280,7 +280,7 @@ impl Config {
         }
     }
 
-    /// All first members, this store included: store id to `host:port`.
+    /// All initial members, including this store, from store id to `host:port`.
     #[must_use]
     pub fn members(&self) -> BTreeMap<u16, String> {
         let mut members = self.cluster.peers.clone();
@@ -288,9 +288,9 @@ impl Config {
         members
     }
 
-    /// The mode that this store wants for a namespace: the declared one, else the default.
+    /// The mode that this store declares for a namespace, or else the default.
     ///
-    /// What the cluster committed wins over it; this is a wish, not a state.
+    /// The mode that the cluster has committed takes precedence.
     #[must_use]
     pub fn mode_of(&self, namespace: &str) -> Mode {
         self.namespaces
@@ -372,7 +372,7 @@ impl Default for StorageConfig {
     fn default() -> Self {
         Self {
             memory: ByteSize::from_bytes(0),
-            // A compaction rewrites a file of 16 MiB and the ten below it: that has to fit in.
+            // Must fit a compaction, which rewrites a 16 MiB file and the ten below it.
             reserve: ByteSize::from_mib(256),
             scrub_interval: Duration::from_secs(24 * 3600),
             scrub_rate: ByteSize::from_mib(16),

@@ -33,24 +33,24 @@ pub struct ByteSize(u64);
 const SIZE_UNITS: [(&str, u64); 4] =
     [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
 
-/// Longest first, so that the largest unit that divides a duration shows it.
+/// Largest first, so that a duration is printed in the largest unit that divides it.
 const DURATION_UNITS_MS: [(&str, u64); 5] =
     [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
 
 impl ByteSize {
-    /// That many bytes.
+    /// A size in bytes.
     #[must_use]
     pub const fn from_bytes(bytes: u64) -> Self {
         Self(bytes)
     }
 
-    /// That many times 1024 bytes.
+    /// A size in KiB.
     #[must_use]
     pub const fn from_kib(kib: u32) -> Self {
         Self((kib as u64) << 10)
     }
 
-    /// That many times 1024 * 1024 bytes.
+    /// A size in MiB.
     #[must_use]
     pub const fn from_mib(mib: u32) -> Self {
         Self((mib as u64) << 20)
