@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use uuid::Uuid;
 
 const MIN_TTL: Duration = Duration::from_secs(1);
-/// The longest pause between looks at a held lock, and between attempts to renew.
+/// The longest pause between polls of a held lock, and between renewal retries.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A rate limit refills within this time.
 const RATE_PAUSE: Duration = Duration::from_secs(1);
@@ -48,7 +48,7 @@ pub struct Lock {
     lease: Lease,
     fencing_token: u64,
     renewal: JoinHandle<()>,
-    /// When the last successful request was sent. Closed when the renewal ends.
+    /// The send time of the last successful request. The channel closes when the renewal ends.
     renewed: watch::Receiver<Instant>,
 }
 
@@ -119,7 +119,8 @@ impl Client {
             sleep(POLL_INTERVAL.mul_f64(draw())).await;
             attempt = match error {
                 Some(error) if error.is_rate_limited() => {
-                    // Leaves the allowance to the holder's renewals, and then spends none on a read.
+                    // Waiting leaves the rate quota to the holder's renewals. The retry skips the read, which would use
+                    // more of it.
                     sleep(RATE_PAUSE).await;
                     lease.acquire(lease.is_free()).await
                 }
@@ -129,7 +130,7 @@ impl Client {
     }
 }
 
-/// Whether the error can pass without a change to the request, the credentials or the namespace.
+/// Whether the error can clear without a change to the request, the credentials or the namespace.
 fn is_transient(error: &ClientError) -> bool {
     error.is_unavailable()
         || error.is_rate_limited()
@@ -149,7 +150,7 @@ impl Lease {
         Compare::value(self.key.clone(), self.owner.clone())
     }
 
-    /// When a holder that sent its last successful request at `renewed` must stop.
+    /// The time at which a holder must stop, if it sent its last successful request at `renewed`.
     fn held_until(&self, renewed: Instant) -> Instant {
         renewed + self.ttl * 2 / 3
     }
@@ -200,8 +201,8 @@ impl Lease {
         Ok(response.succeeded)
     }
 
-    /// A store that is frozen or cut off can take longer to fail than the lease lasts. A slow renewal is therefore also
-    /// sent through every endpoint, and the first success counts.
+    /// Renews the lease. A frozen or partitioned store can take longer to fail than the lease lasts, so a slow renewal
+    /// is hedged through every endpoint, and the first success counts.
     async fn renew(&self) -> Result<bool, ClientError> {
         let through = async |client: Client| {
             let op = TxnOp::set_expiry(self.key.clone(), Some(self.ttl));
@@ -253,7 +254,7 @@ impl Lock {
         self.fencing_token
     }
 
-    /// When the lock counts as lost unless it is renewed. A third of the time to live is left then.
+    /// The time at which the lock counts as lost unless it is renewed. A third of the time to live is left then.
     pub fn held_until(&self) -> Instant {
         self.lease.held_until(*self.renewed.borrow())
     }

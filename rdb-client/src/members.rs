@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 
-/// How often the members are read. The store answers from its local table.
+/// The interval between reads of the member list. The store answers from its local table.
 const INTERVAL: Duration = Duration::from_secs(2);
 /// The interval while the stores run a release without membership changes.
 const UNSUPPORTED_INTERVAL: Duration = Duration::from_secs(60);
@@ -88,7 +88,7 @@ impl Follower {
             let at = (self.source + turn) % nodes.len();
             match list(&nodes[at]).await {
                 Ok(list) => {
-                    // A store that is cut off from the others lists old members, so ask them in turn.
+                    // A partitioned store lists outdated members, so rotate through the stores.
                     let is_one_of_several = client.discovery().is_enabled();
                     self.source = if is_one_of_several { at + 1 } else { 0 };
                     if at == 0 {

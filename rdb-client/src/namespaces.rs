@@ -132,7 +132,7 @@ impl Client {
 
     /// Deletes a namespace and all of its data.
     pub async fn delete_namespace(&self, name: &str) -> Result<(), ClientError> {
-        // It is sent once: to a store that has just answered, whatever it said.
+        // The delete is not retried, so first find a store that responds, even if with an error.
         if let Err(error) = self.describe_namespace(name).await
             && error.kind != ErrorKind::Refused
         {
@@ -236,7 +236,7 @@ impl Client {
 
     /// Reloads the configuration of one store. Use a single endpoint to choose the store.
     pub async fn reload(&self) -> Result<admin::ReloadResponse, ClientError> {
-        // Read twice it is the same: a read in the sense of repeats.
+        // Idempotent, so it is retried like a read.
         let call = Call::read("reloading a configuration", "", None);
         self.admin(call, admin::ReloadRequest {}, |mut client, request| async move {
             client.reload(request).await
@@ -250,7 +250,7 @@ impl Client {
         &self,
         level: &str,
     ) -> Result<admin::SetLogLevelResponse, ClientError> {
-        // Done twice it is the same: a read in the sense of repeats.
+        // Idempotent, so it is retried like a read.
         let call = Call::read("changing a log level", "", None);
         let request = admin::SetLogLevelRequest { level: level.to_owned() };
         self.admin(call, request, |mut client, request| async move {
@@ -291,7 +291,7 @@ impl Client {
     /// it when the clocks of a majority are behind. Timestamps never go back, so this cannot be
     /// undone and an earlier time has no effect.
     pub async fn advance_clock(&self, to_unix_ms: u64) -> Result<(), ClientError> {
-        // Done twice it is the same: a read in the sense of repeats.
+        // Idempotent, so it is retried like a read.
         let call = Call::read("advancing the clocks", "", None);
         let request = admin::AdvanceClockRequest { to_unix_ms };
         self.admin(call, request, |mut client, request| async move {

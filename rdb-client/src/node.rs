@@ -22,21 +22,22 @@ use tonic::transport::{Endpoint, Uri};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-/// For how long an endpoint that failed is asked only when no other is left.
+/// After a failure, an endpoint is a last resort for this long.
 const AVOID: Duration = Duration::from_millis(500);
-/// So long an endpoint may answer nobody, or four times as long as it takes to answer, before it counts as one that
-/// stands still: longer than an answer takes on a busy store, and short enough that nobody calls it an outage.
+/// An endpoint counts as stalled after responding to nobody for this long, or for four times its latency if that is
+/// longer.
+/// This exceeds the latency of a busy store, but is too short to be seen as an outage.
 const SILENCE: Duration = Duration::from_millis(200);
-/// A store that answered something so long ago is taken to be there still.
+/// A store that responded within this time is assumed to be alive.
 const LATELY: Duration = Duration::from_secs(10);
-/// A store that says nothing at all, not even on the connection, is noticed after the sum of these two,
-/// at most, while calls are under way; one that is only slow with its answer is not cut off by them.
-/// Where there is another store to ask: soon. Where there is none: a pause is better waited out.
+/// The HTTP/2 keep-alive interval and timeout. While calls are in flight, a dead connection is detected within their
+/// sum. A store that is merely slow to respond is not disconnected.
+/// They are short if there is another store to fail over to. With a single store, waiting out a pause is better.
 const KEEP_ALIVE_OF_SEVERAL: (Duration, Duration) =
     (Duration::from_millis(300), Duration::from_millis(700));
 const KEEP_ALIVE_OF_ONE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(2));
-/// Flow-control windows. A page of a scan comes without waiting for the reader, and a reader that pauses holds up its own
-/// stream alone: the connection's window, which all share, is the largest that there is.
+/// HTTP/2 flow-control windows. A stream's window lets a scan page arrive without waiting for the reader. The shared
+/// connection window is the maximum, so a paused reader blocks only its own stream.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = i32::MAX as u32;
 
@@ -48,37 +49,38 @@ pub(crate) struct Node {
     connecting: tokio::sync::Mutex<Option<(Instant, Failure)>>,
     channel: Mutex<Option<Connection>>,
     health: Mutex<Health>,
-    /// First those for what a store answers by itself, then as many for what may have to wait for others: a store reads no more
-    /// of a stream on which much waits.
+    /// The first half serves operations that a store answers locally, and the second half those that may wait for its
+    /// peers. They are separate because a store stops reading a stream with many pending operations.
     sessions: Vec<Mutex<Option<Arc<Session>>>>,
     next_session: AtomicUsize,
     /// The version of the token file with which `sessions` were opened.
     token_version: AtomicU64,
-    /// The largest message it takes, as far as it has said so: `usize::MAX` until then. A store may be
-    /// told another limit while it runs, so this decides how operations travel, never whether.
+    /// The message size limit that the store last reported, or `usize::MAX`. The limit can change at run time, so it
+    /// decides only whether an operation is batched, never whether it is sent.
     max_message_bytes: AtomicUsize,
-    /// Smoothed, in microseconds; 0: not measured.
+    /// The smoothed latency in microseconds, or 0 if unmeasured.
     answer_us: AtomicU64,
 }
 
-/// For how long a store that refused what every store of an eventual namespace may take counts as far away.
+/// A store that rejects a request which any eventual replica could serve ranks last for this long.
 const UNFIT: Duration = Duration::from_secs(10);
-/// Or so many times as long as a write hung there: only a write tells that a disk hangs, and trying takes a small part of the time.
+/// The penalty is at least this multiple of the time for which a write hung. Only a write reveals a hanging disk, so
+/// this keeps such writes to a small share of the time.
 const UNFIT_PER_LOST: u32 = 30;
 
-/// What calls have seen of it lately.
+/// The endpoint's health, as recent calls observed it.
 #[derive(Clone, Copy, Default)]
 struct Health {
     /// See [`UNFIT`].
     unfit_until: Option<Instant>,
     avoided_until: Option<Instant>,
-    /// Its store is joining, leaving or removed.
+    /// The store is joining, leaving or removed.
     out_of_service: bool,
-    /// When it last answered a call; `None`: never.
+    /// The time of the last response. `None` before the first one and after a failure.
     answered: Option<Instant>,
 }
 
-/// A connection and its number: only who saw it break takes it away.
+/// A numbered connection. The number keeps a caller that saw it break from dropping a newer one.
 #[derive(Clone)]
 pub(crate) struct Connection {
     pub(crate) channel: PinnedChannel,
@@ -86,7 +88,7 @@ pub(crate) struct Connection {
 }
 
 impl Node {
-    /// `address` is `host:port`, checked already.
+    /// `address` must be a validated `host:port`.
     pub(crate) fn new(
         address: String,
         options: &ClientOptions,
@@ -128,7 +130,7 @@ impl Node {
         &self.address
     }
 
-    /// Until when other endpoints are better; `None`: nothing speaks against this one.
+    /// The time until which other endpoints are preferred, or `None` if this one is healthy.
     pub(crate) fn avoided_until(&self, now: Instant) -> Option<Instant> {
         let health = self.health.lock();
         let until = health.out_of_service.then(|| now + UNFIT).or(health.avoided_until);
@@ -140,37 +142,37 @@ impl Node {
         self.health.lock().out_of_service = !serves;
     }
 
-    /// This endpoint failed a call.
+    /// Records a failed call, after which the endpoint is avoided for a while.
     pub(crate) fn failed(&self, now: Instant) {
         let mut health = self.health.lock();
         (health.avoided_until, health.answered) = (Some(now + AVOID), None);
     }
 
-    /// This endpoint refused a call: somebody is there.
+    /// Records an error response, which shows that the store is alive.
     pub(crate) fn refused(&self, now: Instant) {
         self.health.lock().answered = Some(now);
     }
 
-    /// This endpoint answered.
+    /// Records a successful response.
     pub(crate) fn answered(&self, now: Instant) {
         let mut health = self.health.lock();
         (health.avoided_until, health.answered) = (None, Some(now));
     }
 
-    /// It refused an eventual write for a reason of its own (its clock, its disk, its data), or gave no answer. `lost`: how long
-    /// a caller waited to find that out.
+    /// Records that the store did not respond, or rejected an eventual write for a local reason (its clock, disk or
+    /// data). `lost` is the time that the caller waited.
     pub(crate) fn unfit(&self, now: Instant, lost: Duration) {
         let until = now + UNFIT.max(UNFIT_PER_LOST * lost);
         let mut health = self.health.lock();
         health.unfit_until = health.unfit_until.max(Some(until));
     }
 
-    /// Whether calls that every store could take are better off at any other.
+    /// Whether calls that any store can serve should go elsewhere.
     pub(crate) fn is_unfit(&self, now: Instant) -> bool {
         self.health.lock().unfit_until > Some(now)
     }
 
-    /// How near it is for calls that every store could take; `None`: not measured, or it takes none just now.
+    /// The latency by which the endpoint ranks for calls that any store can serve. `None` if it is unmeasured or unfit.
     pub(crate) fn distance(&self, now: Instant) -> Option<Duration> {
         self.answer_time().filter(|_| !self.is_unfit(now))
     }
@@ -180,11 +182,10 @@ impl Node {
         SILENCE.max(4 * self.answer_time().unwrap_or_default())
     }
 
-    /// Makes sure that somebody is there: asks for the store's health, unless it has answered something lately on a
-    /// connection that stands.
+    /// Runs a health check, unless the store has responded recently and is still connected.
     ///
     /// # Errors
-    /// It is silent until then, or cannot be reached; nothing was sent that could have been applied.
+    /// The store is unreachable, or does not respond by `until`. Nothing that could be applied was sent.
     pub(crate) async fn ensure_alive(&self, now: Instant, until: Instant) -> Result<(), Failure> {
         let heard = self.health.lock().answered;
         let lately = heard.is_some_and(|heard| now.duration_since(heard) < LATELY);
@@ -197,12 +198,12 @@ impl Node {
         }
     }
 
-    /// Boxed: see [`crate::call`].
+    /// See [`crate::call`] for why the future is boxed.
     fn check_health(&self) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async {
             let connection = self.connect().await?;
             let request = HealthCheckRequest::default();
-            // Whatever it says, it speaks.
+            // Any response, even an error, shows that the store is alive.
             let answer = HealthClient::new(connection.channel.clone()).check(request).await;
             match answer.map_err(|status| Failure::from_status(&self.address, &status)) {
                 Err(failure) if failure.is_network() => {
@@ -220,7 +221,7 @@ impl Node {
         })
     }
 
-    /// Returns once this endpoint has answered nobody for so long, `since` or later.
+    /// Resolves once the endpoint has responded to nobody for `silence_timeout`, counting from `since` at the earliest.
     pub(crate) async fn falls_silent(&self, since: Instant, silence_timeout: Duration) {
         loop {
             let heard = self.health.lock().answered;
@@ -232,7 +233,7 @@ impl Node {
         }
     }
 
-    /// How long it takes to answer, smoothed; `None`: not measured.
+    /// The smoothed latency, or `None` if unmeasured.
     pub(crate) fn answer_time(&self) -> Option<Duration> {
         match self.answer_us.load(Ordering::Relaxed) {
             0 => None,
@@ -240,31 +241,31 @@ impl Node {
         }
     }
 
-    /// It took so long to answer something that costs a store next to nothing.
+    /// Records the latency of a request that costs the store almost nothing.
     pub(crate) fn measured(&self, took: Duration) {
         let took = u64::try_from(took.as_micros()).unwrap_or(u64::MAX).max(1);
         let smoothed = match self.answer_us.load(Ordering::Relaxed) {
             0 => took,
-            // A quarter of what is new: a single slow answer is no reason to leave.
+            // A new sample has a weight of 1/4, so that one slow response does not move calls.
             known => (known / 4 * 3).saturating_add(took / 4).max(1),
         };
         self.answer_us.store(smoothed, Ordering::Relaxed);
     }
 
-    /// Takes note of a limit that a refusal names.
+    /// Records the message size limit that a rejection reports.
     pub(crate) fn learn(&self, failure: &Failure) {
         if let Some(limit) = failure.oversized.and_then(|it| it.limit_bytes) {
             self.max_message_bytes.store(limit, Ordering::Relaxed);
         }
     }
 
-    /// How large a message of several operations may be.
+    /// The size limit of a batch message.
     pub(crate) fn max_batch_bytes(&self, options: &ClientOptions) -> usize {
         let known = self.max_message_bytes.load(Ordering::Relaxed);
         options.max_batch_bytes.min(known)
     }
 
-    /// The connection, made if there is none.
+    /// Returns the connection, opening one if necessary.
     pub(crate) async fn connection(&self, deadline: Instant) -> Result<Connection, Failure> {
         if let Some(connection) = self.channel.lock().clone() {
             return Ok(connection);
@@ -274,7 +275,7 @@ impl Node {
             .unwrap_or_else(|_| Err(Failure::deadline(&self.address, false)))
     }
 
-    /// Boxed: see [`crate::call`].
+    /// See [`crate::call`] for why the future is boxed.
     fn connecting(&self) -> BoxFuture<'_, Result<Connection, Failure>> {
         Box::pin(self.connect())
     }
@@ -312,7 +313,7 @@ impl Node {
         }
     }
 
-    /// Gives a connection up that broke; a newer one stays.
+    /// Drops a broken connection, unless it has already been replaced.
     pub(crate) fn forget(&self, broken: &Connection) {
         let mut channel = self.channel.lock();
         if channel.as_ref().is_some_and(|current| current.number == broken.number) {
@@ -320,7 +321,8 @@ impl Node {
         }
     }
 
-    /// A Batch stream that is open, opened if there is none; `waits`: for what may have to wait for other stores.
+    /// Returns an open Batch stream, opening one if necessary. `waits` selects the streams for operations that may wait
+    /// for other stores.
     pub(crate) async fn session(
         self: &Arc<Self>,
         options: &ClientOptions,
@@ -357,7 +359,7 @@ impl Node {
     }
 }
 
-/// The innermost error says what happened ("connection refused"); the outer ones say "transport".
+/// Returns the innermost error, which names the cause ("connection refused"). The outer ones only say "transport".
 fn root_cause(error: &dyn std::error::Error) -> String {
     let mut innermost = error;
     while let Some(source) = innermost.source() {

@@ -54,7 +54,7 @@ impl Default for ClientOptions {
             connect_timeout: Duration::from_secs(2),
             retry: RetryPolicy::default(),
             batch: true,
-            // Beyond some hundred the fixed price of a message no longer shows.
+            // Beyond a few hundred operations, the fixed cost of a message is negligible.
             max_batch_ops: 512,
             // A quarter of what a store accepts (limits.max_request).
             max_batch_bytes: 1 << 20,
@@ -170,7 +170,7 @@ pub struct PutOptions {
 }
 
 impl PutOptions {
-    /// What every write is asked: how it is named, and how long it may take.
+    /// The options that all writes share: the request id and the timeout.
     pub(crate) fn naming(&self) -> WriteOptions {
         WriteOptions {
             request_id: self.request_id.clone(),

@@ -11,16 +11,16 @@ use rdb_types::Reason;
 use std::time::Duration;
 use tonic::Code;
 
-/// What a repeat of a call does.
+/// The effect of retrying a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Idempotency {
     /// A read.
     Read,
     /// A write with a request id: stores apply it once.
     Identified,
-    /// A write without one: a repeat may apply it twice.
+    /// A write without a request id: a retry may apply it twice.
     Anonymous,
-    /// It says what shall be in the cluster's tables: a repeat changes nothing.
+    /// A declarative change to the cluster's metadata: a retry changes nothing.
     Declaration,
 }
 
@@ -30,31 +30,31 @@ impl Idempotency {
     }
 }
 
-/// Which endpoint a write that may have been applied may be repeated at.
+/// The endpoints at which a write that may have been applied can be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Bound {
-    /// At any.
+    /// Any endpoint.
     No,
-    /// At the one that was asked just now: the namespace is eventual, and no other one knows.
+    /// Only the endpoint of the last attempt. The namespace is eventual, so no other store knows the request id.
     Here,
-    /// At one that was asked before.
+    /// Only the endpoint of an earlier attempt.
     There,
-    /// At none: several may have applied it, each unknown to the others.
+    /// No endpoint. Several stores may have applied the write, each unknown to the others.
     Nowhere,
 }
 
-/// What to do after a failed attempt.
+/// The next step after a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Next {
     GiveUp,
     Again {
         wait: Duration,
-        /// This endpoint will not do better: prefer one that this call has not tried.
+        /// The failure is specific to this endpoint, so prefer one that the call has not tried.
         elsewhere: bool,
     },
 }
 
-/// What the decision looks at beside the failure.
+/// The inputs of the retry decision, other than the failure.
 #[derive(Clone, Copy)]
 pub(crate) struct RetryContext<'a> {
     pub(crate) idempotency: Idempotency,
@@ -64,20 +64,20 @@ pub(crate) struct RetryContext<'a> {
     pub(crate) other_endpoint: bool,
     /// See [`crate::ClientOptions::wait_for_ready`].
     pub(crate) wait_for_ready: bool,
-    /// Every store takes the call itself: another one is not worse.
+    /// The namespace is eventual, so any store serves the call locally.
     pub(crate) eventual: bool,
-    /// Where a write may be repeated that an eventual namespace may have taken.
+    /// The endpoints at which an eventual write that may have been applied can be retried.
     pub(crate) bound: Bound,
-    /// What the last store that answered an earlier attempt of this call said, if one did.
+    /// The last error that a store returned for an earlier attempt of this call.
     pub(crate) heard: Option<&'a Failure>,
     /// The token was rejected, and may be in the middle of a rotation.
     pub(crate) awaits_token: bool,
     pub(crate) policy: &'a RetryPolicy,
-    /// Evenly drawn from [0, 1].
+    /// A uniform random number in `[0, 1]`, for jitter.
     pub(crate) draw: f64,
 }
 
-/// Decides.
+/// Decides from the failure and the call's history whether to retry, after what delay, and whether at another endpoint.
 pub(crate) fn next(failure: &Failure, context: &RetryContext<'_>) -> Next {
     let RetryContext { idempotency, attempts, policy, .. } = *context;
     let unsafe_repeat = idempotency == Idempotency::Anonymous && failure.may_be_applied;
@@ -85,18 +85,18 @@ pub(crate) fn next(failure: &Failure, context: &RetryContext<'_>) -> Next {
     let exhausted = !outlasted && policy.max_attempts.is_some_and(|most| attempts >= most);
     let transient = is_transient(failure)
         || context.awaits_token
-        // That store's clock is off; what another accepts is stamped by its own.
+        // This store's clock is skewed, but another store timestamps the write with its own.
         || failure.reason == Some(Reason::ClockSkew) && context.other_endpoint
-        // That store's data is damaged, and another one's is not.
+        // Corruption is local to this store.
         || failure.reason == Some(Reason::Corruption)
             && idempotency == Idempotency::Read
             && context.other_endpoint
-        // That store's disk is full; of a strong namespace it is the whole region's.
+        // This store's disk is full. In a strong namespace, that blocks the whole region.
         || failure.reason == Some(Reason::NoSpace)
             && context.eventual
             && context.other_endpoint;
     let gone = match context.bound {
-        // Whoever waits for a store that is gone learns no more than that it is not known.
+        // The only eligible store is down, and waiting for it would leave the outcome unknown anyway.
         Bound::Here => failure.kind == ErrorKind::Connect,
         Bound::Nowhere => true,
         Bound::No | Bound::There => false,
@@ -105,8 +105,8 @@ pub(crate) fn next(failure: &Failure, context: &RetryContext<'_>) -> Next {
         return Next::GiveUp;
     }
     if let Some(told) = failure.retry_after.filter(|_| is_being_switched(failure)) {
-        // That takes as long as the store says, however often it was asked; and callers who were refused
-        // together do not return together.
+        // Wait as long as the store asks, without exponential backoff. Jitter spreads out callers that were rejected
+        // together.
         let spread = if policy.jitter { context.draw.clamp(0.0, 1.0) } else { 0.0 };
         return Next::Again { wait: told + told.mul_f64(spread), elsewhere: false };
     }
@@ -120,8 +120,8 @@ pub(crate) fn next(failure: &Failure, context: &RetryContext<'_>) -> Next {
             ErrorKind::Refused => Some(failure),
             _ => context.heard,
         };
-        // A store waits for a quorum itself before it says that there is none. Where one says anything
-        // else, waiting for the others is waiting for the cluster.
+        // A store already waits for a quorum before it reports that there is none, so give up. Any other response means
+        // that the cluster may soon be ready.
         let in_vain = match told {
             Some(told) => told.reason == Some(Reason::NoQuorum),
             None => failure.kind == ErrorKind::Connect,
@@ -135,7 +135,7 @@ pub(crate) fn next(failure: &Failure, context: &RetryContext<'_>) -> Next {
     Next::Again { wait: drawn.max(failure.retry_after.unwrap_or_default()), elsewhere }
 }
 
-/// The upper bound of the wait after so many attempts.
+/// The upper bound of the backoff after `attempts` attempts.
 fn bound(policy: &RetryPolicy, attempts: u32) -> Duration {
     let doublings = attempts.saturating_sub(1).min(20);
     policy.initial_backoff.saturating_mul(1 << doublings).min(policy.max_backoff)
@@ -144,29 +144,29 @@ fn bound(policy: &RetryPolicy, attempts: u32) -> Duration {
 /// Whether the same request can succeed later.
 fn is_transient(failure: &Failure) -> bool {
     match failure.code {
-        // A session that names lost writes stays lost; the answer brings a fresh token instead.
+        // A lost session stays lost. The error carries a fresh token instead.
         Code::Unavailable => failure.reason != Some(Reason::SessionLost),
         Code::ResourceExhausted => failure.reason == Some(Reason::Overloaded),
-        // No store says so: something between cancelled the call, as a proxy does that restarts.
+        // Stores never send this without a reason, so an intermediary cancelled the call, such as a restarting proxy.
         Code::Cancelled => failure.reason.is_none(),
-        // The time is up, or the request itself is refused.
+        // The deadline passed, or the request itself was rejected.
         _ => false,
     }
 }
 
-/// Whether the namespace changes its mode just now: every store says so, for moments.
+/// Whether the failure is due to a mode switch, which briefly affects every store.
 pub(crate) fn is_being_switched(failure: &Failure) -> bool {
     matches!(failure.reason, Some(Reason::ModeSwitching | Reason::ModeChanged))
 }
 
-/// Whether another endpoint may answer where this one could not. A namespace that is being switched
-/// or a region that is overloaded is no better anywhere else: stores forward to each other.
+/// Whether another endpoint may succeed where this one failed. A mode switch or an overloaded region affects all
+/// endpoints, because stores forward to each other.
 fn concerns_the_endpoint(failure: &Failure) -> bool {
     match failure.reason {
-        // Not its state, but the company in one message was at fault.
+        // The cause is the size of the batch, not the endpoint's state.
         None if failure.oversized.is_some() => false,
         None => true,
-        // Its own limit, and not that of a region's queue.
+        // Only the store's own limit is specific to it. A region's queue is shared.
         Some(Reason::Overloaded) => failure.metadata.get("scope").is_some_and(|of| of == "store"),
         Some(reason) => matches!(
             reason,
@@ -325,7 +325,8 @@ mod tests {
         };
         assert_eq!(next(&failure, &impatient), Next::GiveUp);
 
-        // Nor for a quorum that a store has waited for itself; but for one that is starting.
+        // It also gives up on a missing quorum, for which the store has already waited. It does wait for a store that
+        // is starting.
         for (reason, gives_up) in [("NO_QUORUM", true), ("NOT_READY", false)] {
             let said = refused(Code::Unavailable, reason, "not_applied", 0);
             let then_away = RetryContext { heard: Some(&said), ..impatient };
@@ -357,10 +358,10 @@ mod tests {
         assert_eq!(next(&broken, &context(true, Bound::Here)), there);
         let gone = Failure::connect("a:1", &"refused");
         assert_eq!(next(&gone, &context(true, Bound::Here)), Next::GiveUp);
-        // Another one was asked meanwhile, in vain.
+        // The failed attempt went to a different endpoint than the one that may have applied the write.
         assert_eq!(next(&gone, &context(true, Bound::There)), there);
         assert_eq!(next(&broken, &context(true, Bound::Nowhere)), Next::GiveUp);
-        // What certainly was not applied goes to another one, at once.
+        // A write that was certainly not applied fails over immediately.
         let at_once = Next::Again { wait: Duration::ZERO, elsewhere: true };
         let stale = refused(Code::Unavailable, "STALE_REPLICA", "not_applied", 50);
         let skewed = refused(Code::FailedPrecondition, "CLOCK_SKEW", "not_applied", 0);
@@ -368,7 +369,7 @@ mod tests {
         for failure in [&gone, &stale, &skewed, &full] {
             assert_eq!(next(failure, &context(true, Bound::No)), at_once);
         }
-        // Of a strong namespace a full disk is the region's, whoever is asked.
+        // In a strong namespace, a full disk blocks the region at every endpoint.
         assert_eq!(next(&full, &context(false, Bound::No)), Next::GiveUp);
         assert_ne!(next(&stale, &context(false, Bound::No)), at_once);
     }

@@ -77,7 +77,7 @@ pub struct Scanner {
     client: Client,
     options: ScanOptions,
     cursor: Cursor,
-    /// How the open stream was asked for.
+    /// The read options with which the open stream was requested.
     asked: kv::ReadOptions,
     stream: Option<(Arc<Node>, Streaming<kv::ScanResponse>)>,
     done: bool,
@@ -111,7 +111,7 @@ impl Scanner {
         page.transpose()
     }
 
-    /// Gets the next page, from the open stream or from a new one that begins at the rest.
+    /// Fetches the next page from the open stream, or from a new stream over the remaining range.
     async fn fill(&mut self) -> Result<Option<kv::ScanResponse>, ClientError> {
         let timeout = self
             .options
@@ -125,8 +125,8 @@ impl Scanner {
                 Ok(page) => {
                     return Ok(self.take(page));
                 }
-                // Also a deadline: the store ends a stream whose time is up, though it made progress.
-                // Whether a new one may be tried is decided there, by what it meets.
+                // Resume after any failure, even a deadline: the store ends a stream at its deadline although it made
+                // progress. The retry loop of the new stream decides when to give up.
                 Err(mut failure) => {
                     if self.single_snapshot && self.has_strong_pages {
                         failure.message = format!(
@@ -171,13 +171,13 @@ impl Scanner {
                                 .await
                         })
                         .await?;
-                    // The first page with entries belongs to the attempt: a store may refuse only then, and empty ones say no more
-                    // than that it reads. The last one is the answer where nothing is found.
+                    // The attempt includes the first non-empty page, because a store may fail only then, and empty
+                    // pages only show progress. If all pages are empty, the last one is the result.
                     let mut first = page(&node, &mut stream, deadline).await?;
                     while first.as_ref().is_some_and(|page| page.entries.is_empty())
                         && let Some(next) = page(&node, &mut stream, deadline).await?
                     {
-                        // What it met deleted was seen all the same.
+                        // The session must also record the deletions that a skipped page saw.
                         let passed = first.replace(next).and_then(|page| page.receipt);
                         client.note_read(namespace, passed.as_ref(), asked);
                     }
@@ -190,7 +190,7 @@ impl Scanner {
         Ok(self.take(first))
     }
 
-    /// Notes what `page` gives.
+    /// Records the page's receipt and versions, and advances the cursor.
     fn take(&mut self, page: Option<kv::ScanResponse>) -> Option<kv::ScanResponse> {
         if let Some(page) = &page {
             self.client.note_read(&self.cursor.namespace, page.receipt.as_ref(), &self.asked);
@@ -223,9 +223,9 @@ struct Cursor {
     namespace: String,
     start: Bytes,
     end: Bytes,
-    /// `None`: all.
+    /// The number of entries left to return, or `None` for no limit.
     limit: Option<u32>,
-    /// A range can become empty where it must not be asked again: an empty end means "to the end".
+    /// Set when a reverse scan reaches the empty key. It must not resume then, because an empty `end` means unbounded.
     exhausted: bool,
 }
 
@@ -234,7 +234,7 @@ impl Cursor {
         let (start, end) = if options.prefix.is_empty() {
             (options.start.clone(), options.end.clone())
         } else {
-            // No end: everything from the prefix on begins with it.
+            // If the prefix has no upper bound, every key from the prefix on matches it.
             let end = prefix_end(&options.prefix).unwrap_or_default();
             (options.prefix.clone(), end)
         };
@@ -258,7 +258,7 @@ impl Cursor {
     fn advance(&mut self, entries: &[kv::KeyValue], reverse: bool) {
         let Some(last) = entries.last() else { return };
         if reverse {
-            // Exclusive already. Nothing lies before the empty key.
+            // `end` is exclusive. No key sorts before the empty key.
             self.end = last.key.clone();
             self.exhausted = last.key.is_empty();
         } else {
