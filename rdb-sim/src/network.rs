@@ -34,15 +34,15 @@ pub type Answer = Result<peer_response::Body, TransportError>;
 /// Network conditions on links that are not partitioned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Weather {
-    /// Shortest time that a message takes, in microseconds.
+    /// Minimum latency, in microseconds.
     pub fastest_us: u64,
-    /// Longest time that a message takes, in microseconds.
+    /// Maximum latency, in microseconds.
     pub slowest_us: u64,
-    /// Of a thousand messages, how many vanish.
+    /// Messages lost per thousand.
     pub lost_permille: u32,
-    /// Of a thousand requests, how many arrive twice.
+    /// Requests duplicated per thousand.
     pub repeated_permille: u32,
-    /// Of a thousand messages, how many may overtake others of their lane.
+    /// Messages per thousand that may overtake others on their lane.
     pub overtaking_permille: u32,
 }
 
@@ -60,25 +60,25 @@ impl Weather {
 /// An in-flight request.
 #[derive(Clone, Debug)]
 pub struct Envelope {
-    /// Who sent it.
+    /// The sender.
     pub from: StoreId,
-    /// Whom it is for.
+    /// The receiver.
     pub to: StoreId,
-    /// On which stream.
+    /// The stream that carries it.
     pub lane: Lane,
-    /// Of which region.
+    /// The region that it concerns.
     pub region: RegionId,
-    /// What it says.
+    /// The request.
     pub body: peer_request::Body,
 }
 
 /// Inspects messages in transit, and may alter them.
 pub trait Tap: Send + Sync {
-    /// A request leaves its store.
+    /// Called when a request is sent.
     fn leaves(&self, _letter: &Envelope) {}
-    /// A request arrives. `Some`: it is answered with this instead of being delivered.
+    /// Called when a request arrives. Return `Some` to answer it instead of delivering it.
     fn request(&self, letter: &mut Envelope) -> Option<Answer>;
-    /// An answer leaves the store that was asked. `letter` is the request.
+    /// Called when the receiver sends its response. `letter` is the request.
     fn answer(&self, letter: &Envelope, answer: &mut Answer);
 }
 
@@ -97,14 +97,14 @@ struct State {
     chance: Xoshiro256PlusPlus,
     weather: Weather,
     cut: BTreeSet<(StoreId, StoreId)>,
-    /// Stores that are cut off from all others, whatever `cut` says.
+    /// Stores that are partitioned from all others, regardless of `cut`.
     isolated: BTreeSet<StoreId>,
-    /// How much longer what a store sends on a lane is on its way.
+    /// Extra latency by sender and lane.
     clogged: BTreeMap<(StoreId, Lane), Duration>,
     stores: BTreeMap<StoreId, Endpoint>,
-    /// Pairs (caller, called) that shook hands, by the incarnations that did.
+    /// The incarnations of each pair (caller, callee) at its last handshake.
     met: BTreeMap<(StoreId, StoreId), (u64, u64)>,
-    /// When the last message of a lane arrives: the next must not be earlier.
+    /// Arrival time of the last message on each lane. The next must not arrive earlier.
     last: BTreeMap<(StoreId, StoreId, Lane, bool), Instant>,
     under_way: BTreeMap<(Instant, u64), Event>,
     numbered: u64,
@@ -121,15 +121,15 @@ impl State {
 /// A running store, as the network sees it.
 #[derive(Clone)]
 pub struct Endpoint {
-    /// Goes up with each start of the store.
+    /// Increases with each start of the store.
     pub incarnation: u64,
-    /// Takes requests.
+    /// Handles peer requests.
     pub handler: Arc<dyn PeerHandler>,
-    /// Judges strangers.
+    /// Validates handshakes.
     pub cluster: Arc<Cluster>,
-    /// Where its work runs.
+    /// The task set that runs its handlers.
     pub tasks: Tasks,
-    /// Takes join requests.
+    /// Handles join requests.
     pub api: Arc<Api>,
 }
 
@@ -139,7 +139,7 @@ enum Event {
 }
 
 impl Network {
-    /// No stores yet. `taps` look at each message in their order.
+    /// Creates a network with no stores. `taps` see each message in the given order.
     pub fn new(seed: u64, trace: Trace, taps: Vec<Arc<dyn Tap>>) -> Network {
         Network(Arc::new(Shared {
             trace,
@@ -160,48 +160,48 @@ impl Network {
         }))
     }
 
-    /// A store listens.
+    /// Connects a store to the network.
     pub fn plug(&self, store: StoreId, endpoint: Endpoint) {
         self.0.state.lock().stores.insert(store, endpoint);
     }
 
-    /// A store listens no more.
+    /// Disconnects a store from the network.
     pub fn unplug(&self, store: StoreId) {
         self.0.state.lock().stores.remove(&store);
     }
 
-    /// Cuts these links, in the given direction only, and mends all others.
+    /// Partitions these links, in the given direction only, and heals all others.
     pub fn set_cuts(&self, cut: BTreeSet<(StoreId, StoreId)>) {
         self.0.state.lock().cut = cut;
     }
 
-    /// Cuts these stores off from all others, in addition to [`Network::set_cuts`].
+    /// Partitions these stores from all others, in addition to [`Network::set_cuts`].
     pub fn isolate(&self, stores: BTreeSet<StoreId>) {
         self.0.state.lock().isolated = stores;
     }
 
-    /// What `store` sends on `lane` takes so much longer from now on. Lanes are streams of their own: one can
-    /// be clogged while all others are quick.
+    /// Adds latency to the messages that `store` sends on `lane`. Lanes are independent streams, so the others are
+    /// unaffected.
     pub fn clog(&self, store: StoreId, lane: Lane, by: Duration) {
         self.0.state.lock().clogged.insert((store, lane), by);
     }
 
-    /// No lane is clogged any more.
+    /// Removes the extra latency from all lanes.
     pub fn unclog(&self) {
         self.0.state.lock().clogged.clear();
     }
 
-    /// The network behaves like this from now on.
+    /// Sets the network conditions.
     pub fn set_weather(&self, weather: Weather) {
         self.0.state.lock().weather = weather;
     }
 
-    /// The way out of one store.
+    /// Returns the peer transport for store `me`.
     pub fn transport(&self, me: StoreId) -> Arc<SimTransport> {
         Arc::new(SimTransport { me, network: self.clone() })
     }
 
-    /// How a store sends join requests. They are subject to partitions and loss.
+    /// Returns the function with which a store sends join requests. They are subject to partitions and loss.
     pub fn joiner(&self, me: StoreId) -> SendJoin {
         let network = self.clone();
         Box::new(move |address, request| {
@@ -219,7 +219,7 @@ impl Network {
         })
     }
 
-    /// Takes as long as one message, and returns the store that it reaches.
+    /// Waits for the latency of one message, and returns the endpoint that it reaches.
     async fn cross(&self, from: StoreId, to: StoreId) -> Result<Endpoint, &'static str> {
         let delay = Duration::from_micros(self.0.state.lock().weather.slowest_us);
         sleep_until(Instant::now() + delay).await;
@@ -231,7 +231,7 @@ impl Network {
         state.stores.get(&to).cloned().ok_or("nobody listens there")
     }
 
-    /// Moves messages. Never ends.
+    /// Delivers messages. Never returns.
     pub async fn run(self) {
         loop {
             let next = {
@@ -257,12 +257,12 @@ impl Network {
         }
     }
 
-    /// Puts an event on its way, or loses it.
+    /// Schedules a message for delivery, or drops it.
     fn post(&self, event: Event, from: StoreId, to: StoreId, lane: Lane, is_answer: bool) {
         let mut state = self.0.state.lock();
         let state = &mut *state;
         let weather = state.weather;
-        // The same draws for every message, so that one message's fate does not shift the next one's.
+        // Draw the same random numbers for every message, so that the fate of one does not affect the next.
         let (loss, overtakes, repeats) = (
             state.chance.random_range(0..1000),
             state.chance.random_range(0..1000),
@@ -312,7 +312,7 @@ impl Network {
                 }
                 self.note("answer", &letter, answer_size(&answer));
                 if let Some(reply) = reply {
-                    // The caller may have given up.
+                    // The caller may have timed out.
                     let _ = reply.send(*answer);
                 }
             }
@@ -351,7 +351,7 @@ impl Network {
             endpoint.handler.handle(letter.from, letter.region, letter.body.clone(), left);
         let network = self.clone();
         endpoint.tasks.spawn(async move {
-            // A late answer helps nobody: the real transport drops the handler's future, too.
+            // Drop the handler's future at the deadline, as the real transport does.
             let Ok(answer) = timeout_at(deadline, handled).await else {
                 return;
             };
@@ -374,13 +374,13 @@ impl Network {
         self.post(event, from, to, lane, true);
     }
 
-    /// What the two ends of a new stream say to each other before anything else.
+    /// Performs the handshake that opens a new stream.
     fn shake_hands(&self, letter: &Envelope, called: &Endpoint) -> Result<(), TransportError> {
         let (from, to) = (letter.from, letter.to);
         let caller = {
             let state = self.0.state.lock();
             let Some(caller) = state.stores.get(&from).cloned() else {
-                // It went meanwhile; what it sent before is delivered if they had met.
+                // The caller has stopped. Its earlier messages are delivered if a handshake had taken place.
                 return state
                     .met
                     .contains_key(&(from, to))
@@ -480,7 +480,7 @@ impl Transport for SimTransport {
             if let Ok(Ok(answer)) = timeout_at(deadline, answer).await {
                 return answer;
             }
-            // Lost on the way: silence until the end.
+            // The message was lost, so the caller waits until its deadline.
             sleep_until(deadline).await;
             let why = format!("none within {} ms", timeout.as_millis());
             Err(TransportError::NoAnswer { to, why })

@@ -20,10 +20,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// How long the log below a snapshot that was put in place may stay on a slow disk.
+/// Time for a slow disk to purge the log below an installed snapshot.
 const PURGED_WITHIN_MS: u64 = 3_000;
 
-/// What was seen so far.
 #[derive(Default)]
 struct Seen {
     leaders: one_leader::Leaders,
@@ -32,15 +31,16 @@ struct Seen {
     digests: digests::Digests,
     present: sane_time::ClockReadings,
     snapshots: usize,
-    /// How far any store knew each region's log to be committed.
+    /// The highest commit index of each region on any store.
     known_committed: BTreeMap<RegionId, u64>,
-    /// For each replica, up to where its log was compared.
+    /// The last log index compared for each replica.
     compared: BTreeMap<(StoreId, RegionId), u64>,
-    /// For each replica, how many snapshots were begun or put in place, and when that changed (ms).
+    /// For each replica, the number of snapshot installs begun or finished, and the time of its last change in
+    /// milliseconds.
     installs: BTreeMap<(StoreId, RegionId), (u64, u64)>,
 }
 
-/// Watches one cluster.
+/// Observes the Raft state of one cluster.
 #[derive(Clone)]
 pub struct Observer {
     findings: Findings,
@@ -57,17 +57,17 @@ pub struct Coverage {
     pub entries: usize,
     /// Digests at an index.
     pub digests: usize,
-    /// Snapshots that a follower said it had put in place.
+    /// Snapshots that a follower reported as installed.
     pub snapshots: usize,
 }
 
 impl Observer {
-    /// Reports to `findings`; `trace` has the time.
+    /// Creates an observer that reports to `findings` and reads the time from `trace`.
     pub fn new(findings: Findings, trace: Trace) -> Observer {
         Observer { findings, trace, seen: Arc::default() }
     }
 
-    /// How much was looked at.
+    /// Returns counts of what has been checked.
     pub fn looked(&self) -> Coverage {
         let seen = self.seen.lock();
         Coverage {
@@ -78,7 +78,7 @@ impl Observer {
         }
     }
 
-    /// A store starts again from its disk.
+    /// Records that a store restarted from its disk.
     pub fn restarted(&self, store: StoreId) {
         let mut seen = self.seen.lock();
         seen.applied.restarted(store);
@@ -86,14 +86,14 @@ impl Observer {
         seen.installs.retain(|(of, _), _| *of != store);
     }
 
-    /// Looks at a store's clock, at `now_ms` of the simulation. The clocks before the stores.
+    /// Records a store's clock at simulated time `now_ms`. Call it for all stores before checking any.
     pub fn clock(&self, store: StoreId, core: &StoreCore, now_ms: u64) {
         let clock = &core.manager().context().clock;
         let mut seen = self.seen.lock();
         seen.present.shows(store, clock.unix_ms(), now_ms);
     }
 
-    /// Looks at how far a store knows the logs to be committed. All stores before the first is looked at.
+    /// Records a store's commit indexes. Call it for all stores before checking any.
     pub fn commits(&self, core: &StoreCore) {
         let mut seen = self.seen.lock();
         for peer in core.manager().peers() {
@@ -102,7 +102,7 @@ impl Observer {
         }
     }
 
-    /// Looks at a running store. `disk` is what it has written.
+    /// Checks a running store. `disk` includes its unsynced writes.
     pub fn look(&self, store: StoreId, core: &StoreCore, disk: &dyn View) {
         let verdict = nothing_to_repair::check(store, core.metrics().repairs());
         self.findings.check(nothing_to_repair::NAME, verdict);
@@ -120,11 +120,11 @@ impl Observer {
             let verdict = seen.leaders.seen(region, position.term, store);
             self.findings.check(one_leader::NAME, verdict);
         }
-        // What counts is what any store knows to be committed. This one's own word may be older than what it has
-        // applied: it is given behind a sync that its log waits for, and a fresh copy is of another's log.
+        // Use the highest commit index of any store. This store's own may lag its applied index, because it is
+        // published only after a log sync, and a snapshot resync comes from another store's log.
         let known = seen.known_committed.get(&region).copied();
         let committed = known.unwrap_or(0).max(position.commit_index);
-        // A replica that has just been opened has not said yet how far its log is committed.
+        // A replica that has just opened has not published a commit index yet.
         if position.term > 0 {
             let verdict = seen.applied.seen(store, region, applied_index, committed);
             self.findings.check(applied::NAME, verdict);
@@ -147,8 +147,8 @@ impl Observer {
             let verdict = seen.digests.seen(region, index, *namespace, digest, store);
             self.findings.check(digests::NAME, verdict);
         }
-        // What a snapshot replaced may lie in the log until it is purged, a moment later. Then all that is
-        // left is compared again.
+        // Entries that a snapshot replaced stay in the log until they are purged, shortly after. Compare the remaining
+        // log again after that.
         let now_ms = self.trace.now_ms();
         let installs = peer.cell().with(|summary| summary.installs);
         let known = seen.installs.entry((store, region)).or_insert((installs, now_ms));
@@ -160,8 +160,8 @@ impl Observer {
             return;
         }
         let from = seen.compared.get(&(store, region)).copied().unwrap_or(0);
-        // What was applied was written behind its entries: up to there, the disk has what the log has. An
-        // entry beyond may still be on its way to the disk, where an overwritten one stands.
+        // An apply is written after its entries, so the disk matches the log up to the applied index. Beyond it, the
+        // disk may still hold an entry whose replacement is in flight.
         let upto = applied_index;
         if let Err(error) = compare(&mut seen.committed, disk, store, region, from, upto)
             .map(|verdict| self.findings.check(committed::NAME, verdict))
@@ -171,7 +171,7 @@ impl Observer {
         seen.compared.insert((store, region), upto);
     }
 
-    /// Compares what a store keeps as digests with what it holds. Nothing may be going on.
+    /// Checks a store's digests against its records. The cluster must be idle.
     pub fn recount(&self, store: StoreId, core: &StoreCore, disk: &dyn View) {
         for peer in core.manager().peers() {
             let states = peer.cell().with(|summary| summary.namespaces.clone());
@@ -190,7 +190,7 @@ impl Observer {
     }
 }
 
-/// The digests that follow from the log: not those of eventual namespaces, of which each replica has its own.
+/// Selects the digests of strong namespaces. Those of eventual namespaces do not follow from the Raft log.
 fn strong<'a>(
     states: impl Iterator<Item = (&'a NamespaceId, &'a NamespaceState)>,
 ) -> impl Iterator<Item = (NamespaceId, Digest)> {
@@ -199,8 +199,8 @@ fn strong<'a>(
         .map(|(namespace, state)| (*namespace, state.digest))
 }
 
-/// Compares the entries `from..=upto` of a store with what was seen committed. The outer error: the disk
-/// cannot be read.
+/// Compares a store's entries after `from` and through `upto` with the known committed ones. The outer error is a
+/// failed read.
 fn compare(
     committed: &mut committed::Committed,
     disk: &dyn View,
@@ -228,7 +228,7 @@ fn compare(
     Ok(Ok(()))
 }
 
-/// Records that count: the dead of an eventual time may still stand there for a while.
+/// Computes digests of the live records. Dead records of an eventual period may remain on disk for a while.
 fn count(
     disk: &dyn View,
     range: &KeyRange,

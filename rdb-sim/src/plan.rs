@@ -14,96 +14,96 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::RangeInclusive;
 
-/// What survives of the unsynced writes of a store that crashes.
+/// The unsynced writes that survive a crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Keep {
-    /// Nothing: the machine lost its power.
+    /// None, as after a power loss.
     Nothing,
-    /// Everything: only the process died.
+    /// All, as when only the process dies.
     Everything,
-    /// The first few, as many as chance says.
+    /// A prefix of random length.
     Some,
 }
 
 /// One fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// These links (from, to) are cut, all others mended.
+    /// Partitions these links (from, to), and heals all others.
     Cuts(Shape, BTreeSet<(StoreId, StoreId)>),
-    /// The network behaves like this.
+    /// Changes the network conditions.
     Weather(Weather),
-    /// These stores die at once, and come back.
+    /// Crashes these stores at the same time, and restarts them later.
     Crash {
-        /// Who.
+        /// The stores to crash.
         stores: Vec<StoreId>,
-        /// After how long each is started again.
+        /// Time until the restart, in milliseconds.
         down_ms: u64,
-        /// What their disks keep.
+        /// The unsynced writes that survive.
         keep: Keep,
     },
-    /// A store dies at a point of its `after`th sync from now.
+    /// Crashes a store at a point in its write path.
     CrashAtSync {
-        /// Who.
+        /// The store to crash.
         store: StoreId,
-        /// Where.
+        /// The crash point.
         point: Point,
-        /// How many groups of writes pass before.
+        /// The number of write groups that pass first.
         after: u32,
-        /// After how long it is started again.
+        /// Time until the restart, in milliseconds.
         down_ms: u64,
     },
-    /// A store dies right after its `after`th vote from now has left it.
+    /// Crashes a store right after it grants a vote.
     CrashAfterVote {
-        /// Who.
+        /// The store to crash.
         store: StoreId,
-        /// How many votes pass before.
+        /// The number of votes that pass first.
         after: u32,
-        /// After how long it is started again.
+        /// Time until the restart, in milliseconds.
         down_ms: u64,
     },
-    /// Whoever drives a switch dies when this step takes effect the next time.
+    /// Crashes the driver of a switch the next time that a step takes effect.
     CrashAtStep {
-        /// At which.
+        /// The step that triggers the crash.
         step: Step,
-        /// Who.
+        /// The role to crash.
         whom: Driving,
-        /// After how long it is started again.
+        /// Time until the restart, in milliseconds.
         down_ms: u64,
     },
     /// The store's next sync fails.
     FailSync(StoreId),
-    /// The disk is full, or has room again.
+    /// Makes the disk full, or frees its space.
     Full(StoreId, bool),
     /// Syncs take up to this long, in microseconds.
     SlowDisk(StoreId, u64),
-    /// A bit flips on the disk: in a record, an entry of the log, or what describes them.
+    /// Flips a bit in a stored record, log entry or metadata row.
     FlipBit {
-        /// Whose.
+        /// The store whose disk is corrupted.
         store: StoreId,
-        /// Where.
+        /// The kind of value to corrupt.
         place: CorruptionSite,
-        /// Which one of its values.
+        /// Selects one of the values of that kind.
         nth: usize,
     },
-    /// The store's disk is copied back from before its bits flipped, and the store started again.
+    /// Restores the store's disk from a copy made before the corruption, and restarts the store.
     Mend(StoreId),
-    /// The wall clock jumps: the store goes by it from its next start on, or when a majority agrees.
+    /// Steps the wall clock by this many milliseconds. The store adopts it at its next start, or when a majority
+    /// agrees.
     ClockJump(StoreId, i64),
-    /// The wall clock gains this much in a million.
+    /// Sets the clock's drift, in parts per million.
     ClockDrift(StoreId, i64),
-    /// What the store passes on of eventual writes is on its way for so many milliseconds more; all else that
-    /// it sends is as quick as ever.
+    /// Delays the store's replication of eventual writes by this many milliseconds. Other messages are unaffected.
     Clog(StoreId, u64),
-    /// No fault: somebody asks this store to switch a namespace.
+    /// Not a fault: a client asks this store to switch a namespace.
     Switch(StoreId, Ask),
-    /// No fault: the store's file declares that namespace in this mode, and the store reads it again.
+    /// Not a fault: the store's config file declares this mode for the switched namespace, and the store reloads it.
     Declare(StoreId, Mode),
-    /// No fault: an operator asks this store for a membership change.
+    /// Not a fault: an operator asks this store for a membership change.
     Members(StoreId, members::Change),
 }
 
 impl Fault {
-    /// Whether it has no meaning where nobody switches.
+    /// Whether the fault matters only in runs with mode switches.
     pub fn is_about_switches(&self) -> bool {
         matches!(
             self,
@@ -115,30 +115,30 @@ impl Fault {
 /// A mode switch request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ask {
-    /// To be the other of the two modes than it has now.
+    /// Switch to the opposite of the current mode.
     Other,
-    /// To be strong.
+    /// Switch to strong.
     Strong,
-    /// To be strong, also without this store.
+    /// Switch to strong, without this store if necessary.
     StrongWithout(StoreId),
-    /// To be eventual.
+    /// Switch to eventual.
     Eventual,
-    /// To go back to what it was.
+    /// Cancel the switch in progress.
     Cancel,
 }
 
 /// A step of a mode switch in a region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Step {
-    /// It is in the cluster's tables: no region was told yet.
+    /// The request is in the cluster tables, but has not reached any region.
     Asked,
     /// The region became eventual.
     Opened,
-    /// A seal was begun.
+    /// A seal began.
     Begun,
     /// The region became strong.
     Sealed,
-    /// A seal was given up.
+    /// A seal was aborted.
     Aborted,
     /// A region's members changed, or one was retired. Not a step of a switch, so not in [`Step::ALL`].
     MembersChanged,
@@ -153,34 +153,34 @@ impl Step {
 /// The role that drives a switch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Driving {
-    /// The leader of the meta region: the namespace as a whole.
+    /// The leader of the meta region, which coordinates the whole namespace.
     Namespace,
     /// The leader of the region in which the step takes effect.
     Region,
 }
 
 impl Driving {
-    /// Both.
+    /// Both roles.
     pub const ALL: [Driving; 2] = [Driving::Namespace, Driving::Region];
 }
 
 /// Where a bit flips.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CorruptionSite {
-    /// In a record of a user.
+    /// A user record.
     Record,
-    /// In an entry of a log.
+    /// A log entry.
     Entry,
-    /// In a vote, or in what a log says of itself.
+    /// A vote or other log metadata.
     LogState,
-    /// In what describes a region.
+    /// A region's metadata.
     Region,
-    /// In the table of request ids.
+    /// The table of request ids.
     RequestIds,
 }
 
 impl CorruptionSite {
-    /// Every place.
+    /// Every site.
     pub const ALL: [CorruptionSite; 5] = [
         CorruptionSite::Record,
         CorruptionSite::Entry,
@@ -193,19 +193,19 @@ impl CorruptionSite {
 /// The shape of a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shape {
-    /// No cuts.
+    /// No partition.
     Whole,
-    /// Two sides that do not hear each other.
+    /// Two sides that cannot reach each other.
     Halves,
-    /// One store alone.
+    /// One isolated store.
     Alone,
     /// Two sides that have one store in common.
     Bridge,
-    /// Every store hears its neighbours only; with three stores, two of them do not hear each other.
+    /// Each store reaches only its neighbours. With three stores, one link is down.
     Ring,
-    /// One store is heard but hears nobody.
+    /// One store can send but not receive.
     Deaf,
-    /// One store hears but is heard by nobody.
+    /// One store can receive but not send.
     Mute,
     /// One direction of one link.
     OneWay,
@@ -214,9 +214,9 @@ pub enum Shape {
 /// A fault and its time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Planned {
-    /// When, in milliseconds from the beginning of the run.
+    /// The time of the fault, in milliseconds from the start of the run.
     pub at_ms: u64,
-    /// What.
+    /// The fault.
     pub fault: Fault,
 }
 
@@ -226,10 +226,10 @@ impl fmt::Display for Planned {
     }
 }
 
-/// The plan of a seed: faults from `from_ms` to `until_ms`, for these stores.
+/// Generates a seed's faults for these stores, from `from_ms` to `until_ms`.
 pub fn plan(seed: u64, stores: &[StoreId], from_ms: u64, until_ms: u64) -> Vec<Planned> {
     let mut chance = Xoshiro256PlusPlus::seed_from_u64(seed ^ 0x7a11);
-    // Some runs are calm and some are not; a calm one lets rare things ripen.
+    // Vary the fault rate between runs. Calm runs give rare states time to develop.
     let pause_ms = *[500, 1_500, 4_000].choose(&mut chance).unwrap_or(&1_500);
     let mut planned = Vec::new();
     let mut at_ms = from_ms;
@@ -239,7 +239,7 @@ pub fn plan(seed: u64, stores: &[StoreId], from_ms: u64, until_ms: u64) -> Vec<P
             break;
         }
         let fault = fault(&mut chance, stores);
-        // What is begun is ended after a while, whatever comes between.
+        // Schedule the end of each lasting fault, regardless of the faults in between.
         let end = match &fault {
             Fault::Full(store, true) => Some(Fault::Full(*store, false)),
             Fault::FlipBit { store, .. } => Some(Fault::Mend(*store)),
@@ -255,7 +255,7 @@ pub fn plan(seed: u64, stores: &[StoreId], from_ms: u64, until_ms: u64) -> Vec<P
             planned.push(Planned { at_ms, fault });
         }
     }
-    // In some runs nobody asks for a switch: there are those alone that the stores' files vote for.
+    // Some runs have no switch requests, so config votes start all their switches.
     let by_votes = seed % 4 == 2;
     if !by_votes {
         switches(seed, stores, from_ms, until_ms, &mut planned);
@@ -266,7 +266,7 @@ pub fn plan(seed: u64, stores: &[StoreId], from_ms: u64, until_ms: u64) -> Vec<P
     planned
 }
 
-/// Adds the switches, which follow from the seed by themselves: faults are those that they were without.
+/// Adds switch requests. They use their own RNG, so they do not change the other faults.
 fn switches(
     seed: u64,
     stores: &[StoreId],
@@ -276,7 +276,7 @@ fn switches(
 ) {
     let mut chance = Xoshiro256PlusPlus::seed_from_u64(seed ^ 0x5717c4);
     let pause_ms = *[400, 900, 2_500].choose(&mut chance).unwrap_or(&900);
-    // In some runs no switch may leave a store out: then nothing at all may be set aside.
+    // In some runs no switch may leave a store out, so no write may be quarantined.
     let leaves_out = chance.random_bool(0.5);
     let mut at_ms = from_ms;
     loop {
@@ -303,7 +303,7 @@ fn switches(
         {
             leave_out(&mut chance, stores, (from_ms, until_ms), at_ms, (store, missing), planned);
         } else if chance.random_bool(0.2) {
-            // Then replicas hold different writes when the namespace is sealed.
+            // Delay replication, so that replicas hold different writes when the namespace is sealed.
             let clogged = one(&mut chance);
             let by_ms = chance.random_range(100..=900);
             for (at_ms, by_ms) in [(at_ms.saturating_sub(400), by_ms), (at_ms + 2_500, 0)] {
@@ -320,7 +320,7 @@ fn switches(
     }
 }
 
-/// Whoever drives a switch dies at one of its steps.
+/// Generates a crash of a switch's driver at a random step.
 fn crash_at_step(chance: &mut Xoshiro256PlusPlus) -> Fault {
     Fault::CrashAtStep {
         step: *Step::ALL.choose(chance).unwrap_or(&Step::Begun),
@@ -329,8 +329,8 @@ fn crash_at_step(chance: &mut Xoshiro256PlusPlus) -> Fault {
     }
 }
 
-/// Adds rolling changes of the stores' files, one store after the other. With some the last store takes its time, and with
-/// others it is missed: then there is no switch.
+/// Adds rolling changes of the stores' config files. Sometimes the last store is late. Sometimes it is skipped, and no
+/// switch follows.
 fn declarations(
     seed: u64,
     stores: &[StoreId],
@@ -370,9 +370,10 @@ fn declarations(
     }
 }
 
-/// What comes before and after a switch at `at_ms` that may leave `missing` out: the namespace has to be
-/// eventual before, and `missing` has to hear nobody. In some it is still heard, and goes on sending what it
-/// accepts; in some of these the namespace is eventual again before it hears of the seal.
+/// Adds the faults around a switch at `at_ms` that may leave `missing` out.
+///
+/// The namespace must be eventual beforehand, and `missing` must receive nothing. In some runs it can still send the
+/// writes that it accepts. In some, the namespace is eventual again before it learns of the seal.
 fn leave_out(
     chance: &mut Xoshiro256PlusPlus,
     stores: &[StoreId],

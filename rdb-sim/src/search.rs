@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 /// The limits of a search.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Seeds at most.
+    /// Maximum number of seeds.
     pub seeds: u64,
-    /// Time at most.
+    /// Maximum real time.
     pub time: Duration,
 }
 
@@ -22,24 +22,24 @@ pub struct Limits {
 pub struct SearchResult {
     /// Seeds that were run.
     pub seeds: u64,
-    /// Simulated time of all of them.
+    /// Total simulated time.
     pub simulated: Duration,
-    /// Switches of the namespace, in all of them: changes of its regions, by how many it has.
+    /// Total namespace switches: region mode changes divided by the number of regions.
     pub switches: u64,
-    /// Seals that were given up.
+    /// Aborted seals.
     pub aborted: u64,
-    /// Snapshots that were put in place.
+    /// Installed snapshots.
     pub snapshots: usize,
     /// Stores that were started to join, stores that left, and seals for a removal.
     pub members: [u64; 3],
-    /// Runs in which something did not hold.
+    /// Runs that violated an invariant.
     pub failed: Vec<Report>,
 }
 
-/// Runs the seeds from `first` on. `each` hears of every run, and says whether to go on.
+/// Runs consecutive seeds from `first`. `each` receives every report, and returns whether to continue.
 ///
 /// # Errors
-/// The system gives no runtime.
+/// The async runtime cannot be created.
 pub fn search(
     base: &RunOptions,
     first: u64,
@@ -70,10 +70,10 @@ pub fn search(
     Ok(searched)
 }
 
-/// Leaves out faults of a failing run for as long as the same invariant still breaks. At most `runs` runs.
+/// Removes faults from a failing run while it still violates the same invariant. Tries at most `runs` candidates.
 ///
 /// # Errors
-/// The system gives no runtime.
+/// The async runtime cannot be created.
 pub fn shrink(failing: &RunOptions, runs: usize) -> io::Result<RunOptions> {
     let first = run(failing)?;
     let Some(broken) = first.violations.first().map(|found| found.invariant) else {
@@ -106,10 +106,10 @@ pub fn shrink(failing: &RunOptions, runs: usize) -> io::Result<RunOptions> {
     Ok(smallest)
 }
 
-/// The seed after the last one that a search recorded in this file; 1 without one.
+/// Returns the next seed as recorded in `file`, or 1 if there is no file.
 ///
 /// # Errors
-/// The file holds something else.
+/// The file is unreadable or does not contain a seed.
 pub fn resume_from(file: &Path) -> io::Result<u64> {
     match std::fs::read_to_string(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(1),
@@ -123,7 +123,7 @@ pub fn resume_from(file: &Path) -> io::Result<u64> {
     }
 }
 
-/// Records where the next search goes on.
+/// Records the seed at which the next search resumes.
 ///
 /// # Errors
 /// The file cannot be written.

@@ -28,15 +28,15 @@ use tokio::sync::mpsc;
 /// The reason that a store's process stopped itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// It was told to stop at this point of a sync.
+    /// An injected crash at this point in the write path.
     At(Point),
-    /// Its disk can no longer be trusted.
+    /// A fatal disk error.
     Disk,
-    /// It said that it may not go on; whoever runs it starts it again.
+    /// The store reported a fatal error, and expects to be restarted.
     Failed,
-    /// It was told to stop right after a vote had left it.
+    /// An injected crash right after it sent a vote.
     AfterVote,
-    /// When a step of a change of mode took effect.
+    /// An injected crash when a step of a mode switch took effect.
     AtStep,
 }
 
@@ -48,10 +48,10 @@ pub struct SimStore {
     pub disk: Arc<Disk>,
     /// Its machine's clock.
     pub clock: Arc<MachineClock>,
-    /// Its file.
+    /// The contents of its config file.
     config: Arc<Mutex<Config>>,
     uuid: String,
-    /// Finished snapshots are on the disk, and survive.
+    /// Completed snapshots are on disk, so they survive a crash.
     spool: Arc<MemorySpool>,
     seed: u64,
     incarnation: u64,
@@ -63,24 +63,24 @@ pub struct SimStore {
 pub struct Process {
     /// The store.
     pub core: Arc<StoreCore>,
-    /// What its clients talk to.
+    /// The service that clients call.
     pub api: Arc<Api>,
-    /// What it runs.
+    /// The store's tasks.
     pub tasks: Tasks,
-    /// Whether it has ended.
+    /// Whether the process has stopped.
     pulled: Arc<Mutex<bool>>,
     stop: Arc<dyn Fn(Ended) + Send + Sync>,
 }
 
 impl Process {
-    /// Ends it at once, from inside a task of its own, too.
+    /// Stops the process immediately. One of its own tasks may call this.
     pub fn stop(&self, how: Ended) {
         (self.stop)(how);
     }
 }
 
 impl SimStore {
-    /// A store that never ran.
+    /// Creates a store that has never run.
     pub fn new(
         id: StoreId,
         seed: u64,
@@ -105,14 +105,14 @@ impl SimStore {
         }
     }
 
-    /// Its file is edited: it declares a namespace in another mode. A running store reads it again.
+    /// Declares a namespace's mode in the config file. A running store reloads it.
     pub fn declare(&self, namespace: &str, mode: Mode) {
         let mut config = self.config.lock();
         let declared = config.namespaces.entry(namespace.to_owned());
         declared.or_default().mode = Some(mode);
         drop(config);
         if let Some(process) = &self.process {
-            // What is legal is taken up.
+            // The reload applies the changes that are valid.
             let _ = process.core.reloader().reload();
         }
     }
@@ -150,7 +150,7 @@ impl SimStore {
         self.process.as_ref()
     }
 
-    /// Starts the process. `ended` hears when it ends from inside.
+    /// Starts the process. `ended` is notified if it stops itself.
     ///
     /// # Errors
     /// The store refuses to start on this disk.
@@ -179,7 +179,7 @@ impl SimStore {
                 }
                 network.unplug(id);
                 tasks.abort_all();
-                // There is room for one word of each store at a time.
+                // The channel has capacity for one notification per store.
                 let _ = ended.try_send((id, how));
             }
         };
@@ -210,7 +210,7 @@ impl SimStore {
         let core = match opened {
             Ok(core) => core,
             Err(error) => {
-                // The process ends before it has said anything to anybody, and what it wrote may be lost.
+                // The process exits before it has sent anything. Its unsynced writes may be lost.
                 tasks.abort_all();
                 let keep = self.disk.some_unsynced();
                 self.disk.engine.crash(keep);
@@ -234,7 +234,7 @@ impl SimStore {
             Ok(NewConfig { config: file.lock().clone(), warnings: Vec::new() })
         }));
         let (mut failure, failed) = (core.failure(), stop.clone());
-        // Not one of the store's tasks: it outlives them to see them fail.
+        // Spawn outside the store's tasks, so that this one outlives them and sees the failure.
         tokio::spawn(async move {
             if failure.wait_for(Option::is_some).await.is_ok() {
                 failed(Ended::Failed);
@@ -245,9 +245,9 @@ impl SimStore {
         Ok(())
     }
 
-    /// Ends the process without warning, and takes from the disk what was not synced, but for the first
-    /// `keep` batches of it (`None`: a random number).
-    /// Returns how many survived.
+    /// Kills the process and discards its unsynced batches, except for the first `keep` (a random number if `None`).
+    ///
+    /// Returns the number that survived.
     pub async fn crash(&mut self, network: &Network, trace: &Trace, keep: Option<usize>) -> usize {
         let Some(process) = self.process.take() else {
             return 0;
@@ -257,7 +257,7 @@ impl SimStore {
         process.tasks.abort_all();
         let tasks = process.tasks.clone();
         drop(process);
-        // Each task is dropped when the runtime comes by it.
+        // An aborted task is dropped only when the runtime next schedules it.
         while tasks.count() > 0 {
             tokio::task::yield_now().await;
         }

@@ -44,19 +44,19 @@ pub struct Switches {
     pub sealed: u64,
     /// Seals for a removal.
     pub fenced: u64,
-    /// Seals that were given up.
+    /// Aborted seals.
     pub aborted: u64,
-    /// Calls that were judged between a seal and the next eventual time.
+    /// Calls checked between a seal and the next eventual period.
     pub judged: u64,
-    /// Writes that are listed as set aside.
+    /// Writes listed as quarantined.
     pub set_aside: u64,
-    /// How long after the healing the last switch had ended, in milliseconds.
+    /// Time from healing to the end of the last switch, in milliseconds.
     pub settled_ms: u64,
 }
 
 #[derive(Default)]
 struct Seen {
-    /// What each region holds.
+    /// The key range of each region.
     regions: BTreeMap<RegionId, RegionDescriptor>,
     modes: one_mode::Modes,
     sealed: BTreeMap<one_mode::EpochKey, Sealed>,
@@ -66,7 +66,7 @@ struct Seen {
     count: Switches,
 }
 
-/// Watches one cluster.
+/// Observes the mode switches of one cluster.
 #[derive(Clone)]
 pub struct SwitchObserver {
     findings: Findings,
@@ -76,17 +76,17 @@ pub struct SwitchObserver {
 }
 
 impl SwitchObserver {
-    /// Reports to `findings`, and tells `aim` of steps.
+    /// Creates an observer that reports violations to `findings` and switch steps to `aim`.
     pub fn new(findings: Findings, trace: Trace, aim: Arc<CrashTrigger>) -> SwitchObserver {
         SwitchObserver { findings, trace, aim, seen: Arc::default() }
     }
 
-    /// What `store` gets as its engine.
+    /// Wraps the engine of `store`, so that its writes are observed.
     pub fn engine(&self, store: StoreId, inner: Arc<dyn Engine>) -> Arc<dyn Engine> {
         Arc::new(Watched { store, inner, watch: self.clone() })
     }
 
-    /// Learns what the regions of a store hold.
+    /// Records the descriptors of a store's regions.
     pub fn look(&self, process: &Process) {
         let mut seen = self.seen.lock();
         for peer in process.core.manager().data_peers() {
@@ -95,17 +95,17 @@ impl SwitchObserver {
         }
     }
 
-    /// A bit flips on a store's disk: it may not be able to keep what it promised.
+    /// Records that a store's disk is corrupted, so it may be unable to keep its promises.
     pub fn damaged(&self, store: StoreId) {
         self.seen.lock().damaged.insert(store);
     }
 
-    /// The damaged disk was replaced.
+    /// Records that the corrupted disk was replaced.
     pub fn mended(&self, store: StoreId) {
         self.seen.lock().damaged.remove(&store);
     }
 
-    /// A region is about to be replaced by a snapshot here, with `before` as what the replica holds.
+    /// Checks a replica that is about to install a snapshot. `before` is its current state.
     fn replaced(&self, store: StoreId, region: RegionId, before: &dyn View) -> Option<()> {
         let seen = self.seen.lock();
         if seen.damaged.contains(&store) {
@@ -130,7 +130,7 @@ impl SwitchObserver {
         Some(())
     }
 
-    /// An entry is about to be written to an origin's log, with `before` as what the replica holds.
+    /// Checks an entry that is about to be appended to an origin log. `before` is the replica's current state.
     fn entry(&self, store: StoreId, before: &dyn View, key: &[u8], value: &[u8]) -> Option<()> {
         let (region, namespace, dot) = own::entry_of(key)?;
         let entry = OriginEntry::decode(value).ok()?;
@@ -145,7 +145,7 @@ impl SwitchObserver {
         Some(())
     }
 
-    /// A region's own row is about to be written.
+    /// Detects a membership change in a region row that is about to be written.
     fn members(&self, region: RegionId, row: &[u8]) -> Option<()> {
         let row = RegionRow::decode(row).ok()?;
         let now = (row.membership?.log_id?.index, row.retired.len());
@@ -158,13 +158,13 @@ impl SwitchObserver {
         Some(())
     }
 
-    /// How much was looked at.
+    /// Returns counts of what has been checked.
     pub fn switches(&self) -> Switches {
         self.seen.lock().count
     }
 
-    /// A batch is about to change a namespace's row. `before`: the row as it is, and all that the replica
-    /// holds.
+    /// Checks a namespace row that is about to be written. `before` is the replica's current state, including the old
+    /// row.
     fn step(
         &self,
         store: StoreId,
@@ -248,7 +248,7 @@ impl SwitchObserver {
         Ok(())
     }
 
-    /// Whether some store takes none of another one's writes to the switched namespace, for their stamps.
+    /// Whether any store holds back another's writes to the switched namespace because of their timestamps.
     pub fn is_held(running: &[(StoreId, Process)]) -> bool {
         running.iter().any(|(_, process)| {
             let tables = process.core.namespaces().tables();
@@ -259,7 +259,7 @@ impl SwitchObserver {
         })
     }
 
-    /// Why the switched namespace is not everywhere where the tables want it; `None`: it is.
+    /// Returns why the switched namespace has not reached its target mode everywhere, or `None` if it has.
     pub fn unsettled(&self, running: &[(StoreId, Process)], stores: usize) -> Option<String> {
         if running.len() < stores {
             return Some("a store is down".to_owned());
@@ -312,14 +312,16 @@ impl SwitchObserver {
         None
     }
 
-    /// The last switch had ended so long after the healing; or why it had not.
+    /// Records the time from healing to the end of the last switch, or why it did not end.
     pub fn settled(&self, after_ms: u64, why: Option<&str>) {
         self.seen.lock().count.settled_ms = after_ms;
         self.findings.check(done_or_undone::NAME, done_or_undone::check(why));
     }
 
-    /// Judges everything. Nothing may be going on, and all switches have ended. `sane`: no majority of the
-    /// clocks ever was wrong; else what can expire may have. `converged`: no stream is held for a wild clock.
+    /// Runs the final checks. The cluster must be idle, and all switches must have ended.
+    ///
+    /// `sane` means that a majority of the clocks was never wrong. Otherwise any record with a TTL may have expired.
+    /// `converged` means that no stream is held because of a skewed clock.
     pub fn judge(
         &self,
         running: &[(StoreId, Process)],
@@ -372,7 +374,7 @@ impl SwitchObserver {
         let mut judged = 0;
         for (region, epoch) in ledger.strong_times() {
             let sealed = seen.sealed.get(&(region, namespace, epoch));
-            // A namespace begins with nothing; any other strong time begins with a seal.
+            // A new namespace starts empty. Every other strong period starts with a seal.
             if sealed.is_none() && epoch > 1 {
                 continue;
             }
@@ -389,13 +391,13 @@ impl SwitchObserver {
         }
         seen.count.judged = judged;
         drop(seen);
-        // A stream that is held by design is not everywhere.
+        // Replicas are expected to differ while a stream is held.
         if converged {
             self.compare(running, disks, namespace, ledger, now_ms);
         }
     }
 
-    /// Compares what all replicas hold, with each other and with what was acknowledged.
+    /// Compares the replicas' records with each other and with the acknowledged writes.
     fn compare(
         &self,
         running: &[(StoreId, Process)],
@@ -465,7 +467,7 @@ fn read(row: impl Buf) -> Option<NamespaceState> {
     NamespaceState::from_row(&RegionNamespaceRow::decode(row).ok()?)
 }
 
-/// What the leaders of the regions say of a switch.
+/// Describes the progress of a switch, as reported by the region leaders.
 fn progress(
     running: &[(StoreId, Process)],
     namespace: NamespaceId,
@@ -505,7 +507,7 @@ fn held_range(descriptor: &RegionDescriptor, namespace: NamespaceId) -> KeyRange
     layout::intersect(descriptor, &whole)
 }
 
-/// Records on a disk that count, by user key.
+/// Reads the records in `range` that satisfy `counts`, by user key.
 fn in_range(
     disk: &dyn View,
     range: &KeyRange,
@@ -537,7 +539,7 @@ fn of_peer(
     })
 }
 
-/// What a store lists as set aside.
+/// Returns the writes that a store lists as quarantined.
 pub(crate) fn listed(
     disk: &dyn View,
     namespace: NamespaceId,
@@ -554,7 +556,7 @@ pub(crate) fn listed(
     Ok(rows)
 }
 
-/// An engine that is looked at.
+/// An engine wrapper that shows each batch to the observer.
 struct Watched {
     store: StoreId,
     inner: Arc<dyn Engine>,
@@ -588,7 +590,7 @@ impl Engine for Watched {
                 && key.len() == 12
                 && let (Some(region), Some(namespace)) = (region_of(key), layout::namespace_of(key))
             {
-                // A disk that is damaged on purpose is not looked at.
+                // Ignore read errors, which come from injected corruption.
                 let _ = self.watch.step(self.store, (region, namespace), self, value);
             }
             if let Op::Put { family: Family::Region, key, value } = op
@@ -613,7 +615,7 @@ impl Engine for Watched {
     }
 }
 
-/// The region that the mark of an installation is of; `None`: it is another row.
+/// Returns the region of a snapshot install marker, or `None` for any other row.
 fn installed(key: &[u8], mark: &InstallMark) -> Option<RegionId> {
     mark.meta.as_ref()?;
     let region = RegionId(mark.slot & !(1 << 63));

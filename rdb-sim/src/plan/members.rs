@@ -20,23 +20,23 @@ pub enum Change {
     },
     /// A store is removed.
     Remove {
-        /// Which one.
+        /// The store to remove.
         store: StoreId,
         /// Whether stores that do not respond may be left out.
         accept_missing: bool,
     },
     /// A store fails, and a new one joins in its place.
     Replace {
-        /// Which one.
+        /// The store to replace.
         store: StoreId,
-        /// Whether it is only partitioned, and goes on accepting eventual writes.
+        /// Whether it is only partitioned, and keeps accepting eventual writes.
         isolated: bool,
     },
     /// A voter is demoted, or a non-voting store promoted.
     OtherRole(StoreId),
 }
 
-/// The plan of a seed: the usual faults and switches, and membership changes with faults aimed at them.
+/// Generates a seed's usual faults and switches, plus membership changes and faults that target them.
 ///
 /// Clock faults, flipped bits and config votes are left out, because their checks assume fixed members.
 pub fn plan_with_changes(seed: u64, stores: u64, from_ms: u64, until_ms: u64) -> Vec<Planned> {
@@ -47,7 +47,7 @@ pub fn plan_with_changes(seed: u64, stores: u64, from_ms: u64, until_ms: u64) ->
         !matches!(it.fault, ClockJump(..) | ClockDrift(..) | FlipBit { .. } | Mend(_) | Declare(..))
     });
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed ^ 0x3e3be5);
-    // In half of the runs no store is given up, so no write may be lost.
+    // In half of the runs no store is abandoned, so no write may be lost.
     let may_abandon = rng.random_bool(0.5);
     let mut at_ms = from_ms;
     while at_ms < until_ms {
