@@ -20,8 +20,7 @@ use rdb_storage::{
     StorageError, View, WriteBatch,
 };
 
-/// An engine whose syncs wait until the test lets them through, so that the test decides what
-/// gathers meanwhile.
+/// An engine whose syncs block until the test releases them, so that the test controls what queues up meanwhile.
 struct SlowEngine {
     memory: MemoryEngine,
     gate: Mutex<Gate>,
@@ -32,7 +31,7 @@ struct SlowEngine {
 struct Gate {
     /// Syncs that may pass.
     open: usize,
-    /// Syncs that have come to the gate.
+    /// Syncs that have reached the gate.
     arrived: usize,
 }
 
@@ -118,7 +117,7 @@ fn put(key: impl AsRef<[u8]>) -> WriteBatch {
     batch
 }
 
-/// More outcomes than any test here has, so that a callback never blocks on reporting one.
+/// More than any test produces, so that a callback never blocks on reporting.
 const OUTCOMES: usize = 10_000;
 
 type Outcome = (&'static str, Result<(), StorageError>);
@@ -144,7 +143,7 @@ fn next_ok(from: &mpsc::Receiver<Outcome>) -> &'static str {
     name
 }
 
-/// Runs a future to its end on this thread: `commit` needs no runtime, and this proves it.
+/// Runs a future on this thread, which shows that `commit` needs no runtime.
 fn block_on<F: Future>(future: F) -> F::Output {
     struct Unpark(thread::Thread);
     impl std::task::Wake for Unpark {
@@ -204,13 +203,13 @@ fn written_is_called_back_while_the_sync_is_under_way() {
     engine.wait_for_sync(1);
     assert!(from.try_recv().is_err());
 
-    // Readable but not durable: a power loss now takes it.
+    // Readable but not durable: a power loss now would lose it.
     assert_eq!(engine.memory.unsynced_batches(), 1);
     engine.let_syncs_pass(1);
     assert_eq!(next_ok(&from), "synced");
     assert_eq!(engine.memory.unsynced_batches(), 0);
 
-    // Nobody asks for a sync, so the closed gate is not reached.
+    // No sync is requested, so the closed gate is not reached.
     committer.submit(put("state"), Durability::Written, report(&to, "state"));
     assert_eq!(next_ok(&from), "state");
     committer.shutdown();
@@ -225,19 +224,19 @@ fn who_waits_to_read_does_not_wait_for_a_sync_under_way_and_who_waits_for_the_di
     committer.submit(put("first"), Durability::Synced, report(&to, "first"));
     engine.wait_for_sync(1);
 
-    // Nobody asks to read these: they are not written before the sync is over.
+    // These wait only for durability, so they are not written until the sync ends.
     for key in ["a", "b", "c"] {
         committer.submit(put(key), Durability::Synced, report(&to, key));
     }
     assert_eq!(engine.get(Family::Data, b"a").expect("memory"), None);
-    // From here on somebody does.
+    // These wait for visibility.
     for name in ["read 1", "read 2"] {
         committer.submit(put(name), Durability::Written, report(&to, name));
         assert_eq!(next_ok(&outcomes), name);
     }
     assert!(engine.get(Family::Data, b"a").expect("memory").is_some());
 
-    // The sync that was under way covers none of them; the next one covers all.
+    // The sync in progress covers none of them. The next one covers all.
     engine.let_syncs_pass(1);
     assert_eq!(next_ok(&outcomes), "first");
     engine.wait_for_sync(2);
@@ -284,7 +283,7 @@ fn batches_take_effect_in_the_order_of_submission() {
     drop(to);
     committer.shutdown();
 
-    // The last number that was called back, by writer and durability, and the last one seen.
+    // The last acknowledged number per writer and durability, and the last visible number.
     let mut called = std::collections::BTreeMap::new();
     let mut visible = [0; 4];
     let mut outcomes = 0;
@@ -319,7 +318,7 @@ fn a_failed_sync_is_final() {
     assert_eq!(next_ok(&from), "a written");
     engine.wait_for_sync(1);
     committer.submit(put("b"), Durability::Synced, report(&to, "b"));
-    // Waits for the disk as well: who waits to read only would be answered meanwhile.
+    // Also `Synced`, because a `Written` batch would complete during the sync.
     committer.submit(put("c"), Durability::Synced, report(&to, "c"));
     engine.memory.fail_next_sync();
     engine.let_syncs_pass(10);
@@ -329,7 +328,7 @@ fn a_failed_sync_is_final() {
         assert_eq!(name, expected);
         assert!(matches!(result, Err(StorageError::Io { .. })), "{result:?}");
     }
-    // Everyone who comes later learns the same, at once.
+    // Later submissions fail immediately with the same error.
     committer.submit(put("d"), Durability::Written, report(&to, "d"));
     let (name, result) = from.try_recv().expect("called on this thread");
     assert_eq!(name, "d");
@@ -360,13 +359,13 @@ fn a_full_disk_makes_everybody_wait_and_nobody_fail() {
     thread::sleep(Duration::from_millis(250));
     assert!(from.try_recv().is_err(), "there is no room yet");
     engine.set_full(false);
-    // Who waits for no sync may be told first.
+    // The `Written` batch may complete first.
     let mut told = [next_ok(&from), next_ok(&from)];
     told.sort_unstable();
     assert_eq!(told, ["b", "c"]);
     assert!(!committer.is_stalled());
 
-    // Who leaves does not wait for room.
+    // Shutdown does not wait for disk space.
     engine.set_full(true);
     committer.submit(put("d"), Durability::Synced, report(&to, "d"));
     committer.shutdown();
@@ -383,7 +382,7 @@ fn a_full_disk_makes_everybody_wait_and_nobody_fail() {
     assert_eq!(found, [true, true, true, false]);
 }
 
-/// An engine with room for small groups only.
+/// An engine that has disk space only for small groups.
 struct Narrow(MemoryEngine);
 
 impl View for Narrow {
@@ -415,7 +414,7 @@ impl Engine for Narrow {
     }
 }
 
-/// Regression: a log that was closed on a full disk had a hole, and its store never started again.
+/// Regression: closing on a full disk left a gap in the log, and the store could not start again.
 #[test]
 fn nothing_is_written_behind_what_found_no_room_at_the_end() {
     let engine = Arc::new(Narrow(MemoryEngine::new()));
@@ -511,7 +510,7 @@ fn a_panic_in_a_callback_does_not_leave_others_waiting() {
     assert_eq!(fatal.calls(), 1);
 }
 
-/// What the simulator does: the same steps, at moments that it chooses.
+/// The simulator drives the committer this way, choosing when each step runs.
 #[test]
 fn a_driver_can_be_run_by_hand() {
     let engine = Arc::new(MemoryEngine::new());
@@ -529,7 +528,7 @@ fn a_driver_can_be_run_by_hand() {
     driver.sync(written);
     assert_eq!(next_ok(&from), "synced");
 
-    // A wake-up is not lost between two looks, and a close ends the waiting.
+    // No wake-up is lost between checks, and closing ends the wait.
     let other = committer.clone();
     let submitter = thread::spawn(move || {
         thread::sleep(Duration::from_millis(20));
@@ -542,7 +541,7 @@ fn a_driver_can_be_run_by_hand() {
     assert!(block_on(driver.next_group()).is_none());
     submitter.join().expect("it only submits");
 
-    // Power loss: the driver goes, and whoever waits is told.
+    // Power loss: dropping the driver fails all pending submissions.
     let (committer, driver): (_, CommitDriver) = Committer::manual(engine, Fatal::default().hook());
     committer.submit(put("c"), Durability::Synced, report(&to, "c"));
     drop(driver);

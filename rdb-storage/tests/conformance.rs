@@ -26,13 +26,13 @@ impl Subject for Memory {
     }
 
     fn reopen(&mut self) {
-        // The hardest way to open again: everything unsynced is gone.
+        // The worst case: all unsynced writes are lost.
         self.0.crash(0);
     }
 }
 
 struct Rocks {
-    /// Goes first: an engine that is dropped writes into its directory.
+    /// Dropped first, because closing the engine writes to its directory.
     engine: Option<Arc<RocksEngine>>,
     directory: TempDir,
 }
@@ -63,7 +63,7 @@ impl Subject for Rocks {
     }
 }
 
-/// Moves what is in memory to sorted files, where an engine has such.
+/// Flushes the memtables, if the engine has any.
 trait Flush {
     fn flush(&self);
 }
@@ -123,9 +123,9 @@ fn rocks_locks_its_directory() {
 enum Step {
     Write(Vec<Change>),
     Sync,
-    /// Close and open after a sync (which is what both engines promise to survive).
+    /// Sync, close and reopen. Both engines guarantee that synced data survives this.
     Reopen,
-    /// Move to sorted files, where there are such.
+    /// Flush the memtables, if the engine has any.
     Flush,
     Scan(Vec<u8>, Option<Vec<u8>>, bool),
     Snapshot,
@@ -138,7 +138,7 @@ enum Change {
     DeleteRange(Vec<u8>, Vec<u8>),
 }
 
-/// Short keys over three letters, so that steps meet.
+/// Short keys over three letters, so that steps often touch the same key.
 fn key() -> impl Strategy<Value = Vec<u8>> {
     proptest::collection::vec(prop_oneof![Just(0_u8), Just(b'a'), Just(0xff)], 0..4)
 }
@@ -259,8 +259,7 @@ fn play<S: Subject + Flush>(subject: &mut S, steps: &[Step]) {
     }
 }
 
-/// What a crash leaves of a random history in memory: everything up to the last sync and a
-/// prefix of what came after, as whole batches.
+/// Checks that a crash preserves everything up to the last sync, plus a prefix of the later batches.
 fn play_crash(steps: &[Step], keep: usize) {
     let engine = MemoryEngine::new();
     // The states after each batch since the last sync; the first is that of the sync.

@@ -13,7 +13,7 @@ use rdb_storage::{DataDir, DataDirError};
 use tempfile::TempDir;
 use uuid::Uuid;
 
-/// Every file below a directory with its content and time of change; directories with none.
+/// The contents and modification time of every file below `path`. Directories map to `None`.
 fn contents(path: &Path) -> BTreeMap<PathBuf, Option<(Vec<u8>, std::time::SystemTime)>> {
     let mut found = BTreeMap::new();
     for entry in fs::read_dir(path).expect("it can be listed") {
@@ -30,7 +30,7 @@ fn contents(path: &Path) -> BTreeMap<PathBuf, Option<(Vec<u8>, std::time::System
     found
 }
 
-/// Opens a directory that has to be refused, checks that nothing changed, returns the message.
+/// Asserts that opening fails and changes nothing. Returns the error message.
 fn refused(path: &Path, store_id: u32) -> String {
     let before = contents(path);
     let error = DataDir::open(path, store_id).expect_err("it has to be refused");
@@ -41,7 +41,7 @@ fn refused(path: &Path, store_id: u32) -> String {
     message
 }
 
-/// What a database looks like from outside: the data directory knows no more of it.
+/// Creates a stub database. `DataDir` does not look inside it.
 fn create_database(data: &DataDir) {
     fs::create_dir_all(data.db_path()).expect("it can be made");
     fs::write(data.db_path().join("CURRENT"), "MANIFEST-000005\n").expect("it can be written");
@@ -140,7 +140,7 @@ fn a_foreign_directory_is_refused() {
     let message = refused(parent.path(), 1);
     assert!(message.contains("no STORE file but contains .bashrc"), "{message}");
 
-    // A store that lost its identity is as foreign.
+    // A directory that lost its `STORE` file is foreign too.
     let parent = used();
     fs::remove_file(parent.path().join("STORE")).expect("it can be removed");
     let message = refused(parent.path(), 1);
@@ -189,7 +189,7 @@ fn a_wiped_database_is_refused() {
 
 #[test]
 fn what_a_crash_at_the_first_start_leaves_is_taken() {
-    // After the lock, and after the unfinished identity.
+    // A crash after creating the lock file, or while writing the identity.
     for files in [&["LOCK"][..], &["LOCK", "STORE.new"]] {
         let parent = tempfile::tempdir().expect("a temporary directory");
         for file in files {
@@ -198,7 +198,7 @@ fn what_a_crash_at_the_first_start_leaves_is_taken() {
         let data = DataDir::open(parent.path(), 1).expect("nothing was promised yet");
         assert!(!data.identity().initialised);
     }
-    // After the identity, before the database was noted: a missing one is no loss yet.
+    // A crash after writing the identity but before `mark_initialised`: a missing database is not a loss yet.
     let parent = tempfile::tempdir().expect("a temporary directory");
     drop(DataDir::open(parent.path(), 1).expect("an empty one is taken"));
     let data = DataDir::open(parent.path(), 1).expect("its own");

@@ -23,7 +23,7 @@ use tokio::task::block_in_place;
 use super::Database;
 use crate::{Family, KeyRange, StorageError, View, engine::Scan};
 
-/// For how many calls [`Database::has_missed_lately`] remembers a cache miss.
+/// The number of calls for which [`Database::has_missed_lately`] remembers a cache miss.
 const MISS_MEMORY: u64 = 256;
 /// After a cache miss, a scan reads ahead by as many rows as it has returned, within these bounds.
 const READ_AHEAD_ROWS: (usize, usize) = (1, 1024);
@@ -88,7 +88,7 @@ impl Database {
         if !is_on_runtime() {
             return read();
         }
-        // Any other error than a miss recurs.
+        // Any error other than a miss recurs on the second read.
         self.get_with(family, key, &options.cached).or_else(|_| {
             self.note_miss();
             block_in_place(read)
@@ -137,7 +137,7 @@ impl Database {
 
 type Row = Result<(Bytes, Bytes), StorageError>;
 
-/// What a scan sees, also after it has replaced its iterator.
+/// The snapshot that a scan reads. It stays the same when the scan replaces its iterator.
 enum Moment<'a> {
     Own(Snapshot<'a>),
     Of(&'a Snapshot<'a>),
@@ -149,7 +149,7 @@ enum Phase {
     Cached,
     /// After a cache miss: reads ahead off the runtime.
     Blocking,
-    /// There is no runtime to hold up.
+    /// Not on a runtime, so reads may block.
     Direct,
     Done,
 }
@@ -201,7 +201,7 @@ impl<'a> RocksScan<'a> {
         Ok(iterator)
     }
 
-    /// Reads the next row. Without one, the phase changes.
+    /// Reads the next row. Changes the phase if there is none.
     fn advance(&mut self) -> Result<Option<(Bytes, Bytes)>, StorageError> {
         let before = skipped_on_thread();
         match &mut self.iterator {
@@ -214,7 +214,7 @@ impl<'a> RocksScan<'a> {
         let row =
             item.map(|(key, value)| (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
         if row.is_none() {
-            // An iterator also becomes invalid by an error, which must not pass for the end.
+            // An error also invalidates the iterator, and must not be mistaken for the end.
             match self.iterator.take().map(|iterator| iterator.status()) {
                 Some(Err(error))
                     if self.phase == Phase::Cached && error.kind() == ErrorKind::Incomplete =>
@@ -279,12 +279,11 @@ impl Iterator for RocksScan<'_> {
     }
 }
 
-/// A frozen state.
+/// A point-in-time view of the database.
 pub(super) struct RocksSnapshot {
-    /// Reads at the snapshot. It holds the snapshot's raw pointer, so it goes first: fields are
-    /// dropped in the order of their declaration.
+    /// Holds the snapshot's raw pointer, so it is declared, and therefore dropped, first.
     options: PointReads,
-    /// Releases itself in the database below, so it goes before it.
+    /// Must be dropped before `database`, which it uses to release itself.
     snapshot: Snapshot<'static>,
     database: Arc<Database>,
 }

@@ -29,10 +29,10 @@ use std::{
 use super::wal_format::{BLOCK_BYTES, HEADER_BYTES, Header, log_files, read_full};
 use crate::StorageError;
 
-/// Checks every log file in a database's directory. A directory that does not exist is fine.
+/// Checks every log file in a database's directory. A missing directory passes.
 ///
 /// # Errors
-/// [`StorageError::Corruption`] with file and offset, or the directory cannot be read.
+/// [`StorageError::Corruption`] with the file and offset, or the directory cannot be read.
 pub fn check_directory(path: &Path) -> Result<(), StorageError> {
     for file in log_files(path)? {
         if let Some(damage) = find_damage(&file, false)? {
@@ -42,8 +42,8 @@ pub fn check_directory(path: &Path) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// Searches the log files for the first record that is bad, checksums included: after RocksDB
-/// reported damage. None if the log is fine and the damage is elsewhere.
+/// Finds the first corrupt record in the log files, verifying checksums. Call it after RocksDB reports corruption.
+/// Returns `None` if the log is intact.
 ///
 /// # Errors
 /// The directory cannot be read.
@@ -56,10 +56,9 @@ pub fn locate_damage(path: &Path) -> Result<Option<StorageError>, StorageError> 
     Ok(None)
 }
 
-/// A bad record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct CorruptRecord {
-    /// Where its header begins in the file.
+    /// The file offset of the record's header.
     offset: u64,
     what: String,
 }
@@ -73,7 +72,7 @@ impl CorruptRecord {
     }
 }
 
-/// The first damage in the log file at `path`; see [`scan`].
+/// Finds the first corrupt record in the log file at `path`. See [`scan`].
 pub(super) fn find_damage(
     path: &Path,
     checksums: bool,
@@ -83,12 +82,11 @@ pub(super) fn find_damage(
         .map_err(|error| StorageError::from_io("checking the write-ahead log", path, &error))
 }
 
-/// The first damage in a log file. With `checksums` every record's checksum is computed, and a
-/// wrong one counts.
+/// Finds the first corrupt record in a log file. With `checksums`, also verifies every record's checksum.
 fn scan(file: &mut impl Read, checksums: bool) -> io::Result<Option<CorruptRecord>> {
     let mut block = vec![0; BLOCK_BYTES];
     let mut block_offset = 0;
-    // A strange header seen before, which is damage if a good record follows.
+    // An earlier suspect header, which is corruption if a valid record follows.
     let mut strange: Option<CorruptRecord> = None;
     loop {
         let filled = read_full(file, &mut block)?;
@@ -121,14 +119,14 @@ fn scan(file: &mut impl Read, checksums: bool) -> io::Result<Option<CorruptRecor
     }
 }
 
-/// What following the headers of one block came to.
+/// The result of following the headers of one block.
 #[derive(Debug, PartialEq, Eq)]
 enum Walk {
-    /// Its end, or a record that RocksDB judges itself.
+    /// The end of the block, or a record that RocksDB validates itself.
     Whole,
-    /// A header that no crash leaves.
+    /// A header that a crash cannot cause.
     Damaged { position: usize, what: String },
-    /// A header that a crash may leave, as long as nothing good comes after it.
+    /// A header that a crash can cause, provided that no valid record follows.
     Strange { position: usize, what: String },
 }
 
@@ -169,7 +167,7 @@ fn walk(block: &[u8], checksums: bool) -> Walk {
     Walk::Whole
 }
 
-/// The position of the first record at or behind `from` whose checksum matches.
+/// The position of the first record at or after `from` whose checksum matches.
 fn find_record(block: &[u8], from: usize) -> Option<usize> {
     (from..block.len()).find(|&position| {
         let rest = &block[position..];
@@ -227,7 +225,7 @@ mod tests {
         let mut bytes = log();
         bytes[..HEADER_BYTES].fill(0);
         assert_eq!(damage(&bytes), Some(0));
-        // The good record may also be in a later block.
+        // The valid record may also be in a later block.
         let mut bytes = record(1, &[3; 100]);
         bytes.resize(BLOCK_BYTES, 0);
         bytes.extend(record(1, &[1; 50]));

@@ -14,7 +14,7 @@ use std::{
 
 use crate::StorageError;
 
-/// Records do not cross the border of a block; longer ones are split into fragments.
+/// A record that would cross a block boundary is split into fragments.
 pub(super) const BLOCK_BYTES: usize = 32 << 10;
 /// Checksum, length, type.
 pub(super) const HEADER_BYTES: usize = 7;
@@ -60,16 +60,16 @@ pub(super) fn read_full(file: &mut impl Read, buffer: &mut [u8]) -> io::Result<u
     Ok(filled)
 }
 
-/// What stands before each fragment.
+/// The header of a fragment.
 pub(super) struct Header {
     checksum: u32,
-    /// Of the payload, in bytes.
+    /// The payload length, in bytes.
     pub(super) length: usize,
     pub(super) kind: u8,
 }
 
 impl Header {
-    /// None if `bytes` are fewer than a header.
+    /// Returns `None` if `bytes` is shorter than a header.
     pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
         let &[c0, c1, c2, c3, l0, l1, kind] = bytes.first_chunk::<HEADER_BYTES>()?;
         Some(Self {
@@ -79,25 +79,25 @@ impl Header {
         })
     }
 
-    /// Full, first, middle, last; compression, timestamp size and predecessor.
+    /// Whether the type is full, first, middle, last, compression, timestamp size or predecessor.
     pub(super) fn is_plain(&self) -> bool {
         matches!(self.kind, 1..=4 | 9 | 10 | 130)
     }
 
-    /// Types of log files that are written over again, which FlareDB's are not.
+    /// Whether the type belongs to recycled log files, which FlareDB does not use.
     pub(super) fn is_recycled(&self) -> bool {
         matches!(self.kind, 5..=8 | 11 | 131)
     }
 
-    /// Whether the checksum fits `checked`, which is type and payload. RocksDB rotates and
-    /// shifts the value, so that data that contains checksums does not confuse them.
+    /// Whether the checksum matches `checked`, the type and payload. RocksDB masks the CRC with a rotation and an
+    /// offset, because payloads may contain CRCs themselves.
     pub(super) fn matches(&self, checked: &[u8]) -> bool {
         crc32c(checked).rotate_right(15).wrapping_add(0xa282_ead8) == self.checksum
     }
 }
 
-/// CRC-32C (Castagnoli) a byte at a time. It runs over a block behind a strange header, and over whole
-/// files only after RocksDB has refused them, so a dependency for a fast one is not worth having.
+/// Bytewise CRC-32C (Castagnoli). It runs on the block after a suspect header, and on whole files only after RocksDB
+/// has rejected them, so a faster version is not worth a dependency.
 fn crc32c(bytes: &[u8]) -> u32 {
     const TABLE: [u32; 256] = {
         let mut table = [0; 256];

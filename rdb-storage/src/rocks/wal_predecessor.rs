@@ -37,11 +37,11 @@ use super::{
 };
 use crate::StorageError;
 
-/// Sequence number and count, before the operations of a batch.
+/// The size of a batch's header: its sequence number and operation count.
 const BATCH_HEAD_BYTES: usize = 8 + 4;
 
-/// Empties the newest log file if it holds nothing but a wrong length of its predecessor. Whether
-/// it did: then RocksDB may be asked again.
+/// Empties the newest log file if it holds only a predecessor record with a wrong length. Returns whether it did, in
+/// which case opening can be retried.
 ///
 /// # Errors
 /// A log file cannot be read or emptied.
@@ -50,7 +50,7 @@ pub(super) fn discard_wrong_length(path: &Path) -> Result<bool, StorageError> {
     let [.., before, newest] = &files[..] else {
         return Ok(false);
     };
-    // A file of damaged bytes proves nothing.
+    // A corrupt file cannot show that nothing is missing.
     for file in [before, newest] {
         if wal_check::find_damage(file, true)?.is_some() {
             return Ok(false);
@@ -147,12 +147,12 @@ fn empty(file: &Path) -> Result<(), StorageError> {
         .map_err(|error| StorageError::from_io("emptying the write-ahead log", file, &error))
 }
 
-/// What a log file says of the one before it.
+/// A log file's record of the preceding file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Predecessor {
     log_number: u64,
     length_bytes: u64,
-    /// That with which the last batch begins; 0 if there is none.
+    /// The sequence number of the last batch, or 0 if there is none.
     last_sequence: u64,
 }
 
@@ -174,8 +174,7 @@ impl Predecessor {
     /// Whether `before` ends with the recorded batch.
     fn is_end_of(&self, before: &Contents) -> bool {
         match before.last {
-            // A batch without operations has the sequence number of the one after it, and would
-            // pass for that.
+            // An empty batch has the same sequence number as the next batch, and could be mistaken for it.
             Some(last) => last.operations > 0 && last.sequence == self.last_sequence,
             None => self.last_sequence == 0,
         }
@@ -194,7 +193,7 @@ impl Predecessor {
     }
 }
 
-/// How a batch begins.
+/// The header of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Batch {
     sequence: u64,
@@ -212,21 +211,21 @@ impl Batch {
     }
 }
 
-/// What a log file without damage holds.
+/// A summary of an intact log file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Contents {
     note: Option<Predecessor>,
-    /// The last one that is whole.
+    /// The last complete batch.
     last: Option<Batch>,
-    /// Whether every fragment was of a kind known here, and in its place.
+    /// Whether every fragment had a known type and a valid position.
     understood: bool,
 }
 
 impl Contents {
-    /// Ends at the first fragment that is not whole. Checksums were compared before.
+    /// Reads up to the first incomplete fragment. The caller has verified the checksums.
     fn read(file: &mut impl Read) -> io::Result<Self> {
         let mut contents = Self { understood: true, ..Self::default() };
-        // The first bytes of a batch of which not all fragments were seen.
+        // The first bytes of a batch whose last fragment has not been read yet.
         let mut open: Option<Vec<u8>> = None;
         let mut block = vec![0; BLOCK_BYTES];
         loop {
@@ -254,13 +253,13 @@ impl Contents {
             begun
         };
         match (kind, open.take()) {
-            // All of a batch, or its last fragment.
+            // A whole batch, or its last fragment.
             (1, None) => self.end(&head(Vec::new())),
             (4, Some(begun)) => self.end(&head(begun)),
-            // Its first, its middle.
+            // The first or a middle fragment.
             (2, None) => *open = Some(head(Vec::new())),
             (3, Some(begun)) => *open = Some(head(begun)),
-            // Once, and before all batches.
+            // The predecessor record appears once, before all batches.
             (130, None) if self.note.is_none() && self.last.is_none() => {
                 self.note = Predecessor::parse(payload);
                 self.understood &= self.note.is_some();
@@ -296,8 +295,8 @@ mod tests {
         Contents::read(&mut &bytes[..]).expect("a slice can be read")
     }
 
-    /// Of 000004.log with `before`, and of a file that opens with `noted` and goes on with `after`:
-    /// whether the second is emptied. Nothing else may change.
+    /// Writes `before` to 000004.log, and a successor with the predecessor record `noted` followed by `after`. Returns
+    /// whether the successor is emptied, and asserts that nothing else changes.
     fn is_emptied(before: &[u8], noted: &[u8], after: &[u8]) -> bool {
         let parent = tempfile::tempdir().expect("a temporary directory");
         let old = parent.path().join("000004.log");
@@ -322,7 +321,7 @@ mod tests {
         let whole = two();
         assert_eq!(whole.len(), 98);
         assert!(is_emptied(&whole, &note(4, 150, 18), &[]));
-        // Some of the failed write is there, also more than RocksDB counts.
+        // Part of the failed write is on disk, possibly more than RocksDB recorded.
         let failed = record(1, &batch(20, 1));
         for length_bytes in [98 + 7, 98 + 49] {
             for cut in 1..failed.len() {
@@ -341,12 +340,12 @@ mod tests {
         for cut in 0..whole.len() {
             assert!(!is_emptied(&whole[..cut], &note(4, 98, 18), &[]), "cut at {cut}");
         }
-        // One that has more than the note knows is no better.
+        // A file with more batches than recorded is not repaired either.
         assert!(!is_emptied(&whole, &note(4, 49, 17), &[]));
-        // The right length is no reason to touch anything.
+        // A correct length, or another log number, needs no repair.
         assert!(!is_emptied(&whole, &note(4, 98, 18), &[]));
         assert!(!is_emptied(&whole, &note(3, 150, 18), &[]));
-        // Batch 18 is gone, and the empty one before it has its number.
+        // Batch 18 is lost, and the empty batch before it has the same sequence number.
         let empty = record(1, &batch(18, 0));
         assert!(!is_emptied(&empty, &note(4, 98, 18), &[]));
     }
@@ -387,7 +386,7 @@ mod tests {
         let read = contents(&bytes);
         let expected = Batch { sequence: 21, operations: 3 };
         assert_eq!((read.last, read.understood), (Some(expected), true));
-        // Without its last fragment it does not count.
+        // A batch without its last fragment does not count.
         let torn = contents(&bytes[..bytes.len() - 1]);
         assert_eq!(torn.last.map(|batch| batch.sequence), Some(17));
         // A fragment in the wrong place is not understood.
