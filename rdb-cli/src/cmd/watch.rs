@@ -50,7 +50,8 @@ impl Watch {
             None => Ok(Bytes::new()),
         };
         let session = match &self.session {
-            // Of a command that has failed: a watch from now on would miss what came since.
+            // An empty token usually comes from a failed command. Watching from now on would miss the changes since
+            // then.
             Some(token) if token.is_empty() => {
                 let text = "--session is empty: pass the `session` of a receipt or the token of an earlier watch";
                 return Err(Error::Usage(text.to_owned()));
@@ -84,7 +85,7 @@ impl Watch {
                 Some(Ok(message)) => message,
                 Some(Err(error)) => {
                     close(out)?;
-                    // Nobody holds what follows on that any more.
+                    // After compaction, the last token cannot be resumed from.
                     if error.reason != Some(Reason::Compacted) {
                         going_on(&last);
                     }
@@ -129,7 +130,7 @@ async fn interrupted() {
 /// Waits until nobody reads stdout any more: a quiet namespace gives nothing to write that would tell. Never, where
 /// the system does not say it: of a file.
 async fn reader_gone() {
-    // Only watched, so it may block, and need not be a pipe.
+    // The descriptor is only polled for errors, so it may be blocking and need not be a pipe.
     let stdout = io::stdout().as_fd().try_clone_to_owned();
     if let Ok(stdout) = stdout.and_then(Sender::from_owned_fd_unchecked)
         && stdout.ready(Interest::ERROR).await.is_ok()

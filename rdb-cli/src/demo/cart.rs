@@ -17,37 +17,36 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio::time::sleep;
 
-/// Its name.
+/// The eventual namespace.
 pub(super) const NAMESPACE: &str = "cart";
 
-/// Keys that both sides write, over and over.
+/// The number of keys that both sides write repeatedly.
 const CONTESTED: u64 = 20;
-/// What their names begin with.
 const CONTESTED_PREFIX: &str = "shared/";
-/// Between two writes of one side.
+/// The pause between one side's writes.
 const PACE: Duration = Duration::from_millis(2);
-/// Conflicts that are shown.
+/// The number of conflicts to print.
 const SHOWN: usize = 3;
 
-/// What a store holds at a cut: regions with the writes applied and the digest.
+/// A store's digests: the region id, the version vector and the digest of each region.
 pub(super) type Digests = Vec<(u64, String, String)>;
 
-/// What was seen.
+/// The observations of the eventual namespace.
 #[derive(Debug)]
 pub(super) struct Cart {
-    /// One that went on while the leader was dead.
+    /// The writes made while the leader was down.
     pub(super) leaderless: Side,
-    /// The store that was cut off, and one of the others.
+    /// The writes at the isolated store, and at one of the others.
     pub(super) sides: Vec<Side>,
-    /// From the healing until all stores had applied the same writes, or why they had not.
+    /// The time from healing until all stores had applied the same writes, or the reason why they did not.
     pub(super) converged: Result<Duration, String>,
-    /// What is listed as lost: key and value.
+    /// The key and value of each entry in the conflict log.
     pub(super) conflicts: Vec<(Bytes, Bytes)>,
-    /// Each store's own copy.
+    /// Each store's local replica.
     pub(super) replicas: Vec<Replica<Digests, Bytes, Bytes>>,
 }
 
-/// What one side of the partition wrote.
+/// The writes on one side of the partition.
 #[derive(Clone, Debug)]
 pub(super) struct Side {
     pub(super) store: StoreId,
@@ -55,7 +54,7 @@ pub(super) struct Side {
     pub(super) acknowledged: BTreeMap<String, (String, u64)>,
     /// Acknowledged writes.
     pub(super) writes: u64,
-    /// The first write that was not, and why.
+    /// The error of the first write that failed.
     pub(super) rejected: Option<String>,
 }
 
@@ -63,7 +62,7 @@ pub(super) struct Side {
 pub(super) async fn open(cluster: &Cluster, client: &Client) -> Result<(), Error> {
     client.create_namespace(NAMESPACE, Some(Mode::Eventual), None).await?;
     for store in cluster.ids() {
-        // A store that has not heard of the namespace yet would need the others for its first write.
+        // A store that does not know the namespace yet would need the others for its first write.
         let there = cluster.client_of(&[store])?;
         let key = format!("open/{store}");
         there.put(NAMESPACE, key, "open", PutOptions::default()).await?;
@@ -71,7 +70,7 @@ pub(super) async fn open(cluster: &Cluster, client: &Client) -> Result<(), Error
     Ok(())
 }
 
-/// Writes at `store` for so long, each key once.
+/// Writes unique keys at `store` for `how_long`.
 pub(super) async fn write_without_leader(
     cluster: &Cluster,
     store: StoreId,
@@ -82,7 +81,7 @@ pub(super) async fn write_without_leader(
     Ok(write(store, &client, Instant::now() + how_long, key).await)
 }
 
-/// Waits for the partition, then writes on both sides of it for so long.
+/// Waits for the partition, then writes on both sides of it for `how_long`.
 pub(super) async fn write_on_both_sides(
     cluster: &Cluster,
     alone: StoreId,
@@ -121,7 +120,7 @@ async fn write(
 ) -> Side {
     let mut side = Side { store, acknowledged: BTreeMap::new(), writes: 0, rejected: None };
     for number in 0u64.. {
-        // Every contested key once, however short the time is.
+        // Write every contested key at least once, even after the deadline.
         if number >= 2 * CONTESTED && Instant::now() > until {
             break;
         }
@@ -143,7 +142,7 @@ async fn write(
     side
 }
 
-/// Waits until all stores have applied the same writes; `healed` is when they could begin to.
+/// Waits until all stores have applied the same writes. Returns the time since `healed`.
 pub(super) async fn converge(client: &Client, healed: Instant) -> Result<Duration, String> {
     let converged = eventually(TIMEOUT, "the replicas converge", async || {
         let regions = client.replication_status(NAMESPACE).await;
@@ -159,7 +158,7 @@ pub(super) async fn converge(client: &Client, healed: Instant) -> Result<Duratio
     converged.await.map_err(|error| error.to_string())
 }
 
-/// Reads it all back, on each store.
+/// Reads the conflict log and each store's replica.
 pub(super) async fn gather(
     screen: &Screen,
     cluster: &Cluster,
@@ -197,7 +196,7 @@ pub(super) async fn gather(
     Ok(Cart { leaderless, sides, converged, conflicts, replicas })
 }
 
-/// Says what the sides wrote.
+/// Prints each side's number of writes.
 pub(super) fn report(screen: &Screen, sides: &[Side]) -> Result<(), Error> {
     let sides: Vec<String> = sides
         .iter()
@@ -209,7 +208,7 @@ pub(super) fn report(screen: &Screen, sides: &[Side]) -> Result<(), Error> {
     ))
 }
 
-/// Says how long the stores took to agree.
+/// Prints the convergence time.
 pub(super) fn report_converged(
     screen: &Screen,
     converged: &Result<Duration, String>,

@@ -26,7 +26,7 @@ use tokio::time::Instant;
 /// A digest of a namespace's data in each region: region, index, digest.
 pub(super) type Digests = Vec<(u64, u64, String)>;
 
-/// What was seen, from the first write to the last scan.
+/// Everything observed from the first write to the last scan.
 pub(super) struct Evidence {
     /// The history of the registers.
     pub(super) calls: Vec<Call>,
@@ -37,30 +37,30 @@ pub(super) struct Evidence {
     pub(super) records: u64,
     pub(super) records_found: u64,
     pub(super) bank: Ledger,
-    /// Accounts found at the end; `None`: it holds no number.
+    /// The final account balances. `None` is a value that is not a number.
     pub(super) balances: Vec<Option<u64>>,
     pub(super) isolated: Isolated,
     pub(super) cart: Cart,
     pub(super) switched: Switched,
     pub(super) replaced: Replaced,
     pub(super) quorum_timeout: Duration,
-    /// How long no write was acknowledged when the leader was killed. `None`: none ever was again.
+    /// The write outage after the leader was killed. `None` if writes never resumed.
     pub(super) leader_lost: Option<Duration>,
-    /// Each store's own copy of the namespace.
+    /// Each store's local replica of the namespace.
     pub(super) replicas: Vec<Replica<Digests, Bytes, Bytes>>,
 }
 
-/// A promise, and how it fared.
+/// A guarantee and the result of checking it.
 #[derive(Debug)]
 pub(super) struct Finding {
     pub(super) promise: &'static str,
-    /// In a few words, with numbers.
+    /// A short summary of the observations, with numbers.
     pub(super) seen: String,
-    /// Why it does not hold; `None`: it does.
+    /// The violation, or `None` if the guarantee held.
     pub(super) broken: Option<String>,
 }
 
-/// Judges everything.
+/// Checks every guarantee.
 pub(super) fn check(evidence: &Evidence) -> Vec<Finding> {
     let strong = [
         registers("reads and writes are linearizable", &evidence.calls),
@@ -137,7 +137,7 @@ fn leader_lost(pause: Option<Duration>) -> Finding {
 
 fn rejected(isolated: &Isolated, quorum_timeout: Duration) -> Finding {
     const PROMISE: &str = "a write without a quorum is rejected";
-    // The clients and all stores share one machine: a wake-up that comes late is not the store's fault.
+    // The clients and all stores share one machine, so allow for scheduling delays.
     let limit = quorum_timeout * 2;
     let Some(rejection) = &isolated.rejection else {
         return finding(

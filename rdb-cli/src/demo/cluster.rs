@@ -17,10 +17,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How many stores there are.
 pub(super) const STORES: u16 = 3;
 
-/// Decides nothing here: no message is lost or delayed by chance in the demo, links are only cut.
+/// The seed has no effect: the demo only partitions links, and never drops or delays messages at random.
 const SEED: u64 = 1;
 
 pub(super) struct Cluster {
@@ -31,7 +30,7 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// Three stores that do not run yet, with directories below `dir`.
+    /// Prepares three stores with directories under `dir`, without starting them.
     pub(super) fn new(dir: &Path) -> Result<Cluster, Error> {
         let ids = (1..=STORES).filter_map(|id| StoreId::new(id.into()));
         let nodes = ids
@@ -61,7 +60,7 @@ impl Cluster {
         self.nodes.iter().any(|node| node.id() == store && node.is_running())
     }
 
-    /// Starts those that do not run, and waits until all say that they are ready.
+    /// Starts the stopped stores, and waits until all are ready.
     pub(super) async fn start(&mut self) -> Result<(), Error> {
         let (peers, faults) = (&self.peers, &self.faults);
         try_join_all(self.nodes.iter_mut().map(|node| node.start(peers, faults))).await?;
@@ -72,7 +71,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts one store, and waits until its ports answer; whether it finds a quorum is another matter.
+    /// Starts one store and waits until it listens. Does not wait for a quorum.
     pub(super) async fn start_one(&mut self, store: StoreId) -> Result<(), Error> {
         match self.nodes.iter_mut().find(|node| node.id() == store) {
             Some(node) => node.start(&self.peers, &self.faults).await,
@@ -80,7 +79,7 @@ impl Cluster {
         }
     }
 
-    /// Kills a store without a warning.
+    /// Kills a store abruptly.
     pub(super) fn kill(&mut self, store: StoreId) {
         if let Some(node) = self.nodes.iter_mut().find(|node| node.id() == store) {
             node.kill();
@@ -98,7 +97,7 @@ impl Cluster {
         Ok(next)
     }
 
-    /// Nothing passes any more between this store and the others. Clients still reach all of them.
+    /// Partitions a store from the others. Clients still reach every store.
     pub(super) fn isolate(&self, store: StoreId) {
         self.faults.isolate(store, &self.ids());
     }
@@ -113,17 +112,17 @@ impl Cluster {
         self.ids().into_iter().filter(|&other| self.faults.is_cut(store, other)).collect()
     }
 
-    /// Stops those that run, in order.
+    /// Shuts down the running stores gracefully.
     pub(super) async fn stop(&mut self) {
         futures::future::join_all(self.nodes.iter_mut().map(Node::stop)).await;
     }
 
-    /// A client of the whole cluster, as a program would have one.
+    /// A client of the whole cluster, configured like an application's.
     pub(super) fn client(&self) -> Result<Client, ClientError> {
         Client::new(ClientOptions { discover: true, ..self.options(&self.ids()) })
     }
 
-    /// A client that knows these stores only, and learns of no others.
+    /// A client that uses only these stores, without discovery.
     pub(super) fn client_of(&self, stores: &[StoreId]) -> Result<Client, ClientError> {
         Client::new(self.options(stores))
     }
@@ -156,7 +155,7 @@ impl Cluster {
         }
     }
 
-    /// A client that asks one store, once: what it hears is that store's own answer.
+    /// A client of one store that does not retry, so every result is that store's own response.
     pub(super) fn probe(&self, store: StoreId) -> Result<Client, ClientError> {
         Client::new(ClientOptions {
             request_timeout: Duration::from_secs(10),

@@ -24,10 +24,10 @@ use std::time::Duration;
 use tokio::runtime::Runtime;
 use tokio::time::{Instant, sleep, timeout};
 
-/// How long a start waits for a killed predecessor to let go of the database and of the ports: its committer still
-/// finishes what it was given, and its threads end when a busy machine lets them.
+/// The time that a start waits for a killed predecessor to release the database and the ports. Its committer still
+/// finishes its queued work, and its threads exit slowly on a busy machine.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an orderly end may take before it becomes a sudden one.
+/// The time limit for a graceful shutdown, after which the store is killed.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// A store, running or not.
@@ -41,13 +41,13 @@ pub(super) struct Node {
 }
 
 struct Running {
-    // Dropped in this order: first nothing runs any more, then what it held goes.
+    // Field order matters: the runtime stops its tasks before the store's resources are released.
     runtime: OwnRuntime,
     store: Store,
 }
 
 impl Node {
-    /// A store that does not run yet, with ports that nobody else has.
+    /// Reserves the ports for a store, without starting it.
     pub(super) fn reserve(id: StoreId, data_dir: PathBuf) -> Result<Node, Error> {
         Ok(Node {
             id,
@@ -62,7 +62,7 @@ impl Node {
         self.id
     }
 
-    /// Where clients and other stores dial.
+    /// The gRPC address, for clients and other stores.
     pub(super) fn addr(&self) -> SocketAddr {
         self.ports[0].addr()
     }
@@ -75,12 +75,12 @@ impl Node {
         self.running.is_some()
     }
 
-    /// Whether it says that it can serve requests.
+    /// Whether the store is ready to serve requests.
     pub(super) fn is_ready(&self) -> bool {
         self.running.as_ref().is_some_and(|running| running.store.ready())
     }
 
-    /// Starts it on its data directory. Joining the cluster goes on afterwards.
+    /// Starts the store on its data directory. It joins the cluster in the background.
     pub(super) async fn start(
         &mut self,
         peers: &BTreeMap<u16, String>,
@@ -96,7 +96,7 @@ impl Node {
                     self.running = Some(running);
                     return Ok(());
                 }
-                // Nobody else can be on the ports, for they are held.
+                // The ports are reserved, so only the killed predecessor can still be using them.
                 Err(
                     StartError::DataDir(DataDirError::InUse { .. })
                     | StartError::Storage(_)
@@ -134,7 +134,7 @@ impl Node {
         let faults = Arc::clone(faults);
         let runtime = OwnRuntime::new(self.id)
             .map_err(|error| StartError::Disk(format!("no threads: {error}")))?;
-        // On the store's runtime, so that all it spawns lives and dies there.
+        // Start on the store's runtime, so that every task it spawns ends with that runtime.
         let started = runtime.spawn(async move {
             let mut options = StoreOptions::new(config);
             options.wrap_transport =
@@ -147,7 +147,7 @@ impl Node {
         Ok(Running { runtime, store })
     }
 
-    /// Ends it in the middle of whatever it does.
+    /// Stops the store abruptly.
     pub(super) fn kill(&mut self) {
         self.running = None;
     }
@@ -169,7 +169,7 @@ impl Node {
         Ok(())
     }
 
-    /// Ends it in order.
+    /// Shuts the store down gracefully.
     pub(super) async fn stop(&mut self) {
         if let Some(Running { runtime, store }) = self.running.take() {
             let left = runtime.spawn(store.shutdown());
@@ -183,7 +183,7 @@ impl Node {
     }
 }
 
-/// A runtime that ends at once when it is dropped, and may be dropped anywhere.
+/// A runtime whose drop does not block, so it may be dropped in async code.
 struct OwnRuntime(Option<Runtime>);
 
 impl OwnRuntime {

@@ -16,46 +16,46 @@ const MARKER: &str = "marker";
 const BEFORE: &str = "before the partition";
 const AFTER: &str = "after the partition";
 
-/// Between two questions of one kind.
+/// The pause between two probes of the same kind.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// What was seen.
+/// The observations during the partition.
 #[derive(Debug)]
 pub(super) struct Isolated {
     /// The first NO_QUORUM to a write that was sent after the partition.
     pub(super) rejection: Option<Rejection>,
-    /// Writes that the store acknowledged though it was alone.
+    /// Writes that the store acknowledged while isolated.
     pub(super) wrote_alone: u64,
-    /// From the partition until the others acknowledged a write, or why they did not.
+    /// The time from the partition until the majority acknowledged a write, or the error.
     pub(super) others_wrote_after: Result<Duration, String>,
-    /// Linearizable reads that it rejected.
+    /// Linearizable reads that the isolated store rejected.
     pub(super) reads_refused: u64,
-    /// Linearizable reads that it answered with what had been overwritten by then.
+    /// Linearizable reads that returned an overwritten value.
     pub(super) reads_outdated: u64,
-    /// Stale reads that it answered.
+    /// The successful stale reads.
     pub(super) stale_reads: Vec<StaleRead>,
-    /// What else went wrong with stale reads.
+    /// The error of a failed stale read.
     pub(super) stale_failed: Option<String>,
 }
 
-/// A write that was rejected for want of a quorum.
+/// A write that was rejected with NO_QUORUM.
 #[derive(Debug)]
 pub(super) struct Rejection {
-    /// Since the partition.
+    /// The time since the partition began.
     pub(super) after: Duration,
-    /// How long that call took.
+    /// The latency of the call.
     pub(super) took: Duration,
     pub(super) reached: String,
     pub(super) needed: String,
     pub(super) outcome: Outcome,
 }
 
-/// A read of what the store has.
+/// A stale read at the isolated store.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct StaleRead {
-    /// How long ago, at least, what it returned was overwritten elsewhere. Zero: it was current.
+    /// A lower bound on the time since the returned value was overwritten. Zero if it was current.
     pub(super) age: Duration,
-    /// How old it says that it may be, at most.
+    /// The staleness bound in the receipt.
     pub(super) bound: Duration,
 }
 
@@ -70,7 +70,7 @@ pub(super) async fn observe(
     let there = cluster.probe(store)?;
     let elsewhere = cluster.client_of(&others)?;
     elsewhere.put(NAMESPACE, MARKER, BEFORE, PutOptions::default()).await?;
-    // Linearizable, so that the store is known to have it.
+    // A linearizable read ensures that the store has the marker.
     there.get(NAMESPACE, MARKER, ReadOptions::linearizable()).await?;
 
     cluster.isolate(store);
@@ -80,7 +80,7 @@ pub(super) async fn observe(
         let written = elsewhere.put(NAMESPACE, MARKER, AFTER, PutOptions::default()).await;
         let overwritten = Instant::now();
         if let Err(error) = written {
-            // Nothing is known to be old now: there is nothing to ask.
+            // The marker was not overwritten, so reads could not reveal staleness.
             return (Err(error.to_string()), (0, 0), (Vec::new(), None));
         }
         let (fresh, stale) =
@@ -140,11 +140,11 @@ async fn write_alone(history: &History, there: &Client, cut: Instant) -> (Option
     (None, acknowledged)
 }
 
-/// Linearizable reads, all begun after the marker was overwritten elsewhere: rejected, and answered with
-/// what had been overwritten.
+/// Issues linearizable reads after the marker was overwritten elsewhere. Returns how many were rejected, and how many
+/// returned the old value.
 async fn read_fresh(there: &Client, until: Instant) -> (u64, u64) {
     let (mut rejected, mut outdated) = (0, 0);
-    // At least one, however late the others were.
+    // Read at least once, even after the deadline.
     loop {
         match there.get(NAMESPACE, MARKER, ReadOptions::linearizable()).await {
             Ok(answer) if answer.value != AFTER.as_bytes() => outdated += 1,
@@ -158,7 +158,7 @@ async fn read_fresh(there: &Client, until: Instant) -> (u64, u64) {
     }
 }
 
-/// Stale reads, and how old each was.
+/// Issues stale reads and records the age of each.
 async fn read_stale(
     there: &Client,
     overwritten: Instant,

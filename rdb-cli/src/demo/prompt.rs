@@ -26,7 +26,7 @@ status             stores, regions, namespaces
 switch NAME MODE   make a namespace strong or eventual, as in: switch cart strong
 quit               stop the stores and exit";
 
-/// A line that was understood.
+/// A parsed command line.
 #[derive(Debug, PartialEq, Eq)]
 enum Command<'a> {
     Put(&'a str, &'a str),
@@ -42,7 +42,7 @@ enum Command<'a> {
     Nothing,
 }
 
-/// Reads and obeys until `quit`.
+/// Reads and executes commands until `quit`.
 pub(super) async fn run(cluster: &mut Cluster) -> Result<(), Error> {
     let client = cluster.client()?;
     let endpoints: Vec<String> =
@@ -204,8 +204,7 @@ fn listed(stores: &[StoreId]) -> String {
     Vec::from_iter(stores.iter().map(StoreId::to_string)).join(", ")
 }
 
-/// Lines of stdin, read on a thread of their own: a read that nothing interrupts must not keep the
-/// process from ending.
+/// Reads stdin on a separate thread, because an uninterruptible read must not keep the process from exiting.
 fn lines() -> mpsc::Receiver<String> {
     let (sender, receiver) = mpsc::channel(1);
     let read = move || {

@@ -23,14 +23,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio::time::sleep;
 
-/// Records that are loaded before anything breaks.
+/// The number of records loaded before the first fault.
 const RECORDS: u64 = 20_000;
 const RECORD_BYTES: usize = 256;
 const RECORD_PREFIX: &str = "record/";
-/// Writers at the same time while they are loaded.
+/// The number of concurrent writers that load them.
 const LOADERS: usize = 256;
 
-/// How long anything may take that the cluster does by itself, before the story gives up.
+/// The timeout for anything that the cluster does on its own, such as an election.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs all steps, with `phase` of load between events, and returns the evidence to check.
@@ -104,7 +104,7 @@ async fn begin(screen: &Screen, cluster: &mut Cluster) -> Result<Client, Error> 
     Ok(client)
 }
 
-/// Loads the records; how many were acknowledged.
+/// Loads the records. Returns how many were acknowledged.
 async fn fill(screen: &Screen, client: &Client) -> Result<u64, Error> {
     let bar = screen.counting("loading records", RECORDS);
     let began = Instant::now();
@@ -130,7 +130,7 @@ async fn fill(screen: &Screen, client: &Client) -> Result<u64, Error> {
     Ok(RECORDS)
 }
 
-/// Some bytes that tell the record's number.
+/// A value derived from the record's number.
 fn record(number: u64) -> Bytes {
     let mut text = format!("record {number} ");
     while text.len() < RECORD_BYTES {
@@ -152,7 +152,7 @@ async fn under_load(screen: &Screen, load: &Workload, phase: Duration) -> Result
     ))
 }
 
-/// Kills it, lets the others go on, brings it back. Answers for how long no write was acknowledged.
+/// Kills the leader under load, then restarts it. Returns the write outage and the eventual writes made meanwhile.
 async fn kill_the_leader(
     screen: &Screen,
     cluster: &mut Cluster,

@@ -16,21 +16,21 @@ use std::collections::BTreeMap;
 /// The result of a comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// All replicas hold the same.
+    /// All replicas hold the same data.
     Equal,
-    /// Two that have applied the same do not.
+    /// Two replicas have applied the same writes but have different digests.
     Different,
-    /// They could not be compared.
+    /// The replicas could not be compared.
     Inconclusive,
 }
 
-/// What is said of one replica.
+/// The result for one replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum State {
     Equal,
     Different,
     Behind,
-    /// No other one that was reached has applied what it has, and none has applied something else.
+    /// The only reachable replica, so there is nothing to compare it with.
     Alone,
     Unreachable,
 }
@@ -55,7 +55,7 @@ pub(crate) struct Comparison {
 }
 
 impl Comparison {
-    /// `before`: the look before this one.
+    /// `before` is the previous poll's comparison.
     pub(crate) fn of(regions: Vec<RegionStatus>, before: Option<&Comparison>) -> Comparison {
         let before = |id| {
             let mut regions = before.into_iter().flat_map(|comparison| &comparison.regions);
@@ -87,13 +87,13 @@ pub(crate) struct Region {
     pub(crate) mode: i32,
     pub(crate) replicas: Vec<ReplicaStatus>,
     outcome: Outcome,
-    /// Nothing moved since the look before.
+    /// Whether nothing changed since the previous poll.
     still: bool,
-    /// What each replica said when it was first reached in its present epoch.
+    /// Each replica's first status in its current epoch while it was reachable.
     first: Vec<ReplicaStatus>,
 }
 
-/// What a replica has to have in common with another to be compared.
+/// The position at which two replicas must be for their digests to be comparable.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Applied<'r> {
     epoch: u64,
@@ -101,7 +101,7 @@ struct Applied<'r> {
     vector: BTreeMap<u32, u64>,
     expired_through_ms: u64,
     digest_is_there: bool,
-    /// Never equal to that of another: a copy is being taken.
+    /// Set during a snapshot resync. It holds the store id, so it never equals another replica's.
     partial: Option<&'r u32>,
 }
 
@@ -130,7 +130,7 @@ impl Region {
         }
     }
 
-    /// As of the replicas' checkpoints, where these tell more than the present.
+    /// Compares the replicas' checkpoints instead of their current state. `None` if that is inconclusive too.
     fn at_checkpoint(&self) -> Option<Region> {
         let then = |replica| at_checkpoint(replica, &self.first, self.is_eventual());
         let mut region = Region {
@@ -160,7 +160,7 @@ impl Region {
         }
     }
 
-    /// The replicas by what they hold, and that by what they have applied.
+    /// Counts the reachable replicas by applied position, then by digest.
     fn groups(&self) -> BTreeMap<Applied<'_>, BTreeMap<&[u8], usize>> {
         let mut groups: BTreeMap<_, BTreeMap<&[u8], usize>> = BTreeMap::new();
         for replica in self.replicas.iter().filter(|replica| replica.reachable) {
@@ -188,7 +188,7 @@ impl Region {
         self.is_eventual() || self.still
     }
 
-    /// Whether what a replica says of its digest is of one moment, and of all that it holds.
+    /// Whether a replica's digest is from a single point in time and covers all of its data.
     fn comparable(&self, replica: &ReplicaStatus) -> bool {
         let known = !replica.digest.is_empty() && !replica.partial;
         known && self.is_of_one_moment()
@@ -217,7 +217,7 @@ impl Region {
         }
     }
 
-    /// Up to where a replica has applied, for people.
+    /// Formats a replica's applied index or version vector.
     pub(crate) fn position_of(&self, replica: &ReplicaStatus) -> String {
         if !replica.reachable {
             return String::new();
@@ -232,7 +232,7 @@ impl Region {
     }
 }
 
-/// Whether nothing moved between two looks.
+/// Whether nothing changed between two polls.
 fn same(before: &Region, now: &Region) -> bool {
     let of = |replica: &raft::ReplicaStatus| {
         (replica.store_id, replica.applied_index, replica.digest.clone())
@@ -240,7 +240,7 @@ fn same(before: &Region, now: &Region) -> bool {
     before.replicas.iter().map(of).eq(now.replicas.iter().map(of))
 }
 
-/// A replica as of its checkpoint, if that has all in it that any of `first` had applied.
+/// A replica's status at its checkpoint, if that includes every write applied by any replica in `first`.
 fn at_checkpoint(
     replica: &ReplicaStatus,
     first: &[ReplicaStatus],

@@ -8,7 +8,7 @@ use rdb_check::{convergence, lww};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// After a heal all replicas are equal within this.
+/// The time limit for all replicas to be equal after healing.
 const CONVERGES: Duration = Duration::from_secs(10);
 
 pub(super) fn check(cart: &Cart) -> [Finding; 4] {
@@ -86,7 +86,7 @@ fn newest_wins(cart: &Cart) -> Finding {
     finding(PROMISE, seen, broken)
 }
 
-/// What the first store that could be read holds.
+/// The contents of the first readable replica.
 fn held(cart: &Cart) -> Option<BTreeMap<Bytes, Bytes>> {
     let scan = cart.replicas.iter().find_map(|replica| replica.scan.as_ref().ok())?;
     Some(scan.iter().cloned().collect())

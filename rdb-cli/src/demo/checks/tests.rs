@@ -25,7 +25,7 @@ fn replica(store: u64, digest: &str) -> Replica<Digests, Bytes, Bytes> {
     }
 }
 
-/// Both sides wrote `shared/00`; the second one was later.
+/// Both sides wrote `shared/00`, and the second side's write is newer.
 fn good_cart() -> Cart {
     let side = |id, value: &str, version| {
         let written =
@@ -97,7 +97,7 @@ fn each_way_to_break_an_eventual_promise_is_found() {
     }
 }
 
-/// Strong, and back; a register and two keys on the way.
+/// A switch to strong and back, with one register and two unique keys.
 fn good_switches() -> Switched {
     let way = Switch { took: MS * 120, paused: MS * 4, longest_pause: MS * 9, writes: 50 };
     let found = || Ok(names(&["item/1", "item/2"]));
@@ -141,7 +141,7 @@ fn every_promise_of_a_switch_can_break() {
     }
 }
 
-/// What a cluster that keeps its promises leaves behind.
+/// The evidence of a run without violations.
 fn good() -> Evidence {
     let rejection = Rejection {
         after: MS * 2100,
@@ -202,7 +202,7 @@ fn a_cluster_that_keeps_its_promises_passes() {
     assert_eq!(broken(&good()), Vec::<String>::new());
 }
 
-/// Each breaks one promise, and is found and named.
+/// Each case violates one guarantee, and must produce one finding that names the violation.
 #[test]
 fn every_promise_can_break() {
     type Break = fn(&mut Evidence);
