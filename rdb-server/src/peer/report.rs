@@ -15,7 +15,7 @@ impl Peer {
         self.raft.status().position()
     }
 
-    /// What this replica knows of itself.
+    /// Builds this replica's status report.
     pub fn report(&self) -> raft::RegionReport {
         let position = self.position();
         let strong = convert::mode_to_wire(Mode::Strong);
@@ -48,7 +48,7 @@ impl Peer {
             for report in &mut namespaces {
                 let id = NamespaceId(report.namespace_id);
                 if let Some(state) = summary.namespaces.get(&id) {
-                    // An attempt that came after what was read above says nothing of that.
+                    // An attempt from a later epoch does not describe the state that was read above.
                     if state.epoch.0 == report.epoch {
                         report.attempt = state.attempt;
                     }
@@ -91,7 +91,7 @@ impl Peer {
             behind: match (self.quorum.available(), self.quorum.confirmed()) {
                 (_, true) => self.behind().unwrap_or_default(),
                 (true, false) => "it has heard of no leader since it started".to_owned(),
-                // Nobody to be behind.
+                // There is no leader to lag behind.
                 (false, false) => String::new(),
             },
             namespaces,
@@ -100,20 +100,20 @@ impl Peer {
         }
     }
 
-    /// While this replica leads: up to which index of the log each other one has said to be.
+    /// On the leader, the match index of each follower that has reported one.
     pub fn followers(&self) -> Vec<(StoreId, u64)> {
         let followers = self.raft.status().followers().into_iter();
         followers.filter_map(|(store, matched)| Some((store, matched?))).collect()
     }
 
-    /// Remembers how far the log is committed now.
+    /// Samples the commit index.
     pub(super) fn note_committed(&self) {
         let committed = self.position().commit_index;
         let leads = self.quorum.is_leader();
         self.commits.lock().note(committed, leads, Instant::now());
     }
 
-    /// While this replica leads: how far the others are behind what is committed.
+    /// On the leader, each follower's lag behind the commit index.
     fn lags(&self) -> Vec<raft::ReplicaLag> {
         if !self.quorum.is_leader() {
             return Vec::new();
@@ -134,7 +134,7 @@ impl Peer {
             .collect()
     }
 
-    /// What this replica knows of a namespace: mode and epoch.
+    /// A namespace's mode and epoch on this replica.
     pub fn namespace(&self, namespace: NamespaceId) -> Option<(rdb_types::Mode, rdb_types::Epoch)> {
         self.cell.with(|summary| {
             summary.namespaces.get(&namespace).map(|state| (state.mode, state.epoch))

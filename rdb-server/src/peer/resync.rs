@@ -19,30 +19,30 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// How long a piece may take.
+/// The timeout for one chunk.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a piece is asked for again before another replica is asked for all of it: longer than a connection takes to come
-/// back, and less than a donor keeps its copy.
+/// How long a chunk is retried before the transfer restarts from another replica. Longer than a reconnect takes, and
+/// shorter than a source keeps its snapshot.
 const LOST: Duration = Duration::from_secs(10);
-/// How long to rest when no replica could give the region, or a piece did not come.
+/// The backoff after no replica could serve the region, or a chunk did not arrive.
 const BACKOFF: Duration = Duration::from_millis(200);
-/// And after a copy for which there was no room: it takes the region's size, and each try takes that from everybody else who
-/// writes to this disk.
+/// The backoff after a snapshot did not fit on the disk. Each attempt takes up to the region's size away from all other
+/// writers to this disk.
 const FIT_AGAIN: Duration = Duration::from_secs(5 * 60);
 
 /// Fetches snapshots from other replicas.
 pub(super) struct Resync {
     /// The possible sources. The region's own membership will not do, since it stops at the entry that cannot be applied.
     pub cluster: Arc<Cluster>,
-    /// The region.
+    /// The region's id.
     pub region: RegionId,
-    /// The way to the others.
+    /// The transport to other stores.
     pub transport: SharedTransport,
-    /// Where the pieces wait.
+    /// Holds the chunks until the snapshot is complete.
     pub spool: Arc<dyn SnapshotSpool>,
-    /// How the disk here is off.
+    /// Provides the local disk space level.
     pub disk_levels: Arc<DiskLevels>,
-    /// Ends the waiting with the replica.
+    /// Cancels the fetch when the replica stops.
     pub stop: CancellationToken,
 }
 
@@ -61,7 +61,7 @@ impl Resync {
     /// Fetches the region into a slot of the spool, asking each store in turn until one provides it.
     ///
     /// # Errors
-    /// This replica is stopped, or its disk refuses.
+    /// This replica was stopped, or writing to its disk failed.
     async fn fetch_from_any(&self, wanted: Wanted, slot: RegionId) -> io::Result<SnapshotMeta> {
         let mut told = false;
         loop {
@@ -89,7 +89,7 @@ impl Resync {
                         why,
                         "could not fetch a snapshot from this source"
                     ),
-                    // What was fetched so far is gone with its file, and there may be room later.
+                    // The partial download is deleted with its file, and there may be space later.
                     Err(error) if is_full(&error) => {
                         tracing::warn!(
                             region = self.region.0,
@@ -111,7 +111,7 @@ impl Resync {
         }
     }
 
-    /// `Ok(Err)`: the donor cannot.
+    /// Downloads a snapshot from one source. `Ok(Err)` means that the source cannot provide it.
     async fn fetch_from(
         &self,
         donor: StoreId,
@@ -129,7 +129,7 @@ impl Resync {
             let read = ReadRegion { min_index: index, snapshot_id: id.clone(), offset, first };
             let piece = match self.ask(donor, read).await {
                 Ok(piece) => piece,
-                // It keeps the copy for a while, and its last piece can be read again.
+                // The source keeps the snapshot for a while, and can resend its last chunk.
                 Err(TransportError::Unreachable { .. } | TransportError::NoAnswer { .. })
                     if offset > 0 && came.elapsed() < LOST =>
                 {
@@ -156,7 +156,7 @@ impl Resync {
                 Err(error) => return Ok(Err(error.to_string())),
             };
             let data = piece.data;
-            // Gigabytes are synced in the end.
+            // The final sync may flush gigabytes.
             let written = tasks::blocking(move || -> io::Result<_> {
                 spooled.append(&data)?;
                 let Some(meta) = whole else {

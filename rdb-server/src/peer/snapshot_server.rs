@@ -25,19 +25,18 @@ pub(super) struct ServedSnapshot {
     id: String,
     meta: raft::SnapshotMeta,
     reader: Arc<Mutex<SnapshotReader>>,
-    /// When a piece was asked for last.
+    /// The time of the last chunk request.
     asked: Instant,
 }
 
-/// How long a copy is kept of which no piece is asked for: nothing that the database held when it was begun can be
-/// compacted away meanwhile.
+/// How long an unread snapshot is kept. While it exists, compaction cannot remove the data that it references.
 const ABANDONED: Duration = Duration::from_secs(60);
 
-/// Bytes of one piece, at most one record more.
+/// The size limit of a chunk, which one record may exceed.
 const PIECE_BYTES: usize = 1 << 20;
 
 impl ServedSnapshot {
-    /// `first_of`: the region, if this is a new replica's first snapshot.
+    /// Prepares a snapshot for serving. `first_of` is the region, if this is a new replica's first snapshot.
     fn of(snapshot: Snapshot, first_of: Option<RegionId>) -> Option<ServedSnapshot> {
         let SnapshotData::Frozen(mut frozen) = snapshot.snapshot else {
             return None;
@@ -69,15 +68,15 @@ impl ServedSnapshot {
 }
 
 impl Peer {
-    /// Lets go of a copy that nobody reads any more.
+    /// Drops the snapshots that are no longer being read.
     pub(super) fn drop_abandoned_snapshots(&self) {
-        // Where it is locked, it is being read.
+        // If the lock is held, a snapshot is being read.
         if let Ok(mut served_snapshots) = self.served_snapshots.try_lock() {
             served_snapshots.retain(|_, given| given.asked.elapsed() <= ABANDONED);
         }
     }
 
-    /// A piece of this replica's copy of the region, for one that may not go on with its own.
+    /// Serves one chunk of a region snapshot to a replica that is resyncing.
     pub(super) async fn serve_snapshot(
         &self,
         to: StoreId,
@@ -114,7 +113,7 @@ impl Peer {
             return Err(refuse("another snapshot transfer has started"));
         };
         given.asked = Instant::now();
-        // Also the last one may have to be read again: it may not get across.
+        // The snapshot is kept after its last chunk, which may be lost and requested again.
         let piece = given.read(read.offset).await?;
         piece.ok_or_else(|| refuse("no chunk starts at that offset"))
     }

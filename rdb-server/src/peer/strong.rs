@@ -33,38 +33,38 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// Proposals under way at the same time, where each takes moments. Two: while one is being synced and acknowledged, the
-/// next is being collected; more would only make the batches smaller.
+/// The number of proposals in flight when each completes quickly. While one is synced and acknowledged, the next is
+/// collected. More would only make the batches smaller.
 const IN_FLIGHT: usize = 2;
-/// So long after the last one another begins all the same: where stores are far apart, what comes meanwhile does not wait
-/// for answers that are on their way.
+/// Another proposal starts this long after the last one regardless, so that new writes do not wait for responses from
+/// distant stores.
 const SPACING: Duration = Duration::from_millis(5);
-/// Proposals under way at the same time in any case.
+/// The hard limit on proposals in flight.
 const MOST_IN_FLIGHT: usize = 64;
-/// Bytes of operations in one log entry at most (one operation may be larger).
+/// The size limit of the operations in one log entry. A single operation may be larger.
 const ENTRY_BYTES: usize = 1 << 20;
-/// Bytes of one piece of work at most. It becomes one entry, stores take messages of 16 MiB from each other, and an entry
-/// that no follower takes would stand before all others for ever.
+/// The size limit of one work item, which becomes one entry. Stores accept messages of up to 16 MiB, and an entry that
+/// no follower accepts would block the log forever.
 const LARGEST_BYTES: usize = 15 << 20;
-/// How long the answer of a leader that was followed by another is still waited for.
+/// How long to keep waiting for a response from a leader that has been replaced.
 const OLD_LEADER_GRACE: Duration = Duration::from_millis(100);
 /// The same if that leader is still responsive and a write cannot be repeated. It answers once its successor has committed
 /// the write, which can take ten round trips.
 const TRANSFER_GRACE: Duration = Duration::from_secs(3);
-/// How soon a request looks again when nobody leads.
+/// The retry interval while there is no leader.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(5);
 
-/// What a region's queue needs to know.
+/// Limits of a region's write queue.
 pub struct StrongSettings {
-    /// Writes in one log entry at most.
+    /// The maximum number of writes in one log entry.
     pub max_batch: usize,
-    /// Operations that may wait at once.
+    /// The maximum number of queued operations.
     pub max_inflight: usize,
-    /// How long the table of request ids remembers.
+    /// How long request ids are remembered.
     pub request_id_retention: Duration,
 }
 
-/// What somebody waits for.
+/// A work item and the channel for its response.
 enum Work {
     Writes {
         ops: Vec<WriteOp>,
@@ -72,24 +72,24 @@ enum Work {
     },
     Command {
         command: Bytes,
-        /// It says what shall change, not what shall be: a second time it may mean something else.
+        /// The command is not idempotent: applied a second time, it may have a different effect.
         once: bool,
         reply: oneshot::Sender<Result<command_outcome::Outcome, Error>>,
     },
 }
 
-/// Which replica may propose a piece of work, once it leads.
+/// The replica that may propose a work item as leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Proposer {
-    /// Whichever it is.
+    /// Any replica.
     Any,
-    /// This one: the work came from another store, and is never sent on.
+    /// Only this replica: the work was forwarded by another store, and is never forwarded again.
     Here,
-    /// Another one: this one cannot tell whether the work is new.
+    /// Only another replica: this one cannot tell whether the work is a retry.
     Elsewhere,
 }
 
-/// A piece of work in the queue.
+/// A queued work item.
 struct Waiting {
     work: Work,
     deadline: Instant,
@@ -100,8 +100,8 @@ struct Waiting {
 }
 
 impl Work {
-    /// What refusals call it when they say what became of it. What a command was for is known to whoever
-    /// gave it, so that is who says it.
+    /// The name used for this work when an error states its outcome. A command has none, because only its caller knows
+    /// its purpose.
     fn name(&self) -> Option<&'static str> {
         match self {
             Work::Writes { .. } => Some("the write"),
@@ -129,13 +129,13 @@ impl Waiting {
         if self.maybe_applied { Outcome::Unknown } else { Outcome::NotApplied }
     }
 
-    /// The refusal of a region that lost its quorum while this waited.
+    /// Fails the work because the region lost its quorum.
     fn refuse_lost(self, quorum: &QuorumWatch, outcome: Outcome) {
         let error = quorum.lost(Some((self.work.name(), outcome)));
         self.refuse(error);
     }
 
-    /// Whether another attempt cannot apply it twice.
+    /// Whether a retry is safe from applying the work twice.
     fn repeatable(&self) -> bool {
         match &self.work {
             Work::Writes { ops, .. } => ops.iter().all(|op| !op.request_id.is_empty()),
@@ -151,10 +151,10 @@ impl Waiting {
     }
 }
 
-/// What an attempt came to for work that it did not answer.
+/// The work that an attempt left unanswered.
 struct Attempt {
     again: Vec<Waiting>,
-    /// Look again only after a moment.
+    /// Whether to pause before retrying.
     pause: bool,
 }
 
@@ -162,7 +162,7 @@ fn size_of(op: &WriteOp) -> usize {
     op.key.len() + op.value.len() + op.request_id.len() + 64
 }
 
-/// How many operations make one piece of work: all of them, but where they are too large together.
+/// The number of leading operations that fit in one work item: all, unless they are too large together.
 fn piece(ops: &[WriteOp]) -> usize {
     let mut bytes = 0;
     let fits = |op: &&WriteOp| {
@@ -182,19 +182,19 @@ pub struct StrongQueue {
 impl StrongQueue {
     /// Starts the region's loop. It ends when the last handle is dropped.
     pub fn start(core: StrongCore) -> StrongQueue {
-        // Every piece of work in it holds a slot, so there is always room for one that got its slots.
+        // Every item in the channel holds a permit, so the channel always has capacity for an admitted one.
         let (sender, receiver) = mpsc::channel(core.settings.max_inflight + 1);
         let queue = StrongQueue { sender, load: AdmissionLimiter::new(core.settings.max_inflight) };
         tasks::spawn(Arc::new(core).run(receiver));
         queue
     }
 
-    /// Operations that wait now.
+    /// The number of queued operations.
     pub fn waiting(&self) -> usize {
         self.load.waiting()
     }
 
-    /// Writes, and answers each operation. `Err` is for all of them.
+    /// Writes the operations and returns a result for each. An `Err` applies to all of them.
     pub async fn write(
         &self,
         mut ops: Vec<WriteOp>,
@@ -205,7 +205,7 @@ impl StrongQueue {
         if first == ops.len() {
             return self.write_piece(ops, proposer, deadline).await;
         }
-        // A request may be larger than an entry: `max_request` is the operator's.
+        // A request may be larger than an entry, because the operator configures `max_request`.
         let (mut results, mut until) = (Vec::with_capacity(ops.len()), first);
         while !ops.is_empty() {
             let rest = ops.split_off(until);
@@ -226,8 +226,8 @@ impl StrongQueue {
         self.submit(Work::Writes { ops, reply }, proposer, deadline, answer).await
     }
 
-    /// Proposes an encoded command and brings back what apply answered. One that is `once` is not proposed again when it
-    /// may stand in a log.
+    /// Proposes an encoded command and returns the result of applying it. With `once`, it is not proposed again if it
+    /// may already be in a log.
     pub async fn command(
         &self,
         command: Bytes,
@@ -275,26 +275,26 @@ impl StrongQueue {
     }
 }
 
-/// Whether another proposal may begin beside those under way, so long after the last one began.
+/// Whether another proposal may start, given the number in flight and the time since the last one started.
 fn may_begin(under_way: usize, since_last: Duration) -> bool {
     under_way < IN_FLIGHT || (under_way < MOST_IN_FLIGHT && since_last >= SPACING)
 }
 
 /// Dependencies of the write queue's task.
 pub struct StrongCore {
-    /// Which region.
+    /// The region's id.
     pub region: RegionId,
-    /// The consensus.
+    /// The Raft node.
     pub raft: Replica<RegionMachine>,
-    /// Who leads, and whether it can.
+    /// Tracks the leader and its quorum.
     pub quorum: Arc<QuorumWatch>,
-    /// What was applied.
+    /// The summary of the applied state.
     pub cell: Arc<SummaryCell>,
-    /// Where stamps come from.
+    /// The source of HLC timestamps.
     pub clock: Arc<StoreClock>,
-    /// The way to the leader.
+    /// The transport to the leader.
     pub transport: SharedTransport,
-    /// Limits.
+    /// The queue's limits.
     pub settings: StrongSettings,
 }
 
@@ -310,8 +310,7 @@ impl StrongCore {
             tokio::select! {
                 biased;
                 Some(attempt) = attempts.join_next() => {
-                    // A panic of an attempt drops the replies in it: whoever waits hears that the
-                    // outcome is unknown.
+                    // A panic in an attempt drops its reply channels, so the callers get an unknown outcome.
                     if let Ok(attempt) = attempt {
                         if attempt.pause && !attempt.again.is_empty() {
                             pause_until = Some(Instant::now() + RECHECK_INTERVAL);
@@ -375,7 +374,7 @@ impl StrongCore {
         }
     }
 
-    /// The first pieces of work that fit one log entry. A command goes alone.
+    /// Takes the leading work items that fit in one log entry. A command is never batched.
     fn take_batch(&self, queue: &mut VecDeque<Waiting>) -> Vec<Waiting> {
         let mut batch = Vec::new();
         let (mut ops, mut bytes) = (0, 0);
@@ -396,7 +395,7 @@ impl StrongCore {
         batch
     }
 
-    /// Work for a `proposer` that does not lead goes back to whoever gave it, and knows what to do next.
+    /// Rejects the work that is restricted to `proposer`, which does not lead. The caller decides how to retry.
     fn refuse_misplaced(&self, queue: &mut VecDeque<Waiting>, proposer: Proposer) {
         let (misplaced, others): (VecDeque<_>, _) =
             queue.drain(..).partition(|waiting| waiting.proposer == proposer);
@@ -413,8 +412,8 @@ impl StrongCore {
 mod tests {
     use super::*;
 
-    /// Something comes every millisecond and is answered after `answer_ms`: how long the first of a proposal waited for
-    /// it at most, in milliseconds, and how many proposals were under way at once.
+    /// Simulates one write per millisecond, with responses after `answer_ms`. Returns the longest wait for a proposal
+    /// in milliseconds, and the peak number of proposals in flight.
     fn waits(answer_ms: u64) -> (u64, usize) {
         let (mut due, mut first, mut last): (VecDeque<u64>, Option<u64>, u64) = Default::default();
         let (mut longest, mut most) = (0, 0);

@@ -38,47 +38,48 @@ use rdb_region::switching::Members;
 use rdb_types::{Digest, Epoch, Mode, NamespaceId, StoreId, Timestamp, VersionVector};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Writes that may be missing on a replica when a seal begins: a few milliseconds of them.
+/// The number of writes that a replica may lack when a seal begins: a few milliseconds' worth.
 pub(crate) const DRAINED_WRITES: u64 = 2000;
-/// And their bytes: a disk takes them within the patience with a seal.
+/// The size limit of those writes. A disk can store this much within the seal timeout.
 pub(crate) const DRAINED_BYTES: u64 = 16 << 20;
 
-/// What a replica says it holds, synced.
+/// A replica's report of its synced state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Held {
-    /// The epoch in which it says so.
+    /// The epoch of the report.
     pub epoch: Epoch,
-    /// Up to which number all writes of each origin.
+    /// The replica has each origin's writes up to these sequence numbers.
     pub vector: VersionVector,
-    /// Of what is alive.
+    /// The digest of the live records.
     pub digest: Digest,
-    /// Up to which time it has buried what expired.
+    /// The time up to which the replica has expired records.
     pub expired_through_ms: u64,
-    /// It holds more than the vector says.
+    /// Whether it holds writes beyond its vector.
     pub partial: bool,
-    /// No stamp there is above it.
+    /// An upper bound on the replica's timestamps.
     pub last_stamp: Timestamp,
-    /// Up to which number the log of each origin is gone there: nobody can be given those writes one by one.
+    /// The sequence number up to which each origin log is truncated. Those writes cannot be sent individually.
     pub truncated: VersionVector,
-    /// Of a write in those logs, on average.
+    /// The average size of an entry in those logs.
     pub entry_bytes: u64,
 }
 
-/// What a leader knows without asking.
+/// The leader's local inputs to a switch.
 #[derive(Clone, Copy, Debug)]
 pub struct Facts<'f> {
-    /// Which namespace.
+    /// The namespace's id.
     pub namespace: NamespaceId,
-    /// What the log says of it.
+    /// Its committed state.
     pub state: &'f NamespaceState,
-    /// What is wanted of it.
+    /// Its desired mode.
     pub order: &'f DesiredMode,
-    /// Who replicates the region.
+    /// The region's replicas.
     pub members: &'f Members,
 }
 
 impl Facts<'_> {
-    /// Whether nothing is left to do: the region has followed the order, or one that came later.
+    /// Whether the switch is complete: the region has reached the desired mode of this attempt, or has seen a later
+    /// attempt.
     pub fn followed(&self) -> bool {
         let Facts { state, order, .. } = self;
         state.attempt > order.attempt
@@ -96,54 +97,54 @@ impl Facts<'_> {
     }
 }
 
-/// What to do.
+/// An action for the driver to perform.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
-    /// Ask a replica; its answer goes to [`SwitchMachine::heard`] with the round.
+    /// Poll a replica, and pass its response and the round to [`SwitchMachine::heard`].
     Ask {
-        /// Whom.
+        /// The replica to poll.
         to: StoreId,
-        /// What.
+        /// The request.
         ask: AskSealing,
-        /// Which round of questions it belongs to.
+        /// The polling round.
         round: u64,
     },
-    /// Get a step into the log, and call [`SwitchMachine::proposed`] when its fate is known.
+    /// Propose a step, and call [`SwitchMachine::proposed`] when the proposal ends.
     Propose(SwitchStep),
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 enum Phase {
-    /// The log has to be looked at.
+    /// The next action follows from the committed state.
     #[default]
     Look,
-    /// A round of questions is under way.
+    /// A polling round is in flight.
     Asking {
         asked: BTreeSet<StoreId>,
         answers: BTreeMap<StoreId, Result<Held, String>>,
-        /// What everybody shall promise; `None`: they are asked what they hold.
+        /// The fence and expiry cutoff that the replicas must promise. `None` if they only report their state.
         fence: Option<(VersionVector, u64)>,
     },
-    /// A step is on its way into the log.
+    /// A proposed step is in flight.
     Proposed,
 }
 
-/// A namespace's change of mode in one region, while this replica leads it.
+/// The state machine of one namespace's mode switch in one region, while this replica leads.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct SwitchMachine {
-    /// The epoch and the attempt that the phase is about.
+    /// The epoch and attempt that the phase belongs to.
     about: (u64, u64),
     phase: Phase,
     round: u64,
-    /// What the last round showed, for whoever asks how far it is.
+    /// The backlog seen in the last round, for progress reports.
     remaining_writes: u64,
     waiting_for: BTreeMap<StoreId, String>,
-    /// Who may be missing, answered, and then did not do its part of a seal: the next one goes without it.
+    /// Optional participants that responded but then failed a seal. The next seal excludes them.
     unfit: BTreeSet<StoreId>,
 }
 
 impl SwitchMachine {
-    /// Looks at what the log says and at what is wanted; goes on from there.
+    /// Compares the committed state with the desired mode, and returns the next actions.
     pub fn look(&mut self, facts: Facts<'_>) -> Vec<Effect> {
         let about = (facts.state.epoch.0, facts.order.attempt);
         if self.about != about {
@@ -175,12 +176,12 @@ impl SwitchMachine {
         }
     }
 
-    /// Whether answers of this round are waited for.
+    /// Whether responses to `round` are still awaited.
     pub(crate) fn awaits(&self, round: u64) -> bool {
         matches!(self.phase, Phase::Asking { .. }) && self.round == round
     }
 
-    /// Takes an answer, or the news that there is none.
+    /// Handles a replica's response, or its failure to respond.
     pub fn heard(
         &mut self,
         facts: Facts<'_>,
@@ -197,8 +198,8 @@ impl SwitchMachine {
         if !asked.contains(&from) {
             return Vec::new();
         }
-        // Rounds begin anew with every lead, so an answer to a former one may bear the number of this. What it
-        // says was true before the seal began; the answer to this round comes, too.
+        // Round numbers restart with each leadership, so an old response may carry this round's number. It describes
+        // the state before the seal began. The real response to this round will also arrive.
         if answer.as_ref().is_ok_and(|held| held.epoch != facts.state.epoch) {
             return Vec::new();
         }
@@ -214,14 +215,15 @@ impl SwitchMachine {
         }
     }
 
-    /// A proposed step is in the log, or was refused, or nobody knows: the log has to be looked at.
+    /// Records that a proposal was committed, rejected or has an unknown outcome. The committed state decides what
+    /// follows.
     pub fn proposed(&mut self) {
         if self.phase == Phase::Proposed {
             self.phase = Phase::Look;
         }
     }
 
-    /// A seal takes too long: it is given up.
+    /// Aborts a seal that has timed out.
     pub fn patience_is_over(&mut self, facts: Facts<'_>) -> Vec<Effect> {
         if facts.state.sealing.is_none() || self.phase == Phase::Proposed {
             return Vec::new();
@@ -241,7 +243,7 @@ impl SwitchMachine {
         self.propose(facts, abort(&why))
     }
 
-    /// How far it is.
+    /// The progress of the switch.
     pub fn progress(&self, facts: Facts<'_>) -> SwitchProgress {
         let step = match (&facts.state.sealing, facts.state.mode, facts.order.target) {
             (Some(_), _, _) => "sealing",
@@ -308,7 +310,7 @@ impl SwitchMachine {
         effects
     }
 
-    /// All replicas have said what they hold, while writes go on: whether little enough is missing.
+    /// Handles a complete drain round, with writes still enabled. Begins the seal if the backlog is small enough.
     fn drained(
         &mut self,
         facts: Facts<'_>,
@@ -368,7 +370,7 @@ impl SwitchMachine {
         self.propose(facts, Step::BeginSeal(begin))
     }
 
-    /// All participants have answered, and none takes writes any more.
+    /// Handles a complete round of a seal, in which no participant accepts writes.
     fn reported(
         &mut self,
         facts: Facts<'_>,
@@ -425,7 +427,7 @@ impl SwitchMachine {
             fence.join(&held.vector);
             cut_ms = cut_ms.max(held.expired_through_ms);
         }
-        // Whose log goes back furthest, of those who have all.
+        // Of the replicas with all of an origin's writes, picks the one whose log goes back furthest.
         let has = |origin, last| {
             let holders = held.iter().filter(|(_, held)| held.vector.get(origin) == last);
             let holder = holders.min_by_key(|(_, held)| held.truncated.get(origin));

@@ -37,7 +37,7 @@ impl StrongCore {
                 answer(batch, response.0.outcome);
                 Attempt { again: Vec::new(), pause: false }
             }
-            // Said before the entry was appended: it is in no log.
+            // Rejected before the entry was appended, so it is in no log.
             Err(ProposeError::NotLeader) => Attempt { again: batch, pause: true },
             // Appended and then overwritten here; another replica may still hold it.
             Err(ProposeError::Discarded) => {
@@ -50,7 +50,7 @@ impl StrongCore {
         }
     }
 
-    /// Work whose attempt may have put it into a log: once more if that is safe, else said plainly.
+    /// Handles work that may be in a log: retries it if that is safe, and otherwise reports an unknown outcome.
     fn after_unknown(&self, batch: Vec<Waiting>, why: &str) -> Attempt {
         let mut again = Vec::new();
         for mut waiting in batch {
@@ -71,7 +71,7 @@ impl StrongCore {
         Attempt { again, pause: true }
     }
 
-    /// The log entry for a batch: all of its operations with stamps of their own.
+    /// Builds the log entry for a batch, reserving a timestamp for each operation.
     async fn command_of(&self, batch: &mut [Waiting]) -> Result<Command, Error> {
         if let [Waiting { work: Work::Command { command, .. }, .. }] = batch {
             return Ok(Command(command.clone()));
@@ -120,7 +120,7 @@ impl StrongCore {
             tokio::select! {
                 biased;
                 answered = call => answered,
-                // Cut off or standing still, the old leader keeps its callers waiting for nothing.
+                // A partitioned or stalled former leader would keep the callers waiting in vain.
                 () = self.deposed(leader, repeatable) => Err(TransportError::NoAnswer { to: leader, why: "another store leads now".to_owned() }),
             }
         };
@@ -157,7 +157,7 @@ impl StrongCore {
             Err(TransportError::NoAnswer { why, .. }) => {
                 return self.after_unknown(batch, &format!("the leader did not answer ({why})"));
             }
-            // Refused before it was handed to a region, or by one that does not lead: in no log.
+            // Rejected before it reached a region, or by a replica that does not lead, so it is in no log.
             Err(TransportError::Refused(error))
                 if matches!(error.reason, Reason::NotLeader | Reason::NotReady)
                     && !error.is_unknown() =>
@@ -168,7 +168,7 @@ impl StrongCore {
                 };
             }
             Err(TransportError::Refused(error))
-                // The same request would have an answer as large again.
+                // A retry would get an equally large response.
                 if error.is_unknown()
                     && !matches!(error.reason, Reason::NoQuorum | Reason::InvalidArgument) =>
             {
@@ -177,7 +177,7 @@ impl StrongCore {
             Err(TransportError::Refused(error)) if error.metadata.contains_key("outcome") => {
                 refuse_all(batch, &error)
             }
-            // Too large for the wire, or not understood: it was not handed on.
+            // The request was too large or not understood, so it never reached the region.
             Err(TransportError::Refused(error)) => {
                 refuse_all(batch, &error.outcome(Outcome::NotApplied))
             }
@@ -185,8 +185,8 @@ impl StrongCore {
         Attempt { again: Vec::new(), pause: false }
     }
 
-    /// Resolves when another store than `leader` has led for a moment: after an orderly hand-over the
-    /// answer is still on its way.
+    /// Resolves a grace period after another store replaces `leader`. After an orderly transfer, the response may still
+    /// be in flight.
     async fn deposed(&self, leader: StoreId, repeatable: bool) {
         loop {
             tokio::time::sleep(Duration::from_millis(25)).await;
@@ -200,8 +200,8 @@ impl StrongCore {
         }
     }
 
-    /// Waits for an attempt as long as a quorum may still answer; `None` when it was given up. Also where nobody waits for it any
-    /// more: what is in the log and not committed keeps its place among the writes that may be under way.
+    /// Waits for an attempt until the quorum is lost, and then returns `None`. It waits even if all callers have gone,
+    /// because an uncommitted entry still counts against the in-flight limit.
     async fn until_lost<T>(&self, attempt: impl Future<Output = T>) -> Option<T> {
         tokio::pin!(attempt);
         loop {
@@ -229,7 +229,8 @@ fn refuse_all(batch: Vec<Waiting>, error: &Error) {
     }
 }
 
-/// Of a write that an earlier attempt may have got into the log: what a leader refused without looking there says nothing about it.
+/// Makes a rejection's outcome unknown if the leader rejected the write without checking the log. An earlier attempt
+/// may have been applied.
 fn not_known(result: &mut WriteResult) {
     let Some(write_result::Outcome::Error(wire)) = &result.outcome else {
         return;
@@ -240,8 +241,8 @@ fn not_known(result: &mut WriteResult) {
             Reason::NoSpace,
             "the region's stores have no disk space; whether an earlier attempt at this write was applied is not known",
         ),
-        // A new leader that has not applied what the last one left does not know the id yet. The client must not take the write
-        // for one that was never made, and make it anew.
+        // A new leader that has not applied its predecessor's entries does not know the id yet. The client must not
+        // conclude that the write was not applied and issue it again.
         Reason::RequestIdExpired => (
             Reason::OutcomeUnknown,
             "another store leads now, and whether an earlier attempt at this write was applied is not known there; repeat it only with its request id, or read first",
@@ -252,7 +253,7 @@ fn not_known(result: &mut WriteResult) {
     *result = error.outcome(Outcome::Unknown).to_write_result();
 }
 
-/// Hands out what apply answered.
+/// Distributes the result of applying an entry to the callers.
 fn answer(batch: Vec<Waiting>, outcome: Option<command_outcome::Outcome>) {
     let unknown = || {
         Error::new(
@@ -281,8 +282,8 @@ fn answer(batch: Vec<Waiting>, outcome: Option<command_outcome::Outcome>) {
         Some(outcome) => {
             for waiting in batch {
                 match waiting.work {
-                    // What apply refused, too: it stands in the log, and whoever forwarded it must not take it for work
-                    // that never got there.
+                    // An error from apply is an outcome too. The command is in the log, and a forwarding store must not
+                    // treat it as never proposed.
                     Work::Command { reply, .. } => drop(reply.send(Ok(outcome.clone()))),
                     Work::Writes { reply, .. } => drop(reply.send(Err(match &outcome {
                         command_outcome::Outcome::Error(error) => Error::from_wire(error.clone()),
@@ -295,7 +296,7 @@ fn answer(batch: Vec<Waiting>, outcome: Option<command_outcome::Outcome>) {
     }
 }
 
-/// The result of one operation as domain code wants it.
+/// Converts one operation's wire result to a `Result`.
 pub fn result_of(result: WriteResult) -> Result<write_result::Applied, Error> {
     match result.outcome {
         Some(write_result::Outcome::Applied(applied)) => Ok(applied),

@@ -29,28 +29,27 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// How often to look at what is wanted while nothing is to be done.
+/// The poll interval while no switch is in progress.
 const IDLE: Duration = Duration::from_millis(200);
-/// How often to look while something is.
+/// The poll interval during a switch.
 const BUSY: Duration = Duration::from_millis(10);
-/// How long a replica may take to say what it holds before a seal. While one lasts, the patience with the
-/// seal counts.
+/// The timeout for a replica's report. During a seal, the seal timeout limits the overall wait.
 const ASKED: Duration = Duration::from_millis(500);
-/// How long a step may take to get into the log.
+/// The timeout for committing a step.
 const PROPOSED: Duration = Duration::from_secs(2);
-/// How long to rest after a seal was given up, at first and at most: what it was given up for takes longer than moments
-/// to mend, and each seal stops the writes. Twice as long each time.
+/// The initial and maximum backoff after an aborted seal, which doubles each time. The cause takes a while to fix, and
+/// each seal pauses writes.
 const AFTER_ABORT: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
 
 /// Namespaces that are fenced at a time when a store leaves. With more, seals would wait for each other and time out.
 const CONCURRENT_FENCES: usize = 8;
 
-/// How far the switches are that this replica drives.
+/// The progress of the switches that this replica drives.
 #[derive(Clone, Default)]
 pub struct Progress(Arc<Mutex<BTreeMap<NamespaceId, SwitchProgress>>>);
 
 impl Progress {
-    /// Of a namespace, if this replica drives one of it.
+    /// The progress of a namespace's switch, if this replica drives one.
     pub fn of(&self, namespace: NamespaceId) -> Option<SwitchProgress> {
         self.0.lock().get(&namespace).cloned()
     }
@@ -58,17 +57,17 @@ impl Progress {
 
 /// Dependencies of the switch driver.
 pub struct DriverCore {
-    /// This store.
+    /// This store's id.
     pub me: StoreId,
-    /// The region's replica; gone when the region is.
+    /// The region's replica. It is dropped with the region.
     pub peer: Weak<Peer>,
-    /// The way to the others.
+    /// The transport to other stores.
     pub transport: SharedTransport,
-    /// What the cluster's tables want.
+    /// The desired modes, from the cluster metadata.
     pub orders: Arc<DesiredState>,
-    /// The configuration in force.
+    /// The live configuration.
     pub config: LiveConfig,
-    /// Where it is said how far the switches are.
+    /// Receives the progress of the switches.
     pub progress: Progress,
     /// Ends the task.
     pub stop: CancellationToken,
@@ -77,17 +76,17 @@ pub struct DriverCore {
 struct Driven {
     drive: SwitchMachine,
     order: DesiredMode,
-    /// Nothing is looked at before.
+    /// The machine is not stepped before this time.
     rest_until: Instant,
-    /// The end of the rest after a seal that was given up.
+    /// The end of the backoff after an aborted seal.
     given_up_until: Instant,
-    /// How long to rest after the next seal that is given up.
+    /// The backoff after the next aborted seal.
     after_abort: Duration,
-    /// How long the slowest answer of a round took.
+    /// The latency of the slowest response in a round.
     slowest: Duration,
 }
 
-/// What came back.
+/// The result of a poll or a proposal.
 enum Completion {
     Answer {
         namespace: NamespaceId,
@@ -103,7 +102,7 @@ enum Completion {
     },
 }
 
-/// The task. Ends with the region.
+/// Runs the driver until the region stops.
 pub async fn run(core: DriverCore) {
     let mut orders = core.orders.subscribe();
     let mut driver = Driver { core, driven: BTreeMap::new(), under_way: FuturesUnordered::new() };
@@ -132,11 +131,11 @@ struct Driver {
     under_way: FuturesUnordered<BoxFuture<'static, Completion>>,
 }
 
-/// What the log says of a namespace, and who replicates it.
+/// A namespace's committed state and the region's members.
 struct Seen {
     state: NamespaceState,
     members: Members,
-    /// Since when writes are refused.
+    /// When the seal began to reject writes.
     sealing_since: Option<Instant>,
 }
 
@@ -163,7 +162,7 @@ fn see(peer: &Peer, namespace: NamespaceId) -> Option<Seen> {
 }
 
 impl Driver {
-    /// Looks at every namespace of which something is wanted.
+    /// Steps every namespace that has not reached its desired mode.
     fn look(&mut self, peer: &Arc<Peer>) {
         if !peer.quorum().is_leader() {
             if !self.driven.is_empty() {
@@ -227,7 +226,7 @@ impl Driver {
     fn publish(&self, namespace: NamespaceId, seen: &Seen) {
         if let Some(driven) = self.driven.get(&namespace) {
             let mut progress = driven.drive.progress(seen.facts(namespace, &driven.order));
-            // A seal is two rounds of questions and two steps through the log; a step is a round, too.
+            // A seal takes two polling rounds and two log entries, each of which is also a round trip.
             progress.estimated_write_pause_us = driven.slowest.as_micros() as u64 * 4;
             self.core.progress.0.lock().insert(namespace, progress);
         }
@@ -242,7 +241,7 @@ impl Driver {
                     return;
                 };
                 driven.slowest = took.max(driven.slowest / 2);
-                // Late, of a seal that was given up: the rest after that is not cut short by it.
+                // A late response for an aborted seal must not shorten the backoff.
                 if Instant::now() < driven.given_up_until && !driven.drive.awaits(round) {
                     return;
                 }
@@ -262,7 +261,7 @@ impl Driver {
                 }
                 if let Some(driven) = self.driven.get_mut(&namespace) {
                     driven.drive.proposed();
-                    // What was refused at once would be at once again.
+                    // A step that was just rejected would be rejected again if retried immediately.
                     let rest = match result {
                         Ok(()) if was_abort => {
                             let rest = driven.after_abort;

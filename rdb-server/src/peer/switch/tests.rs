@@ -73,7 +73,7 @@ impl Region {
         }
     }
 
-    /// The log takes a step at once.
+    /// Commits a step immediately.
     fn propose(&mut self, step: SwitchStep) {
         let name = match step.step.as_ref().unwrap() {
             Step::SetEventual(_) => "SetEventual".to_owned(),
@@ -108,7 +108,7 @@ impl Region {
         self.answer_of(from, round, answer);
     }
 
-    /// Given in the present epoch, unless it says another.
+    /// Delivers a response, in the current epoch unless it names another.
     fn answer_of(&mut self, from: u64, round: u64, answer: Result<Held, String>) {
         let answer = answer.map(|held| match held.epoch {
             Epoch(0) => Held { epoch: self.state.epoch, ..held },
@@ -224,7 +224,8 @@ fn a_store_that_may_be_missing_takes_part_if_it_can() {
     }
 }
 
-/// Writes stood still for a second, again and again: what is in no log any more cannot be given to a participant.
+/// Regression: writes paused for a second repeatedly, because a participant lacked writes that were no longer in any
+/// origin log.
 #[test]
 fn a_store_that_only_a_copy_can_help_is_not_sealed_with() {
     for (accepted, last) in [
@@ -346,9 +347,8 @@ fn answers_that_come_late_do_not_count() {
     );
 }
 
-/// A store led, asked, lost the lead and has it again: its rounds begin anew, and what it was told before the
-/// seal came as the answer to a question of it. Twice, and a write that was acknowledged in between was left
-/// out of the fence.
+/// Regression: a store lost and regained leadership, which restarted its round numbers. Responses from before the seal
+/// were taken for current ones twice, so a write acknowledged in between was left out of the fence.
 #[test]
 fn answers_of_an_earlier_epoch_do_not_count_whatever_round_they_name() {
     let mut region = sealing();
@@ -429,7 +429,7 @@ fn a_cancelled_switch_ends_the_seal_and_tells_every_region() {
         ]
     );
     assert_eq!(region.state.attempt, 2);
-    // One that was not being sealed is told, too, so that nothing older comes back.
+    // A region that was not sealing also records the attempt, so that an older one cannot return.
     let mut region = Region::new(Mode::Eventual, Mode::Eventual);
     region.look();
     assert_eq!(region.told().pop().unwrap(), "> AbortSeal \"\": eventual in epoch 1");
