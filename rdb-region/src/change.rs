@@ -4,28 +4,28 @@ use bytes::Bytes;
 use rdb_types::{Dot, Epoch, Mode, Record};
 use std::sync::Arc;
 
-/// What happened to a key.
+/// The kind of a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// It has a value.
+    /// The key was written.
     Put,
-    /// It was deleted.
+    /// The key was deleted.
     Delete,
-    /// Its time to live is over.
+    /// The key's TTL elapsed.
     Expire,
 }
 
 /// A period that a namespace spends in one mode. Periods sort chronologically: strong, eventual, sealing, strong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Time {
-    /// The epoch of the last seal before it; 0: there was none.
+    /// The epoch of the preceding seal, or 0 if there was none.
     pub since: Epoch,
-    /// Whether it is the eventual time after that seal, or the strong one.
+    /// Whether this is the eventual period after that seal, rather than the strong one.
     pub eventual: bool,
 }
 
 impl Time {
-    /// The time of this mode after that seal.
+    /// The period in `mode` that follows the seal at `since`.
     pub fn new(since: Epoch, mode: Mode) -> Time {
         Time { since, eventual: mode == Mode::Eventual }
     }
@@ -36,26 +36,26 @@ impl Time {
 pub enum At {
     /// In the region's log, which is the same on every replica.
     Log {
-        /// The entry.
+        /// The entry's log index.
         index: u64,
-        /// Which of its changes.
+        /// The change's position within the entry.
         nth: u32,
     },
-    /// Among what this replica applied by itself.
+    /// In the order in which this replica applied eventual writes.
     Own {
-        /// The write that it comes from; `None`: one from before the eventual time.
+        /// The write that caused it, or `None` if that predates the eventual period.
         dot: Option<Dot>,
-        /// Of an expiry: when (Unix). Else 0.
+        /// The Unix time of an expiry, or 0 for other changes.
         buried_ms: u64,
     },
 }
 
-/// What a replica of an eventual namespace has applied.
+/// A replica's progress in an eventual namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Own {
-    /// The writes.
+    /// The writes applied.
     pub vector: rdb_types::VersionVector,
-    /// Up to which time (Unix) expired records were buried.
+    /// The Unix time up to which records have been expired.
     pub expired_through_ms: u64,
 }
 
@@ -82,34 +82,34 @@ impl Pair {
     }
 }
 
-/// A change.
+/// One change to a key, as delivered to watches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// What happened.
+    /// Put, delete or expiry.
     pub kind: Kind,
     /// The key, and the value of a put.
     pub pair: Pair,
-    /// Of the record, of the deletion, or of the record that expired.
+    /// The version of the new record, the deletion or the expired record.
     pub version: u64,
-    /// The region's, once it had happened; 0 in an eventual time.
+    /// The region's revision after the change, or 0 in an eventual period.
     pub revision: u64,
     /// The revision that created the key.
     pub create_revision: u64,
-    /// When it expires (Unix); 0: never.
+    /// The Unix expiry time, or 0 for none.
     pub expires_at_ms: u64,
-    /// Of the namespace.
+    /// The namespace's epoch.
     pub epoch: Epoch,
-    /// The last seal before it.
+    /// The epoch of the preceding seal.
     pub since: Epoch,
-    /// Its place.
+    /// The position within the period.
     pub at: At,
-    /// On the last change of a batch in an eventual time: what the replica had applied with it.
+    /// The replica's progress after the batch. Set only on the last change of an eventual batch.
     pub mark: Option<Arc<Own>>,
 }
 
 impl Change {
-    /// `record` is what stands under the key now, or what was there. Copies key and value: they are slices of
-    /// whole messages, and a history must not keep those.
+    /// `record` is the key's new record, or the removed one. Key and value are copied because they are slices of whole
+    /// messages, which the history must not retain.
     pub fn new(kind: Kind, key: &[u8], record: &Record, since: Epoch, at: At) -> Change {
         let value = match kind {
             Kind::Put => &record.value[..],
@@ -129,7 +129,7 @@ impl Change {
         }
     }
 
-    /// In which time it happened.
+    /// The period in which the change happened.
     pub fn time(&self) -> Time {
         Time { since: self.since, eventual: matches!(self.at, At::Own { .. }) }
     }
@@ -140,7 +140,7 @@ impl Change {
         self.revision == other.revision && is_logged_write(self) && is_logged_write(other)
     }
 
-    /// What it costs to keep.
+    /// The memory needed to retain the change.
     pub fn bytes(&self) -> usize {
         self.pair.joined.len() + size_of::<Change>()
     }

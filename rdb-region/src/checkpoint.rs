@@ -11,38 +11,38 @@ use rdb_proto::convert::{vector, vector_to_wire};
 use rdb_proto::raft;
 use rdb_types::{Digest, VersionVector};
 
-/// From one checkpoint to the next. Replicas whose lag and clocks together are further apart have none in common.
+/// The interval between checkpoints. Replicas whose lag plus clock skew exceeds it share no checkpoint.
 pub(crate) const PERIOD_MS: u64 = 2000;
 
-/// The time of the last checkpoint that is due at this one (Unix, both).
+/// The time of the latest checkpoint at or before `now_ms`. Both are Unix times.
 pub fn due_ms(now_ms: u64) -> u64 {
     now_ms - now_ms % PERIOD_MS
 }
 
-/// What a replica held of a namespace as of some time.
+/// A summary of a replica's data in a namespace at one time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// Which time (Unix).
+    /// The checkpoint's Unix time.
     pub at_ms: u64,
-    /// Eventual: the writes that are in it. It grows while writes from before that time come in.
+    /// Eventual mode: the writes included. It grows as writes from before `at_ms` arrive.
     pub vector: VersionVector,
-    /// Strong: the last entry that is in it.
+    /// Strong mode: the last entry included.
     pub applied_index: u64,
-    /// Of the records that were alive.
+    /// The digest of the live records.
     pub digest: Digest,
-    /// How many they were.
+    /// The number of live records.
     pub keys: u64,
 }
 
 impl Checkpoint {
-    /// Whether the same writes made other data: a defect, or a damaged disk.
+    /// Whether the same writes produced different data, which indicates a bug or disk corruption.
     pub fn contradicts(&self, other: &Checkpoint) -> bool {
         (self.at_ms, &self.vector, self.applied_index)
             == (other.at_ms, &other.vector, other.applied_index)
             && self.digest != other.digest
     }
 
-    /// As it goes out.
+    /// Encodes the checkpoint.
     pub fn to_wire(&self) -> raft::Checkpoint {
         raft::Checkpoint {
             at_ms: self.at_ms,
@@ -53,7 +53,7 @@ impl Checkpoint {
         }
     }
 
-    /// Reads one of another store; `None` where it makes no sense.
+    /// Decodes another store's checkpoint. `None` if it is invalid.
     pub fn from_wire(wire: &raft::Checkpoint) -> Option<Checkpoint> {
         Some(Checkpoint {
             at_ms: wire.at_ms,

@@ -10,10 +10,10 @@ use rdb_proto::raft::RegionDescriptor;
 use rdb_storage::{Family, KeyRange, StorageError, View};
 use rdb_types::{GlobalKey, NamespaceId, RegionId};
 
-/// Everything, but for the row that says what the namespace is in the region.
+/// All of a namespace's rows, except its state row in the region.
 ///
 /// # Errors
-/// Reading failed.
+/// A read failed.
 pub(crate) fn ranges(
     view: &dyn View,
     state: &RegionState,
@@ -33,11 +33,10 @@ pub(crate) fn ranges(
     Ok(ranges)
 }
 
-/// What a replica keeps for itself, beside what a snapshot brings: logs and conflicts, its vector, and
-/// the answers that it gave.
+/// The replica-local rows, which snapshots exclude: origin logs, conflicts, the version vector and stored responses.
 ///
 /// # Errors
-/// Reading failed.
+/// A read failed.
 pub(crate) fn own_ranges(
     view: &dyn View,
     region: RegionId,
@@ -52,10 +51,10 @@ pub(crate) fn own_ranges(
     Ok(ranges)
 }
 
-/// Answers to requests of eventual times.
+/// The stored responses to eventual requests.
 ///
 /// # Errors
-/// Reading failed.
+/// A read failed.
 pub(crate) fn answers(
     view: &dyn View,
     region: RegionId,

@@ -28,7 +28,7 @@ impl From<Error> for Stop {
     }
 }
 
-/// A namespace as the entries so far have left it.
+/// A namespace's records, including the changes of earlier entries in the batch.
 struct Current<'a> {
     applier: &'a Applier<'a>,
     namespace: NamespaceId,

@@ -40,31 +40,31 @@ use rdb_types::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Own numbers that are reserved at a time: readers, and clients of relaxed namespaces, know them before the sync.
+/// Local sequence numbers reserved at a time. Readers, and clients of relaxed namespaces, see them before the sync.
 pub const RESERVED_NUMBERS: u64 = 1 << 16;
 
-/// Writes that room is made for beforehand, at most: the count comes from the wire, where millions of empty entries fit a message.
+/// Caps preallocation. The count comes from the network, and one message can hold millions of empty entries.
 const EXPECTED_WRITES: usize = 4096;
 
-/// About what the rows of one write take beside its key and value.
+/// The approximate size of one write's rows, excluding its key and value.
 const ROWS_BYTES: usize = 256;
 
-/// What became of an entry of another replica.
+/// The result of merging another replica's entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Merged {
-    /// It is in the batch.
+    /// The entry was added to the batch.
     Applied,
-    /// It was applied before.
+    /// The entry was already applied.
     Known,
-    /// Something before it is missing here.
+    /// An earlier entry is missing on this replica.
     Gap,
 }
 
-/// Where an incoming record comes from, which tells what its writer had seen.
+/// The source of an incoming record, which determines what its writer had seen.
 enum Source<'a> {
-    /// An entry of an origin's log: it says so itself.
+    /// An origin log entry, which carries its writer's vector.
     Entry { seen: &'a VersionVector },
-    /// A copy of a replica that had applied this.
+    /// An anti-entropy sync from a replica with this vector.
     Copy { of: &'a VersionVector },
 }
 
@@ -75,7 +75,7 @@ pub struct EventualApplier<'a> {
     view: &'a dyn View,
     states: BTreeMap<NamespaceId, EventualState>,
     ids: IdTable,
-    /// Where the table of the region's log stands.
+    /// The request id table of the region's Raft log.
     log_ids: Option<IdTable>,
     batch: WriteBatch,
     /// Records that the batch changes.
@@ -88,7 +88,7 @@ pub struct EventualApplier<'a> {
     ids_changed: bool,
     largest: Timestamp,
     found: u64,
-    /// What readers see change, in order.
+    /// Reader-visible changes, in order.
     changes: Vec<(NamespaceId, Change)>,
 }
 
@@ -98,15 +98,15 @@ pub struct AppliedBatch {
     pub batch: WriteBatch,
     /// The namespaces that it changed.
     pub states: BTreeMap<NamespaceId, EventualState>,
-    /// Where the table of request ids stands.
+    /// The state of the request id table.
     pub ids: IdTable,
-    /// For the next batch, if this one is written.
+    /// The checkpoints to pass to the next batch.
     pub checkpoints: Checkpoints,
-    /// The largest stamp that was applied.
+    /// The largest timestamp applied.
     pub largest: Timestamp,
-    /// Conflicts that were found.
+    /// The number of conflicts found.
     pub conflicts: u64,
-    /// What readers see change, in order.
+    /// Reader-visible changes, in order.
     pub changes: Vec<(NamespaceId, Change)>,
 }
 
@@ -143,26 +143,26 @@ impl<'a> EventualApplier<'a> {
         }
     }
 
-    /// Has requests looked up in the table of the region's log, too, in namespaces that were switched.
+    /// Also looks up request ids in the Raft log's table, for namespaces that have switched modes.
     pub fn knowing(&mut self, log_ids: IdTable) {
         self.log_ids = Some(log_ids);
     }
 
-    /// Goes on with the checkpoints of the batch before.
+    /// Continues from the previous batch's checkpoints.
     pub fn resume(&mut self, checkpoints: Checkpoints) {
         self.checkpoints = checkpoints;
     }
 
-    /// Brings a namespace in as it was before this batch. Everything below needs it.
+    /// Loads a namespace's state from before this batch. Call it before any operation on the namespace.
     pub fn with(&mut self, namespace: NamespaceId, state: impl FnOnce() -> EventualState) {
         let state = self.states.entry(namespace).or_insert_with(state);
         self.checkpoints.enter(namespace, state);
     }
 
-    /// Makes room for so many writes, with so many bytes of keys and values, so that nothing is moved as the batch grows.
+    /// Preallocates for `writes` writes with `bytes` of keys and values in total.
     pub fn expect(&mut self, writes: usize, bytes: usize) {
         let writes = writes.min(EXPECTED_WRITES);
-        // An entry, a record and an answer; the first two hold key and value.
+        // Each write has a log entry, a record and a response. The first two hold the key and value.
         self.batch.reserve(3 * writes, 2 * bytes + writes * ROWS_BYTES);
         self.fresh.reserve(writes);
         self.fresh_ids.reserve(writes);
@@ -170,7 +170,7 @@ impl<'a> EventualApplier<'a> {
         self.changes.reserve(writes);
     }
 
-    /// The largest stamp that the batch has applied so far.
+    /// The largest timestamp applied in this batch so far.
     pub fn largest(&self) -> Timestamp {
         self.largest
     }
@@ -192,18 +192,17 @@ impl<'a> EventualApplier<'a> {
         stored.map(|stored| self.decode(stored)).transpose()
     }
 
-    /// Changes a namespace's state; `None` where [`EventualApplier::with`] did not bring it in.
+    /// Marks a namespace's state as changed and returns it. `None` unless [`EventualApplier::with`] loaded it.
     fn change(&mut self, namespace: NamespaceId) -> Option<&mut EventualState> {
         self.touched.insert(namespace);
         self.states.get_mut(&namespace)
     }
 
-    /// Accepts a write of a client under the given stamp, which has to be beyond every stamp applied here:
-    /// its writer says that it has seen them. A time to live counts from the stamp, or from `now_ms` where that is later.
-    /// `Err` inside is for the client.
+    /// Accepts a client's write. `stamp` must exceed every timestamp applied here, because the entry claims to have
+    /// seen those writes. A TTL counts from the later of `stamp` and `now_ms`. The inner `Err` is for the client.
     ///
     /// # Errors
-    /// Reading failed, or what was read is damaged.
+    /// A read failed or returned corrupt data.
     pub fn accept(
         &mut self,
         op: &WriteOp,
@@ -228,7 +227,7 @@ impl<'a> EventualApplier<'a> {
                 Ok(Known::Answered(applied)) => return Ok(Ok(applied)),
                 Err(error) => return Ok(Err(error)),
             }
-            // It may have been asked for when the namespace was strong.
+            // The request may first have been applied while the namespace was strong.
             if let Some(log_ids) = self.log_ids.filter(|_| epoch > Epoch::FIRST) {
                 let of_log = IdentifiedWrite { region: self.region, ..asked };
                 let found = log_ids.look_up(self.view, &FreshIds::default(), of_log, u64::MAX)?;
@@ -267,7 +266,7 @@ impl<'a> EventualApplier<'a> {
         let existed = current
             .as_ref()
             .is_some_and(|record| state.is_live(record) && !record.is_expired(stamp));
-        // What expires by then is dead here already, if this store's clock was ahead once.
+        // If this store's clock was once ahead, anything that expires by `expired_through_ms` is already dead here.
         let from_ms = stamp.unix_ms().max(now_ms).max(state.expired_through_ms);
         let expires_at_ms = match (op.ttl_ms, op.expires_at_ms) {
             _ if deletion => 0,
@@ -275,11 +274,11 @@ impl<'a> EventualApplier<'a> {
             (_, 0) => 0,
             (_, at_ms) => at_ms.max(from_ms + 1),
         };
-        // It replaces what stands here, also what came ahead of its number, by a copy.
+        // The write overwrites the stored record, even one that a sync delivered ahead of the vector.
         let mut seen = state.vector.clone();
         if let Some(dot) = current.as_ref().and_then(conflicts::dot) {
             seen.raise(dot.origin, dot.sequence);
-            // And what that had replaced, which may still be on its way here.
+            // It also overwrites everything that record had seen, which may still be in flight.
             if let Some(before) = before {
                 seen.join(&before);
             }
@@ -306,8 +305,8 @@ impl<'a> EventualApplier<'a> {
         if let Some(state) = self.change(namespace) {
             state.last_stamp = state.last_stamp.max(stamp);
         }
-        // The stamp is beyond all that was applied here (the caller's duty): it wins. Should it not, it
-        // loses here as it does everywhere else.
+        // The caller guarantees the highest timestamp, so the write wins. Otherwise it loses here, as on every other
+        // replica.
         if winner(current.as_ref(), &record) == Winner::Incoming {
             self.replace(global, current, Some(record));
         }
@@ -319,11 +318,11 @@ impl<'a> EventualApplier<'a> {
         Ok(Ok(applied))
     }
 
-    /// Merges an entry of another replica's log, whoever brought it. `encoded` is what is kept: an entry
-    /// never changes.
+    /// Merges an entry of another origin's log, whichever replica relayed it. `encoded` is stored as is, because
+    /// entries never change.
     ///
     /// # Errors
-    /// Reading failed, or what was read is damaged.
+    /// A read failed or returned corrupt data.
     pub fn merge(
         &mut self,
         namespace: NamespaceId,
@@ -364,7 +363,7 @@ impl<'a> EventualApplier<'a> {
             now = state.last_stamp;
         }
         if let Some(id) = RequestId::new(entry.request_id.clone()) {
-            // Not the time of a write that comes late: what is forgotten by then was answered since.
+            // Use the latest time, not that of a late write, which could drop responses given since.
             self.turn_ids(now, retention_ms);
             let asked = IdentifiedWrite {
                 region: layout::beside(self.region),
@@ -375,7 +374,8 @@ impl<'a> EventualApplier<'a> {
             };
             self.ids.remember(&mut self.batch, &mut self.fresh_ids, asked, answer(entry));
         }
-        // Whoever restored it may have asked this replica to take it off the list when it was not on it yet.
+        // This write restores a conflict. The request to remove that conflict may have arrived before it was listed
+        // here.
         if let Some(restored) = conflicts::restored_by(&entry.request_id) {
             self.remove_conflict(namespace, &entry.key, restored)?;
         }
@@ -384,8 +384,8 @@ impl<'a> EventualApplier<'a> {
         Ok(Merged::Applied)
     }
 
-    /// Skips the numbers from the vector's end up to `last`: they may have been lost in a crash, or set aside, and
-    /// somebody may know them. They become one empty entry.
+    /// Skips the sequence numbers from the vector's end through `last` with one filler entry. They may have been lost
+    /// in a crash or quarantined, and others may have seen them.
     pub fn fill(&mut self, namespace: NamespaceId, last: u64) {
         let me = self.me;
         let Some(state) = self.states.get_mut(&namespace) else {
@@ -402,8 +402,8 @@ impl<'a> EventualApplier<'a> {
         self.skip(namespace, me, (have + 1, last));
     }
 
-    /// Reserves own numbers: a restart goes on beyond them. No number may be given out before the bound beyond it is
-    /// synced, so it is raised when half of them are left, or fewer than `count`.
+    /// Reserves local sequence numbers. A restart continues after the reservation. A number may be used only once a
+    /// bound above it is synced, so the bound is raised when half the reservation, or less than `count`, is left.
     pub fn reserve(&mut self, namespace: NamespaceId, count: u64) {
         let me = self.me;
         let state = self.states.get(&namespace);
@@ -439,7 +439,8 @@ impl<'a> EventualApplier<'a> {
     }
 
     fn turn_ids(&mut self, now: Timestamp, retention_ms: u64) {
-        // Also where nothing turns: the batch of a repeated request is not empty, so its answer waits for a sync as the first does.
+        // Set this even without a rotation. A retry's batch is then not empty, so its response waits for a sync like
+        // the original's.
         self.ids_changed = true;
         let region = layout::beside(self.region);
         self.ids.turn_over(&mut self.batch, region, now, retention_ms);
@@ -453,7 +454,7 @@ impl<'a> EventualApplier<'a> {
         source: Source<'_>,
     ) -> Result<(), StorageError> {
         let namespace = global.namespace();
-        // It expired here, and was dropped, as it will be where it comes from.
+        // The record has expired and been removed here, as it will be on the sender.
         let is_over = conflicts::dot(&incoming).is_none()
             && self.states.get(&namespace).is_some_and(|state| !state.is_live(&incoming));
         if is_over {
@@ -477,7 +478,7 @@ impl<'a> EventualApplier<'a> {
                 }
                 self.replace(global, current, Some(incoming));
             }
-            // A copy brings again what was here before, and was judged when it was overwritten.
+            // A sync resent a write that was applied here. Its conflicts were checked when it was overwritten.
             Winner::Current if self.was_applied(namespace, &incoming, &source) => {}
             Winner::Current => {
                 if let Some(current) = &current {
@@ -494,7 +495,7 @@ impl<'a> EventualApplier<'a> {
         Ok(())
     }
 
-    /// Replaces the record of a key: row, counts, digest, indexes.
+    /// Replaces a key's record, and updates the counts, digest and indexes.
     fn replace(&mut self, global: GlobalKey, old: Option<Record>, new: Option<Record>) {
         let (region, namespace) = (self.region, global.namespace());
         let key = &global.as_bytes()[PREFIX_BYTES..];
@@ -506,7 +507,7 @@ impl<'a> EventualApplier<'a> {
         let happened = match &new {
             Some(new) if state.is_live(new) => Some((Happened::Put, new)),
             Some(new) if was_live && new.tombstone => Some((Happened::Delete, new)),
-            // It was over before it came.
+            // The new record had expired before it arrived.
             Some(new) if was_live => Some((Happened::Expire, new)),
             _ => None,
         };
@@ -579,14 +580,13 @@ impl<'a> EventualApplier<'a> {
 }
 
 impl EventualState {
-    /// After a part of the logs has gone: they were this many entries before, and what is left is taken to be as large as
-    /// they were on average.
+    /// Scales `log_bytes` after a truncation from `entries` entries, assuming that the rest are of average size.
     fn estimate_log(&mut self, entries: u64) {
         let left = self.log_entries() as f64 / entries.max(1) as f64;
         self.log_bytes = (self.log_bytes as f64 * left.min(1.0)) as u64;
     }
 
-    /// Ends a copy once the vector says all that it brought.
+    /// Clears `partial` once the vector covers all synced records.
     fn settle_partial(&mut self) {
         if !self.partial.is_empty() && self.vector.covers(&self.partial) {
             self.partial = VersionVector::new();
@@ -608,7 +608,6 @@ fn not_here(region: RegionId, namespace: NamespaceId) -> Error {
     .outcome(Outcome::NotApplied)
 }
 
-/// The record that an entry makes.
 fn record_of(entry: &OriginEntry) -> Record {
     Record {
         tombstone: entry.deletion,
@@ -622,7 +621,7 @@ fn record_of(entry: &OriginEntry) -> Record {
     }
 }
 
-/// What the client heard, or would have heard.
+/// The client's response to the write in `entry`.
 fn answer(entry: &OriginEntry) -> Applied {
     Applied {
         version: entry.stamp,

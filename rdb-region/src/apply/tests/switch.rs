@@ -11,11 +11,11 @@ use rdb_types::{Epoch, Mode, VersionVector};
 
 const ONE: NamespaceId = NamespaceId(1);
 
-/// A replica of a region with one namespace: its log's side, and its own writer's.
+/// A replica of a region with one namespace, with both its log applier and its eventual writer.
 struct Replica {
     region: Region,
     attempt: u64,
-    /// Stores that its seals go on without.
+    /// The stores that its seals leave out.
     missing: Vec<u32>,
 }
 
@@ -61,7 +61,7 @@ impl Replica {
         self.step(Step::BeginSeal(BeginSeal { accept_missing: self.missing.clone() }));
     }
 
-    /// Seals just what is here.
+    /// Seals exactly this replica's writes.
     fn seal(&mut self, cut_ms: u64) {
         let own = self.own();
         self.step(Step::Seal(Seal {
@@ -74,7 +74,7 @@ impl Replica {
         }));
     }
 
-    /// Whether a write of `epoch` that was set aside would bring back, or cover, something newer.
+    /// Whether restoring the quarantined write `left_out` would undo a later write or deletion.
     fn is_touched_since(&self, left_out: (Epoch, Timestamp), key: &[u8]) -> bool {
         let (state, own) = (self.namespace(), self.own());
         let standing = self.region.get(key);
@@ -87,7 +87,7 @@ impl Replica {
         state.is_touched_since(left_out, standing.as_ref(), removed.flatten(), &own.floor)
     }
 
-    /// Runs the replica's own writer.
+    /// Runs `work` as one batch of the eventual applier.
     fn fold(&mut self, work: impl FnOnce(&mut EventualApplier<'_>)) {
         let region = rdb_types::RegionId(2);
         let ids = load_ids(region, &self.region.engine).unwrap();
@@ -125,7 +125,7 @@ impl Replica {
         (!record.tombstone).then_some(record.value)
     }
 
-    /// Live records, counted afresh.
+    /// Recomputes the count and digest of live records.
     fn recount(&self) -> (u64, Digest) {
         let (mut keys, mut digest) = (0, Digest::default());
         let range = KeyRange { start: GlobalKey::namespace_start(ONE), end: None };
@@ -169,13 +169,13 @@ fn what_a_namespace_holds_goes_along_both_ways() {
     assert_eq!((state.keys, state.digest), replica.recount());
     assert_eq!(state.keys, 2);
     assert_eq!(replica.value(b"b").as_deref(), Some(&b"2"[..]));
-    // What was deleted is absent to whoever writes, whether or not the tombstone still stands there.
+    // A deleted key is absent for writes, whether or not its tombstone has been swept.
     let created = replica.write(13, op(Kind::CasPut, b"a", b"3"));
     assert!(created.swapped && !created.existed);
     let state = replica.namespace();
     assert_eq!((state.keys, state.digest), replica.recount());
     assert!(replica.region.state.last_stamp > stamp(12));
-    // The second eventual time goes on with the numbers of the first.
+    // The second eventual period continues the sequence numbers of the first.
     replica.open();
     replica.write_here(20, put(b"d", b"4"));
     let one = StoreId::new(1).unwrap();
@@ -215,7 +215,7 @@ fn what_expires_keeps_its_time_in_either_mode() {
     replica.write(0, ttl(b"strong", 1000));
     replica.open();
     replica.write_here(1, ttl(b"eventual", 2000));
-    // The record of the log expires in the eventual time, where nobody numbered it.
+    // The strong record, which has no sequence number, expires in the eventual period.
     replica.fold(|fold| {
         assert!(fold.expire(ONE, T0 + 1500).unwrap());
     });
@@ -226,7 +226,7 @@ fn what_expires_keeps_its_time_in_either_mode() {
     assert_eq!((state.keys, state.digest), replica.recount());
     assert_eq!(replica.value(b"strong"), None);
     assert!(replica.value(b"eventual").is_some());
-    // The other expires through the log, as if it had never been anywhere else.
+    // The eventual record expires through the log like any strong one.
     let tick = raft::Tick { stamp: stamp(2500).0 };
     replica.region.run(command::Kind::Tick(tick));
     assert_eq!(replica.namespace().keys, 0);
@@ -253,7 +253,7 @@ fn lost(key: &'static [u8], stamp: u64) -> raft::ConflictRow {
     }
 }
 
-/// What the log lists as set aside: the rows as they are stored, by stamp.
+/// The stored rows of the quarantine list, by timestamp.
 fn set_aside(replica: &Replica) -> BTreeMap<u64, Bytes> {
     let list = own::all_set_aside(rdb_types::RegionId(2), ONE);
     let rows = replica.region.engine.scan(Family::Conflicts, &list, false);
@@ -266,7 +266,7 @@ fn set_aside(replica: &Replica) -> BTreeMap<u64, Bytes> {
     .collect()
 }
 
-/// The list is the log's in either mode: replicas whose own data differ have the same one.
+/// The log owns the list in both modes, so replicas with different data have the same list.
 #[test]
 fn writes_that_were_set_aside_are_listed_in_any_mode_and_by_all_alike() {
     let mut replicas = [Replica::strong(), Replica::strong()];
@@ -314,7 +314,7 @@ fn writes_that_were_set_aside_are_listed_in_any_mode_and_by_all_alike() {
     assert_eq!(tell(&mut replicas, Vec::new()), 3);
 }
 
-/// What a replica found in an eventual time is the log's to remove while the namespace is strong, and only then.
+/// The log may remove a replica's conflicts only while the namespace is strong.
 #[test]
 fn what_a_replica_found_is_removed_by_its_owner() {
     let mut replica = Replica::strong();
@@ -332,7 +332,7 @@ fn what_a_replica_found_is_removed_by_its_owner() {
     assert_eq!(replica.own().conflicts, 0);
 }
 
-/// Nothing may come after what is told for long: so the bound is kept by the very entry.
+/// The reporting entry itself must enforce the bound, because no other may follow for a long time.
 #[test]
 fn what_others_tell_of_is_within_the_bound_at_once_and_the_oldest_is_pushed_out() {
     let mut replica = Replica::strong();
@@ -363,8 +363,8 @@ fn what_others_tell_of_is_within_the_bound_at_once_and_the_oldest_is_pushed_out(
     }
 }
 
-/// The first answer was lost with a leader, and the store that took the request asks the next one again, which has
-/// made the namespace eventual meanwhile. Found by seed 30395.
+/// The first response is lost with a leader. The store retries with the next leader, which has made the namespace
+/// eventual meanwhile. Found by seed 30395.
 #[test]
 fn a_write_that_was_applied_is_not_refused_when_its_repeat_comes_after_a_switch() {
     let mut replica = Replica::strong();
@@ -396,7 +396,7 @@ fn what_was_written_or_removed_since_a_seal_is_known_of_every_key() {
         replica.is_touched_since((eventual, stamp(0)), b"kept"),
         "one that is older has lost to it already"
     );
-    // In the next eventual time a tombstone leaves nothing once it is dropped, but the floor.
+    // In the next eventual period, a garbage-collected tombstone leaves only a raised GC watermark.
     replica.open();
     assert!(!touched(&replica, b"never there"));
     let state = replica.namespace();
@@ -420,12 +420,12 @@ fn what_was_written_or_removed_since_a_seal_is_known_of_every_key() {
     replica.write(1001, op(Kind::Delete, b"gone", b""));
     assert!(touched(&replica, b"gone"));
     assert!(!touched(&replica, b"kept"));
-    // Nothing stands there, and something was removed since: it may have been this one.
+    // The key is absent and some key was removed since, so it may have been this one.
     assert!(touched(&replica, b"never there"));
 }
 
-/// A store that was left behind comes back with writes to new keys, to a namespace that lives: `if_untouched` restored
-/// none of them once anything at all had been deleted, or once there had been another seal.
+/// Regression: a store left out of a seal returned with writes to new keys in an active namespace. `if_untouched`
+/// restored none of them after any deletion or another seal.
 #[test]
 fn what_is_removed_while_a_store_is_missing_is_known_key_by_key() {
     let mut replica = Replica::strong();
@@ -441,7 +441,7 @@ fn what_is_removed_while_a_store_is_missing_is_known_key_by_key() {
     let touched = |replica: &Replica, key: &[u8]| replica.is_touched_since(left_out, key);
     replica.write(1000, op(Kind::Delete, b"gone", b""));
     assert!(touched(&replica, b"gone") && !touched(&replica, b"never there"));
-    // Another time, in which a tombstone takes the place of a record, and another seal.
+    // A second eventual period replaces a record with a tombstone, and is sealed.
     replica.open();
     assert!(touched(&replica, b"gone") && !touched(&replica, b"never there"));
     replica.write_here(2000, op(Kind::Delete, b"buried", b""));
@@ -455,13 +455,13 @@ fn what_is_removed_while_a_store_is_missing_is_known_key_by_key() {
         replica.write(3000 + sweeps, put(b"another", b"v"));
     }
     assert!(replica.region.get(b"buried").is_none(), "it is swept");
-    // What the last seal itself sets aside was written beside all that.
+    // Writes quarantined by the last seal are concurrent with that period.
     let last = replica.namespace().before_last_seal();
     assert!(!replica.is_touched_since((last, stamp(2500)), b"gone"));
-    // Unless the deletion is the newer one.
+    // They count as touched only if the deletion is newer.
     assert!(!replica.is_touched_since((last, stamp(2500)), b"buried"));
     assert!(replica.is_touched_since((last, stamp(1500)), b"buried"));
-    // Also of a key that was not there, and of a record of the log that expires in an eventual time.
+    // Deleting an absent key is recorded too, as is a strong record's expiry in an eventual period.
     replica.write(3100, op(Kind::Delete, b"absent", b""));
     let short = WriteOp { ttl_ms: 100, ..put(b"short", b"v") };
     replica.write(3200, short);
@@ -472,7 +472,7 @@ fn what_is_removed_while_a_store_is_missing_is_known_key_by_key() {
     replica.begin();
     replica.seal(replica.own().expired_through_ms);
     assert!(touched(&replica, b"short") && !touched(&replica, b"never there"));
-    // A tombstone that was dropped in an eventual time left nothing: then it may have been any key.
+    // A tombstone garbage-collected in an eventual period leaves no trace, so any key may be affected.
     replica.open();
     replica.write_here(4000, op(Kind::Delete, b"dropped", b""));
     replica.fold(|fold| {
@@ -484,8 +484,8 @@ fn what_is_removed_while_a_store_is_missing_is_known_key_by_key() {
     assert!(touched(&replica, b"dropped") && touched(&replica, b"never there"));
 }
 
-/// A deletion in the strong time was forgotten where a dead record of the eventual one still lay under its key: `if_untouched` brought
-/// the key back.
+/// Regression: a strong deletion was not recorded if an unswept dead record still had its key, so `if_untouched`
+/// resurrected the key.
 #[test]
 fn what_is_removed_before_it_is_swept_stays_known() {
     let mut replica = Replica::strong();
@@ -498,7 +498,7 @@ fn what_is_removed_before_it_is_swept_stays_known() {
     }
     replica.begin();
     replica.seal(0);
-    // Of the last ones that are swept.
+    // Pick a key that is swept last.
     let (left_out, key) = ((eventual, stamp(5_000)), 599u32.to_be_bytes());
     assert!(!replica.is_touched_since(left_out, &key));
     replica.write(6_000, op(Kind::Delete, &key, b""));
@@ -524,7 +524,7 @@ fn a_seal_that_is_given_up_leaves_everything_with_the_replica() {
     assert_ne!(before.vector, VersionVector::new());
 }
 
-/// All rows of one kind or another, but for those that say what the region and its namespaces are.
+/// All rows except those of the `Region` family.
 fn rows(replica: &Replica) -> Vec<(Family, Bytes, Bytes)> {
     let families = Family::ALL.into_iter();
     let whole = KeyRange { start: Bytes::new(), end: None };
@@ -561,7 +561,7 @@ fn a_namespace_that_is_dropped_leaves_nothing_and_takes_nothing_of_another() {
     replica.region.writes(1, vec![other]);
     let before = rows(&replica);
 
-    // Records, what expires, answers, a log, the dead, conflicts.
+    // Create records, expiry rows, request ids, origin log entries, tombstones and conflicts.
     let strong = with_id(of(ONE, put(b"k", b"strong")), b"id-1");
     replica.region.writes(2, vec![strong]);
     replica.open();
@@ -601,7 +601,7 @@ fn a_namespace_that_is_dropped_leaves_nothing_and_takes_nothing_of_another() {
         (state.dropped.clone(), state.namespaces.clone())
     );
 
-    // What was delayed does not bring it back.
+    // Delayed commands do not recreate the namespace.
     let Answer::Error(refused) = replica.region.run(install(ONE)) else {
         panic!("it was installed again")
     };

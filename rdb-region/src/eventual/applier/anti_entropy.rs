@@ -12,12 +12,12 @@ use rdb_storage::{Family, StorageError};
 use rdb_types::{GlobalKey, NamespaceId, Record, RequestId, StoreId, Timestamp, VersionVector};
 
 impl EventualApplier<'_> {
-    /// Merges records of a copy. `of` is what the replica that they come from had applied, and `beyond` what may be among
-    /// them besides. `false`: that is behind the floor, and nothing was merged. Here and not when they arrive: a tombstone
-    /// may be dropped in between.
+    /// Merges synced records. `of` is the source's vector, and `beyond` bounds any further writes among them. Returns
+    /// `false` and merges nothing if `of` is behind the GC watermark. That is checked here and not on arrival, because
+    /// a tombstone may be garbage-collected in between.
     ///
     /// # Errors
-    /// Reading failed, or what was read is damaged.
+    /// A read failed or returned corrupt data.
     pub fn merge_copied(
         &mut self,
         namespace: NamespaceId,
@@ -88,7 +88,7 @@ impl EventualApplier<'_> {
         Ok(())
     }
 
-    /// Ends a copy: everything up to `of` has been merged.
+    /// Completes a sync that has merged everything up to `of`.
     pub fn copied(&mut self, namespace: NamespaceId, of: &VersionVector) {
         let region = self.region;
         let Some(state) = self.states.get(&namespace) else {
@@ -99,12 +99,12 @@ impl EventualApplier<'_> {
         let ahead: Vec<(StoreId, u64)> =
             of.iter().filter(|(origin, sequence)| *sequence > state.vector.get(*origin)).collect();
         if let Some(state) = self.change(namespace).filter(|_| !ahead.is_empty()) {
-            // Until their responses have come too.
+            // The responses to these writes are unknown until they are synced too.
             let last_ms = state.last_stamp.unix_ms();
             state.unanswered_through_ms = state.unanswered_through_ms.max(last_ms);
         }
         for (origin, sequence) in ahead {
-            // The log of this origin is one piece up to its end; what the copy brought is not in it.
+            // An origin log must be contiguous up to its end, and synced writes have no entries.
             let gone = layout::entries(region, namespace, origin, 0, sequence);
             if let Some(end) = gone.end {
                 self.batch.delete_range(Family::OriginLog, gone.start, end);

@@ -23,7 +23,7 @@ impl EventualApplier<'_> {
         source: &Source<'_>,
     ) -> bool {
         let Some(dot) = conflicts::dot(current) else {
-            // Before any eventual write: all of them start from it.
+            // The record predates the eventual period, so every eventual write has seen it.
             return true;
         };
         if incoming.stamp.store() == Some(dot.origin) {
@@ -31,12 +31,12 @@ impl EventualApplier<'_> {
         }
         match source {
             Source::Entry { seen } => seen.has(dot),
-            // Who had both has judged them, and what it lists comes along.
+            // A source that had both writes has already compared them, and sends its conflicts too.
             Source::Copy { of } => of.has(dot),
         }
     }
 
-    /// Whether a copy brings a write that this replica had applied before.
+    /// Whether a sync delivers a write that this replica has already applied.
     pub(super) fn was_applied(
         &self,
         namespace: NamespaceId,
@@ -48,12 +48,12 @@ impl EventualApplier<'_> {
             && here.is_some_and(|(state, dot)| state.vector.has(dot))
     }
 
-    /// Takes over conflicts that the donor of a copy has found: its records do not tell what lost to them. Those stay out that
-    /// this replica `had` both writes of before, and may have restored or pushed out since; and those beyond `brought`, which it
-    /// will judge itself.
+    /// Adopts the conflicts found by a sync's source, because records do not show what lost to them. Skips a conflict
+    /// if this replica already `had` both writes, since it may have restored or evicted it. Also skips those beyond
+    /// `brought`, which this replica will detect itself.
     ///
     /// # Errors
-    /// Reading failed.
+    /// A read failed.
     pub fn adopt_conflicts(
         &mut self,
         namespace: NamespaceId,
@@ -61,7 +61,7 @@ impl EventualApplier<'_> {
         had: &VersionVector,
         brought: &VersionVector,
     ) -> Result<(), StorageError> {
-        // What was set aside comes by the region's log.
+        // Quarantined writes arrive through the Raft log.
         for row in rows.iter().filter(|row| !row.set_aside) {
             let Some((loser, victor)) = conflicts::loser(row).zip(conflicts::victor(row)) else {
                 continue;
@@ -69,7 +69,8 @@ impl EventualApplier<'_> {
             if conflicts::is_within(row, had) || !conflicts::is_within(row, brought) {
                 continue;
             }
-            // The donor takes it off its list when it hears of what stands here ([`EventualApplier::supersede`]).
+            // The source removes this conflict when it receives the record stored here
+            // ([`EventualApplier::supersede`]).
             let standing = self.record(&GlobalKey::new(namespace, &row.key))?;
             if let Some(standing) = standing.as_ref().and_then(conflicts::dot)
                 && !brought.has(standing)
@@ -83,8 +84,8 @@ impl EventualApplier<'_> {
         Ok(())
     }
 
-    /// Whether the writer of `stored`, a record or conflict that is here, had seen `other`. `None`: its
-    /// entry is no longer in the log.
+    /// Whether the writer of `stored`, a local record or conflict, had seen `other`. `None` if its entry is no longer
+    /// in the log.
     pub(super) fn stored_saw(
         &self,
         namespace: NamespaceId,
@@ -110,7 +111,7 @@ impl EventualApplier<'_> {
         Ok(seen.map(|seen| seen.has(other)))
     }
 
-    /// What the writer of a write had seen; `None`: its entry is not in the log, or not any more.
+    /// The vector that a write's writer had seen. `None` if its entry is not in the log.
     pub(super) fn seen_by(
         &self,
         namespace: NamespaceId,
@@ -131,15 +132,17 @@ impl EventualApplier<'_> {
         Ok(Some(vector(&entry.seen).unwrap_or_default()))
     }
 
-    /// Whether the log goes back no further than behind this write: there is nothing to look up.
+    /// Whether this write's entry has been truncated from the log.
     pub(super) fn is_truncated(&self, namespace: NamespaceId, write: Dot) -> bool {
         let state = self.states.get(&namespace);
         state.is_some_and(|state| state.truncated.has(write))
     }
 
-    /// Takes those writes out of the conflict log that `incoming` overwrote in sequence: its writer had
-    /// seen them, and not yet what they lost to. Where it replaces what it had seen, or finds nothing, nothing is to
-    /// be taken out: what the others lost to is that, or was overwritten by it.
+    /// Removes the conflicts whose loser `incoming` causally overwrote: its writer had seen the loser but not the
+    /// winner.
+    ///
+    /// The call is unnecessary if `incoming` replaces a record that it had seen, or none. Every listed winner is then
+    /// that record, or was overwritten by it.
     pub(super) fn supersede(
         &mut self,
         namespace: NamespaceId,
@@ -159,7 +162,7 @@ impl EventualApplier<'_> {
                     && incoming.origin_sequence > dot.sequence)
         };
         let rows = self.conflicts.of_key(self.view, self.region, namespace, key)?;
-        // An earlier build had writes here, too, that were set aside.
+        // Earlier builds also stored quarantined writes here.
         for row in rows.into_iter().filter(|row| !row.set_aside) {
             let (Some(loser), Some(victor)) = (conflicts::loser(&row), conflicts::victor(&row))
             else {
@@ -186,16 +189,16 @@ impl EventualApplier<'_> {
         self.list(namespace, conflicts::row(key, loser, winner, reason))
     }
 
-    /// Puts a write that lost into the conflict log, unless it was restored or overwritten in sequence.
+    /// Adds a losing write to the conflict log, unless it was restored or causally overwritten.
     fn list(&mut self, namespace: NamespaceId, row: ConflictRow) -> Result<(), StorageError> {
         let (place, id) =
             ((layout::beside(self.region), namespace), conflicts::restore_id(Timestamp(row.stamp)));
         if self.ids.knows(self.view, &self.fresh_ids, place, id.as_bytes())? {
-            // It was restored where it was known first.
+            // The write was already restored on the replica that found the conflict first.
             return Ok(());
         }
         let there = self.conflicts.of_key(self.view, self.region, namespace, &row.key)?;
-        // A write in the log already may have overwritten this one in sequence.
+        // A listed write may have causally overwritten this one.
         if let Some(dot) = conflicts::loser(&row) {
             for later in there.iter().filter(|later| later.stamp > row.stamp) {
                 if let Some(later) = conflicts::loser(later)
@@ -206,7 +209,7 @@ impl EventualApplier<'_> {
             }
         }
         self.add_conflict(namespace, row.clone())?;
-        // The oldest go, this one too: so all replicas keep the same.
+        // Evict the oldest, even if that is the new row, so that all replicas keep the same ones.
         let mut rows: Vec<ConflictRow> = there.into_iter().filter(|row| !row.set_aside).collect();
         rows.push(row);
         rows.sort_by_key(|row| row.stamp);
