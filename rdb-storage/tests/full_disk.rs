@@ -20,13 +20,13 @@ use std::{
 
 use rdb_storage::{Engine, Family, RocksEngine, RocksOptions, StorageError, View, WriteBatch};
 
-/// Where the inner run finds its small file system.
+/// The environment variable that passes the mount point to the child process.
 const DISK: &str = "FLAREDB_TEST_SMALL_DISK";
 
-/// RocksDB looks for room every five seconds.
+/// RocksDB checks for free space every five seconds.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Runs `test` on a file system of `size_mib`: calls this test again, by its `name`.
+/// Runs `test` on a file system of `size_mib`, by re-executing the test called `name`.
 fn on_a_small_disk(name: &str, size_mib: u32, test: fn(&Path)) {
     if let Some(disk) = std::env::var_os(DISK) {
         return test(Path::new(&disk));
@@ -64,7 +64,7 @@ fn on_a_small_disk(name: &str, size_mib: u32, test: fn(&Path)) {
     assert!(inner.success(), "on the small disk: {inner}");
 }
 
-/// A file that takes room, to be given back.
+/// A file that occupies disk space until it is released.
 struct Ballast(PathBuf);
 
 impl Ballast {
@@ -75,7 +75,7 @@ impl Ballast {
         Self(path)
     }
 
-    /// All that is left.
+    /// Occupies all remaining space.
     fn take_all(path: PathBuf) -> Self {
         let mut file = File::create(&path).expect("there is room for a name");
         for size in [1 << 20, 4096] {
@@ -96,7 +96,7 @@ impl Ballast {
     }
 }
 
-/// Writes `number` to two families at once. What is written does not compress.
+/// Writes an incompressible value under `number` to two families in one batch.
 fn put(engine: &RocksEngine, number: u32, bytes: usize) -> Result<(), StorageError> {
     let mut batch = WriteBatch::new();
     let mut state = u64::from(number) + 1;
@@ -115,7 +115,7 @@ fn put(engine: &RocksEngine, number: u32, bytes: usize) -> Result<(), StorageErr
     engine.write(&batch)
 }
 
-/// Which of the numbers below `end` are there, in both families alike.
+/// The stored numbers below `end`. Asserts that both families agree.
 fn present(engine: &RocksEngine, end: u32) -> Vec<u32> {
     (0..end)
         .filter(|number| {
@@ -151,10 +151,10 @@ fn copy(from: &Path, to: &Path) {
 fn a_full_disk_refuses_writes_and_recovers() {
     on_a_small_disk("a_full_disk_refuses_writes_and_recovers", 256, |disk| {
         let path = disk.join("db");
-        // RocksDB itself meets the end of the disk.
+        // Disable the free space check, so that RocksDB itself hits the full disk.
         let options = RocksOptions { spare_disk_bytes: 0, ..RocksOptions::default() };
         let engine = RocksEngine::open(&path, options).expect("a new one");
-        // Something else takes nearly all of the room, to be given back later.
+        // Fill nearly all of the disk, to be freed later.
         let free = engine.stats().free_disk_bytes.expect("it is known");
         assert!(free > 200 << 20, "the disk is too small for this test");
         let ballast = Ballast::take(disk.join("ballast"), free - (14 << 20));
@@ -179,7 +179,7 @@ fn a_full_disk_refuses_writes_and_recovers() {
         assert_eq!(present(&engine, end), accepted, "while full");
 
         ballast.give_back_all();
-        // RocksDB wants as much room as it may have to flush.
+        // RocksDB resumes once there is enough space for a flush.
         let freed = Instant::now();
         while let Err(error) = put(&engine, end, 4096) {
             assert!(error.is_no_space(), "{error}");
@@ -196,15 +196,14 @@ fn a_full_disk_refuses_writes_and_recovers() {
     });
 }
 
-/// A store that stopped because its disk was full, and was started again with room: `rdb-chaos`
-/// found that it took its own log for damaged. RocksDB had tried to go on by itself, begun a new
-/// log, and noted in it a length of the one before that counts the record which did not fit; then
-/// the flush found no room either.
+/// Regression found by `rdb-chaos`: a store that stopped on a full disk reported its WAL as corrupt when restarted with
+/// free space. RocksDB's automatic recovery had started a new WAL file with a predecessor length that included the
+/// failed record. The flush that followed then ran out of space too.
 #[test]
 fn a_store_that_stopped_for_want_of_room_opens_again() {
     let name = "a_store_that_stopped_for_want_of_room_opens_again";
     on_a_small_disk(name, 64, |disk| {
-        // A family's buffer is half of this: RocksDB tries to go on once that much is free.
+        // A family's buffer is half of this. RocksDB tries to resume once that much is free.
         let options = RocksOptions {
             write_buffer_bytes: 8 << 20,
             spare_disk_bytes: 0,
@@ -217,7 +216,7 @@ fn a_store_that_stopped_for_want_of_room_opens_again() {
         let [first] = &logs(&path)[..] else {
             panic!("a new database has one log file");
         };
-        // Everything but what the log took in advance.
+        // Leave only the space that the WAL preallocated.
         let ballast = Ballast::take_all(disk.join("ballast"));
         let mut accepted = 1;
         let refused = loop {
@@ -230,7 +229,7 @@ fn a_store_that_stopped_for_want_of_room_opens_again() {
         assert!(refused.is_no_space(), "{refused}");
         let torn_bytes = fs::metadata(first).expect("it is in use").len();
 
-        // Enough to try, not enough to succeed: the new log takes it in advance.
+        // Enough for RocksDB to try resuming, but not to succeed: the new WAL file preallocates it.
         ballast.give_back((4 << 20) + (256 << 10));
         let began = Instant::now();
         while logs(&path).len() < 2 {
@@ -238,7 +237,7 @@ fn a_store_that_stopped_for_want_of_room_opens_again() {
             std::thread::sleep(Duration::from_millis(50));
         }
         let elsewhere = tempfile::tempdir().expect("a temporary directory");
-        // As a kill leaves it, and a power loss: nothing after the last sync is certain.
+        // The state after a kill or a power loss, in which nothing after the last sync is guaranteed.
         let killed = elsewhere.path().join("killed");
         copy(&path, &killed);
         drop(engine);
@@ -276,7 +275,7 @@ fn what_was_deleted_is_given_back_when_it_is_asked_for() {
         }
         engine.sync().expect("there is room");
         let before = free();
-        // Point by point, and in one range: as data goes, and a log. What is left is every tenth.
+        // Delete the data key by key, keeping every tenth, and the log with one range.
         let mut batch = WriteBatch::new();
         for number in (0..written).filter(|number| number % 10 > 0) {
             batch.delete(Family::Data, number.to_be_bytes());
@@ -300,8 +299,8 @@ fn what_was_deleted_is_given_back_when_it_is_asked_for() {
     });
 }
 
-/// At the end of the disk a new log file would be begun, for a flush or a full buffer: from that RocksDB does not
-/// go on by itself, so it is not let get there.
+/// A flush or a full memtable starts a new WAL file. RocksDB cannot recover from failing to create one, so the engine
+/// rejects such operations on a full disk.
 #[test]
 fn a_full_disk_is_left_at_once_whatever_was_tried_on_it() {
     let name = "a_full_disk_is_left_at_once_whatever_was_tried_on_it";

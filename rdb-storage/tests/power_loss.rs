@@ -32,8 +32,8 @@ fn options() -> RocksOptions {
     }
 }
 
-/// Writes numbers upwards for ever: each into two families, with a range of the log removed now
-/// and then. Prints each number once it is durable.
+/// Writes increasing numbers to two families forever, and periodically purges the log. Prints each synced number once
+/// it is durable.
 fn write_for_ever(path: &Path) {
     let engine = Arc::new(RocksEngine::open(path, options()).expect("it opens"));
     let mut number = next_number(&*engine);
@@ -64,7 +64,7 @@ fn write_for_ever(path: &Path) {
             }),
         );
         number += 1;
-        // Some thousand in flight at most.
+        // Limit the batches in flight to about a thousand.
         while committer.queued_bytes() > 1 << 20 {
             std::thread::yield_now();
         }
@@ -79,7 +79,7 @@ fn next_number(engine: &dyn View) -> u64 {
     })
 }
 
-/// The state is that after some number: no gap in the log, and the other family agrees.
+/// Checks that the state is a prefix of the writes: the log has no gap, and the other family agrees.
 fn check(path: &Path, durable: Option<u64>) -> u64 {
     let engine = RocksEngine::open(path, options()).expect("a killed process leaves no damage");
     let next = next_number(&engine);

@@ -9,10 +9,10 @@ use std::{path::PathBuf, process::Command, sync::mpsc, thread};
 
 use rdb_storage::{RocksEngine, RocksOptions, StorageError};
 
-/// Where the inner run keeps its databases.
+/// The environment variable that passes the database directory to the child process.
 const DIRECTORY: &str = "FLAREDB_TEST_PROCESS_EXIT";
 
-/// Without the handler about every second run is aborted.
+/// Without the handler, about every second run aborts.
 const RUNS: usize = 20;
 const THREADS: usize = 4;
 
@@ -33,8 +33,7 @@ fn a_process_ends_well_while_threads_open_and_close() {
     }
 }
 
-/// Returns, and so ends the process, while each of some threads opens and closes a database again and
-/// again.
+/// Returns, which exits the process, while several threads keep opening and closing databases.
 fn leave_threads_behind(directory: &std::path::Path) {
     let (began, begun) = mpsc::sync_channel(THREADS);
     for number in 0..THREADS {
@@ -44,7 +43,7 @@ fn leave_threads_behind(directory: &std::path::Path) {
             loop {
                 match RocksEngine::open(&path, RocksOptions::default()) {
                     Ok(engine) => drop(engine),
-                    // The process is ending.
+                    // The process is exiting.
                     Err(StorageError::Closed) => return,
                     Err(error) => panic!("{error}"),
                 }

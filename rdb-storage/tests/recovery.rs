@@ -38,21 +38,21 @@ fn write(engine: &RocksEngine, number: u32) {
     engine.write(&batch).expect("writing does not fail");
 }
 
-/// Of a family of ours: RocksDB counts what fails in any of them in its own.
+/// RocksDB counts a background error of any family in its default family.
 #[test]
 fn a_flush_that_fails_is_counted() {
     let directory = TempDir::new().expect("a temporary directory");
     let engine = open(directory.path()).expect("a new one");
     write(&engine, 1);
     assert_eq!(engine.stats().background_errors, 0);
-    // Where the sorted file would stand, whatever number it gets.
+    // Block every possible SST file name with a directory.
     for number in 0..200 {
         let taken = directory.path().join(format!("{number:06}.sst"));
         fs::create_dir_all(taken).expect("it can be made");
     }
     let failed = engine.flush_family(Family::Data);
     println!("{}", failed.expect_err("its name is taken"));
-    // Whoever waits for the flush may hear of it first.
+    // The flush may return before the error is counted.
     let began = Instant::now();
     while engine.stats().background_errors == 0 {
         assert!(began.elapsed() < Duration::from_secs(30), "none is counted");
@@ -60,7 +60,7 @@ fn a_flush_that_fails_is_counted() {
     }
 }
 
-/// The numbers that are there.
+/// The stored numbers.
 fn numbers(engine: &dyn View) -> Vec<u32> {
     engine
         .scan(Family::Data, &KeyRange::all(), false)
@@ -92,8 +92,8 @@ fn logs(path: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// The directory of a database that lost power with `RECORDS` synced records in its log: a copy
-/// taken while it was open, because closing it might tidy up.
+/// The directory of a database that lost power with `RECORDS` synced records in its log. It is copied while open,
+/// because closing might clean it up.
 struct Crashed {
     parent: TempDir,
     log: Vec<u8>,
@@ -119,7 +119,7 @@ impl Crashed {
         logs[0].clone()
     }
 
-    /// A fresh copy with this log.
+    /// Copies the database and replaces its log with `log`.
     fn with_log(&self, log: &[u8]) -> PathBuf {
         let image = self.parent.path().join("damaged");
         if image.exists() {
@@ -139,33 +139,32 @@ fn a_torn_tail_is_cut_and_only_the_torn_record_with_it() {
     let all: Vec<u32> = (0..RECORDS).collect();
     assert_eq!(numbers(&open(&image).expect("an unharmed log")), all);
 
-    // The last record is somewhat longer than its value; in each cut it alone is incomplete.
+    // The last record is slightly longer than its value, so each truncation affects only that record.
     for cut in [1, 2, 50, 255, 256] {
         let image = crashed.with_log(&crashed.log[..length - cut]);
         let engine = open(&image).unwrap_or_else(|error| panic!("cut by {cut}: {error}"));
         assert_eq!(numbers(&engine), all[..all.len() - 1], "cut by {cut}");
-        // It can be used and opened again.
+        // The database accepts writes and reopens.
         write(&engine, RECORDS - 1);
         engine.sync().expect("syncing does not fail");
         drop(engine);
         assert_eq!(numbers(&open(&image).expect("it was repaired")), all);
     }
-    // Space that was reserved but not reached.
+    // Preallocated space that was never written.
     let mut padded = crashed.log.clone();
     padded.resize(length + 100_000, 0);
     let image = crashed.with_log(&padded);
     assert_eq!(numbers(&open(&image).expect("zeros are no record")), all);
 }
 
-/// Every acknowledged record is there or the open is refused; that is what must hold whatever
-/// byte the disk has spoilt.
+/// Whichever byte is corrupt, either every acknowledged record survives or the open fails.
 #[test]
 fn a_flipped_byte_is_never_survived_with_a_loss() {
     let crashed = Crashed::new();
     let all: Vec<u32> = (0..RECORDS).collect();
     let (mut refused, mut unharmed) = (0, 0);
-    // Each byte of the first record's header and of the last record, and some in between: RocksDB
-    // trusts a header before it has checked it. Opening takes ten milliseconds, so not all.
+    // RocksDB trusts a header before verifying it, so test every byte of the first header and of the last record. Only
+    // sample the rest, because each open takes 10 ms.
     let length = crashed.log.len();
     let positions = (0..80).chain((80..length - 300).step_by(47)).chain(length - 300..length);
     for position in positions {
@@ -233,8 +232,8 @@ fn lost_files_are_noticed() {
     assert!(error.is_corruption(), "{error}");
 }
 
-/// A database whose log goes on in a second file with `more` records, and one that has lost the
-/// end of the first file.
+/// Returns a database whose log continues in a second file with `more` records, and a copy whose first file is
+/// truncated.
 fn whole_and_torn(parent: &Path, more: u32) -> [PathBuf; 2] {
     let path = parent.join("db");
     let engine = open(&path).expect("a new one");
@@ -244,7 +243,7 @@ fn whole_and_torn(parent: &Path, more: u32) -> [PathBuf; 2] {
     for number in 0..RECORDS {
         write(&engine, number);
     }
-    // The first log is still needed by the family of the records.
+    // The data family still needs the first log file.
     engine.flush_family(Family::RaftState).expect("flushing does not fail");
     for number in RECORDS..RECORDS + more {
         write(&engine, number);
@@ -325,8 +324,7 @@ fn a_gap_is_refused_if_synced_lengths_were_not_recorded() {
     assert_eq!(fs::read(&newest).unwrap(), before);
 }
 
-/// The old file loses a tail that was synced. What is in the new one must not be applied without
-/// it, or discarded.
+/// The old file loses a synced tail. The new file's records must be neither applied without it nor discarded.
 #[test]
 fn a_hole_between_two_log_files_is_noticed() {
     let parent = tempfile::tempdir().expect("a temporary directory");
@@ -337,8 +335,8 @@ fn a_hole_between_two_log_files_is_noticed() {
     assert!(error.is_corruption(), "{error}");
 }
 
-/// The new file says only how long the old one was. A wrong length is forgiven after a full disk
-/// (`full_disk.rs`), a lost record is not.
+/// The new file holds only the predecessor record. A wrong length is tolerated after a full disk (`full_disk.rs`), but
+/// a lost record is not.
 #[test]
 fn a_hole_before_a_log_file_without_records_is_noticed() {
     let parent = tempfile::tempdir().expect("a temporary directory");

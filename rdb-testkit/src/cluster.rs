@@ -31,7 +31,7 @@ pub const START: Duration = Duration::from_secs(30);
 pub struct Cluster {
     /// The stores, ordered by id.
     pub nodes: Vec<Node>,
-    /// How long the waiting methods wait.
+    /// The timeout of the methods that wait.
     pub timeout: Duration,
     dir: PathBuf,
     temporary: Option<TempDir>,

@@ -7,7 +7,7 @@ use rdb_storage::{Engine, Family, KeyRange, RocksEngine, RocksOptions, View, Wri
 use super::open;
 
 const LARGE: usize = 64 << 10;
-/// What a database without rows may occupy.
+/// The maximum size of a database without rows.
 const EMPTY_BYTES: u64 = 512 << 10;
 
 /// Bytes that do not compress.
@@ -105,7 +105,7 @@ fn rows_that_a_snapshot_held_are_freed_after_it() {
     let snapshot = engine.snapshot();
     delete(&engine, Family::Data, 0..64);
     assert!(maintain(&engine) > 64 * LARGE as u64);
-    // RocksDB compacts again if anything was written since. In a store, the applied index was.
+    // RocksDB compacts again only if something was written since. In a store, that is the applied index.
     put(&engine, Family::Region, 0..1, 8);
     drop(snapshot);
     let freed = (0..3_000).any(|_| {

@@ -115,7 +115,7 @@ async fn after_a_miss_the_engine_names_what_to_load() {
 fn readers_see_each_batch_whole_and_in_order_while_rows_are_evicted() {
     const KEYS: u32 = 64;
     let directory = tempfile::tempdir().unwrap();
-    // It holds about half of the rows.
+    // The cache holds about half of the rows.
     let options = RocksOptions { record_cache_bytes: 5000, ..RocksOptions::default() };
     let engine = RocksEngine::open(directory.path(), options).unwrap();
     let write = |round: u32| put(&engine, Family::Data, (0..KEYS).map(key), &key(round));
