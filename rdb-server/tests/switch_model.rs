@@ -63,13 +63,13 @@ use std::fmt::Debug;
 use std::hash::Hash;
 use std::time::Instant;
 
-/// A moment that can be told.
+/// A model state that can be printed in a trace.
 trait ModelState: Clone + Debug + PartialEq + Hash + Send + Sync + 'static {
-    /// For whoever reads how it came to this.
+    /// A one-line summary for counterexample traces.
     fn in_a_line(&self) -> String;
 }
 
-/// Tries everything. Every promise holds everywhere, and whatever has to happen somewhere does.
+/// Explores all states. Asserts that every safety property holds and every reachability property is reached.
 fn holds<M>(model: M)
 where
     M: Model + Send + Sync + 'static,
@@ -95,7 +95,7 @@ where
     }
 }
 
-/// Without one rule a promise breaks.
+/// Asserts that a safety property is violated with `rule` disabled.
 fn caught<M>(rule: Rule, model: M)
 where
     M: Model + Send + Sync + 'static,
@@ -107,7 +107,8 @@ where
     let broken = found.filter_map(|(name, path)| {
         let property = checker.model().property(name);
         let mut told: Vec<_> = path.into_vec();
-        // The checker looks at a block of moments before it stops, and tells of the last that it found.
+        // The checker finishes a block of states before it stops, and reports the last violation. Truncate the path at
+        // the first.
         let breaks = |(moment, _): &(M::State, _)| !(property.condition)(checker.model(), moment);
         told.truncate(told.iter().position(breaks)? + 1);
         (property.expectation == Expectation::Always).then_some((name, told))
@@ -118,7 +119,7 @@ where
     println!("{rule:?}: {} steps until \"{name}\" breaks\n{}", told.len() - 1, story(told));
 }
 
-/// What happened, and where it left the replicas.
+/// Formats a trace of actions and the states between them.
 fn story<A: Debug>(path: Vec<(impl ModelState, Option<A>)>) -> String {
     let mut told = String::new();
     for (moment, action) in path {

@@ -14,14 +14,14 @@ use tonic_types::StatusExt;
 
 pub(crate) use rdb_testkit::cluster::timed;
 
-/// For calls that are expected to be answered: far beyond what a busy machine needs.
+/// The timeout for calls that should succeed. It is far more than a busy machine needs.
 pub(crate) const PATIENT: Duration = Duration::from_secs(20);
 
-/// A refusal, taken apart.
+/// A decoded gRPC error.
 #[derive(Clone, Debug)]
 pub(crate) struct Refusal {
     pub(crate) code: Code,
-    /// Empty: there was no ErrorInfo.
+    /// Empty if the status had no `ErrorInfo`.
     pub(crate) reason: String,
     pub(crate) domain: String,
     pub(crate) message: String,
@@ -45,12 +45,12 @@ impl Refusal {
         }
     }
 
-    /// A metadata value; empty: none.
+    /// A metadata value, or empty if absent.
     pub(crate) fn meta(&self, key: &str) -> &str {
         self.metadata.get(key).map_or("", String::as_str)
     }
 
-    /// Whether it is this row of the table of errors.
+    /// Asserts the error's code and reason.
     #[track_caller]
     pub(crate) fn is(&self, code: Code, reason: &str) -> &Refusal {
         assert_eq!(
@@ -75,7 +75,7 @@ impl Refusal {
     }
 }
 
-/// The refusal of a call that must be refused.
+/// Asserts that a call failed, and returns its error.
 #[track_caller]
 pub(crate) fn refused<T: std::fmt::Debug>(answer: Result<T, Status>) -> Refusal {
     match answer {
@@ -88,7 +88,8 @@ pub(crate) async fn channel(addr: SocketAddr) -> Channel {
     Endpoint::from_shared(format!("http://{addr}")).unwrap().connect_lazy()
 }
 
-/// One store's `Kv`, asked plainly. Deletes and compare-and-swaps without an id get a fresh one. Names of keys and values are text in most tests.
+/// A `Kv` client for one store, without retries. Deletes and compare-and-swaps without a request id get a new one. Keys
+/// and values are text, as in most tests.
 #[derive(Clone)]
 pub(crate) struct Plain {
     pub(crate) kv: KvClient<Channel>,
@@ -97,7 +98,7 @@ pub(crate) struct Plain {
 }
 
 impl Plain {
-    /// On a store of a cluster, by position.
+    /// Connects to a cluster's store by index.
     pub(crate) async fn on(cluster: &Cluster, store: usize) -> Plain {
         Plain::at(cluster.addr(store)).await
     }
@@ -114,7 +115,7 @@ impl Plain {
         Plain { timeout, ..self.clone() }
     }
 
-    /// Under a fresh request id, so that an election in between costs time and no test.
+    /// Sends a new request id, so that an election only delays the write and does not fail the test.
     pub(crate) async fn put(&self, key: &str, value: &str) -> Result<kv::PutResponse, Status> {
         let request = kv::PutRequest {
             key: key.to_owned().into(),
@@ -125,7 +126,7 @@ impl Plain {
         self.put_as(request).await
     }
 
-    /// With everything but the namespace given.
+    /// Sends `request` in this client's namespace.
     pub(crate) async fn put_as(&self, request: kv::PutRequest) -> Result<kv::PutResponse, Status> {
         let request = kv::PutRequest { namespace: self.namespace.clone(), ..request };
         Ok(self.kv.clone().put(timed(request, self.timeout)).await?.into_inner())
@@ -163,7 +164,7 @@ impl Plain {
         Ok(self.kv.clone().compare_and_swap(timed(request, self.timeout)).await?.into_inner())
     }
 
-    /// Linearizable, the default of a strong namespace.
+    /// Reads with the default consistency, which is linearizable in a strong namespace.
     pub(crate) async fn get(&self, key: &str) -> Result<kv::GetResponse, Status> {
         self.get_as(key, kv::ReadOptions::default()).await
     }
@@ -219,7 +220,7 @@ impl Plain {
     }
 }
 
-/// The given id, or one that nobody used before.
+/// The given id, or a new unique one if it is empty.
 fn id_or_fresh(given: &str) -> Bytes {
     match given {
         "" => Bytes::copy_from_slice(uuid::Uuid::now_v7().as_bytes()),
@@ -227,17 +228,17 @@ fn id_or_fresh(given: &str) -> Bytes {
     }
 }
 
-/// Reads of this store's copy.
+/// Options for a stale read from the local replica.
 pub(crate) fn stale() -> kv::ReadOptions {
     kv::ReadOptions { consistency: Consistency::Stale as i32, ..Default::default() }
 }
 
-/// Reads that are linearizable or refused.
+/// Options for a read that must be linearizable.
 pub(crate) fn linearizable() -> kv::ReadOptions {
     kv::ReadOptions { consistency: Consistency::Linearizable as i32, ..Default::default() }
 }
 
-/// The value of an answer as text; `None`: there was nothing.
+/// The response's value as text, or `None` if the key was not found.
 pub(crate) fn text(answer: &kv::GetResponse) -> Option<String> {
     answer.found.then(|| String::from_utf8_lossy(&answer.value).into_owned())
 }

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 pub(crate) use rdb_testkit::cluster::{DATA, META, START};
 
-/// For tests that assert that nobody is elected: a machine that is busy elsewhere may starve a store for
-/// longer than the default timeouts.
+/// For tests that assert that no election happens. A busy machine may starve a store for longer than the default
+/// timeouts.
 pub(crate) const SLOW_ELECTIONS: [&str; 4] =
     ["--election-min", "800ms", "--election-max", "1600ms"];
 
@@ -123,7 +123,7 @@ impl Cluster {
         self.mesh.as_ref().expect("started with start_meshed")
     }
 
-    /// Where clients dial, the given store first.
+    /// The client endpoints, starting with the given store.
     pub(crate) fn endpoints_from(&self, first: usize) -> Vec<String> {
         (0..self.len()).map(|turn| self.addr((first + turn) % self.len()).to_string()).collect()
     }
@@ -133,7 +133,7 @@ impl Cluster {
         Client::new(ClientOptions::new(self.endpoints_from(0))).unwrap()
     }
 
-    /// SIGSTOP: the process stands still, its connections stay open.
+    /// Sends SIGSTOP. The process freezes and its connections stay open.
     pub(crate) fn pause(&self, store: usize) {
         self.nodes[store].signal("STOP").unwrap();
     }
@@ -152,18 +152,18 @@ impl Cluster {
         (0..self.len()).find(|store| !stores.contains(store)).expect("a store is left")
     }
 
-    /// All that a store logged since its first start. One that runs writes its lines on a thread of its own, after what it did:
-    /// [`Self::says`] waits for them.
+    /// Everything that a store has logged since its first start. A running store logs asynchronously, so use
+    /// [`Self::says`] to wait for a line.
     pub(crate) fn log(&self, store: usize) -> String {
         self.nodes[store].log()
     }
 
-    /// Waits until a store has logged these words, and gives its log.
+    /// Waits until a store has logged `words`, and returns its log.
     pub(crate) async fn says(&self, store: usize, words: &str) -> String {
         self.says_after(store, 0, words).await
     }
 
-    /// As [`Self::says`], where the first `before` bytes of the log do not count.
+    /// Like [`Self::says`], but ignores the first `before` bytes of the log.
     pub(crate) async fn says_after(&self, store: usize, before: usize, words: &str) -> String {
         let what = format!("store {} logs {words:?}", store + 1);
         eventually(Duration::from_secs(30), &what, async || {

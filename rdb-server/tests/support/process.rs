@@ -13,17 +13,16 @@ pub(crate) fn server() -> &'static Path {
     Path::new(env!("CARGO_BIN_EXE_rdb-server"))
 }
 
-/// A process that ended by itself.
+/// The result of a process that exited by itself.
 #[derive(Clone, Debug)]
 pub(crate) struct Exit {
     pub(crate) status: ExitStatus,
-    /// What it wrote to its two outputs.
     pub(crate) stdout: String,
     pub(crate) stderr: String,
 }
 
 impl Exit {
-    /// Exit 1, with one clear line: the last one on stderr, returned.
+    /// Asserts exit code 1 without a panic, and returns the last line of stderr.
     #[track_caller]
     pub(crate) fn refused(&self) -> &str {
         assert_eq!(self.status.code(), Some(1), "{self:?}");
@@ -32,7 +31,7 @@ impl Exit {
     }
 }
 
-/// Runs the program with these arguments until it ends by itself.
+/// Runs the program with these arguments until it exits.
 pub(crate) async fn run_to_exit(args: &[String], limit: Duration) -> Exit {
     let mut process =
         clean(server()).args(args).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();

@@ -9,10 +9,10 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Where the inner run finds it.
+/// The environment variable that passes the mount point to the inner run.
 const DISK: &str = "FLAREDB_TEST_SMALL_DISK";
 
-/// Runs `test` on a file system of `size_mib`: calls this test again, by its `name`.
+/// Runs `test` on a file system of `size_mib`, by re-executing the test called `name`.
 pub(crate) fn on_a_small_disk<F: Future<Output = ()>>(
     name: &str,
     size_mib: u32,
@@ -59,11 +59,11 @@ pub(crate) fn on_a_small_disk<F: Future<Output = ()>>(
     assert!(inner.success(), "on the small disk: {inner}");
 }
 
-/// What another program left on the disk.
+/// A file that occupies disk space, as another program's would.
 pub(crate) struct Filler(PathBuf);
 
 impl Filler {
-    /// Takes so much.
+    /// Allocates `bytes`.
     pub(crate) fn take(disk: &Path, bytes: u64) -> Filler {
         let path = disk.join("filler");
         let file = File::create(&path).unwrap();
@@ -71,7 +71,7 @@ impl Filler {
         Filler(path)
     }
 
-    /// Takes all that is left, to the last byte.
+    /// Fills all remaining space.
     pub(crate) fn take_all(disk: &Path) -> Filler {
         let path = disk.join("filler");
         let mut file = File::create(&path).unwrap();
@@ -81,7 +81,7 @@ impl Filler {
         Filler(path)
     }
 
-    /// Is removed.
+    /// Removes the file.
     pub(crate) fn give_back(self) {
         fs::remove_file(self.0).unwrap();
     }

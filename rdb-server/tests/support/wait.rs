@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Asks until the answer is `Ok`; panics with `what` and the last reason once `limit` has passed.
+/// Polls `probe` until it returns `Ok`. Panics with `what` and the last error after `limit`.
 pub(crate) async fn eventually<T>(
     limit: Duration,
     what: &str,

@@ -33,7 +33,7 @@ use model::GcModel;
 use properties::Reach;
 use world::Budget;
 
-/// Nothing happens but what is named.
+/// An empty event budget.
 const NONE: Budget =
     Budget { puts: 0, deletions: 0, late: 0, crashes: 0, joins: 0, aborts: 0, turns: 0 };
 
@@ -51,14 +51,14 @@ fn caught(rule: Rule, mut model: GcModel) {
     super::caught(rule, model);
 }
 
-/// Two begin, and `new` joins. Its id decides who wins where two have seen the same, so it matters which.
+/// Two initial members, joined by `new`. Its id matters, because it breaks ties between concurrent writes.
 fn joined_by(new: u8, left: Budget) -> GcModel {
     let mut model = GcModel::new(Budget { joins: 1, ..left });
     model.founders = voters((0..3).filter(|who| *who != new));
     model
 }
 
-/// The epoch is another, the time the same.
+/// A seal is aborted: the epoch changes, but the eventual period continues.
 fn given_up(left: Budget) -> GcModel {
     let mut model = GcModel::new(Budget { aborts: 1, ..left });
     model.deleters = vec![0];
@@ -66,7 +66,7 @@ fn given_up(left: Budget) -> GcModel {
     model
 }
 
-/// The last store may be missing when a seal ends the time, and writes.
+/// The last store writes, and a seal may exclude it.
 fn left_out() -> GcModel {
     let mut model = GcModel::new(Budget { turns: 1, ..RACE });
     model.may_be_missing = Set::one(2);

@@ -13,7 +13,7 @@ use super::world::{Budget, store};
 use rdb_server::peer::desired_state::DesiredMode;
 use rdb_types::Mode;
 
-/// Two begin, and the third may join.
+/// Two initial members, and a third that may join.
 fn of_two(mut model: SwitchModel, votes: bool) -> SwitchModel {
     model.founders = voters([0, 1]);
     model.requests = vec![Request::Join { replica: 2, votes, replaces: None }];
@@ -84,7 +84,7 @@ fn a_store_that_takes_writes_before_it_is_named_is_caught() {
     caught(Rule::WritesAfterNamed, model);
 }
 
-/// An order to go on without the store that joins, should it not answer.
+/// The switch may exclude the joining store if it does not respond.
 #[test]
 fn a_new_store_that_may_be_missing() {
     let left = Budget { writes: 1, losses: 1, ..NONE };

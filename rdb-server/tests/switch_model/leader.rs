@@ -18,7 +18,7 @@ use rdb_server::peer::switch::{Effect, Facts, Held, SwitchMachine};
 use rdb_types::{Epoch, StoreId, Timestamp};
 
 impl World {
-    /// Has the drive do something, does what it wants, and has it look again.
+    /// Runs `what` on the switch machine, then executes effects and polls until there are none.
     pub fn drive(
         &mut self,
         model: &SwitchModel,
@@ -78,7 +78,7 @@ impl World {
         self.drive(model, |_, _| Vec::new());
     }
 
-    /// An answer reaches the leader that asked; `None`: it hears that there is none.
+    /// Delivers a reply to the leader that sent the call. `None` is a failed call.
     pub fn hear(&mut self, model: &SwitchModel, call: Call, said: Option<Reply>) {
         if self.leader != Some(call.leader) {
             return;
@@ -107,7 +107,7 @@ impl World {
         })
     }
 
-    /// Consensus agrees on a proposal. The leader applies it at once, the others when they do.
+    /// Commits a proposal. The leader applies it at once, and the others later.
     pub fn append(&mut self, model: &SwitchModel, proposal: Proposal) {
         let overtaken = self.log.append(proposal.entry, model.rules);
         if overtaken {
@@ -127,7 +127,7 @@ impl World {
             self.apply_all(model.rules, leader);
             let votes = self.log.last().members.voters.contains(&store(leader));
             if self.written(leader).stuck || !votes {
-                // It may not lead on.
+                // The replica may no longer lead.
                 self.depose();
                 return;
             }
@@ -142,7 +142,7 @@ impl World {
         }
     }
 
-    /// Nobody leads, and what the leader waited for may come all the same.
+    /// Removes the leader. Its pending proposals may still commit.
     pub fn depose(&mut self) {
         self.leader = None;
         self.driving = Driving::default();
@@ -152,7 +152,7 @@ impl World {
         }
     }
 
-    /// A replica is elected. It has all that was agreed on, and applies it before it drives anything.
+    /// Elects a replica. It has all committed entries, and applies them before it drives a switch.
     pub fn elect(&mut self, model: &SwitchModel, me: u8) {
         self.depose();
         self.apply_all(model.rules, me);
@@ -163,7 +163,7 @@ impl World {
         }
     }
 
-    /// The leader is told that a participant promised which did not, if that is what the others promised.
+    /// Gives the leader a forged promise from a participant, matching the leader's own data.
     pub fn forge(&mut self, model: &SwitchModel, call: Call) {
         let Some((fence, _)) = call.question.promise else {
             return;

@@ -14,14 +14,14 @@ use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
-/// What can be proposed.
+/// A log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Entry {
-    /// A step of a switch, encoded: so it can be hashed.
+    /// A switch step, encoded so that it can be hashed.
     Step(Arc<[u8]>),
     /// A strong write that a client made in this epoch.
     Put { epoch: u8 },
-    /// A change of the Raft group.
+    /// A Raft membership change.
     Member { replica: u8, role: Role },
     /// Stops a store's eventual writes. The fence may leave out the stores in `missing`.
     Retire { replica: u8, missing: Set },
@@ -45,17 +45,17 @@ impl Entry {
 pub struct Seen {
     pub strong: bool,
     pub epoch: u8,
-    /// The participants of a seal that is under way.
+    /// The participants of the seal in progress.
     pub sealing: Option<Set>,
     pub last_seal: u8,
-    /// What the last seal ended with.
+    /// The fence of the last seal.
     pub fence: Vector,
     /// The region's time.
     pub last_stamp: u8,
 }
 
 impl Seen {
-    /// Whether replicas take writes.
+    /// Whether replicas accept eventual writes.
     pub fn open(&self) -> bool {
         !self.strong && self.sealing.is_none()
     }
@@ -65,20 +65,20 @@ impl Seen {
 #[derive(Clone, Debug)]
 pub struct LogPosition {
     pub entry: Entry,
-    /// The step, if it counted, and what it changed.
+    /// The step and its effect, if it took effect.
     pub change: Option<(Change, SwitchStep)>,
     /// Whether this is a strong write that was applied.
     pub put: bool,
-    /// Who replicates the region from here on.
+    /// The region's members after this entry.
     pub members: Arc<Members>,
     /// The stores that are leaving or have left.
     pub retired: Set,
-    /// The namespace from here on.
+    /// The namespace's state after this entry.
     pub state: NamespaceState,
     pub seen: Seen,
 }
 
-/// The log. Equal logs are equal in their entries; all else follows from these.
+/// The log. Equality compares only the entries, from which everything else follows.
 #[derive(Clone, Debug)]
 pub struct Log {
     places: Arc<Vec<LogPosition>>,
@@ -119,7 +119,7 @@ impl Log {
         Log { places: Arc::new(vec![first]), hash: 0 }
     }
 
-    /// Index of the last entry; 0 is where all begin.
+    /// The index of the last entry. Index 0 is the initial state.
     pub fn end(&self) -> u8 {
         small(self.places.len()) - 1
     }
@@ -136,7 +136,7 @@ impl Log {
         self.places.iter().enumerate().map(|(i, p)| (small(i), p))
     }
 
-    /// Appends what consensus has agreed on. `true`: a step of an attempt that was overtaken has counted.
+    /// Appends a committed entry. Returns `true` if a step of a superseded attempt took effect.
     pub fn append(&mut self, entry: Entry, rules: Rules) -> bool {
         let before = self.last();
         let (mut members, mut retired) = (before.members.clone(), before.retired);
@@ -180,7 +180,7 @@ impl Log {
                 if let Some(Step::BeginSeal(begin)) = &step.step
                     && !rules.keep(Rule::QuorumTakesPart)
                 {
-                    // Whoever is left is a quorum of itself.
+                    // The remaining stores count as a quorum by themselves.
                     let missing = begin.accept_missing.iter();
                     for store in missing.filter_map(|id| StoreId::new(u64::from(*id))) {
                         counted.voters.remove(&store);
@@ -228,7 +228,7 @@ impl std::fmt::Display for LogPosition {
     }
 }
 
-/// Who has a part in a switch.
+/// The members that participate in a switch.
 pub fn taking_part(members: &Members, rules: Rules) -> Members {
     let mut members = members.clone();
     if !rules.keep(Rule::LearnersTakePart) {

@@ -18,48 +18,48 @@ use stateright::{Model, Property};
 pub enum Action {
     Put(u8),
     Delete(u8),
-    /// Entries of an origin's log go from one replica to another.
+    /// Replicates entries of an origin log from one replica to another.
     Pass {
         from: u8,
         to: u8,
         origin: u8,
     },
-    /// A replica hears what another holds. It may act upon that at any later time.
+    /// A replica receives another's report. It may act on it at any later time.
     Report {
         from: u8,
         to: u8,
     },
-    /// A replica drops its tombstone.
+    /// A replica garbage-collects its tombstone.
     Forget(u8),
-    /// A replica merges another one's data as it is now.
+    /// An anti-entropy sync: a replica merges another's current data.
     Copy {
         from: u8,
         to: u8,
     },
-    /// The network keeps a copy.
+    /// The network captures a replica's data for delayed delivery.
     Keep(u8),
-    /// It arrives, as the repair of a range or as a copy of the region.
+    /// Delayed data arrives, as a range repair or as a snapshot of the region.
     Arrive {
         late: usize,
         at: u8,
     },
-    /// What has arrived is merged, where that is not the same moment.
+    /// Merges data that has arrived, if arrival and merge are separate steps.
     Merge(u8),
-    /// A replica that waits takes a copy of the region.
+    /// A waiting replica installs a snapshot of the region.
     FreshCopy {
         from: u8,
         to: u8,
     },
     Apply(u8),
     Sync(u8),
-    /// A process dies, without what it did not sync, and comes back.
+    /// A process crashes, loses its unsynced state and restarts.
     Crash(u8),
-    /// The store that is left is named a member.
+    /// The remaining store is added as a member.
     Join,
-    /// A seal is begun, and given up.
+    /// A seal begins and is aborted.
     GiveUp,
-    /// The time ends with a seal, without a store perhaps, and another begins. Meanwhile these replicas
-    /// swept their tombstone away.
+    /// A seal ends the eventual period, excluding the stores in `without`, and a new period begins. The replicas in
+    /// `swept` drop their tombstone in between.
     Turn {
         without: Set,
         swept: Set,
@@ -70,15 +70,15 @@ pub enum Action {
 #[derive(Clone, Debug)]
 pub struct GcModel {
     pub rules: Rules,
-    /// Whom the region begins with.
+    /// The initial members.
     pub founders: Members,
-    /// A seal may go on without these.
+    /// The stores that a seal may exclude.
     pub may_be_missing: Set,
     pub left: Budget,
-    /// Clients delete at these replicas, and put at these.
+    /// The replicas at which clients delete. `writers` are those at which they put.
     pub deleters: Vec<u8>,
     pub writers: Vec<u8>,
-    /// What has to happen somewhere.
+    /// The conditions that must be reachable.
     pub reach: Vec<Reach>,
 }
 
@@ -95,7 +95,7 @@ impl GcModel {
         }
     }
 
-    /// What one replica does by itself.
+    /// The actions that involve only one replica.
     fn at_replica(&self, world: &World, me: u8, actions: &mut Vec<Action>) {
         let (node, mine, left) = (world.node(me), world.written(me), &world.left);
         let open = world.open(me);
@@ -132,7 +132,7 @@ impl GcModel {
                 actions.push(Action::Pass { from, to, origin });
             }
         }
-        // Of a deletion, or it says nothing about any.
+        // A report matters only if it covers a deletion.
         let tells = |vector: Vector| {
             let mut writes = world.writes.iter();
             writes.any(|write| write.deletion && write.within(vector))
@@ -194,7 +194,7 @@ impl Model for GcModel {
         let first = Write { time: 0, origin: LOG, sequence: 0, stamp: 0, deletion: false };
         let mut nodes = [Node::default(); REPLICAS as usize];
         for (me, node) in (0..REPLICAS).zip(&mut nodes) {
-            // All who go by the log begin with what it brought while it was strong.
+            // Replicas that start from the log hold the value written in the strong period.
             let founds = self.founders.all.contains(&store(me));
             node.written.blank = !founds && self.rules.keep(Rule::NewTakesCopy);
             if !node.written.blank {
@@ -240,10 +240,10 @@ impl Model for GcModel {
 }
 
 impl GcModel {
-    /// Takes out what makes no difference any more, so that worlds that go on alike are alike.
+    /// Clears state that no longer matters, so that equivalent states compare equal.
     fn tidy(&self, world: &mut World) {
         if world.left.crashes == 0 {
-            // What is synced later is only told later.
+            // With no crashes left, a delayed sync is equivalent to a delayed message.
             for node in &mut world.nodes {
                 node.durable = Replica { stuck: false, ..node.written };
             }
@@ -252,7 +252,7 @@ impl GcModel {
             let mine = *world.written(me);
             let (durable, epoch) = (world.node(me).durable.applied, world.epoch(&mine));
             let mut deletions = world.writes.iter().filter(|write| write.deletion);
-            // What it heard is for the tombstone: it goes with it.
+            // Reports matter only for collecting the tombstone, so drop them once it is gone.
             let over = world.left.deletions == 0
                 && mine.standing.is_none_or(|write| !write.deletion)
                 && deletions.all(|write| write.within(mine.vector));
@@ -350,8 +350,7 @@ impl GcModel {
         assert!(world.log.last().change.is_some(), "the step must take effect");
     }
 
-    /// How a seal comes about is the other world's to show: here all that take part hold the fence, and go on
-    /// together.
+    /// The switch model covers the seal protocol. Here all participants already hold the fence, and advance together.
     fn turn(&self, world: &mut World, without: Set, swept: Set) {
         world.left.turns -= 1;
         let missing = (0..REPLICAS).filter(|who| without.has(*who)).map(store);

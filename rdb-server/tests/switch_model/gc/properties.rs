@@ -6,7 +6,7 @@ use crate::ModelState;
 use crate::world::{REPLICAS, Vector, store};
 use stateright::Property;
 
-/// All of them.
+/// The safety properties.
 pub fn all() -> Vec<Property<GcModel>> {
     let always = Property::<GcModel>::always;
     vec![
@@ -39,11 +39,11 @@ pub fn all() -> Vec<Property<GcModel>> {
 pub enum Reach {
     /// Every replica has dropped a tombstone.
     Forgotten,
-    /// Somebody has, and another one still has the tombstone.
+    /// One replica has dropped the tombstone, and another still has it.
     ForgottenHere,
     /// The store that joins has written.
     NewOneWrites,
-    /// A store that a seal left out has its copy.
+    /// A store that a seal excluded has resynced.
     CameBack,
 }
 
@@ -81,7 +81,7 @@ impl Reach {
     }
 }
 
-/// Replicas that answer.
+/// The replicas that serve requests.
 fn serving(world: &World) -> impl Iterator<Item = &Replica> {
     let written = world.nodes.iter().map(|node| &node.written);
     written.filter(|written| !written.waits())
@@ -92,33 +92,33 @@ fn has_dropped(world: &World, mine: &Replica) -> bool {
     mine.standing.is_none() && mine.floor != Vector::default() && world.writes.iter().any(covers)
 }
 
-/// The fence that ended the time of a write, if a replica knows of one.
+/// The fence that ended a write's eventual period, if it is known at index `applied`.
 fn fence_of(world: &World, write: Write, applied: u8) -> Option<Vector> {
     let fences = &world.log.at(applied).state.fences;
     let fence = fences.iter().find(|fence| fence.epoch.0 > u64::from(write.time))?;
     Some(Vector::from_real(&fence.vector))
 }
 
-/// Whether a replica says that it has seen a write: by its vector; of a time that has ended the fence says it.
+/// Whether a replica claims to have seen a write: by its vector, or by the fence if the write's period has ended.
 fn has_seen(world: &World, mine: &Replica, write: Write) -> bool {
     write.within(fence_of(world, write, mine.applied).unwrap_or(mine.vector))
 }
 
-/// A replica shows the newest of all writes that it says it has seen: nothing that was deleted is back, and nothing is
-/// lost but to a newer one.
+/// Whether a replica shows the newest write that it claims to have seen. No deleted value reappears, and a write is
+/// lost only to a newer one.
 fn shows_newest(world: &World, mine: &Replica) -> bool {
     let seen = world.writes.iter();
     let seen = seen.filter(|write| has_seen(world, mine, **write));
     let newest = seen.max_by_key(|write| write.stamp);
     match newest {
         Some(write) if !write.deletion => mine.standing == Some(*write),
-        // An older tombstone shows as little.
+        // An older tombstone is equally invisible.
         Some(_) => mine.standing.is_none_or(|write| write.deletion),
         None => mine.standing.is_none(),
     }
 }
 
-/// It is on a disk, in a vector; or a seal left its store out, as it was allowed to.
+/// Whether a write is covered by some durable vector, or was excluded by a seal that was allowed to exclude its store.
 fn is_kept(model: &GcModel, world: &World, write: Write) -> bool {
     let end = world.log.end();
     if fence_of(world, write, end).is_some_and(|fence| !write.within(fence)) {

@@ -13,11 +13,11 @@ use rdb_types::{Dot, Epoch, VersionVector};
 use std::sync::LazyLock;
 use tokio::time::Instant;
 
-/// Time is not looked at here.
+/// A fixed instant. The model ignores time.
 static NOW: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 impl World {
-    /// What leaves a replica: what is synced.
+    /// The state that a replica sends to others, which is its synced state.
     pub fn leaves(&self, rules: Rules, me: u8) -> &Replica {
         match rules.keep(Rule::SyncBeforeSending) {
             true => &self.node(me).durable,
@@ -35,14 +35,14 @@ impl World {
         }
     }
 
-    /// Takes a write of a client: synced, then acknowledged.
+    /// Accepts a client write, and syncs it before acknowledging.
     pub fn write(&mut self, rules: Rules, me: u8, deletion: bool) {
         let mine = *self.written(me);
         let write = Write {
             time: self.time(&mine),
             origin: me,
             sequence: mine.vector.get(me).max(mine.given) + 1,
-            // The next beyond all that it knows of, and the writer.
+            // The next timestamp after all that it has seen, with the writer in the low bits.
             stamp: (mine.last_stamp / 4 + 1) * 4 + me,
             deletion,
         };
@@ -79,14 +79,14 @@ impl World {
         mine.vector.raise(origin, last);
     }
 
-    /// What a replica tells of itself; `None`: it is not eventual now.
+    /// A replica's report, or `None` if it is waiting or not eventual.
     pub fn report(&self, rules: Rules, me: u8) -> Option<Heard> {
         let mine = self.written(me);
         let seen = self.log.at(mine.applied).seen;
         if mine.waits() || seen.strong {
             return None;
         }
-        // Who looks at the index first may apply an entry, and more, before it looks at the vector.
+        // A replica that reads the index first may apply another entry before it reads the vector.
         let early = u8::from(!rules.keep(Rule::IndexAfterVector));
         Some(Heard {
             applied: mine.applied.saturating_sub(early),
@@ -95,10 +95,10 @@ impl World {
         })
     }
 
-    /// Up to where everything may be forgotten here.
+    /// The causally stable vector, up to which this replica may collect tombstones.
     fn settled(&self, rules: Rules, me: u8) -> Option<VersionVector> {
         let (node, mine) = (self.node(me), self.written(me));
-        // Who looks at the replicas first may apply the entry that names another before it looks at the index.
+        // A replica that reads the membership first may apply a new member's entry before it reads the index.
         let early = u8::from(!rules.keep(Rule::ReplicasOfIndex));
         let members = &self.log.at(mine.applied.saturating_sub(early)).members;
         let members = match rules.keep(Rule::LearnersReport) {
@@ -132,7 +132,7 @@ impl World {
         reports.settled(NAMESPACE, &own, u64::from(mine.applied), &others)
     }
 
-    /// Whether a tombstone stands here that is settled.
+    /// Whether the replica holds a causally stable tombstone.
     pub fn may_forget(&self, rules: Rules, me: u8) -> bool {
         let standing = self.written(me).standing;
         let Some(tombstone) = standing.filter(|write| write.deletion) else {
@@ -146,7 +146,7 @@ impl World {
         })
     }
 
-    /// Drops it.
+    /// Drops the tombstone and raises the GC watermark.
     pub fn forget(&mut self, rules: Rules, me: u8) {
         let settled = self.settled(rules, me).unwrap_or_default();
         let mine = &mut self.node_mut(me).written;
@@ -156,7 +156,7 @@ impl World {
         mine.floor = Vector::from_real(&real.floor);
     }
 
-    /// Whether a replica merges a copy: one that it asked for, or the repair of a range.
+    /// Whether a replica may merge the data of an anti-entropy sync or a range repair.
     pub fn may_merge(&self, rules: Rules, me: u8, copy: &Replica) -> bool {
         let mine = self.written(me);
         let may = || mine.real(me).may_merge(&copy.vector.to_real());
@@ -173,7 +173,7 @@ impl World {
         mine.vector.join(copy.vector);
     }
 
-    /// Whether a replica that waits may go on with this copy.
+    /// Whether a waiting replica may install this snapshot.
     pub fn may_take(&self, rules: Rules, me: u8, copy: &Replica) -> bool {
         let mine = self.written(me);
         let named = self.named(me, copy.applied) || !rules.keep(Rule::CopyAfterNamed);
@@ -181,7 +181,7 @@ impl World {
         mine.waits() && named && later && self.log.at(copy.applied).seen.open()
     }
 
-    /// It replaces all that is here.
+    /// Replaces the replica's state with a snapshot.
     pub fn take_copy(&mut self, rules: Rules, me: u8, copy: &Replica) {
         let mine = *self.written(me);
         let mut next = Replica {
@@ -202,7 +202,7 @@ impl World {
         self.sync(rules, me);
     }
 
-    /// Applies the next entry; a replica that a seal left out goes no further.
+    /// Applies the next entry. A replica that a seal excluded stops at the seal.
     pub fn apply(&mut self, me: u8) {
         let mine = *self.written(me);
         let before = self.log.at(mine.applied);
@@ -214,7 +214,7 @@ impl World {
                 next = Replica { stuck: true, ..mine };
             }
             Some((Change::Opened, _)) => {
-                // The origin of a store that has left leaves all vectors with this entry: so its id is free again.
+                // This entry removes a departed store's origin from all vectors, which frees its id.
                 let gone = (0..REPLICAS).filter(|who| !place.members.all.contains(&store(*who)));
                 let fence = gone.fold(place.seen.fence, Vector::without);
                 (next.vector, next.floor) = (fence, fence);
@@ -224,7 +224,7 @@ impl World {
         self.node_mut(me).written = next;
     }
 
-    /// Whether a seal could end this time now, without `missing`: all others hold the same, synced.
+    /// Whether a seal without `missing` could end the period now: all other members hold the same synced data.
     pub fn can_turn(&self, missing: Set) -> bool {
         let end = self.log.end();
         let members = &self.log.last().members;
@@ -246,7 +246,7 @@ impl World {
             })
     }
 
-    /// Whether two replicas hold parts of one eventual time, as the code that ships tells them apart.
+    /// Whether two replicas are in the same eventual period, according to production code.
     pub fn same_time(&self, one: &Replica, other: &Replica) -> bool {
         let state = |replica: &Replica| &self.log.at(replica.applied).state;
         switching::same_time(state(one), state(other))

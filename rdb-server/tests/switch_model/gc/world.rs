@@ -12,11 +12,11 @@ use rdb_types::{Record, Timestamp};
 /// An immutable write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Write {
-    /// In which eventual time it was acknowledged: the epoch of the seal before it.
+    /// The eventual period in which it was acknowledged, identified by the epoch of the preceding seal.
     pub time: u8,
     pub origin: u8,
     pub sequence: u8,
-    /// Larger than all that its writer had seen; unique, since it ends with the writer.
+    /// The timestamp. It exceeds all that the writer had seen, and is unique because it encodes the writer.
     pub stamp: u8,
     pub deletion: bool,
 }
@@ -39,20 +39,20 @@ impl Write {
 /// A replica's state, in memory or on disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Replica {
-    /// Up to where it has applied the log.
+    /// The applied log index.
     pub applied: u8,
     pub vector: Vector,
-    /// What has to be in whatever is merged.
+    /// The GC watermark, which any merged data must cover.
     pub floor: Vector,
-    /// The last number that it gave to a write of its own.
+    /// The last sequence number assigned to a local write.
     pub given: u8,
-    /// The largest stamp that it knows of.
+    /// The largest timestamp seen.
     pub last_stamp: u8,
-    /// What stands under the key, deletions included.
+    /// The key's current record, which may be a tombstone.
     pub standing: Option<Write>,
-    /// It joins, and waits for its first copy.
+    /// The replica is joining and waits for its first snapshot.
     pub blank: bool,
-    /// A seal went by without it: it waits for a fresh copy.
+    /// A seal excluded the replica, so it waits for a snapshot resync.
     pub stuck: bool,
 }
 
@@ -61,7 +61,7 @@ impl Replica {
         self.blank || self.stuck
     }
 
-    /// A write comes in: the newest stays, as the code that ships says.
+    /// Merges a write, with production code choosing the winner.
     pub fn merge(&mut self, write: Write) {
         let standing = self.standing.map(Write::record);
         if winner(standing.as_ref(), &write.record()) == Winner::Incoming {
@@ -70,7 +70,7 @@ impl Replica {
         self.last_stamp = self.last_stamp.max(write.stamp);
     }
 
-    /// As the server has it.
+    /// Converts to the server's representation.
     pub fn real(&self, me: u8) -> EventualState {
         EventualState {
             vector: self.vector.to_real(),
@@ -81,7 +81,7 @@ impl Replica {
         }
     }
 
-    /// Takes what the server would have.
+    /// Updates from the server's representation.
     pub fn set(&mut self, real: &EventualState) {
         let number = |number: u64| u8::try_from(number).unwrap();
         self.vector = Vector::from_real(&real.vector);
@@ -102,12 +102,12 @@ pub struct Heard {
 /// A store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Node {
-    /// What it works with.
+    /// The in-memory state.
     pub written: Replica,
-    /// What a crash leaves.
+    /// The state that survives a crash.
     pub durable: Replica,
     pub heard: [Option<Heard>; REPLICAS as usize],
-    /// A copy that has arrived and is not merged yet.
+    /// Sync data that has arrived and is not merged yet.
     pub arrived: Option<Replica>,
 }
 
@@ -116,13 +116,13 @@ pub struct Node {
 pub struct Budget {
     pub puts: u8,
     pub deletions: u8,
-    /// Copies that the network keeps.
+    /// Syncs that the network delays.
     pub late: u8,
     pub crashes: u8,
     pub joins: u8,
-    /// Seals that are begun and given up: the epoch is another, the time the same.
+    /// Aborted seals. The epoch changes, but the eventual period continues.
     pub aborts: u8,
-    /// Times that end with a seal, and the next ones begin. A store may be left out.
+    /// Seals that end an eventual period and start the next. A seal may exclude a store.
     pub turns: u8,
 }
 
@@ -130,10 +130,10 @@ pub struct Budget {
 #[derive(Clone, Debug, PartialEq, Hash)]
 pub struct World {
     pub log: Log,
-    /// All that was ever acknowledged, in order.
+    /// All acknowledged writes, in order.
     pub writes: Vec<Write>,
     pub nodes: [Node; REPLICAS as usize],
-    /// Copies that the network kept: they come when they come, to whom they may, and again.
+    /// Delayed syncs. They may arrive at any time, at any eligible replica, and more than once.
     pub late: Vec<Replica>,
     pub left: Budget,
 }
@@ -155,18 +155,18 @@ impl World {
         self.log.at(replica.applied).seen.epoch
     }
 
-    /// Of which eventual time it is.
+    /// The replica's eventual period.
     pub fn time(&self, replica: &Replica) -> u8 {
         self.log.at(replica.applied).seen.last_seal
     }
 
-    /// Whether a replica takes writes.
+    /// Whether a replica accepts writes.
     pub fn open(&self, me: u8) -> bool {
         let mine = self.written(me);
         !mine.waits() && self.named(me, mine.applied) && self.log.at(mine.applied).seen.open()
     }
 
-    /// Whether an entry up to this index names a replica.
+    /// Whether a replica is a member at this log index.
     pub fn named(&self, me: u8, index: u8) -> bool {
         self.log.at(index).members.all.contains(&store(me))
     }
