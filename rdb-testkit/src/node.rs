@@ -23,11 +23,11 @@ pub struct Node {
     data_dir: PathBuf,
     log: PathBuf,
     args: Vec<String>,
-    /// A command that becomes the program: `nsenter --net=...`.
+    /// A command that execs the program, such as `nsenter --net=...`.
     wrapper: Vec<String>,
     env: Vec<(String, String)>,
     process: Option<Child>,
-    /// How long the log was when the process was started last.
+    /// The length of the log at the latest launch.
     log_start: usize,
 }
 
@@ -221,18 +221,18 @@ impl Node {
         command
     }
 
-    /// kill -9, without waiting.
+    /// Sends SIGKILL without waiting.
     pub fn start_killing(&mut self) {
         if let Some(process) = &mut self.process {
-            // Fails only for a process that is gone.
+            // Fails only if the process has already exited.
             let _ = process.kill();
         }
     }
 
-    /// kill -9, and waits until the process is gone.
+    /// Sends SIGKILL and reaps the process.
     pub fn kill(&mut self) {
         if let Some(mut process) = self.process.take() {
-            // Both fail only for a process that is gone.
+            // Both fail only if the process has already exited.
             let _ = process.kill();
             let _ = process.wait();
         }

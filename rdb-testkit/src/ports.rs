@@ -8,11 +8,11 @@ use crate::Error;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::atomic::{AtomicU16, Ordering};
 
-/// Below the range of outgoing connections of any usual system (32768 on Linux).
+/// Below the ephemeral range of common systems, which starts at 32768 on Linux.
 const FIRST: u16 = 12_000;
 const LAST: u16 = 31_999;
 
-/// A port of 127.0.0.1 that is held until this is dropped.
+/// A port on 127.0.0.1 that stays reserved until this is dropped.
 #[derive(Debug)]
 pub struct Port {
     addr: SocketAddr,
@@ -26,7 +26,7 @@ impl Port {
         let count = u32::from(LAST - FIRST);
         for _ in 0..count {
             let turn = u32::from(TURN.fetch_add(1, Ordering::Relaxed));
-            // A test takes a dozen ports: processes with neighbouring ids do not meet.
+            // A test takes about a dozen ports, so this stride keeps processes with adjacent ids apart.
             let offset = (std::process::id().wrapping_mul(37).wrapping_add(turn)) % count;
             let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, FIRST + offset as u16));
             let Ok(held) = UdpSocket::bind(addr) else {

@@ -71,7 +71,7 @@ pub fn run_until_signal<T>(main: impl Future<Output = Result<T, Error>>) -> Resu
     result
 }
 
-/// VmRSS of a process; `None` where the system does not say.
+/// The `VmRSS` of a process, or `None` if the system does not report it.
 pub fn resident_bytes(pid: u32) -> Option<u64> {
     parse_resident(&fs::read_to_string(format!("/proc/{pid}/status")).ok()?)
 }

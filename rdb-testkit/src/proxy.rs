@@ -13,17 +13,17 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
-/// Bytes that are read at a time.
+/// The read buffer size.
 const CHUNK_BYTES: usize = 64 << 10;
-/// Chunks in flight in one direction; beyond them the sender waits.
+/// The maximum number of chunks in flight per direction. The sender blocks beyond it.
 const CHUNKS: usize = 64;
 
 /// The behaviour of a proxied link.
 #[derive(Clone)]
 pub struct Link {
-    /// How long each byte is in flight, in each direction: half of a round trip.
+    /// The one-way delay, which is half of a round trip.
     pub delay: Duration,
-    /// Whether it is blocked.
+    /// Whether the link is blocked.
     pub blocked: watch::Receiver<bool>,
 }
 
@@ -32,7 +32,7 @@ pub async fn serve(listener: TcpListener, target: SocketAddr, link: Link) {
     while let Ok((inbound, _)) = listener.accept().await {
         let link = link.clone();
         tokio::spawn(async move {
-            // An error is the end of the connection, as it would be without the proxy.
+            // An error just ends the connection, as it would without the proxy.
             let _ = forward(inbound, target, link).await;
         });
     }
@@ -49,7 +49,7 @@ async fn forward(inbound: TcpStream, target: SocketAddr, mut link: Link) -> std:
     Ok(())
 }
 
-/// One direction, up to its end.
+/// Relays one direction until EOF.
 async fn pump(from: OwnedReadHalf, mut to: OwnedWriteHalf, mut link: Link) {
     let (sender, mut arriving) = mpsc::channel(CHUNKS);
     let send = read(from, sender, link.delay);
@@ -61,12 +61,12 @@ async fn pump(from: OwnedReadHalf, mut to: OwnedWriteHalf, mut link: Link) {
                 break;
             }
         }
-        // The end of one side reaches the other only over a link that is open.
+        // A blocked link also holds back EOF.
         link.until_open().await;
-        // An error means that the other side is gone already.
+        // An error means that the other side has already closed.
         let _ = to.shutdown().await;
     };
-    // Reading ends before what was read has arrived.
+    // Keep delivering after the reader reaches EOF.
     tokio::pin!(arrive);
     tokio::select! {
         () = &mut arrive => {}
@@ -90,7 +90,7 @@ async fn read(mut from: OwnedReadHalf, to: mpsc::Sender<(Instant, Bytes)>, delay
 
 impl Link {
     async fn until_open(&mut self) {
-        // An error means that nobody can block it any more.
+        // An error means that the sender is gone, so the link cannot be blocked any more.
         let _ = self.blocked.wait_for(|blocked| !*blocked).await;
     }
 }
@@ -134,7 +134,7 @@ mod tests {
         assert!(silence.is_err(), "{silence:?}");
         blocked.send_replace(false);
         assert_eq!(stream.read_u8().await.unwrap(), b'x');
-        // What was in flight when one side ended arrives all the same.
+        // Data in flight still arrives after the sender shuts down.
         stream.write_all(b"end").await.unwrap();
         stream.shutdown().await.unwrap();
         let mut rest = Vec::new();

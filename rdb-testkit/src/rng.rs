@@ -9,11 +9,11 @@ pub struct Rng(u64);
 impl Rng {
     /// Creates a generator from a seed.
     pub fn new(seed: u64) -> Rng {
-        // splitmix: neighbouring seeds begin far from each other.
+        // Splitmix gives adjacent seeds unrelated states.
         let mut mixed = seed.wrapping_add(0x9E37_79B9_7F4A_7C15);
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
         mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        // A state of 0 would never leave it.
+        // Xorshift never leaves state 0.
         Rng((mixed ^ (mixed >> 31)) | 1)
     }
 
@@ -27,7 +27,7 @@ impl Rng {
 
     /// A number below `bound`, which is at least 1.
     pub fn below(&mut self, bound: u64) -> u64 {
-        // The upper half: the lower bits of xorshift are weak.
+        // Use the upper half, because the low bits of xorshift are weak.
         (self.draw() >> 32) % bound.max(1)
     }
 

@@ -106,21 +106,21 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::AtomicU64;
 
-    /// What a store of the test does wrong.
+    /// A bug planted in the test store.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     enum Defect {
         None,
-        /// Every tenth read is of what was there before the last write.
+        /// About every tenth read returns the previous value.
         StaleReads,
-        /// One key that was put once is not kept.
+        /// Drops one acknowledged unique key.
         LosesOne,
-        /// Says of one write that it was not applied, and applies it.
+        /// Applies one write but reports it as not applied.
         LiesOnce,
-        /// Holds what is no number.
+        /// Returns a value that is not a number.
         Corrupt,
     }
 
-    /// Version, value, and the value before it.
+    /// The version, value and previous value.
     type Held = (u64, Option<u64>, Option<u64>);
 
     /// A store in memory.
@@ -199,7 +199,7 @@ mod tests {
         }
     }
 
-    /// One thread: what the store does in one call nobody interrupts.
+    /// Runs and checks a workload. The runtime is single-threaded, so each store call is atomic.
     async fn checked(defect: Defect) -> Result<Vec<Call>, Error> {
         let store =
             Memory { keys: Arc::default(), turn: Arc::default(), puts: Arc::default(), defect };

@@ -94,7 +94,7 @@ async fn alternate(
     stop: CancellationToken,
 ) {
     let mut to = Mode::Strong;
-    // One that is begun is seen to its end: what follows finds the namespace in one mode.
+    // Stop only between switches, so that later checks find the namespace in a stable mode.
     while !stop.is_cancelled() {
         match switch(&client, &namespace, to).await {
             Ok(_) => {

@@ -15,13 +15,13 @@ const ACCOUNTS: u64 = 4;
 const OPENING: i64 = 1000;
 const ACCOUNT_PREFIX: &str = "bank/account/";
 
-/// What a teller knows.
+/// The state of one bank client.
 pub struct Teller {
     counter: String,
     rng: Rng,
     /// Transfers that were applied.
     pub acknowledged: i64,
-    /// Transfers that may have been.
+    /// Transfers with an unknown outcome.
     pub unknown: i64,
 }
 

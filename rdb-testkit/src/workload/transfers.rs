@@ -31,7 +31,7 @@ pub struct Transfers {
 }
 
 impl Transfers {
-    /// Starts tellers that each prefer another store.
+    /// Starts tellers that each prefer a different store.
     pub fn start(
         endpoints: &[String],
         namespace: &'static str,
