@@ -18,7 +18,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         use prost::Message;
         descriptors.encode_to_vec()
     })?;
-    // Values and keys stay slices of the message that brought them: no copy on the way through.
+    // With `Bytes`, keys and values are slices of the received message, so they are never copied.
     let generator = || tonic_prost_build::configure().bytes(".").btree_map(".");
     generator().compile_fds(descriptors.clone())?;
     give_txn_a_default(&out.join("flaredb.kv.v1.rs"))?;

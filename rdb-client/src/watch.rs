@@ -23,9 +23,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Streaming};
 
-/// A store says how far it is every 2 s at least. One that says nothing for this long is left.
+/// A store reports progress at least every 2 s. After this long without a message, the watch reconnects.
 const SILENCE: Duration = Duration::from_secs(10);
-/// The longest wait before a watch that was ended is taken up again, whatever the store asks for.
+/// The longest delay before an interrupted watch resumes, whatever delay the store requests.
 const LONGEST_WAIT: Duration = Duration::from_secs(1);
 
 impl Client {
@@ -70,7 +70,7 @@ struct Watch {
     timeout: Option<Duration>,
     cursor: Cursor,
     stream: Option<(Arc<Node>, Streaming<kv::WatchResponse>)>,
-    /// A store has served it.
+    /// Whether the watch has received a message.
     begun: bool,
     done: bool,
 }
@@ -120,12 +120,12 @@ impl Watch {
         Ok(first)
     }
 
-    /// Asks for what was not told yet, where somebody holds it.
+    /// Opens a stream at the cursor, on a store that still retains the changes.
     async fn begin(
         &self,
     ) -> Result<((Arc<Node>, Streaming<kv::WatchResponse>), kv::WatchResponse), ClientError> {
         let call = Call {
-            // Who watches waits anyway: a store that was there and restarts is no reason to end.
+            // An established watch waits for a restarting store instead of failing.
             until_deadline: self.begun,
             ..Call::read("watch", &self.cursor.namespace, self.timeout)
         };
@@ -146,7 +146,7 @@ impl Watch {
             })
             .await;
         begun.map_err(|error| match gone.into_inner().last {
-            // Nobody who could be asked holds it.
+            // No reachable store retains the changes.
             Some(gone) => error_of(gone, error.attempts),
             None => error,
         })
@@ -158,13 +158,13 @@ async fn begin_at(
     request: kv::WatchRequest,
     deadline: Instant,
 ) -> Result<((Arc<Node>, Streaming<kv::WatchResponse>), kv::WatchResponse), Failure> {
-    // The store is told no deadline: it would end the stream by it.
+    // No deadline is sent, because the store would end the stream at it.
     let mut stream = node
         .unary(deadline, async |channel| {
             KvClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES).watch(request).await
         })
         .await?;
-    // The first message comes at once, and belongs to the attempt.
+    // The first message arrives immediately, and is part of the attempt.
     let first = message(node, &mut stream, deadline).await?;
     Ok(((node.clone(), stream), first))
 }
@@ -182,7 +182,8 @@ async fn message(
     }
 }
 
-/// Whether a watch that ended like this is asked for again. What one store does not hold, another may.
+/// Whether the watch resumes after this failure. That includes `COMPACTED`, because another store may still have the
+/// changes.
 fn is_resumable(failure: &Failure) -> bool {
     failure.is_network()
         || matches!(failure.code, Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded)
@@ -211,8 +212,8 @@ struct Compacted {
 }
 
 impl Compacted {
-    /// The failure of an attempt, as the one to decide by: while others were not asked, that one store does not hold
-    /// it is not the end.
+    /// Records an attempt's failure, and returns the failure for the retry policy. `COMPACTED` is made retryable until
+    /// every store has returned it.
     fn heard(&mut self, address: &str, failure: Failure, alone: bool, others: usize) -> Failure {
         if failure.reason != Some(Reason::Compacted) {
             return failure;

@@ -44,7 +44,7 @@ async fn messages_are_bounded() {
     let messages = net.state().messages;
     assert!(messages >= 16, "{messages}");
 
-    // In bytes: 300 KiB each, 1 MiB a message.
+    // The byte limit: each operation is 300 KiB, and a message holds 1 MiB.
     let (net, client) = Net::with(&["a"], once());
     let value = vec![0_u8; 300 << 10];
     let calls = (0..9).map(|_| client.put("n", "k", value.clone(), PutOptions::default()));
@@ -64,7 +64,7 @@ async fn an_operation_too_large_for_a_message_travels_alone() {
     assert_eq!(batched, [false, true]);
 }
 
-/// Messages may grow beyond the 4 MiB that the scripted store reads, as tonic's servers do by default.
+/// Options that allow messages above the mock store's 4 MiB limit, which is tonic's default.
 fn beyond_the_limit() -> ClientOptions {
     ClientOptions { max_batch_bytes: 64 << 20, discover: false, ..ClientOptions::default() }
 }
@@ -81,7 +81,7 @@ async fn what_is_too_much_together_is_tried_alone_and_not_sent_together_again() 
     }
     let batched = || -> Vec<bool> { net.seen().iter().map(|seen| seen.batched).collect() };
     assert_eq!(batched(), [false, false]);
-    // The limit is known now.
+    // The client has now learned the limit.
     for answer in futures::future::join_all(both()).await {
         answer.unwrap();
     }
@@ -89,7 +89,7 @@ async fn what_is_too_much_together_is_tried_alone_and_not_sent_together_again() 
     assert_eq!(net.state().messages, 2, "one each");
     assert_eq!(net.state().dials.len(), 1);
 
-    // Without an id nobody may repeat it.
+    // A write without a request id cannot be retried.
     let (_net, client) = Net::with(&["a"], beyond_the_limit());
     let options = PutOptions { no_request_id: true, ..PutOptions::default() };
     let calls = [1, 2].map(|_| client.put("n", "k", vec![0_u8; 3 << 20], options.clone()));

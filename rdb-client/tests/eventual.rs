@@ -35,7 +35,7 @@ fn receipt(region_id: u64, parts: &[(u64, u64)]) -> Receipt {
     Receipt { mode: 2, epoch: 3, region_id, session: token(region_id, parts), ..Default::default() }
 }
 
-/// A client that knows from an answer of `a` that the namespace is eventual.
+/// Returns a client that has learned from store `a` that the namespace is eventual.
 async fn told() -> (Net, Client) {
     let (net, client) = Net::with(&["a", "b"], options());
     net.state().receipt = Some(receipt(2, &[(1, 1)]));
@@ -58,7 +58,7 @@ fn gets(net: &Net) -> Vec<GetRequest> {
     .collect()
 }
 
-/// The newest write wins, so a session says what its next one has to come after, at whichever store.
+/// Under last write wins, a session's write carries the version that it must exceed on any store.
 #[tokio::test(start_paused = true)]
 async fn a_session_says_with_its_writes_what_it_has_seen() {
     let (net, client) = told().await;
@@ -86,7 +86,7 @@ async fn a_write_that_may_have_been_taken_is_repeated_at_the_same_store_only() {
     let ids: Vec<Bytes> = net.seen()[1..].iter().map(|it| it.request_id()).collect();
     assert_eq!(ids[0], ids[1]);
 
-    // The store is gone before it answered: nobody else knows what it took.
+    // The store disconnects before it responds, and no other store knows whether it applied the write.
     net.script("a", [Act::Disconnect]);
     let began = Instant::now();
     let error = put(&client).await.unwrap_err();
@@ -96,7 +96,7 @@ async fn a_write_that_may_have_been_taken_is_repeated_at_the_same_store_only() {
     assert!(began.elapsed() < Duration::from_secs(5), "the deadline is not waited for");
     assert_eq!(net.asked(), ["a", "a", "a", "a"]);
 
-    // What comes later goes to the other one.
+    // Later writes go to the other store.
     put(&client).await.unwrap();
     assert_eq!(net.asked().last().unwrap(), "b");
 }
@@ -113,7 +113,7 @@ async fn what_was_certainly_not_taken_goes_to_the_next_store_at_once() {
         put(&client).await.unwrap();
         assert!(began.elapsed() < Duration::from_millis(5));
         assert_eq!(net.asked(), ["a", "a", "b"]);
-        // And stays there, where it was answered.
+        // The client stays with the store that responded.
         put(&client).await.unwrap();
         assert_eq!(net.asked().last().unwrap(), "b");
     }
@@ -135,11 +135,11 @@ async fn a_store_that_answers_nobody_is_left_at_once_by_all_but_its_writes() {
     assert_eq!(net.asked(), ["a", "a", "a", "b"]);
     put(&client).await.unwrap();
     assert_eq!(net.asked().last().unwrap(), "b");
-    // It may have taken that write: nobody else is asked for it.
+    // The hanging store may have applied the write, so it is not retried elsewhere.
     assert_eq!(write.await.unwrap().unwrap_err().outcome, Outcome::Unknown);
     assert_eq!(net.asked(), ["a", "a", "a", "b", "b"]);
 
-    // One that answers others is busy, not gone.
+    // A store that responds to other calls is busy, not down.
     let (net, client) = told().await;
     net.script("a", [Act::Hang]);
     let mut read = std::pin::pin!(get(&client));
@@ -150,7 +150,7 @@ async fn a_store_that_answers_nobody_is_left_at_once_by_all_but_its_writes() {
     assert!(net.asked().iter().all(|store| store == "a"));
 }
 
-/// Regression: half a second after each write that had hung until its deadline, the next one went to the same store.
+/// Regression: half a second after a write hung until its deadline, the next one went to the same store.
 #[tokio::test(start_paused = true)]
 async fn a_store_whose_writes_hang_is_left_for_long() {
     let (net, client) = told().await;
@@ -163,7 +163,7 @@ async fn a_store_whose_writes_hang_is_left_for_long() {
     }
 }
 
-/// Regression: what a session wrote at another store could lose to a deletion that it had read.
+/// Regression: a session's write at another store could lose to a deletion that the session had read.
 #[tokio::test(start_paused = true)]
 async fn a_session_writes_after_the_deletions_that_it_has_read() {
     let (net, client) = told().await;
@@ -195,7 +195,7 @@ async fn a_session_hands_back_all_that_its_answers_have_seen() {
     assert_eq!(tokens, [&Bytes::new(), &token(2, &[(1, 1)]), &all]);
     assert!(asked.iter().all(|read| read.seen_epoch == 3));
 
-    // A key of another region, which the session has written to before.
+    // The session writes to another region, then reads from the first one again.
     net.state().receipt = Some(receipt(9, &[(3, 3)]));
     put(&session).await.unwrap();
     net.state().receipt = Some(receipt(2, &[(2, 7)]));

@@ -14,7 +14,7 @@ use tonic::Code;
 
 const MS: Duration = Duration::from_millis(1);
 
-/// Waits are exactly the bound: 10 ms, 20 ms, 40 ms.
+/// Options without jitter, so that the delays are exactly 10 ms, 20 ms, 40 ms.
 fn exact() -> ClientOptions {
     let retry = RetryPolicy { jitter: false, ..RetryPolicy::default() };
     ClientOptions { retry, discover: false, ..ClientOptions::default() }
@@ -51,7 +51,7 @@ async fn every_attempt_carries_the_same_request_id_and_the_time_that_is_left() {
         net.script("a", [no_quorum(), unknown(), no_quorum()]);
         let began = Instant::now();
         assert_eq!(put(&client, PutOptions::default()).await.unwrap(), 1);
-        // What the store asked for (200, 20, 200 ms) is more than the back-off (10, 20, 40 ms).
+        // The store's requested delays (200, 20, 200 ms) exceed the backoff (10, 20, 40 ms).
         let waited = began.elapsed();
         assert!(waited >= 420 * MS && waited < 430 * MS, "{waited:?}");
         let seen = net.seen();
@@ -89,7 +89,7 @@ async fn a_write_without_an_id_is_repeated_only_while_nothing_can_have_been_appl
         assert_eq!(net.seen().len(), 2);
         assert!(net.seen().iter().all(|seen| seen.request_id().is_empty()));
 
-        // An id of no bytes is none, for a store too.
+        // A store also treats an empty id as no id.
         net.script("a", [unknown()]);
         let given = WriteOptions { no_request_id: true, ..WriteOptions::default() };
         assert_eq!(client.delete("n", "k", given).await.unwrap_err().outcome, Outcome::Unknown);
@@ -106,14 +106,14 @@ async fn the_callers_own_id_is_used() {
     assert!(net.seen().iter().all(|seen| &seen.request_id()[..] == b"order-4711"));
 }
 
-/// Regression: a repeat that found no quorum was told "not applied", though the call before it had been applied.
+/// Regression: a retry that found no quorum reported "not applied", although the earlier call had been applied.
 #[tokio::test(start_paused = true)]
 async fn what_refuses_a_repeat_says_nothing_of_the_call_before_it() {
     let invalid = || reject(Code::InvalidArgument, "INVALID_ARGUMENT", "not_applied", 0);
     let refusals = [
         (no_quorum(), false, Outcome::Unknown),
         (no_quorum(), true, Outcome::NotApplied),
-        // It was refused before, too.
+        // An invalid request was also rejected in the earlier call.
         (invalid(), false, Outcome::NotApplied),
     ];
     for (refusal, request_id_is_new, outcome) in refusals {
@@ -130,7 +130,7 @@ async fn what_refuses_a_repeat_says_nothing_of_the_call_before_it() {
     }
 }
 
-/// Regression: where the cluster's time was ahead, no write was taken until that time had come.
+/// Regression: if the cluster's clock was ahead, every write was rejected until the client's clock caught up.
 #[tokio::test(start_paused = true)]
 async fn a_new_id_that_a_cluster_takes_for_old_is_replaced() {
     let version = |id: &Bytes| id[6] >> 4;
@@ -141,10 +141,10 @@ async fn a_new_id_that_a_cluster_takes_for_old_is_replaced() {
         put(&client, PutOptions::default()).await.unwrap();
         put(&client, PutOptions::default()).await.unwrap();
         let ids: Vec<Bytes> = net.seen().iter().map(|seen| seen.request_id()).collect();
-        // The second write is not refused first.
+        // The second write uses an untimestamped id from the start.
         assert_eq!(ids.iter().map(version).collect::<Vec<_>>(), [7, 4, 4]);
 
-        // The caller's own says what it says.
+        // An id that the caller supplied is never replaced.
         net.script("a", [expired()]);
         let options = PutOptions { request_id: Some(ids[0].clone()), ..PutOptions::default() };
         let error = put(&client, options).await.unwrap_err();
@@ -180,7 +180,7 @@ async fn a_store_that_hangs_is_not_asked_by_the_next_caller() {
     put(&client, within(300 * MS)).await.unwrap_err();
     put(&client, within(300 * MS)).await.unwrap();
     assert_eq!(net.asked(), ["a", "b"]);
-    // One in a hurry says nothing about the store.
+    // A call with a short timeout does not count against the store.
     let (net, client) = Net::with(&["a", "b"], exact());
     net.script("a", [Act::Hang]);
     put(&client, within(20 * MS)).await.unwrap_err();
@@ -198,8 +198,8 @@ async fn the_last_refusal_is_told_rather_than_that_the_time_was_up() {
     assert_eq!((error.reason, error.outcome), (Some(Reason::NoQuorum), Outcome::NotApplied));
     assert!(error.attempts >= 3, "{}", error.attempts);
 
-    // Also where the time does run out in an attempt after it. What that one did is not known, so the
-    // refusal's own word of what became of the write is not repeated: there is one verdict.
+    // The same holds if a later attempt times out. Its outcome is unknown, so the error must not repeat the rejection's
+    // "not applied".
     net.script("a", []);
     let (net, client) = Net::with(&["a"], exact());
     net.script("a", [no_quorum(), Act::Hang]);
@@ -213,7 +213,7 @@ async fn the_last_refusal_is_told_rather_than_that_the_time_was_up() {
     assert!(text.contains("did not answer in time"), "{text}");
     assert!(text.contains("the write may have been applied"), "{text}");
     assert!(!text.contains("not applied"), "{text}");
-    // A single verdict the other way round, too.
+    // If no attempt was applied, the message says only that.
     net.script("a", vec![no_quorum(); 50]);
     let error = put(&client, within(500 * MS)).await.unwrap_err();
     let text = error.to_string();
@@ -231,7 +231,7 @@ async fn a_store_that_stands_still_costs_a_moment_where_there_are_others() {
         let waited = began.elapsed();
         assert!(waited <= 210 * MS, "{waited:?}");
 
-        // One that is only slow with its answer is not left for that.
+        // A store that is merely slow to respond causes no failover.
         let (net, client) = Net::with(&["a", "b"], options);
         net.script("a", [Act::Hang]);
         put(&client, within(3000 * MS)).await.unwrap_err();
@@ -293,7 +293,7 @@ async fn a_refused_connection_goes_on_to_the_next_endpoint_at_once() {
         net.start("c");
         let client = net.client(&["a", "b", "c"], options);
         let began = Instant::now();
-        // Also without an id: nothing was sent anywhere before.
+        // Even a write without an id fails over, because nothing was sent.
         put(&client, PutOptions { no_request_id: true, ..PutOptions::default() }).await.unwrap();
         assert!(began.elapsed() < 5 * MS, "{:?}", began.elapsed());
         assert_eq!(net.state().dials, ["a:1", "b:1", "c:1"]);
@@ -313,7 +313,7 @@ async fn an_endpoint_that_says_nothing_is_left_before_a_write_is_sent() {
     net.start("b");
     let client = net.client(&["a", "b"], exact());
     let began = Instant::now();
-    // All of them wait together, not one after the other.
+    // The calls wait concurrently, not one after another.
     let calls = (0..20).map(|_| put(&client, PutOptions::default()));
     for answer in futures::future::join_all(calls).await {
         answer.unwrap();
@@ -340,7 +340,7 @@ async fn with_no_endpoint_at_all() {
     assert_eq!((error.kind, error.outcome), (ErrorKind::Connect, Outcome::NotApplied));
     assert!(error.attempts > 4, "it kept trying: {}", error.attempts);
 
-    // One that comes up in time is found.
+    // A store that starts before the deadline is found.
     let waiting = tokio::spawn({
         let client = client.clone();
         async move { put(&client, within(5000 * MS)).await }
@@ -436,8 +436,8 @@ fn reject_with(reason: &'static str, metadata: &[(&'static str, &str)]) -> Act {
     Act::Reject(failure(Code::ResourceExhausted, reason, &metadata, 0))
 }
 
-/// Regression: a store that had reached a limit of its own, or whose disk was full, was asked again and again by whoever had
-/// not been answered before.
+/// Regression: a client without an earlier response kept retrying at a store that had reached its own limit or had a
+/// full disk.
 #[tokio::test(start_paused = true)]
 async fn what_one_store_alone_refuses_is_asked_of_another() {
     for refusal in [
@@ -475,7 +475,7 @@ async fn the_leader_is_learned_from_the_cluster() {
         ..Default::default()
     };
     let status = admin::ClusterStatusResponse {
-        // d is nowhere: it must not be preferred, nor asked.
+        // Store d does not exist, so it must be neither preferred nor used.
         stores: vec![store(1, "a", true), store(3, "c", true), store(4, "d", true)],
         regions: vec![raft::RegionDescriptor { id: 2, ..Default::default() }],
         namespaces: vec![raft::NamespaceRow { id: 1, name: "n".into(), ..Default::default() }],
@@ -503,7 +503,7 @@ async fn wrong_options_are_told_before_anything_is_sent() {
     assert!(net.state().dials.is_empty());
     assert!(Client::new(ClientOptions::new(Vec::<String>::new())).is_err());
     assert!(Client::new(ClientOptions::new(["localhost"])).is_err());
-    // An endless timeout is one, not an overflow.
+    // `Duration::MAX` as a timeout must not overflow.
     net.start("a");
     put(&client, within(Duration::MAX)).await.unwrap();
 }

@@ -36,7 +36,7 @@ fn all_at(net: &Net, stage: Stage) {
     }
 }
 
-/// Stores, and a client that has heard how the namespace is served.
+/// Returns stores at `stage`, and a client that has learned the namespace's mode.
 async fn told(stage: Stage) -> (Net, Client) {
     let (net, client) = Net::with(&STORES, options(None));
     all_at(&net, stage);
@@ -71,7 +71,7 @@ async fn callers_with_a_budget_do_not_notice_a_switch_there_and_back() {
     all_at(&net, STRONG);
     let callers: Vec<_> = (0..9)
         .map(|number| {
-            // Some stay at one store, as if it were the nearest.
+            // Some callers are pinned to one store, as if it were the nearest.
             let client = match number % 3 {
                 0 => client.clone(),
                 _ => client.on_endpoint(number % 3),
@@ -96,7 +96,7 @@ async fn callers_with_a_budget_do_not_notice_a_switch_there_and_back() {
             })
         })
         .collect();
-    // Each store hears of each step a little later than the one before it.
+    // Each store learns of each step slightly later than the previous store.
     for stage in [EVENTUAL, SEALING, STRONG_AGAIN] {
         sleep(Duration::from_millis(60)).await;
         for store in STORES {
@@ -111,7 +111,7 @@ async fn callers_with_a_budget_do_not_notice_a_switch_there_and_back() {
         let modes = caller.await.unwrap();
         assert_eq!(modes.len(), 2, "each was served in both");
     }
-    // One client: what one caller hears the others tell.
+    // The callers share a client, so all of them send an epoch that any of them has learned.
     let told: Vec<u64> = net.seen().iter().map(epochs_told).collect();
     assert!(told.is_sorted(), "{told:?}");
     assert_eq!(told.last(), Some(&STRONG_AGAIN.epoch));
@@ -123,13 +123,13 @@ async fn callers_with_a_budget_do_not_notice_a_switch_there_and_back() {
     assert!(times.values().all(|times| *times == 1), "{times:?}");
 }
 
-/// The store that answers `MODE_CHANGED` serves the new mode when it says so.
+/// A store that returns `MODE_CHANGED` is already serving the new mode.
 #[tokio::test(start_paused = true)]
 async fn from_strong_to_eventual_one_retry_is_enough() {
     let (net, client) = Net::with(&STORES, options(Some(2)));
     all_at(&net, STRONG);
     put(&client).await.unwrap();
-    // Refused by the log, under the epoch that the store had when it was asked.
+    // The log rejects the write, which was proposed under the store's previous epoch.
     net.script("a", [Act::Reject(EVENTUAL.error("MODE_CHANGED"))]);
     all_at(&net, EVENTUAL);
     put(&client).await.unwrap();
@@ -146,7 +146,7 @@ async fn an_unknown_write_of_an_eventual_time_goes_anywhere_once_the_namespace_i
         async move { put(&client).await }
     });
     sleep(Duration::from_millis(5)).await;
-    // The seal takes the write along, and everybody knows its id from then on. Another caller hears of it.
+    // The seal includes the write, so every store then knows its id. Another caller learns of the new mode.
     net.state().share_ids();
     all_at(&net, STRONG_AGAIN);
     let other = client.on_endpoint(1);
@@ -169,7 +169,7 @@ async fn an_unknown_write_of_an_eventual_time_stays_where_it_was_while_nobody_he
     is_done_once(&net);
 }
 
-/// The store took the write as an eventual one, though the client knew nothing of that yet.
+/// The store applied the write in eventual mode, before the client knew of the switch.
 #[tokio::test(start_paused = true)]
 async fn an_unknown_write_that_was_sent_as_strong_is_not_taken_anew_where_it_is_eventual_by_now() {
     for first in [Act::ApplyAndReportUnknown, Act::ApplyAndDisconnect] {
@@ -180,19 +180,19 @@ async fn an_unknown_write_that_was_sent_as_strong_is_not_taken_anew_where_it_is_
         is_done_once(&net);
         assert_eq!(net.state().applied.len(), 2, "the first one, and this");
         match first {
-            // The others refuse it; the store that took it knows its id.
+            // The other stores reject the retry. The store that applied the write knows its id.
             Act::ApplyAndReportUnknown => {
                 written.unwrap();
                 assert_eq!(net.asked(), ["a", "a", "b", "a"]);
             }
-            // That store is gone.
+            // The store that applied the write is down.
             _ => {
                 let error = written.unwrap_err();
                 assert_eq!(error.outcome, Outcome::Unknown, "{error}");
                 assert!(!error.is_repeatable(), "{error}");
             }
         }
-        // What comes later is written as ever.
+        // Later writes succeed as usual.
         put(&client).await.unwrap();
     }
 }
@@ -214,14 +214,15 @@ async fn a_region_that_is_behind_another_is_asked_with_its_own_epoch() {
     net.state().receipt =
         Some(Receipt { mode: Mode::Strong as i32, epoch: 9, region_id: 7, ..Default::default() });
     put(&client).await.unwrap();
-    // The next key lies in a region that the client has not heard of.
+    // The next key is in a region that the client does not know yet.
     all_at(&net, STRONG_AGAIN);
     put(&client).await.unwrap();
     let told: Vec<u64> = net.seen().iter().map(epochs_told).collect();
     assert_eq!(told, [0, 9, 4]);
 }
 
-/// Regression: a cluster that was put back from a copy of before a switch refused those who had seen it, for ever.
+/// Regression: a cluster restored from a copy taken before a switch permanently rejected clients that had seen the
+/// switch.
 #[tokio::test(start_paused = true)]
 async fn epochs_that_no_store_has_any_more_are_forgotten() {
     let (net, client) = told(STRONG_AGAIN).await;
@@ -248,7 +249,7 @@ async fn a_session_that_lost_writes_says_so_once_and_goes_on() {
     let late: VersionVector = [(StoreId::new(3).unwrap(), 7)].into_iter().collect();
     served(&token(1).with_writes(Epoch(0), &late));
     put(&session).await.unwrap();
-    // The namespace became strong without the store that had it.
+    // The namespace became strong without the store that had the write.
     let fresh = token(3).at_revision(5);
     let encoded = BASE64_STANDARD.encode(fresh.encode());
     let metadata = [("region", "2"), ("session", &encoded)];

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 /// A client of a database. Callers may share connections.
 pub trait Caller: Send + Sync + 'static {
-    /// Why a call failed.
+    /// The error of a failed call.
     type Error: Display + Send;
 
     /// Writes a key.
@@ -34,9 +34,9 @@ pub trait Caller: Send + Sync + 'static {
 /// A FlareDB namespace. Reads have the guarantee of its mode.
 #[derive(Clone)]
 pub struct Namespace {
-    /// The client of its cluster.
+    /// The client for the namespace's cluster.
     pub client: Client,
-    /// Its name.
+    /// The namespace's name.
     pub name: Arc<str>,
     /// Whether its mode is eventual.
     pub is_eventual: bool,

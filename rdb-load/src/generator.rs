@@ -39,12 +39,12 @@ struct Inserts {
     unacknowledged: BTreeSet<u64>,
 }
 
-/// What to measure.
+/// The parameters of a measurement.
 #[derive(Clone, Copy, Debug)]
 pub struct Load {
     /// The operations.
     pub workload: Workload,
-    /// How long new operations start.
+    /// The period during which new operations start.
     pub duration: Duration,
     /// Operations per second of an open loop, above 0. `None` runs a closed loop.
     pub rate: Option<f64>,

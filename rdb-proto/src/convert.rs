@@ -5,7 +5,7 @@
 use crate::{kv, raft};
 use rdb_types::{Mode, Policies, Skipped, StoreId, VersionVector};
 
-/// The mode of a wire number; `None` when it is unspecified or unknown.
+/// Decodes a mode. Returns `None` if it is unspecified or unknown.
 pub fn mode(wire: i32) -> Option<Mode> {
     match kv::Mode::try_from(wire) {
         Ok(kv::Mode::Strong) => Some(Mode::Strong),
@@ -14,7 +14,7 @@ pub fn mode(wire: i32) -> Option<Mode> {
     }
 }
 
-/// A mode's wire number.
+/// Encodes a mode.
 pub fn mode_to_wire(mode: Mode) -> i32 {
     match mode {
         Mode::Strong => kv::Mode::Strong as i32,
@@ -22,8 +22,8 @@ pub fn mode_to_wire(mode: Mode) -> i32 {
     }
 }
 
-/// Reads policies. An empty durability is the default; a negative number or an unknown durability is
-/// refused with the field's name.
+/// Decodes policies. An empty durability selects the default. A negative number or an unknown durability is an error
+/// that names the field.
 pub fn policies(wire: Option<&raft::Policies>) -> Result<Policies, (&'static str, String)> {
     let Some(wire) = wire else {
         return Ok(Policies::default());
@@ -67,7 +67,7 @@ pub fn merge_policies<'n>(
     Ok(old)
 }
 
-/// Policies as they go out.
+/// Encodes policies.
 pub fn policies_to_wire(policies: &Policies) -> raft::Policies {
     raft::Policies {
         durability: policies.durability.as_str().to_owned(),
@@ -77,12 +77,12 @@ pub fn policies_to_wire(policies: &Policies) -> raft::Policies {
     }
 }
 
-/// Reads a version vector; `None` when a part names no store.
+/// Decodes a version vector. Returns `None` if an origin is not a valid store id.
 pub fn vector(wire: &[raft::VectorPart]) -> Option<VersionVector> {
     wire.iter().map(|part| Some((StoreId::new(u64::from(part.origin))?, part.sequence))).collect()
 }
 
-/// A version vector as it goes out.
+/// Encodes a version vector.
 pub fn vector_to_wire(vector: &VersionVector) -> Vec<raft::VectorPart> {
     vector
         .iter()
@@ -90,7 +90,7 @@ pub fn vector_to_wire(vector: &VersionVector) -> Vec<raft::VectorPart> {
         .collect()
 }
 
-/// Reads which numbers were skipped; `None` where that makes no sense.
+/// Decodes ranges of skipped sequence numbers. Returns `None` if an origin or a range is invalid.
 pub fn skipped(wire: &[raft::Skipped]) -> Option<Skipped> {
     let mut skipped = Skipped::default();
     for piece in wire {
@@ -103,7 +103,7 @@ pub fn skipped(wire: &[raft::Skipped]) -> Option<Skipped> {
     Some(skipped)
 }
 
-/// Skipped numbers as they go out.
+/// Encodes ranges of skipped sequence numbers.
 pub fn skipped_to_wire(skipped: &Skipped) -> Vec<raft::Skipped> {
     skipped
         .iter()
@@ -111,7 +111,7 @@ pub fn skipped_to_wire(skipped: &Skipped) -> Vec<raft::Skipped> {
         .collect()
 }
 
-/// Everything that any of these replicas has, and what of it is no write.
+/// Joins the version vectors of these replicas, and their skipped sequence numbers, which are not writes.
 pub fn known<'r>(
     reports: impl IntoIterator<Item = &'r raft::NamespaceReport>,
 ) -> (VersionVector, Skipped) {
@@ -123,7 +123,7 @@ pub fn known<'r>(
     known
 }
 
-/// The name of a member's state, in JSON and for people.
+/// The name of a member's state in JSON and in text output.
 pub fn member_state_name(state: raft::MemberState) -> &'static str {
     match state {
         raft::MemberState::Up => "up",
