@@ -26,12 +26,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The namespace. Its id is the last of those that are declared.
+/// The namespace that switches modes. It has the highest id of the declared namespaces.
 pub const SWITCHED: &str = "switched";
-/// Keys that are in use at the same time, and for how long.
+/// The number of keys in use at a time, and how long each set stays in use.
 const KEYS: u64 = 6;
 const ERA_MS: u64 = 6_000;
-/// How long a client tries one write.
+/// Time limit for retrying one write.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The history of all clients of the switched namespace. Clones share state.
@@ -54,15 +54,15 @@ struct Shared {
     answers: answered_once::Answers,
     /// Whether a switch was ever allowed to leave a store out.
     left_out: bool,
-    /// Values that may have been written twice, by a write and its repeat: each time with a version of its own.
+    /// Values that a write and its repeat may both have written, each with its own version.
     rewritten: BTreeSet<u64>,
     listed: BTreeSet<(Bytes, Timestamp)>,
     next_value: u64,
 }
 
 impl Shared {
-    /// Leaves out what tells nothing of the values of a register: a swap is for a version, and where a value was written
-    /// twice it can lose to the very value that it was for.
+    /// Drops lost swaps that say nothing about a register's value. A swap compares versions, so if a value was written
+    /// twice, the swap can lose to the very value that it expected.
     fn forget_misled(&mut self) {
         let rewritten = &self.rewritten;
         self.calls.retain(|served| match served.call.op {
@@ -73,7 +73,7 @@ impl Shared {
         });
     }
 
-    /// A write is repeated that may have been set aside meanwhile: it may be done once more.
+    /// Records the repeat of a write that may have been quarantined, and so may be applied again.
     fn again(
         &mut self,
         (key, op): (&Bytes, Op),
@@ -93,17 +93,18 @@ impl Shared {
 }
 
 impl SwitchedLedger {
-    /// Nothing was seen yet.
+    /// Creates an empty history.
     pub fn new(findings: Findings, trace: Trace) -> SwitchedLedger {
         SwitchedLedger { findings, trace, shared: Arc::default() }
     }
 
-    /// A switch is asked for that may leave a store out: what only that holds may be set aside.
+    /// Records that a switch may leave a store out, so writes that only that store holds may be quarantined.
     pub fn may_leave_out(&self) {
         self.shared.lock().left_out = true;
     }
 
-    /// A store lists these writes as set aside, each with the epoch that it was accepted in. Answers how many are new.
+    /// Records the writes that a store lists as quarantined, each with the epoch in which it was accepted. Returns the
+    /// number of new ones.
     pub fn set_aside(&self, rows: Vec<(Bytes, Timestamp, u64)>) -> u64 {
         let mut shared = self.shared.lock();
         if !shared.left_out
@@ -121,8 +122,8 @@ impl SwitchedLedger {
                 continue;
             }
             new += 1;
-            // Where its log was shortened, a store lists what stood under a key in the end, and not what it had put that in
-            // the place of.
+            // If its log was truncated, a store lists only the last write of a key, and not the writes that it
+            // replaced.
             let acked = shared.acked.iter().filter(|of| {
                 of.key == key && of.epoch == epoch && of.stamp.store() == stamp.store()
             });
@@ -135,7 +136,7 @@ impl SwitchedLedger {
         new
     }
 
-    /// A write is quarantined, or only a removed store holds it.
+    /// Records that a write is quarantined, or that only a removed store holds it.
     pub fn left_out(&self, key: Bytes, stamp: Timestamp) {
         let (mut shared, at) = (self.shared.lock(), (SWITCHED, key));
         let verdict = crate::invariants::kept::may_be_left_out(&at, stamp, shared.left_out);
@@ -143,19 +144,19 @@ impl SwitchedLedger {
         shared.writes.left_out(&at, stamp);
     }
 
-    /// The clock of a store jumps or drifts.
+    /// Records that a store's clock jumped or drifted.
     pub fn clock_goes_wrong(&self) {
         self.shared.lock().writes.clock_goes_wrong();
     }
 
-    /// Judges with all that clients did.
+    /// Runs a check against the history of all clients.
     pub fn with<T>(&self, judge: impl FnOnce(&[Acked], &Writes, &[Served]) -> T) -> T {
         let mut shared = self.shared.lock();
         shared.forget_misled();
         judge(&shared.acked, &shared.writes, &shared.calls)
     }
 
-    /// What receipts said, each once.
+    /// Returns the distinct receipts.
     pub fn receipts(&self) -> Vec<Receipt> {
         let shared = self.shared.lock();
         let receipts = shared.receipts.iter();
@@ -167,13 +168,13 @@ impl SwitchedLedger {
             .collect()
     }
 
-    /// The regions and epochs in which something was served as strong.
+    /// Returns the regions and epochs in which a call was served as strong.
     pub fn strong_times(&self) -> BTreeSet<(RegionId, u64)> {
         let shared = self.shared.lock();
         shared.calls.iter().filter_map(|call| call.place).collect()
     }
 
-    /// Acknowledged writes: as strong, as eventual.
+    /// Counts the acknowledged writes: (strong, eventual).
     pub fn acknowledged(&self) -> (usize, usize) {
         let shared = self.shared.lock();
         let strong = shared.acked.iter().filter(|of| of.mode == Mode::Strong);
@@ -188,23 +189,23 @@ pub struct SwitchedClient {
     door: ClientNetwork,
     ledger: SwitchedLedger,
     chance: Xoshiro256PlusPlus,
-    /// What it believes of keys: version and value.
+    /// The last known version and value of each key.
     known: BTreeMap<Bytes, (u64, Option<u64>)>,
-    /// The highest epoch that it has seen of each half of the keys.
+    /// The highest epoch seen for each key prefix.
     seen: BTreeMap<u8, u64>,
     requests: u64,
 }
 
-/// What a write came to for its client.
+/// A store's response to a write.
 struct Answered {
     version: u64,
-    /// It was a swap, and lost.
+    /// Whether the write was a compare-and-swap that lost.
     lost: bool,
     receipt: kv::Receipt,
 }
 
 impl SwitchedClient {
-    /// The client of this number.
+    /// Creates client `number`.
     pub fn new(
         number: u64,
         seed: u64,
@@ -222,7 +223,7 @@ impl SwitchedClient {
         }
     }
 
-    /// One operation after the other until `until`, with pauses of `pace` on average.
+    /// Runs operations in sequence until `until`, with pauses of `pace` on average.
     pub async fn run(mut self, until: Instant, pace: Duration) {
         while Instant::now() < until {
             let pause = self.chance.random_range(0..=2 * pace.as_micros() as u64);
@@ -245,7 +246,7 @@ impl SwitchedClient {
         stores[self.chance.random_range(0..stores.len())]
     }
 
-    /// Keys that expire are others than those that do not: of these a history is judged.
+    /// Picks a key. Writes with a TTL use separate keys, because only keys without one are checked for linearizability.
     fn key(&mut self, expires: bool) -> Bytes {
         let era = self.ledger.trace.now_ms() / ERA_MS;
         let number = era * KEYS + self.chance.random_range(0..KEYS);
@@ -273,7 +274,7 @@ impl SwitchedClient {
     }
 
     fn seen_epoch(&self, key: &Bytes) -> u64 {
-        // Every other client remembers.
+        // Only every second client sends its epoch.
         let seen = self.seen.get(&key[0]).copied().unwrap_or(0);
         if self.number.is_multiple_of(2) { seen } else { 0 }
     }
@@ -301,7 +302,7 @@ impl SwitchedClient {
         answer
     }
 
-    /// Takes up a receipt; answers the place and the mode that it names.
+    /// Records a receipt, and returns its region, epoch and mode.
     fn receipt(
         &mut self,
         key: &Bytes,
@@ -437,8 +438,7 @@ impl SwitchedClient {
         }
     }
 
-    /// Tries a write at one store until it is answered, cannot be repeated, or patience is at its end.
-    /// Answers the version that it got.
+    /// Retries a write at one store until it succeeds, cannot be retried safely, or times out. Returns its version.
     async fn persist<T: Send + 'static>(
         &mut self,
         (key, write, op): (&Bytes, Write, Op),
@@ -463,7 +463,7 @@ impl SwitchedClient {
                 Ok(answer) => break Some(seen(answer)),
                 Err(refusal) => {
                     maybe_applied |= refusal.maybe_applied;
-                    // A swap in an eventual namespace would be refused again.
+                    // An eventual namespace would reject the swap again.
                     if refusal.reason == Reason::WrongMode.as_str() {
                         break None;
                     }
@@ -512,7 +512,7 @@ impl SwitchedClient {
                     epoch: place.1,
                 });
             }
-            // An answer that was given before the mode changed is repeated with the receipt of now.
+            // A retry can get a response from before a mode change together with a receipt from after it.
             let served = mode == Mode::Strong && !maybe_applied;
             if !expires && (served || maybe_applied) {
                 shared.calls.push(Served {
@@ -528,9 +528,10 @@ impl SwitchedClient {
         (!answer.lost).then_some(answer.version)
     }
 
-    /// Repeats a write that was answered, as a client does whose answer was lost: the answer is the same,
-    /// whatever the mode is by now. A write that was set aside is forgotten with its answer: its repeat is a
-    /// new write.
+    /// Repeats an acknowledged write, as a client does after a lost response, and checks that the response is the same
+    /// in any mode.
+    ///
+    /// A quarantined write loses its stored response, so its repeat is a new write.
     async fn repeat<T: Send + 'static>(
         &mut self,
         (key, op): (&Bytes, Op),

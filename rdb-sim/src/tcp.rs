@@ -39,36 +39,36 @@ use tokio::time::sleep;
 
 /// Faults begin when the cluster has had time to form.
 const FIRST_FAULT_MS: u64 = 3_000;
-/// How long a store stays down that ended by itself.
+/// Time before a store that stopped itself is restarted.
 const RESTART_MS: u64 = 500;
-/// The grain of time: messages arrive, and hosts take turns, this often.
+/// The time step at which messages are delivered and hosts run.
 const TICK: Duration = Duration::from_millis(1);
 /// Clients, each a host with a connection to each store.
 const CLIENTS: u64 = 2;
 /// Callers that share a client.
 const CALLERS: u64 = 4;
-/// From healing to the last look: nothing is called any more, and replicas are equal.
+/// Idle time for replicas to become equal before the last check.
 const QUIET: Duration = Duration::from_secs(3);
-/// A run that is longer than this after its healing hangs.
+/// A run that lasts longer than this after healing counts as hung.
 const LONGEST_END_MS: u64 = 120_000;
 
 /// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Everything follows from it.
+    /// The seed from which all random choices derive.
     pub seed: u64,
-    /// A rule that is broken on purpose.
+    /// The planted bug, if any.
     pub bug: Option<Bug>,
-    /// Operations a second, of all callers together, while nothing is broken.
+    /// Total operations per second while there are no faults.
     pub rate: u64,
-    /// How long faults go on, in simulated seconds.
+    /// Duration of the fault phase, in simulated seconds.
     pub fault_s: u64,
     /// Print every event.
     pub print: bool,
 }
 
 impl Options {
-    /// The usual run of a seed.
+    /// Returns the default options for a seed.
     pub fn new(seed: u64) -> Options {
         Options { seed, bug: None, rate: 200, fault_s: 30, print: false }
     }
@@ -79,30 +79,30 @@ impl Options {
 pub struct Report {
     /// The seed.
     pub seed: u64,
-    /// What did not hold.
+    /// The violated invariants.
     pub violations: Vec<Violation>,
-    /// What went wrong on purpose.
+    /// The fault schedule.
     pub plan: Vec<Planned>,
     /// The hash of all events, and their number.
     pub trace: (u64, u64),
     /// Simulated milliseconds.
     pub simulated_ms: u64,
-    /// Starts of stores after a crash.
+    /// Restarts of stores after a crash.
     pub restarts: u64,
-    /// What clients saw.
+    /// Counts of client outcomes.
     pub tally: Tally,
-    /// What was looked at inside.
+    /// Counts of what the observer checked.
     pub looked: Coverage,
 }
 
-/// Runs it.
+/// Runs one simulation.
 pub fn run(options: &Options) -> Report {
     no_panic::listen();
     let world = World::new(options);
     let (findings, plan) = (world.common.findings.clone(), world.plan.clone());
     let (trace, ledger) = (world.common.trace.clone(), world.ledger.clone());
     let observer = world.common.observer.clone();
-    // Tasks catch their own; this is for what the network itself stumbles over.
+    // Tasks catch their own panics. This catches those of the simulated network.
     let restarts = catch_unwind(AssertUnwindSafe(|| world.run())).unwrap_or_default();
     let verdict = linearizable::check(&ledger.calls());
     findings.check(linearizable::NAME, verdict);
@@ -129,9 +129,9 @@ struct World {
     clients: Vec<String>,
     common: Common,
     ledger: Ledger,
-    /// Simulated microseconds that are over, for whoever is on no host.
+    /// Elapsed simulated microseconds, for code that runs outside any host.
     elapsed_us: Arc<AtomicU64>,
-    /// When stores that are down are started again.
+    /// The restart time of each store that is down.
     due_ms: BTreeMap<usize, u64>,
     restarts: u64,
 }
@@ -176,7 +176,7 @@ impl World {
         }
     }
 
-    /// Runs it to its end; how many starts there were after a crash.
+    /// Runs the simulation to its end, and returns the number of restarts.
     fn run(mut self) -> u64 {
         let mut sim = self.network();
         let until_ms = FIRST_FAULT_MS + self.options.fault_s * 1_000;
@@ -226,7 +226,7 @@ impl World {
             .min_message_latency(Duration::ZERO)
             .max_message_latency(Duration::from_millis(FAIR_MS))
             .simulation_duration(Duration::from_secs(7 * 86_400))
-            // What is held arrives all at once.
+            // Held messages all arrive at once on release.
             .tcp_capacity(1 << 16)
             .build();
         for store in &self.stores {
@@ -254,7 +254,7 @@ impl World {
         stores.rotate_left(at as usize % self.stores.len());
         let until_ms = FIRST_FAULT_MS + options.fault_s * 1_000;
         async move {
-            // One sends plain calls, the others share streams.
+            // The first client sends unary calls. The others share batch streams.
             let client = client::connect(&stores, at > 0, &cable)?;
             let pace = Duration::from_secs(CLIENTS * CALLERS) / options.rate.max(1) as u32;
             let callers = (0..CALLERS).map(|caller| {
@@ -268,7 +268,7 @@ impl World {
         }
     }
 
-    /// Who comes after the healing, and asks each store.
+    /// A host that probes and reads every store after healing.
     fn auditor(&self) -> impl Future<Output = turmoil::Result> + 'static {
         let (ledger, hosts) = (self.ledger.clone(), self.stores.clone());
         let cable = self.cable();
@@ -282,7 +282,7 @@ impl World {
                 client::probe(&client, &ledger, &name, healed_ms).await;
                 clients.push((client, name));
             }
-            // Calls that were under way end by their own deadlines.
+            // In-flight calls end by their own deadlines.
             sleep(client::TIMEOUT).await;
             for (at, (client, name)) in clients.iter().enumerate() {
                 if let Err(error) = client::read_all(client, &ledger, 1_000 + at as u64).await {
@@ -317,8 +317,8 @@ impl World {
                 self.due_ms.insert(*store, now_ms + down_ms);
             }
             Fault::PowerCut { store, down_ms } => {
-                // Nobody hears of it: what the dying sockets say is lost. Its machine comes back to whole
-                // links, whatever was cut before.
+                // Partition the host first, so that its peers never see its sockets close. Its links are all healed
+                // afterwards, including those of an earlier partition.
                 let name = name_of(self.stores[*store].id);
                 let others = self.others(*store);
                 for other in &others {
@@ -350,7 +350,7 @@ impl World {
         }
     }
 
-    /// Ends the process of a store. Its disk keeps everything, or what was synced and some more.
+    /// Kills a store's process. Its disk keeps `everything`, or else the synced writes and a random prefix of the rest.
     fn crash(&mut self, sim: &mut Sim, store: usize, everything: bool) {
         let host = &self.stores[store];
         if self.due_ms.contains_key(&store) {
@@ -366,7 +366,7 @@ impl World {
         host.disk.engine.crash(keep);
     }
 
-    /// Starts who is due, and sees to those who ended by themselves.
+    /// Schedules restarts for stores that stopped themselves, and starts those that are due.
     fn start_due(&mut self, sim: &mut Sim, now_ms: u64) {
         for store in 0..self.stores.len() {
             if self.stores[store].has_failed() && !self.due_ms.contains_key(&store) {

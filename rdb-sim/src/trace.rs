@@ -21,20 +21,19 @@ struct Shared {
 
 struct State {
     hash: Xxh3,
-    /// The last event: one piece of memory for all of them.
+    /// A buffer that is reused for each event.
     line: String,
     events: u64,
 }
 
 impl Trace {
-    /// Nothing happened yet, and it is now 0 by the clock of the runtime. `print`: events go to standard
-    /// error as they come.
+    /// Creates an empty trace that starts now on the runtime's clock. With `print`, events also go to standard error.
     pub fn new(print: bool) -> Trace {
         let began = Instant::now();
         Trace::with_clock(print, move || began.elapsed())
     }
 
-    /// As [`Trace::new`]; `clock` says how much simulated time has passed since the beginning.
+    /// Like [`Trace::new`], with a `clock` that returns the elapsed simulated time.
     pub fn with_clock(print: bool, clock: impl Fn() -> Duration + Send + Sync + 'static) -> Trace {
         Trace(Arc::new(Shared {
             clock: Box::new(clock),
@@ -53,14 +52,14 @@ impl Trace {
         self.now().as_millis() as u64
     }
 
-    /// Something happened now.
+    /// Records an event at the current time.
     #[allow(clippy::print_stderr, reason = "printing the events is what was asked for")]
     pub fn note(&self, what: fmt::Arguments<'_>) {
         let now_ms = self.now_ms();
         let mut state = self.0.state.lock();
         let State { hash, line, events } = &mut *state;
         line.clear();
-        // Into a string: it does not fail.
+        // Writing to a `String` cannot fail.
         let _ = writeln!(line, "{now_ms:>8} {what}");
         if self.0.print {
             eprint!("{line}");
@@ -74,7 +73,7 @@ impl Trace {
         self.0.state.lock().hash.digest()
     }
 
-    /// How many events there were.
+    /// The number of events so far.
     pub fn events(&self) -> u64 {
         self.0.state.lock().events
     }

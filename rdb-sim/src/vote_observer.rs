@@ -16,24 +16,24 @@ use rdb_types::{Mode, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// How long a store may take to tell the cluster what its file declared, in milliseconds.
+/// Maximum time for a store to report its declared mode to the cluster, in milliseconds.
 const REPORTED_WITHIN_MS: u64 = 10_000;
 
 #[derive(Default)]
 struct Seen {
-    /// What each file declared, and since when; the newest last.
+    /// The modes that each file declared, with their start times, oldest first.
     files: BTreeMap<StoreId, Vec<(u64, Mode)>>,
-    /// Who asked and has not heard: for which mode, `None` for the one before.
+    /// The target mode of each in-flight request. `None` is a cancellation.
     open: BTreeMap<u64, Option<Mode>>,
-    /// Who asked and never will hear.
+    /// The target modes of requests that will never get a response.
     lost: Vec<Option<Mode>>,
     numbered: u64,
-    /// Attempts that came of asking.
+    /// Attempts that were started by a request.
     asked: BTreeSet<u64>,
     attempt: u64,
-    /// Since when that is the newest.
+    /// The time at which `attempt` was first seen.
     since_ms: u64,
-    /// The mode in force when it was first seen.
+    /// The mode in effect when `attempt` was first seen.
     mode: Mode,
     voted: u64,
 }
@@ -53,14 +53,14 @@ pub struct PendingSwitch {
 }
 
 impl PendingSwitch {
-    /// It is in the tables.
+    /// Records that the request started `attempt`.
     pub fn answered(self, attempt: u64) {
         let mut seen = self.ballot.seen.lock();
         seen.open.remove(&self.number);
         seen.asked.insert(attempt);
     }
 
-    /// It is not, and will not be.
+    /// Records that the request was rejected as not applied.
     pub fn refused(self) {
         self.ballot.seen.lock().open.remove(&self.number);
     }
@@ -76,21 +76,21 @@ impl Drop for PendingSwitch {
 }
 
 impl VoteObserver {
-    /// All files declare the namespace strong.
+    /// Creates an observer. Initially all files declare the namespace strong.
     pub fn new(findings: Findings, trace: Trace, stores: &[StoreId]) -> VoteObserver {
         let files = stores.iter().map(|store| (*store, vec![(0, Mode::Strong)]));
         let seen = Seen { files: files.collect(), mode: Mode::Strong, ..Seen::default() };
         VoteObserver { findings, trace, seen: Arc::new(Mutex::new(seen)) }
     }
 
-    /// A store's file is edited.
+    /// Records that a store's file now declares `mode`.
     pub fn declares(&self, store: StoreId, mode: Mode) {
         let now_ms = self.trace.now_ms();
         let mut seen = self.seen.lock();
         seen.files.entry(store).or_default().push((now_ms, mode));
     }
 
-    /// Somebody asks for a mode; `None`: for the one before.
+    /// Records a request for a mode, or with `None` a cancellation.
     pub fn asks(&self, mode: Option<Mode>) -> PendingSwitch {
         let mut seen = self.seen.lock();
         seen.numbered += 1;
@@ -99,12 +99,12 @@ impl VoteObserver {
         PendingSwitch { ballot: self.clone(), number }
     }
 
-    /// Switches that began by votes alone.
+    /// The number of switches that config votes alone started.
     pub fn voted(&self) -> u64 {
         self.seen.lock().voted
     }
 
-    /// Looks at the tables that a store has.
+    /// Checks a store's cluster tables for a new switch attempt.
     pub fn look(&self, core: &StoreCore) {
         let tables = core.namespaces().tables();
         let Some(row) = tables.namespace(SWITCHED) else {
@@ -122,7 +122,8 @@ impl VoteObserver {
         let Some(target) = convert::mode(row.target) else {
             return;
         };
-        // One that leads back is given up, or was cancelled; of several since the last look nothing is known.
+        // An attempt back to the previous mode is an abort or a cancellation. Nothing can be concluded if several
+        // attempts began since the last check.
         if row.attempt > known + 1 || target == before || seen.asked.contains(&row.attempt) {
             return;
         }

@@ -67,7 +67,7 @@ impl Transport for Watched {
         let mut letter = Envelope { from: self.me, to, lane, region, body };
         self.observer.request(&mut letter);
         let call = self.inner.call(to, lane, region, letter.body, timeout);
-        // Writes: what their callers are told is what clients see.
+        // Affect only forwarded writes, whose responses reach clients.
         if self.bug != Some(Bug::AnswerToWrongCall) || lane != Lane::Forward {
             return call;
         }
@@ -88,7 +88,7 @@ async fn exchange(
                 if !other.owner.is_closed()
                     && discriminant(&other.answer) == discriminant(&answer) =>
             {
-                // Its owner was there a moment ago; if it gave up, this answer is lost with it.
+                // The owner may just have timed out, in which case this response is lost.
                 let _ = other.owner.send(answer);
                 return Ok(other.answer);
             }

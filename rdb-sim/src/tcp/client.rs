@@ -27,20 +27,20 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Registers that are in use at the same time, and how long. As in the other mode.
+/// The number of registers in use at a time, and how long each set stays in use. Same as in `crate::workload`.
 const REGISTERS: u64 = 8;
 const ERA_MS: u64 = 8_000;
-/// How long one call may take, all its attempts included.
+/// Time limit for one call, including all its attempts.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A client of the stores with these names, the preferred one first.
+/// Creates a client of the named stores, the preferred one first.
 ///
 /// # Errors
-/// The names are none.
+/// The list of stores is empty or invalid.
 pub fn connect(stores: &[String], batch: bool, cable: &Dialer) -> Result<Client, ClientError> {
     let options = ClientOptions {
         request_timeout: TIMEOUT,
-        // Jitter is drawn from the system: without it a seed is one run.
+        // Jitter uses the system RNG, which would make runs nondeterministic.
         retry: RetryPolicy { jitter: false, ..RetryPolicy::default() },
         batch,
         ..ClientOptions::new(stores.iter().map(|name| format!("{name}:{PORT}")))
@@ -52,13 +52,13 @@ pub fn connect(stores: &[String], batch: bool, cable: &Dialer) -> Result<Client,
 pub struct Caller {
     /// Its number in the history.
     pub number: u64,
-    /// What it calls with.
+    /// The shared client.
     pub client: Client,
-    /// Where it says what it saw.
+    /// The history that records its calls.
     pub ledger: Ledger,
-    /// Its decisions.
+    /// The RNG for its choices.
     pub chance: Xoshiro256PlusPlus,
-    /// A rule that is broken on purpose.
+    /// The planted bug, if any.
     pub bug: Option<Bug>,
     known: BTreeMap<u64, (u64, Option<u64>)>,
     session: Bytes,
@@ -66,7 +66,7 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// The caller of this number.
+    /// Creates caller `number`.
     pub fn new(number: u64, seed: u64, client: Client, ledger: Ledger, bug: Option<Bug>) -> Caller {
         Caller {
             number,
@@ -80,7 +80,7 @@ impl Caller {
         }
     }
 
-    /// One operation after the other until the run is `until_ms` old, with pauses of `pace` on average.
+    /// Runs operations in sequence until simulated time `until_ms`, with pauses of `pace` on average.
     pub async fn run(mut self, until_ms: u64, pace: Duration) {
         while self.ledger.trace.now_ms() < until_ms {
             let pause = self.chance.random_range(0..=2 * pace.as_micros() as u64);
@@ -102,7 +102,7 @@ impl Caller {
         era * REGISTERS + self.chance.random_range(0..REGISTERS)
     }
 
-    /// Mostly an id; none at all where the client must not repeat by itself.
+    /// Usually returns a request id. Without one, the client must not retry by itself.
     fn request_id(&mut self) -> Option<Bytes> {
         self.requests += 1;
         let id = format!("caller {} request {}", self.number, self.requests);
@@ -110,7 +110,7 @@ impl Caller {
         named.then(|| id.into())
     }
 
-    /// Notes how a call ended, and judges whether it did in time.
+    /// Records the outcome of a call, and checks that it met its deadline.
     fn ended<T>(&self, what: &str, began: Instant, answer: &Result<T, ClientError>) {
         let took_ms = began.elapsed().as_millis() as u64;
         let verdict = in_time::check(what, TIMEOUT.as_millis() as u64, took_ms);
@@ -123,7 +123,8 @@ impl Caller {
         }
     }
 
-    /// A write: once, but again under its id where that is known to be safe (or, planted, where it is not).
+    /// Sends a write, and retries it once after an unknown outcome if it has a request id. The planted bug retries
+    /// without one.
     async fn write_with<T>(
         &mut self,
         what: &str,
@@ -153,7 +154,7 @@ impl Caller {
         }
     }
 
-    /// Repeats an answered write now and then: the answer must be the same one.
+    /// Occasionally repeats an acknowledged write, and checks that the response is the same.
     async fn once<T>(
         &mut self,
         what: &str,
@@ -190,7 +191,7 @@ impl Caller {
                 self.ledger.answered(answer.receipt.as_ref(), asked_ms, &session);
                 self.remember(answer.receipt);
             }
-            // A namespace that nobody has written to yet holds nothing.
+            // A namespace that does not exist yet reads as empty.
             Err(error) if reason_of(&error) == "NAMESPACE_NOT_FOUND" => {
                 self.ledger.recorder.complete(token, Outcome::Read(None));
             }
@@ -318,7 +319,7 @@ impl Caller {
     }
 }
 
-/// Writes and reads at a store until it serves, and judges how long that took. `client` knows no other one.
+/// Writes to a store until it succeeds, and checks how long that took. `client` must know only that store.
 pub async fn probe(client: &Client, ledger: &Ledger, store: &str, healed_ms: u64) {
     let limit_ms = healed_ms + liveness::WITHIN_MS;
     let mut took_ms = None;
@@ -334,7 +335,7 @@ pub async fn probe(client: &Client, ledger: &Ledger, store: &str, healed_ms: u64
 
 async fn serves(client: &Client, ledger: &Ledger, store: &str) -> Result<(), ClientError> {
     for namespace in [REGISTER_NAMESPACE, PUTS_NAMESPACE] {
-        // At both ends of the key space, so that every region is asked.
+        // Use both ends of the key space, to reach every region.
         for end in ["a", "z"] {
             let (key, value) = (format!("{end} {store}"), ledger.value());
             let id = Bytes::from(format!("probe {value}"));
@@ -350,11 +351,10 @@ async fn serves(client: &Client, ledger: &Ledger, store: &str) -> Result<(), Cli
     Ok(())
 }
 
-/// Reads every register that was ever used once more, and the keys that were put once. `client` knows one
-/// store only.
+/// Reads every register that was used, and all write-once keys. `client` must know only one store.
 ///
 /// # Errors
-/// It does not answer.
+/// A read fails.
 pub async fn read_all(client: &Client, ledger: &Ledger, process: u64) -> Result<(), ClientError> {
     let registers: BTreeSet<u64> = ledger.calls().iter().map(|call| call.key).collect();
     for register in registers {
@@ -383,13 +383,13 @@ fn put_options(id: Option<&Bytes>) -> PutOptions {
     PutOptions {
         no_request_id: id.is_none(),
         request_id: id.cloned(),
-        // What earlier calls under it came to is added up here.
+        // This module tracks the outcomes of earlier calls with the same id.
         request_id_is_new: true,
         ..PutOptions::default()
     }
 }
 
-/// In a word.
+/// Returns the error's reason, or its kind if it has none.
 fn reason_of(error: &ClientError) -> String {
     match error.reason {
         Some(reason) => reason.to_string(),

@@ -27,20 +27,20 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-/// Where stores listen.
+/// The port on which stores listen.
 pub const PORT: u16 = 50051;
-/// How often the inside of a store is looked at.
+/// Interval between checks of a store's internal state.
 const OBSERVE_INTERVAL: Duration = Duration::from_millis(100);
-/// What all hosts of a run share.
+/// State shared by all hosts of a run.
 #[derive(Clone)]
 pub struct Common {
-    /// What happened.
+    /// The event trace.
     pub trace: Trace,
-    /// What was found.
+    /// The violations found.
     pub findings: Findings,
-    /// Who looks at the stores.
+    /// The observer of all stores.
     pub observer: Observer,
-    /// A rule that is broken on purpose.
+    /// The planted bug, if any.
     pub bug: Option<Bug>,
 }
 
@@ -52,18 +52,18 @@ pub struct Host {
     pub disk: Arc<Disk>,
     common: Common,
     engine: Arc<dyn rdb_storage::Engine>,
-    /// Finished snapshots are on the disk, and survive.
+    /// Completed snapshots are on disk, so they survive a crash.
     spool: Arc<MemorySpool>,
     config: Config,
     seed: u64,
     starts: AtomicU64,
-    /// The store may not go on: whoever runs it starts it again.
+    /// Set when the store stops with a fatal error and needs a restart.
     failed: AtomicBool,
-    /// The digests are to be compared with the data.
+    /// Set to request a check of the digests against the data.
     recount: AtomicBool,
 }
 
-/// A clock that is a little off, and right in its pace.
+/// A clock with a small constant offset and no drift.
 struct HostClock {
     trace: Trace,
     ahead_ms: u64,
@@ -83,19 +83,20 @@ impl PhysicalClock for HostClock {
     }
 }
 
-/// The network's name of a store.
+/// Returns a store's host name.
 pub fn name_of(id: StoreId) -> String {
     format!("store-{id}")
 }
 
 impl Host {
-    /// A store that never ran.
+    /// Creates a store that has never run.
     pub fn new(id: StoreId, seed: u64, ids: &[StoreId], common: Common) -> Arc<Host> {
         let mut config = Config::default();
         config.store.id = id.get();
         let peer = |id: &StoreId| (id.get(), format!("{}:{PORT}", name_of(*id)));
         config.cluster.peers = ids.iter().map(peer).collect::<BTreeMap<_, _>>();
-        // Two data regions: the namespace that clients write to first, and so create, is cut. Snapshots after hundreds of entries.
+        // Make two data regions by splitting the first namespace that clients create. Take snapshots every few hundred
+        // entries.
         config.cluster.bootstrap_split = vec![SplitKey {
             namespace_id: rdb_types::NamespaceId::DEFAULT.0 + 1,
             key: b"m".to_vec(),
@@ -118,22 +119,22 @@ impl Host {
         })
     }
 
-    /// Whether it ended by itself since the last start.
+    /// Whether the store has stopped itself since its last start.
     pub fn has_failed(&self) -> bool {
         self.failed.load(Ordering::Relaxed)
     }
 
-    /// It is about to start.
+    /// Clears the failure flag before a restart.
     pub fn clear(&self) {
         self.failed.store(false, Ordering::Relaxed);
     }
 
-    /// Asks for the digests to be compared with the data, at the next look. Nothing may be going on.
+    /// Requests a check of the digests against the data at the next observation. The cluster must be idle.
     pub fn recount(&self) {
         self.recount.store(true, Ordering::Relaxed);
     }
 
-    /// The process: runs until its host is taken away.
+    /// Runs the store's process until its host crashes.
     pub async fn run(self: Arc<Host>) {
         if let Err(error) = self.serve().await {
             let what = format!("store {} does not start: {error}", self.id);
@@ -144,7 +145,7 @@ impl Host {
         std::future::pending::<()>().await;
     }
 
-    /// Ends when the store may not go on.
+    /// Serves until the store stops with a fatal error.
     async fn serve(self: &Arc<Host>) -> Result<(), store::StartError> {
         let Common { trace, observer, .. } = &self.common;
         let start = self.starts.fetch_add(1, Ordering::Relaxed);
@@ -156,7 +157,7 @@ impl Host {
             self.engine.clone(),
             Box::new(move |_| host.failed.store(true, Ordering::Relaxed)),
         );
-        // No order stops this disk: hosts are taken away from outside.
+        // This disk has no crash points: hosts are crashed from outside.
         tasks.spawn(self.disk.clone().drive(self.id, driver, trace.clone(), |_| {}));
         let setup = StoreSetup {
             config: self.config.clone(),
@@ -199,7 +200,7 @@ impl Host {
         }
         trace.note(format_args!("store {}: may not go on", self.id));
         if let Some(ending) = failure.borrow().as_ref() {
-            // No disk is damaged in this mode.
+            // TCP runs never corrupt a disk.
             let verdict = stays_up::check(self.id, &ending.why, false);
             self.common.findings.check(stays_up::NAME, verdict);
         }

@@ -24,7 +24,7 @@ use turmoil::net::{TcpListener, TcpStream};
 /// A connection whose traffic is in the trace.
 pub struct TracedStream {
     stream: TcpStream,
-    /// Who holds this end, and who the other.
+    /// The local and remote addresses, for the trace.
     ends: String,
     notes_lengths: bool,
     trace: Trace,
@@ -66,7 +66,7 @@ impl AsyncWrite for TracedStream {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match ready!(Pin::new(&mut self.stream).poll_shutdown(context)) {
-            // The kernel's answer to a second one.
+            // A second shutdown fails with this error.
             Err(error) if error.kind() == io::ErrorKind::NotConnected => Poll::Ready(Ok(())),
             done => Poll::Ready(done),
         }
@@ -83,10 +83,10 @@ pub struct Port {
 }
 
 impl Port {
-    /// Binds a port of the host that this is called on.
+    /// Binds a port on the current host.
     ///
     /// # Errors
-    /// It is in use.
+    /// The port is in use.
     pub async fn bind(port: u16, trace: Trace) -> io::Result<Port> {
         let listener = TcpListener::bind(("0.0.0.0", port)).await?;
         Ok(Port { listener: Arc::new(listener), accepting: None, trace })
@@ -115,7 +115,7 @@ impl server::Listen for Port {
 /// Opens connections for stores and clients.
 #[derive(Clone)]
 pub struct Dialer {
-    /// Where the traffic is noted.
+    /// The trace that records the traffic.
     pub trace: Trace,
 }
 

@@ -10,28 +10,28 @@ use std::fmt;
 /// One fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// What is sent between the two is lost, in both directions.
+    /// Drops the traffic between each pair, in both directions.
     Partition(Vec<(String, String)>),
-    /// What the first sends to the second is lost.
+    /// Drops the traffic from the first host to the second.
     OneWay(String, String),
-    /// What is sent between the two waits until the links are mended.
+    /// Holds the traffic between each pair until the links are healed.
     Hold(Vec<(String, String)>),
-    /// Every link works again, and what was held arrives.
+    /// Heals every link, and delivers the held traffic.
     Mend,
-    /// A message takes up to so many milliseconds.
+    /// Sets the maximum latency, in milliseconds.
     Latency(u64),
-    /// The process of a store is killed: its sockets close, its disk keeps everything.
+    /// Kills a store's process. Its sockets close, and its disk keeps everything.
     Kill {
-        /// Whose.
+        /// The store's index.
         store: usize,
-        /// After how long it is started again.
+        /// Time until the restart, in milliseconds.
         down_ms: u64,
     },
-    /// The machine of a store loses its power: its sockets fall silent, its disk loses what was not synced.
+    /// Cuts a store's power. Its sockets go silent, and its disk loses unsynced writes.
     PowerCut {
-        /// Whose.
+        /// The store's index.
         store: usize,
-        /// After how long it is started again.
+        /// Time until the restart, in milliseconds.
         down_ms: u64,
     },
 }
@@ -39,9 +39,9 @@ pub enum Fault {
 /// A fault and its time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Planned {
-    /// When, in milliseconds from the beginning of the run.
+    /// The time of the fault, in milliseconds from the start of the run.
     pub at_ms: u64,
-    /// What.
+    /// The fault.
     pub fault: Fault,
 }
 
@@ -51,10 +51,10 @@ impl fmt::Display for Planned {
     }
 }
 
-/// A fair network: a message takes at most so many milliseconds.
+/// The maximum latency of a healthy network, in milliseconds.
 pub const FAIR_MS: u64 = 2;
 
-/// The plan of a seed: faults from `from_ms` to `until_ms`, in a cluster of `stores` with `clients`.
+/// Generates a seed's faults for `stores` and `clients`, from `from_ms` to `until_ms`.
 pub fn plan(
     seed: u64,
     stores: &[String],
@@ -103,7 +103,7 @@ fn fault(chance: &mut Xoshiro256PlusPlus, stores: &[String], clients: &[String])
     }
 }
 
-/// Some of the links of a store: to the others, to clients, to everybody, or to one.
+/// Picks some of a store's links: to the other stores, to the clients, to all hosts, or to one store.
 fn links(
     chance: &mut Xoshiro256PlusPlus,
     store: usize,
