@@ -28,26 +28,25 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// Registers that are in use at the same time. They change over time, so that histories stay short
-/// enough to be judged.
+/// The number of registers in use at a time. The set changes, so that histories stay short enough to check.
 const REGISTERS: u64 = 8;
-/// How long a set of registers is in use.
+/// Time for which one set of registers is in use.
 const ERA_MS: u64 = 8_000;
-/// How long a client tries one operation.
+/// Time limit for retrying one operation.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a store has for one call: the `request_timeout` of the simulated stores.
+/// Time limit for one call: the `request_timeout` of the simulated stores.
 pub const ATTEMPT: Duration = Duration::from_secs(3);
-/// The namespace of registers; the other one holds the keys that are put once.
+/// The namespace of registers.
 pub const REGISTER_NAMESPACE: &str = "registers";
-/// The namespace of keys that are put once.
+/// The namespace of write-once keys.
 pub const PUTS_NAMESPACE: &str = "puts";
 
 /// The history of all strong clients in a run. Clones share state.
 #[derive(Clone)]
 pub struct Ledger {
-    /// Where violations go.
+    /// The violations found.
     pub findings: Findings,
-    /// What happened, for the trace.
+    /// The event trace.
     pub trace: Trace,
     pub(crate) recorder: Recorder,
     shared: Arc<Mutex<Shared>>,
@@ -56,7 +55,7 @@ pub struct Ledger {
 #[derive(Default)]
 struct Shared {
     puts: nothing_lost::Puts,
-    /// Keys of which every put was refused as not applied.
+    /// Keys for which every put was rejected as not applied.
     refused_puts: BTreeSet<u64>,
     freshness: freshness::Freshness,
     answers: answered_once::Answers,
@@ -75,14 +74,14 @@ pub struct Tally {
     pub transfers: u64,
     /// Reads that were answered.
     pub read: u64,
-    /// Refusals, by reason.
+    /// Failed calls, by reason.
     pub refused: BTreeMap<String, u64>,
     /// Writes that were acknowledged in each simulated second.
     pub by_second: BTreeMap<u64, u64>,
 }
 
 impl Ledger {
-    /// Nothing was seen yet.
+    /// Creates an empty history.
     pub fn new(findings: Findings, trace: Trace) -> Ledger {
         let time = trace.clone();
         let clock = move || time.now().as_nanos() as u64;
@@ -94,12 +93,12 @@ impl Ledger {
         self.recorder.calls()
     }
 
-    /// How calls ended.
+    /// Returns the counts of call outcomes.
     pub fn tally(&self) -> Tally {
         self.shared.lock().tally.clone()
     }
 
-    /// Judges a linearizable scan of the keys that were put once.
+    /// Checks a linearizable scan of the write-once keys.
     pub fn check_puts(&self, found: &BTreeSet<u64>) {
         let shared = self.shared.lock();
         let honest = honest_refusals::check(&shared.refused_puts, found);
@@ -107,14 +106,14 @@ impl Ledger {
         self.findings.check(nothing_lost::NAME, shared.puts.check(found));
     }
 
-    /// A value that was never used.
+    /// Returns a new unique value.
     pub(crate) fn value(&self) -> u64 {
         let mut shared = self.shared.lock();
         shared.next_value += 1;
         shared.next_value
     }
 
-    /// A write was acknowledged.
+    /// Records an acknowledged write.
     pub(crate) fn acknowledged(&self, receipt: Option<&kv::Receipt>) {
         let now_ms = self.trace.now_ms();
         let mut shared = self.shared.lock();
@@ -126,7 +125,7 @@ impl Ledger {
         }
     }
 
-    /// A read that was asked at `asked_ms` with this session was answered.
+    /// Checks the freshness of a read that started at `asked_ms` with this session.
     pub(crate) fn answered(&self, receipt: Option<&kv::Receipt>, asked_ms: u64, session: &Bytes) {
         let mut shared = self.shared.lock();
         shared.tally.read += 1;
@@ -145,18 +144,18 @@ impl Ledger {
         self.findings.check(freshness::NAME, verdict);
     }
 
-    /// A call was refused, or had no answer.
+    /// Counts a call that was rejected or got no response.
     pub(crate) fn refused(&self, reason: &str) {
         let mut shared = self.shared.lock();
         *shared.tally.refused.entry(reason.to_owned()).or_default() += 1;
     }
 
-    /// A write ended without anybody knowing how.
+    /// Counts a write with an unknown outcome.
     pub(crate) fn unknown(&self) {
         self.shared.lock().tally.unknown += 1;
     }
 
-    /// What became of a key that is put once.
+    /// Records the outcome of a put to a write-once key.
     pub(crate) fn put_once(&self, key: u64, fate: &Outcome) {
         let mut shared = self.shared.lock();
         match fate {
@@ -166,7 +165,7 @@ impl Ledger {
         };
     }
 
-    /// A write with this id was answered like this.
+    /// Checks that all responses to this request id are the same.
     pub(crate) fn answered_once(&self, id: &Bytes, answer: String) {
         let verdict = self.shared.lock().answers.seen(id, answer);
         self.findings.check(answered_once::NAME, verdict);
@@ -179,13 +178,13 @@ pub struct Client {
     door: ClientNetwork,
     ledger: Ledger,
     chance: Xoshiro256PlusPlus,
-    /// What it believes of registers: version and value.
+    /// The last known version and value of each register.
     known: BTreeMap<u64, (u64, Option<u64>)>,
     session: Bytes,
     requests: u64,
 }
 
-/// How a write ended for its caller.
+/// The outcome of a write, as seen by its caller.
 enum Ended<T> {
     Answered(T),
     NotApplied,
@@ -203,7 +202,7 @@ impl<T> Ended<T> {
 }
 
 impl Client {
-    /// The client of this number.
+    /// Creates client `number`.
     pub fn new(number: u64, seed: u64, door: ClientNetwork, ledger: Ledger) -> Client {
         Client {
             number,
@@ -216,7 +215,7 @@ impl Client {
         }
     }
 
-    /// One operation after the other until `until`, with pauses of `pace` on average.
+    /// Runs operations in sequence until `until`, with pauses of `pace` on average.
     pub async fn run(mut self, until: Instant, pace: Duration) {
         while Instant::now() < until {
             let pause = self.chance.random_range(0..=2 * pace.as_micros() as u64);
@@ -233,7 +232,7 @@ impl Client {
         }
     }
 
-    /// Puts a new key every `pace`, from a moment of its own on, until `until`.
+    /// Puts a new key every `pace` until `until`, starting at a random offset.
     pub async fn only_write(mut self, until: Instant, pace: Duration) {
         let mut due = Instant::now() + pace.mul_f64(self.chance.random());
         while due < until {
@@ -241,7 +240,7 @@ impl Client {
             self.put_once().await;
             due += pace;
         }
-        // A history of registers in which nothing was read is refused as no proof.
+        // The linearizability check rejects a history without reads.
         for _ in 0..REGISTERS {
             self.write().await;
             self.read().await;
@@ -263,7 +262,7 @@ impl Client {
         format!("client {} request {}", self.number, self.requests).into()
     }
 
-    /// Calls some store, and judges how long it took to answer.
+    /// Calls a random store, and checks that it responds by its deadline.
     async fn attempt<T: Send + 'static>(
         &mut self,
         what: &str,
@@ -271,7 +270,7 @@ impl Client {
     ) -> Result<T, CallError> {
         let store = self.store();
         let began = Instant::now();
-        // Longer than the store has: whether it answers by its deadline is what is judged.
+        // Wait longer than the store's deadline, so that a late response is detected.
         let answer = self.door.call(store, ATTEMPT * 2, operation).await;
         let took_ms = began.elapsed().as_millis() as u64;
         let silent = matches!(&answer, Err(refusal) if !refusal.said && refusal.reason != "no answer in time");
@@ -290,7 +289,7 @@ impl Client {
         answer
     }
 
-    /// Tries a write until it is answered, cannot be repeated, or patience is at its end.
+    /// Retries a write until it succeeds, cannot be retried safely, or times out.
     async fn persist<T: Send + 'static>(
         &mut self,
         what: &str,
@@ -317,8 +316,8 @@ impl Client {
         }
     }
 
-    /// Repeats a write that was answered, as a client does whose answer was lost: the answer must be the
-    /// same one.
+    /// Occasionally repeats an acknowledged write, as a client does after a lost response, and checks that the response
+    /// is the same.
     async fn answered_once<T: Send + 'static>(
         &mut self,
         what: &str,
@@ -357,7 +356,7 @@ impl Client {
                 self.ledger.answered(answer.receipt.as_ref(), asked_ms, &session);
                 self.remember(answer.receipt);
             }
-            // A namespace that nobody has written to yet holds nothing.
+            // A namespace that does not exist yet reads as empty.
             Err(refusal) if refusal.reason == "NAMESPACE_NOT_FOUND" => {
                 self.ledger.recorder.complete(token, Outcome::Read(None));
             }
@@ -486,7 +485,7 @@ impl Client {
     async fn scan(&mut self) {
         let asked_ms = self.ledger.trace.now_ms();
         let mut message = scan_of(PUTS_NAMESPACE);
-        // A piece of it: the whole is read at the end.
+        // Scan only a part. The final check reads everything.
         message.start = key(self.chance.random_range(0..10_000));
         message.limit = 50;
         message.reverse = self.chance.random_bool(0.3);
@@ -512,10 +511,10 @@ impl Client {
     }
 }
 
-/// Reads every register that was ever used once more at `store`, and the keys that were put once.
+/// Reads every register that was used, and all write-once keys, from `store`.
 ///
 /// # Errors
-/// The store does not answer until `give_up`.
+/// A read still fails at `give_up`.
 pub async fn read_all(
     door: &ClientNetwork,
     ledger: &Ledger,
@@ -542,7 +541,7 @@ pub async fn read_all(
     Ok(())
 }
 
-/// Calls again until it is answered.
+/// Retries a call until it succeeds or `give_up` has passed.
 async fn insist<T: Send + 'static>(
     door: &ClientNetwork,
     store: StoreId,
@@ -557,13 +556,13 @@ async fn insist<T: Send + 'static>(
     }
 }
 
-/// Writes and reads at `store`, to see whether it serves.
+/// Puts and deletes keys at `store`, to see whether it serves.
 ///
 /// # Errors
-/// It does not.
+/// A call fails.
 pub async fn probe(door: &ClientNetwork, ledger: &Ledger, store: StoreId) -> Result<(), CallError> {
     for namespace in [REGISTER_NAMESPACE, PUTS_NAMESPACE] {
-        // At both ends of the key space, so that each of its regions is asked.
+        // Use both ends of the key space, to reach every region.
         for at in [0, u64::MAX / 2] {
             let value = ledger.value();
             let register = at + (1 << 40) + u64::from(store.get());
@@ -586,10 +585,10 @@ pub async fn probe(door: &ClientNetwork, ledger: &Ledger, store: StoreId) -> Res
     Ok(())
 }
 
-/// Deletes a key that nobody uses at either end of a namespace, to see whether `store` takes writes in all its regions.
+/// Deletes an unused key at each end of a namespace, to see whether `store` accepts writes in all its regions.
 ///
 /// # Errors
-/// It does not until `give_up`.
+/// A delete still fails at `give_up`.
 pub async fn takes_writes(
     door: &ClientNetwork,
     store: StoreId,
@@ -607,8 +606,8 @@ pub async fn takes_writes(
     Ok(())
 }
 
-/// The key of a register: even ones begin with another letter than odd ones, so that they lie in
-/// different regions where their namespace is cut.
+/// Returns the key of a register. Even and odd numbers get different prefixes, so they are in different regions if the
+/// namespace is split.
 pub(crate) fn key(number: u64) -> Bytes {
     let letter = if number.is_multiple_of(2) { 'b' } else { 'y' };
     format!("{letter}{number}").into()
@@ -626,7 +625,8 @@ pub(crate) fn value_of(answer: &kv::GetResponse) -> Option<u64> {
     answer.found.then(|| number_of(&answer.value))
 }
 
-/// Whether a scan of keys that are put once found all that were `there` when it was asked for, as far as it went.
+/// Checks that a scan of write-once keys found, within the range that it covered, every key acknowledged before it
+/// began (`there`).
 fn nothing_missing(
     asked: &kv::ScanRequest,
     pages: &[kv::ScanResponse],

@@ -40,9 +40,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-/// How often the inside of the stores is looked at.
+/// Interval between checks of the stores' internal state.
 const OBSERVE_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a store stays down that ended by itself.
+/// Time before a store that stopped itself is restarted.
 const RESTART: Duration = Duration::from_millis(500);
 /// Clients that make bank transfers.
 const TELLERS: u64 = 4;
@@ -52,38 +52,38 @@ const FIRST_FAULT_MS: u64 = 2_000;
 /// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct RunOptions {
-    /// Everything follows from it.
+    /// The seed from which all random choices derive.
     pub seed: u64,
-    /// The faults; `None`: those that follow from the seed.
+    /// The fault schedule, or `None` to generate it from the seed.
     pub plan: Option<Vec<Planned>>,
-    /// A rule that is broken on purpose.
+    /// The planted bug, if any.
     pub bug: Option<Bug>,
-    /// Numbers of the plan's faults that are left out.
+    /// Indexes of the plan's faults to omit.
     pub without: BTreeSet<usize>,
-    /// Stores.
+    /// The initial number of stores.
     pub stores: u64,
     /// Whether stores join and leave.
     pub members: bool,
     /// Whether clients also make bank transfers in transactions.
     pub bank: bool,
-    /// Clients.
+    /// The number of strong clients.
     pub clients: u64,
-    /// Operations a second, of all clients together, if answers took no time.
+    /// Total operations per second of the strong clients, assuming zero latency.
     pub rate: u64,
-    /// They do nothing but write, and keep to that rate.
+    /// Whether the strong clients only write, at exactly `rate`.
     pub only_writes: bool,
-    /// Clients of eventual namespaces, and their operations a second.
+    /// The number of eventual clients, and their total operations per second.
     pub eventual: (u64, u64),
-    /// Clients of the namespace that is switched, and their operations a second.
+    /// The number of clients of the switched namespace, and their total operations per second.
     pub switched: (u64, u64),
-    /// How long faults go on, in simulated seconds.
+    /// Duration of the fault phase, in simulated seconds.
     pub fault_s: u64,
     /// Print every event.
     pub print: bool,
 }
 
 impl RunOptions {
-    /// The usual run of a seed.
+    /// Returns the default options for a seed.
     pub fn new(seed: u64) -> RunOptions {
         RunOptions {
             seed,
@@ -103,8 +103,8 @@ impl RunOptions {
         }
     }
 
-    /// The run by which the simulator's speed is measured: strong writes at the usual rate, and nothing else. A fault would make
-    /// it look faster, since stores that are down do no work.
+    /// Returns the options for measuring the simulator's speed: only strong writes, at the default rate. Faults would
+    /// inflate the result, because stores that are down do no work.
     pub fn steady() -> RunOptions {
         RunOptions {
             plan: Some(Vec::new()),
@@ -121,40 +121,40 @@ impl RunOptions {
 pub struct Report {
     /// The seed.
     pub seed: u64,
-    /// What did not hold.
+    /// The violated invariants.
     pub violations: Vec<Violation>,
-    /// What went wrong on purpose.
+    /// The fault schedule.
     pub plan: Vec<Planned>,
     /// The hash of all events, and their number.
     pub trace: (u64, u64),
     /// Simulated milliseconds.
     pub simulated_ms: u64,
-    /// Starts of stores after a crash.
+    /// Restarts of stores after a crash.
     pub restarts: u64,
     /// Stores that were started to join, and stores that stopped because they were removed or refused.
     pub members: (u64, u64),
-    /// What clients saw.
+    /// Counts of client outcomes.
     pub tally: Tally,
-    /// What was looked at inside.
+    /// Counts of the Raft state that was checked.
     pub looked: Coverage,
-    /// What was looked at of eventual namespaces.
+    /// Counts of what was checked in eventual namespaces.
     pub eventual: EventualCoverage,
-    /// What was looked at of switches.
+    /// Counts of what was checked in switches.
     pub switches: Switches,
-    /// Switches that began by the votes of files alone.
+    /// Switches that config votes alone started.
     pub voted: u64,
-    /// Writes of the switched namespace that were acknowledged: as strong, as eventual.
+    /// Acknowledged writes to the switched namespace: (strong, eventual).
     pub switched_acknowledged: (usize, usize),
-    /// Regions in which they were.
+    /// The number of regions that received those writes.
     pub switched_regions: usize,
     /// Eventual writes that each store acknowledged in each simulated second.
     pub eventual_by_second: BTreeMap<(StoreId, u64), u64>,
 }
 
-/// Runs it.
+/// Runs one simulation.
 ///
 /// # Errors
-/// The system gives no runtime.
+/// The async runtime cannot be created, or the simulator itself panicked.
 pub fn run(options: &RunOptions) -> std::io::Result<Report> {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
@@ -186,7 +186,7 @@ struct World {
     ledger: Ledger,
     eventual_ledger: EventualLedger,
     switched_ledger: SwitchedLedger,
-    /// Stores whose clock was ever moved or made to drift, and those that were moved far ahead.
+    /// Stores whose clock ever jumped by more than a second, and those of them whose clock jumped forward.
     wild: BTreeSet<StoreId>,
     far_ahead: BTreeSet<StoreId>,
     findings: Findings,
@@ -194,13 +194,13 @@ struct World {
     began: Instant,
     says_ended: mpsc::Sender<(StoreId, Ended)>,
     hears_ended: mpsc::Receiver<(StoreId, Ended)>,
-    /// When stores that are down are started again.
+    /// The restart time of each store that is down.
     due: BTreeMap<StoreId, Instant>,
-    /// How long a store stays down that ends by an aimed crash.
+    /// Downtime of each store after its targeted crash.
     down: BTreeMap<StoreId, Duration>,
-    /// How long a store stays down that dies at a step of a switch, in milliseconds.
+    /// Downtime after a crash at a switch step, in milliseconds.
     at_step_ms: u64,
-    /// Stores with flipped bits. They may refuse to serve, or to start.
+    /// Stores with flipped bits. They may refuse to serve or to start.
     damaged: BTreeSet<StoreId>,
     restarts: u64,
     operator: members::Operator,
@@ -231,7 +231,7 @@ impl World {
         let mut stores: BTreeMap<StoreId, SimStore> = stores.collect();
         let disks = stores.iter().map(|(id, store)| (*id, store.disk.clone()));
         let eventual = EventualObserver::new(findings.clone(), trace.clone(), disks.collect());
-        // The observers see what was sent, and the bugs change it after that.
+        // The observers come first, so they see messages before a planted bug alters them.
         let mut taps: Vec<Arc<dyn Tap>> =
             vec![Arc::new(observer.clone()), Arc::new(eventual.clone())];
         taps.extend(bugs.taps());
@@ -343,7 +343,7 @@ impl World {
             }
         }
         self.live(until, Findings::any).await;
-        // What breaks under faults is the whole story of a run: nothing that comes after it would say more.
+        // Skip the final checks after a violation. They would add no information.
         let eventual = if self.findings.any() {
             EventualCoverage::default()
         } else {
@@ -351,8 +351,7 @@ impl World {
         };
         clients.abort_all();
         network.abort();
-        // The network knows its taps, one tap knows the stores, the stores know the network: taken apart,
-        // so that the memory of one run is not that of all.
+        // Break the reference cycle (network, tap, stores, network), or every run would leak its memory.
         for id in &self.ids {
             self.door.close(*id);
             self.network.unplug(*id);
@@ -381,13 +380,13 @@ impl World {
         }
     }
 
-    /// Lets time pass, whatever is found.
+    /// Advances time, regardless of violations.
     async fn live_until(&mut self, until: Instant) {
         self.live(until, |_| false).await;
     }
 
-    /// Lets time pass, until `enough`: stores that are due start, those that ended are cleared away, the inside is looked
-    /// at.
+    /// Advances time until `until` or until `enough` holds. Meanwhile it restarts stores that are due, cleans up those
+    /// that stopped, and runs the observers.
     async fn live(&mut self, until: Instant, enough: impl Fn(&Findings) -> bool) {
         let mut next_look = Instant::now();
         loop {
@@ -427,7 +426,7 @@ impl World {
         }
     }
 
-    /// A store said that it may not go on. Returns whether it is gone for good.
+    /// Handles a store that stopped with a fatal error. Returns whether it has left the cluster for good.
     async fn judge_end(&mut self, id: StoreId) -> bool {
         let process = self.stores.get(&id).and_then(|store| store.process());
         let why = process.and_then(|process| process.core.failure().borrow().clone());
@@ -448,7 +447,7 @@ impl World {
             }
         }
         for (id, store) in &self.stores {
-            // What cannot be read cannot be compared; it is, once it is mended.
+            // A corrupted disk is checked again once it is repaired.
             if let Some(process) = store.process()
                 && !self.damaged.contains(id)
             {
@@ -481,7 +480,7 @@ impl World {
                 if self.departs(id, &what).await {
                     return;
                 }
-                // A disk that is full or fails a sync at the start is refused, as it should be.
+                // A store is right to refuse to start on a full disk or after a failed sync.
                 let disk_fault = matches!(
                     &error,
                     StartError::Storage(StorageError::NoSpace { .. } | StorageError::Io { .. })
@@ -489,7 +488,7 @@ impl World {
                 if !self.damaged.contains(&id) && !disk_fault {
                     self.findings.report(liveness::NAME, what);
                 }
-                // As whoever runs a store does.
+                // Retry, as a supervisor would.
                 self.due.insert(id, Instant::now() + RESTART);
             }
         }
@@ -503,7 +502,7 @@ impl World {
         if store.process().is_none() {
             return;
         }
-        // A process alone takes nothing from its disk with it.
+        // Losing unsynced writes implies that the machine rebooted, not only the process.
         if keep != Keep::Everything {
             store.clock.restart();
         }

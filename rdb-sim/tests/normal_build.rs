@@ -5,10 +5,10 @@ use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 
-/// The crates that users' binaries are made of.
+/// The crates that go into the released binaries.
 const SHIPPED: [&str; 3] = ["rdb-server", "rdb-cli", "rdb-client"];
 
-/// The workspace's own crates: no other one can depend on the simulator.
+/// Returns Cargo metadata for the workspace's crates. No other crate can depend on the simulator.
 fn metadata() -> Value {
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
     let run = Command::new(cargo)

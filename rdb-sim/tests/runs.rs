@@ -83,7 +83,7 @@ fn speed_is_measured_at_the_rate_that_it_names() {
     let options = RunOptions { fault_s: 8, ..RunOptions::steady() };
     let report = run(&options).unwrap();
     assert!(report.violations.is_empty(), "{:?}", report.violations);
-    // Ten seconds, with the two before faults would begin.
+    // Ten seconds of writes, including the two before the fault phase.
     let writes = report.tally.acknowledged;
     assert!((1_950..2_100).contains(&writes), "{writes}");
 }

@@ -27,10 +27,10 @@ use tokio::time::{Instant, sleep};
 
 /// The namespace after `default`.
 const CART: (&str, NamespaceId) = ("cart", NamespaceId(2));
-/// A second at most.
+/// Maximum sync latency of the slow disk: one second.
 const SLOW_US: u64 = 1_000_000;
 
-/// A cluster of one that has taken a write, and the stamp of that.
+/// Starts a one-store cluster and writes to it. Returns the store and the write's timestamp.
 async fn serving(seed: u64) -> (SimStore, Timestamp) {
     let trace = Trace::new(false);
     let (id, clock) = (StoreId::new(1).unwrap(), MachineClock::new(Instant::now()));
@@ -50,7 +50,7 @@ async fn serving(seed: u64) -> (SimStore, Timestamp) {
     (store, stamp)
 }
 
-/// A client writes, with the key for a request id.
+/// Puts a key, using the key as the request id.
 fn put(store: &SimStore, key: &'static str) -> JoinHandle<Timestamp> {
     let process = store.process().unwrap().clone();
     let request = PutRequest {
@@ -64,7 +64,7 @@ fn put(store: &SimStore, key: &'static str) -> JoinHandle<Timestamp> {
     process.tasks.spawn(put)
 }
 
-/// The first write of store 2 is brought. The answer: how many of that store's writes are here for good.
+/// Pushes the first write of store 2. Resolves to the number of that store's writes that are durable here.
 fn push(
     store: &SimStore,
     at: Timestamp,
@@ -105,7 +105,7 @@ fn holds(disk: &dyn View, key: &str) -> bool {
     disk.get(Family::Data, key.as_bytes()).unwrap().is_some()
 }
 
-/// Waits for the moment at which a key can be read, and a crash would lose it.
+/// Waits until a key is readable but not yet durable.
 async fn written_not_synced(store: &SimStore, key: &str) {
     let (disk, began) = (&store.disk.engine, Instant::now());
     while !holds(disk.as_ref(), key) {
@@ -115,8 +115,8 @@ async fn written_not_synced(store: &SimStore, key: &str) {
     assert!(!holds(disk.durable().as_ref(), key));
 }
 
-/// After a heal the origin and a relay bring the same. The second was answered at once, with a vector from before the first: its
-/// sender took that for a loss, rested, and sent all again.
+/// Regression: after a heal, the origin and a relay push the same entries. The second push was answered at once, with a
+/// vector from before the first. Its sender assumed a loss, backed off, and sent everything again.
 #[tokio::test(start_paused = true)]
 async fn what_two_stores_bring_is_acknowledged_to_both() {
     let (store, now) = serving(1).await;
@@ -163,12 +163,12 @@ async fn a_watch_delivers_a_write_only_after_its_sync() {
     pushed.await.unwrap();
 }
 
-/// A sender gives a push up after two seconds and sends it again. All of them stayed in the queue of a writer that waited for its
-/// disk: 4,096, of any size.
+/// Regression: a sender retries a push after two seconds. While the writer waited for its disk, its queue kept up to
+/// 4,096 such pushes, of any size.
 #[tokio::test(start_paused = true)]
 async fn pushes_that_wait_for_the_writer_are_bounded_in_bytes() {
     let (store, now) = serving(3).await;
-    // Nothing is awaited, so the writer takes none of them.
+    // Nothing is awaited, so the writer dequeues none of them.
     let waiting = (0..100).position(|_| {
         let answer = push(&store, now, 1 << 20).now_or_never();
         answer.is_some_and(|answer| answer.unwrap_err().reason == Reason::Overloaded)

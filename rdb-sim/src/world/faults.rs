@@ -36,7 +36,7 @@ impl World {
             Fault::CrashAfterVote { store, after, down_ms } => {
                 self.down.insert(*store, Duration::from_millis(*down_ms));
                 self.aim.at(*store, *after);
-                // Votes are rare: make some by taking the leader's word away for a moment.
+                // Votes are rare, so crash the leader to force an election.
                 self.depose().await;
             }
             Fault::CrashAtStep { step, whom, down_ms } => {
@@ -71,7 +71,7 @@ impl World {
             }
             Fault::Mend(id) => self.mend(*id).await,
             Fault::ClockJump(id, by_ms) => {
-                // Less holds no stream: twice what clocks may be apart.
+                // A smaller jump holds no stream. The threshold is twice the allowed skew.
                 if by_ms.unsigned_abs() > 1_000 {
                     self.wild.insert(*id);
                 }
@@ -102,8 +102,8 @@ impl World {
         }
     }
 
-    /// Asks a store to switch the namespace, as its service does. Nobody waits for the answer: what was
-    /// asked for is in the tables or not.
+    /// Asks a store to switch the namespace, as its service does. Does not wait: the request may or may not reach the
+    /// cluster tables.
     fn switch(&self, id: StoreId, ask: Ask) {
         let Some(process) = self.stores.get(&id).and_then(SimStore::process) else {
             return;
@@ -127,7 +127,7 @@ impl World {
             }
             Ask::Cancel => set.cancel = true,
         }
-        // Whoever asks does not know of it.
+        // The planted bug allows an exclusion that the ledger is not told about.
         if set.mode == wire(Mode::Strong) && self.bugs.leaves_out_unasked() {
             let other = self.ids.iter().find(|other| **other != id);
             set.accept_missing.extend(other.map(|other| u32::from(other.get())));
@@ -168,7 +168,7 @@ impl World {
         }
     }
 
-    /// Brings back what was on the disk before its bits flipped, and starts the store again.
+    /// Restores a corrupted disk, and restarts the store.
     async fn mend(&mut self, id: StoreId) {
         if self.damaged.remove(&id) {
             self.crash(id, Keep::Everything, Duration::ZERO).await;
@@ -185,7 +185,7 @@ impl World {
         }
     }
 
-    /// Takes every fault back and starts who is down.
+    /// Heals all faults, and starts the stores that are down.
     pub(super) async fn heal(&mut self) {
         self.trace.note(format_args!("healing"));
         self.network.set_cuts(BTreeSet::new());
@@ -204,7 +204,7 @@ impl World {
         for id in self.damaged.clone() {
             self.mend(id).await;
         }
-        // A disk whose sync failed is not healed by waiting: its machine is started again.
+        // A disk whose sync failed recovers only when its machine reboots.
         for id in with_failed_sync {
             self.crash(id, Keep::Nothing, Duration::ZERO).await;
         }

@@ -24,22 +24,22 @@ use tokio::time::Instant;
 pub(super) const SPARES: u64 = 8;
 /// No store joins while this many exist.
 const MAX_STORES: usize = 6;
-/// How long a replaced store stays away, unless it is removed sooner.
+/// Downtime of a replaced store, unless it is removed sooner.
 const AWAY: Duration = Duration::from_secs(6);
 
-/// What the operator has done.
+/// The stores that the simulated operator manages.
 #[derive(Default)]
 pub(super) struct Operator {
     /// Stores that have not been started yet, the next one last.
     pub(super) spares: Vec<SimStore>,
     /// Stores that have stopped for good.
     former: Vec<SimStore>,
-    /// Stores that are to be replaced and are cut off, with the end of their partition.
+    /// Partitioned stores that are being replaced, with the time at which each partition ends.
     isolated: Vec<(StoreId, Instant)>,
 }
 
 impl Operator {
-    /// How many stores have stopped for good.
+    /// The number of stores that have stopped for good.
     pub(super) fn departed(&self) -> u64 {
         self.former.len() as u64
     }
@@ -110,7 +110,7 @@ impl World {
         self.start(id).await;
     }
 
-    /// Takes a store away for good, if it stopped because it was removed or may not join. Returns whether it did.
+    /// Retires a store that stopped because it was removed or may not join. Returns whether it did.
     pub(super) async fn departs(&mut self, id: StoreId, why: &str) -> bool {
         let is_rejected =
             ["was removed from the cluster", "cannot join the cluster", "is not a member"];
@@ -132,7 +132,7 @@ impl World {
         newest.map(|it| it.tables()).unwrap_or_default()
     }
 
-    /// Keeps replaced stores cut off, and checks the voters.
+    /// Keeps replaced stores partitioned, and checks the voters.
     pub(super) fn look_at_members(&mut self) {
         self.operator.isolated.retain(|(_, until)| *until > Instant::now());
         self.network.isolate(self.operator.isolated.iter().map(|(store, _)| *store).collect());
@@ -207,7 +207,7 @@ impl World {
         }
     }
 
-    /// Tells the ledgers which writes were quarantined, and which only a removed store can export.
+    /// Records in the ledgers the quarantined writes, and those that only a removed store can export.
     pub(super) fn account_for_left_out_writes(&self) {
         let names = [eventual_clients::SYNCED, eventual_clients::RELAXED, SWITCHED];
         let left_out = |name: &str, key, stamp| match names.into_iter().find(|it| *it == name) {

@@ -12,26 +12,26 @@ use rdb_types::{Durability, Mode, NamespaceId};
 /// How namespaces are distributed across data regions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Layout {
-    /// All in one, as shipped: what a switch does to a replica, it does beside every other namespace.
+    /// One data region, the default. A switch then shares its replicas with every other namespace.
     OneRegion,
-    /// So, but for half of the namespace that is switched.
+    /// Like `OneRegion`, but half of the switched namespace is in a second region.
     TwoRegions,
-    /// An eventual namespace is cut in two, the strong one that is scanned, and the one that is switched.
+    /// Three namespaces are split in two: an eventual one, the strong one that is scanned, and the switched one.
     FourRegions,
 }
 
 impl Layout {
-    /// That of a run.
+    /// Returns the layout for a seed.
     pub fn of(seed: u64) -> Layout {
         [Layout::OneRegion, Layout::TwoRegions, Layout::FourRegions][(seed % 3) as usize]
     }
 
-    /// Data regions. A switch goes through all of them, also those that hold no key of its namespace.
+    /// The number of data regions. A switch covers all of them, including those with no key of its namespace.
     pub fn regions(self) -> u64 {
         self.cut().len() as u64 + 1
     }
 
-    /// The namespaces in whose middle a region ends.
+    /// The namespaces that a region boundary splits.
     fn cut(self) -> &'static [&'static str] {
         match self {
             Layout::OneRegion => &[],
@@ -43,10 +43,11 @@ impl Layout {
 
 /// Configures a store for a run. With strong clients alone there are no other namespaces, and one data region.
 pub(super) fn tune(config: &mut Config, options: &RunOptions) {
-    // Who was away for a second is behind the log, and gets a snapshot; or only after many.
+    // With the lower threshold, a store that is down for a second needs a snapshot. With the higher one it takes much
+    // longer.
     config.raft.snapshot_after = if options.seed % 5 < 2 { 40 } else { 300 };
     config.consistency.request_timeout = ATTEMPT;
-    // Who was away for a moment is behind the logs, and takes a copy.
+    // With small origin logs, a store that is briefly down needs an anti-entropy sync.
     if options.seed.is_multiple_of(4) {
         config.limits.origin_log = ByteSize::from_bytes(2 << 10);
     }
@@ -64,7 +65,7 @@ pub(super) fn tune(config: &mut Config, options: &RunOptions) {
     declare(SYNCED, Mode::Eventual, Durability::Sync);
     declare(SWITCHED, Mode::Strong, Durability::Sync);
     let layout = Layout::of(options.seed);
-    // Ids follow the names, behind that of `default`. Keys begin with `b` or `y`.
+    // Ids are assigned in name order, after that of `default`. Keys begin with `b` or `y`.
     config.cluster.bootstrap_split = (NamespaceId::DEFAULT.0 + 1..)
         .zip(config.namespaces.keys())
         .filter(|(_, name)| layout.cut().contains(&name.as_str()))

@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
 impl World {
-    /// Mends everything, and holds what clients saw and stores hold against what must be.
+    /// Heals all faults, and checks the client histories and the stores' data.
     pub(super) async fn heal_and_judge(&mut self, clients: &mut JoinSet<()>) -> EventualCoverage {
         self.heal().await;
         if self.options.members {
@@ -30,17 +30,17 @@ impl World {
             }
         }
         let healed = Instant::now();
-        // Calls that were under way end by their own deadlines.
+        // In-flight calls end by their own deadlines.
         while let Ok(Some(_)) =
             timeout_at(Instant::now() + OBSERVE_INTERVAL, clients.join_next()).await
         {}
-        // Before anything else is waited for: what stands still holds up a switch, too, and that has longer.
+        // Probe first. A stalled store also blocks a switch, which has a longer time limit.
         self.probe(healed).await;
         self.follow(healed).await;
         let mut eventual = self.converge().await;
         while clients.join_next().await.is_some() {}
         if eventual.held == 0 {
-            // What the last calls wrote may be held, too.
+            // The writes of the last calls may be held too.
             eventual.held = self.converge().await.held;
         }
         self.tell().await;
@@ -59,14 +59,14 @@ impl World {
         eventual.acknowledged = self.eventual_ledger.with_writes(|writes| writes.acknowledged());
         let verdict = linearizable::check(&self.ledger.calls());
         self.findings.check(linearizable::NAME, verdict);
-        // Last, since no ledger knows of it. A wrong clock is a reason to refuse.
+        // Run this last, because no ledger records these writes. Skip it if clock skew could justify a rejection.
         if self.eventual_ledger.with_writes(Writes::clocks_are_right) {
             self.write_everywhere().await;
         }
         eventual
     }
 
-    /// Waits until no store holds writes that were set aside and that the others were not told of.
+    /// Waits until every store has reported its quarantined writes to the others.
     async fn tell(&mut self) {
         let give_up = Instant::now() + Duration::from_millis(liveness::WITHIN_MS);
         while self.stores.values().any(has_untold) && Instant::now() < give_up {
@@ -74,7 +74,7 @@ impl World {
         }
     }
 
-    /// Every store has to take writes in each region of the namespaces that are not always strong.
+    /// Checks that every store accepts writes in each region of the namespaces that are not always strong.
     async fn write_everywhere(&self) {
         let give_up = Instant::now() + Duration::from_millis(liveness::WITHIN_MS);
         let (eventual, switched) = (self.options.eventual.0, self.options.switched.0);
@@ -100,8 +100,8 @@ impl World {
             let why = self.switches.unsettled(&running, self.ids.len());
             let took_ms = healed.elapsed().as_millis() as u64;
             if why.is_none() || took_ms >= done_or_undone::WITHIN_MS {
-                // A store that was alone with a wild clock: nobody takes its writes, and it answers, so that no seal comes
-                // about without them (docs/limits.md).
+                // An isolated store wrote with a skewed clock. The others hold its writes back, yet it still responds,
+                // so no seal can complete without them (docs/limits.md).
                 let by_design = !self.wild.is_empty() && SwitchObserver::is_held(&running);
                 let why = why.filter(|_| !by_design);
                 return self.switches.settled(took_ms, why.as_deref());
@@ -110,7 +110,7 @@ impl World {
         }
     }
 
-    /// Waits until all replicas of eventual namespaces have seen the same.
+    /// Waits until all replicas of eventual namespaces have equal version vectors.
     async fn converge(&mut self) -> EventualCoverage {
         let began = Instant::now();
         loop {
@@ -135,7 +135,7 @@ impl World {
         }
     }
 
-    /// Every store has to serve again.
+    /// Checks that every store serves again.
     async fn probe(&mut self, healed: Instant) {
         let limit = healed + Duration::from_millis(liveness::WITHIN_MS);
         for id in self.ids.clone() {
@@ -144,7 +144,7 @@ impl World {
                 let (door, ledger) = (self.door.clone(), self.ledger.clone());
                 let mut probe =
                     tokio::spawn(async move { workload::probe(&door, &ledger, id).await });
-                // Stores that still end or wait for their start are seen to meanwhile.
+                // Meanwhile, keep restarting stores that stop or are due.
                 while !probe.is_finished() {
                     self.live_until(Instant::now() + Duration::from_millis(10)).await;
                 }
@@ -168,7 +168,7 @@ impl World {
         }
     }
 
-    /// Where each region stands at each store, for whoever looks into a run in which nothing goes on.
+    /// Describes each region's Raft state on each store, to help diagnose a stuck run.
     fn standing(&self) -> String {
         let mut told = String::new();
         for (id, store) in &self.stores {
@@ -191,7 +191,7 @@ impl World {
         told
     }
 
-    /// Waits until nothing moves, reads everything at every store, compares everything.
+    /// Waits until the cluster is idle, then reads and compares all data on every store.
     async fn settle(&mut self, converged: bool) {
         let give_up = Instant::now() + Duration::from_millis(liveness::WITHIN_MS);
         self.live_until(Instant::now() + Duration::from_secs(1)).await;
