@@ -53,7 +53,7 @@ impl Replica {
         Some(Record::decode(stored).unwrap())
     }
 
-    /// The digest of what lies on the disk.
+    /// Recomputes the digest from the stored records.
     fn computed(&self) -> Digest {
         let (state, mut digest) = (self.state(), Digest::default());
         for item in self.engine.scan(Family::Data, &KeyRange::all(), false) {
@@ -100,7 +100,7 @@ fn merge(fold: &mut EventualApplier<'_>, of: u64, sequence: u64, key: &'static s
     merged.unwrap();
 }
 
-/// What a replica overwrote while it took a copy, and had read there, was listed by the others as written concurrently.
+/// Regression: a replica read and overwrote a record during a sync, and the others listed the two writes as concurrent.
 #[test]
 fn what_overwrites_a_record_that_came_by_a_copy_has_seen_it() {
     let (taking, other) = (Replica::new(1), Replica::new(3));
@@ -128,8 +128,8 @@ fn what_overwrites_a_record_that_came_by_a_copy_has_seen_it() {
     assert_eq!(other.state().conflicts, 0);
 }
 
-/// One store's writes came here more slowly than those of a second one, which had seen and replaced them. What was overwritten
-/// here then was listed as a conflict when it came, and could be restored over newer values.
+/// Regression: one store's write arrived after another store's write that had overwritten it. The local replica had
+/// overwritten that in turn, yet listed the late write as a conflict, which could be restored over newer values.
 #[test]
 fn what_overwrites_a_write_has_seen_what_that_had_replaced() {
     let replica = Replica::new(3);
@@ -155,8 +155,8 @@ fn what_overwrites_a_write_has_seen_what_that_had_replaced() {
     assert_eq!(replica.state().conflicts, 0);
 }
 
-/// A backlog of old writes filled a generation of request ids and made the next one look old: the write that came then
-/// forgot the answers of the last minute.
+/// Regression: a backlog of old writes filled a request id generation and backdated the next one. The next write then
+/// dropped the last minute's responses.
 #[test]
 fn old_writes_that_come_late_make_no_answers_old() {
     let mut ids =
@@ -170,8 +170,7 @@ fn old_writes_that_come_late_make_no_answers_old() {
     assert_eq!(turn(0), 1);
 }
 
-/// A record was written and its time to live ended in one batch: it was taken for dead and its digest
-/// stayed, for ever.
+/// Regression: a record that was written and expired in one batch stayed in the digest forever.
 #[test]
 fn what_expires_in_the_batch_that_brings_it_leaves_the_digest() {
     let replica = Replica::new(1);
@@ -182,7 +181,7 @@ fn what_expires_in_the_batch_that_brings_it_leaves_the_digest() {
     let state = replica.state();
     assert_eq!((state.digest, state.keys), (Digest::default(), 0));
     assert_eq!(state.digest, replica.computed());
-    // Found once more, on disk: nothing is taken out twice.
+    // The key also has an expiry row on disk, but is removed from the digest only once.
     replica.batch(|fold| accept(fold, &put("l", 2_000), stamp(10, 1)));
     replica.batch(|fold| {
         accept(fold, &put("l", 3_000), stamp(20, 1));
@@ -192,9 +191,8 @@ fn what_expires_in_the_batch_that_brings_it_leaves_the_digest() {
     assert_eq!((state.digest, state.keys), (Digest::default(), 0));
 }
 
-/// Entries of another store and a client's write came in one batch. The write's stamp had been given out
-/// before the entries were looked at, was older than theirs, and replaced the record all the same: here
-/// only.
+/// Regression: a client's write shared a batch with another store's entries. Its timestamp was assigned first and was
+/// older than theirs, but it still replaced the record on this replica only.
 #[test]
 fn a_write_that_is_stamped_below_what_is_here_does_not_replace_it() {
     let replica = Replica::new(1);
@@ -206,8 +204,8 @@ fn a_write_that_is_stamped_below_what_is_here_does_not_replace_it() {
     assert_eq!(replica.state().digest, replica.computed());
 }
 
-/// A store that had merged a write stamped ahead of its clock crashed, and stamped below it after its
-/// restart: the bound of its clock on disk covers its own stamps only.
+/// Regression: a store merged a write from ahead of its clock, crashed, and then issued lower timestamps. The persisted
+/// clock bound covers only its own timestamps.
 #[test]
 fn the_largest_stamp_that_was_applied_is_on_disk() {
     let replica = Replica::new(1);
@@ -218,8 +216,8 @@ fn the_largest_stamp_that_was_applied_is_on_disk() {
     assert_eq!(replica.state().last_stamp, stamp(800, 1));
 }
 
-/// A copy was asked for, a tombstone was dropped here, and then the answer was merged: the floor had been looked
-/// at when it arrived, with the drop already under way. What was deleted came back, here only.
+/// Regression: the GC watermark was checked when a sync response arrived, while a tombstone was being collected. The
+/// merge then resurrected the deleted key on this replica only.
 #[test]
 fn a_copy_from_before_a_tombstone_was_dropped_is_refused() {
     let vector = |parts: &[(u64, u64)]| parts.iter().map(|(id, n)| (store(*id), *n)).collect();
@@ -241,8 +239,8 @@ fn a_copy_from_before_a_tombstone_was_dropped_is_refused() {
     assert_eq!(replica.record("k"), None);
 }
 
-/// The log was full of small writes, and large ones came. What was removed was taken for as large as the average: next to
-/// nothing of it was, and the log grew to several times its bound.
+/// Regression: large writes followed many small ones. Truncated entries were assumed to be of average size, so the log
+/// grew to several times its bound.
 #[test]
 fn a_log_keeps_its_bound_when_writes_grow() {
     let replica = Replica::new(1);
@@ -263,14 +261,14 @@ fn a_log_keeps_its_bound_when_writes_grow() {
     }
 }
 
-/// A reader saw a write that was not synced yet, and its session's token said so. Power was lost, and the next write got the
-/// same number: the token was satisfied by it, everywhere.
+/// Regression: a session token covered a write that was not synced yet. After a power loss the next write reused its
+/// sequence number, and satisfied the token on every replica.
 #[test]
 fn a_number_that_could_be_read_before_its_sync_is_not_given_out_again() {
     let replica = Replica::new(1);
     replica.batch(|fold| accept(fold, &put("k", 0), stamp(0, 1)));
     let on_disk = replica.state();
-    // What readers see of the next batch, which never gets to the disk.
+    // Readers see the next batch, which never reaches the disk.
     let mut lost = EventualApplier::new(store(1), REGION, &replica.engine, IdTable::default());
     lost.with(NAMESPACE, || replica.state());
     accept(&mut lost, &put("l", 0), stamp(10, 1));
@@ -279,12 +277,12 @@ fn a_number_that_could_be_read_before_its_sync_is_not_given_out_again() {
     replica.batch(|fold| fold.fill(NAMESPACE, on_disk.sequence_bound));
     replica.batch(|fold| accept(fold, &put("m", 0), stamp(20, 1)));
     assert!(replica.record("m").unwrap().origin_sequence > seen);
-    // And the numbers between do not count as writes that somebody lacks.
+    // The skipped numbers do not count as missing writes.
     assert_eq!(replica.state().log_entries(), 2);
 }
 
-/// A store's clock had been ahead, and all that expired by then was buried. Set right, the store took a write with a time to
-/// live, and nobody could read it there: by what had been buried it was over already.
+/// Regression: a store expired records while its clock was ahead. After the clock was corrected, a write with a TTL
+/// fell below the expiry watermark and was unreadable there.
 #[test]
 fn a_write_with_a_time_to_live_lives_where_the_clock_was_ahead() {
     let replica = Replica::new(1);
@@ -297,8 +295,7 @@ fn a_write_with_a_time_to_live_lives_where_the_clock_was_ahead() {
     assert_eq!(replica.state().keys, 1);
 }
 
-/// A batch brought more conflicts than the log had room for. A few old ones went, and then the new ones, which somebody may
-/// still want back.
+/// Regression: when one batch overflowed the conflict log, only a few old rows were evicted, followed by the new ones.
 #[test]
 fn of_many_conflicts_at_once_the_newest_stay() {
     let replica = Replica::new(1);
@@ -325,7 +322,8 @@ fn of_many_conflicts_at_once_the_newest_stay() {
     assert_eq!(oldest, stamp(800 - state.conflicts, 2));
 }
 
-/// A replica that was away seemed to lack tens of thousands of writes, once the logs were shortened beyond a restart.
+/// Regression: once the logs were truncated past a restart's skipped numbers, an absent replica appeared to lack tens
+/// of thousands of writes.
 #[test]
 fn what_was_skipped_is_known_until_all_have_passed_it() {
     let replica = Replica::new(1);
@@ -353,7 +351,8 @@ fn truncation_tells_the_engine_how_much_it_removed() {
     assert!(reported > 0 && reported.abs_diff(state.log_bytes) < 2);
 }
 
-/// It was listed as a conflict once the log was gone, and `restore --if-untouched` wrote it over the newer value.
+/// Regression: after log truncation the resent write was listed as a conflict, and `restore --if-untouched` wrote it
+/// over the newer value.
 #[test]
 fn what_was_overwritten_here_is_no_conflict_when_a_copy_brings_it_again() {
     let replica = Replica::new(3);

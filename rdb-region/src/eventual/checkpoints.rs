@@ -17,15 +17,15 @@ use rdb_types::{Digest, Dot, Epoch, GlobalKey, NamespaceId, Record, Timestamp};
 use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_128;
 
-/// Keys of a region that are followed at most: what fits a table of 3 MiB. Then late writes are no longer taken in.
+/// The most keys tracked per region, which fit a 3 MiB table. Beyond that, checkpoints stop accepting late writes.
 const KEYS: usize = 57_000;
 
-/// What stands under a key in a checkpoint.
+/// A key's version in a checkpoint.
 #[derive(Clone, Copy, Default)]
 struct KeyVersion {
     stamp: Timestamp,
     is_live: bool,
-    /// Of nothing, unless it is alive.
+    /// Empty unless the record is live.
     digest: Digest,
 }
 
@@ -39,12 +39,12 @@ impl KeyVersion {
     }
 }
 
-/// A checkpoint that takes late writes.
+/// A checkpoint that still accepts late writes.
 struct Open {
     checkpoint: Checkpoint,
-    /// Of which eventual time.
+    /// Identifies the eventual period.
     last_seal: Epoch,
-    /// All that expires before it was taken out.
+    /// Whether all records that expire before the checkpoint's time have been removed.
     is_buried: bool,
 }
 
@@ -63,24 +63,24 @@ impl Open {
     }
 }
 
-/// The checkpoints that are being taken. Goes from batch to batch, and is lost with one that is not written.
+/// The open checkpoints. They pass from batch to batch, and are lost if a batch is not written.
 #[derive(Default)]
 pub struct Checkpoints {
-    /// Their time (Unix).
+    /// Their Unix time.
     at_ms: u64,
     open: BTreeMap<NamespaceId, Open>,
-    /// By a hash of the global key, so that long keys take no more room.
+    /// Keyed by a hash of the global key, so that memory use is independent of key length.
     touched: HashMap<u128, KeyVersion>,
 }
 
 impl Checkpoints {
-    /// Lets go of all: data changes in a way that is not followed.
+    /// Discards all open checkpoints. Call it when data changes in a way that they cannot track.
     pub fn close(&mut self) {
         self.open.clear();
         self.touched.clear();
     }
 
-    /// A batch takes a namespace up: a seal may have come between.
+    /// Called when a batch loads a namespace. Discards the checkpoints if a seal has intervened.
     pub fn enter(&mut self, namespace: NamespaceId, state: &EventualState) {
         let open = self.open.get(&namespace);
         if open.is_some_and(|open| open.last_seal != state.last_seal) {
@@ -88,7 +88,7 @@ impl Checkpoints {
         }
     }
 
-    /// Something of this time (Unix) is about to happen to a namespace: the first thing beyond a checkpoint's time begins it.
+    /// Called before an event at Unix time `time_ms`. The first event past a checkpoint's time opens that checkpoint.
     pub fn before(&mut self, namespace: NamespaceId, state: &EventualState, time_ms: u64) {
         let at_ms = due_ms(time_ms);
         if at_ms > self.at_ms {
@@ -111,7 +111,7 @@ impl Checkpoints {
         }
     }
 
-    /// A write comes to a key under which `current` stands, whichever of them wins. `state` is as before it.
+    /// Tracks a write to a key that holds `current`, whichever of them wins. `state` precedes the write.
     pub fn write(
         &mut self,
         global: &GlobalKey,
@@ -133,7 +133,7 @@ impl Checkpoints {
         }
     }
 
-    /// Numbers of an origin from `first` to `last` were skipped.
+    /// Tracks that an origin skipped the sequence numbers from `first` to `last`.
     pub fn skip(&mut self, namespace: NamespaceId, first: Dot, last: u64) {
         if let Some(Open { checkpoint, .. }) = self.open.get_mut(&namespace)
             && checkpoint.vector.get(first.origin) + 1 >= first.sequence
@@ -142,24 +142,24 @@ impl Checkpoints {
         }
     }
 
-    /// A record is about to be buried.
+    /// Called before a record is expired.
     pub(crate) fn bury(&mut self, global: &GlobalKey, state: &EventualState, record: &Record) {
         self.touch(global, state, Some(record));
     }
 
-    /// All that expires up to this time (Unix) is buried. Answers whether that completes a checkpoint.
+    /// Notes that expiry has reached Unix time `through_ms`. Returns whether that completes a checkpoint.
     pub fn buried(&mut self, namespace: NamespaceId, through_ms: u64) -> bool {
         let open = self.open.get_mut(&namespace).filter(|_| through_ms >= self.at_ms);
         open.is_some_and(|open| !std::mem::replace(&mut open.is_buried, true))
     }
 
-    /// What can be told of a namespace now.
+    /// The namespace's checkpoint, if it is ready to be reported.
     pub fn of(&self, namespace: NamespaceId) -> Option<&Checkpoint> {
         let open = self.open.get(&namespace)?;
         open.is_buried.then_some(&open.checkpoint)
     }
 
-    /// Keeps what stands under a key, before it changes for the first time.
+    /// Saves a key's version before its first change.
     fn touch(
         &mut self,
         global: &GlobalKey,

@@ -15,7 +15,7 @@ use rdb_types::{Dot, NamespaceId, Record, RegionId, StoreId, Timestamp, VersionV
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashSet};
 
-/// Bytes that the log of a namespace in a region may take, given what its policies say; 0: nothing.
+/// The size limit of a namespace's conflict log in one region. A policy value of 0 selects the default.
 pub fn bound_bytes(of_policies: u64) -> u64 {
     match of_policies {
         0 => 64 << 20,
@@ -23,34 +23,34 @@ pub fn bound_bytes(of_policies: u64) -> u64 {
     }
 }
 
-/// Rows of one key at most; the oldest go first. A key that two sides write all the time has a row for each write, and all
-/// of them are looked at for the next.
+/// The most rows per key. The oldest are evicted first. A key that two sides keep writing gets a row per write, and
+/// each new write examines all of them.
 pub(crate) const ROWS_OF_KEY: usize = 64;
 
-/// Rows that the bound pushes out in one batch at most, beside those that the batch adds.
+/// The most rows that one batch evicts, in addition to as many as it adds.
 const DROPPED_PER_BATCH: usize = 256;
 
 const RESTORE: &str = "restore/";
 
-/// The request id under which a write is restored that lost under this stamp: asked twice, it is done once.
+/// The request id for restoring the write with timestamp `lost`. It makes the restore idempotent.
 pub fn restore_id(lost: Timestamp) -> String {
     format!("{RESTORE}{:016x}", lost.0)
 }
 
-/// Which write a request restores, by its stamp; `None`: it is another one.
+/// The timestamp of the write that a request restores, or `None` if it is not a restore.
 pub(crate) fn restored_by(request_id: &[u8]) -> Option<Timestamp> {
     let stamp = request_id.strip_prefix(RESTORE.as_bytes())?.get(..16)?;
     let stamp = u64::from_str_radix(std::str::from_utf8(stamp).ok()?, 16);
     stamp.ok().map(Timestamp)
 }
 
-/// The number that a record's origin gave it; `None` for one that came through a log.
+/// A record's origin and sequence number, or `None` if it was written through the Raft log.
 pub fn dot(record: &Record) -> Option<Dot> {
     let origin = record.stamp.store()?;
     (record.origin_sequence > 0).then_some(Dot { origin, sequence: record.origin_sequence })
 }
 
-/// The row of a write that lost.
+/// Builds the conflict row for `loser`.
 pub fn row(key: &Bytes, loser: &Record, winner: &Record, reason: &str) -> ConflictRow {
     let origin = |record: &Record| u32::from(record.stamp.store_bits());
     ConflictRow {
@@ -66,24 +66,24 @@ pub fn row(key: &Bytes, loser: &Record, winner: &Record, reason: &str) -> Confli
         winner_sequence: winner.origin_sequence,
         set_aside: false,
         reason: reason.to_owned(),
-        // A record does not say what asked for it.
+        // Records do not store their request id.
         request_id: Bytes::new(),
         epoch: loser.epoch.0,
         from_backup: false,
     }
 }
 
-/// The write that a row holds.
+/// The row's losing write.
 pub fn loser(row: &ConflictRow) -> Option<Dot> {
     Some(Dot { origin: StoreId::new(u64::from(row.origin))?, sequence: row.sequence })
 }
 
-/// The write that it lost to.
+/// The row's winning write.
 pub(crate) fn victor(row: &ConflictRow) -> Option<Dot> {
     Some(Dot { origin: StoreId::new(u64::from(row.winner_origin))?, sequence: row.winner_sequence })
 }
 
-/// Whether a vector has both writes of a row: the one that lost, and the one that it lost to.
+/// Whether `vector` covers both the losing and the winning write of a row.
 pub fn is_within(row: &ConflictRow, vector: &VersionVector) -> bool {
     [loser(row), victor(row)].iter().all(|write| write.is_some_and(|dot| vector.has(dot)))
 }
@@ -91,9 +91,9 @@ pub fn is_within(row: &ConflictRow, vector: &VersionVector) -> bool {
 /// A batch's pending changes to the conflict logs, overlaid on the stored rows.
 #[derive(Default)]
 pub struct ConflictChanges {
-    /// By (namespace, key, stamp); `None`: removed.
+    /// Keyed by namespace, key and timestamp. `None` marks a removed row.
     rows: BTreeMap<(NamespaceId, Bytes, Timestamp), Option<ConflictRow>>,
-    /// Keys of which all rows are in `rows`.
+    /// The keys whose rows are all in `rows`.
     read: HashSet<(NamespaceId, Bytes)>,
 }
 
@@ -126,7 +126,7 @@ impl ConflictChanges {
         Ok(rows.filter_map(|(_, row)| row.clone()).collect())
     }
 
-    /// Adds a row, unless it is there.
+    /// Adds a row unless it exists.
     pub fn add(
         &mut self,
         view: &dyn View,
@@ -159,7 +159,7 @@ impl ConflictChanges {
         Ok(())
     }
 
-    /// Removes a row that is there.
+    /// Removes a row, which must exist.
     pub fn remove(
         &mut self,
         region: RegionId,
@@ -176,7 +176,7 @@ impl ConflictChanges {
         self.rows.insert((namespace, key, stamp), None);
     }
 
-    /// Pushes out the oldest rows until the log is within its bound.
+    /// Evicts the oldest rows until the log is within its bound.
     pub fn bound(
         &mut self,
         view: &dyn View,
@@ -189,7 +189,7 @@ impl ConflictChanges {
         if state.conflict_bytes <= bound_bytes {
             return Ok(());
         }
-        // What this batch adds may be older than what is there, and nothing may come after it for long.
+        // This batch's rows may be older than stored ones, and no further batch may follow for a long time.
         let mut oldest = BTreeMap::new();
         for ((of, key, stamp), row) in &self.rows {
             if let (true, Some(row)) = (*of == namespace, row) {
@@ -217,7 +217,7 @@ impl ConflictChanges {
     }
 }
 
-/// One row as it is on disk.
+/// Reads one stored row.
 pub fn read(
     view: &dyn View,
     region: RegionId,
@@ -230,7 +230,7 @@ pub fn read(
         .transpose()
 }
 
-/// Reads a stored row.
+/// Decodes a stored row.
 pub fn decode(region: RegionId, stored: Bytes) -> Result<ConflictRow, StorageError> {
     ConflictRow::decode(stored).map_err(|error| {
         StorageError::corruption(format!("the conflict log of region {region}"), error.to_string())

@@ -8,7 +8,7 @@ use rdb_proto::raft::ConflictRow;
 use rdb_storage::{Family, Scan, StorageError, View};
 use rdb_types::{NamespaceId, RegionId, Timestamp};
 
-/// All rows behind `after`, the oldest write first; one that stands in several lists comes once.
+/// All rows after `after`, oldest write first. A row in several lists is returned once.
 pub fn listed<'v>(
     view: &'v dyn View,
     region: RegionId,
@@ -17,7 +17,7 @@ pub fn listed<'v>(
 ) -> impl Iterator<Item = Result<ConflictRow, StorageError>> + 'v {
     let mut lists = layout::lists_after(region, namespace, after).map(|range| {
         let rows: Scan<'v> = view.scan(Family::Conflicts, &range, false);
-        // What an earlier build had still to tell is a mark, and stands in the replica's own list.
+        // Earlier builds stored an unreported write as an empty marker, with its row in the local conflict log.
         rows.filter(|item| !matches!(item, Ok((_, stored)) if stored.is_empty()))
             .map(move |item| decode(region, item?.1))
             .peekable()

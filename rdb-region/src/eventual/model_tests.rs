@@ -30,21 +30,21 @@ fn store(number: usize) -> StoreId {
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// A client writes or deletes one of four keys; a time to live of up to two steps.
+    /// A client writes or deletes one of four keys, with a TTL of up to two units.
     Write { at: usize, key: u8, delete: bool, ttl: u8 },
-    /// Up to so many entries of an origin's log go from one replica to another.
+    /// One replica pushes up to `count` entries of an origin's log to another.
     Push { from: usize, to: usize, origin: usize, count: u8 },
-    /// A replica takes over all records of another.
+    /// A replica syncs all records from another.
     Copy { from: usize, to: usize },
-    /// It gets so many of them, and then the other cannot be reached any more.
+    /// A sync that is interrupted after `records` records.
     BrokenCopy { from: usize, to: usize, records: u8 },
-    /// A replica hears what another holds.
+    /// A replica receives another's report.
     Report { from: usize, to: usize },
-    /// A replica buries what has expired.
+    /// A replica expires the records that are due.
     Expire { at: usize },
-    /// A replica forgets what it may.
+    /// A replica garbage-collects causally stable writes.
     Forget { at: usize },
-    /// A replica's logs are cut, whoever still needs them.
+    /// A replica truncates its logs, even if others still need them.
     Shorten { at: usize },
 }
 
@@ -141,7 +141,7 @@ struct World {
     replicas: Vec<Replica>,
     now_ms: u64,
     began: Instant,
-    /// Everything that was accepted, by key and stamp.
+    /// Every accepted write, by key and timestamp.
     accepted: BTreeMap<u8, BTreeMap<Timestamp, OriginEntry>>,
 }
 
@@ -169,7 +169,7 @@ impl World {
     }
 
     fn step(&mut self, step: &Step) {
-        // Time passes with every step, so that stamps of different replicas interleave.
+        // Advance time at every step, so that the replicas' timestamps interleave.
         self.now_ms += 100;
         match *step {
             Step::Write { at, key, delete, ttl } => self.write(at, key, delete, ttl),
@@ -224,14 +224,14 @@ impl World {
         });
     }
 
-    /// `broken`: only so many records arrive.
+    /// Runs a sync. If `broken` is set, only that many records arrive.
     fn copy(&mut self, from: usize, to: usize, broken: Option<usize>) {
         let donor = &self.replicas[from].state;
         let (of, beyond) = (donor.vector.clone(), donor.partial.clone());
         if from == to {
             return;
         }
-        // Own writes that are missing at the other end survive, and what was forgotten here does not come back.
+        // Local writes that the source lacks must survive, and garbage-collected ones must not return.
         let records = self.replicas[from].records().into_iter();
         let records = records.take(broken.unwrap_or(usize::MAX));
         let (rows, had) = (self.replicas[from].conflicts(), self.replicas[to].state.vector.clone());
@@ -265,7 +265,7 @@ impl World {
         }
     }
 
-    /// The checkpoint of these writes at this time, from what was accepted alone.
+    /// The expected checkpoint, computed only from the accepted writes.
     fn checkpoint(&self, at_ms: u64, vector: &VersionVector) -> Checkpoint {
         let mut checkpoint = Checkpoint { at_ms, vector: vector.clone(), ..Checkpoint::default() };
         for writes in self.accepted.values() {
@@ -289,7 +289,7 @@ impl World {
         checkpoint
     }
 
-    /// Writes that are not the newest of their key, and that no other write of it had seen.
+    /// Writes that lost, and that no other write to their key had seen.
     fn lost_unseen(&self) -> impl Iterator<Item = &OriginEntry> {
         self.accepted.values().flat_map(|writes| {
             let lost = writes.values().rev().skip(1);
@@ -297,7 +297,7 @@ impl World {
         })
     }
 
-    /// Everybody hears everything, by log where there is one; else each takes the copies that the rules let it take.
+    /// Delivers every write to every replica, through the logs if possible and otherwise by permitted syncs.
     fn heal(&mut self) {
         self.now_ms += 10_000;
         for _ in 0..2 * REPLICAS {
@@ -344,7 +344,7 @@ proptest! {
             prop_assert_eq!(replica.state.digest, first.state.digest);
             prop_assert_eq!(replica.live(), first.live());
             prop_assert!(replica.state.partial.is_empty());
-            // The counts are those of the data.
+            // The counts match the data.
             let mut digest = rdb_types::Digest::default();
             let live = replica.live();
             for (key, record) in &live {
@@ -373,7 +373,7 @@ proptest! {
         }
     }
 
-    /// Reloaded from its rows, a replica is what it was.
+    /// A replica's state can be reloaded from its rows.
     #[test]
     fn the_rows_say_all(steps in prop::collection::vec(step(), 1..60)) {
         let mut world = World::new();
@@ -389,7 +389,7 @@ proptest! {
         }
     }
 
-    /// Whichever way writes took, by logs or by copies that were done in one piece.
+    /// Holds whether writes travel through logs or through uninterrupted syncs.
     #[test]
     fn what_lost_unseen_is_listed_by_all(steps in prop::collection::vec(step(), 1..80)) {
         let mut world = World::new();
@@ -416,14 +416,14 @@ proptest! {
         for lost in world.lost_unseen() {
             prop_assert!(rows.iter().any(|row| row.stamp == lost.stamp), "nobody lists {lost:?}");
         }
-        // And a row that is not sure of its winner says so.
+        // A row that claims certain concurrency is right.
         for row in rows.iter().filter(|row| !row.reason.ends_with("is not known")) {
             let writes = &world.accepted[&row.key[0]];
             prop_assert!(!saw(&writes[&Timestamp(row.winner_stamp)], &writes[&Timestamp(row.stamp)]), "{row:?}");
         }
     }
 
-    /// Where everything is brought before the next write, nothing is concurrent, and nothing conflicts.
+    /// If every write is delivered before the next, none are concurrent.
     #[test]
     fn writes_in_sequence_never_conflict(writes in prop::collection::vec((0..REPLICAS, 0u8..2, any::<bool>()), 1..20)) {
         let mut world = World::new();
@@ -440,8 +440,7 @@ proptest! {
         }
     }
 
-    /// Two sides that write the same key without hearing of each other: of the side that loses exactly its
-    /// last write is listed, in whatever order the entries arrive.
+    /// Two partitioned sides write the same key. Only the losing side's last write is listed, in any delivery order.
     #[test]
     fn the_last_write_of_the_losing_side_is_listed(
         ours in 1u64..5, theirs in 1u64..5, order in prop::collection::vec(any::<bool>(), 12),
@@ -479,7 +478,7 @@ fn replicas_that_never_hold_the_same_meet_at_a_checkpoint() {
             world.step(&Step::Write { at, key, delete: false, ttl: 0 });
         }
     };
-    // Six rounds before the checkpoint and one write, and two behind it; nobody has heard anybody.
+    // Six rounds and one write precede the checkpoint, and two writes follow it. Nothing is replicated yet.
     (0..7).for_each(|round| all_write(&mut world, round % 4));
     for to in 0..REPLICAS {
         for from in 0..REPLICAS {

@@ -11,37 +11,37 @@
 use rdb_types::{NamespaceId, StoreId, VersionVector};
 use std::collections::BTreeMap;
 
-/// Pushes under way at the same time, however small: enough that a write does not wait for answers from another data centre.
-/// Their bytes are bounded by [`super::window`].
+/// The most pushes in flight, of any size. It is large enough that writes do not wait for responses from another data
+/// centre. [`super::window`] bounds their bytes.
 const WINDOW: usize = 16;
 
-/// What this replica can send of a namespace.
+/// The range of a namespace's origin logs that this replica can send.
 #[derive(Clone, Copy, Debug)]
 pub struct Held<'h> {
-    /// Synced up to here.
+    /// The last synced entries.
     pub vector: &'h VersionVector,
-    /// Logs are gone up to here.
+    /// The last truncated entries.
     pub truncated: &'h VersionVector,
 }
 
 /// Consecutive entries of one origin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run {
-    /// Of which namespace.
+    /// The namespace.
     pub namespace: NamespaceId,
-    /// Of whose log.
+    /// The store whose log holds the entries.
     pub origin: StoreId,
-    /// The first.
+    /// The first sequence number.
     pub first: u64,
-    /// The last.
+    /// The last sequence number, inclusive.
     pub last: u64,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Progress {
-    /// What the other has, synced, as it said.
+    /// The entries that the remote replica has reported as synced.
     acknowledged: VersionVector,
-    /// What was sent and may be under way.
+    /// The entries sent, including those in flight.
     sent: VersionVector,
 }
 
@@ -49,37 +49,37 @@ struct Progress {
 #[derive(Clone, Debug, Default)]
 pub struct Outbox {
     progress: BTreeMap<NamespaceId, Progress>,
-    /// Pushes without an answer yet.
+    /// The number of unanswered pushes.
     under_way: usize,
-    /// A push was not taken: nothing more goes out before all answers are there, and then what was lost goes
-    /// out again. Another push that was taken says nothing of it.
+    /// A push failed, even if later ones succeeded. Sending pauses until all pushes are answered, and then resends the
+    /// lost entries.
     stuck: bool,
 }
 
 impl Outbox {
-    /// Nothing is known of the other.
+    /// Creates an outbox that knows nothing about the remote replica.
     pub fn new() -> Outbox {
         Outbox::default()
     }
 
-    /// Whether the other ever said what it has of a namespace.
+    /// Whether the remote replica has reported its vector for a namespace.
     pub fn knows(&self, namespace: NamespaceId) -> bool {
         self.progress.contains_key(&namespace)
     }
 
-    /// The other has all this.
+    /// Records that the remote replica has everything in `vector`.
     pub fn acknowledged(&mut self, namespace: NamespaceId, vector: &VersionVector) {
         let progress = self.progress.entry(namespace).or_default();
         progress.acknowledged.join(vector);
         progress.sent.join(vector);
     }
 
-    /// Whether another push may go out.
+    /// Whether another push may be sent.
     pub fn is_open(&self) -> bool {
         self.under_way < WINDOW && !self.stuck
     }
 
-    /// A push of these runs went out.
+    /// Records a push of these runs.
     pub fn sent(&mut self, runs: &[Run]) {
         self.under_way += 1;
         for run in runs {
@@ -89,8 +89,8 @@ impl Outbox {
         }
     }
 
-    /// A push was answered, or will not be any more; what the answer says the other has is known already.
-    /// Whether it has all of the push.
+    /// Completes a push that was answered or has failed. The response's vectors must already be recorded. Returns
+    /// whether the remote replica has the whole push.
     pub fn answered(&mut self, runs: &[Run]) -> bool {
         let taken = runs.iter().all(|run| {
             let progress = self.progress.get(&run.namespace);
@@ -106,12 +106,12 @@ impl Outbox {
         taken
     }
 
-    /// Drops what is known of a namespace, until the other says anew what it has.
+    /// Drops a namespace's progress until the remote replica reports it again.
     pub fn forget(&mut self, namespace: NamespaceId) {
         self.progress.remove(&namespace);
     }
 
-    /// What to send next of a namespace: own entries, and those of others where `relay` says so.
+    /// The runs to send next: this store's entries, and those of origins for which `relay` is true.
     pub fn runs(
         &self,
         namespace: NamespaceId,
@@ -131,7 +131,7 @@ impl Outbox {
                 first: progress.sent.get(origin) + 1,
                 last,
             })
-            // What is gone from the log here cannot be sent; who needs it takes a copy.
+            // Truncated entries cannot be sent. A replica that needs them uses an anti-entropy sync.
             .filter(|run| run.first <= run.last && run.first > held.truncated.get(run.origin))
             .collect()
     }
@@ -180,7 +180,7 @@ mod tests {
         assert_eq!(runs(&outbox, &held, true), [(1, 3, 5), (2, 1, 3)]);
     }
 
-    /// A push of everything there is.
+    /// Pushes everything that is unsent.
     fn push(outbox: &mut Outbox, held: &Held, namespace: NamespaceId) -> Vec<Run> {
         assert!(outbox.is_open());
         let runs = outbox.runs(namespace, store(1), held.look(), |_| false);
@@ -204,9 +204,8 @@ mod tests {
         assert_eq!(runs(&outbox, &held, false), [(1, 4, 5)]);
     }
 
-    /// The bug: of two pushes the first was lost and the second, of another namespace, taken. It was the
-    /// last under way and it was fine; so the entries of the first counted as sent for good, and waited
-    /// until somebody else relayed them.
+    /// Regression: the first of two pushes was lost and the second, for another namespace, succeeded last. The first
+    /// push's entries then counted as sent until another store relayed them.
     #[test]
     fn a_push_that_was_lost_goes_out_again_whatever_became_of_the_one_behind_it() {
         let other = NamespaceId(4);
@@ -233,8 +232,7 @@ mod tests {
         }
     }
 
-    /// While one answer is missing nothing goes out again: it would arrive twice, and behind what it
-    /// belongs in front of.
+    /// Nothing is resent while a response is outstanding, because entries could arrive twice or out of order.
     #[test]
     fn after_a_loss_everything_waits_for_the_last_answer() {
         let mut outbox = Outbox::new();
@@ -252,7 +250,7 @@ mod tests {
         assert_eq!(runs(&outbox, &held, false), [(1, 1, 99)]);
     }
 
-    /// A report came between and said that it arrived: the answer to the push is not needed.
+    /// A report acknowledges the entries, so the push's own response is not needed.
     #[test]
     fn what_arrived_without_an_answer_is_not_sent_again() {
         let (mut outbox, held) = (Outbox::new(), up_to(5));
@@ -263,8 +261,7 @@ mod tests {
         assert!(runs(&outbox, &held, false).is_empty());
     }
 
-    /// What the other has is not known any more: a push under way was not taken, and nothing is sent before
-    /// it says anew.
+    /// Without the remote vector, a push in flight counts as failed and nothing is sent until the next report.
     #[test]
     fn a_push_of_a_namespace_that_was_forgotten_is_not_taken() {
         let (mut outbox, held) = (Outbox::new(), up_to(5));

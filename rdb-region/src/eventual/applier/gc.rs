@@ -16,21 +16,22 @@ use rdb_storage::{Family, StorageError};
 use rdb_types::{Dot, Epoch, GlobalKey, NamespaceId, Record, StoreId, VersionVector};
 use std::collections::BTreeSet;
 
-/// Dead records that one batch drops, and expiring ones that it buries, at most.
+/// The most records that one batch garbage-collects, or expires.
 const COLLECTED_PER_BATCH: usize = 1000;
-/// Entries by which one batch shortens a log, and their bytes, at most: they are read for it.
+/// The most entries, and bytes, that one batch truncates from a log. It has to read them.
 const TRUNCATED_PER_BATCH: usize = 20_000;
 const TRUNCATED_BYTES: u64 = 32 << 20;
-/// So many entries are removed one by one, more as a range. RocksDB sorts all removed ranges of a buffer anew after each one
-/// more, and whoever reads a log waits for that; with a thousand namespaces that are written now and then that was most of the time.
+/// Up to this many entries are deleted individually, and more with a range delete. RocksDB re-sorts a memtable's range
+/// deletes after each new one, and log readers wait for that. With a thousand rarely written namespaces, this dominated
+/// the run time.
 const MAX_POINT_DELETES: u64 = 1000;
 
 impl EventualApplier<'_> {
-    /// Buries what has expired up to `through_ms`, as much as fits a batch. Such a record keeps its stamp
-    /// and stays, hidden, until it may be dropped. Answers whether all of it was.
+    /// Expires one batch of the records due by `through_ms`, and returns whether none remain. An expired record keeps
+    /// its timestamp and stays, hidden, until it is garbage-collected.
     ///
     /// # Errors
-    /// Reading failed, or what was read is damaged.
+    /// A read failed or returned corrupt data.
     pub fn expire(
         &mut self,
         namespace: NamespaceId,
@@ -57,7 +58,7 @@ impl EventualApplier<'_> {
             let (key, _) = item?;
             let (at_ms, global) = rows::parse_expiring(&key)
                 .ok_or_else(|| corrupt(self.region, "an expiry", "its key is too short"))?;
-            // Whole milliseconds only: the state says up to which one all are buried.
+            // Stop only between milliseconds, because the state records the last one fully expired.
             if due.len() >= COLLECTED_PER_BATCH && due.last().is_some_and(|(last, _)| *last < at_ms)
             {
                 all = false;
@@ -66,14 +67,14 @@ impl EventualApplier<'_> {
             }
             due.insert((at_ms, global));
         }
-        // What this batch has written is not in the view yet, and expires all the same.
+        // Records written in this batch are not in the view yet, but must expire too.
         due.extend(self.fresh.iter().filter_map(|(global, record)| {
             let at_ms = record.as_ref().filter(|record| !record.tombstone)?.expires_at_ms;
             let is_due = at_ms > state.expired_through_ms && at_ms <= limit_ms;
             (is_due && global.namespace() == namespace).then(|| (at_ms, global.clone()))
         }));
-        // As far as something expired, not as far as time has gone: replicas that hold the same records
-        // then say the same, whenever each of them looked.
+        // Advance to the last expiry, not to the current time. Replicas with the same records then report the same
+        // value, whenever they ran.
         let Some(reached) = due.last().map(|(at_ms, _)| *at_ms) else {
             return Ok(true);
         };
@@ -81,7 +82,7 @@ impl EventualApplier<'_> {
         for (at_ms, global) in due {
             let current = self.record(&global)?;
             match current {
-                // Still counted as live, so that taking it out takes it out of the digest.
+                // The record still counts as live here, so expiring it removes it from the digest.
                 Some(record) if record.expires_at_ms == at_ms && !record.tombstone => {
                     self.bury(&global, &record);
                 }
@@ -94,8 +95,9 @@ impl EventualApplier<'_> {
         Ok(all)
     }
 
-    /// Takes up to where another replica says that it has buried all, once [`EventualApplier::expire`] has been through up to there: two that
-    /// hold the same then say the same, also where a record was overwritten in the one before it expired and in the other after.
+    /// Adopts another replica's expiry watermark. Call it after [`EventualApplier::expire`] has reached `through_ms`.
+    /// Replicas with the same data then report the same watermark, even if a record was overwritten before it expired
+    /// on one and after on the other.
     pub fn expired_elsewhere(&mut self, namespace: NamespaceId, through_ms: u64) {
         let state = self.states.get_mut(&namespace);
         if let Some(state) = state.filter(|state| state.expired_through_ms < through_ms) {
@@ -105,8 +107,8 @@ impl EventualApplier<'_> {
         }
     }
 
-    /// Takes an expired record out of what is alive. Its row in the data stays as it is, unless it came
-    /// through the log: all replicas began with it, so nobody can bring anything older.
+    /// Removes an expired record from the live counts and digest. Its data row stays, unless it was written through the
+    /// Raft log: every replica started with that record, so no older write can arrive.
     fn bury(&mut self, global: &GlobalKey, record: &Record) {
         let (region, namespace) = (self.region, global.namespace());
         let key = global.user_key();
@@ -124,8 +126,8 @@ impl EventualApplier<'_> {
             self.batch.delete(Family::Data, global.as_bytes().clone());
             self.batch.note_replaced(Family::Data, record.size_bytes(&key));
             self.fresh.insert(global.clone(), None);
-            // It has no number by which others are asked whether they know, so that nothing else would tell of it. Who may
-            // ask is what a seal has set aside: without one nobody.
+            // The record has no sequence number, so nothing else would reveal its removal. Only writes quarantined by a
+            // seal need the note, so skip it if there was no seal.
             let state = self.states.get(&namespace);
             if let Some(state) = state.filter(|state| state.last_seal > Epoch(0)) {
                 let note = removals::note((state.epoch, record.stamp));
@@ -147,12 +149,11 @@ impl EventualApplier<'_> {
         self.changes.push((namespace, change));
     }
 
-    /// Forgets what all replicas have seen, and of which nobody can bring anything older (see
-    /// [`crate::eventual::reports`]): logs, tombstones and expired records, as much as fits a batch. Answers
-    /// whether all of it was.
+    /// Garbage-collects one batch of causally stable log entries, tombstones and expired records (see
+    /// [`crate::eventual::reports`]). Returns whether none remain.
     ///
     /// # Errors
-    /// Reading failed, or what was read is damaged.
+    /// A read failed or returned corrupt data.
     pub fn forget(
         &mut self,
         namespace: NamespaceId,
@@ -177,7 +178,7 @@ impl EventualApplier<'_> {
             let Some(state) = self.states.get(&namespace) else {
                 return Ok(true);
             };
-            // The row names one write; another may stand under the key by now.
+            // The row refers to one write, and the key may have been rewritten since.
             let named = |record: &Record| {
                 conflicts::dot(record)
                     .is_some_and(|dot| rows::dead(self.region, namespace, dot) == row)
@@ -186,7 +187,8 @@ impl EventualApplier<'_> {
                 current.as_ref().filter(|record| named(record) && !state.is_live(record))
             {
                 let record = record.clone();
-                // The floor need not go beyond the seal with one from before it, and would not tell of it.
+                // Collecting a record from before the seal may not raise the GC watermark past the seal, so record the
+                // removal explicitly.
                 if record.epoch < state.last_seal {
                     let removed_in = match record.tombstone {
                         true => Epoch(state.last_seal.0 - 1),
@@ -210,14 +212,15 @@ impl EventualApplier<'_> {
                 && let Some(state) = self.change(namespace)
             {
                 state.settled.join(settled);
-                // Not with the logs, which may go sooner: who is away would seem to lack these numbers.
+                // Not done with the logs, which may be truncated sooner. An absent replica would then appear to lack
+                // these numbers.
                 state.skipped.forget(settled);
             }
         }
         Ok(all)
     }
 
-    /// Removes the entries of all logs up to `through`. How many bytes they are is estimated: as many as their share of all.
+    /// Truncates all origin logs up to `through`. The bytes freed are estimated from the share of entries removed.
     pub fn truncate(&mut self, namespace: NamespaceId, through: &VersionVector) {
         let Some(before) = self.states.get(&namespace).map(EventualState::log_entries) else {
             return;
@@ -230,7 +233,7 @@ impl EventualApplier<'_> {
         }
     }
 
-    /// Whether there was something to remove.
+    /// Deletes log entries up to `through`, and returns whether there were any.
     fn cut(&mut self, namespace: NamespaceId, through: &VersionVector) -> bool {
         let Some(state) = self.states.get(&namespace) else {
             return false;
@@ -263,12 +266,12 @@ impl EventualApplier<'_> {
         !gone.is_empty()
     }
 
-    /// Shortens the logs to `bound_bytes`, whoever still needs them: who does takes a copy. The longest log goes
-    /// first. Sizes are counted, not estimated: old entries may be small, and the new ones large. As much as fits a
-    /// batch: answers whether all of it was.
+    /// Truncates one batch of entries from the longest log, and returns whether the logs now fit `bound_bytes`. A
+    /// replica that still needs those entries must use an anti-entropy sync. Sizes are measured, not estimated, because
+    /// old entries may be much smaller than new ones.
     ///
     /// # Errors
-    /// Reading failed.
+    /// A read failed.
     pub fn shorten(
         &mut self,
         namespace: NamespaceId,
@@ -293,7 +296,7 @@ impl EventualApplier<'_> {
         for item in self.view.scan(Family::OriginLog, &range, false).take(TRUNCATED_PER_BATCH) {
             let (key, entry) = match item {
                 Ok(entry) => entry,
-                // Nobody can be sent what cannot be read.
+                // A corrupt log cannot be replicated anyway.
                 Err(error) if error.is_corruption() => {
                     self.truncate(namespace, &[(origin, last)].into_iter().collect());
                     return Ok(true);
@@ -306,7 +309,7 @@ impl EventualApplier<'_> {
                 break;
             }
         }
-        // Entries of this very batch are not there to be read yet.
+        // Entries of the current batch are not readable yet.
         let Some(through) = through else {
             return Ok(true);
         };
