@@ -34,7 +34,7 @@ async fn one() -> (Cluster, Plain) {
     (cluster, store)
 }
 
-/// The store is unharmed: alive, ready, and it takes writes and serves reads.
+/// Asserts that the store is still ready, and serves writes and reads.
 async fn assert_serves(cluster: &Cluster, after: &str) {
     let store = Plain::on(cluster, 0).await;
     store.put("alive", after).await.unwrap_or_else(|status| panic!("after {after}: {status:?}"));
@@ -47,7 +47,7 @@ async fn assert_serves(cluster: &Cluster, after: &str) {
     assert!(!cluster.log(0).contains("panicked"), "after {after}");
 }
 
-/// The refusal of an argument: reason, field, and for a write the certainty that nothing happened.
+/// Asserts an `INVALID_ARGUMENT` error with this field and outcome.
 #[track_caller]
 fn assert_invalid<T: std::fmt::Debug>(
     answer: Result<T, tonic::Status>,

@@ -13,10 +13,10 @@ use stateright::{Model, Property};
 /// A state transition. Numbers identify replicas and index the lists of [`World`].
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Action {
-    /// What the meta region wants changes.
+    /// The desired mode in the meta region changes.
     DesiredMode,
     Elect(u8),
-    /// A client writes at an eventual replica, and has its acknowledgement.
+    /// A client's write at an eventual replica is acknowledged.
     Write(u8),
     /// A client makes a strong write.
     Put,
@@ -24,43 +24,43 @@ pub enum Action {
     Request,
     /// The leader takes its next membership step. It finds that the replicas in the set have caught up.
     ChangeMembers(Set),
-    /// A proposal gets into the log.
+    /// A proposal is committed.
     Append(usize),
-    /// The leader hears nothing of its proposal, which may get into the log later.
+    /// The leader's proposal times out, but may still commit later.
     Unknown(usize),
     Apply(u8),
-    /// A replica answers a question.
+    /// A replica replies to a request.
     Answer(usize),
-    /// An answer reaches who asked.
+    /// A reply reaches the leader.
     Hear(usize),
-    /// A question or its answer is lost.
+    /// A request or its reply is lost.
     Lose(usize),
-    /// The leader takes a promise for given.
+    /// The leader assumes a promise that was never made.
     Forge(usize),
-    /// A replica's patience with a seal is over.
+    /// A seal times out.
     GiveUp,
-    /// A replica passes on what it has, at once.
+    /// A replica replicates its writes to another, without delay.
     Pass {
         from: u8,
         to: u8,
     },
-    /// What it passes on is kept by the network.
+    /// The network delays a replica's replicated writes.
     KeepWrites(u8),
-    /// A copy of the region is kept by the network.
+    /// The network delays a snapshot of the region.
     KeepSnapshot(u8),
-    /// What was kept arrives.
+    /// A delayed message arrives.
     Arrive {
         late: usize,
         at: u8,
     },
-    /// A replica that may not go on, or is new, gets its copy.
+    /// A stuck or joining replica installs a snapshot.
     FreshCopy {
         from: u8,
         to: u8,
     },
-    /// A process dies, without what it did not sync, and comes back.
+    /// A process crashes, loses its unsynced state and restarts.
     Crash(u8),
-    /// A replica loses a record, and does not know.
+    /// A replica silently loses a record.
     Damage(u8),
 }
 
@@ -68,25 +68,25 @@ pub enum Action {
 #[derive(Clone, Debug)]
 pub struct SwitchModel {
     pub rules: Rules,
-    /// Whom the region begins with.
+    /// The initial members.
     pub founders: Members,
     /// Membership requests, in order. The store table holds the first from the start.
     pub requests: Vec<Request>,
     pub mode: Mode,
-    /// What the meta region wants, one after the other.
+    /// The successive desired modes.
     pub orders: Vec<DesiredMode>,
     pub left: Budget,
-    /// The log ends here.
+    /// The maximum length of the log.
     pub entries: u8,
     /// Clients write at these replicas.
     pub writers: Vec<u8>,
     /// These followers apply entries and reply before any other event, which removes most orderings.
     pub prompt: Set,
-    /// What has to happen somewhere.
+    /// The conditions that must be reachable.
     pub reach: Vec<Reach>,
 }
 
-/// Rounds of questions of one leader; more are repetitions.
+/// Maximum request rounds of one leader. Further rounds only repeat states.
 const ROUNDS: u8 = 6;
 
 impl SwitchModel {
@@ -163,7 +163,7 @@ impl SwitchModel {
         if left.crashes > 0 && (world.node(me).durable != *mine || world.leader == Some(me)) {
             actions.push(Action::Crash(me));
         }
-        // What a disk loses behind a promise is that disk's damage, and found as such.
+        // A record lost after a promise is disk corruption, which is detected separately.
         if left.damages > 0 && seen.open() && !world.losable(me).is_empty() {
             actions.push(Action::Damage(me));
         }
@@ -230,7 +230,7 @@ impl SwitchModel {
     }
 }
 
-/// Takes out what nobody will ever look at again, so that worlds that go on alike are alike.
+/// Drops messages that can have no further effect, so that equivalent states compare equal.
 fn tidy(world: &mut World) {
     let World { calls, nodes, log, leader, left, late, .. } = world;
     calls.retain(|call| {
@@ -391,7 +391,7 @@ impl SwitchModel {
                 if let Late::Snapshot { applied, vector, data } = world.freeze(from) {
                     let was_stuck = world.written(to).stuck;
                     world.install(rules, to, applied, vector, data);
-                    // It goes on beyond where it stood.
+                    // The snapshot must let the replica advance past where it was stuck.
                     let mut next = world.clone();
                     let goes_on = next.apply(rules, to) || !next.written(to).stuck;
                     if was_stuck && !goes_on {
@@ -415,7 +415,7 @@ impl SwitchModel {
             world.depose();
         }
         world.calls.retain(|call| call.leader != me);
-        // Who asked it hears that it has gone; what it has answered, and what it is asked from now on, is under way.
+        // Unanswered calls to the crashed replica fail. Its earlier replies, and later calls to it, stay in flight.
         let calls = std::mem::take(&mut world.calls).into_iter();
         let (gone, left): (Vec<Call>, Vec<Call>) =
             calls.partition(|call| call.to == me && call.answer.is_none());

@@ -12,7 +12,7 @@ use super::world::{
 use rdb_region::switching::Change;
 use stateright::Property;
 
-/// All of them.
+/// The safety properties.
 pub fn all() -> Vec<Property<SwitchModel>> {
     let always = Property::<SwitchModel>::always;
     vec![
@@ -75,7 +75,7 @@ pub enum Reach {
     GivenUp,
     SetAside,
     StrongWrite,
-    /// With a write of the last replica, which joined.
+    /// The fence includes a write of the last replica, which joined.
     StrongWithTheNewOne,
     /// The members change between the start and the end of a seal.
     ChangeDuringSeal,
@@ -179,7 +179,7 @@ fn is_drained(world: &World, index: u8, gone: u8) -> bool {
     inherited(world, index, gone).all(|held| held == expected)
 }
 
-/// Replicas that serve.
+/// The replicas that serve requests.
 fn clean(world: &World) -> impl Iterator<Item = &Replica> {
     let written = world.nodes.iter().map(|node| &node.written);
     written.filter(|written| !written.waits())
@@ -215,7 +215,8 @@ fn holds_fence(world: &World, mine: &Replica) -> bool {
     !seen.strong || (mine.vector == seen.fence && beyond.is_empty())
 }
 
-/// Strong replicas at one index, and eventual ones of one time that have seen the same and lost nothing of it.
+/// Data is equal among strong replicas at the same index, and among eventual replicas of the same period with the same
+/// vector and the same lost records.
 fn equal(world: &World) -> bool {
     let differ = |one: &Replica, other: &Replica| {
         let (here, there) = (world.log.at(one.applied).seen, world.log.at(other.applied).seen);
@@ -233,8 +234,8 @@ fn equal(world: &World) -> bool {
     clean(world).all(|one| clean(world).all(|other| !differ(one, other)))
 }
 
-/// A write that was acknowledged is on a disk; every replica beyond the seal that ended its time, or beyond its
-/// own place in the log, holds it; or the seal was allowed to leave a store behind, which has it, and no participant does.
+/// An acknowledged write is on some disk, and on every replica that is past its log index or past the seal that ended
+/// its period. The exception is a write that only a store which the seal was allowed to exclude has.
 fn is_kept(model: &SwitchModel, world: &World, at: u8) -> bool {
     let write = world.writes[usize::from(at)];
     let nodes = || world.nodes.iter().map(|node| &node.durable);
@@ -268,7 +269,7 @@ fn is_kept(model: &SwitchModel, world: &World, at: u8) -> bool {
         })
 }
 
-/// What a fence left out is in no later time.
+/// A write that a fence excluded appears in no later period.
 fn nothing_old(world: &World, mine: &Replica) -> bool {
     let fences = &world.log.at(mine.applied).state.fences;
     let old = world.filter(mine.data, |write| {
@@ -278,7 +279,7 @@ fn nothing_old(world: &World, mine: &Replica) -> bool {
     old.is_empty()
 }
 
-/// Of what a strong replica holds the last strong write is the newest.
+/// The last strong write has the highest timestamp on a strong replica.
 fn newest(world: &World, mine: &Replica) -> bool {
     let seen = world.log.at(mine.applied).seen;
     let puts = world.filter(mine.data, |write| write.is_strong() && write.epoch == seen.epoch);

@@ -17,7 +17,7 @@ use rdb_types::Digest;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 impl World {
-    /// Applies the next entry. `false`: there is none, or this replica may not go on.
+    /// Applies the next entry. Returns `false` if there is none, or if the replica needs a snapshot first.
     pub fn apply(&mut self, rules: Rules, me: u8) -> bool {
         let mine = *self.written(me);
         if mine.waits() || mine.applied == self.log.end() {
@@ -60,7 +60,7 @@ impl World {
         while self.apply(rules, me) {}
     }
 
-    /// Whether a replica takes an eventual write of a client now.
+    /// Whether a replica currently accepts eventual writes from clients.
     pub fn takes_writes(&self, rules: Rules, me: u8) -> bool {
         let seen = self.seen(me);
         let open = seen.open() || !seen.strong && !rules.keep(Rule::ClosedWhileSealed);
@@ -70,7 +70,7 @@ impl World {
         open && !retired && !mine.stuck && (!mine.blank || !rules.keep(Rule::WritesAfterNamed))
     }
 
-    /// Takes one: synced, then acknowledged.
+    /// Accepts a client write, and syncs it before acknowledging.
     pub fn write(&mut self, rules: Rules, me: u8) {
         let (mine, seen) = (*self.written(me), self.seen(me));
         let sequence = mine.vector.get(me).max(mine.given) + 1;
@@ -102,7 +102,7 @@ impl World {
         node.sync();
     }
 
-    /// What a replica can lose of what another one has, too: a record was not written, or not as it was.
+    /// The records that a replica may lose to corruption: those that another replica also holds.
     pub fn losable(&self, me: u8) -> Set {
         let others = (0..STORES).filter(|other| *other != me);
         let held = others.map(|other| self.node(other).durable.data);
@@ -111,7 +111,7 @@ impl World {
         mine.without(mine.without(held))
     }
 
-    /// It loses the first of them, and does not know.
+    /// Silently drops the first losable record.
     pub fn damage(&mut self, me: u8) {
         let losable = self.losable(me);
         let first = (0..small(self.writes.len())).find(|at| losable.has(*at));
@@ -123,17 +123,17 @@ impl World {
         }
     }
 
-    /// Whether a replica takes writes that another one passes on, sent in this epoch.
+    /// Whether a replica accepts replicated writes that were sent in this epoch.
     pub fn takes_of(&self, rules: Rules, me: u8, epoch: u8) -> bool {
         let seen = self.seen(me);
         let sealed = seen.sealing.is_some() && rules.keep(Rule::PromiseBinds);
-        // Who takes what comes while it is sealed takes what was sent before.
+        // A replica that merges during a seal accepts writes sent in the preceding epoch.
         let binds_less = seen.sealing.is_some() && seen.epoch == epoch + 1;
         let fits = seen.epoch == epoch || binds_less || !rules.keep(Rule::EpochOnArrival);
         !seen.strong && !sealed && fits && !self.written(me).waits()
     }
 
-    /// Merges them, and syncs.
+    /// Merges replicated writes and syncs.
     pub fn merge(&mut self, me: u8, vector: Vector, data: Set) {
         let node = self.node_mut(me);
         node.written.vector.join(vector);
@@ -141,7 +141,7 @@ impl World {
         node.sync();
     }
 
-    /// What a replica would pass on: only what is synced, and only while the namespace is open.
+    /// The writes that a replica would replicate: only synced ones, and only while the namespace is open.
     pub fn passes_on(&self, me: u8) -> Option<(u8, Vector, Set)> {
         let (node, seen) = (self.node(me), self.seen(me));
         let durable = &node.durable;
@@ -151,7 +151,7 @@ impl World {
         })
     }
 
-    /// What a replica answers to the leader; `None`: it cannot yet. What it does for the answer is done.
+    /// Handles a leader's request, including its side effects. Returns `None` if the replica cannot reply yet.
     pub fn answer(&mut self, rules: Rules, me: u8, question: Question) -> Option<Reply> {
         let (seen, waits) = (self.seen(me), self.written(me).waits());
         if waits || seen.strong || seen.epoch != question.epoch {
@@ -208,7 +208,7 @@ impl World {
         }
     }
 
-    /// Of all that a replica holds. The same whatever other writes there are.
+    /// The digest of a set of writes. It does not depend on which other writes exist.
     pub fn digest(&self, data: Set) -> Digest {
         let mut digest = Digest::default();
         for (at, write) in self.writes.iter().enumerate() {
@@ -221,13 +221,13 @@ impl World {
         digest
     }
 
-    /// A copy of the region as a replica has it.
+    /// A snapshot of the region on this replica.
     pub fn freeze(&self, me: u8) -> Late {
         let mine = self.written(me);
         Late::Snapshot { applied: mine.applied, vector: mine.vector, data: mine.data }
     }
 
-    /// Takes a copy of the region.
+    /// Installs a snapshot.
     pub fn install(&mut self, rules: Rules, me: u8, applied: u8, vector: Vector, data: Set) {
         let mine = *self.written(me);
         let known = &self.log.at(mine.applied).state;
@@ -236,7 +236,7 @@ impl World {
         let mut next = Replica { applied, stuck: false, blank: false, ..mine };
         let both = !was_strong && !self.log.at(applied).seen.strong;
         if mine.blank {
-            // It knew nothing of the namespace.
+            // The replica had no state for the namespace.
             (next.vector, next.data) = (vector, data);
         } else if both && !rules.keep(Rule::SameTime) {
             next.vector.join(vector);

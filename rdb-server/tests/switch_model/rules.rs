@@ -5,45 +5,45 @@
 /// A protocol rule that a test can disable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
-    /// What a replica says for a seal is synced before it says it.
+    /// A replica syncs its state before it reports it for a seal.
     SyncBeforeAnswer,
-    /// From the promise on a replica merges nothing more into the namespace.
+    /// After its promise, a replica merges nothing more into the namespace.
     PromiseBinds,
-    /// A replica that knows of a seal under way takes no writes.
+    /// A replica that knows of a seal in progress accepts no writes.
     ClosedWhileSealed,
-    /// What other stores send is taken only in the epoch in which it was sent.
+    /// Replicated writes are accepted only in the epoch in which they were sent.
     EpochOnArrival,
-    /// A step counts only in the epoch that it was meant for.
+    /// A step takes effect only in its expected epoch.
     EpochInApply,
-    /// A step of an attempt that was overtaken does not count.
+    /// A step of a superseded attempt has no effect.
     AttemptInApply,
-    /// A strong write is applied only in the epoch that it was meant for.
+    /// A strong write is applied only in its expected epoch.
     EpochOfWrites,
     /// A seal has the promises of all participants.
     EveryPromise,
-    /// A replica looks whether it holds the fence before it becomes strong.
+    /// A replica checks that it holds the fence before it becomes strong.
     FenceChecked,
-    /// What a fresh copy does not hold is set aside before it is replaced.
+    /// Writes that a snapshot lacks are quarantined before it replaces the data.
     SetAside,
-    /// A snapshot is merged only into the eventual time that it comes from.
+    /// A snapshot is merged only into the eventual period that it comes from.
     SameTime,
-    /// A fresh copy begins no number anew.
+    /// A snapshot resync does not reset sequence numbers.
     NumbersOnce,
-    /// The region's time goes on beyond all that was sealed.
+    /// The region's time advances past all sealed writes.
     SealLiftsTime,
     /// The participants of a seal contain a quorum of the voters.
     QuorumTakesPart,
-    /// Promises of replicas that hold different data make no seal.
+    /// Promises from replicas with different data do not complete a seal.
     DigestsCompared,
-    /// An eventual write is stamped beyond the strong ones before it.
+    /// An eventual write's timestamp exceeds those of earlier strong writes.
     StampsBeyondStrong,
-    /// Who waits for a fresh copy is nobody's leader.
+    /// A replica that waits for a snapshot resync does not lead.
     StuckLeadsNobody,
-    /// A fresh copy is from beyond the seal that it is needed for: so nobody who waits for one himself gives any.
+    /// A snapshot is from after the seal that made it necessary, so a replica that needs one never serves one.
     CopyBeyondSeal,
     /// Learners take part in a seal, as voters do.
     LearnersTakePart,
-    /// A store takes writes only after it has applied the entry that names it a member.
+    /// A store accepts writes only after it has applied the entry that adds it as a member.
     WritesAfterNamed,
     /// A store stays a member until no fence is due.
     RemoveAfterFence,
@@ -57,31 +57,32 @@ pub enum Rule {
     FenceDueWhileSealing,
     /// A fence leaves out a leaving store only if the operator accepted that.
     LeaverTakesPart,
-    /// What is settled waits for the writes that others reported: that all have seen it is not enough.
+    /// A write is causally stable only once this replica has the writes that the others reported. That all have seen it
+    /// is not enough.
     OwnCoversReports,
     /// Learners have to report, as voters do.
     LearnersReport,
-    /// A report from a log that is ahead of this replica's does not count.
+    /// A report from a log index ahead of this replica's is ignored.
     ReportOfLog,
-    /// A report bears the index as of after its vector.
+    /// A report's index is read after its vector.
     IndexAfterVector,
-    /// Who has to report is who is a member as of the index that reports are measured with.
+    /// The replicas that must report are the members at the index against which reports are checked.
     ReplicasOfIndex,
-    /// A copy from before a tombstone was dropped here is refused.
+    /// A sync from before a local tombstone was collected is rejected.
     FloorRefuses,
-    /// That is looked at when it is merged, not when it arrives.
+    /// The GC watermark is checked when a sync is merged, not when it arrives.
     FloorAtMerge,
-    /// The floor is on disk with the drop.
+    /// The GC watermark is persisted atomically with the tombstone's removal.
     FloorWithDrop,
-    /// A copy brings its donor's floor along.
+    /// A snapshot carries its source's GC watermark.
     FloorComesAlong,
-    /// Who took a copy stamps beyond all that its donor knows of, dropped or not.
+    /// After a snapshot resync, timestamps exceed all that the source has seen, including collected ones.
     StampsGoOn,
     /// Nothing leaves a store before it is synced.
     SyncBeforeSending,
-    /// A store is given a copy only as of a point behind the entry that names it.
+    /// A joining store gets only a snapshot from after the entry that adds it.
     CopyAfterNamed,
-    /// A new store begins with a copy, in the place of all that it has by the log.
+    /// A joining store starts from a snapshot, which replaces what it got from the log.
     NewTakesCopy,
 }
 
@@ -92,7 +93,7 @@ pub struct Rules {
 }
 
 impl Rules {
-    /// Without one of them.
+    /// All rules except one.
     pub fn without(rule: Rule) -> Rules {
         Rules { broken: Some(rule) }
     }

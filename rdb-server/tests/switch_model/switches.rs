@@ -8,11 +8,11 @@ use rdb_server::peer::desired_state::DesiredMode;
 use rdb_types::Mode;
 
 pub const STRONG: (Mode, &[u8]) = (Mode::Strong, &[]);
-/// Strong without the third replica, if it does not answer.
+/// Strong, excluding the third replica if it does not respond.
 pub const STRONG_WITHOUT: (Mode, &[u8]) = (Mode::Strong, &[2]);
 pub const EVENTUAL: (Mode, &[u8]) = (Mode::Eventual, &[]);
 
-/// Nothing happens but what is named.
+/// An empty event budget.
 pub const NONE: Budget = Budget {
     writes: 0,
     puts: 0,
@@ -24,7 +24,7 @@ pub const NONE: Budget = Budget {
     damages: 0,
 };
 
-/// A namespace that begins in `mode` and is ordered about; a log of so many entries.
+/// A namespace that starts in `mode` and is switched to each of `orders` in turn, with a log of at most `entries`.
 pub fn from(mode: Mode, orders: &[(Mode, &[u8])], entries: u8, left: Budget) -> SwitchModel {
     let orders = (1..).zip(orders).map(|(attempt, (target, missing))| DesiredMode {
         target: *target,
@@ -38,13 +38,13 @@ pub fn eventual(orders: &[(Mode, &[u8])], entries: u8, left: Budget) -> SwitchMo
     from(Mode::Eventual, orders, entries, left)
 }
 
-/// Every promise holds everywhere, and what is named is reached.
+/// Asserts that every safety property holds, and that each of `reach` is reached.
 pub fn holds(mut model: SwitchModel, reach: &[Reach]) {
     model.reach = reach.to_vec();
     super::holds(model);
 }
 
-/// Without one rule a promise breaks.
+/// Asserts that a safety property is violated with `rule` disabled.
 pub fn caught(rule: Rule, mut model: SwitchModel) {
     model.rules = Rules::without(rule);
     super::caught(rule, model);
@@ -205,7 +205,7 @@ fn a_seal_that_does_not_lift_the_time_is_caught() {
     caught(Rule::SealLiftsTime, eventual(&[STRONG], 3, left));
 }
 
-/// It is found by its digest before anything is strong, whoever it is.
+/// The digest reveals the loss on any replica before the namespace becomes strong.
 #[test]
 fn a_replica_that_lost_a_record() {
     let left = Budget { writes: 1, damages: 1, ..NONE };

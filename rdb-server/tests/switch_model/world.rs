@@ -16,7 +16,7 @@ pub const STORES: u8 = REPLICAS + 1;
 /// The origin of strong writes: the log.
 pub const LOG: u8 = STORES;
 
-/// A number of a model is a small one.
+/// Converts to `u8`, which fits every number in a model.
 pub fn small(number: impl TryInto<u8>) -> u8 {
     number.try_into().ok().unwrap()
 }
@@ -64,7 +64,7 @@ impl Set {
         self.0 == 0
     }
 
-    /// The same items, when a new one took the place `at` and moved the later ones up.
+    /// The same items, after an insertion at `at` has shifted the later indexes up.
     fn moved(self, at: u8) -> Set {
         let below = (1 << at) - 1;
         Set(self.0 & below | (self.0 & !below) << 1)
@@ -85,7 +85,7 @@ impl Vector {
         *at = sequence.max(*at);
     }
 
-    /// Without one of them.
+    /// Clears one origin.
     pub fn without(mut self, origin: u8) -> Vector {
         self.0[usize::from(origin)] = 0;
         self
@@ -117,10 +117,10 @@ impl Vector {
 /// one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Write {
-    /// In which it was acknowledged.
+    /// The epoch in which it was acknowledged.
     pub epoch: u8,
     pub origin: u8,
-    /// The number at its origin; of a strong write the index in the log.
+    /// The sequence number at its origin, or the log index of a strong write.
     pub sequence: u8,
     pub stamp: u8,
 }
@@ -138,25 +138,25 @@ impl Write {
 /// A replica's state, in memory or on disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Replica {
-    /// Up to where it has applied the log.
+    /// The applied log index.
     pub applied: u8,
     pub vector: Vector,
-    /// The last number that it gave to a write of its own.
+    /// The last sequence number assigned to a local write.
     pub given: u8,
     /// The writes that it holds.
     pub data: Set,
-    /// The writes that it has set aside.
+    /// The quarantined writes.
     pub aside: Set,
-    /// It waits for a fresh copy and serves nothing.
+    /// The replica waits for a snapshot resync and serves nothing.
     pub stuck: bool,
-    /// It joins, and waits for its first copy.
+    /// The replica is joining and waits for its first snapshot.
     pub blank: bool,
-    /// Writes whose records it has lost, and does not know. Its log has them.
+    /// Writes whose records were silently lost. The origin log still has them.
     pub lost: Set,
 }
 
 impl Replica {
-    /// Whether it may do nothing before it has a copy.
+    /// Whether the replica needs a snapshot before it can do anything.
     pub fn waits(&self) -> bool {
         self.stuck || self.blank
     }
@@ -165,9 +165,9 @@ impl Replica {
 /// A store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Node {
-    /// What it works with.
+    /// The in-memory state.
     pub written: Replica,
-    /// What a crash leaves.
+    /// The state that survives a crash.
     pub durable: Replica,
 }
 
@@ -181,7 +181,7 @@ impl Node {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Question {
     pub epoch: u8,
-    /// The fence, and who holds the writes of each origin.
+    /// The fence, and the replica that holds each origin's writes.
     pub promise: Option<(Vector, [u8; STORES as usize])>,
 }
 
@@ -192,7 +192,7 @@ pub struct Reply {
     pub vector: Vector,
     pub data: Set,
     pub last_stamp: u8,
-    /// It cannot promise.
+    /// The replica cannot promise.
     pub refuses: bool,
 }
 
@@ -209,9 +209,9 @@ pub struct Call {
 /// A delayed message. It may arrive at any time, at any eligible replica, and more than once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Late {
-    /// What a replica passed on of its eventual writes, with its epoch then.
+    /// Replicated eventual writes, with the sender's epoch at the time.
     Writes { from: u8, epoch: u8, vector: Vector, data: Set },
-    /// A copy of the region.
+    /// A snapshot of the region.
     Snapshot { applied: u8, vector: Vector, data: Set },
 }
 
@@ -219,7 +219,7 @@ pub enum Late {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Proposal {
     pub entry: super::log::Entry,
-    /// Whether the leader that drives waits for its fate.
+    /// Whether the current leader waits for its result.
     pub awaited: bool,
 }
 
@@ -230,12 +230,12 @@ pub struct Budget {
     pub puts: u8,
     pub crashes: u8,
     pub elections: u8,
-    /// Questions, answers and steps of which nobody hears.
+    /// Lost requests, replies and proposal results.
     pub losses: u8,
     pub late: u8,
-    /// How often the patience with a seal is over.
+    /// Seal timeouts.
     pub aborts: u8,
-    /// Records that a replica loses of what others have, too.
+    /// Records that a replica silently loses while another holds them.
     pub damages: u8,
 }
 
@@ -282,26 +282,26 @@ impl Hash for Driving {
 #[derive(Clone, Debug, PartialEq, Hash)]
 pub struct World {
     pub log: Log,
-    /// Which of the orders is in force; none before the first.
+    /// The index of the current desired mode, or `None` before the first.
     pub ordered: Option<u8>,
-    /// How many of the membership requests the store table holds.
+    /// The number of membership requests that the store table holds.
     pub requested: u8,
     pub leader: Option<u8>,
     pub driving: Driving,
-    /// The last round of questions of the present drive.
+    /// The current leader's latest request round.
     pub round: u8,
     pub proposals: Vec<Proposal>,
     pub calls: Vec<Call>,
     pub late: Vec<Late>,
-    /// All writes that were ever acknowledged, in order; sets of writes count them by their places here.
+    /// All acknowledged writes, in order. Sets of writes refer to them by index.
     pub writes: Vec<Write>,
     pub nodes: [Node; STORES as usize],
     pub left: Budget,
-    /// Promises that were broken in a step.
+    /// The transition properties that were violated.
     pub broken: Set,
 }
 
-/// A step, not a state, broke these.
+/// Properties that a transition violates, not a state.
 pub const ACKNOWLEDGED_BEHIND_SEAL: u8 = 0;
 pub const PARTICIPANT_LEFT_BEHIND: u8 = 1;
 pub const CANCELLED_CAME_BACK: u8 = 2;
@@ -320,17 +320,17 @@ impl World {
         &self.node(replica).written
     }
 
-    /// The namespace as far as a replica has applied the log.
+    /// The namespace's state at a replica's applied index.
     pub fn seen(&self, replica: u8) -> Seen {
         self.log.at(self.written(replica).applied).seen
     }
 
-    /// Whether an entry up to this index names a replica.
+    /// Whether a replica is a member at this log index.
     pub fn named(&self, replica: u8, index: u8) -> bool {
         self.log.at(index).members.all.contains(&store(replica))
     }
 
-    /// Those writes of a set for which something holds.
+    /// The writes of a set that satisfy a predicate.
     pub fn filter(&self, set: Set, holds: impl Fn(Write) -> bool) -> Set {
         let places = 0..small(self.writes.len());
         let places = places.filter(|at| set.has(*at) && holds(self.writes[usize::from(*at)]));
@@ -348,8 +348,8 @@ impl World {
         stamps.max().unwrap_or(0)
     }
 
-    /// A write was acknowledged. Its place among the writes is the same whoever wrote first, so that equal worlds
-    /// are equal. The set of it.
+    /// Records an acknowledged write and returns its singleton set. Writes are kept sorted, so that equivalent states
+    /// compare equal.
     pub fn acknowledged(&mut self, write: Write) -> Set {
         let at = self.writes.binary_search(&write).unwrap_or_else(|at| at);
         self.writes.insert(at, write);

@@ -11,7 +11,7 @@ use tonic::{Code, Request};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_and_values_have_limits() {
     let (cluster, store) = one().await;
-    // Just inside.
+    // At the limits.
     let key = "k".repeat(4 * KIB);
     store
         .put_as(kv::PutRequest {
@@ -22,7 +22,7 @@ async fn keys_and_values_have_limits() {
         .await
         .unwrap();
     assert_eq!(store.get(&key).await.unwrap().value.len(), MIB);
-    // Just outside.
+    // Just over the limits.
     let long = "k".repeat(4 * KIB + 1);
     // Longer than any setting of `max_key` allows.
     let impossible = "k".repeat(MIB + 1);
@@ -79,7 +79,7 @@ async fn keys_and_values_have_limits() {
         .await
         .unwrap();
     store.delete("k", "").await.unwrap();
-    // An empty key is none; an empty value is one.
+    // An empty key is invalid, but an empty value is valid.
     assert_invalid(store.put("", "v").await, "key", "not_applied");
     assert_invalid(store.get("").await, "key", "");
     assert_invalid(store.delete("", "").await, "key", "not_applied");
@@ -92,13 +92,13 @@ async fn keys_and_values_have_limits() {
             "end" => &mut scan.end,
             _ => &mut scan.prefix,
         };
-        // A byte more than the longest key is where a scan goes on behind it.
+        // A bound may be one byte longer than the longest key, so that a scan can resume after that key.
         *at = format!("{impossible}k").into();
         assert_invalid(store.scan(scan).await, bound, "");
     }
     let both = kv::ScanRequest { prefix: "a".into(), start: "b".into(), ..Default::default() };
     assert_invalid(store.scan(both).await, "prefix", "");
-    // Backwards is empty, and no error.
+    // An inverted range is empty, not an error.
     let (entries, _) = store
         .scan(kv::ScanRequest { start: "z".into(), end: "a".into(), ..Default::default() })
         .await
@@ -155,12 +155,12 @@ async fn namespaces_have_legal_names() {
             assert_invalid(modes.create_namespace(with(policies)).await, field, "not_applied");
         assert_eq!(refusal.meta("limit"), limit, "{refusal:?}");
     }
-    // What nobody asked for is the default, and shown as such.
+    // Unset policies are reported with their defaults.
     let made = modes.create_namespace(with(ttl(3_162_240_000_000))).await;
     let policies = made.unwrap().into_inner().policies.unwrap();
     assert_eq!(policies.durability, "sync");
     assert_eq!(policies.ttl_ms, 3_162_240_000_000);
-    // Asking for the same again, with the default written out, is no other request.
+    // Repeating the request with the default spelled out is idempotent.
     let again = Policies { durability: "sync".into(), ..ttl(3_162_240_000_000) };
     modes.create_namespace(with(again)).await.unwrap();
     // An empty name means `default`; the longest is fine.
@@ -187,8 +187,8 @@ async fn lifetimes_and_deadlines_are_checked() {
     assert!(store.get("k").await.unwrap().found);
     store.delete("k", "").await.unwrap();
 
-    // A deadline that has passed: nothing is applied. (The header by hand: a client library would not
-    // even send it.) The gRPC library looks at the header, too, and may answer first.
+    // An expired deadline applies nothing. The header is set by hand, because a client library would not send it. The
+    // gRPC library also checks the header, and may respond first.
     for timeout in ["0m", "0n"] {
         let mut expired = Request::new(put_request());
         expired.metadata_mut().insert("grpc-timeout", timeout.parse().unwrap());
@@ -210,12 +210,12 @@ async fn lifetimes_and_deadlines_are_checked() {
         assert!(matches!(refusal.code, Code::Cancelled | Code::DeadlineExceeded), "{refusal:?}");
     }
     assert!(!store.get("k").await.unwrap().found);
-    // A deadline that is no number is not taken for one.
+    // A malformed deadline is ignored.
     let mut odd = Request::new(put_request());
     odd.metadata_mut().insert("grpc-timeout", "soon".parse().unwrap());
     store.kv.clone().put(odd).await.unwrap();
 
-    // A token that no answer held.
+    // Tokens that no store issued.
     for session in [&b"nonsense"[..], &[1; 16], &[9; 17], &[1; 4000]] {
         let read = kv::ReadOptions {
             consistency: kv::Consistency::Stale as i32,
@@ -224,10 +224,10 @@ async fn lifetimes_and_deadlines_are_checked() {
         };
         assert_invalid(store.get_as("k", read).await, "session", "");
     }
-    // A consistency or an epoch of the future.
+    // An epoch in the future.
     let unseen = kv::ReadOptions { seen_epoch: 99, ..Default::default() };
     refused(store.get_as("k", unseen).await).is(Code::Unavailable, "STALE_REPLICA");
-    // A compare-and-swap that says nothing to do.
+    // A compare-and-swap without a change.
     let nothing = kv::CompareAndSwapRequest { key: "k".into(), ..Default::default() };
     assert_invalid(
         store.kv.clone().compare_and_swap(timed(nothing, store.timeout)).await,

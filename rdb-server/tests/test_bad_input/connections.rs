@@ -18,8 +18,7 @@ async fn number(cluster: &Cluster, store: usize, series: &str) -> Result<u64, St
     Ok(cluster.metric(store, series).await? as u64)
 }
 
-/// Opens idle connections of clients until the store has no more places. They live as long as what is
-/// returned.
+/// Opens idle client connections until the store's limit is reached. They stay open until the result is dropped.
 async fn take_all_places(
     cluster: &Cluster,
     store: usize,
@@ -49,13 +48,13 @@ async fn a_store_comes_back_while_clients_hold_every_place() {
     cluster.kill(2);
     first.put("while away", "2").await.unwrap();
 
-    // A client without a place hears why; one that has a place is served on.
+    // A client over the limit gets an error. Existing clients are still served.
     let refusal = refused(Plain::on(&cluster, 0).await.put("late", "x").await);
     refusal.is(Code::ResourceExhausted, "OVERLOADED").outcome("not_applied");
     assert!(refusal.message.contains("max_connections"), "{refusal:?}");
     assert_eq!(refusal.meta("limit"), "8");
 
-    // The store that comes back dials the others, or this would not be answered.
+    // This write succeeds only if the restarted store can connect to the others.
     cluster.restart(2).await;
     let back = Plain::on(&cluster, 2).await;
     back.put("after", "3").await.unwrap();
@@ -98,8 +97,7 @@ async fn the_http_port_has_a_bound_and_lets_go_of_silent_connections() {
     for _ in 0..rdb_server::server::HTTP_MAX_CONNECTIONS {
         silent.push(TcpStream::connect(port).await.unwrap());
     }
-    // Nobody leaves, and every probe gets in all the same, long before the silent ones are too old: each
-    // takes the place of the one that was silent for the longest time.
+    // Probes succeed well before the idle timeout, because each evicts the connection that has been idle longest.
     let began = Instant::now();
     for _ in 0..3 {
         let answer = http::get(port, "/livez").await.unwrap();
