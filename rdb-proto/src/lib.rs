@@ -3,7 +3,7 @@
 //! [`kv`] is the key-value API, [`raft`] the namespace API and the protocol between stores, and
 //! [`admin`] the operator API. [`convert`] maps messages to and from domain types.
 
-/// The generated modules, nested as the packages are: generated code refers to its neighbours that way.
+/// The generated modules, nested like their packages because generated code uses relative paths.
 #[allow(
     missing_docs,
     clippy::all,
@@ -45,15 +45,15 @@ mod flaredb {
     }
 }
 
-/// `flaredb.admin.v1`: what operators call.
+/// `flaredb.admin.v1`: the operator API.
 pub use flaredb::admin::v1 as admin;
 /// `flaredb.auth.v1`: authentication and tokens.
 pub use flaredb::auth::v1 as auth;
 /// `flaredb.backup.v1`: backup and restore, and the contents of a backup file.
 pub use flaredb::backup::v1 as backup;
-/// `flaredb.kv.v1`: what application developers call.
+/// `flaredb.kv.v1`: the key-value API for applications.
 pub use flaredb::kv::v1 as kv;
-/// `flaredb.raft.v1`: mode endpoints, and what stores say to each other and keep in their logs.
+/// `flaredb.raft.v1`: mode endpoints, the protocol between stores, and log entry formats.
 pub use flaredb::raft::v1 as raft;
 /// `flaredb.scrub.v1`: on-demand scrubs.
 pub use flaredb::scrub::v1 as scrub;
@@ -64,23 +64,23 @@ mod txn;
 /// The encoded file descriptors of all proto files, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
-/// Wire version of the messages between stores. A peer with another major version is refused; a
-/// differing minor one is served.
+/// The wire version of messages between stores. A peer with a different major version is rejected. A different minor
+/// version is accepted.
 pub const WIRE_MAJOR: u32 = 1;
-/// See [`WIRE_MAJOR`]. What a minor version brought is used once all stores of the cluster have it, as
-/// they say when they register: a store cannot leave out what it finds in a log.
+/// See [`WIRE_MAJOR`]. A minor version's features are used only once every store has registered with it, because a
+/// store cannot skip a log entry.
 ///
-/// | Minor | Brought |
+/// | Minor | Adds |
 /// |---|---|
-/// | 0 | the beginning |
-/// | 1 | namespaces are deleted |
+/// | 0 | the initial protocol |
+/// | 1 | namespace deletion |
 /// | 2 | updates of single policies |
 /// | 3 | restores, and the time of the last backup |
 /// | 4 | membership changes |
 /// | 5 | tokens and quotas |
 /// | 6 | transactions |
 pub const WIRE_MINOR: u32 = 6;
-/// The first minor version whose stores know what to do with a deleted namespace.
+/// The first minor version whose stores apply namespace deletions.
 pub const WIRE_MINOR_DELETES: u32 = 1;
 /// The first minor version whose stores apply `UpdateNamespaceCommand.only`.
 pub const WIRE_MINOR_PARTIAL_UPDATES: u32 = 2;

@@ -43,7 +43,7 @@ impl Compare {
         Compare::equal(prefix, Target::Count(count))
     }
 
-    /// The keys that it reads.
+    /// The key range that the compare reads.
     pub fn bounds(&self) -> Bounds {
         match self.target {
             Some(Target::Count(_)) => (self.key.clone(), prefix_end(&self.key)),
@@ -111,7 +111,7 @@ impl txn_op::Range {
         txn_op::Range { prefix, limit, ..Default::default() }
     }
 
-    /// The keys that it selects.
+    /// The key range that this selects.
     pub fn bounds(&self) -> Bounds {
         match self.prefix.is_empty() {
             true => (self.start.clone(), Some(self.end.clone()).filter(|end| !end.is_empty())),
@@ -121,7 +121,7 @@ impl txn_op::Range {
 }
 
 impl Op {
-    /// The keys that it reads or writes.
+    /// The key range that the operation reads or writes.
     pub fn bounds(&self) -> Bounds {
         match self {
             Op::Range(range) | Op::DeleteRange(range) => range.bounds(),
@@ -163,7 +163,7 @@ impl TxnRequest {
         }
     }
 
-    /// Sets what runs if a compare does not hold.
+    /// Sets the operations that run if a compare does not hold.
     #[must_use]
     pub fn or_else(self, failure: impl IntoIterator<Item = TxnOp>) -> TxnRequest {
         TxnRequest { failure: failure.into_iter().collect(), ..self }
@@ -183,7 +183,7 @@ impl TxnRequest {
 }
 
 impl crate::raft::WriteOp {
-    /// The transaction in a write of that kind.
+    /// Decodes the transaction, if this write is one.
     pub fn txn(&self) -> Option<TxnRequest> {
         let is_txn = self.kind() == crate::raft::write_op::Kind::Txn;
         is_txn.then(|| prost::Message::decode(self.value.clone()).ok())?

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How many recent probes a round-trip time is the median of.
+/// A round-trip time is the median of this many recent probes.
 const PROBES: usize = 5;
 
 /// The time of the last contact with each store.
@@ -25,7 +25,7 @@ pub struct Contacts {
 }
 
 impl Contacts {
-    /// Nobody was heard of.
+    /// Creates a table with no contacts.
     pub fn new() -> Contacts {
         Contacts {
             started: Instant::now(),
@@ -56,13 +56,13 @@ impl Contacts {
         self.round_trips.lock().iter().map(median).collect()
     }
 
-    /// A request or an answer came from this store.
+    /// Records a request or a response from `store`.
     pub fn heard_from(&self, store: StoreId) {
         let now = self.started.elapsed().as_millis() as u64 + 1;
         self.heard[usize::from(store.get())].store(now, Ordering::Relaxed);
     }
 
-    /// How long ago that was; `None`: never since the start.
+    /// The time since the last contact with `store`, or `None` if there has been none since startup.
     pub fn age(&self, store: StoreId) -> Option<Duration> {
         match self.heard[usize::from(store.get())].load(Ordering::Relaxed) {
             0 => None,
@@ -84,7 +84,7 @@ pub struct ContactTracker {
 }
 
 impl ContactTracker {
-    /// Notes answers that come through `inner`.
+    /// Wraps `inner`.
     pub fn new(inner: SharedTransport, contacts: Arc<Contacts>) -> Arc<ContactTracker> {
         Arc::new(ContactTracker { inner, contacts })
     }

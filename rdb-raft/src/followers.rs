@@ -16,7 +16,7 @@ use rdb_types::StoreId;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// What came back from a follower, and in which round it was asked.
+/// A follower's response, and the round in which the heartbeat was sent.
 struct HeartbeatResult {
     from: u64,
     round: u64,
@@ -27,19 +27,22 @@ struct HeartbeatResult {
 pub struct Followers {
     network: RegionNetwork,
     round: u64,
-    /// Who has a question without an answer, and the answers to come.
+    /// The followers with a heartbeat in flight. `answers` yields their responses.
     asked: BTreeSet<u64>,
     answers: FuturesUnordered<BoxFuture<'static, HeartbeatResult>>,
 }
 
 impl Followers {
-    /// Nobody was asked yet.
+    /// Creates a tracker with no heartbeats in flight.
     pub fn new(network: RegionNetwork) -> Followers {
         Followers { network, round: 0, asked: BTreeSet::new(), answers: FuturesUnordered::new() }
     }
 
-    /// Whether `me`, who leads with this vote, is still followed by a quorum of `voters` (of each of them, while membership
-    /// changes): nobody else led when this was called. `false` also when too few have answered within `timeout`.
+    /// Confirms that `me`, the leader with `vote`, still has a quorum of each set in `voters` (two sets during a
+    /// membership change).
+    ///
+    /// `true` means that there was no other leader when the call began. Returns `false` on a higher vote, or if too few
+    /// followers respond within `timeout`.
     pub async fn follow(
         &mut self,
         me: u64,
@@ -66,14 +69,14 @@ impl Followers {
             };
             self.asked.remove(&heard.from);
             if heard.round < self.round {
-                // It is free for the question of this round now.
+                // The old heartbeat is answered, so this round's can be sent now.
                 if others.contains(&heard.from) {
                     self.ask(heard.from, &heartbeat, timeout);
                 }
                 continue;
             }
             match heard.answer {
-                // Who has another log follows all the same.
+                // A follower with a conflicting log still acknowledges the leader.
                 Ok(Ok(_) | Err(StreamAppendError::Conflict(_))) => {
                     following.insert(heard.from);
                 }
@@ -112,7 +115,7 @@ mod tests {
     use std::collections::BTreeMap;
     use std::sync::Arc;
 
-    /// Store 2 answers at once, and store 3 half a minute late.
+    /// Store 2 responds immediately, and store 3 after 30 s.
     #[derive(Default)]
     struct OneIsSlow(Mutex<BTreeMap<StoreId, usize>>);
 
@@ -149,7 +152,7 @@ mod tests {
             assert!(followers.follow(1, vote, &voters, timeout).await);
         }
         assert_eq!((asked(2), asked(3)), (100, 1));
-        // An answer to an earlier question is none to this one: it is asked again.
+        // A response to an earlier round does not count, so a new heartbeat is sent.
         let alone = [BTreeSet::from([1, 3])];
         let began = tokio::time::Instant::now();
         assert!(followers.follow(1, vote, &alone, timeout).await);

@@ -30,12 +30,12 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-/// Appends of one sender that wait for openraft. Far more than a sender has under way.
+/// The maximum number of a sender's appends that wait for openraft. This is far more than a sender keeps in flight.
 const QUEUED_APPENDS: usize = 256;
-/// Appends of one sender that openraft has and has not answered.
+/// The maximum number of a sender's appends that openraft has received but not answered.
 const OPEN_APPENDS: usize = 64;
 
-/// What a handler of requests waits for.
+/// The pending response to a request.
 pub(crate) type Reply<T> = BoxFuture<'static, Result<T, Error>>;
 
 /// The receiving end of one region's replica.
@@ -45,21 +45,21 @@ where
 {
     region: RegionId,
     raft: RaftOf<SM>,
-    /// The queue of each sender. A task at its other end goes when the queue goes.
+    /// The append queue of each sender. Dropping a queue ends the task that drains it.
     senders: Mutex<BTreeMap<StoreId, mpsc::Sender<Append>>>,
-    /// Locked while a piece is taken or a snapshot installed.
+    /// Locked while a chunk is written or a snapshot is installed.
     snapshots: Arc<tokio::sync::Mutex<SnapshotReceiver>>,
-    /// When one was given up for want of room.
+    /// The time at which a snapshot was last discarded for lack of disk space.
     did_not_fit: Mutex<Option<Instant>>,
 }
 
-/// How long no snapshot is taken after one that did not fit on the disk.
+/// Snapshots are rejected for this long after one did not fit on the disk.
 const NO_SPACE_BACKOFF: Duration = Duration::from_secs(5 * 60);
 
-/// What says of a refused piece that all of them are there, and are being put in place.
+/// The error metadata key for a chunk that was rejected because a complete snapshot is being installed.
 pub(crate) const INSTALLING: &str = "installing";
 
-/// Where the answer to an append goes.
+/// The channel for an append's response.
 type AppendAnswer = oneshot::Sender<Result<raft::AppendReply, Error>>;
 
 struct Append {
@@ -71,7 +71,7 @@ impl<SM> Inbound<SM>
 where
     SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
 {
-    /// Serves `raft`, the replica of `region`. Holds on to it, and so keeps it running.
+    /// Serves `raft`, the replica of `region`. Holding the handle keeps the replica running.
     pub fn new(raft: RaftOf<SM>, region: RegionId, spool: Arc<dyn SnapshotSpool>) -> Inbound<SM> {
         let snapshots = Arc::new(tokio::sync::Mutex::new(SnapshotReceiver::new(region, spool)));
         Inbound {
@@ -83,9 +83,9 @@ where
         }
     }
 
-    /// The disk is full: what has come of a snapshot makes room for all else.
+    /// Discards a partly received snapshot, to free space on a full disk.
     pub fn give_up_snapshot(&self) {
-        // Where it is locked, a piece is being written, and the next one comes here.
+        // If it is locked, a chunk is being written. The next chunk triggers this call again.
         let Ok(mut receiver) = self.snapshots.clone().try_lock_owned() else {
             return;
         };
@@ -100,14 +100,14 @@ where
         }
     }
 
-    /// Whether a snapshot did not fit on the disk just now.
+    /// Whether a snapshot was recently discarded for lack of disk space.
     pub fn did_not_fit(&self) -> bool {
         let at = *self.did_not_fit.lock();
         at.is_some_and(|at| at.elapsed() < NO_SPACE_BACKOFF)
     }
 
-    /// Serves a request that is Raft's own; any other comes back. It is queued when this returns, so
-    /// that requests of one sender keep their order.
+    /// Serves a Raft request, and returns any other request as the error. An append is queued before this returns, so
+    /// each sender's appends keep their order.
     #[allow(clippy::result_large_err, reason = "the request that comes back is the caller's own")]
     pub fn handle(
         &self,
@@ -129,7 +129,7 @@ where
         })
     }
 
-    /// Appends, and heartbeats. Queued when this returns.
+    /// Handles an append or a heartbeat. The request is queued before this returns.
     pub fn append(&self, from: StoreId, request: raft::AppendRequest) -> Reply<raft::AppendReply> {
         let region = self.region;
         let request = match wire::append(request) {
@@ -152,7 +152,7 @@ where
                 );
                 return ready(Err(Error::new(Reason::Overloaded, message).with("region", region)));
             }
-            // The task of a replica that stopped is gone.
+            // The task has ended, because the replica stopped.
             Err(mpsc::error::TrySendError::Closed(_)) => {
                 return ready(Err(stopped(region, "it was shut down")));
             }
@@ -161,7 +161,7 @@ where
             .boxed()
     }
 
-    /// A candidate asks for a vote.
+    /// Handles a vote request.
     pub fn vote(&self, request: raft::VoteRequest) -> Reply<raft::VoteReply> {
         let (raft, region) = (self.raft.clone(), self.region);
         async move {
@@ -172,7 +172,7 @@ where
         .boxed()
     }
 
-    /// Somebody asks whether it would get a vote.
+    /// Handles a pre-vote request.
     pub(crate) fn pre_vote(&self, request: raft::VoteRequest) -> Reply<raft::VoteReply> {
         let (raft, region) = (self.raft.clone(), self.region);
         async move {
@@ -184,7 +184,7 @@ where
         .boxed()
     }
 
-    /// The leader hands over, to this replica or to another.
+    /// Handles a leadership transfer, to this replica or to another.
     pub fn transfer_leader(
         &self,
         request: raft::TransferLeaderRequest,
@@ -202,14 +202,14 @@ where
         .boxed()
     }
 
-    /// A piece of the leader's snapshot. The answer to the last one comes when it is installed.
+    /// Handles a chunk of the leader's snapshot. The last chunk is answered after the install.
     pub(crate) fn snapshot_chunk(
         &self,
         chunk: raft::SnapshotChunk,
     ) -> Reply<raft::SnapshotChunkReply> {
         let (raft, region, snapshots) = (self.raft.clone(), self.region, self.snapshots.clone());
-        // In a task of its own: when the connection breaks during a long installation, the caller
-        // drops its future, and the installation is to be finished and remembered all the same.
+        // Runs in its own task. If the connection breaks during a long install, the caller drops its future, but the
+        // install must still finish and be recorded.
         let taken = TypeConfig::spawn(take_chunk(raft, region, snapshots, chunk));
         async move { taken.await.unwrap_or_else(|error| Err(stopped(region, error))) }.boxed()
     }
@@ -227,8 +227,7 @@ where
     }
 }
 
-/// One stream of appends, from its first request to the one that is refused. `None`: the queue was
-/// dropped.
+/// Serves one append stream, from `first` to the first rejection. Returns `None` if the queue was dropped.
 async fn serve_stream<SM>(
     raft: &RaftOf<SM>,
     region: RegionId,
@@ -239,14 +238,14 @@ where
     SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
 {
     let mut open = OpenAppends(VecDeque::new());
-    // Room for all that may be open, so that sending never waits.
+    // The channel holds all open appends, so a send never blocks.
     let (requests, mut input) = mpsc::channel(OPEN_APPENDS);
     let input = futures::stream::poll_fn(move |context| input.poll_recv(context));
     let mut answers = pin!(raft.stream_append(input));
     open.add(first, &requests);
     loop {
         tokio::select! {
-            // Answers first: they make room.
+            // Poll responses first, because they free slots for new appends.
             biased;
             answer = answers.next() => match answer {
                 Some(Ok(result)) => {
@@ -275,14 +274,13 @@ where
     }
 }
 
-/// Requests that openraft has, in order.
+/// The appends that openraft has not answered yet, in order.
 struct OpenAppends(VecDeque<(Option<super::LogId>, AppendAnswer)>);
 
 impl OpenAppends {
     fn add(&mut self, append: Append, requests: &mpsc::Sender<AppendEntriesRequest<TypeConfig>>) {
         let last = wire::last_of(&append.request);
-        // It has room for all that are open; if its other end is gone, the answers end as well and
-        // say so.
+        // The channel cannot be full. If it is closed, the response stream also ends and reports that.
         if requests.try_send(append.request).is_ok() {
             self.0.push_back((last, append.reply));
         }
@@ -290,7 +288,7 @@ impl OpenAppends {
 
     fn answer(&mut self, result: &StreamAppendResult<TypeConfig>) {
         if let Some((last, reply)) = self.0.pop_front() {
-            // Nobody may be waiting any more.
+            // The caller may have stopped waiting.
             let _ = reply.send(Ok(wire::append_reply_to_wire(result, last)));
         }
     }
@@ -321,7 +319,7 @@ where
         return reply(0, own, false);
     }
     let id = chunk.meta.as_ref().map(|meta| meta.snapshot_id.clone()).unwrap_or_default();
-    // A piece that is sent again while all of them are put in place is not kept waiting, with all that it holds.
+    // A chunk that is resent during an install must not wait for it, holding its data in memory.
     let mut receiver = tokio::time::timeout(Duration::from_secs(1), snapshots.lock_owned())
         .await
         .map_err(|_| {
@@ -349,7 +347,7 @@ where
             let installed = raft.get_snapshot().await;
             installed.map_err(|error| stopped(region, error))?;
             if answer.vote > vote {
-                // It was not put in place, and is as large as the region.
+                // The snapshot was not installed, so discard its spooled copy, which is as large as the region.
                 receiver.forget();
                 return reply(0, answer.vote, false);
             }

@@ -63,10 +63,10 @@ use prost::Message;
 use std::fmt;
 
 openraft::declare_raft_types!(
-    /// What openraft works with here.
+    /// The types that FlareDB plugs into openraft.
     ///
-    /// The leader id is Raft's own: one leader per term. openraft's default allows two leaders in
-    /// one term, told apart by their ids, which every reader of a log would have to know.
+    /// The leader id is that of standard Raft, with one leader per term. openraft's default allows several leaders in a
+    /// term, distinguished by node id, which every reader of a log would have to handle.
     pub TypeConfig:
         D = Command,
         R = Outcome,
@@ -77,8 +77,8 @@ openraft::declare_raft_types!(
         AsyncRuntime = runtime::Runtime,
 );
 
-/// What a log entry holds: an encoded [`rdb_proto::raft::Command`]. It stays encoded on its way
-/// through logs and networks and is decoded once, where it is applied.
+/// A log entry's payload: an encoded [`rdb_proto::raft::Command`]. It stays encoded in logs and on the network, and is
+/// decoded once, when it is applied.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Command(pub Bytes);
 
@@ -88,17 +88,17 @@ impl Command {
         Command(command.encode_to_vec().into())
     }
 
-    /// Decodes it.
+    /// Decodes the command.
     ///
     /// # Errors
-    /// The bytes are no command.
+    /// The bytes are not a valid command.
     pub fn decode(&self) -> Result<rdb_proto::raft::Command, WireError> {
         rdb_proto::raft::Command::decode(self.0.clone())
             .map_err(|error| WireError::undecodable("command", &error))
     }
 }
 
-/// Short: commands go into logs of openraft, users' data must not.
+/// Prints only the size, because openraft logs commands and user data must stay out of logs.
 impl fmt::Debug for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Command({} bytes)", self.0.len())
@@ -119,9 +119,9 @@ pub struct Outcome(pub rdb_proto::raft::CommandOutcome);
 /// A store's entry in a region's membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreNode {
-    /// The identity of its data directory.
+    /// The identity of the store's data directory.
     pub store_uuid: String,
-    /// host:port that other stores dial.
+    /// The `host:port` that other stores dial.
     pub address: String,
 }
 
@@ -129,19 +129,19 @@ pub struct StoreNode {
 pub type RaftOf<SM> = openraft::Raft<TypeConfig, SM>;
 /// Term and index of an entry.
 pub type LogId = openraft::alias::LogIdOf<TypeConfig>;
-/// Whom a replica voted for, and whether it was elected.
+/// A replica's vote: the term, the candidate, and whether the candidate was elected.
 pub type Vote = openraft::alias::VoteOf<TypeConfig>;
 /// An entry of the log.
 pub type Entry = openraft::alias::EntryOf<TypeConfig>;
-/// What an entry holds.
+/// The payload of an entry.
 pub type EntryPayload = openraft::alias::PayloadOf<TypeConfig>;
 /// The voters and learners of a region.
 pub type Membership = openraft::Membership<u64, StoreNode>;
 /// A membership with the entry that set it.
 pub type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
-/// The first and last entry that a log holds.
+/// The last purged entry and the last entry of a log.
 pub type LogState = openraft::storage::LogState<TypeConfig>;
-/// What a snapshot covers.
+/// The last entry and the membership that a snapshot covers.
 pub type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 /// A snapshot.
 pub type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
@@ -150,7 +150,7 @@ pub type EntryResponder = openraft::storage::EntryResponder<TypeConfig>;
 /// The state that openraft publishes for a replica.
 pub type Metrics = openraft::RaftMetrics<TypeConfig>;
 
-/// A log id.
+/// Builds a log id from a term and an index.
 pub fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(term.into(), index)
 }

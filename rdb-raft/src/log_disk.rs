@@ -13,20 +13,20 @@ use rdb_proto::raft;
 use rdb_storage::{Family, StorageError, View};
 use rdb_types::RegionId;
 
-/// Opening a log reads this much of its end to learn the sizes of entries.
+/// Opening a log reads this many bytes from its end to measure entry sizes.
 const MEASURED_BYTES: usize = 64 << 20;
 
-/// What a log says of itself.
+/// A log's persisted state.
 pub(crate) struct Stored {
     pub(crate) vote: Option<Vote>,
     pub(crate) committed: Option<LogId>,
     pub(crate) purged: Option<LogId>,
-    /// Of the last entry; as `purged` when there is none.
+    /// The id of the last entry, or `purged` if the log is empty.
     pub(crate) last: Option<LogId>,
     pub(crate) sizes: EntrySizes,
 }
 
-/// Reads what a log says of itself, and whether its ends fit.
+/// Loads a log's persisted state, and checks that its first entry follows the last purged one.
 pub(crate) fn load(view: &dyn View, region: RegionId) -> Result<Stored, StorageError> {
     let vote = read_state::<raft::Vote>(view, region, keys::VOTE)?;
     let purged = read_state::<raft::LogId>(view, region, keys::PURGED)?;
@@ -52,8 +52,8 @@ pub(crate) fn load(view: &dyn View, region: RegionId) -> Result<Stored, StorageE
     };
     Ok(Stored {
         vote: vote.as_ref().map(wire::vote),
-        // Only a hint for openraft, which may apply that far again. After a full disk it can be
-        // ahead of a log that lost its end.
+        // This is only a hint that lets openraft reapply entries. After a full disk, it can be ahead of a log that lost
+        // its tail.
         committed: committed
             .as_ref()
             .map(wire::log_id)
@@ -83,7 +83,7 @@ fn measure(view: &dyn View, region: RegionId, indexes: std::ops::Range<u64>) -> 
     sizes
 }
 
-/// Entries from `start` up to `end`, all of which the log holds; no more once `room` is used up.
+/// Reads entries `start..end`, which must all exist. Stops early when the byte budget is used up.
 pub(crate) fn read(
     view: &dyn View,
     region: RegionId,
@@ -110,7 +110,7 @@ pub(crate) fn read(
     }
 }
 
-/// The index behind an entry, and the first one of all behind none.
+/// The index after `id`, or 0 for `None`.
 pub(crate) fn next_index(id: Option<LogId>) -> u64 {
     id.map_or(0, |id| id.index + 1)
 }

@@ -13,12 +13,12 @@ use rdb_types::RegionId;
 
 /// The last vote.
 pub(crate) const VOTE: &str = "vote";
-/// The last entry that was removed from the front of the log.
+/// The last entry that was purged from the front of the log.
 pub(crate) const PURGED: &str = "purged";
 /// The last entry that is known to be committed.
 pub(crate) const COMMITTED: &str = "committed";
 
-/// Where an entry lies.
+/// The key of an entry.
 pub(crate) fn entry(region: RegionId, index: u64) -> Bytes {
     let mut key = BytesMut::with_capacity(16);
     key.put_u64(region.0);
@@ -26,7 +26,7 @@ pub(crate) fn entry(region: RegionId, index: u64) -> Bytes {
     key.freeze()
 }
 
-/// The index of an entry's key; `None` if it is not one of this region.
+/// The index in an entry's key, or `None` if it is not an entry key of this region.
 pub(crate) fn index_of(region: RegionId, key: &[u8]) -> Option<u64> {
     let index = key.strip_prefix(region.0.to_be_bytes().as_slice())?;
     Some(u64::from_be_bytes(index.try_into().ok()?))
@@ -37,12 +37,12 @@ pub(crate) fn entries(region: RegionId, start: u64, end: u64) -> KeyRange {
     KeyRange::new(entry(region, start), entry(region, end))
 }
 
-/// Every entry of a region. The last index there is (2^64 - 1) is never used: nothing could follow.
+/// The key range of all entries of a region. Index 2^64 - 1 is never used, because no entry could follow it.
 pub(crate) fn all_entries(region: RegionId) -> KeyRange {
     entries(region, 0, u64::MAX)
 }
 
-/// Where one of the log's own numbers lies.
+/// The key of a log state record, such as the vote.
 pub(crate) fn state(region: RegionId, name: &str) -> Bytes {
     let mut key = BytesMut::with_capacity(8 + name.len());
     key.put_u64(region.0);

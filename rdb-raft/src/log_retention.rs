@@ -19,7 +19,7 @@ const MIN_PURGE_BYTES: u64 = 1 << 20;
 /// With more entries than this in [`KEPT_TICKS`], openraft's own policy purges often enough.
 const BUSY_ENTRIES: u64 = 1000;
 
-/// What the policy needs to know about a replica.
+/// The replica state that the retention policy uses.
 #[derive(Clone, Copy, Debug)]
 pub struct RetentionInputs {
     /// The last entry that is applied and in the log.
@@ -121,7 +121,7 @@ mod tests {
         sizes
     }
 
-    /// What is purged at each of five ticks without writes.
+    /// The purge index at each of five ticks without writes.
     fn ticks(sizes: &EntrySizes, applied: u64, replicated: Option<u64>) -> [Option<u64>; 5] {
         let mut retention = LogRetention::default();
         let inputs = RetentionInputs { applied, replicated, region_bytes: 0 };

@@ -21,34 +21,34 @@ use rdb_storage::StorageError;
 use std::io;
 
 pub(crate) struct LogContents {
-    /// As it is on the disk.
+    /// The persisted vote.
     pub(crate) vote: Option<Vote>,
     committed: Option<LogId>,
-    /// The disk does not have `committed` yet.
+    /// `committed` has not been written to disk yet.
     commit_unwritten: bool,
     pub(crate) purged: Option<LogId>,
-    /// Of the last entry; as `purged` when there is none.
+    /// The id of the last entry, or `purged` if the log is empty.
     pub(crate) last: Option<LogId>,
-    /// The index of the first entry, or where it will be.
+    /// The index of the first entry, or of the next one if the log is empty.
     first: u64,
     tail: LogTail,
     pub(crate) sizes: EntrySizes,
-    /// Number of the last write.
+    /// The sequence number of the last write.
     writes: u64,
-    /// Grows with each truncation and purge, so that a read from the disk that met one notices.
+    /// Counts truncations and purges, so that a concurrent disk read can detect them.
     cuts: u64,
     failed: Option<StorageError>,
-    /// A leader asked for a committed entry to be removed: which one.
+    /// The committed log id at the time when a leader contradicted a committed entry.
     contradicted: Option<LogId>,
 }
 
-/// Where the entries of a read are.
+/// The split of a read between disk and memory.
 pub(crate) struct ReadPlan {
-    /// Those on the disk, end exclusive. Empty, if all are in memory.
+    /// The indexes to read from disk. Empty if all entries are in memory.
     pub(crate) on_disk: std::ops::Range<u64>,
-    /// Those behind them.
+    /// The cached entries that follow `on_disk`.
     pub(crate) in_memory: Vec<Entry>,
-    /// To be compared after the disk was read.
+    /// The count of truncations and purges. If it has changed after the disk read, the read must be retried.
     pub(crate) cuts: u64,
 }
 
@@ -75,23 +75,23 @@ impl LogContents {
         self.committed
     }
 
-    /// Everything up to this entry is committed.
+    /// Marks all entries through `committed` as committed.
     pub(crate) fn commit(&mut self, committed: Option<LogId>) {
         self.commit_unwritten |= committed != self.committed;
         self.committed = committed;
     }
 
-    /// What the next write has to bring along.
+    /// Returns the committed log id if it is unwritten, for the next write to include.
     pub(crate) fn take_unwritten_commit(&mut self) -> Option<LogId> {
         self.committed.filter(|_| std::mem::take(&mut self.commit_unwritten))
     }
 
-    /// The last committed entry here, once a leader has asked for it to be removed.
+    /// The last committed entry, if a leader has contradicted the committed log.
     pub(crate) fn contradicted(&self) -> Option<LogId> {
         self.contradicted
     }
 
-    /// Where those of the entries from `start` up to `end`, exclusive, are that exist.
+    /// Plans a read of the existing entries in `start..end`.
     pub(crate) fn plan_read(&self, start: u64, end: u64, limit_bytes: usize) -> ReadPlan {
         let behind_last = next_index(self.last);
         let (start, end) = (start.max(self.first), end.min(behind_last));
@@ -112,12 +112,12 @@ impl LogContents {
         self.tail.size_bytes()
     }
 
-    /// Looks at what the log of a leader holds, who leads in `term`. Whether it can be: such a leader holds
-    /// all that was committed in earlier terms, and terms grow along a log.
+    /// Checks log ids from the leader of `term` against the committed log, and returns whether they are consistent.
+    /// A leader holds every entry committed in earlier terms, and terms never decrease along a log.
     pub(crate) fn agrees(&mut self, term: u64, ids: impl IntoIterator<Item = LogId>) -> bool {
         let voted = self.vote.map_or(0, |vote| vote.leader_id.term);
         let Some(committed) = self.committed.filter(|_| term >= voted) else {
-            return true; // nothing to compare, or a leader of the past
+            return true; // nothing is committed, or the leader is stale
         };
         let conflicts = |id: LogId| {
             let later = id.leader_id.term > committed.leader_id.term;
@@ -130,7 +130,7 @@ impl LogContents {
         self.contradicted.is_none()
     }
 
-    /// Refuses once a write has failed. Answers the number of this one.
+    /// Returns the sequence number of a new write. Fails if an earlier write has failed.
     pub(crate) fn begin_write(&mut self) -> io::Result<u64> {
         if let Some(error) = &self.failed {
             return Err(io::Error::other(error.clone()));
@@ -139,15 +139,14 @@ impl LogContents {
         Ok(self.writes)
     }
 
-    /// Takes entries with their sizes. Answers the number of the write that is to bring them to the
-    /// disk, and the first index that is lost should it fail.
+    /// Appends entries with their encoded sizes. Returns the sequence number of the write that must persist them, and
+    /// the first index that is lost if it fails.
     pub(crate) fn append(&mut self, entries: Vec<(Entry, usize)>) -> io::Result<(u64, u64)> {
         let write = self.begin_write()?;
         let lost_from = next_index(self.last);
         for (entry, size_bytes) in entries {
             if self.last == self.purged {
-                // Right behind what was purged, in all that Raft does; openraft's suite of tests
-                // begins elsewhere.
+                // In Raft this always follows the last purged entry, but openraft's test suite starts at other indexes.
                 self.first = entry.log_id.index;
             }
             self.last = Some(entry.log_id);
@@ -157,11 +156,10 @@ impl LogContents {
         Ok((write, lost_from))
     }
 
-    /// Removes the entries behind `last`. Answers the range of indexes to remove from the disk, end
-    /// exclusive.
+    /// Removes the entries after `last`. Returns the half-open range of indexes to delete from disk.
     ///
     /// # Errors
-    /// A write has failed; or what is to be removed was committed, and may be applied and acknowledged.
+    /// An earlier write failed, or a removed entry is committed and so may have been applied and acknowledged.
     pub(crate) fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<(u64, u64)> {
         self.begin_write()?;
         if let Some(committed) = self.committed
@@ -180,15 +178,15 @@ impl LogContents {
         self.tail.truncate_from(from);
         self.sizes.truncate_from(from);
         if behind_last > from {
-            // Back to what was purged, if nothing is left.
+            // If no entry remains, `last` falls back to `purged`.
             self.last = last.max(self.purged);
         }
         Ok((from, behind_last))
     }
 
-    /// Removes the entries up to `through`, inclusive. Answers the first index to remove from the
-    /// disk, and the first one that is lost should that fail: a snapshot may cover more than the log
-    /// ever held, and what is appended behind it would leave a gap.
+    /// Removes the entries through `through`. Returns the first index to delete from disk, and the first index that is
+    /// lost if that fails.
+    /// A snapshot may cover more than the log ever held, so later appends would then leave a gap.
     pub(crate) fn purge(&mut self, through: LogId) -> io::Result<(u64, Option<u64>)> {
         self.begin_write()?;
         self.cuts += 1;
@@ -203,12 +201,12 @@ impl LogContents {
         Ok((first, beyond.then_some(through.index + 1)))
     }
 
-    /// The write with this number, and all before it, is on the disk.
+    /// Records that this write and all earlier ones are durable.
     pub(crate) fn synced(&mut self, write: u64) {
         self.tail.synced(write);
     }
 
-    /// A write failed. Whether it is the first that did.
+    /// Records a failed write. Returns whether it is the first.
     pub(crate) fn fail(&mut self, error: &StorageError) -> bool {
         let first = self.failed.is_none();
         self.failed.get_or_insert_with(|| error.clone());

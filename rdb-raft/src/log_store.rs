@@ -35,13 +35,12 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
-/// How much memory a region's log may use.
+/// Memory limits for a region's log.
 #[derive(Clone, Debug)]
 pub struct LogStoreOptions {
-    /// Newest entries that stay in memory although they are on the disk.
+    /// The bytes of newest entries that stay cached after they are on disk.
     pub cache_bytes: usize,
-    /// What one read for a follower brings at most, so that one message is bounded. A single entry
-    /// may be larger.
+    /// The byte limit of one read for a follower, which bounds the message size. A single entry may be larger.
     pub read_bytes: usize,
 }
 
@@ -51,8 +50,8 @@ impl Default for LogStoreOptions {
     }
 }
 
-/// The log of one region; see the [module](self). Clones are the same log: openraft reads through
-/// some while it writes through one.
+/// The log of one region; see the [module](self). Clones share the log: openraft writes through one and reads through
+/// others.
 #[derive(Clone)]
 pub struct RaftLogStore {
     shared: Arc<Shared>,
@@ -67,11 +66,10 @@ struct Shared {
 }
 
 impl RaftLogStore {
-    /// Opens the log of `region` with the default [`LogStoreOptions`]. Reads from the disk, so not
-    /// to be called where that matters.
+    /// Opens the log of `region` with the default [`LogStoreOptions`]. Blocks on disk reads.
     ///
     /// # Errors
-    /// What is stored cannot be read or does not fit together; the message names region and index.
+    /// The stored log is unreadable or inconsistent. The message names the region and index.
     pub fn open(
         engine: Arc<dyn Engine>,
         committer: Committer,
@@ -80,7 +78,7 @@ impl RaftLogStore {
         Self::open_with(engine, committer, region, LogStoreOptions::default())
     }
 
-    /// As [`RaftLogStore::open`], with bounds of one's own.
+    /// Like [`RaftLogStore::open`], with custom options.
     ///
     /// # Errors
     /// As [`RaftLogStore::open`].
@@ -96,7 +94,8 @@ impl RaftLogStore {
         Ok(RaftLogStore { shared: Arc::new(shared) })
     }
 
-    /// Says what the state machine has applied, which is committed whether or not this log was told.
+    /// Advances the commit index to the state machine's applied entry, which is committed even if the log never
+    /// recorded that.
     pub fn applied(&self, applied: Option<LogId>) {
         let mut contents = self.shared.contents.lock();
         if contents.committed() < applied {
@@ -111,7 +110,7 @@ impl RaftLogStore {
         last.map_or(0, |last| last.index)
     }
 
-    /// Looks at what a leader sends before it is taken; see [`RaftLogStore::contradicted`].
+    /// Checks a leader's append against the committed log before it is accepted. See [`RaftLogStore::contradicted`].
     pub fn agrees(&self, append: &raft::AppendRequest) -> bool {
         let term = append.vote.as_ref().map_or(0, |vote| vote.term);
         let entries = append.entries.iter().filter_map(|entry| entry.log_id.as_ref());
@@ -120,8 +119,8 @@ impl RaftLogStore {
         self.shared.contents.lock().agrees(term, ids)
     }
 
-    /// In words, once a leader has sent something else for what is committed here: this replica and that
-    /// leader have different histories, and this one must not take part any more.
+    /// Returns an error message if a leader has contradicted a committed entry. The replica and that leader then have
+    /// different histories, and the replica must stop.
     pub fn contradicted(&self) -> Option<String> {
         let committed = self.shared.contents.lock().contradicted()?;
         Some(format!(
@@ -148,7 +147,7 @@ impl RaftLogStore {
         retention.tick(&self.shared.contents.lock().sizes, inputs)
     }
 
-    /// Entries that exist from `start` up to `end`, exclusive; no more once `limit_bytes` are read.
+    /// Reads the existing entries in `start..end`, stopping at `limit_bytes`.
     async fn read(&self, start: u64, end: u64, limit_bytes: usize) -> io::Result<Vec<Entry>> {
         loop {
             let ReadPlan { on_disk, in_memory, cuts } =
@@ -156,8 +155,8 @@ impl RaftLogStore {
             if on_disk.is_empty() {
                 return Ok(in_memory);
             }
-            // Only old entries come from the disk, and only for those who fell behind: not on a
-            // thread that has other requests to answer.
+            // Only lagging replicas need entries from disk. Read them on a blocking thread, so that other requests are
+            // not delayed.
             let (engine, region) = (self.shared.engine.clone(), self.shared.region);
             let mut room = ReadBudget::new(limit_bytes);
             let expected = on_disk.end - on_disk.start;
@@ -168,7 +167,7 @@ impl RaftLogStore {
             });
             let (entries, mut room) = from_disk.await?;
             if self.shared.contents.lock().cuts() != cuts {
-                continue; // the log was cut meanwhile; what was read may be of before or after
+                continue; // a concurrent truncation or purge invalidated the read
             }
             let mut entries = entries.map_err(io::Error::other)?;
             if entries.len() as u64 == expected {
@@ -179,12 +178,12 @@ impl RaftLogStore {
         }
     }
 
-    /// Writes and waits until it is on the disk.
+    /// Writes a batch and waits until it is durable.
     async fn write_synced(&self, batch: WriteBatch) -> io::Result<()> {
         let (sender, receiver) = futures::channel::oneshot::channel();
         self.shared.contents.lock().begin_write()?;
         self.shared.submit(batch, Durability::Synced, None, move |_, result| {
-            // Whoever waited may be gone, together with the whole replica.
+            // The waiter may be gone, along with its replica.
             let _ = sender.send(result);
         });
         match receiver.await {
@@ -195,8 +194,8 @@ impl RaftLogStore {
 }
 
 impl Shared {
-    /// Hands a batch over. Called without the lock, because a committer that is closed calls back at
-    /// once. `damaged_from`: the first index that is not to be trusted should the write fail.
+    /// Submits a batch to the committer. The lock must not be held, because a closed committer calls back immediately.
+    /// `damaged_from` is the first index that is invalid if the write fails.
     fn submit(
         self: &Arc<Self>,
         mut batch: WriteBatch,
@@ -217,18 +216,18 @@ impl Shared {
             done(&shared, result);
         };
         self.committer.submit(batch, durability, Box::new(called_back));
-        // A failure that was noticed between this call's first look and its submit has already been
-        // cleaned up behind, so this batch needs a clean-up of its own.
+        // A failure between the caller's check and this submit has already been cleaned up, so this batch needs its own
+        // cleanup.
         if self.contents.lock().has_failed() {
             self.remove_from(damaged_from);
         }
     }
 
-    /// Stops all further writes and removes what may have slipped in behind the failed one.
+    /// Stops all further writes, and deletes any entries written after the failed one.
     fn fail(&self, error: &StorageError, damaged_from: Option<u64>) {
         let first = self.contents.lock().fail(error);
         if matches!(error, StorageError::Closed) {
-            return; // shutting down: nothing that came later was taken either
+            return; // shutting down, so no later write was accepted either
         }
         if first {
             tracing::error!(region = self.region.0, %error, "the Raft log is no longer writable");
@@ -243,7 +242,7 @@ impl Shared {
         let region = self.region;
         let done = move |result: Result<(), StorageError>| {
             if let Err(error) = result {
-                // Opening finds the gap, if there is one, and refuses it.
+                // The next open detects any gap and fails.
                 tracing::error!(region = region.0, index, %error, "could not remove the log entries after a failed write");
             }
         };
@@ -272,7 +271,7 @@ impl RaftLogReader<TypeConfig> for RaftLogStore {
         self.read(start, end, self.shared.options.read_bytes).await
     }
 
-    /// Piece by piece: what a replica has to apply after it was away can be all that the log holds.
+    /// Reads in chunks, because a replica that was down may have to apply the whole log.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -286,7 +285,7 @@ impl RaftLogReader<TypeConfig> for RaftLogStore {
     }
 }
 
-/// A range that is being read piece by piece.
+/// A range that is read in chunks.
 struct RangeRead {
     log: RaftLogStore,
     next: u64,
@@ -329,8 +328,8 @@ impl RaftLogStorage<TypeConfig> for RaftLogStore {
         Ok(())
     }
 
-    /// Goes with the next batch of this log, since a write of its own for each commit would cost as much as
-    /// the entry's. A replica that is killed before that goes on from what it had applied.
+    /// The commit index is written with the log's next batch, because a separate write would cost as much as the
+    /// entry's. A replica that is killed before then resumes from its applied index.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         let mut contents = self.shared.contents.lock();
         contents.begin_write()?;
@@ -351,7 +350,7 @@ impl RaftLogStorage<TypeConfig> for RaftLogStore {
         I: IntoIterator<Item = Entry> + Send,
         I::IntoIter: Send,
     {
-        // Encoded before the lock is taken, which every reader needs.
+        // Encode before taking the lock, which every reader needs.
         let mut batch = WriteBatch::new();
         let mut encoded = Vec::new();
         for entry in entries {
@@ -403,7 +402,7 @@ impl RaftLogStorage<TypeConfig> for RaftLogStore {
     }
 }
 
-/// Removes the entries from `start` up to `end`; none, if that is before.
+/// Deletes entries `start..end`. Does nothing if the range is empty.
 fn delete_entries(batch: &mut WriteBatch, region: RegionId, start: u64, end: u64) {
     batch.delete_range(Family::RaftLog, keys::entry(region, start), keys::entry(region, end));
 }

@@ -12,14 +12,14 @@
 use crate::Entry;
 use std::collections::VecDeque;
 
-/// What an entry costs beside its bytes.
+/// The memory overhead of an entry, beyond its encoded size.
 const ENTRY_OVERHEAD_BYTES: usize = 96;
 
 struct CachedEntry {
     entry: Entry,
-    /// As it is encoded.
+    /// The encoded size.
     size_bytes: usize,
-    /// The write that brings it to the disk.
+    /// The sequence number of the write that persists the entry.
     write: u64,
 }
 
@@ -28,27 +28,27 @@ pub(crate) struct LogTail {
     held: VecDeque<CachedEntry>,
     size_bytes: usize,
     limit_bytes: usize,
-    /// All writes up to this one are on the disk.
+    /// All writes through this sequence number are durable.
     synced: u64,
 }
 
 impl LogTail {
-    /// Holds about `limit_bytes` of entries that are on the disk.
+    /// Creates a cache that keeps about `limit_bytes` of durable entries.
     pub(crate) fn new(limit_bytes: usize) -> LogTail {
         LogTail { held: VecDeque::new(), size_bytes: 0, limit_bytes, synced: 0 }
     }
 
-    /// The index of the first entry held.
+    /// The index of the first cached entry.
     pub(crate) fn first(&self) -> Option<u64> {
         self.held.front().map(|held| held.entry.log_id.index)
     }
 
-    /// Bytes of what is held.
+    /// The size of the cached entries, including overhead.
     pub(crate) fn size_bytes(&self) -> usize {
         self.size_bytes
     }
 
-    /// Adds the next entry, which the write numbered `write` brings to the disk. Numbers grow.
+    /// Adds the next entry, which the write numbered `write` persists. Write numbers never decrease.
     pub(crate) fn push(&mut self, entry: Entry, size_bytes: usize, write: u64) {
         debug_assert!(
             self.held.back().is_none_or(|last| last.entry.log_id.index + 1 == entry.log_id.index)
@@ -58,7 +58,7 @@ impl LogTail {
         self.shrink();
     }
 
-    /// Everything up to the write numbered `write` is on the disk.
+    /// Records that all writes through `write` are durable.
     pub(crate) fn synced(&mut self, write: u64) {
         self.synced = self.synced.max(write);
         self.shrink();
@@ -78,8 +78,7 @@ impl LogTail {
         }
     }
 
-    /// Entries from `start` up to `end`, exclusive, as far as they are held; no more once
-    /// `limit_bytes` of them are read, but at least one.
+    /// Returns the cached entries in `start..end`. Stops at `limit_bytes`, but the first entry may exceed it.
     pub(crate) fn read(&self, start: u64, end: u64, limit_bytes: usize) -> Vec<Entry> {
         let Some(first) = self.first() else {
             return Vec::new();
@@ -109,19 +108,19 @@ impl LogTail {
     }
 }
 
-/// How much more one read may bring.
+/// The remaining byte budget of one read.
 pub(crate) struct ReadBudget {
     left_bytes: usize,
     first: bool,
 }
 
 impl ReadBudget {
-    /// Room for `limit_bytes`, and for the first entry whatever its size.
+    /// A budget of `limit_bytes`. The first entry always fits, whatever its size.
     pub(crate) fn new(limit_bytes: usize) -> ReadBudget {
         ReadBudget { left_bytes: limit_bytes, first: true }
     }
 
-    /// Whether the next entry still fits.
+    /// Charges the next entry to the budget, and returns whether it fits.
     pub(crate) fn take(&mut self, size_bytes: usize) -> bool {
         if !std::mem::take(&mut self.first) && size_bytes > self.left_bytes {
             return false;
@@ -164,7 +163,7 @@ mod tests {
         assert_eq!(tail.first(), Some(12));
         tail.synced(14);
         assert_eq!((tail.first(), tail.size_bytes()), (Some(13), 2 * COST));
-        // An older write that reports later changes nothing.
+        // A late completion of an older write changes nothing.
         tail.synced(12);
         assert_eq!(tail.first(), Some(13));
     }
