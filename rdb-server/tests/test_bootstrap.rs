@@ -25,10 +25,10 @@ use support::wait::eventually;
 use tokio::time::Instant;
 use tonic::Code;
 
-/// A process that refuses to start ends within this.
+/// A store that cannot start exits within this time.
 const ENDS: Duration = Duration::from_secs(15);
 
-/// The cluster id that each store has noted, once all have one; they must be equal.
+/// Waits until all stores are ready, asserts that they recorded the same cluster id, and returns it.
 async fn assert_one_cluster(cluster: &mut Cluster) -> String {
     cluster.wait_all_ready().await;
     let mut ids = Vec::new();
@@ -48,14 +48,14 @@ async fn assert_one_cluster(cluster: &mut Cluster) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stores_killed_while_they_form_a_cluster_form_one() {
-    // Killed at other moments in each round; started in another order each time.
+    // Each round uses a different kill time and start order.
     for (round, kill_after_ms) in [0, 60, 120, 200, 300, 450].into_iter().enumerate() {
         let mut cluster = Cluster::prepare(3, &[]);
         let order = [[0, 1, 2], [2, 1, 0], [1, 2, 0]][round % 3];
         for store in order {
             cluster.launch(store);
         }
-        // As soon as the planner may be drawing up its plan, everybody dies; then each alone.
+        // Kill all stores while the coordinator may be bootstrapping, and then each one separately.
         tokio::time::sleep(Duration::from_millis(kill_after_ms)).await;
         cluster.kill_all(&[0, 1, 2]);
         for store in order {
@@ -93,7 +93,7 @@ async fn nobody_begins_a_cluster_without_all_of_the_list() {
         let http = cluster.http_addr(store);
         eventually(PATIENT, "it listens", async || http::get(http, "/livez").await).await;
     }
-    // Two of three would be a quorum; yet nobody may know that the third is not in a cluster already.
+    // Two of three would be a quorum, but they cannot know that the third is not already in a cluster.
     tokio::time::sleep(Duration::from_secs(2)).await;
     for store in [0, 1] {
         assert_eq!(http::get(cluster.http_addr(store), "/readyz").await.unwrap().status, 503);
@@ -107,14 +107,14 @@ async fn nobody_begins_a_cluster_without_all_of_the_list() {
     Plain::on(&cluster, 2).await.put("k", "v").await.unwrap();
 }
 
-/// A second process under the id of a store, with a directory of its own, at an address that no list has.
+/// A second process with a store's id and its own directory, at an address that is in no peer list.
 fn twin_of(cluster: &Cluster, store: usize) -> Node {
     let dir = cluster.dir().join("twin");
     fs::create_dir_all(&dir).unwrap();
     let mut twin = Node::new(server(), &dir, store, &[]).unwrap();
     let listed: Vec<_> = (0..cluster.len()).map(|at| cluster.addr(at)).collect();
     twin.set_peers(&listed);
-    // It says that it is where the real one is.
+    // It advertises the real store's address.
     twin.set_flag("--advertise-addr", &cluster.addr(store).to_string());
     twin
 }
@@ -129,11 +129,11 @@ fn clusters_of(dirs: &[PathBuf]) -> BTreeSet<String> {
     dirs.iter().filter_map(noted).filter(|id| !id.is_empty()).collect()
 }
 
-/// A reader's find: the list was consented to by id, not by disk, so that stores 2 and 3 agreed with any
-/// number of planners. Two clusters began, and as streams were judged once, one wrote into the other.
+/// Regression: consent was given to a store id, not to a disk, so stores 2 and 3 agreed with any number of
+/// coordinators. Two clusters formed, and one wrote into the other because a stream was validated only once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_directories_of_the_planner_begin_one_cluster() {
-    // In each round the twin comes at another moment; 9: after all others.
+    // The twin starts at a different point in each round. 9 means after all others.
     for (round, twin_at) in [0, 1, 2, 9, 0, 1].into_iter().enumerate() {
         let mut cluster = Cluster::prepare(3, &[]);
         let mut twin = twin_of(&cluster, 0);
@@ -148,7 +148,7 @@ async fn two_directories_of_the_planner_begin_one_cluster() {
         if twin_at > 2 {
             twin.launch().unwrap();
         }
-        // Those that the list leads to are the cluster. The twin sees that it is none of it, and ends.
+        // The stores at the listed addresses form the cluster. The twin finds that it is not a member, and exits.
         let id = assert_one_cluster(&mut cluster).await;
         let ended = twin.wait_exit(ENDS).await.unwrap();
         assert_eq!(ended.code(), Some(1), "{}", twin.log());
@@ -169,8 +169,7 @@ async fn two_directories_of_the_planner_begin_one_cluster() {
     }
 }
 
-/// The planner's directory is replaced while the cluster forms, by turns with the old one at the very
-/// address that all others dial.
+/// Two directories of the coordinator alternate at its address while the cluster forms.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn directories_of_the_planner_that_take_turns_begin_one_cluster() {
     let mut begun = 0;
@@ -200,7 +199,7 @@ async fn directories_of_the_planner_that_take_turns_begin_one_cluster() {
             assert_eq!(acknowledged, Vec::<String>::new());
             continue;
         }
-        // The one whose directory the cluster knows, and everybody else, have what was acknowledged.
+        // With the directory that the cluster knows, all acknowledged writes are present.
         let known = dirs.iter().take(2).find(|dir| {
             let one = [(*dir).clone()];
             clusters_of(&one) == clusters
@@ -227,7 +226,7 @@ async fn a_planner_that_lost_its_directory_is_told_what_to_do_and_that_helps() {
     cluster.launch(0);
     cluster.launch(1);
     cluster.says(1, "waiting for it to bootstrap the cluster").await;
-    // Killed as well, store 2 still knows whom it promised itself to.
+    // Store 2 remembers its promise across a kill.
     cluster.kill_all(&[0, 1]);
     fs::remove_dir_all(&lost).unwrap();
     for store in 0..3 {
@@ -237,7 +236,7 @@ async fn a_planner_that_lost_its_directory_is_told_what_to_do_and_that_helps() {
         cluster.says(store, "store 2 has promised itself to the data directory").await;
     }
     cluster.says(0, "remove the data directory of store 2").await;
-    // Under another list it keeps its promise, too.
+    // It also keeps its promise under a different peer list.
     cluster.kill(1);
     let mut alone = cluster.node(1).args().to_vec();
     while let Some(at) = alone.iter().position(|arg| arg == "--peer") {
@@ -245,7 +244,7 @@ async fn a_planner_that_lost_its_directory_is_told_what_to_do_and_that_helps() {
     }
     let exit = run_to_exit(&alone, ENDS).await;
     assert!(exit.refused().contains("restore the old list"), "{exit:?}");
-    // As told.
+    // Follow the advice in the log.
     fs::remove_dir_all(cluster.node(1).data_dir()).unwrap();
     cluster.launch(1);
     assert_one_cluster(&mut cluster).await;
@@ -255,7 +254,7 @@ async fn a_planner_that_lost_its_directory_is_told_what_to_do_and_that_helps() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_has_no_place_in_the_cluster_ends_with_one_line() {
     let mut cluster = Cluster::start(3, &[]).await;
-    // A second store 2, where nobody would dial it; and a store 4, by whose list the others are members.
+    // A second store 2 at an unlisted address, and a store 4 whose peer list includes the members.
     let twin = twin_of(&cluster, 1);
     let mut fourth = Node::new(server(), &cluster.dir().join("twin"), 3, &[]).unwrap();
     let mut listed: Vec<_> = (0..3).map(|at| cluster.addr(at)).collect();
@@ -313,7 +312,7 @@ async fn a_wiped_directory_under_an_old_id_is_refused_and_the_cluster_goes_on() 
     let kept = cluster.dir().join("kept");
     fs::rename(&data_dir, &kept).unwrap();
 
-    // A fresh disk under the old id.
+    // An empty disk with the old id.
     let exit = run_to_exit(cluster.node(2).args(), ENDS).await;
     let line = exit.refused();
     for word in ["store 3", "wiped", "data directory"] {
@@ -321,7 +320,7 @@ async fn a_wiped_directory_under_an_old_id_is_refused_and_the_cluster_goes_on() 
     }
     store.put("k", "goes on").await.unwrap();
     assert_eq!(cluster.cluster_status(0).await.unwrap().stores.len(), 3);
-    // Again, now with what the refused start left behind.
+    // Again, with the files that the rejected start left behind.
     run_to_exit(cluster.node(2).args(), ENDS).await.refused();
 
     // A directory that lost only its database.
@@ -334,14 +333,14 @@ async fn a_wiped_directory_under_an_old_id_is_refused_and_the_cluster_goes_on() 
     assert!(exit.refused().contains("lost its database"), "{exit:?}");
     assert!(!db.exists(), "a refused start makes nothing");
 
-    // The real one comes back, and is up to date.
+    // The original directory returns and catches up.
     fs::rename(&db_kept, &db).unwrap();
     cluster.restart(2).await;
     let back = Plain::on(&cluster, 2).await;
     assert_eq!(text(&back.get("k").await.unwrap()).as_deref(), Some("goes on"));
 }
 
-/// As after a start without the disk in its place: it would begin a cluster of its own, and answer that nothing is there.
+/// Simulates a start with the disk unmounted. The store would otherwise bootstrap its own cluster and serve empty data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_without_its_disk_is_refused_also_when_it_starts_without_a_peer_list() {
     let mut cluster = Cluster::start(3, &[]).await;
@@ -356,7 +355,7 @@ async fn a_member_without_its_disk_is_refused_also_when_it_starts_without_a_peer
     for round in 0..3 {
         cluster.kill(2);
         fs::remove_dir_all(cluster.node(2).data_dir()).unwrap();
-        // Also when the others have long given up waiting for it.
+        // Also after the others have stopped waiting for it.
         tokio::time::sleep(Duration::from_secs(round)).await;
         let exit = run_to_exit(&args, ENDS).await;
         assert!(exit.refused().contains("wiped"), "{exit:?}");
@@ -369,7 +368,7 @@ async fn what_is_in_use_or_belongs_to_another_is_refused_and_untouched() {
     Plain::on(&cluster, 0).await.put("k", "v").await.unwrap();
     let args = cluster.node(0).args().to_vec();
     let data_dir = cluster.node(0).data_dir().to_owned();
-    // Ports that nobody else wants, and a second directory.
+    // Unused ports, and a second directory.
     let spare = Cluster::prepare(1, &[]);
     let (addr, http) = (spare.addr(0).to_string(), spare.http_addr(0).to_string());
     let elsewhere = with_flag(&with_flag(&args, "--addr", &addr), "--http-addr", &http);
@@ -378,7 +377,7 @@ async fn what_is_in_use_or_belongs_to_another_is_refused_and_untouched() {
     // The directory is in use.
     let exit = run_to_exit(&elsewhere, ENDS).await;
     assert!(exit.refused().contains("in use by another process (pid "), "{exit:?}");
-    // The client port is, or the HTTP port: no directory is made.
+    // The client port or the HTTP port is in use. No directory is created.
     for (flag, port) in [("--addr", cluster.addr(0)), ("--http-addr", cluster.http_addr(0))] {
         let clash =
             with_flag(&with_flag(&elsewhere, flag, &port.to_string()), "--data-dir", &other_dir);
@@ -392,7 +391,7 @@ async fn what_is_in_use_or_belongs_to_another_is_refused_and_untouched() {
         );
         assert!(!Path::new(&other_dir).exists(), "nothing is touched");
     }
-    // An address that no interface has is nobody's to stop.
+    // For an address that no interface has, the advice must not be to stop a process.
     let away = with_flag(&elsewhere, "--addr", "192.0.2.1:50051");
     let exit = run_to_exit(&with_flag(&away, "--data-dir", &other_dir), ENDS).await;
     assert_eq!(exit.status.code(), Some(3), "it may be assigned later");
@@ -402,10 +401,10 @@ async fn what_is_in_use_or_belongs_to_another_is_refused_and_untouched() {
             && !line.contains("stop the process that uses it"),
         "{line:?}"
     );
-    // The store that runs did not notice.
+    // The running store is unaffected.
     Plain::on(&cluster, 0).await.put("k", "still here").await.unwrap();
 
-    // Another id over the same directory.
+    // A different id with the same directory.
     cluster.stop(0).await;
     let before = fingerprint(&data_dir);
     let exit = run_to_exit(&with_flag(&args, "--store-id", "2"), ENDS).await;
@@ -421,7 +420,7 @@ async fn what_is_in_use_or_belongs_to_another_is_refused_and_untouched() {
     assert_eq!(fs::read_dir(&foreign).unwrap().count(), 1, "nothing is touched");
     assert_eq!(fingerprint(&data_dir), before, "nothing is touched");
 
-    // A cluster of one starts again, also without --peer, and has everything.
+    // A single-store cluster restarts without --peer and has all its data.
     cluster.restart(0).await;
     assert_eq!(
         text(&Plain::on(&cluster, 0).await.get("k").await.unwrap()).as_deref(),
@@ -432,7 +431,7 @@ async fn what_is_in_use_or_belongs_to_another_is_refused_and_untouched() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn different_peer_lists_form_no_cluster() {
     let mut cluster = Cluster::prepare(3, &[]);
-    // Store 2 has never heard of store 3.
+    // Store 2's list lacks store 3.
     let (first, second) = (cluster.addr(0), cluster.addr(1));
     cluster.node_mut(1).set_flag("--peer", &format!("1={first}"));
     let args = ["--peer".to_owned(), format!("2={second}")];
@@ -455,7 +454,7 @@ async fn different_peer_lists_form_no_cluster() {
         );
         assert!(!cluster.log(store).contains("bootstrapping a cluster"), "nobody may begin one");
     }
-    // Corrected, they are one cluster.
+    // With the list corrected, they form one cluster.
     cluster.kill(1);
     let third = cluster.addr(2);
     cluster.node_mut(1).add_args(&["--peer".to_owned(), format!("3={third}")]);
@@ -480,12 +479,12 @@ async fn a_store_of_another_cluster_is_refused_and_both_go_on() {
         "--peer".to_owned(),
         format!("2={stranger}"),
     ]);
-    // Its directory knows better: it is not served as if it were the other cluster's.
+    // Its directory records its real cluster, so it does not start.
     let exit = run_to_exit(&misled, ENDS).await;
     assert!(exit.refused().contains("belongs to cluster"), "{exit:?}");
     other.restart(0).await;
     assert_eq!(text(&Plain::on(&other, 0).await.get("k").await.unwrap()).as_deref(), Some("other"));
-    // And store 3 of the first one is sent to the other cluster instead of to store 1.
+    // Store 3 of the first cluster gets the other cluster's address for store 1.
     one.kill(2);
     let (second, third) = (one.addr(1), one.addr(2));
     one.node_mut(2).set_flag("--peer", &format!("1={own}"));
@@ -511,7 +510,7 @@ async fn a_store_of_another_cluster_is_refused_and_both_go_on() {
         other.cluster_status(0).await.unwrap().cluster_id,
     );
     assert_ne!(id, other_id);
-    // Corrected, it is back.
+    // With the list corrected, it rejoins.
     one.kill(2);
     let first = one.addr(0);
     one.node_mut(2).set_flag("--peer", &format!("1={first}"));
@@ -531,7 +530,7 @@ async fn sigterm_leaves_in_order_and_hands_the_lead_over() {
     let leader = cluster.leader_of(DATA).await;
     let other = Plain::on(&cluster, cluster.other_than(&[leader])).await;
     other.put("k", "0").await.unwrap();
-    // Writers that go on meanwhile.
+    // Writes continue during the shutdown.
     let stop = tokio_util::sync::CancellationToken::new();
     let (halt, writer) = (stop.clone(), other.clone());
     let writing = tokio::spawn(async move {
@@ -560,7 +559,7 @@ async fn sigterm_leaves_in_order_and_hands_the_lead_over() {
     );
     assert!(!cluster.log(leader).contains("panicked"));
 
-    // It comes back, and all three leave one after the other.
+    // It restarts, and then all three stop in turn.
     cluster.restart(leader).await;
     let last = cluster.leader_of(DATA).await;
     for store in (0..3).filter(|store| *store != last).chain([last]) {
@@ -610,7 +609,7 @@ async fn check_config_says_what_is_wrong_and_touches_nothing() {
     assert!(!data_dir.exists(), "nothing is touched");
 }
 
-/// A store that is refused a file of its own ends, so clients never get the last ones.
+/// A failure to open a file is fatal to a store, so clients must never get the last descriptors.
 #[test]
 fn a_process_that_may_open_few_files_says_so_and_lets_fewer_clients_in() {
     let mut shell = std::process::Command::new("sh");
@@ -627,7 +626,7 @@ fn a_process_that_may_open_few_files_says_so_and_lets_fewer_clients_in() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn with_logs_in_json_the_last_word_is_json_too() {
     let mut cluster = Cluster::prepare(1, &["--log-format", "json"]);
-    // A file where the data directory should be; then a configuration that is wrong.
+    // A file in place of the data directory, and then an invalid configuration.
     fs::write(cluster.node(0).data_dir(), "").unwrap();
     let no_directory = run_to_exit(cluster.node(0).args(), ENDS).await;
     cluster.node_mut(0).set_flag("--store-id", "0");

@@ -22,20 +22,20 @@ async fn a_lead_is_given_to_nobody_who_could_not_have_it() {
             .is(Code::InvalidArgument, "INVALID_ARGUMENT")
             .field("to_store");
     }
-    // It leads already.
+    // The target is already the leader.
     let request = TransferLeaderRequest { region_id: 0, to_store: 1 };
     let regions = admin.transfer_leader(request).await.unwrap();
     assert!(!regions.get_ref().regions.is_empty());
     assert_serves(&cluster, "after a lead that nobody could have").await;
 }
 
-/// A call whose message is given as bytes, framed already.
+/// Makes a call with an already framed message.
 async fn raw(cluster: &Cluster, path: &'static str, frame: Bytes) -> Result<Bytes, tonic::Status> {
     let connection = h2_connection(cluster).await;
     let request = post(cluster, path).body(()).unwrap();
     let (answer, mut body) =
         connection.ready().await.unwrap().send_request(request, false).unwrap();
-    // The answer may be there before all was sent.
+    // The response may arrive before everything is sent.
     let _ = body.send_data(frame, true);
     answered(answer).await
 }
@@ -82,7 +82,7 @@ async fn messages_have_a_limit() {
     let refusal =
         refused(store.put_as(kv::PutRequest { value: value.into(), ..put_request() }).await);
     too_large(&refusal);
-    // A frame that claims to be 1 GiB, and brings 10 bytes.
+    // A frame that declares 1 GiB and carries 10 bytes.
     let mut frame = BytesMut::new();
     frame.put_u8(0);
     frame.put_u32(1 << 30);
@@ -92,7 +92,7 @@ async fn messages_have_a_limit() {
     assert_serves(&cluster, "large messages").await;
 }
 
-/// What a message over `limits.max_request` is answered with, wherever it came in.
+/// Asserts the error for a message over `limits.max_request`.
 #[track_caller]
 fn too_large(refusal: &Refusal) {
     refusal.is(Code::InvalidArgument, "INVALID_ARGUMENT").field("message").outcome("not_applied");
@@ -117,7 +117,7 @@ async fn a_message_too_large_ends_its_stream_after_the_answers_before_it() {
         })),
         ..Default::default()
     };
-    // Many before it, so that some are under way when it comes.
+    // Many messages precede it, so some are in flight when it arrives.
     let before = (1..=40).map(|id| put(id, vec![1; 100_000]));
     let messages: Vec<_> = before.chain([put(99, vec![1; 5 * MIB])]).collect();
     let mut answers =
@@ -153,19 +153,19 @@ async fn a_deadline_is_answered_by_the_store_and_not_by_the_transport() {
         let mut ready = connection.clone().ready().await.unwrap();
         let (answer, mut sending) = ready.send_request(request, false).unwrap();
         if let Some(body) = body {
-            let _ = sending.send_data(body, true); // the answer may be there already
+            let _ = sending.send_data(body, true); // the response may have arrived already
         }
         let answer = answered(answer).await;
         drop(sending);
         answer
     };
-    // A message that never comes: no service saw it.
+    // The message never arrives, so no service sees it.
     for timeout in ["0m", "1m", "7m", "250m"] {
         refused(call(timeout, None).await)
             .is(Code::DeadlineExceeded, "DEADLINE_EXCEEDED")
             .outcome("not_applied");
     }
-    // Whoever answers, and whenever it is, says what became of the write.
+    // Whichever layer responds, and whenever, it reports the write's outcome.
     let put = framed(&put_request().encode_to_vec());
     for turn in 0..200 {
         if let Err(status) = call(&format!("{}u", 50 * turn), Some(put.clone())).await {
@@ -181,7 +181,7 @@ async fn a_deadline_is_answered_by_the_store_and_not_by_the_transport() {
 async fn messages_of_another_version_or_of_none() {
     use prost::Message;
     let (cluster, store) = one().await;
-    // Fields of a newer client are passed over: 200 (a number) and 201 (bytes).
+    // Unknown fields of a newer client are ignored: 200 (a number) and 201 (bytes).
     let mut newer = put_request().encode_to_vec();
     prost::encoding::uint64::encode(200, &77, &mut newer);
     prost::encoding::string::encode(201, &"from the future".to_owned(), &mut newer);
@@ -189,14 +189,14 @@ async fn messages_of_another_version_or_of_none() {
     let put = kv::PutResponse::decode(&answer[5..]).unwrap();
     assert_eq!(store.get("k").await.unwrap().version, put.version);
 
-    // A message that is none.
+    // An undecodable message.
     let refusal = refused(raw(&cluster, "/flaredb.kv.v1.Kv/Put", framed(&[0xFF; 40])).await);
     refusal.is(Code::InvalidArgument, "INVALID_ARGUMENT").field("message").outcome("not_applied");
-    // A text field that is no UTF-8.
+    // A string field with invalid UTF-8.
     let refusal =
         refused(raw(&cluster, "/flaredb.kv.v1.Kv/Put", framed(&[0x0A, 2, 0xC3, 0x28])).await);
     assert!(matches!(refusal.code, Code::Internal | Code::InvalidArgument), "{refusal:?}");
-    // A frame that says it is compressed, and one that ends early.
+    // A frame marked as compressed, and a truncated frame.
     let refusal = refused(
         raw(&cluster, "/flaredb.kv.v1.Kv/Put", Bytes::from_static(&[1, 0, 0, 0, 1, 0])).await,
     );
@@ -205,7 +205,7 @@ async fn messages_of_another_version_or_of_none() {
         raw(&cluster, "/flaredb.kv.v1.Kv/Put", Bytes::from_static(&[0, 0, 0, 0, 99, 0])).await,
     );
     assert_ne!(refusal.code, Code::Ok);
-    // Nothing at all, a call that does not exist, a service that does not exist.
+    // An empty body, an unknown method and an unknown service.
     for path in ["/flaredb.kv.v1.Kv/Put", "/flaredb.kv.v1.Kv/Steal", "/no.such.Service/Call"] {
         let refusal = refused(raw(&cluster, path, Bytes::new()).await);
         assert!(
@@ -221,7 +221,7 @@ async fn messages_of_another_version_or_of_none() {
             assert!(!refusal.message.contains("compress"), "{refusal:?}");
         }
     }
-    // Nobody deletes what he has not named.
+    // A delete needs an explicit name.
     let mut namespaces = RaftServiceClient::new(channel(cluster.addr(0)).await);
     let request = DeleteNamespaceRequest::default();
     refused(namespaces.delete_namespace(request).await)
@@ -231,7 +231,7 @@ async fn messages_of_another_version_or_of_none() {
     assert_serves(&cluster, "odd messages").await;
 }
 
-/// Regression: beyond 15 MiB for one region every put of a batch was refused, whatever the operator allowed.
+/// Regression: a batch with more than 15 MiB for one region was rejected, regardless of the configured limit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_batch_may_be_as_large_as_the_configuration_says() {
     let cluster = Cluster::start(3, &["--max-request", "64MiB"]).await;
@@ -288,7 +288,7 @@ async fn a_broken_operation_in_a_batch_harms_only_itself() {
             ..Default::default()
         },
         put(6, "also good", "6"),
-        // Nested ones are ignored.
+        // Nested operations are ignored.
         kv::BatchRequest { also: vec![put(8, "nested", "x")], ..put(7, "outer", "7") },
     ];
     let mut answers = store
@@ -338,7 +338,7 @@ async fn a_broken_operation_in_a_batch_harms_only_itself() {
     }
     assert!(store.get("also good").await.unwrap().found);
     assert!(!store.get("nested").await.unwrap().found);
-    // A stream that ends in the middle of a message is the end of that stream only.
+    // A stream that ends in the middle of a message affects only that stream.
     let mut half = BytesMut::from(&framed(&[])[..]);
     half.put_slice(&[0, 0, 0, 0, 50, 1, 2, 3]);
     assert_ne!(

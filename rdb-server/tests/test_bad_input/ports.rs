@@ -46,7 +46,7 @@ async fn garbage_and_half_a_handshake_on_both_ports() {
             // The store may close while this is being written.
             let _ = stream.write_all(bytes).await;
             let _ = stream.shutdown().await;
-            // It answers or closes; it does not hang on to what is over.
+            // The store must respond or close, not keep the connection open.
             let mut answer = Vec::new();
             let closed =
                 tokio::time::timeout(Duration::from_secs(5), stream.read_to_end(&mut answer)).await;
@@ -54,7 +54,7 @@ async fn garbage_and_half_a_handshake_on_both_ports() {
         }
         assert_serves(&cluster, what).await;
     }
-    // Silent ones: opened and nothing said; a preface and nothing more; half a request line.
+    // Stalled connections: no bytes, only a preface, half a preface, and half a request line.
     let mut silent = Vec::new();
     for start in [&b""[..], &preface[..], &preface[..10], b"GET /liv"] {
         for port in ports {
@@ -70,7 +70,7 @@ async fn garbage_and_half_a_handshake_on_both_ports() {
     assert_serves(&cluster, "silent connections, closed").await;
 }
 
-/// A browser on the wrong port, and a client that wants TLS: answered in words, and said in the log.
+/// A browser on the wrong port, or a client that expects TLS, gets a plain-text explanation, and the store logs it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_protocol_on_the_grpc_port_is_told_which_port_that_is() {
     for (sent, logged) in [
@@ -154,7 +154,7 @@ async fn health_reflection_probes_and_metrics_answer() {
         change: Some(kv::compare_and_swap_request::Change::Delete(true)),
         ..Default::default()
     };
-    // Refused before it is grouped with others.
+    // Rejected before it is grouped with other operations.
     let illegal = kv::DeleteRequest { namespace: namespace(), ..Default::default() };
     let mut message = op(1, batch_request::Op::Put(put));
     message.also = vec![
@@ -209,7 +209,7 @@ async fn health_reflection_probes_and_metrics_answer() {
     let posted = http::send(port, "POST", "/livez", &[], &[]).await.unwrap();
     assert_eq!(posted.status, 405, "{posted:?}");
 
-    // A store that waits for others is alive and not ready, and says for what.
+    // A store that waits for other members is live but not ready, and reports why.
     let mut waiting = Cluster::prepare(2, &[]);
     waiting.launch(0);
     let port = waiting.http_addr(0);

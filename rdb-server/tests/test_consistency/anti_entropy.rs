@@ -30,13 +30,13 @@ async fn a_store_away_past_truncation_syncs_with_request_ids_and_keeps_its_own_w
     });
     let first = one.put_as(answered.clone()).await.unwrap();
     let large = "x".repeat(4096);
-    // At one store: it then never needs a copy itself, and knows what was answered.
+    // Write at one store only, so that it never needs a sync itself and retains the request ids.
     for number in 0..200 {
         one.put(&format!("one/{number:03}"), &large).await.unwrap();
     }
     one.delete("deleted meanwhile", "").await.unwrap();
     two.put("shared", "new").await.unwrap();
-    // Long enough for the logs to be cut.
+    // Wait long enough for the origin logs to be truncated.
     eventually(PATIENT, "the two others agree", async || {
         let reports = [report(&cluster, 0, id).await?, report(&cluster, 1, id).await?];
         ensure(reports[0].vector == reports[1].vector, format!("{reports:?}"))
@@ -61,8 +61,8 @@ async fn a_store_away_past_truncation_syncs_with_request_ids_and_keeps_its_own_w
     assert!(new.version > first.version);
 }
 
-/// Regression: each side of a long cut had outgrown its logs and dropped what was dead, and would take a copy only of who had
-/// seen all that it had: neither ever got the other's writes.
+/// Regression: in a long partition, both sides truncated their logs and collected tombstones. Each then accepted a sync
+/// only from a replica that had seen all of its writes, so neither ever got the other's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_sides_of_a_partition_outgrow_their_logs_and_sync_from_each_other() {
     let cluster = Cluster::start_meshed(3, &["--origin-log", "64KiB"]).await;
@@ -78,7 +78,7 @@ async fn both_sides_of_a_partition_outgrow_their_logs_and_sync_from_each_other()
         one.put_as(brief).await.unwrap();
     }
     agree(&cluster, id).await;
-    // All have told each other that they have it, so that it is dropped during the cut.
+    // Wait until the records are causally stable, so that they are collected during the partition.
     tokio::time::sleep(Duration::from_secs(1)).await;
     cluster.mesh().isolate(2);
     let large = "x".repeat(4096);
@@ -96,7 +96,7 @@ async fn both_sides_of_a_partition_outgrow_their_logs_and_sync_from_each_other()
         Ok(())
     })
     .await;
-    // What is dead is dropped, and logs are cut, in the turns after that.
+    // The next maintenance rounds collect the tombstones and truncate the logs.
     tokio::time::sleep(Duration::from_secs(2)).await;
     cluster.mesh().heal();
     let reports = converge(&cluster, id).await;
@@ -108,7 +108,8 @@ async fn both_sides_of_a_partition_outgrow_their_logs_and_sync_from_each_other()
     .await;
 }
 
-/// Regression: what had lost while a replica was away was not on its disk after a copy, and went with the others.
+/// Regression: a sync did not copy the conflicts that arose while a replica was away, so they were lost with the other
+/// replicas.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn conflicts_come_along_with_a_sync() {
     let mut cluster = Cluster::start_meshed(3, &["--origin-log", "64KiB"]).await;

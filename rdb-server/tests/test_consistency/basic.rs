@@ -5,7 +5,7 @@ use crate::support::cluster::{Cluster, DATA};
 use crate::support::load::{Workload, WorkloadOptions};
 use rdb_proto::kv::{self, Mode, Receipt};
 
-/// Clients take messages of 4 MiB unless told otherwise; `Plain` checks each page.
+/// Clients accept messages of up to 4 MiB by default. `Plain` checks the size of each page.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_scan_of_large_values_comes_in_pages_of_a_megabyte_at_most() {
     let cluster = Cluster::start(1, &[]).await;
@@ -116,7 +116,7 @@ async fn quorum_write_and_read() {
     let stores =
         [Plain::on(&cluster, 0).await, Plain::on(&cluster, 1).await, Plain::on(&cluster, 2).await];
 
-    // Written at any store, read at any store, at once.
+    // A write at any store is immediately readable at every store.
     let (mut last_version, mut last_revision) = (0, 0);
     for round in 0..3 {
         for (writer, store) in stores.iter().enumerate() {
@@ -138,7 +138,7 @@ async fn quorum_write_and_read() {
                 let read = assert_receipt(got.receipt.as_ref(), reader);
                 assert!(read.revision >= written.revision, "{read:?}");
             }
-            // A stale read that brings the write's token sees it, and says how stale it may be.
+            // A stale read with the write's token sees the write, and reports a staleness bound.
             for (reader, store) in stores.iter().enumerate() {
                 let session = kv::ReadOptions {
                     consistency: kv::Consistency::Stale as i32,
@@ -160,14 +160,14 @@ async fn quorum_write_and_read() {
         }
     }
 
-    // The same under concurrency, judged by the checker.
+    // The same under concurrency, verified by the checker.
     let load =
         Workload::start(&cluster, WorkloadOptions { clients: 9, ..WorkloadOptions::default() });
     load.more(500).await;
     let loaded = load.stop().await;
     println!("longest time without an acknowledged write: {:?}", loaded.longest_pause());
-    // Nothing failed; a starved machine may still hold an election, and a nameless write under way then
-    // is of unknown outcome.
+    // No fault was injected, but a starved machine may still hold an election. An in-flight write without a request id
+    // then has an unknown outcome.
     let explained = |reason: &String| reason == "OUTCOME_UNKNOWN";
     assert!(loaded.errors().keys().all(explained), "{:?}", loaded.errors());
     loaded.check(&cluster).await;
